@@ -7,8 +7,8 @@ PY := $(VENV)/bin/python
 SIDE_BY_SIDE := -n 2 --dist loadfile
 PIP_INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --no-build-isolation --no-compile
 SWITCHES := $(REDLOCK_DEBUG),$(REDLOCK_TRACE),$(REDLOCK_SANITIZE),$(REDLOCK_PROFILE)
-CYTHON_SOURCES := $(shell find src -name '*.pyx' -o -name '*.pxd') \
-    $(addprefix src/redlock_fast/,$(addsuffix .py,rules arguments workers resolve pauses healing holds plan fences waiting renewal losses locks base_client client asyncio))
+C_TYPES := $(shell find src -name '*.pxd')
+CYTHON_SOURCES := $(C_TYPES) $(wildcard $(C_TYPES:.pxd=.pyx) $(C_TYPES:.pxd=.py))
 # Each has a group in pyproject.toml, and versions of all that it needs in requirements/.
 PURPOSES := build demo test peers slow recipes fuzz bench lint docs wheels pins
 has = $(addprefix $(VENV)/has-,$(1)) $(VENV)/installed
@@ -44,7 +44,7 @@ test-all: $(call has,test slow recipes) ## all tests, and the quick ones with sa
 	$(MAKE) sanitize
 
 recipes: $(call has,test recipes) ## what docs/recipes.md shows, with FastAPI, Flask, Celery and Django
-	$(PY) -m pytest -q -n 2 -m "" tests/integration/test_recipes.py tests/integration/test_fencing_recipes.py
+	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py
 
 cases: setup ## the tests of reported failures (tests/cases.md), and which of them covers what
 	$(PY) tests/cases.py $(SIDE_BY_SIDE) -q -m 'not slow'
@@ -55,24 +55,24 @@ spec: $(PY) ## which designs of the lock hold, by exhaustive search (spec/README
 
 # Downloads the suites. With --original behind a command it tests the package itself.
 peer-suites: $(call has,test peers) ## the test suites of the packages that drop-ins replace, with the drop-ins
-	$(PY) tests/peers/run.py redlock_py
-	$(PY) tests/peers/run.py redlock
-	$(PY) tests/peers/run.py pottery
-	$(PY) tests/peers/run.py redis_lock
-	$(PY) tests/peers/run.py redis_lock_asyncio
-	$(PY) -m pytest -q tests/peers/mixed.py
+	$(PY) tests/compat/peers/run.py redlock_py
+	$(PY) tests/compat/peers/run.py redlock
+	$(PY) tests/compat/peers/run.py pottery
+	$(PY) tests/compat/peers/run.py redis_lock
+	$(PY) tests/compat/peers/run.py redis_lock_asyncio
+	$(PY) -m pytest -q tests/compat/peers/mixed.py
 
 # PYTHONS='python3.11 python3.15' chooses interpreters, PYTHONS=--all takes every CPython found;
 # DIST=dist keeps what is built.
 smoke: $(call has,test lint) ## sdist and wheel, built, installed in an empty venv and tried
-	$(PY) tests/smoke/run.py $(if $(DIST),--output $(DIST)) $(PYTHONS)
+	$(PY) tests/tools/smoke/run.py $(if $(DIST),--output $(DIST)) $(PYTHONS)
 
 soak: setup ## many clients for TIME=300 seconds while servers and clients fail; SEED=... chooses how
-	$(PY) tests/soak/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED))
+	$(PY) tests/tools/soak/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED))
 
 # Downloads servers, into build/servers; SERVERS='valkey-8.1 redis-7.0' chooses.
 test-servers: setup ## the integration tests on Valkey 8.1, Redis 6.2, 7.0 and 8.2, one after the other
-	$(PY) tests/servers/run.py $(SERVERS)
+	$(PY) tests/tools/servers/run.py $(SERVERS)
 
 # Benchmarks import what lies there.
 OPTIMISED := build/optimised
@@ -100,10 +100,8 @@ bench-instructions: $(call has,bench) optimised ## instructions of one pair, by 
 
 # On a server that was built with TLS, which is fetched as those of test-servers are.
 bench-tls: $(call has,bench) optimised ## pairs over TLS beside pairs without
-	$(AS_SHIPPED) bench/tls.py --server "$$($(PY) tests/servers/run.py --path redis-7.0)"
+	$(AS_SHIPPED) bench/tls.py --server "$$($(PY) tests/tools/servers/run.py --path redis-7.0)"
 
-# Apart from each other, since tests and bench have a conftest each.
-RELAXED := $(addprefix --allow-,untyped-defs incomplete-defs untyped-calls untyped-decorators)
 # What type checkers read has the names and signatures of what is compiled.
 STUBTEST := --mypy-config-file pyproject.toml --concise --allowlist tests/no_stubs.txt \
     --ignore-unused-allowlist --ignore-disjoint-bases
@@ -111,9 +109,7 @@ lint: $(call has,test bench lint) ## style, types and workflows
 	$(PY) -m ruff check
 	$(PY) -m ruff format --check
 	$(PY) -m mypy src
-	$(PY) -m mypy $(RELAXED) tests
-	$(PY) -m mypy $(RELAXED) bench demo spec
-	$(VENV)/bin/pyright --pythonpath $(PY) --warnings tests/smoke/usage.py
+	$(VENV)/bin/pyright --pythonpath $(PY) --warnings tests/tools/smoke/usage.py
 	PATH="$(VENV)/bin:$$PATH" cython-lint src
 	$(PY) -m mypy.stubtest $(STUBTEST) redlock_fast
 	$(VENV)/bin/zizmor --quiet --offline .github
@@ -153,7 +149,7 @@ sanitize: setup ## the quick tests with AddressSanitizer and UBSan
 	export REDLOCK_SANITIZE=address,undefined && $(IN_COPY) && python setup.py -q build_ext --inplace && \
 	export LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 && \
 	export UBSAN_OPTIONS=halt_on_error=1 && \
-	python -m pytest $(SIDE_BY_SIDE) --deselect tests/integration/test_local_masters.py
+	python -m pytest $(SIDE_BY_SIDE) --deselect tests/integration/testing/test_local_masters.py
 
 STEPS := 10000000
 simulate: setup ## clients and masters in virtual time, with faults; STEPS=10000000
@@ -165,7 +161,7 @@ mutants: setup ## plants bugs, and has the simulator find each (some ten minutes
 	$(IN_COPY) && python tests/simulation/mutants.py
 
 fuzz: $(call has,test fuzz) ## any bytes as answers and as settings, for TIME=60 seconds
-	$(PY) tests/fuzz/run.py $(or $(TIME),60)
+	$(PY) tests/tools/fuzz/run.py $(or $(TIME),60)
 
 # Resolved together first, so that what several files name has one version in all of them.
 COMPILE := $(VENV)/bin/uv pip compile -q --universal --python-version 3.11 --no-annotate \

@@ -12,7 +12,7 @@ REDLOCK_PROFILE=use       lays the code out by those counts: see bench/train.py 
 
 import os
 import sys
-from pathlib import PurePath
+from pathlib import Path
 
 from Cython.Build import cythonize
 from Cython.Compiler import Options
@@ -24,42 +24,12 @@ TRACE = os.environ.get("REDLOCK_TRACE", "0") == "1"
 SANITIZE = os.environ.get("REDLOCK_SANITIZE", "")
 PROFILE = os.environ.get("REDLOCK_PROFILE", "")
 
+# A module is compiled if it has a .pxd, which holds its C types.
 SOURCES = [
-    "redlock_fast/rules.py",  # the .py files are importable as they are, too
-    "redlock_fast/arguments.py",
-    "redlock_fast/resolve.py",
-    "redlock_fast/pauses.py",
-    "redlock_fast/healing.py",
-    "redlock_fast/holds.py",
-    "redlock_fast/plan.py",
-    "redlock_fast/fences.py",
-    "redlock_fast/waiting.py",
-    "redlock_fast/renewal.py",
-    "redlock_fast/workers.py",
-    "redlock_fast/losses.py",
-    "redlock_fast/locks.py",
-    "redlock_fast/base_client.py",
-    "redlock_fast/keeper.pyx",
-    "redlock_fast/drive_sync.pyx",
-    "redlock_fast/drive_aio.pyx",
-    "redlock_fast/client.py",
-    "redlock_fast/asyncio.py",
-    "redlock_fast/_core/system.pyx",
-    "redlock_fast/_core/background.pyx",
-    "redlock_fast/_core/wire.pyx",
-    "redlock_fast/_core/round.pyx",
-    "redlock_fast/_core/tls_stream.pyx",
-    "redlock_fast/_core/dial.pyx",
-    "redlock_fast/_core/lease.pyx",
-    "redlock_fast/_core/histogram.pyx",
-    "redlock_fast/_core/connection.pyx",
-    "redlock_fast/_core/master.pyx",
-    "redlock_fast/_core/fleet.pyx",
-    "redlock_fast/_core/reactor.pyx",
-    "redlock_fast/_core/ears.pyx",
-    "redlock_fast/_core/standby.pyx",
-    "redlock_fast/_core/threads.pyx",
-    "redlock_fast/_core/loop.pyx",
+    source.relative_to("src").as_posix()
+    for types in sorted(Path("src").rglob("*.pxd"))
+    for source in (types.with_suffix(".pyx"), types.with_suffix(".py"))
+    if source.exists()
 ]
 
 Options.closure_freelist_size = 1024  # as many coroutines of one kind may well be under way
@@ -126,7 +96,7 @@ setup(
     options={"build_ext": {"parallel": os.cpu_count()}},
     ext_modules=[
         Extension(
-            ".".join(PurePath(source).with_suffix("").parts),
+            ".".join(Path(source).with_suffix("").parts),
             [f"src/{source}"],
             define_macros=macros,
             extra_compile_args=compile_args,

@@ -130,5 +130,5 @@ def test_callgrind_is_read(tmp_path: Path) -> None:
     assert profile.hand_offs == 4
     assert {instructions.short(name) for name in profile.by_object} == {
         "the interpreter",
-        "redlock_fast._core.reactor",
+        "redlock_fast._io.reactor",
     }

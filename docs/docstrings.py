@@ -18,9 +18,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from redlock_fast.locks import BaseContext, BaseLock
+
 import redlock_fast
 from redlock_fast import Report
-from redlock_fast.locks import BaseContext, BaseLock
 from redlock_fast.testing import LocalMaster, MakeLocalMasters
 
 # Whose names are linked. The first one that has a name is the place of it.
@@ -160,14 +161,14 @@ def _on_docstring(
 
 def _constructor() -> str:
     """Signature of both facades' `Redlock`: the one of `BaseClient.__init__` in the source."""
-    source = Path(redlock_fast.__file__).with_name("base_client.py").read_text()
+    source = Path(redlock_fast.__file__).parent.joinpath("_api", "client.py").read_text()
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ClassDef) and node.name == "BaseClient":
             made = next(n for n in node.body if getattr(n, "name", "") == "__init__")
             assert isinstance(made, ast.FunctionDef)
             made.args.args.pop(0)
             return f"({ast.unparse(made.args)})"
-    raise LookupError("no BaseClient in base_client.py")
+    raise LookupError("no BaseClient in _api/client.py")
 
 
 def _on_signature(

@@ -1,6 +1,6 @@
 """What all tests have in common: fixtures, a guard against leaks, the report's first lines.
 
-`from conftest import eventually, keys_of`, or the whole of `integration.helpers`.
+`from conftest import eventually, keys_of`, or the whole of `support.helpers`.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.bridge import Bridge, Runner
-from integration.helpers import (
+from support.bridge import Bridge, Runner
+from support.helpers import (
     PATIENT,
     MakeClient,
     descriptors,
@@ -36,9 +36,9 @@ __all__ = ["eventually", "keys_of"]
 
 pytest_plugins = [
     "redlock_fast.testing",
-    "integration.fakes",
-    "integration.certs",
-    "integration.tls_front",
+    "support.fakes",
+    "support.certs",
+    "support.tls_front",
 ]
 
 SOURCES = Path(__file__).resolve().parents[1] / "src" / "redlock_fast"
@@ -116,9 +116,10 @@ def _nothing_is_left() -> Iterator[None]:
 
 # Tests of these modules that take a client run once for each facade.
 FOR_BOTH = names(
-    """test_acquire test_calls test_context test_debts test_errors test_extend test_facade
-    test_least_permission test_lines test_many test_masters_down test_names test_release
-    test_over_tls test_second_connections test_secrets test_unix_and_ipv6 test_waiting"""
+    """test_acquire test_calls test_context test_pending_deletes test_errors test_extend
+    test_facade test_least_permission test_wait_queues test_many test_masters_down test_lookups
+    test_release test_over_tls test_second_connections test_secrets test_unix_and_ipv6
+    test_waiting"""
 )
 # But for these, which are about the sync one.
 FOR_THREADS = names(

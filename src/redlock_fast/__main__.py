@@ -11,10 +11,10 @@ from importlib import import_module
 from typing import NoReturn
 
 from redlock_fast import NoQuorum, __version__
-from redlock_fast.commands import statuses
-from redlock_fast.commands.messages import say
-from redlock_fast.commands.processes import die_of
-from redlock_fast.commands.settings import add_servers
+from redlock_fast._cli import statuses
+from redlock_fast._cli.messages import say
+from redlock_fast._cli.processes import die_of
+from redlock_fast._cli.settings import add_servers
 
 # What each is for is the first line of its module.
 COMMANDS = ("run", "status", "release", "masters", "enroll", "doctor", "bench")
@@ -35,7 +35,7 @@ def parser() -> Parser:
     whole.add_argument("--version", action="version", version=__version__)
     commands = whole.add_subparsers(required=True, metavar="COMMAND")
     for name in COMMANDS:
-        module = import_module(f"redlock_fast.commands.{name}")
+        module = import_module(f"redlock_fast._cli.{name}")
         about = module.__doc__ or name
         command = commands.add_parser(name, help=about.splitlines()[0], description=about)
         module.arguments(command)

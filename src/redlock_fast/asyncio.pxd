@@ -3,13 +3,13 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from redlock_fast._core.system cimport now_ns
-from redlock_fast._core.loop cimport RoundFuture
-from redlock_fast.base_client cimport BaseClient
-from redlock_fast.drive_aio cimport Driver
-from redlock_fast.holds cimport Hold
-from redlock_fast.locks cimport BaseContext, BaseLock
-from redlock_fast.plan cimport deleted, deletion, granted
+from redlock_fast._platform.system cimport now_ns
+from redlock_fast._io.wait_asyncio cimport RoundFuture
+from redlock_fast._api.client cimport BaseClient
+from redlock_fast._drivers.tasks cimport Driver
+from redlock_fast._locking.hold cimport Hold
+from redlock_fast._api.lock cimport BaseContext, BaseLock
+from redlock_fast._locking.plan cimport deleted, deletion, granted
 
 cdef class Lock(BaseLock):
     pass

@@ -19,12 +19,18 @@ import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, ParamSpec, Self, TypeVar
 
-from redlock_fast import plan
-from redlock_fast._core.loop import RoundFuture
-from redlock_fast._core.system import generation, now_ns
-from redlock_fast.arguments import Milliseconds, milliseconds
-from redlock_fast.base_client import BaseClient, tell_mocks
-from redlock_fast.drive_aio import Driver
+from redlock_fast._api.arguments import Milliseconds, milliseconds
+from redlock_fast._api.client import BaseClient, tell_mocks
+from redlock_fast._api.decorator import namer, wrapped_coroutine
+from redlock_fast._api.lock import BaseContext, BaseLock, Name, OnLost
+from redlock_fast._drivers.on_lost import Body, in_task
+from redlock_fast._drivers.tasks import Driver
+from redlock_fast._io.wait_asyncio import RoundFuture
+from redlock_fast._locking import plan
+from redlock_fast._locking.plan import deleted, deletion, granted
+from redlock_fast._platform.system import generation, now_ns
+from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
 from redlock_fast.errors import (
     ClosedError,
     ConfigurationError,
@@ -34,12 +40,6 @@ from redlock_fast.errors import (
     RedlockError,
     Report,
 )
-from redlock_fast.locks import BaseContext, BaseLock, Name, OnLost
-from redlock_fast.losses import Body, in_task
-from redlock_fast.plan import deleted, deletion, granted
-from redlock_fast.rules import NS_PER_MS
-from redlock_fast.scripts import COUNT_KEY, QUARANTINE_KEY
-from redlock_fast.wrap import namer, wrapped_coroutine
 
 __all__ = [
     "ClosedError",

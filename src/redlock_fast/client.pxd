@@ -2,13 +2,13 @@
 
 from libc.stdint cimport int64_t
 
-from redlock_fast._core.system cimport now_ns
-from redlock_fast._core.round cimport Round
-from redlock_fast.base_client cimport BaseClient
-from redlock_fast.drive_sync cimport Driver
-from redlock_fast.holds cimport Hold
-from redlock_fast.locks cimport BaseContext, BaseLock
-from redlock_fast.plan cimport deleted, deletion, granted
+from redlock_fast._platform.system cimport now_ns
+from redlock_fast._protocol.round cimport Round
+from redlock_fast._api.client cimport BaseClient
+from redlock_fast._drivers.threads cimport Driver
+from redlock_fast._locking.hold cimport Hold
+from redlock_fast._api.lock cimport BaseContext, BaseLock
+from redlock_fast._locking.plan cimport deleted, deletion, granted
 
 cimport cython
 

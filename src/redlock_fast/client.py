@@ -11,19 +11,19 @@ from collections.abc import Callable, Iterable
 from threading import local
 from typing import Any, ParamSpec, Self, TypeVar
 
-from redlock_fast import plan
-from redlock_fast._core.system import generation, now_ns
-from redlock_fast.arguments import Milliseconds, milliseconds
-from redlock_fast.base_client import BaseClient, tell_mocks
-from redlock_fast.drive_sync import Driver, Guard
+from redlock_fast._api.arguments import Milliseconds, milliseconds
+from redlock_fast._api.client import BaseClient, tell_mocks
+from redlock_fast._api.decorator import namer, wrapped
+from redlock_fast._api.lock import BaseContext, BaseLock, Name, OnLost
+from redlock_fast._drivers.threads import Driver, Guard
+from redlock_fast._locking import plan
+from redlock_fast._locking.plan import deleted, deletion, granted
+from redlock_fast._platform.interrupts import raise_pending
+from redlock_fast._platform.pool import in_thread
+from redlock_fast._platform.system import generation, now_ns
+from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
 from redlock_fast.errors import ClosedError, NoQuorum
-from redlock_fast.locks import BaseContext, BaseLock, Name, OnLost
-from redlock_fast.pending import raise_pending
-from redlock_fast.plan import deleted, deletion, granted
-from redlock_fast.rules import NS_PER_MS
-from redlock_fast.scripts import COUNT_KEY, QUARANTINE_KEY
-from redlock_fast.workers import in_thread
-from redlock_fast.wrap import namer, wrapped
 
 # A waiting thread looks about so often.
 _TICK_S = 0.1

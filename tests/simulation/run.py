@@ -24,10 +24,10 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from unit.world import MS, acquire
+from support.world import MS, acquire
 
-from redlock_fast import plan
-from redlock_fast.scripts import COUNT_KEY, RUN_KEY
+from redlock_fast._locking import plan
+from redlock_fast._protocol.scripts import COUNT_KEY, RUN_KEY
 from simulation import simulator
 from simulation.simulator import KEYS, Action, Broken, Client, World
 

@@ -16,19 +16,20 @@ from collections.abc import Callable
 from random import Random
 from typing import Any, NamedTuple
 
-from unit.world import BY_SHA, BY_TEXT, MS, Master, interrupt, make_fleet, parse, release
+from support.world import BY_SHA, BY_TEXT, MS, Master, interrupt, make_fleet, parse, release
 
-from redlock_fast import plan, scripts
-from redlock_fast._core.reactor import Reactor
-from redlock_fast._core.round import Round
-from redlock_fast._core.standby import Standby
-from redlock_fast._core.system import generation
+from redlock_fast._api.lock import BaseLock
+from redlock_fast._io.native_renewer import NativeRenewer
+from redlock_fast._io.reactor import Reactor
+from redlock_fast._locking import plan
+from redlock_fast._locking.fencing import Fences
+from redlock_fast._locking.hold import HELD, Settings
+from redlock_fast._locking.schedule import Renewals
+from redlock_fast._locking.wait_queue import Line, Lines, Place, hand_on
+from redlock_fast._platform.system import generation
+from redlock_fast._protocol import scripts
+from redlock_fast._protocol.round import Round
 from redlock_fast.errors import NoQuorum
-from redlock_fast.fences import Fences
-from redlock_fast.holds import HELD, Settings
-from redlock_fast.locks import BaseLock
-from redlock_fast.renewal import Renewals
-from redlock_fast.waiting import Line, Lines, Place, hand_on
 
 DOWN, CONNECTING, GREETING, READY = range(4)
 NEVER = 1 << 62
@@ -185,7 +186,7 @@ class Caller:
         self.wake_ns = 0
 
 
-class Ears:
+class Subscriber:
     """What one client hears of releases: messages may come late, or never."""
 
     def __init__(self, client: Client) -> None:
@@ -231,7 +232,7 @@ class Client:
             quarantine=world.quarantine if world.guarded else None,
         )
         self.settings = Settings(2, 20 * MS, DRIFT_FACTOR, world.draw, self.random.random, BaseLock)
-        self._lines = Lines(self.fleet.n, self.settings, lambda: Ears(self))
+        self._lines = Lines(self.fleet.n, self.settings, lambda: Subscriber(self))
         self.listening: dict[bytes, Line] = {}
         self.heard: list[tuple[bytes, int]] = []  # keys and masters, not dealt with yet
         self.renewals = Renewals()
@@ -240,8 +241,8 @@ class Client:
         by_clock = world.quarantine[2] != b""
         self.fences = Fences(lambda: world.now // 1000 + skew_us if by_clock else 1)
         self.reactor = Reactor(self.fleet)
-        self.standby = Standby(self.reactor)
-        self.standby.running = True
+        self.native_renewer = NativeRenewer(self.reactor)
+        self.native_renewer.running = True
         self.links: dict[Any, Link] = {}
         self.callers: list[Caller] = []
         self.held: list[Any] = []
@@ -316,7 +317,7 @@ class Client:
         self.fleet.do_deferred()
         self.fleet.sent(now)
         self.send()
-        self.look_at(self.standby.look(0))
+        self.look_at(self.native_renewer.look(0))
 
     def send(self) -> None:
         for connection, link in list(self.links.items()):
@@ -336,7 +337,7 @@ class Client:
     def stand_by(self) -> None:
         """What the native thread does, also while Python is away."""
         if not self.stopped:
-            due = self.standby.look(self.now())
+            due = self.native_renewer.look(self.now())
             self.send()
             self.look_at(due)
 
@@ -419,7 +420,7 @@ class Client:
                 self.world.tell(f"{self.name} has {hold.key.decode()} for {hold.ttl_ms} ms")
             if renew and now < hold.deadline_ns:
                 self.renewals.add(hold, self, None, plan.FOREVER, now)
-                hold.cover_by(self.standby, self.settings, now)
+                hold.cover_by(self.native_renewer, self.settings, now)
 
     def look_at_fences(self, least: dict[bytes, int], holds: list[Any]) -> list[Any]:
         """`least`: the largest fence of each key that was known when the call began."""

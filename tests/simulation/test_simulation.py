@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from unit.world import MS, acquire
+from support.world import MS, acquire
 
 from simulation import mutants, run, simulator
 

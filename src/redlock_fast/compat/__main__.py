@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from redlock_fast.compat import check
+from redlock_fast.compat._check import check
 
 _ABOUT = """\
 Say which uses of other lock packages would behave differently with the drop-ins of redlock_fast,

@@ -21,15 +21,16 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
-from redlock_fast import arguments, plan
 from redlock_fast import asyncio as aio
-from redlock_fast._core.system import draw_jitter, generation
-from redlock_fast.arguments import Milliseconds
-from redlock_fast.compat.chosen_tokens import acquire_as
-from redlock_fast.compat.values import ms_of, span
+from redlock_fast._api import arguments
+from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._api.lock import shown
+from redlock_fast._config.masters import listed
+from redlock_fast._locking import plan
+from redlock_fast._locking.by_token import acquire_as
+from redlock_fast._platform.system import draw_jitter, generation
+from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError, LockLost, NoQuorum
-from redlock_fast.locks import shown
-from redlock_fast.options import listed
 
 if TYPE_CHECKING:
     from redlock_fast.compat.aioredlock_errors import (

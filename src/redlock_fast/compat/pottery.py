@@ -37,13 +37,13 @@ import redis
 from redis import exceptions
 
 import redlock_fast.asyncio as aio
-from redlock_fast import rules
-from redlock_fast.arguments import Milliseconds
-from redlock_fast.compat.masters import native_client, shared
-from redlock_fast.compat.redis_errors import redis_errors
-from redlock_fast.compat.taken import Taken
+from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._api.decorator import wrapped, wrapped_coroutine
+from redlock_fast._protocol import rules
+from redlock_fast.compat._shared.masters import native_client, shared
+from redlock_fast.compat._shared.redis_errors import redis_errors
+from redlock_fast.compat._shared.taken import Taken
 from redlock_fast.errors import NoQuorum, Report
-from redlock_fast.wrap import wrapped, wrapped_coroutine
 
 if TYPE_CHECKING or find_spec("pottery") is None:
     from redlock_fast.compat.pottery_errors import (

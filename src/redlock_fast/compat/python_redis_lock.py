@@ -26,11 +26,11 @@ from typing import TYPE_CHECKING, Any, Self
 from redis import StrictRedis
 
 import redlock_fast
-from redlock_fast._core.system import draw_tokens
+from redlock_fast._platform.system import draw_tokens
+from redlock_fast._protocol.scripts import CHANNEL
 from redlock_fast.compat import redis_lock
-from redlock_fast.compat.redis_lock_base import HeldBy
-from redlock_fast.compat.values import ms_of
-from redlock_fast.scripts import CHANNEL
+from redlock_fast.compat._shared.redis_lock_base import HeldBy
+from redlock_fast.compat._shared.values import ms_of
 
 if TYPE_CHECKING or find_spec("redis_lock") is None:
     from redlock_fast.compat.python_redis_lock_errors import (

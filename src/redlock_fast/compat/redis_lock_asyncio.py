@@ -21,7 +21,8 @@ from threading import local
 from typing import Any, Literal, Self
 
 from redlock_fast import asyncio as aio
-from redlock_fast.compat.redis_lock_base import (
+from redlock_fast._locking.hold import RELEASED
+from redlock_fast.compat._shared.redis_lock_base import (
     PATIENCE_MS,
     BaseLock,
     HeldBy,
@@ -29,9 +30,8 @@ from redlock_fast.compat.redis_lock_base import (
     has_moved,
     secret_of,
 )
-from redlock_fast.compat.values import span
+from redlock_fast.compat._shared.values import span
 from redlock_fast.errors import NoQuorum
-from redlock_fast.holds import RELEASED
 
 __all__ = ["Lock"]
 

@@ -25,13 +25,14 @@ from typing import Any
 
 from redis import exceptions
 
-from redlock_fast import arguments, rules
-from redlock_fast.compat.masters import native_client, servers, shared
-from redlock_fast.compat.redis_errors import redis_error
-from redlock_fast.compat.taken import Taken
-from redlock_fast.compat.values import name_of, span
+from redlock_fast._api import arguments
+from redlock_fast._config.masters import listed, parse_masters
+from redlock_fast._protocol import rules
+from redlock_fast.compat._shared.masters import native_client, servers, shared
+from redlock_fast.compat._shared.redis_errors import redis_error
+from redlock_fast.compat._shared.taken import Taken
+from redlock_fast.compat._shared.values import name_of, span
 from redlock_fast.errors import ConfigurationError, NoQuorum
-from redlock_fast.options import listed, parse_masters
 
 __all__ = [
     "CLOCK_DRIFT_FACTOR",

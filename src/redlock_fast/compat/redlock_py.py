@@ -29,16 +29,18 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple, NoReturn, Self
 
-from redlock_fast import arguments, plan, rules, scripts
-from redlock_fast._core.system import draw_jitter, generation, now_ns
-from redlock_fast.arguments import Milliseconds
-from redlock_fast.compat.masters import native_client, servers
-from redlock_fast.compat.redis_errors import redis_errors
-from redlock_fast.compat.values import name_of, span
+from redlock_fast._api import arguments
+from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._config.masters import listed
+from redlock_fast._locking import plan
+from redlock_fast._locking.hold import HELD
+from redlock_fast._platform.system import draw_jitter, generation, now_ns
+from redlock_fast._protocol import rules, scripts
+from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast.compat._shared.masters import native_client, servers
+from redlock_fast.compat._shared.redis_errors import redis_errors
+from redlock_fast.compat._shared.values import name_of, span
 from redlock_fast.errors import ConfigurationError, NoQuorum
-from redlock_fast.holds import HELD
-from redlock_fast.options import listed
-from redlock_fast.rules import NS_PER_MS
 
 __all__ = ["CannotObtainLock", "Lock", "MultipleRedlockException", "Redlock"]
 

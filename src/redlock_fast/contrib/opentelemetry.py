@@ -14,7 +14,7 @@ from typing import Any
 
 from opentelemetry import metrics, trace
 
-from redlock_fast._core.system import now_ns
+from redlock_fast._platform.system import now_ns
 from redlock_fast.contrib.metrics import METRICS, Client, Metric, read_all
 
 _FAILURES = {"no_quorum", "too_late", "lost"}

@@ -1,0 +1,205 @@
+"""What callers pass, checked before any byte is sent: resources, durations, tokens, counts.
+
+A leaf, shared by both facades. Every duration of the native API is in whole milliseconds: what
+`operator.index` takes, but no bool; or a `timedelta` of whole milliseconds; or `math.inf` where
+"for ever" makes sense. Callers who think in seconds are told: a float is refused, and so is a ttl
+given as an int below 1000.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from datetime import timedelta
+from operator import index
+from typing import Final, SupportsIndex, TypeAlias, TypeVar
+
+from redlock_fast._protocol.rules import MAX_MS, NS_PER_MS, drift_ns, ns_of
+
+T = TypeVar("T")
+# SupportsIndex: int, IntEnum, numpy integers, ...
+Milliseconds: TypeAlias = SupportsIndex | timedelta
+
+MAX_RESOURCE: Final = 64 * 1024
+_TOKEN_CHARS: Final = frozenset(b"0123456789abcdef")
+
+
+def resource_key(resource: str | bytes) -> bytes:
+    """The Redis key of a resource: 1 byte to 64 KiB; a str is its UTF-8.
+
+    Raises:
+        TypeError: neither str nor bytes.
+        ValueError: empty, too long, or not encodable (a lone surrogate).
+    """
+    if isinstance(resource, str):
+        if len(resource) > MAX_RESOURCE:
+            raise ValueError(f"resource is too long: {len(resource)} characters, at most 64 KiB")
+        try:
+            text = resource if type(resource) is str else str.__str__(resource)
+            key = text.encode()
+        except UnicodeEncodeError as exc:
+            raise ValueError(f"resource cannot be encoded as UTF-8: {exc.reason}") from None
+    elif isinstance(resource, bytes):
+        key = bytes(resource)
+    else:
+        raise TypeError(f"expected a resource of type str or bytes, not {_kind(resource)}")
+    if not key:
+        raise ValueError("resource is empty")
+    if len(key) > MAX_RESOURCE:
+        raise ValueError(f"resource is too long: {len(key)} bytes, at most 64 KiB")
+    return key
+
+
+def several(what: str, values: Iterable[T]) -> list[T]:
+    """Names or locks, in the order in which they come.
+
+    Raises:
+        TypeError: not iterable; or a text, whose characters are not what was meant.
+    """
+    if isinstance(values, (str, bytes)):
+        raise TypeError(f"expected a list of {what}, not a single {_kind(values)}: put it in one")
+    return list(values)
+
+
+def milliseconds(name: str, value: Milliseconds, *, least: int = 0) -> int:
+    """A duration in whole milliseconds.
+
+    Raises:
+        TypeError: a bool, a float, a text, ...
+        ValueError: below `least`, above 2**42, or a timedelta with a fraction of a millisecond.
+    """
+    if type(value) is int:
+        ms = value
+    elif isinstance(value, timedelta):
+        ms, rest = divmod(value, timedelta(milliseconds=1))
+        if rest:
+            raise ValueError(f"{name}: expected whole milliseconds, not {value!r}")
+    elif isinstance(value, bool):
+        raise TypeError(f"{name}: expected milliseconds as an int, not a bool")
+    else:
+        try:
+            ms = index(value)
+        except TypeError:
+            hint = " (seconds? the unit is ms)" if isinstance(value, float) else ""
+            raise TypeError(
+                f"{name}: expected milliseconds as an int or a timedelta, not {_kind(value)}{hint}"
+            ) from None
+    if ms < least:
+        raise ValueError(f"{name}: expected at least {least} ms, not {_number(ms)}")
+    if ms > MAX_MS:
+        raise ValueError(f"{name}: expected at most 2**42 ms, not {_number(ms)}")
+    return ms
+
+
+def ttl_ms(value: Milliseconds, drift_factor: float, most: int = MAX_MS) -> int:
+    """A ttl: milliseconds that leave some validity after the drift.
+
+    Args:
+        most: `max_ttl`, in ms.
+
+    Raises:
+        TypeError, ValueError: as `milliseconds`; ValueError also for an int below 1000 (a
+            timedelta may be shorter), and when nothing is left.
+    """
+    if type(value) is int and 1000 <= value <= most:
+        ms = value  # what nearly every caller gives, the short way
+    else:
+        ms = milliseconds("ttl", value, least=1)
+        if ms < 1000 and not isinstance(value, timedelta):
+            raise ValueError(
+                f"ttl={ms} is {ms} ms: write {ms}_000 or timedelta(seconds={ms}) for {ms} s, "
+                f"timedelta(milliseconds={ms}) if you mean so short a ttl"
+            )
+        if ms > most:
+            raise ValueError(f"ttl: {ms} ms is above this client's max_ttl, {most} ms")
+    ns = ns_of(ms)
+    if ns <= drift_ns(ns, drift_factor):
+        raise ValueError(f"ttl: {ms} ms is not above its own drift, nothing would be left of it")
+    return ms
+
+
+def wait_ns(value: Milliseconds | float | None, forever: int) -> int | None:
+    """A wait in nanoseconds; None as it is, `math.inf` as `forever`."""
+    if value is None:
+        return None
+    if isinstance(value, float) and value == math.inf:
+        return forever
+    return milliseconds("wait", value) * NS_PER_MS  # type: ignore[arg-type]
+
+
+def max_hold_ns(value: Milliseconds | float | None, ttl_ms: int, forever: int) -> int:
+    """How long a lock may be held at most, in nanoseconds; None and `math.inf`: `forever`."""
+    if value is None or (isinstance(value, float) and value == math.inf):
+        return forever
+    ms = milliseconds("max_hold", value)  # type: ignore[arg-type]
+    if ms < ttl_ms:
+        raise ValueError(f"max_hold={ms} ms is shorter than the ttl, {ttl_ms} ms: lower the ttl")
+    return ms * NS_PER_MS
+
+
+def flag(name: str, value: bool) -> bool:
+    """True or False.
+
+    Raises:
+        TypeError: anything else.
+    """
+    if not isinstance(value, bool):
+        raise TypeError(f"{name}: expected a bool, not {_kind(value)}")
+    return value
+
+
+def count(name: str, value: SupportsIndex) -> int:
+    """A number of times, 0 or more, that fits in 31 bits.
+
+    Raises:
+        TypeError: not an integer, or a bool.
+        ValueError: out of range.
+    """
+    if isinstance(value, bool):
+        raise TypeError(f"{name}: expected an int, not a bool")
+    try:
+        number = index(value)
+    except TypeError:
+        raise TypeError(f"{name}: expected an int, not {_kind(value)}") from None
+    if not 0 <= number < 2**31:
+        raise ValueError(f"{name}: expected 0 or more, not {_number(number)}")
+    return number
+
+
+def drift_factor(value: float) -> float:
+    """The share of a ttl that clocks may be wrong by: 0 up to, not including, 1.
+
+    Raises:
+        TypeError: not a number, or a bool.
+        ValueError: out of range, or NaN.
+    """
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        raise TypeError(f"clock_drift_factor: expected a number, not {_kind(value)}")
+    if not 0 <= value < 1:
+        shown = _number(value) if isinstance(value, int) else repr(value)
+        raise ValueError(f"clock_drift_factor: expected 0 <= factor < 1, not {shown}")
+    return float(value)
+
+
+def token(value: str | bytes) -> bytes:
+    """A token as it was handed over: 40 hex digits.
+
+    Raises:
+        TypeError: neither str nor bytes.
+        ValueError: not a token (the message does not repeat it).
+    """
+    if isinstance(value, str):
+        value = value.encode("ascii", "replace")
+    elif not isinstance(value, bytes):
+        raise TypeError(f"expected a token of type str or bytes, not {_kind(value)}")
+    if len(value) != 40 or not _TOKEN_CHARS.issuperset(value):
+        raise ValueError("expected a token of 40 lower-case hex digits")
+    return value
+
+
+def _kind(value: object) -> str:
+    return type(value).__name__
+
+
+def _number(value: int) -> str:
+    return str(value) if -(2**64) < value < 2**64 else "a far larger number"

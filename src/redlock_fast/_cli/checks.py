@@ -1,0 +1,501 @@
+"""What may be wrong with masters: a function for each, with its severity, reason and remedy.
+
+Given: what `facts` has found out. Returns: findings, the worst first. `docs/doctor.md` has a
+section for each. No text of a server is shown, but for numbers and words that are known here.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import ssl
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median_low
+from typing import Any, Final, NamedTuple, TypeVar
+
+from redlock_fast._cli.facts import Master
+
+DANGER: Final = "danger"  # two clients may get one lock, or a server grants none
+WARNING: Final = "warning"
+NOTE: Final = "note"
+SEVERITIES: Final = (DANGER, WARNING, NOTE)
+
+
+class Finding(NamedTuple):
+    """One thing that was found, on one master or several; without any it is about all together."""
+
+    check: str
+    severity: str
+    masters: list[str]
+    found: str
+    why: str
+    remedy: str
+
+
+@dataclass(frozen=True)
+class Case:
+    """What a check looks at: one master, all of them, and all settings of the client."""
+
+    master: Master
+    masters: Sequence[Master]
+    settings: Mapping[str, Any]
+
+    @property
+    def info(self) -> Mapping[str, Any]:
+        """What the master said to INFO; empty if that was refused."""
+        return self.master.info
+
+    @property
+    def mode(self) -> object:
+        """`standalone`, `sentinel` or `cluster`."""
+        return self.info.get("redis_mode", self.info.get("server_mode"))
+
+
+class Check(NamedTuple):
+    """A check: `look` says in a few words what it found, or returns ""."""
+
+    name: str
+    severity: str
+    why: str
+    remedy: str
+    look: Callable[[Case], str]
+    together: bool  # about all masters, so it is made once
+
+
+CHECKS: list[Check] = []
+Look = TypeVar("Look", bound=Callable[[Case], str])
+
+
+def _check(
+    severity: str, why: str, remedy: str, *, together: bool = False
+) -> Callable[[Look], Look]:
+    """Put a function into `CHECKS`, under its name."""
+
+    def add(look: Look) -> Look:
+        name = look.__name__.strip("_").replace("_", "-")
+        CHECKS.append(Check(name, severity, why, remedy, look, together))
+        return look
+
+    return add
+
+
+def findings(masters: Sequence[Master], settings: Mapping[str, Any]) -> list[Finding]:
+    """All that is found; `settings` are all keywords of the client."""
+    found: dict[tuple[str, str], Finding] = {}
+    for check in CHECKS:
+        for master in masters[:1] if check.together else masters:
+            if text := check.look(Case(master, masters, settings)):
+                row = Finding(check.name, check.severity, [], text, check.why, check.remedy)
+                row = found.setdefault((check.name, text), row)
+                if not check.together:
+                    row.masters.append(master.address)
+    return sorted(found.values(), key=lambda row: SEVERITIES.index(row.severity))
+
+
+# -- what kind of server it is ---------------------------------------------------------------------
+
+_INDEPENDENT = "use independent servers, without replicas that take over"
+
+
+@_check(
+    DANGER,
+    "Two names of one server, or two databases, fail together: a majority may be one machine.",
+    "leave one of them out",
+)
+def _same_server(case: Case) -> str:
+    run = case.info.get("run_id")
+    for other in case.masters:
+        if other is case.master or run is None:
+            break
+        if other.info.get("run_id") == run:
+            return f"it is the same server as {other.address}"
+    return ""
+
+
+@_check(
+    DANGER,
+    "After a failover the new master lacks the latest locks, and grants them again.",
+    f"SENTINEL REMOVE, on the Sentinels; {_INDEPENDENT}",
+)
+def _sentinel(case: Case) -> str:
+    if case.mode == "sentinel":
+        return "it is a Sentinel"
+    watching = case.master.answers.get("pubsub|numsub") or [("", 0)]
+    return "it is watched by Sentinels" if watching[0][1] else ""
+
+
+@_check(
+    DANGER,
+    "A Cluster replaces servers by replicas that lack the latest locks, and the client refuses it.",
+    _INDEPENDENT,
+)
+def _cluster(case: Case) -> str:
+    return "it is part of a Cluster" if case.mode == "cluster" else ""
+
+
+@_check(DANGER, "It takes no writes, so it grants no locks.", _INDEPENDENT)
+def _replica(case: Case) -> str:
+    return "it is a replica" if case.info.get("role") == "slave" else ""
+
+
+@_check(
+    NOTE,
+    "Locks that a replica had not received when it became a master are granted again.",
+    _INDEPENDENT,
+)
+def _promoted(case: Case) -> str:
+    # A restart from a snapshot looks the same if there were replicas.
+    maybe = _number(case.info.get("second_repl_offset")) > 0
+    return "it was a replica, or has restarted and had replicas" if maybe else ""
+
+
+@_check(WARNING, "The library is tested from Redis 6.2 on.", "install a newer version")
+def _version(case: Case) -> str:
+    version = str(case.info.get("redis_version"))  # Valkey has one, too: 7.2.4
+    known = re.fullmatch(r"\d{1,3}(\.\d{1,3}){1,3}", version)
+    return f"it is Redis {version}" if known and _parts(version) < [6, 2] else ""
+
+
+def _parts(version: str) -> list[int]:
+    return [int(part) for part in version.split(".")]
+
+
+# -- what its user may do --------------------------------------------------------------------------
+
+_NEEDED = ("set", "get", "del", "pexpire", "eval", "evalsha")
+_FOR_QUARANTINE = ("mget", "pttl", "info")
+_OPTIONAL = ("client|id", "client|kill", "client|setname", "publish", "subscribe")
+# What cannot be checked without these.
+_TELLING = {
+    "info": "role, version, memory, persistence, connections",
+    "config|get": "fsync policy, protected mode, idle timeout",
+    "mget": "the quarantine of other clients",
+    "pubsub|numsub": "Sentinels",
+    "slowlog|get": "slow commands",
+    "time": "clock",
+}
+
+
+def _needed(case: Case) -> tuple[str, ...]:
+    return _NEEDED + _FOR_QUARANTINE if case.settings["quarantine"] else _NEEDED
+
+
+def _among(refused: frozenset[str], names: Sequence[str]) -> str:
+    return " ".join(f"+{name}" for name in names if name in refused)
+
+
+@_check(
+    DANGER,
+    "Without them locks are not granted, or not released.",
+    "ACL SETUSER NAME ~lock:* +set +get +del +pexpire +eval +evalsha; "
+    "or give --prefix, if the user may touch only names that begin so",
+)
+def _permissions(case: Case) -> str:
+    lacking = _among(case.master.forbidden, _needed(case))
+    return f"its user lacks {lacking}" if lacking else ""
+
+
+@_check(
+    DANGER,
+    "Without them locks are not granted, or not released.",
+    "remove rename-command from the server's configuration, and use ACLs instead",
+)
+def _renamed_commands(case: Case) -> str:
+    unknown = _among(case.master.unknown, _needed(case)) if case.mode != "sentinel" else ""
+    return f"it does not know {unknown.replace('+', '').upper()}" if unknown else ""
+
+
+@_check(
+    NOTE,
+    "The client does without: it is told less, and cleans up less after broken connections.",
+    "ACL SETUSER NAME &lock:* +client|id +client|kill +client|setname +publish +subscribe",
+)
+def _optional_permissions(case: Case) -> str:
+    lacking = _among(case.master.forbidden, _OPTIONAL)
+    return f"its user lacks {lacking}" if lacking else ""
+
+
+@_check(
+    NOTE,
+    "The user may not ask for it, or the server does not answer that.",
+    "ACL SETUSER NAME ~redlock_fast:* +mget +info +config|get +pubsub|numsub +slowlog|get +time",
+)
+def _not_checked(case: Case) -> str:
+    if not case.master.answers:
+        return "" if case.master.refusal else "not checked: all but a lock"
+    refused = case.master.forbidden | case.master.unknown
+    untold = [what for name, what in _TELLING.items() if name in refused]
+    return f"not checked: {', '.join(untold)}" if untold and case.mode != "sentinel" else ""
+
+
+# -- what it keeps ---------------------------------------------------------------------------------
+
+_EVICTING = {
+    *("allkeys-lru", "allkeys-lfu", "allkeys-random"),
+    *("volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"),
+}
+
+
+@_check(
+    DANGER,
+    "When memory is short, it drops held locks, and other clients get them.",
+    "CONFIG SET maxmemory-policy noeviction",
+)
+def _eviction(case: Case) -> str:
+    policy = case.info.get("maxmemory_policy")
+    return f"maxmemory-policy is {policy}" if policy in _EVICTING else ""
+
+
+@_check(
+    WARNING,
+    "When the machine has no memory left, its kernel may kill the server.",
+    "CONFIG SET maxmemory 256mb",
+)
+def _maxmemory(case: Case) -> str:
+    return "maxmemory is 0" if case.info.get("maxmemory") == 0 else ""
+
+
+@_check(
+    WARNING, "A full server grants no locks.", "CONFIG SET maxmemory 512mb, or what the machine has"
+)
+def _memory_full(case: Case) -> str:
+    return _share(case.info.get("used_memory"), case.info.get("maxmemory"), "maxmemory")
+
+
+@_check(
+    DANGER,
+    "After a restart it has forgotten who holds what, and grants held locks again.",
+    "quarantine=True for all clients; or CONFIG SET appendonly yes, and appendfsync always",
+)
+def _persistence(case: Case) -> str:
+    off = case.info.get("aof_enabled") == 0 and not case.settings["quarantine"]
+    return "appendonly is no" if off else ""
+
+
+@_check(
+    WARNING,
+    "After a power cut it has forgotten the latest locks, and grants them again.",
+    "quarantine=True for all clients; or CONFIG SET appendfsync always",
+)
+def _fsync(case: Case) -> str:
+    if case.info.get("aof_enabled") != 1 or case.settings["quarantine"]:
+        return ""
+    policy = case.master.config.get("appendfsync")
+    if policy in ("everysec", "no"):
+        return f"appendfsync is {policy}"
+    pauses = case.master.config.get("no-appendfsync-on-rewrite") == "yes"
+    return "no-appendfsync-on-rewrite is yes" if pauses else ""
+
+
+# -- quarantine ------------------------------------------------------------------------------------
+
+
+def _known_run(case: Case) -> tuple[str, int] | None:
+    """The run of the server that clients with a quarantine know, and their `max_ttl`."""
+    run, _, max_ttl = str((case.master.answers.get("mget") or [""])[0]).partition(" ")
+    return (run, _number(max_ttl)) if max_ttl else None
+
+
+@_check(
+    DANGER,
+    "A client without the quarantine of the others gets locks that they hold; one with another "
+    "max_ttl gets none.",
+    "give all clients the same quarantine and max_ttl",
+)
+def _other_settings(case: Case) -> str:
+    known = _known_run(case)
+    if known is None:
+        return ""
+    if not case.settings["quarantine"]:
+        return "other clients have a quarantine, this one has none"
+    ours, theirs = case.settings["max_ttl"], known[1]
+    return f"other clients have max_ttl={theirs}, this one {ours}" if ours != theirs else ""
+
+
+@_check(
+    WARNING,
+    "It has no vote: if that is so for too many servers, there are no locks.",
+    "wait; or redlock-fast enroll, if no client has ever held a lock on any of the servers",
+)
+def _quarantine(case: Case) -> str:
+    if not case.settings["quarantine"] or "mget" not in case.master.answers:
+        return ""
+    if left := _number(case.master.answers.get("pttl")):
+        return f"its quarantine lasts for another {left / 1000:.0f} s"
+    known = _known_run(case)
+    if known is None:
+        return "its quarantine begins with the first client: it is new, or has lost its keys"
+    restarted = case.info.get("run_id") not in (None, known[0])
+    return "its quarantine begins with the next client: it has restarted" if restarted else ""
+
+
+# -- time ------------------------------------------------------------------------------------------
+
+_CLOCK_S = 1.0
+_CERTIFICATE_DAYS = 14
+
+
+def _usual(case: Case) -> float:
+    """What most clocks say, that of this machine among them, against this machine's."""
+    return median_low(
+        [0.0, *(master.ahead_s for master in case.masters if "time" in master.answers)]
+    )
+
+
+def _off(ahead_s: float, error_s: float) -> str:
+    if abs(ahead_s) - error_s < _CLOCK_S:
+        return ""
+    side = "ahead of" if ahead_s > 0 else "behind"
+    return f"{abs(ahead_s):.1f} s {side} most others (within {error_s * 1000:.1f} ms)"
+
+
+@_check(
+    WARNING,
+    "When a clock is set forward, all locks of that server end at once.",
+    "chronyc tracking, on that server; have NTP correct it in small steps",
+)
+def _clock(case: Case) -> str:
+    off = _off(case.master.ahead_s - _usual(case), case.master.error_s)
+    return f"its clock is {off}" if off and "time" in case.master.answers else ""
+
+
+@_check(
+    WARNING,
+    "Fences may come from it, and certificates are checked by it.",
+    "chronyc tracking",
+    together=True,
+)
+def _own_clock(case: Case) -> str:
+    off = _off(-_usual(case), max(master.error_s for master in case.masters))
+    return f"the clock of this machine is {off}" if off else ""
+
+
+@_check(
+    WARNING,
+    "A server that does not answer within master_timeout has no vote.",
+    "raise master_timeout, to several round trips",
+)
+def _latency(case: Case) -> str:
+    ms, limit = case.master.round_trip_ms, case.settings["master_timeout"]
+    return f"a round trip takes {ms:.1f} ms, master_timeout is {limit}" if 2 * ms > limit else ""
+
+
+@_check(
+    WARNING,
+    "While it runs one, it answers no client: locks are late, or fail.",
+    "SLOWLOG GET shows them; SLOWLOG RESET when that is settled",
+)
+def _slow_commands(case: Case) -> str:
+    took = [_number(row[2]) / 1000 for row in case.master.answers.get("slowlog|get", ())]
+    slow = [ms for ms in took if ms >= case.settings["master_timeout"]]
+    return f"{len(slow)} took longer than master_timeout, up to {max(slow):.0f} ms" if slow else ""
+
+
+@_check(WARNING, "Clients cannot connect after that.", "renew the certificate")
+def _certificate(case: Case) -> str:
+    days = (case.master.certificate_s or 1e9) / 86_400
+    return f"its certificate ends in {days:.0f} days" if days < _CERTIFICATE_DAYS else ""
+
+
+# -- connections -----------------------------------------------------------------------------------
+
+
+def _is_local(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host.strip("[]").partition("%")[0]).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def _is_remote(case: Case) -> bool:
+    host, _, port = case.master.address.rpartition(":")
+    return port.isdigit() and not _is_local(host)
+
+
+@_check(
+    WARNING,
+    "Any program that reaches it can delete locks.",
+    "ACL SETUSER default off, and a user for the locks; or CONFIG SET protected-mode yes",
+)
+def _no_password(case: Case) -> str:
+    config = case.master.config
+    listens = config.get("protected-mode") == "no" and config.get("port") != "0"
+    hosts = config.get("bind", "*").split()
+    outside = listens and not all(_is_local(host.lstrip("-")) for host in hosts)
+    open_ = not case.master.needs_password and (outside or _is_remote(case))
+    return "other machines are let in without a password" if open_ else ""
+
+
+@_check(
+    NOTE,
+    "Passwords and the tokens of locks can be read on the way.",
+    "use rediss://, and have certificates checked, unless you trust the network",
+)
+def _plain_text(case: Case) -> str:
+    tls = case.master.options.tls
+    if tls is None:
+        return "the connection is not encrypted" if _is_remote(case) else ""
+    checked = tls.context.verify_mode == ssl.CERT_REQUIRED
+    return "" if checked else "its certificate is not checked, so it may be another server"
+
+
+@_check(WARNING, "When it has too many, new clients get no locks.", "CONFIG SET maxclients 10000")
+def _connections(case: Case) -> str:
+    most = case.info.get("maxclients", case.master.config.get("maxclients"))
+    return _share(case.info.get("connected_clients"), most, "maxclients")
+
+
+@_check(
+    NOTE,
+    "It closes connections that are idle for so long: the next lock has to wait for a new one.",
+    "CONFIG SET timeout 0",
+)
+def _idle_timeout(case: Case) -> str:
+    seconds = _number(case.master.config.get("timeout"))
+    return f"timeout is {seconds}" if seconds else ""
+
+
+# -- how many --------------------------------------------------------------------------------------
+
+
+@_check(
+    WARNING,
+    "The last one can fail too, and each lock waits for one more, without a gain.",
+    "add a server, or leave one out",
+    together=True,
+)
+def _even_number(case: Case) -> str:
+    n = len(case.masters)
+    return "" if n % 2 else f"of {n} servers {n // 2 - 1} may fail, as of {n - 1}"
+
+
+@_check(NOTE, "While it is down, there are no locks.", "name three servers", together=True)
+def _one_server(case: Case) -> str:
+    return "there is one server" if len(case.masters) == 1 else ""
+
+
+# -- what remains ----------------------------------------------------------------------------------
+
+
+@_check(
+    DANGER,
+    "A lock was tried, and this server has not granted it.",
+    "start it, or correct its URL, user, password or certificate; docs/errors.md has all outcomes",
+)
+def _no_locks(case: Case) -> str:
+    refusal = case.master.refusal
+    others = (check for check in CHECKS[:-1] if check.severity == DANGER)  # this is the last one
+    if refusal is None or any(check.look(case) for check in others):
+        return ""
+    return f"{refusal.outcome}: {refusal.cause}" if refusal.cause else refusal.outcome
+
+
+def _share(used: object, most: object, name: str) -> str:
+    share = _number(used) / (_number(most) or 1e99)
+    return f"{share:.0%} of {name} are in use" if share >= 0.9 else ""
+
+
+def _number(value: object) -> int:
+    text = str(value)
+    return int(text) if re.fullmatch("[0-9]{1,18}", text) else 0

@@ -1,0 +1,79 @@
+"""Check whether the servers are set up so that locks are safe.
+
+It takes and releases a lock on each server, and changes nothing else. The exit status is 0 if there
+are notes at most, 1 if there is more, 69 if too few servers can be reached.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+from collections.abc import Sequence
+from inspect import signature
+from typing import TYPE_CHECKING
+
+from redlock_fast import Redlock
+from redlock_fast._cli.settings import client_settings
+from redlock_fast._cli.statuses import DONE, NO, NO_QUORUM
+from redlock_fast._protocol.rules import quorum
+
+if TYPE_CHECKING:
+    from redlock_fast._cli.checks import Finding
+
+_COLOURS = {"danger": "1;31", "warning": "33", "note": "36"}
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    """What is found can be left out, and is shown as text or JSON."""
+    parser.add_argument(
+        "--ignore", action="append", default=[], metavar="CHECK,...", help="leave these out"
+    )
+    parser.add_argument(
+        "--prefix", default="redlock-fast-doctor:", help="what the name of its lock begins with"
+    )
+    parser.add_argument("--json", action="store_true", help="a list of findings, for scripts")
+
+
+def main(options: argparse.Namespace) -> int:
+    """Ask all servers, and say what is wrong."""
+    from redlock_fast._cli import checks, facts  # slow: they import redis-py
+
+    ignored = {name for names in options.ignore for name in names.split(",")}
+    unknown = ignored - {check.name for check in checks.CHECKS}
+    if unknown:
+        raise ValueError(f"--ignore: there is no check {', '.join(sorted(unknown))}")
+    given = signature(Redlock).bind(**client_settings(options))
+    given.apply_defaults()
+    masters = facts.ask_all(given.arguments, options.prefix)
+    found = [
+        finding
+        for finding in checks.findings(masters, given.arguments)
+        if finding.check not in ignored
+    ]
+    if options.json:
+        json.dump([finding._asdict() for finding in found], sys.stdout, indent=2)
+        sys.stdout.write("\n")
+    else:
+        _show(found, len(masters))
+    reached = [bool(m.answers or m.forbidden or not m.refusal) for m in masters]
+    if sum(reached) < quorum(len(masters)):
+        return NO_QUORUM
+    return NO if any(finding.severity != checks.NOTE for finding in found) else DONE
+
+
+def _show(found: Sequence[Finding], asked: int) -> None:
+    colours = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
+    for finding in found:
+        severity = finding.severity
+        if colours:
+            severity = f"\x1b[{_COLOURS[severity]}m{severity}\x1b[0m"
+        sys.stdout.write(
+            f"{severity}: {finding.found}\n"
+            + "".join(f"  on    {address}\n" for address in finding.masters)
+            + f"  why   {finding.why}\n"
+            f"  do    {finding.remedy}\n"
+            f"  more  docs/doctor.md#{finding.check}\n\n"
+        )
+    sys.stdout.write(f"servers checked: {asked}; findings: {len(found) or 'none'}\n")

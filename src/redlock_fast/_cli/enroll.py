@@ -1,0 +1,23 @@
+"""Let new servers vote at once, for clients with a quarantine."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+
+from redlock_fast import Redlock
+from redlock_fast._cli.settings import client_settings
+from redlock_fast._cli.statuses import DONE
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    """None, besides the servers."""
+
+
+def main(options: argparse.Namespace) -> int:
+    """Say that these servers are new: no client has ever held a lock on them."""
+    settings = {"max_ttl": 60_000, **client_settings(options), "quarantine": True}
+    with Redlock(**settings) as client:
+        client.enroll()
+    sys.stdout.write(f"the servers vote, for clients with max_ttl = {settings['max_ttl']}\n")
+    return DONE

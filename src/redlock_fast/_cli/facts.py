@@ -1,0 +1,210 @@
+"""What masters say of themselves, for `doctor`: all are asked at the same time, each once.
+
+Given: the settings of a client, and what its locks are called. Returns: a `Master` for each, in the
+order of the configuration, after some seconds at most. Takes and releases a lock on each, under a
+name of its own. Never judges: see `checks`.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import time
+from collections.abc import Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from secrets import token_hex
+from typing import Any
+
+import redis
+
+from redlock_fast import NoQuorum, Redlock
+from redlock_fast._cli.asking import LIMIT_S, each, inet, keywords_of
+from redlock_fast._config.masters import MasterOptions, MasterSpec
+from redlock_fast._protocol.scripts import CHANNEL, COUNT_KEY, LOOK, QUARANTINE_KEY, RUN_KEY
+from redlock_fast.errors import Report
+
+_KEY_MS = 1_000
+_ROUND_TRIPS = 5
+_CONFIG = (
+    *("appendfsync", "no-appendfsync-on-rewrite", "maxclients"),
+    *("bind", "port", "protected-mode", "timeout"),
+)
+
+
+@dataclass(frozen=True)
+class Master:
+    """What is known of one master.
+
+    Attributes:
+        options: how it is reached.
+        refusal: why it grants no lock; None: it does.
+        answers: what it said to each command, under the name that ACLs have for it. Those that it
+            refused are missing. Empty: it could not be asked.
+        config: what it said to CONFIG GET.
+        forbidden, unknown: commands that its user may not use, and that it does not know.
+        round_trip_ms: the shortest of some.
+        ahead_s, error_s: its clock against that of this machine, and how wrong that may be.
+        needs_password: whether it lets in only clients that log in.
+        certificate_s: how long its certificate is still valid; None: no TLS, or not checked.
+    """
+
+    options: MasterOptions
+    refusal: Report | None
+    answers: Mapping[str, Any] = field(default_factory=dict)
+    config: Mapping[str, str] = field(default_factory=dict)
+    forbidden: frozenset[str] = frozenset()
+    unknown: frozenset[str] = frozenset()
+    round_trip_ms: float = 0.0
+    ahead_s: float = 0.0
+    error_s: float = 0.0
+    needs_password: bool = True
+    certificate_s: float | None = None
+
+    @property
+    def address(self) -> str:
+        """As errors and statistics have it."""
+        return self.options.address
+
+    @property
+    def info(self) -> Mapping[str, Any]:
+        """What it said to INFO; empty if that was refused."""
+        return self.answers.get("info") or {}
+
+
+def ask_all(settings: Mapping[str, Any], prefix: str) -> list[Master]:
+    """Ask all masters.
+
+    Args:
+        settings: the keywords of a client.
+        prefix: what names of locks begin with.
+
+    Raises:
+        ConfigurationError, TypeError, ValueError: the settings make no sense.
+    """
+    return each(settings["masters"], partial(_ask, settings, prefix))
+
+
+def _ask(
+    settings: Mapping[str, Any], prefix: str, spec: MasterSpec, options: MasterOptions
+) -> Master:
+    key = prefix + token_hex(8)
+    refused = refusal({**settings, "masters": [spec]}, key)
+    keywords = keywords_of(spec, options)
+    try:
+        with closing(redis.Redis(**keywords)) as client:
+            times = [_time(client) for _ in range(_ROUND_TRIPS)]
+            pipeline: Any = client.pipeline(transaction=False)
+            commands = _commands(key, options.client_name)
+            for _, *words in commands:
+                pipeline.execute_command(*words)
+            replies = pipeline.execute(raise_on_error=False)
+    except (redis.RedisError, OSError):
+        return Master(options, refused)
+    answers: dict[str, Any] = {}
+    config: dict[str, str] = {}
+    forbidden: set[str] = set()
+    unknown: set[str] = set()
+    for (name, *_), reply in zip(commands, replies, strict=True):
+        if isinstance(reply, redis.exceptions.NoPermissionError):
+            forbidden.add(name)
+        elif isinstance(reply, Exception):
+            if str(reply).lower().startswith("unknown"):
+                unknown.add(name)
+        elif name == "config|get":
+            config |= reply
+        else:
+            answers[name] = reply
+    round_trip_s, ahead_s = min(times)
+    return Master(
+        options,
+        refused,
+        answers=answers,
+        config=config,
+        forbidden=frozenset(forbidden),
+        unknown=frozenset(unknown),
+        round_trip_ms=round_trip_s * 1000,
+        ahead_s=ahead_s,
+        error_s=round_trip_s / 2,
+        needs_password=_needs_password(keywords),
+        certificate_s=_certificate_s(options),
+    )
+
+
+def refusal(settings: dict[str, Any], key: str) -> Report | None:
+    """Why the only master of these settings does not grant a lock; None: it does."""
+    # Without the quarantine, which a client would begin on a master that has none.
+    settings |= {"quarantine": False, "retries": 0, "master_timeout": int(LIMIT_S * 1000)}
+    with Redlock(**settings) as client:
+        try:
+            lock = client.acquire(key, _KEY_MS)
+        except NoQuorum as error:
+            return error.reports[0]
+        if lock:
+            lock.release()
+    return None
+
+
+def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
+    """What to ask: the name that ACLs have for each command, and its words.
+
+    First all that a client sends, which tells what its user may do; it touches only `key`.
+    """
+    return [
+        ("set", "SET", key, "doctor", "NX", "PX", _KEY_MS),
+        ("get", "GET", key),
+        ("pexpire", "PEXPIRE", key, _KEY_MS),
+        ("eval", "EVAL", LOOK.text, 1, key, ""),
+        ("evalsha", "EVALSHA", LOOK.sha, 1, key, ""),
+        ("del", "DEL", key),
+        ("mget", "MGET", RUN_KEY, QUARANTINE_KEY, COUNT_KEY),
+        ("pttl", "PTTL", QUARANTINE_KEY),
+        ("info", "INFO"),
+        ("time", "TIME"),
+        ("client|id", "CLIENT ID"),
+        ("client|kill", "CLIENT KILL", "ID", 2**53),  # which no client has
+        *([("client|setname", "CLIENT SETNAME", client_name)] if client_name else []),
+        ("publish", "PUBLISH", key.encode() + CHANNEL, ""),
+        *(("config|get", "CONFIG GET", name) for name in _CONFIG),
+        ("pubsub|numsub", "PUBSUB NUMSUB", "__sentinel__:hello"),
+        ("slowlog|get", "SLOWLOG", "GET", 128),  # in two words, or redis-py takes it for bytes
+        ("subscribe", "SUBSCRIBE", key.encode() + CHANNEL),  # last: it changes the connection
+    ]
+
+
+def _time(client: redis.Redis) -> tuple[float, float]:
+    """How long one round trip took, and how far the master's clock is ahead, in seconds."""
+    here, began = time.time(), time.monotonic()
+    try:
+        seconds, micros = client.time()
+    except redis.ResponseError:  # a refusal takes a round trip, too
+        return time.monotonic() - began, 0.0
+    took = time.monotonic() - began
+    return took, seconds + micros / 1e6 - here - took / 2
+
+
+def _needs_password(keywords: dict[str, Any]) -> bool:
+    strangers = {**keywords, "username": None, "password": None}
+    try:
+        with closing(redis.Redis(**strangers)) as client:
+            client.ping()
+    except (redis.RedisError, OSError):
+        return True
+    return False
+
+
+def _certificate_s(options: MasterOptions) -> float | None:
+    if options.tls is None:
+        return None
+    with (
+        suppress(OSError),
+        socket.create_connection(inet(options), LIMIT_S) as plain,
+        options.tls.context.wrap_socket(
+            plain, server_hostname=options.tls.server_hostname
+        ) as encrypted,
+    ):
+        certificate = encrypted.getpeercert()
+        if certificate:  # which is empty if it was not checked
+            return ssl.cert_time_to_seconds(str(certificate["notAfter"])) - time.time()
+    return None

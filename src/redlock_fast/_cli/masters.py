@@ -1,0 +1,96 @@
+"""Say of each server whether it grants locks, its answer time, version and quarantine.
+
+It takes and releases a lock on each, under a name of its own.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+import sys
+import time
+from collections.abc import Callable
+from secrets import token_hex
+from typing import TYPE_CHECKING, Any
+
+from redlock_fast._cli.settings import client_settings
+from redlock_fast._cli.statuses import DONE, NO_QUORUM
+from redlock_fast._protocol.rules import quorum
+from redlock_fast._protocol.scripts import QUARANTINE_KEY, RUN_KEY
+
+if TYPE_CHECKING:
+    from redis import Redis
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    """How to say it."""
+    parser.epilog = "Exit status: 0 a majority grants locks, 69 it does not."
+    parser.add_argument(
+        "--prefix", default="redlock-fast-masters:", help="what names of its locks begin with"
+    )
+    parser.add_argument("--json", action="store_true", help="say it in JSON")
+
+
+def main(options: argparse.Namespace) -> int:
+    """Try a lock on each server, and ask it about itself."""
+    from redlock_fast._cli import asking, facts  # slow: they import redis-py
+
+    settings = client_settings(options)
+
+    def refusal(spec: Any, _: Any) -> Any:
+        return facts.refusal({**settings, "masters": [spec]}, options.prefix + token_hex(8))
+
+    refusals = asking.each(settings["masters"], refusal)
+    rows = []
+    for refused, answer in zip(refusals, asking.ask(settings, _facts), strict=True):
+        row = {
+            "address": answer.address,
+            "outcome": refused.outcome if refused else "ready",
+            "cause": refused.cause if refused else "",
+            **(answer.value or dict.fromkeys(("ms", "version", "quarantine_ms", "max_ttl"))),
+        }
+        known = (None, settings.get("max_ttl", 60_000))
+        if not refused and settings.get("quarantine") and row["max_ttl"] not in known:
+            row |= {"outcome": "CONFIG", "cause": f"other clients have max_ttl = {row['max_ttl']}"}
+        rows.append(row)
+    sys.stdout.write(json.dumps(rows) + "\n" if options.json else "".join(map(_in_words, rows)))
+    usable = sum(row["outcome"] == "ready" and not row["quarantine_ms"] for row in rows)
+    return DONE if usable >= quorum(len(rows)) else NO_QUORUM
+
+
+def _facts(client: Redis) -> dict[str, Any]:
+    from redis import ResponseError
+
+    def ask(question: Callable[..., Any], *arguments: Any) -> Any:
+        """None: this user may not ask that."""
+        try:
+            return question(*arguments)
+        except ResponseError:
+            return None
+
+    info = ask(client.info, "server") or {}
+    version = str(info.get("valkey_version") or info.get("redis_version"))
+    left_ms = ask(client.pttl, QUARANTINE_KEY)
+    run = re.fullmatch(r"[0-9a-f]+ (\d{1,18})", ask(client.get, RUN_KEY) or "")
+    start = time.perf_counter()
+    ask(client.ping)
+    return {
+        "ms": round((time.perf_counter() - start) * 1000, 2),
+        "version": version if re.fullmatch(r"\d{1,3}(\.\d{1,3}){1,3}", version) else None,
+        "quarantine_ms": left_ms and max(left_ms, 0),
+        "max_ttl": int(run[1]) if run else None,
+    }
+
+
+def _in_words(row: dict[str, Any]) -> str:
+    words = [row["address"], row["outcome"]]
+    if row["cause"]:
+        words.append(f"({row['cause']})")
+    if row["ms"] is not None:
+        words.append(f"{row['ms']} ms")
+    if row["version"]:
+        words.append(row["version"])
+    if row["quarantine_ms"]:
+        words.append(f"in quarantine for another {row['quarantine_ms'] / 1000:.0f} s")
+    return "  ".join(words) + "\n"

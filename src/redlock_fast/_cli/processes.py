@@ -1,0 +1,101 @@
+"""What `run` asks of Linux: to know all processes that descend from this one, and to end them."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import resource
+import signal
+from collections import defaultdict
+from collections.abc import Collection
+from contextlib import suppress
+
+from redlock_fast._cli.statuses import SIGNALLED
+
+# <linux/prctl.h>
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+
+# (ctypes, as it is one call without any structure. An extension module would be more to build.)
+_prctl = ctypes.CDLL(None).prctl
+
+
+def adopt_orphans() -> None:
+    """Let descendants whose parents end become children of this process, and not of init.
+
+    Raises:
+        RuntimeError: this process could not find them.
+    """
+    try:
+        found = os.readlink("/proc/self")
+    except OSError as error:
+        found = str(error)
+    if found != str(os.getpid()):
+        raise RuntimeError(
+            "/proc does not show this process: mount it, as `unshare --mount-proc` does"
+        )
+    _prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
+
+
+def hear_of_parent(number: int) -> None:
+    """Get this signal when the parent ends; to be exact, when the thread ends that has forked."""
+    _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
+
+
+def descendants(others: Collection[int] = ()) -> list[int]:
+    """The processes that descend from this one. Empty: there is none.
+
+    Some may be missing if their parents end meanwhile, but never all: an orphan is our own child.
+    Those of other users are missing where /proc hides them.
+
+    Args:
+        others: children that do not count, nor does what descends from them.
+    """
+    children = defaultdict(list)
+    for name in os.listdir("/proc"):
+        if name.isdigit():
+            # It has ended, or it is another user's, and /proc was mounted with `hidepid`.
+            with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+                with open(f"/proc/{name}/stat", "rb") as file:
+                    fields = file.read().rpartition(b")")[2].split()
+                children[int(fields[1])].append(int(name))
+    found = [pid for pid in children[os.getpid()] if pid not in others]
+    for pid in found:  # which grows meanwhile
+        found += children[pid]
+    return found
+
+
+def tell(pids: list[int], *numbers: int) -> None:
+    """Send signals to each, as far as that is permitted."""
+    for pid in pids:
+        for number in numbers:
+            with suppress(OSError):
+                os.kill(pid, number)
+
+
+def reap(pid: int) -> int | None:
+    """Wait for all children that have ended.
+
+    Returns:
+        The exit status of this one, or the number of the signal that ended it, negated; None: it
+        runs, or was waited for before.
+    """
+    code = None
+    with suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if ended[0] == pid:
+                code = os.waitstatus_to_exitcode(ended[1])
+    return code
+
+
+def die_of(number: int) -> int:
+    """End by a signal: a shell ends its script, and systemd counts a success, only then.
+
+    Returns an exit status where that does nothing: in the first process of a container.
+    """
+    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
+    with suppress(OSError):  # of those that cannot be caught, or that C libraries use
+        signal.signal(number, signal.SIG_DFL)
+    os.kill(os.getpid(), number)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+    return SIGNALLED + number

@@ -1,0 +1,1 @@
+"""What users may name as a master, parsed and checked."""

@@ -1,9 +1,0 @@
-from typing import Self
-
-from redlock_fast._core.fleet import Fleet
-
-class Reactor:
-    fleet: Fleet
-    sends: int
-    turns: int
-    def __new__(cls, fleet: Fleet) -> Self: ...

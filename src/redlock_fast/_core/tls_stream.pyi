@@ -1,7 +1,0 @@
-from typing import Self
-
-from redlock_fast.tls import TlsOptions
-
-class TlsStream:
-    open: bool
-    def __new__(cls, options: TlsOptions, host: str | None = ...) -> Self: ...

@@ -1,0 +1,1 @@
+"""Run plans, in threads or in tasks, and do the background work of a client."""

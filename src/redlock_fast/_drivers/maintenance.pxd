@@ -1,0 +1,23 @@
+# See maintenance.pyx for the contract.
+
+from libc.stdint cimport int64_t
+
+from redlock_fast._platform.system cimport sem_t
+
+cdef class MaintenanceThread:
+    cdef object __weakref__
+    cdef object driver          # weak: a client that the program dropped ends its thread
+    cdef sem_t bell             # posted when the thread is to wake
+    cdef readonly bint running
+    cdef bint ending            # it is to end,
+    cdef bint halting           # ... and no other one to start
+    cdef int64_t wake_ns        # when it wakes by itself; 0: it is awake
+    cdef int tid
+
+    cpdef start(self)
+    cpdef wake(self, int64_t due_ns)
+    cpdef halt(self)
+    cpdef end(self)
+    cdef gone(self)
+    cdef int _sleep(self, int64_t pause_ns) except -1
+    cdef _ring(self)

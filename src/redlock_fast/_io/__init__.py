@@ -1,0 +1,1 @@
+"""Sockets, and the ways to wait for them."""

@@ -1,0 +1,59 @@
+# See native_renewer.pyx for the contract.
+
+from libc.stdint cimport int64_t, uint32_t
+
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.lease cimport Lease
+from redlock_fast._io.reactor cimport Reactor
+from redlock_fast._platform.system cimport pthread_t, sem_t
+
+cdef struct Entry:
+    int64_t at                  # when to look at it: no later than it is due
+    Lease* lease
+
+cdef class Cover:
+    cdef NativeRenewer native_renewer
+    cdef bytes key
+    cdef bytes token
+    cdef Lease* lease
+    cdef bint listed            # by the standby
+    cdef uint32_t counted       # bits of the masters whose answers count after the deadline
+
+    cpdef Cover anew(self, int64_t ttl_ms, int64_t drift_ns)
+    cpdef int put_off(self, int64_t due_ns, uint32_t asked, uint32_t counted) except -1
+    cpdef int64_t until_ns(self) noexcept
+
+cdef class NativeRenewer:
+    cdef object __weakref__
+    cdef Reactor reactor
+    cdef Fleet fleet
+    cdef pthread_t thread
+    cdef int tid
+    cdef bint started           # `thread` is to be joined
+    cdef bint ending            # it is to end,
+    cdef bint halted            # ... and no other one to start
+    cdef int covers             # locks that are there
+    cdef sem_t bell             # posted when it is to wake earlier than it meant to
+    # with the client's lock
+    cdef public bint running    # the thread will look again
+    cdef int64_t wake_ns        # when
+    cdef Entry* heap
+    cdef Py_ssize_t count
+    cdef Py_ssize_t room
+    cdef Py_ssize_t most        # entries, before void ones are looked for
+
+    cpdef Cover cover(
+        self, bytes key, bytes token, int64_t ttl_ms, int64_t drift_ns, int64_t end_ns
+    )
+    cpdef start(self)
+    cpdef end(self)
+    cpdef halt(self)
+    cdef bint _add(self, Lease* lease) except *
+    # with the client's lock
+    cdef bint _push(self, Lease* lease, int64_t at) noexcept nogil
+    cdef Lease* _pop(self) noexcept nogil
+    cdef void _sift(self) noexcept nogil
+    cdef void _look(self, int64_t now) noexcept nogil
+    cdef void _renew(self, Lease* lease, int64_t now) noexcept nogil
+    # the thread
+    cdef void work(self) noexcept nogil

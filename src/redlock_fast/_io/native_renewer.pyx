@@ -1,0 +1,331 @@
+"""Renews locks while Python cannot: a native thread for each client that has locks to renew.
+
+As a rule plans renew a lock, when a third of its ttl is over. Python may be late for that: a C call
+keeps the GIL, or a coroutine the event loop. When half of the lock's validity is over, this thread
+renews it, and again after each third of the ttl, for as long as Python stays away. It needs neither
+GIL nor event loop, only the client's lock for a moment. It judges nothing: answers are read and
+judged when Python is back (rule 7 of docs/design.md).
+
+Encryption needs the GIL, so clients that use TLS have no standby.
+"""
+
+import sys
+
+cimport cython
+from libc.stdint cimport int64_t, uint32_t
+from libc.stdlib cimport free, realloc
+
+from redlock_fast._platform.background cimport has_ended, may_start
+from redlock_fast._protocol.lease cimport drop_lease, end_lease, new_lease
+from redlock_fast._protocol.master cimport Master
+from redlock_fast._io.reactor cimport Reactor
+from redlock_fast._platform.system cimport (
+    clock_ns, join_thread, may_sleep, park, process_now, sem_destroy, sem_init, sem_post,
+    start_thread, stay_awake, this_tid,
+)
+
+# The thread sleeps at least so long: many locks are due one shortly after the other.
+cdef int64_t REST_NS = 5_000_000
+# It looks after so many locks in a row: others want the client's lock.
+cdef enum:
+    MOST = 1000
+# It looks so often whether there is a lock left, and ends if not.
+cdef int64_t LINGER_NS = 1_000_000_000
+# It waits no longer for the client's lock before it looks whether it is to end.
+cdef int64_t LOCK_NS = 10_000_000
+
+
+# (The garbage collector looks at neither class: nothing that they refer to refers to them, and it
+# would clear what the thread uses.)
+@cython.no_gc
+@cython.final
+cdef class Cover:
+    """What stands by for one lock, for as long as this object is there."""
+
+    def __dealloc__(self):
+        if self.listed:
+            self.native_renewer.covers -= 1
+            end_lease(self.lease)       # and from now on it is the standby's alone
+        elif self.lease != NULL:
+            drop_lease(self.lease)
+
+    @property
+    def ttl_ms(self):
+        """What the standby sets the key's expiry to."""
+        return self.lease.ttl_ms
+
+    cpdef Cover anew(self, int64_t ttl_ms, int64_t drift_ns):
+        """The same for another ttl; None: the standby has ended."""
+        return self.native_renewer.cover(self.key, self.token, ttl_ms, drift_ns, self.lease.end_ns)
+
+    cpdef int put_off(self, int64_t due_ns, uint32_t asked, uint32_t counted) except -1:
+        """Renew the lock then, not before.
+
+        Args:
+            asked: masters that may hold the key, as bits.
+            counted: those among them whose answers count after the deadline.
+        """
+        self.counted = counted
+        self.lease.asked = asked
+        self.lease.due_ns = due_ns
+        if not self.listed:
+            self.listed = self.native_renewer._add(self.lease)
+            self.native_renewer.covers += self.listed
+        return 0
+
+    cpdef int64_t until_ns(self) noexcept:
+        """Until when a quorum has confirmed the lock, by the answers that count; 0: it has not."""
+        cdef int64_t at, best = 0
+        cdef int n = self.native_renewer.fleet.n
+        cdef int i, j, have
+        for i in range(n):
+            at = self.lease.until_ns[i]
+            have = 0
+            for j in range(n):
+                have += self.counted >> j & 1 and self.lease.until_ns[j] >= at
+            if have > n // 2 and at > best:
+                best = at
+        return best
+
+    @property
+    def in_flight(self):
+        """Has no quorum answered the last renewal?"""
+        cdef int i, have = 0
+        for i in range(self.native_renewer.fleet.n):
+            have += self.lease.until_ns[i] == self.lease.last_ns
+        return self.lease.refs > 1 and have <= self.native_renewer.fleet.n // 2
+
+
+@cython.linetrace(False)
+cdef void* _work(void* standby) noexcept nogil:
+    (<NativeRenewer> standby).work()
+    return NULL
+
+
+@cython.no_gc
+@cython.final
+cdef class NativeRenewer:
+    """The native thread of one client, and the locks that it looks after.
+
+    Args:
+        reactor: the client's.
+    """
+
+    def __cinit__(self, Reactor reactor not None):
+        self.reactor = reactor
+        self.fleet = reactor.fleet
+        sem_init(&self.bell, 0, 0)
+
+    def __del__(self):
+        self.halt()
+
+    def __dealloc__(self):
+        cdef Py_ssize_t i
+        for i in range(self.count):
+            drop_lease(self.heap[i].lease)
+        free(self.heap)
+        sem_destroy(&self.bell)
+
+    cpdef Cover cover(
+        self, bytes key, bytes token, int64_t ttl_ms, int64_t drift_ns, int64_t end_ns
+    ):
+        """Stand by for a lock, from the first `Cover.put_off` on. None: not for this client.
+
+        Args:
+            drift_ns: what is taken off its ttl for errors of the clocks.
+            end_ns: it is not held for longer than this.
+        """
+        cdef Cover cover
+        if self.halted or self.fleet.encrypted:
+            return None
+        cover = Cover.__new__(Cover)
+        cover.native_renewer = self
+        cover.key = key
+        cover.token = token
+        cover.lease = new_lease(self.fleet.n, key, token, ttl_ms)
+        cover.lease.drift_ns = drift_ns
+        cover.lease.end_ns = end_ns
+        return cover
+
+    cdef bint _add(self, Lease* lease) except *:
+        """Look after a lease from now on. False: it cannot be taken over."""
+        cdef bint added = False
+        if not self.reactor.lock.is_mine() and self.reactor.lock.take(LOCK_NS):
+            if self.count >= self.most:
+                self._sift()
+            added = self._push(lease, lease.due_ns)
+            if self.running and lease.due_ns < self.wake_ns:
+                sem_post(&self.bell)
+            self.reactor.lock.give()
+        if added and not self.running:
+            self.start()
+        return added
+
+    # -- the thread and Python ---------------------------------------------------------------------
+
+    cpdef start(self):
+        """See that the thread is there, if there is anything to look after."""
+        if self.running or self.halted or self.count == 0 or sys.is_finalizing():
+            return
+        if not may_start(self) or self.running:
+            return
+        self._join()
+        self.running = self.started = True
+        if start_thread(&self.thread, _work, <void*> self) != 0:
+            self.running = self.started = False     # the plans renew all the same
+            has_ended(self)
+
+    def _join(self):
+        if self.started:
+            join_thread(self.thread, self.tid)
+            self.started = False
+
+    cpdef end(self):
+        """End the thread for now. It never wants the GIL, so this takes a moment only."""
+        if self.started:
+            self.ending = True
+            sem_post(&self.bell)
+            self._join()
+            self.ending = self.running = False
+            has_ended(self)
+
+    cpdef halt(self):
+        """End the thread for good."""
+        process_now()
+        self.halted = True
+        self.end()
+
+    def forget(self):
+        """In a forked child: there is no thread, and the locks are the parent's."""
+        self.started = self.running = False
+        self.halted = True
+        self.count = 0
+
+    def at_exit(self):
+        """The interpreter ends."""
+        self.halt()
+
+    def look(self, int64_t now):
+        """Renew what is due, and return when to look again; 0: nothing is left.
+
+        For tests, which are the thread. They set `running` before.
+        """
+        self._look(now)
+        return self.heap[0].at if self.count else 0
+
+    # -- the locks, with the client's lock ---------------------------------------------------------
+
+    @cython.linetrace(False)
+    cdef bint _push(self, Lease* lease, int64_t at) noexcept nogil:
+        """Put a lease into the heap. False: there is no memory."""
+        cdef Entry* heap
+        cdef Py_ssize_t i = self.count, parent
+        if i == self.room:
+            heap = <Entry*> realloc(self.heap, (2 * i + 64) * sizeof(Entry))
+            if heap == NULL:
+                return False
+            self.heap = heap
+            self.room = 2 * i + 64
+        self.count += 1
+        while i > 0:
+            parent = (i - 1) // 2
+            if self.heap[parent].at <= at:
+                break
+            self.heap[i] = self.heap[parent]
+            i = parent
+        self.heap[i] = Entry(at, lease)
+        return True
+
+    @cython.linetrace(False)
+    cdef Lease* _pop(self) noexcept nogil:
+        """Take out the first one."""
+        cdef Lease* lease = self.heap[0].lease
+        cdef Entry last
+        cdef Py_ssize_t i = 0, child = 1
+        self.count -= 1
+        last = self.heap[self.count]
+        while child < self.count:
+            if child + 1 < self.count and self.heap[child + 1].at < self.heap[child].at:
+                child += 1
+            if last.at <= self.heap[child].at:
+                break
+            self.heap[i] = self.heap[child]
+            i = child
+            child = 2 * i + 1
+        self.heap[i] = last
+        return lease
+
+    @cython.linetrace(False)
+    cdef void _sift(self) noexcept nogil:
+        """Drop the locks that have ended. Most do long before they are due here."""
+        cdef Py_ssize_t i, count = self.count
+        cdef Entry entry
+        self.count = 0
+        for i in range(count):
+            entry = self.heap[i]
+            if entry.lease.over:
+                drop_lease(entry.lease)
+            else:
+                self._push(entry.lease, entry.at)
+        self.most = 2 * self.count + 64
+
+    # -- the thread, without the GIL ---------------------------------------------------------------
+
+    @cython.linetrace(False)
+    cdef void work(self) noexcept nogil:
+        """What the thread does, until there is no lock to look after."""
+        cdef int64_t now, wake
+        cdef bint last
+        self.tid = this_tid()
+        while not self.ending:
+            stay_awake()        # or C code may fork half way
+            if not self.reactor.lock.take_natively(LOCK_NS):
+                may_sleep()
+                continue
+            now = clock_ns()
+            self._look(now)
+            if self.covers == 0:
+                self._sift()
+            last = self.count == 0
+            self.running = not last
+            wake = now + LINGER_NS
+            if not last:
+                wake = min(wake, max(self.heap[0].at, now + REST_NS))
+            self.wake_ns = wake
+            self.reactor.hand_over(self.reactor.due_ns)
+            self.reactor.lock.give()
+            if self.reactor.push_all():
+                wake = now + REST_NS
+            may_sleep()
+            if last:
+                return
+            park(&self.bell, wake)
+
+    @cython.linetrace(False)
+    cdef void _look(self, int64_t now) noexcept nogil:
+        """Renew what is due, and drop what has ended."""
+        cdef Lease* lease
+        cdef int _
+        for _ in range(MOST):
+            if self.count == 0 or self.heap[0].at > now:
+                break
+            lease = self._pop()
+            if lease.over:
+                drop_lease(lease)
+                continue
+            if lease.due_ns <= now:
+                self._renew(lease, now)
+            self._push(lease, lease.due_ns)
+
+    @cython.linetrace(False)
+    cdef void _renew(self, Lease* lease, int64_t now) noexcept nogil:
+        """Have every master that may hold the key extend it."""
+        cdef int64_t ttl_ms = min(lease.ttl_ms, (lease.end_ns - now) // 1_000_000)
+        cdef int i
+        lease.due_ns = now + lease.ttl_ms * 1_000_000 // 3
+        if ttl_ms < 1:
+            return
+        lease.last_ns = now + ttl_ms * 1_000_000 - lease.drift_ns
+        for i in range(self.fleet.n):
+            if lease.asked >> i & 1 and (<Master> self.fleet.at[i]).connection is not None:
+                (<Master> self.fleet.at[i]).connection.renew(lease, ttl_ms, now)

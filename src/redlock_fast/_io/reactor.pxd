@@ -1,0 +1,96 @@
+# The sockets of one client. See reactor.pyx for the contract.
+
+from libc.stdint cimport int64_t, uint32_t, uint64_t
+
+from redlock_fast._protocol.connection cimport Connection
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.round cimport MAX_MASTERS
+from redlock_fast._platform.system cimport ClientLock, Poller, Ready, pthread_mutex_t
+from redlock_fast._protocol.wire cimport Buf
+
+cdef extern from "<pthread.h>" nogil:
+    int pthread_mutex_lock(pthread_mutex_t*)
+    int pthread_mutex_unlock(pthread_mutex_t*)
+
+cdef enum:
+    MAX_SOCKETS = 2 * MAX_MASTERS
+    MAX_EVENTS = MAX_SOCKETS + 2
+    END_OF_FILE = -1            # in Socket.err
+
+# One connection. Guarded by the reactor's mutex, but for `sending` and `sent`, which belong to the
+# thread in `flush`, and `parsing`, which belongs to the thread in `turn`.
+cdef struct Socket:
+    int fd
+    uint64_t serial     # its name for the poller
+    void* connection    # borrowed from `Reactor.connections`
+    int master          # its index
+    bint opening        # the connect is under way
+    bint serving        # lines are counted; before, a turn has to look at all that comes in
+    bint encrypted      # TLS
+    bint blocked        # it took no more; the poller tells when it does
+    bint event          # a turn has to look
+    int err             # errno of a failed call, or END_OF_FILE
+    int users           # flushes under way that have it; the last one frees a closed one
+    bint closed         # ... which is no longer the reactor's
+    Buf queued          # bytes to send, behind `sending`
+    Buf sending         # bytes being sent,
+    size_t sent         # from here on
+    Buf received        # bytes read and not taken yet
+    Buf parsing
+    size_t tail         # bytes read since the last line feed
+    int64_t heard_ns    # when something was read last
+
+cdef class Reactor:
+    cdef readonly Fleet fleet
+    cdef ClientLock lock
+    cdef pthread_mutex_t mutex
+    cdef Socket* sockets[MAX_SOCKETS]
+    cdef list connections       # of each socket
+    cdef int top                # sockets are below it
+    cdef uint64_t serial        # of the last one
+    cdef char* chunk            # what one `recv` brings
+    cdef Poller poller
+    # with the mutex
+    cdef int64_t heard[MAX_MASTERS]     # replies that have come, in its connection's count, or more
+    cdef bint pending           # some socket has bytes to send
+    cdef bint unblocked         # ... which took no more before
+    cdef bint flushing          # a thread sends
+    cdef bint alert             # a turn is due: an event, or what `alert_all` tells
+    cdef bint unread            # the last sweep left something unread
+    cdef bint polling           # a thread waits for the poller,
+    cdef bint shut              # ... and closes it when it is back
+    cdef readonly int64_t sends     # system calls that sent something
+    # with the lock
+    cdef int64_t due_ns         # when a turn is due even if nothing comes in
+    cdef int64_t looked_ns      # when the last one was
+    cdef bint warm_up           # the next one opens connections, needed or not
+    cdef bint closing           # is to be disconnected for good
+    cdef readonly int64_t turns
+
+    # with the lock
+    cdef int open(self, bint timed) except -1
+    cdef bint wants_turn(self, int64_t now) noexcept
+    cdef int turn(self, bint sweep) except -1
+    cdef bint post(self) except -1
+    cdef bint hand_over(self, int64_t due) noexcept nogil
+    # without lock and mutex
+    cdef void push(self) noexcept nogil
+    cdef bint push_all(self) noexcept nogil
+    cdef void alert_all(self) noexcept nogil
+    # with the mutex
+    cdef void flush(self) noexcept nogil
+    cdef void take_in(self, Ready* ready, int count) noexcept nogil
+    # in a forked child
+    cdef void leave_behind(self) noexcept
+    # inside
+    cdef void _read(self) noexcept
+    cdef uint64_t _collect(self) noexcept
+    cdef object _parse(self, int64_t now)
+    cdef int _opened(self, Socket* s, Connection connection, int64_t now) except -1
+    cdef int _open_and_close(self, int64_t now, bint wanted) except -1
+    cdef int _dial(self, Connection connection, int64_t now) except -1
+    cdef int _add(self, Connection connection, int fd) except -1
+    cdef object _encrypt(self)
+    cdef void _close(self, int i, bint abort) noexcept
+    cdef void _disconnect(self) noexcept
+    cdef void _keep(self, Socket* s, ssize_t got, int64_t now) noexcept nogil

@@ -1,0 +1,573 @@
+# cython: linetrace=False
+"""The sockets of one client, behind one descriptor: reading, sending, opening and closing.
+
+`turn` does all that there is to do: it deals with what has arrived, tells the fleet the time, and
+has as many connections as the fleet wants. `post` hands over what rounds have queued, and `push`
+sends it. When `poller.fd` is readable it is time for a turn. To wait for that is to wait for all
+masters: a thread does so in `Poller.wait`, an event loop with its own selector.
+
+Two locks. `lock`, one for each client, guards the fleet and all that belongs to it; turns and
+`post` run under it. `mutex` guards the bytes between sockets and fleet: sending and reading
+(`flush`, `take_in`) need neither `lock` nor the GIL. They know no command and no reply: they count
+line feeds, as a hint when a turn is worth while; under TLS any bytes are such a hint.
+
+Laws: with `lock` held, nothing waits for a master, and no code of the user's is called (but signal
+handlers may run inside `ssl`). The mutex is never held while taking the GIL or `lock`, nor across a
+call that blocks; with it held, nothing of Python is allocated or freed. Sockets are opened and
+closed by turns alone. (Lines are not traced here: a trace function needs the GIL.)
+"""
+
+import os
+
+from libc.errno cimport EAGAIN, EINTR, errno
+from libc.stdint cimport int64_t, uint64_t
+from libc.stdlib cimport calloc, free, malloc
+from libc.string cimport memchr, memset
+from posix.unistd cimport close
+
+from redlock_fast._protocol.connection cimport ENDED, READY, Connection, wire_out
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.master cimport Master
+from redlock_fast._platform.system cimport (
+    ClientLock, Poller, Ready, clock_ns, connect_error, is_readable, is_writable, local_address,
+    name_of, open_socket, receive_now, reset_on_close, sched_yield, send_now,
+)
+from redlock_fast._protocol.wire cimport Buf, buf_free, buf_put
+
+cdef extern from "<pthread.h>" nogil:
+    int pthread_mutex_init(pthread_mutex_t*, void*)
+    int pthread_mutex_destroy(pthread_mutex_t*)
+
+cdef enum:
+    CHUNK = 64 * 1024           # bytes that one recv may bring
+    MAX_RECEIVED = 1024 * 1024  # bytes read and not parsed; past it the rest stays in the socket
+    MAX_TAIL = 64 * 1024        # bytes without a line feed that the connection has to see
+    MAX_READS = 16              # sweeps in a row
+cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
+# A connection that was idle so long is looked at before anything is sent (docs/design.md, rule 11).
+cdef int64_t IDLE_NS = 5_000_000
+
+
+cdef void _free_socket(Socket* s) noexcept nogil:
+    close(s.fd)
+    buf_free(&s.queued)
+    buf_free(&s.sending)
+    buf_free(&s.received)
+    buf_free(&s.parsing)
+    free(s)
+
+
+cdef class Reactor:
+    """The sockets of one client.
+
+    Args:
+        fleet: its masters, driven by this alone.
+    """
+
+    def __cinit__(self, Fleet fleet not None):
+        self.fleet = fleet
+        self.lock = ClientLock(fleet.encrypted)
+        self.connections = [None] * MAX_SOCKETS
+        self.poller = Poller()
+        self.due_ns = NEVER
+        self.chunk = <char*> malloc(CHUNK)
+        if self.chunk == NULL:
+            raise MemoryError("no memory for a client")
+        pthread_mutex_init(&self.mutex, NULL)
+
+    def __dealloc__(self):
+        cdef int i
+        if self.chunk == NULL:
+            return      # it was never made
+        for i in range(self.top):
+            if self.sockets[i] != NULL:
+                _free_socket(self.sockets[i])
+        free(self.chunk)
+        pthread_mutex_destroy(&self.mutex)
+
+    cdef int open(self, bint timed) except -1:
+        """Open the poller, unless it is; `timed`: for an event loop."""
+        if self.poller.fd < 0:
+            self.shut = False
+            self.poller.open(timed)
+        return 0
+
+    # -- a turn ----------------------------------------------------------------------------------
+
+    cdef int turn(self, bint sweep) except -1:
+        """Do all that there is to do.
+
+        Args:
+            sweep: read what has arrived; else that is done only if something is due, as no master
+                may be judged before.
+
+        Raises:
+            BaseException: what a signal handler raised inside `ssl`.
+        """
+        cdef int64_t now = clock_ns()
+        cdef object raised
+        # Asked before the replies are read: under load each round would end in the turn that is to
+        # connect, and a master that was down would stay so. An idle client leaves a connection
+        # closed that the server has closed.
+        cdef bint wanted = self.warm_up or self.fleet.wants()
+        self.turns += 1
+        self.looked_ns = now
+        if sweep or now >= self.due_ns:
+            self._read()
+        if now >= self.due_ns:
+            self.fleet.dirty = True     # something else is due next
+        raised = self._parse(now)
+        if self.fleet.tick(now):
+            self._open_and_close(now, wanted or self.fleet.wants())
+        self.warm_up = False
+        if raised is not None:
+            raise raised
+        return 0
+
+    cdef bint wants_turn(self, int64_t now) noexcept:
+        """Before a round: were the connections idle, or is something due?"""
+        return now - self.looked_ns >= IDLE_NS or now >= self.due_ns
+
+    cdef void _read(self) noexcept:
+        """Read all that has arrived."""
+        cdef Ready ready[MAX_EVENTS]
+        cdef int count, _
+        pthread_mutex_lock(&self.mutex)
+        for _ in range(MAX_READS):
+            self.unread = False
+            count = self.poller.wait(ready, MAX_EVENTS, 0)
+            if count > 0:
+                self.take_in(ready, count)
+            if not self.unread:
+                break
+        pthread_mutex_unlock(&self.mutex)
+
+    cdef uint64_t _collect(self) noexcept:
+        """Take what was read: bits of the sockets with bytes to parse, or an event."""
+        cdef Socket* s
+        cdef uint64_t bits = 0
+        cdef int i
+        pthread_mutex_lock(&self.mutex)
+        self.alert = False
+        for i in range(self.top):
+            s = self.sockets[i]
+            if s == NULL:
+                continue
+            (<Connection> self.connections[i]).unsent = s.queued.n + s.sending.n - s.sent
+            (<Connection> self.connections[i]).blocked = s.blocked
+            if s.event or s.received.n:
+                bits |= <uint64_t> 1 << i
+                s.parsing, s.received = s.received, s.parsing
+                s.event = False
+                if s.encrypted and s.serving:
+                    self.heard[s.master] = 0
+        pthread_mutex_unlock(&self.mutex)
+        return bits
+
+    cdef object _parse(self, int64_t now):
+        """Tell the fleet what has come: opened connections, bytes, ends.
+
+        Returns what a signal handler raised meanwhile, or None.
+        """
+        cdef uint64_t bits = self._collect()
+        cdef object raised = None
+        cdef Socket* s
+        cdef int i
+        if not bits:
+            return None
+        for i in range(self.top):
+            s = self.sockets[i]
+            if s == NULL or not bits >> i & 1:
+                continue        # (NULL: a signal handler has forked, and this is the child)
+            # (Whatever a signal handler raises, `book` has to follow, for the other connections.)
+            try:
+                if s.opening:
+                    self._opened(s, self.connections[i], now)
+                elif s.parsing.n:
+                    self.fleet.feed(self.connections[i], s.parsing.p, s.parsing.n, s.heard_ns)
+            except BaseException as exc:
+                raised = exc
+                (<Connection> self.connections[i]).end("closed", "interrupted")
+            s.parsing.n = 0
+        self.fleet.book()
+        for i in range(self.top):
+            s = self.sockets[i]
+            if s != NULL and s.err and (<Connection> self.connections[i]).state != ENDED:
+                text = "connection closed by the server"
+                if s.err != END_OF_FILE:
+                    text = os.strerror(s.err)
+                self.fleet.broke(self.connections[i], "closed", text, now)
+        return raised
+
+    cdef int _opened(self, Socket* s, Connection connection, int64_t now) except -1:
+        """The connect has come to an end."""
+        cdef int err = connect_error(s.fd)
+        if err:
+            return self.fleet.broke(connection, "refused", os.strerror(err), now)
+        connection.connected(now)
+        pthread_mutex_lock(&self.mutex)
+        s.opening = False
+        self.poller.change(s.fd, s.serial, False)
+        pthread_mutex_unlock(&self.mutex)
+        return 0
+
+    # -- connections -----------------------------------------------------------------------------
+
+    cdef int _open_and_close(self, int64_t now, bint wanted) except -1:
+        """Close the connections that are of no use any more, and open those that are due.
+
+        Args:
+            wanted: begin attempts to connect, too.
+        """
+        cdef Socket* s
+        cdef Connection connection
+        cdef int i
+        # First: late lines of a connection that has ended must not count for the next one.
+        for i in range(self.top):
+            if self.sockets[i] != NULL and (<Connection> self.connections[i]).state == ENDED:
+                self._close(i, True)
+        for i in range(self.top):
+            s = self.sockets[i]
+            connection = self.connections[i]
+            if (
+                s != NULL and not s.serving and connection.state == READY
+                and connection is (<Master> self.fleet.at[connection.index]).connection
+            ):
+                pthread_mutex_lock(&self.mutex)
+                s.serving = True
+                self.heard[s.master] = connection.answered
+                if s.received.n:
+                    self.alert = s.event = True     # its lines were not counted
+                pthread_mutex_unlock(&self.mutex)
+        if self.poller.fd < 0 or self.closing:
+            return 0        # (No descriptor: a signal handler has forked, and this is the child.)
+        for i in range(2 * self.fleet.n):
+            connection = self.fleet.to_open(i // 2, i % 2, wanted, now)
+            while connection is not None:
+                self._dial(connection, now)
+                # what was looked up, or the next address
+                connection = self.fleet.to_open(i // 2, i % 2, wanted, now)
+        return 0
+
+    cdef int _dial(self, Connection connection, int64_t now) except -1:
+        cdef tuple address = self.fleet.address_for(connection, now)
+        cdef int fd
+        if address is None:
+            return 0
+        try:
+            fd = open_socket(address)
+            connection.local = local_address(fd)
+            self._add(connection, fd)
+        except (OSError, MemoryError) as exc:
+            cause = getattr(exc, "strerror", None) or str(exc)
+            self.fleet.broke(connection, "refused", cause, now)
+        return 0
+
+    cdef int _add(self, Connection connection, int fd) except -1:
+        """Take over a descriptor whose connect is under way."""
+        cdef Socket* s = <Socket*> calloc(1, sizeof(Socket))
+        cdef int i = 0
+        if s == NULL:
+            close(fd)
+            raise MemoryError("no memory for a connection")
+        while self.sockets[i] != NULL:
+            i += 1
+        s.fd = fd
+        s.connection = <void*> connection
+        s.master = connection.index
+        s.encrypted = connection.options.tls is not None
+        s.opening = True
+        self.connections[i] = connection
+        pthread_mutex_lock(&self.mutex)
+        self.serial += 1
+        s.serial = self.serial * MAX_SOCKETS + i
+        self.sockets[i] = s
+        self.top = max(self.top, i + 1)
+        self.poller.add(s.fd, s.serial)
+        pthread_mutex_unlock(&self.mutex)
+        return 0
+
+    cdef void _close(self, int i, bint abort) noexcept:
+        """Close a connection, as soon as no flush has it any more.
+
+        `abort`: discard what is in flight (RST), so that a late SET has less of a chance.
+        """
+        cdef Socket* s = self.sockets[i]
+        self.connections[i] = None
+        self.fleet.changed = True
+        pthread_mutex_lock(&self.mutex)
+        self.sockets[i] = NULL
+        self.poller.remove(s.fd)
+        if abort:
+            reset_on_close(s.fd)
+        s.closed = True
+        if s.users == 0:
+            _free_socket(s)
+        pthread_mutex_unlock(&self.mutex)
+
+    cdef void _disconnect(self) noexcept:
+        """Close all connections for good, and in good order: what was sent is delivered."""
+        cdef int i
+        for i in range(self.top):
+            if self.sockets[i] != NULL:
+                self._close(i, False)
+        pthread_mutex_lock(&self.mutex)
+        self.shut = True
+        if self.polling:
+            self.poller.wake()
+        else:
+            self.poller.close()
+        pthread_mutex_unlock(&self.mutex)
+
+    cdef void leave_behind(self) noexcept:
+        """In a forked child, which has a new reactor: all of this is the parent's. Close the
+        descriptors; never shut them down, and never change the parent's epoll.
+
+        Another thread of the parent may have been in the middle of anything that the mutex guards,
+        so nothing of that is freed: a few buffers are lost per fork.
+        """
+        cdef int i
+        memset(&self.mutex, 0, sizeof(self.mutex))
+        pthread_mutex_init(&self.mutex, NULL)
+        for i in range(self.top):
+            if self.sockets[i] != NULL:
+                close(self.sockets[i].fd)
+                self.sockets[i] = NULL
+        self.top = 0
+        self.poller.close()
+
+    # -- sending ---------------------------------------------------------------------------------
+
+    cdef bint post(self) except -1:
+        """Hand over what was queued under the lock, which is about to be released: the next flush
+        sends it. False: there was nothing. Raises as `turn` does.
+        """
+        cdef object raised = None
+        cdef int64_t now
+        cdef bint posted
+        if not self.fleet.dirty and not self.closing:
+            return False
+        now = clock_ns()
+        self.fleet.dirty = False        # before: others may note something while OpenSSL runs
+        self.fleet.now_ns = now
+        self.fleet.do_deferred()
+        if self.fleet.encrypted:
+            raised = self._encrypt()
+            now = clock_ns()
+        self.fleet.sent(now)
+        posted = self.hand_over(max(self.fleet.next_ns(), 1))      # 0 would turn a timer off
+        if self.closing:
+            self.push()
+            self._disconnect()
+        if raised is not None:
+            raise raised
+        return posted
+
+    cdef object _encrypt(self):
+        """Put what the connections have to say into records.
+
+        Returns what a signal handler raised meanwhile, or None.
+        """
+        cdef Connection connection
+        cdef object raised = None
+        cdef int i
+        for i in range(self.top):
+            connection = self.connections[i]
+            if connection is None or connection.stream is None:
+                continue
+            if not (connection.out.n or connection.stream.due):
+                continue
+            try:
+                connection.encrypt()
+            except BaseException as exc:
+                raised = exc
+            if connection.state == ENDED:
+                self.fleet.after_break(connection, self.fleet.now_ns)
+        return raised
+
+    cdef bint hand_over(self, int64_t due) noexcept nogil:
+        """Take the connections' bytes over, in their order. `due`: when the next turn is."""
+        cdef Socket* s
+        cdef Buf* out
+        cdef bint some = False
+        cdef int i
+        pthread_mutex_lock(&self.mutex)
+        for i in range(self.top):
+            s = self.sockets[i]
+            if s == NULL:
+                continue
+            out = wire_out(<Connection> s.connection)
+            if out.n:
+                if s.queued.n == 0:
+                    s.queued, out[0] = out[0], s.queued
+                elif buf_put(&s.queued, out.p, out.n) != 0:
+                    s.err = END_OF_FILE
+                    s.event = self.alert = True
+                out.n = 0
+                self.pending = some = True
+        if due < self.due_ns and self.polling:
+            self.poller.wake()
+        self.due_ns = due
+        pthread_mutex_unlock(&self.mutex)
+        return some
+
+    cdef void push(self) noexcept nogil:
+        """Send what is there to be sent, and wait for nothing."""
+        pthread_mutex_lock(&self.mutex)
+        self.flush()
+        pthread_mutex_unlock(&self.mutex)
+
+    cdef bint push_all(self) noexcept nogil:
+        """The same, also to sockets that took no more: Python may not hear when they do.
+
+        Returns whether some still do not.
+        """
+        cdef Socket* s
+        cdef int i
+        cdef bint blocked = False
+        pthread_mutex_lock(&self.mutex)
+        for i in range(self.top):
+            s = self.sockets[i]
+            if s != NULL and s.blocked:
+                s.blocked = False
+                self.poller.change(s.fd, s.serial, False)
+                self.pending = True
+        self.flush()
+        for i in range(self.top):
+            blocked = blocked or self.sockets[i] != NULL and self.sockets[i].blocked
+        pthread_mutex_unlock(&self.mutex)
+        return blocked
+
+    cdef void flush(self) noexcept nogil:
+        """Group commit: send for all threads, unless another one does already."""
+        cdef Socket* live[MAX_SOCKETS]
+        cdef int errs[MAX_SOCKETS]
+        cdef Socket* s
+        cdef ssize_t sent
+        cdef int i, count
+        if self.flushing:
+            return
+        self.flushing = True
+        self.unblocked = False
+        while self.pending:
+            if self.fleet.waited > 1:
+                # Others are about to queue: one system call can take theirs along.
+                pthread_mutex_unlock(&self.mutex)
+                sched_yield()
+                pthread_mutex_lock(&self.mutex)
+            self.pending = False
+            count = 0
+            for i in range(self.top):
+                s = self.sockets[i]
+                if s == NULL or s.blocked or s.err or s.opening:
+                    continue
+                if s.sent == s.sending.n:
+                    s.sending.n = 0
+                    s.sent = 0
+                    s.sending, s.queued = s.queued, s.sending
+                if s.sending.n:
+                    s.users += 1
+                    live[count] = s
+                    count += 1
+            pthread_mutex_unlock(&self.mutex)
+            for i in range(count):
+                s = live[i]
+                errs[i] = 0
+                while s.sent < s.sending.n:
+                    sent = send_now(s.fd, s.sending.p + s.sent, s.sending.n - s.sent)
+                    self.sends += 1
+                    if sent >= 0:
+                        s.sent += sent
+                    elif errno != EINTR:
+                        errs[i] = errno
+                        break
+            pthread_mutex_lock(&self.mutex)
+            for i in range(count):
+                s = live[i]
+                s.users -= 1
+                if s.closed:
+                    if s.users == 0:
+                        _free_socket(s)
+                elif errs[i] == EAGAIN:
+                    s.blocked = True
+                    self.poller.change(s.fd, s.serial, True)
+                elif errs[i]:
+                    s.err = errs[i]
+                    s.event = self.alert = True
+                    self.poller.wake()
+                elif s.queued.n:
+                    self.pending = True
+        self.flushing = False
+
+    # -- reading ---------------------------------------------------------------------------------
+
+    cdef void take_in(self, Ready* ready, int count) noexcept nogil:
+        """Read what the poller has told of; at most a chunk of each, it tells again of the rest."""
+        cdef Socket* s
+        cdef ssize_t got
+        cdef uint64_t serial
+        cdef int64_t now = clock_ns()
+        cdef int i
+        for i in range(count):
+            serial = name_of(&ready[i])
+            s = self.sockets[serial % MAX_SOCKETS]
+            if s == NULL or s.serial != serial:
+                continue        # closed meanwhile, or the poller was woken
+            if s.opening or s.received.n >= MAX_RECEIVED:
+                s.event = self.alert = True
+                continue
+            if s.blocked and is_writable(&ready[i]):
+                s.blocked = False
+                self.pending = self.unblocked = True
+                self.poller.change(s.fd, s.serial, False)
+            if not is_readable(&ready[i]):
+                continue
+            got = receive_now(s.fd, self.chunk, CHUNK)
+            if got > 0:
+                self._keep(s, got, now)
+                self.unread = self.unread or got == CHUNK
+            elif got == 0 or errno != EAGAIN and errno != EINTR:
+                s.err = errno if got else END_OF_FILE
+                s.event = self.alert = True
+                self.poller.remove(s.fd)
+
+    cdef void _keep(self, Socket* s, ssize_t got, int64_t now) noexcept nogil:
+        """Keep what was read, and count its lines."""
+        cdef const char* at = self.chunk
+        cdef const char* end = at + got
+        cdef const char* nl
+        cdef int64_t lines = 0
+        s.heard_ns = now
+        if buf_put(&s.received, at, got) != 0:
+            s.err = END_OF_FILE
+            s.event = self.alert = True
+            return
+        if self.poller.timed:
+            return      # an event loop has a turn whenever anything comes in
+        if not s.serving:
+            s.event = self.alert = True
+            return
+        if s.encrypted:
+            self.heard[s.master] = NEVER
+            return
+        while True:
+            nl = <const char*> memchr(at, c'\n', end - at)
+            if nl == NULL:
+                break
+            lines += 1
+            s.tail = 0
+            at = nl + 1
+        self.heard[s.master] += lines
+        if s.tail == 0 and at < end and at[0] != c'+' and at[0] != c':' and at[0] != c'-' \
+                and at[0] != c'$':
+            s.event = self.alert = True     # no line of ours starts so; it may never end
+        s.tail += end - at
+        if s.tail > MAX_TAIL:
+            s.event = self.alert = True
+
+    cdef void alert_all(self) noexcept nogil:
+        """There is something to look at that no socket tells of."""
+        pthread_mutex_lock(&self.mutex)
+        self.alert = True
+        self.poller.wake()
+        pthread_mutex_unlock(&self.mutex)

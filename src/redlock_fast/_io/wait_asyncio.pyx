@@ -1,0 +1,695 @@
+"""How tasks wait: runs rounds for any number of them under one event loop.
+
+A task awaits a `RoundFuture`, which is future-like, as `asyncio.isfuture` describes it. The event
+loop watches the reactor's one descriptor; what was queued in one turn of the loop leaves in one
+flush at its end.
+
+* The tasks whose rounds have ended go on together, in a callback of ours; what they ask next leaves
+  at its end.
+* A task may be cancelled wherever it waits: what it has sent stands, and its owner cleans up.
+* Rounds under way are bounded; later ones wait for their turn, before their time begins.
+
+All runs in the loop's thread, and takes the client's lock for others: a fork, which waits for it,
+and finalizers, which must not come in half way.
+
+A client whose loop was closed goes on with the next one, on the same connections. In a forked child
+it has a new driver, and this one must touch neither the loop nor its selector: so every callback
+first calls `process_now`.
+"""
+
+from asyncio import CancelledError, get_running_loop, sleep
+from collections import deque
+from contextvars import copy_context
+
+cimport cython
+from cpython.pythread cimport PyThread_get_thread_ident
+from libc.stdint cimport int64_t
+
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.round cimport ACQUIRE, Round
+from redlock_fast._io.reactor cimport Reactor
+from redlock_fast._io.native_renewer cimport NativeRenewer
+from redlock_fast._platform.system cimport clock_ns, process_now
+
+from redlock_fast.errors import ClosedError
+
+cdef extern from "Python.h":
+    int PyContext_Enter(object context) except -1
+    int PyContext_Exit(object context) except -1
+
+cdef enum:
+    MAX_INSIDE = 1024           # acquiring rounds under way; others may be twice as many
+    MAX_RESUMED = 256           # tasks that go on in a row
+cdef int64_t MS = 1_000_000
+# However many answers keep coming, closing takes no longer.
+cdef int64_t CLOSE_NS = 5_000 * MS
+# Another thread has the client's lock for as long as a fork takes.
+cdef int64_t LOCK_NS = 5_000 * MS
+
+
+@cython.freelist(1024)
+@cython.final
+cdef class RoundFuture:
+    """The answer to one round, for the one coroutine that awaits it; it begins when it is awaited.
+
+    It is the iterator that `await` drives, and the future that this yields to the task. A future of
+    asyncio's has the loop call the task in its next turn, and costs a quarter more.
+    """
+
+    def __await__(self):
+        return self if self.stage == FRESH else self._await_end()
+
+    def _await_end(self):
+        """What `await` drives for others, which were given the future."""
+        if not self.done():
+            self._asyncio_future_blocking = True
+            yield self
+        return self.result()
+
+    def __next__(self):
+        if self.stage == FRESH:
+            try:
+                self.loop._launch(self)
+            except BaseException:
+                self._leave()
+                raise
+            if self.stage != ENDED:
+                self._asyncio_future_blocking = True    # by the protocol, where a future is awaited
+                return self
+        if self.stage != ENDED:
+            self._leave()
+            raise RuntimeError("await wasn't used with future")
+        self.now_ns = clock_ns()
+        if self.loop.closed and not self.round.must_arrive:
+            self.failure = ClosedError("the client was closed while the call waited")
+        elif self.life != self.loop.life:
+            self.failure = RuntimeError("this process was forked in the middle of the call")
+        if self.failure is not None:
+            self._leave()
+            raise self.failure
+        self.stage = LEFT
+        raise StopIteration
+
+    def throw(self, kind, value=None, traceback=None):
+        """An exception comes in where it is awaited: the round is not waited for any more."""
+        self._leave()
+        if value is None:
+            value = kind() if isinstance(kind, type) else kind
+        raise value if traceback is None else value.with_traceback(traceback)
+
+    def close(self):
+        """The coroutine is thrown away."""
+        self._leave()
+
+    cdef int _leave(self) except -1:
+        cdef int stage = self.stage
+        self.stage = LEFT
+        self.wake = self.context = self.more = None
+        self.result = _no_result
+        # (A release is sent even if its round was never begun: the lock is not held any more.)
+        if stage != LEFT and self.alone and self.round.kind == ACQUIRE:
+            self.loop.given_up(self.round)
+        if stage == LEFT or stage == FRESH and not self.round.must_arrive:
+            return 0
+        self.loop._drop(self)
+        if self.alone:
+            if self.round.kind == ACQUIRE:
+                self.loop.fleet.clean_up(self.round)
+            self.loop.settle()
+        return 0
+
+    # -- what a task, or whatever else waits, asks of a future -------------------------------------
+
+    def add_done_callback(self, callback, *, context=None):
+        """Have `callback(self)` called when the round has ended."""
+        if context is None:
+            context = copy_context()
+        if self.done():
+            self.loop.call_soon(callback, self, context=context)
+        elif self.wake is None:
+            self.wake = callback
+            self.context = context
+        else:
+            if self.more is None:
+                self.more = []
+            self.more.append((callback, context))
+
+    def remove_done_callback(self, callback):
+        """Do not have it called. Returns how often it was to be."""
+        cdef list rows = [] if self.wake is None else [(self.wake, self.context)]
+        cdef list rest
+        rows += self.more or []
+        rest = [row for row in rows if row[0] != callback]
+        self.wake, self.context = rest[0] if rest else (None, None)
+        self.more = rest[1:] or None
+        return len(rows) - len(rest)
+
+    def done(self):
+        """Has the round ended, or was it cancelled?"""
+        return self.stage >= ENDED or self.failure is not None
+
+    def cancelled(self):
+        """Was it cancelled?"""
+        return isinstance(self.failure, CancelledError)
+
+    def cancel(self, msg=None):
+        """The task is to wait no longer. False: the round is over."""
+        if self.done():
+            return False
+        self._fail(CancelledError() if msg is None else CancelledError(msg))
+        return True
+
+    cdef int _fail(self, object failure) except -1:
+        """Let the task see that the round comes to nothing."""
+        self.failure = failure
+        self.result = self._raise
+        return self._go_on_soon()
+
+    def _raise(self):
+        raise self.failure
+
+    def exception(self):
+        """None, unless it was cancelled."""
+        return self.result()
+
+    cdef int _go_on(self) except -1:
+        """Have the task go on here and now. Not to be done while a task runs."""
+        cdef object wake = self.wake, context = self.context
+        if self.more is not None:
+            return self._go_on_soon()
+        if wake is not None:
+            self.wake = self.context = None
+            PyContext_Enter(context)
+            try:
+                wake(self)
+            finally:
+                PyContext_Exit(context)
+        return 0
+
+    cdef int _go_on_soon(self) except -1:
+        """Have all callbacks called in the next turn of the loop."""
+        cdef list rows = [(self.wake, self.context)] + (self.more or [])
+        self.wake = self.context = self.more = None
+        for wake, context in rows:
+            if wake is not None:
+                self.loop.call_soon(wake, self, context=context)
+        return 0
+
+
+cdef class Loop:
+    """Runs the rounds of one client.
+
+    Args:
+        fleet: the masters.
+    """
+
+    def __cinit__(self, Fleet fleet not None, *_):
+        self.fleet = fleet
+        self.reactor = Reactor(fleet)
+        self.native_renewer = NativeRenewer(self.reactor)
+        self._forget()
+
+    # -- the event loop ----------------------------------------------------------------------------
+
+    cpdef int enter(self) except -1:
+        """Bind to the running loop, or see that it is the one.
+
+        Raises:
+            ClosedError: the client is closed.
+            RuntimeError: it is in use by another loop, which is still open; or none runs.
+        """
+        cdef object loop
+        process_now()
+        if self.closed:
+            raise ClosedError("the client is closed")
+        # (Asking costs a system call before Python 3.12.)
+        if not self.resuming or self.resumer != PyThread_get_thread_ident():
+            loop = get_running_loop()
+            if loop is not self.loop:
+                self._bind(loop)
+        return 0
+
+    cdef int _bind(self, object loop) except -1:
+        cdef RoundFuture what
+        cdef list left = self.futures
+        if self.loop is not None:
+            if not self.loop.is_closed():
+                raise RuntimeError(
+                    "the client is in use by another event loop; make one client for each loop"
+                )
+            self._forget()
+            for what in left:       # whose tasks may be thrown away much later
+                what.round.waiter = NULL
+                self.fleet.abandon(what.round)
+                if what.round.kind == ACQUIRE:
+                    self.fleet.clean_up(what.round)
+        self.call_soon = loop.call_soon
+        self.flush_callback = self._on_flush
+        self.resume_callback = self._on_resume
+        self.loop_getter = self._get_loop
+        self.loop = loop
+        return self.bound()
+
+    cdef int bound(self) except -1:
+        """For subclasses: this is a new loop."""
+        return 0
+
+    cdef int on_events(self) except -1:
+        """For subclasses: the fleet has events for the log."""
+        return 0
+
+    cpdef int given_up(self, Round round) except -1:
+        """For subclasses: this try has no caller any more."""
+        return 0
+
+    cdef int _watch(self) except -1:
+        """Have the loop watch the reactor, unless it does."""
+        if not self.watched:
+            self.reactor.open(True)
+            self.loop.add_reader(self.reactor.poller.fd, self._on_readable)
+            self.watched = True
+        return 0
+
+    cdef int _forget(self) except -1:
+        """No task waits, no event loop calls: as new."""
+        self.life += 1
+        self.loop = self.call_soon = None
+        self.flush_callback = self.resume_callback = self.loop_getter = None  # which refer to this
+        self.watched = self.scheduled = self.resuming = self.resume_scheduled = False
+        self.futures = []
+        self.tries = deque()
+        self.others = deque()
+        self.sleepers = set()
+        self.listeners = set()
+        return 0
+
+    def leave_behind(self):
+        """In a forked child, which has a new driver: close what it has inherited."""
+        self._forget()
+        self.native_renewer.forget()
+        self.reactor.leave_behind()
+
+    # -- the client's lock -------------------------------------------------------------------------
+
+    cdef int _lock(self) except -1:
+        if not self.reactor.lock.take(LOCK_NS):
+            raise RuntimeError("another thread keeps the client: does it fork?")
+        return 0
+
+    cdef int _unlock(self) except -1:
+        """Release the lock. What was queued is sent at the end of this turn of the loop."""
+        self.reactor.lock.give()
+        if self.fleet.dirty:
+            self._schedule()
+        return 0
+
+    # -- a round -----------------------------------------------------------------------------------
+
+    cpdef RoundFuture run(self, Round round, bint alone):
+        """A round, to be awaited; `now_ns` is when it ended.
+
+        Args:
+            alone: if the wait is cut short, what an acquire has sent is cleaned up.
+
+        Raises:
+            ClosedError: when it is awaited: the client is closed, or was closed meanwhile.
+            RuntimeError: likewise, see `enter`.
+        """
+        cdef RoundFuture what = RoundFuture.__new__(RoundFuture)
+        what.loop = self
+        what.result = _no_result
+        what.round = round
+        what.alone = alone
+        what.life = self.life
+        what.place = -1
+        return what
+
+    def _get_loop(self):
+        return self.loop
+
+    cdef int _launch(self, RoundFuture what) except -1:
+        """Begin a round, or let it wait for its turn."""
+        cdef object queue
+        cdef int most
+        self.enter()
+        queue = self.tries if what.round.kind == ACQUIRE else self.others
+        most = MAX_INSIDE if what.round.kind == ACQUIRE else 2 * MAX_INSIDE
+        what.life = self.life
+        what.get_loop = self.loop_getter
+        try:
+            self._watch()
+        except OSError as exc:
+            # No descriptor to wait with: no master can be asked.
+            self.fleet.refuse(what.round, exc.strerror, clock_ns())
+            what.stage = ENDED
+            return 0
+        if len(self.futures) < most and not queue:
+            return self._begin(what)
+        what.stage = QUEUED
+        what.round.asked_ns = clock_ns()
+        queue.append(what)
+        return 0
+
+    cdef int _begin(self, RoundFuture what) except -1:
+        """Queue a round; its task goes on by `_resume_tasks`.
+
+        That is never at once, even if no master could be asked: a task that tries again and again
+        must not keep the loop to itself.
+        """
+        # (Not for each of the rounds that leave together.)
+        if not self.scheduled and self.reactor.wants_turn(clock_ns()):
+            self._turn_in_task()
+        what.stage = ASKED
+        what.round.waiter = <void*> what
+        what.place = len(self.futures)
+        self.futures.append(what)
+        self._lock()
+        try:
+            self.fleet.start(what.round, clock_ns())
+        finally:
+            self._unlock()
+        if what.round.ended:
+            self._resume_soon()
+        return 0
+
+    cdef int _admit(self) except -1:
+        """Rounds have ended: let others begin that are still waited for."""
+        cdef RoundFuture what
+        cdef int most = 2 * MAX_INSIDE
+        for queue in (self.others, self.tries):
+            while queue and len(self.futures) < most:
+                what = queue.popleft()
+                if what.stage != QUEUED or what.wake is None:
+                    continue
+                try:
+                    self._begin(what)
+                except BaseException as exc:    # its own trouble, not that of the task that ended
+                    what._fail(exc)
+            most = MAX_INSIDE
+        return 0
+
+    cdef int _remove(self, RoundFuture what) except -1:
+        """It is not under way any more."""
+        cdef RoundFuture last
+        if what.place >= 0:
+            last = self.futures.pop()
+            if last is not what:
+                self.futures[what.place] = last
+                last.place = what.place
+            what.place = -1
+        return 0
+
+    cdef int _drop(self, RoundFuture what) except -1:
+        """Its task does not wait any more; what the round has sent stands. A release goes out."""
+        cdef Round round = what.round
+        if what.life != self.life:
+            return 0
+        self._remove(what)
+        round.waiter = NULL
+        self.fleet.abandon(round)
+        return 0
+
+    # -- callbacks ---------------------------------------------------------------------------------
+
+    def _on_readable(self):
+        """Something has arrived, or is due."""
+        process_now()
+        if self.loop is None:
+            return
+        if self.scheduled:
+            self._send()        # masters are not judged by what they were not sent
+        try:
+            self._turn()
+        finally:
+            self._resume_tasks()
+
+    def _on_flush(self):
+        """The end of a turn in which rounds were queued, or given up."""
+        process_now()
+        if self.scheduled:
+            if self.tries or self.others:
+                self._admit()
+            self._send()
+
+    def _on_resume(self):
+        """Rounds have ended, but not in a callback of ours."""
+        process_now()
+        if self.resume_scheduled:
+            self.resume_scheduled = False
+            self._resume_tasks()
+
+    cdef int _turn(self) except -1:
+        """Let the reactor do all that there is to do. `_resume_tasks` is to follow."""
+        self._lock()
+        try:
+            self.reactor.turn(True)
+        finally:
+            self._unlock()
+            _resolve(self.listeners)
+            if self.fleet.events:
+                self.on_events()
+        return 0
+
+    cdef int _turn_in_task(self) except -1:
+        """The same where a task runs, and others cannot go on."""
+        try:
+            self._turn()
+        finally:
+            self._resume_soon()
+        return 0
+
+    cdef int _resume_tasks(self) except -1:
+        """Have the tasks go on whose rounds have ended, and send what they ask next.
+
+        The last thing that a callback of ours does, never done while a task runs. Bounded: others
+        have a turn in between.
+        """
+        cdef RoundFuture what
+        cdef list ended = self._take_ended()
+        cdef Py_ssize_t i = 0
+        self.resuming = True
+        self.resumer = PyThread_get_thread_ident()
+        try:
+            while i < len(ended):
+                what = ended[i]
+                i += 1
+                what._go_on()
+            if self.tries or self.others:
+                self._admit()
+        finally:
+            # (A task may have ended all this with KeyboardInterrupt or SystemExit.)
+            self.resuming = False
+            for what in ended[i:]:
+                what._go_on_soon()
+            self._resume_soon()
+            if self.scheduled or self.reactor.pending:
+                self._send()
+            else:
+                self.reactor.poller.alarm(self.reactor.due_ns)
+        return 0
+
+    cdef list _take_ended(self):
+        """Futures of rounds that have ended, at most `MAX_RESUMED`."""
+        cdef RoundFuture what
+        cdef list ended = []
+        cdef Round round
+        self._lock()
+        try:
+            while len(ended) < MAX_RESUMED:
+                round = self.fleet.next_ended()
+                if round is None:
+                    break
+                if round.waiter != NULL:
+                    what = <RoundFuture> round.waiter
+                    self._remove(what)
+                    what.stage = ENDED
+                    ended.append(what)
+                self.fleet.finish(round)
+        finally:
+            self._unlock()
+        return ended
+
+    cdef int _resume_soon(self) except -1:
+        """Have `_resume_tasks` called, if there is anything to do for it."""
+        if self.fleet.ended.after != &self.fleet.ended and not self.resume_scheduled:
+            self.call_soon(self.resume_callback)
+            self.resume_scheduled = True
+        return 0
+
+    cdef int _schedule(self) except -1:
+        """Have everything sent at the end of this turn, or of our own callback."""
+        if not self.scheduled:
+            self.scheduled = True
+            if not self.resuming:
+                self.call_soon(self.flush_callback)
+        return 0
+
+    cdef int _send(self) except -1:
+        self.scheduled = False
+        self._lock()
+        try:
+            self.reactor.post()
+        finally:
+            self.reactor.lock.give()
+            self.reactor.push()
+            self.reactor.poller.alarm(self.reactor.due_ns)
+        return 0
+
+    cpdef int settle(self) except -1:
+        """See that what was queued goes out, also clean-ups; from any thread, at any time."""
+        if self.scheduled or self.loop is None or not self.fleet.dirty:
+            return 0
+        try:
+            if get_running_loop() is self.loop:
+                return self._schedule()
+        except RuntimeError:
+            pass        # a coroutine that is thrown away, after its loop or in another thread
+        self.reactor.alert_all()
+        return 0
+
+    cpdef bint catch_up(self) except -1:
+        """Read what has arrived, and wait for nothing. In any thread.
+
+        False: that cannot be done now.
+        """
+        if self.closed or self.reactor.poller.fd < 0 or self.reactor.lock.is_mine():
+            return False
+        self._lock()
+        try:
+            self.reactor.post()     # masters are not judged by what they were not sent
+            self.reactor.turn(True)
+        finally:
+            self.reactor.lock.give()
+        self.reactor.push()
+        self.reactor.alert_all()        # the event loop sees to the rest
+        return True
+
+    def wake(self):
+        """An answer has come for a dial; called in a thread of the look-up's."""
+        self.reactor.alert_all()
+
+    # -- pauses ------------------------------------------------------------------------------------
+
+    async def pause(self, int64_t pause_ns, bint listen=False):
+        """Sleep, until the client is closed at most; `listen`: until anything happens. Returns the
+        time.
+        """
+        cdef object future = self.loop.create_future()
+        cdef object timer = self.loop.call_later(pause_ns / 1e9, _resolve, (future,))
+        cdef set rows = self.listeners if listen else self.sleepers
+        rows.add(future)
+        try:
+            await future
+        finally:
+            rows.discard(future)
+            timer.cancel()
+        return clock_ns()
+
+    async def connect(self, int64_t limit_ns):
+        """Open the connections; returns when each is ready or has failed, or after `limit_ns`."""
+        cdef int64_t now = clock_ns()
+        cdef int64_t until = now + limit_ns
+        self.enter()
+        self._watch()
+        self.reactor.warm_up = True
+        self._turn_in_task()
+        self._schedule()
+        while self.fleet.connecting and now < until and not self.closed:
+            now = await self.pause(until - now, True)
+        self.enter()
+
+    # -- the end -----------------------------------------------------------------------------------
+
+    async def close(self, int64_t limit_ns):
+        """End waiting tasks with ClosedError, have pending deletes answered, disconnect.
+
+        Clean-ups are waited for until no master has answered anything for `limit_ns`: cutting a
+        connection while answers are on their way would make a server drop what it has not read.
+        """
+        cdef int64_t now, until, end
+        cdef object loop, answers
+        process_now()
+        if self.closed:
+            return
+        loop = get_running_loop()
+        if self.loop is not None and loop is not self.loop:
+            self._bind(loop)
+        self.closed = True
+        if self.loop is None:
+            return
+        try:
+            self._wake_all()
+            await sleep(0)      # they clean up before anything is cut
+            now = clock_ns()
+            end = now + max(limit_ns, CLOSE_NS)
+            until = now + limit_ns
+            answers = self.fleet.answers
+            while now < min(until, end) and (self.futures or self.fleet.unsettled):
+                self._turn_in_task()
+                self._send()
+                now = await self.pause(min(min(until, end) - now, 5 * MS), True)
+                if self.fleet.answers != answers:
+                    answers = self.fleet.answers
+                    until = now + limit_ns
+        finally:
+            self._tear_down()
+
+    def _wake_all(self):
+        """Let every waiting task see that the client was closed."""
+        cdef RoundFuture what
+        cdef list waiting = [*self.tries, *self.others, *self.futures]
+        self.tries.clear()
+        self.others.clear()
+        for what in waiting:
+            if what.stage < ENDED:
+                self._drop(what)
+                what.stage = ENDED
+                what._go_on_soon()
+        _resolve(self.sleepers)
+        _resolve(self.listeners)
+
+    def _tear_down(self):
+        """Close the connections, in good order: what was sent is delivered."""
+        if self.watched and not self.loop.is_closed():
+            self.loop.remove_reader(self.reactor.poller.fd)
+        self.native_renewer.halt()
+        self._lock()
+        try:
+            self.reactor.closing = True
+            self.reactor.post()
+        finally:
+            self.reactor.lock.give()
+        self._forget()
+
+    def abandon(self):
+        """The client is thrown away, in whatever thread. Returns whether it was still connected."""
+        process_now()
+        if self.closed or self.loop is None:
+            return False
+        self.closed = True
+        try:
+            self.loop.call_soon_threadsafe(self._tear_down)
+        except RuntimeError:
+            self._tear_down()       # its loop is closed, so `aclose` could not be called
+            return False
+        return True
+
+    @property
+    def inside(self):
+        """Rounds under way."""
+        return len(self.futures)
+
+    @property
+    def sends(self):
+        """System calls that sent something."""
+        return self.reactor.sends
+
+
+def _no_result():
+    return None
+
+
+def _resolve(futures):
+    for future in futures:
+        if not future.done():
+            future.set_result(None)

@@ -1,0 +1,69 @@
+# How threads wait. See wait_threads.pyx for the contract.
+
+from libc.stdint cimport int64_t
+
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.round cimport MAX_MASTERS, Round
+from redlock_fast._io.reactor cimport Reactor
+from redlock_fast._io.native_renewer cimport NativeRenewer
+from redlock_fast._platform.system cimport sem_t
+
+# One waiting thread. Guarded by the reactor's mutex.
+cdef struct Waiter:
+    sem_t sem
+    int want            # masters that must have reached their mark
+    int64_t mark[MAX_MASTERS]   # replies of a master; -1: nothing is awaited there
+    bint linked         # it is among the followers
+    bint promoted       # it is the leader now
+    bint notified          # it is to look, whatever has arrived
+    Waiter* before      # among the followers
+    Waiter* after       # ... or those to be woken, or the spare ones
+
+cdef class Threads:
+    cdef object __weakref__
+    cdef readonly Fleet fleet
+    cdef Reactor reactor
+    cdef readonly NativeRenewer native_renewer
+    cdef public bint closed         # refuses rounds
+    cdef public bint leaving        # close() is over; the last caller disconnects
+    cdef public bint deleting         # the background thread looks after pending deletes
+    cdef list driving               # the threads that drive a plan, see `drive_sync`
+    cdef public int64_t tick_ns     # a waiting thread wakes so often for signals
+    # with the mutex
+    cdef bint leading               # a thread waits for the sockets
+    cdef Waiter* leader             # ... this one, while it does
+    cdef int64_t taken_ns           # what was due then is seen to by a thread that was the leader
+    cdef Waiter* first              # the followers
+    cdef Waiter* last
+    # with the client's lock
+    cdef Waiter* spare
+    cdef bint gathering             # a thread is about to encrypt what all have queued
+
+    cpdef int64_t run(self, Round round) except -1
+    cpdef int64_t look(self) except -1
+    cpdef bint catch_up(self) except -1
+    cpdef bint settle(self) except -1
+    cpdef int enter(self) except -1
+    cdef bint _take_lock(self) noexcept
+    cdef object _open(self)
+    cdef int _unlock(self, bint waits) except -1
+    cdef bint _gather(self) noexcept
+    cdef int64_t _begin(self, Round round) except -1
+    cdef int _go_on(self, Round round) except -1
+    cdef int _idle(self, int64_t timeout_ns) except -1
+    # with the client's lock
+    cdef int _turn(self, bint sweep) except -1
+    cdef void _aim(self, Round round, bint first) noexcept
+    cdef void _wake_ended(self) noexcept
+    cdef void _notify_all(self) noexcept
+    cdef Waiter* _new_waiter(self) except NULL
+    cdef void _end(self, Round round) noexcept
+    # without lock and mutex
+    cdef void _wait(self, Waiter* w, int64_t until) noexcept nogil
+    # with the mutex
+    cdef bint _lead(self, Waiter* w, int64_t until) noexcept nogil
+    cdef bint _satisfied(self, Waiter* w) noexcept nogil
+    cdef void _notify(self, Waiter* w, Waiter** woken) noexcept nogil
+    cdef void _follow(self, Waiter* w) noexcept nogil
+    cdef void _unlink(self, Waiter* w) noexcept nogil
+    cdef void _step_down(self) noexcept nogil

@@ -1,0 +1,81 @@
+"""Daemon threads for what may take long: look-ups, callbacks of users.
+
+Never: holds the process up when it ends, keeps a thread without work.
+
+Compiled, so that `submit` is not interrupted half way: neither by a signal handler, nor by a
+thread.
+"""
+
+from __future__ import annotations
+
+import logging
+from _thread import start_new_thread
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from redlock_fast._platform.system import after_fork_in_child
+
+log = logging.getLogger("redlock_fast")
+
+
+class Workers:
+    """Runs jobs in the order in which they come, in `most` threads at a time."""
+
+    def __init__(self, most: int) -> None:
+        self.most = most
+        self.running = 0
+        self.waiting: deque[Callable[[], Any]] = deque()
+        after_fork_in_child(self._forget)
+
+    def submit(self, job: Callable[[], Any]) -> None:
+        """Have a job done soon; its exceptions are logged.
+
+        Raises:
+            RuntimeError: there is no thread, and none can be started; the job is not done.
+        """
+        self.waiting.append(job)
+        if self.running < self.most:
+            try:
+                start_new_thread(self._work, ())
+            except RuntimeError:
+                if not self.running:
+                    self.waiting.pop()
+                    raise
+            else:
+                self.running += 1
+
+    def _work(self) -> None:
+        while True:
+            if not self.waiting:
+                self.running -= 1
+                return
+            job = self.waiting.popleft()
+            try:
+                job()
+            except BaseException:
+                log.exception("a job in the background failed")
+            del job  # or what it holds would live as long as the next one waits
+
+    def _forget(self) -> None:
+        self.running = 0
+        self.waiting.clear()
+
+
+# A slow callback of one user must not keep the locks of others from being renewed.
+_callbacks = Workers(8)
+
+
+def in_thread(on_lost: Callable[[Any, str], object]) -> Callable[[Any, str], object]:
+    """Has `on_lost(lock, reason)` called in another thread."""
+
+    def tell(lock: Any, reason: str) -> None:
+        try:
+            _callbacks.submit(partial(on_lost, lock, reason))
+        except RuntimeError as exc:  # no more threads
+            name = ascii(lock.resource)[:80]
+            extra = {"redlock_resource": lock.resource}
+            log.warning("lock %s was lost, and on_lost is not called: %s", name, exc, extra=extra)
+
+    return tell

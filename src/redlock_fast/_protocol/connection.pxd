@@ -1,0 +1,143 @@
+# One connection to a master. See connection.pyx for the contract.
+
+from cpython.object cimport PyObject
+from libc.stdint cimport int64_t, uint32_t, uint64_t
+
+from redlock_fast._protocol.dial cimport Dial
+from redlock_fast._protocol.lease cimport Lease
+from redlock_fast._protocol.round cimport SCRIPTS, Round
+from redlock_fast._protocol.tls_stream cimport TlsStream
+from redlock_fast._protocol.wire cimport Buf, Replies, Reply
+
+# What each may be followed by stands in `FOLLOWS`.
+cdef enum State:
+    ENDED = 0       # of no use any more: its socket is to be closed
+    CONNECTING = 1  # looking up, connecting
+    GREETING = 2    # connected; TLS, AUTH, SELECT and the proof of life are under way
+    READY = 3       # takes commands
+
+# What the master has to know of a reply.
+cdef enum Booked:
+    NOTHING = 0
+    SERVED = 1      # a usable answer to a command
+    REFUSED = 2     # an error, see `refused`
+    KILLED = 3      # the oldest of the connections left over is gone,
+    SPARED = 4      # ... or the server would not end it
+
+cdef enum:
+    MAX_IN_FLIGHT = 4096        # commands; past it no SET goes there (rule 6 of docs/design.md)
+    MAX_UNSENT = 1024 * 1024    # bytes; likewise
+    MAX_RENEWING = 1 << 18      # renewals by the standby: while it is at work, no answer is read
+    LIFE = 32                   # bits for the commands of one connection, see `asked`
+
+cdef struct Ticket:     # commands in flight
+    PyObject* round    # owned; NULL for a step of the greeting, and for
+    Lease* lease        # ... a renewal by the standby,
+    int64_t until_ns    # ... which is good until then
+    int item        # first item, or the step
+    int k           # commands
+    int done        # replies booked
+    int again       # how often it was sent again after NOSCRIPT
+
+cdef class Connection:
+    cdef readonly int index             # of its master
+    cdef readonly object options        # options.MasterOptions
+    cdef readonly int state             # a State
+    cdef readonly bint suspect          # has a command in flight, and is silent for too long
+    cdef bint changed                   # ready, or answers again, and the fleet has not looked yet
+    # bytes
+    cdef Buf out                        # to send, in order; the reactor takes them away
+    cdef readonly TlsStream stream             # None without TLS
+    cdef Buf part                       # an unfinished line
+    cdef bint listening                 # what comes is left in `part`, see `ears`
+    cdef int lines                      # whole lines given to `replies`, to be booked
+    cdef Replies replies
+    cdef public size_t unsent           # bytes taken away, and not sent when a turn began
+    cdef public bint blocked              # ... because the socket takes no more
+    # commands in flight
+    cdef Ticket* ring                   # FIFO, from head to tail
+    cdef uint32_t mask
+    cdef uint64_t head
+    cdef uint64_t tail
+    cdef int64_t asked                  # commands ever queued, counted from `life` << LIFE on
+    cdef int64_t answered               # ... and answered; asked - answered are in flight
+    cdef int64_t deletes_in_flight
+    cdef int64_t renewing               # renewals of the standby that are in flight
+    cdef int64_t text_sent[SCRIPTS]     # by script: `asked` when its text went out; -1: not yet
+    cdef int64_t quiet_ns               # since when no complete reply has come
+    cdef int64_t master_timeout_ns
+    cdef tuple quarantine               # see `Fleet`
+    cdef bint guarded                   # there is one
+    # the attempt to connect
+    cdef readonly Dial dial             # until it is ready, or has ended
+    cdef readonly object address        # (family, sockaddr), once it is known
+    cdef readonly bint try_next         # made for the next address of its dial, not opened yet
+    cdef bint greeted                   # the greeting is over, and the master has not seen it yet
+    # who is at the other end
+    cdef readonly object client_id      # of this connection, where the server tells
+    cdef readonly str run_id            # of the server, where it tells; "" else
+    cdef public str local               # our address, as the server sees it
+    cdef bint uncounted                 # it had no count for fences when it greeted
+    # for the master
+    cdef bint served                    # gave a usable answer,
+    cdef bint served_set                # ... the last one to a SET
+    cdef int64_t took_ns                # the last answer's time since its round began
+    cdef bint alone                     # ... which was for one item,
+    cdef bint late                      # ... and had ended when it came
+    cdef Round refused                  # the last error was an answer to this,
+    cdef int refused_item               # ... for this item
+    cdef readonly int last_state        # ENDED: the State before
+    cdef readonly str outcome           # ... why, as a word
+    cdef readonly str cause             # ... and as a text
+
+    cdef int queue(self, Round round, int item, int count, Buf* commands, int64_t now) except -1
+    cdef bint renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil
+    cpdef int connected(self, int64_t now) except -1
+    cdef int ready(self, int64_t now) except -1
+    cdef int kill(self, int64_t client_id, str address) except -1
+    cdef int feed(self, const char* p, size_t n) except -1
+    cdef int book(self, Reply reply, int64_t now) except -1
+    cdef int heard(self, int64_t now) except -1
+    cdef int encrypt(self) except -1
+    cdef int decrypt(self, bytes records, int64_t now) except -1
+    cdef int check_stream(self) except -1
+    cdef int end(self, str outcome, str cause) except -1
+    cdef void drop_oldest(self)
+    cdef int64_t limit_ns(self) noexcept
+    cdef str waits_for(self)
+    # inside
+    cdef int _become(self, int state) except -1
+    cdef Ticket* _new_ticket(self) noexcept nogil
+    cdef int _push(self, PyObject* round, int item, int k, int again) except -1
+    cdef int _append(self, Round round, int item, int count, Buf* commands) except -1
+    cdef int _send_again(self, Round round, int item, int again) except -1
+    cdef int _ask(self, int step, tuple words) except -1
+    cdef int _greet(self, int part) except -1
+    cdef int _renewal_answered(self, Reply reply) except -1
+    cdef int _step_answered(self, Reply reply) except -1
+    cdef int _take_info(self) except -1
+    cdef bint _awaits_info(self) noexcept
+
+
+cdef inline Buf* wire_out(Connection connection) noexcept nogil:
+    """What goes to the socket: with TLS, what `encrypt` has made of `out`."""
+    return &connection.out if connection.stream is None else &connection.stream.out
+
+
+cdef inline bint is_silent(Connection connection, int64_t now) noexcept:
+    """Is a reply due for longer than it may take?"""
+    return (
+        connection.asked != connection.answered and (
+            connection.suspect or now - connection.quiet_ns >= connection.master_timeout_ns
+        )
+    )
+
+
+cdef inline int64_t answers_of(Connection connection) noexcept:
+    """Replies that were booked on it."""
+    return connection.answered & ((<int64_t> 1 << LIFE) - 1)
+
+
+cdef inline int64_t load_of(Connection connection) noexcept:
+    """Commands in flight that count where these are bounded."""
+    return connection.asked - connection.answered - connection.renewing

@@ -1,0 +1,30 @@
+# See lease.pyx for the contract.
+
+from libc.stdint cimport int64_t, uint32_t
+
+from redlock_fast._protocol.wire cimport Buf
+
+cdef struct Lease:
+    int refs            # the standby's own, and one for each command in flight
+    bint over           # the lock has ended, or has another lease
+    int64_t due_ns      # when it is to be renewed; a plan that renews it puts that off
+    int64_t end_ns      # the lock is not held for longer than this
+    int64_t ttl_ms
+    int64_t drift_ns    # of that
+    int64_t last_ns     # until when the last renewal is good
+    uint32_t asked      # bits of the masters that may hold the key
+    Buf key_and_token   # as they stand in the command
+    int64_t* until_ns   # by master: until when it has confirmed the lock; 0: it has not
+
+cdef extern from *:
+    """
+    /* All that was written before is seen by the thread that frees it. */
+    #define end_lease(lease) __atomic_store_n(&(lease)->over, 1, __ATOMIC_RELEASE)
+    """
+    void end_lease(Lease*) noexcept nogil
+
+cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms) except NULL
+cdef void drop_lease(Lease* lease) noexcept nogil
+cdef bint put_renewal(
+    Buf* out, Lease* lease, int64_t ttl_ms, bint guarded, bint full
+) noexcept nogil

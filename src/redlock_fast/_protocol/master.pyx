@@ -1,0 +1,597 @@
+"""One master, across its connections: its health, and the deletes that must still reach it.
+
+Given what becomes of its connections, the replies on them and the time, a `Master` says when to
+connect and whether a command may be sent. It lives as long as the client; each `Connection` is made
+for one socket, and dropped when it has ended. What was in flight on it fails then; but a
+compare-and-delete, which must reach the master all the same, becomes a pending delete, and goes out
+first on the next connection.
+
+Never: system calls, clocks, Python code of the user. All under the client's lock.
+"""
+
+from collections import deque
+
+cimport cython
+
+from redlock_fast._protocol.connection cimport (
+    CONNECTING,
+    ENDED,
+    GREETING,
+    KILLED,
+    MAX_IN_FLIGHT,
+    MAX_UNSENT,
+    READY,
+    REFUSED,
+    SERVED,
+    SPARED,
+    Connection,
+    Ticket,
+    answers_of,
+    is_silent,
+    load_of,
+)
+from redlock_fast._protocol.dial cimport Answer, Dial
+from redlock_fast._protocol.histogram cimport add_time, read_times
+from redlock_fast._protocol.round cimport ACQUIRE, FAIL, Round
+from redlock_fast._protocol.wire cimport Buf, Replies, buf_free
+
+from redlock_fast._protocol import rules
+from redlock_fast._protocol.connection import CONFIG as _CONFIG
+from redlock_fast._protocol.connection import PASSING as _PASSING
+
+cdef enum:
+    MAX_LEFTOVERS = 8           # broken connections still to be killed on the server
+    MAX_DELETES = 65536         # entries kept for a master that stays away
+    SENT_AT_ONCE = 256          # deletes queued as one ticket
+    ROOM = 1024                 # commands that may follow pending deletes before it is too much
+
+# The connection is of no use any more: another one may lead elsewhere, or start with AUTH. And only
+# a greeting begins a quarantine. (The last two: a slot of a Cluster has moved, or is moving.)
+_PARTING = frozenset((
+    "READONLY", "NOAUTH", "MAXCLIENTS", "DENIED", "UNMARKED", "MOVED", "ASK",
+))
+# What is deleted may be deleted later, on another connection or when the server can write again.
+_LATER = _PASSING | _PARTING | frozenset(("MISCONF", "OOM"))
+# Other SETs may go well.
+_HARMLESS = frozenset(("NOPERM", "NOSCRIPT", "UNCOUNTED"))
+# Answers of a cluster's nodes.
+_CLUSTER = frozenset(("MOVED", "ASK", "CROSSSLOT"))
+# No server was there, as far as can be seen.
+_AWAY = frozenset(("refused", "closed", "timeout", "unresolved"))
+# An answer that was waited for so long is too old for the next attempt to connect.
+cdef int64_t STALE_NS = 60_000_000_000
+cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
+
+
+@cython.final
+cdef class Master:
+    """One master of a fleet.
+
+    Args:
+        index: place in the configuration.
+        options: `options.MasterOptions`.
+        replies: the fleet's parser.
+        master_timeout_ns: how long a reply may take.
+        connect_timeout_ns: how long a connection may take to become ready.
+        jitter: draws from [0, 1), for the back-off.
+        events: the fleet's list, to which trouble and recovery are appended.
+        quarantine: see `Fleet`.
+    """
+
+    def __cinit__(self, int index, options, Replies replies, int64_t master_timeout_ns,
+                  int64_t connect_timeout_ns, jitter, list events, tuple quarantine):
+        self.index = index
+        self.options = options
+        self.replies = replies
+        self.master_timeout_ns = master_timeout_ns
+        self.connect_timeout_ns = connect_timeout_ns
+        self.jitter = jitter
+        self.quarantine = quarantine
+        self.events = events
+        self.deletes = deque(maxlen=MAX_DELETES)
+        self.leftovers = deque(maxlen=MAX_LEFTOVERS)
+        self.errors = {}
+        self.outcome = "connecting"
+        self.cause = self.run_id = ""
+        self.took_ns = -1
+
+    # -- commands ----------------------------------------------------------------------------------
+
+    cdef bint takes(self, Round round, int64_t now) noexcept:
+        """May this round's commands be queued now?
+
+        Clean-ups go wherever their SET may have gone, however slow the master is: behind it.
+        """
+        if self.connection is None or self.connection.state != READY:
+            return False
+        if round.must_arrive:
+            return round.k == 1 or load_of(self.connection) < MAX_IN_FLIGHT
+        if self.connection.suspect:
+            return False
+        if round.kind != ACQUIRE:
+            return True
+        return (
+            now >= self.retry_ns
+            and load_of(self.connection) < MAX_IN_FLIGHT
+            and self.connection.unsent < MAX_UNSENT
+        )
+
+    cdef int add_delete(self, Round round, int item, int count) except -1:
+        """These compare-and-deletes have to reach the master, some time."""
+        self.deletes.append((round, item, count))
+        self.has_deletes = True
+        return 0
+
+    cdef int send_deletes(self, int64_t now) except -1:
+        """Queue pending deletes, oldest first, a chunk at a time, as many as may be in flight."""
+        cdef Connection connection = self.connection
+        cdef Buf b = Buf(NULL, 0, 0)
+        cdef Round round
+        cdef int item, count, most, j
+        if connection is None or connection.state != READY:
+            return 0
+        try:
+            while (
+                self.has_deletes
+                and load_of(connection) < 2 * MAX_IN_FLIGHT - ROOM
+            ):
+                round, item, count = self.deletes.popleft()
+                self.has_deletes = len(self.deletes) > 0
+                if round.lapse_ns < now:
+                    continue
+                most = min(count, SENT_AT_ONCE)
+                if most < count:
+                    self.deletes.appendleft((round, item + most, count - most))
+                    self.has_deletes = True
+                b.n = 0
+                for j in range(item, item + most):
+                    round.put(&b, j, False)
+                connection.queue(round, item, most, &b, now)
+        finally:
+            buf_free(&b)
+        return 0
+
+    # -- replies -----------------------------------------------------------------------------------
+
+    cdef int book(self, Connection connection, int64_t now) except -1:
+        """The parser ran: book the connection's replies; `now` is when they were read."""
+        cdef int left = connection.lines
+        cdef int booked
+        connection.lines = 0
+        if left > connection.asked - connection.answered:
+            # Whatever shifted the order, none of these can be trusted to be an answer.
+            connection.end("PROTO", "a reply to no command")
+        while left and connection.state != ENDED:
+            left -= 1
+            booked = connection.book(self.replies.next(), now)
+            if booked == SERVED:
+                self._time(connection)
+                if self.failures and (connection.served_set or not self.refuses_sets):
+                    self.failures = 0
+                    self.refuses_sets = False
+                    self._recovered()
+            elif booked == REFUSED:
+                self._time(connection)
+                self._refused(connection, now)
+            elif booked == KILLED or booked == SPARED:
+                self.leftovers.popleft()
+                if booked == SPARED:
+                    self.adrift_ns = now
+        if connection.state == ENDED:
+            self.replies.skip(left)
+            return 0
+        return connection.heard(now)
+
+    cdef void _time(self, Connection connection) noexcept:
+        """Time the last answer. If no thread waited for it, it may have been there for long."""
+        self.took_ns = connection.took_ns
+        if connection.late:
+            self.late += 1
+        elif connection.alone:
+            add_time(&self.round_trips, connection.took_ns)
+
+    cdef int _refused(self, Connection connection, int64_t now) except -1:
+        """The server answered a command with an error."""
+        cdef Round round = connection.refused
+        cdef str text = self.replies.text
+        cdef str kind = self.replies.kind
+        cdef bint open = False
+        self.errors[kind] = self.errors.get(kind, 0) + 1
+        if kind in _CLUSTER and self.options.locate is None:
+            kind = "CONFIG"
+            text = f"the server is in cluster mode, which is not for independent masters: {text}"
+        self.outcome = kind
+        self.cause = text
+        if kind == "UNCOUNTED":
+            self.uncounted_ns = self.uncounted_ns or now
+        round.explain(self.index, kind, text)
+        if round.must_arrive and kind in _LATER:
+            self.add_delete(round, connection.refused_item, 1)
+            open = kind not in _PARTING     # it may be answered within the round
+        if not open and not round.closed >> self.index & 1:
+            round.vote(self.index, connection.refused_item, FAIL, now)
+        if kind in _PARTING:
+            return connection.end("CONFIG" if kind in _CONFIG else kind, text)
+        connection.refused = None
+        # (A key that this user may not touch says nothing of the others; nor does a script that was
+        # forgotten, see `Connection.book`; or a count that was lost.)
+        if round.kind == ACQUIRE and kind not in _HARMLESS or kind in _LATER:
+            self.failures += 1
+            self.refuses_sets = self.refuses_sets or round.kind == ACQUIRE
+            self.retry_ns = now + <int64_t> rules.backoff_ns(self.failures, self.jitter())
+            self._report()
+        return 0
+
+    # -- connections -------------------------------------------------------------------------------
+
+    cpdef int64_t due_ns(self, bint spare) noexcept:
+        """From when on a socket is to be opened for its connection, or for its spare one."""
+        cdef Connection connection = self.spare if spare else self.connection
+        if connection is None:
+            if not spare:
+                return self.retry_ns
+            return self.spare_retry_ns if is_suspect(self) else NEVER
+        if connection.try_next or (
+            connection.state == CONNECTING and connection.dial.addresses is None
+            and self.answer is not None and self.answer.done
+        ):
+            return 0
+        return NEVER
+
+    cdef int64_t next_ns(self, bint spare, bint wanted) noexcept:
+        """When the same one is to be seen to, if it is not ready."""
+        cdef Connection connection = self.spare if spare else self.connection
+        if connection is None:
+            return self.due_ns(spare) if wanted else NEVER
+        if connection.state == READY or connection.state == ENDED:
+            return 0        # to switch over, or to see to its end
+        return min(self.due_ns(spare), connection.limit_ns())
+
+    cdef Connection _new_connection(self, Dial dial):
+        self.lives += 1
+        return Connection(
+            self.index, self.options, self.replies, dial, self.lives - 1, self.master_timeout_ns,
+            self.quarantine,
+        )
+
+    cpdef Connection connect(self, bint spare, int64_t now):
+        """Begin an attempt to connect."""
+        cdef object options = self.options
+        cdef bint known = options.credential_provider is None
+        cdef Dial dial = Dial(
+            now + self.connect_timeout_ns,
+            options.username if known else None, options.password if known else None,
+        )
+        cdef Connection connection = self._new_connection(dial)
+        while self.has_deletes and (<Round> self.deletes[0][0]).lapse_ns < now:
+            self.deletes.popleft()      # the key has expired
+            self.has_deletes = len(self.deletes) > 0
+        if known and options.host is None and options.locate is None:
+            dial.found(options.places, self.last_good, self.last_failed)
+        elif self.answer is not None and self.answer.done and now - self.asked_ns > STALE_NS:
+            self.answer = None
+        if spare:
+            self.spare = connection
+        else:
+            self.connection = connection
+            self.reconnects += 1
+        return connection
+
+    cpdef bint must_ask(self, Connection connection) noexcept:
+        """Are the addresses, or the credentials, still to be asked for?"""
+        return connection.dial.addresses is None and self.answer is None
+
+    cpdef int ask(self, Answer answer, int64_t now) except -1:
+        """They were asked for, and this answer will be filled in.
+
+        An attempt that ends before leaves it to the next one.
+        """
+        self.answer = answer
+        self.asked_ns = now
+        return 0
+
+    cpdef object next_address(self, Connection connection, int64_t now):
+        """The address to connect to now, as (family, sockaddr).
+
+        None: it is not known yet, or there is none, which has ended the connection.
+        """
+        cdef Dial dial = connection.dial
+        cdef Answer answer = self.answer
+        connection.try_next = False
+        if dial.addresses is None:
+            if answer is None or not answer.done:
+                return None
+            self.answer = None
+            if answer.outcome:
+                connection.end(answer.outcome, answer.cause)
+                return None
+            dial.host = answer.host
+            if self.options.credential_provider is not None:
+                dial.username = answer.username
+                dial.password = answer.password
+            dial.found(answer.places, self.last_good, self.last_failed)
+        connection.address = dial.next_address(now)
+        return connection.address
+
+    cdef int greeted(self, Connection connection, int64_t now) except -1:
+        """The greeting of one of its connections is over."""
+        self.last_good = connection.address
+        self.uncounted_ns = now if connection.uncounted else 0
+        connection.ready(now)
+        return self._begin(now) if connection is self.connection else 0
+
+    cdef int _begin(self, int64_t now) except -1:
+        """Use its connection, which is ready. What a broken one has left comes before all else."""
+        self.retry_ns = now
+        if self.leftovers:
+            # Another server has nothing of it; and one that does not say which it is, is not asked.
+            same = [
+                row for row in self.leftovers if row[2] and row[2] == self.connection.run_id
+            ]
+            if not self.connection.run_id:
+                self.adrift_ns = now
+            self.leftovers = deque(same, maxlen=MAX_LEFTOVERS)
+            for client_id, address, _ in same:
+                # A SET that the server has not read yet must not be read after its deletion.
+                self.connection.kill(client_id, address)
+        return self.send_deletes(now)
+
+    cdef int check_timeouts(self, Connection connection, int64_t now) except -1:
+        """End one of its connections if it takes too long, or has too much to do.
+
+        One that is only silent is suspect; a spare one is tried beside it.
+        """
+        if connection.state == READY:
+            if (
+                load_of(connection) > 2 * MAX_IN_FLIGHT
+                or connection.unsent > 2 * MAX_UNSENT
+            ):
+                connection.end("busy", "too many commands are in flight")
+            elif is_silent(connection, now):
+                connection.suspect = True
+        elif connection.state != ENDED and now >= connection.limit_ns():
+            if connection.state == GREETING and connection.quiet_ns >= now:
+                # Its answer had to wait for us: with calls that are few and short, a connection
+                # that takes several answers would never be ready.
+                connection.dial.limit_ns = now + self.connect_timeout_ns
+            else:
+                connection.end("timeout", f"the {connection.waits_for()} took longer than "
+                               f"{self.connect_timeout_ns // 1_000_000} ms")
+        return 0
+
+    cdef int check_spare(self, int64_t now) except -1:
+        """Of two connections, the one that answers first carries on."""
+        cdef Connection connection = self.connection
+        if self.spare is not None and self.spare.state == READY and (
+            connection is None or connection.state != READY or connection.suspect
+        ):
+            return self._switch_over(now)
+        if not is_suspect(self):
+            if self.spare is not None:
+                self.spare.end("closed", "the first connection has answered, or failed")
+                self.spare = None
+            self.spare_retry_ns = 0
+            self.spare_failures = 0
+        return 0
+
+    cdef int _switch_over(self, int64_t now) except -1:
+        cdef Connection silent = self.connection
+        self.connection = self.spare
+        self.spare = None
+        self.reconnects += 1
+        self.failures = 0
+        if silent is not None:
+            silent.end("suspect", "silent; another connection to it answered first")
+            self._count(silent)
+            self._fail_in_flight(silent, now)
+        self._recovered()
+        return self._begin(now)
+
+    cdef bint lost(self, Connection connection, int64_t now) except -1:
+        """One of its connections has ended. Returns whether the master is left without any.
+
+        If it could only not be connected to one address, and there are others to try, the next one
+        is tried, and nothing has failed yet.
+        """
+        cdef bint spare = connection is self.spare
+        cdef bint idle, was_well
+        cdef Connection following = None
+        if not spare and connection is not self.connection:
+            return False        # this was seen to
+        if (
+            connection.last_state == CONNECTING and connection.address is not None
+            and connection.dial.addresses and now < connection.dial.limit_ns
+            and connection.outcome in ("refused", "timeout")
+        ):
+            following = self._new_connection(connection.dial)
+            following.try_next = True
+        if spare:
+            self.spare = following
+        else:
+            self.connection = following
+        if following is not None:
+            return False
+        if connection.last_state == GREETING:
+            self.last_failed = connection.address
+            if self.last_good == self.last_failed:
+                self.last_good = None
+        self._count(connection)
+        if spare:
+            self.spare_failures += 1
+            self.spare_retry_ns = now + <int64_t> rules.backoff_ns(
+                self.spare_failures, self.jitter()
+            )
+            return False
+        # An idle connection that a server or a firewall closed is opened again at once, also one
+        # that was only greeted; if the next one does not serve either, waits come, and grow.
+        idle = (
+            connection.last_state == READY and connection.outcome == "closed"
+            and connection.asked == connection.answered
+        )
+        self._fail_in_flight(connection, now)
+        was_well = connection.served or idle and not self.unused
+        self.unused = idle and not connection.served
+        self.failed_ns = now
+        self.outcome = connection.outcome
+        self.cause = connection.cause
+        self.failures = 0 if was_well else self.failures + 1
+        self.retry_ns = now + <int64_t> rules.backoff_ns(self.failures, self.jitter())
+        self._report()
+        return True
+
+    cdef int _fail_in_flight(self, Connection connection, int64_t now) except -1:
+        """Tell the rounds that no answer will come on a connection; keep the deletes."""
+        cdef Ticket* t
+        cdef Round round
+        cdef list failed = []
+        cdef object left = None
+        cdef int i = self.index
+        cdef int first, count
+        if connection.refused is not None:
+            failed.append(connection.refused)   # by the error that has ended the connection
+            connection.refused = None
+        while connection.head != connection.tail:
+            t = &connection.ring[connection.head & connection.mask]
+            if t.lease != NULL or t.round != NULL:
+                left = (connection.client_id, connection.local, connection.run_id)
+            if t.round != NULL:
+                round = <Round> t.round
+                first = t.item + t.done
+                count = t.k - t.done
+                round.parts[i].in_flight -= count
+                if round.must_arrive:
+                    self.add_delete(round, first, count)
+                if not round.closed >> i & 1:
+                    round.explain(i, connection.outcome, connection.cause)
+                    round.fail(i, first, count)
+                    failed.append(round)
+            connection.drop_oldest()
+        for round in failed:
+            if not round.closed >> i & 1:
+                self.skip_rest(round)
+        if left is not None:
+            if left[0] is None or not left[1] or len(self.leftovers) == <int> MAX_LEFTOVERS:
+                self.adrift_ns = now
+            else:
+                self.leftovers.append(left)
+        return 0
+
+    # -- health ------------------------------------------------------------------------------------
+
+    cdef bint may_redial(self, int64_t now):
+        """Is it worth to connect in the middle of the back-off?
+
+        Not when settings have to be changed, or when the server was there and refused to work.
+        """
+        return (
+            self.connection is None
+            and now - self.failed_ns >= <int64_t> rules.BACKOFF_FIRST_NS
+            and self.outcome in _AWAY
+        )
+
+    cdef bint needs_change(self):
+        """Does it take nothing until settings are changed, however often it answers?"""
+        return self.failures > 0 and self.outcome == "CONFIG"
+
+    cdef int skip_rest(self, Round round) except -1:
+        """What was not queued of a round's commands is not sent any more, but for its deletes."""
+        cdef int first = round.parts[self.index].queued
+        if first < round.k:
+            round.fail(self.index, first, round.k - first)
+            if round.must_arrive:
+                self.add_delete(round, first, round.k - first)
+                round.parts[self.index].queued = round.k
+        round.close(self.index)
+        return 0
+
+    cdef int give_up(self, Round round) except -1:
+        """It cannot answer within this round: say why, and count it out."""
+        round.explain(self.index, self.outcome, self.cause)
+        round.fail(self.index, 0, round.k)
+        round.close(self.index)
+        return 0
+
+    cdef int explain(self, Round round, int64_t now) except -1:
+        """Tell a round that has awaited it in vain why it was not asked."""
+        cdef str outcome = self.outcome
+        cdef str cause = self.cause
+        if self.connection is not None:
+            if self.connection.state != READY:
+                outcome, cause = "connecting", "the connection is not ready yet"
+            elif self.connection.suspect:
+                outcome, cause = "suspect", "silent although replies are due"
+            elif now >= self.retry_ns:
+                outcome, cause = "busy", "too many commands are in flight"
+        return round.explain(self.index, outcome, cause)
+
+    cdef int _count(self, Connection connection) except -1:
+        """Count the end of a connection."""
+        self.past_answers += answers_of(connection)
+        self.errors[connection.outcome] = self.errors.get(connection.outcome, 0) + 1
+        return 0
+
+    cdef int _report(self) except -1:
+        if not self.reported and self.failures:
+            self.reported = True
+            self.events.append((self.options.address, self.outcome, self.cause))
+        return 0
+
+    cdef int _recovered(self) except -1:
+        if self.reported:
+            self.reported = False
+            self.events.append((self.options.address, "recovered", ""))
+        return 0
+
+    # -- what others read --------------------------------------------------------------------------
+
+    cdef int64_t answers(self) noexcept:
+        """Replies ever booked."""
+        if self.connection is None:
+            return self.past_answers
+        return self.past_answers + answers_of(self.connection)
+
+    cdef bint is_unsettled(self):
+        """Would closing now lose clean-ups that it could still take or answer?"""
+        cdef Connection connection = self.connection
+        if is_ready(self) and connection.asked != connection.answered:
+            return True
+        return not self.needs_change() and (
+            self.has_deletes or connection is not None and (connection.unsent or connection.out.n)
+        )
+
+    @property
+    def address(self):
+        """`host:port` or `unix:/path`."""
+        return self.options.address
+
+    @property
+    def state(self):
+        """The state of its connection, as a number; ENDED when there is none."""
+        return ENDED if self.connection is None else self.connection.state
+
+    @property
+    def suspect(self):
+        """Is its connection silent although a reply is due?"""
+        return is_suspect(self)
+
+    @property
+    def in_flight(self):
+        """Commands that it has not answered."""
+        return 0 if self.connection is None else self.connection.in_flight
+
+    def stats(self):
+        """One master's part of `Redlock.stats()`."""
+        words = ("down", "connecting", "greeting", "ready")
+        return {
+            "address": self.options.address,
+            "state": "suspect" if self.suspect else words[self.state],
+            "in_flight": self.in_flight,
+            "pending_deletes": sum([row[2] for row in self.deletes]),
+            "reconnects": max(self.reconnects - 1, 0),
+            "replies": self.answers(),
+            "errors": dict(self.errors),
+            "cause": f"{self.outcome}: {self.cause}" if self.cause else "",
+            "ms": None if self.took_ns < 0 else self.took_ns / 1e6,
+            "round_trip_ms": read_times(&self.round_trips),
+            "late": self.late,
+        }

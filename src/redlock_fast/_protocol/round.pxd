@@ -1,0 +1,161 @@
+# One round. See round.pyx for the contract.
+
+from libc.stdint cimport int64_t, uint8_t, uint32_t
+
+from redlock_fast._protocol.wire cimport Buf, Reply
+
+cdef enum:
+    MAX_MASTERS = 32
+    FEW = 8                     # masters that need no memory besides the round's own
+    CHUNK = 256                 # commands that leave a batch at once
+    CHUNK_BYTES = 256 * 1024    # or so many bytes, if that is less
+
+cdef enum Kind:
+    ACQUIRE = 1     # SET NX PX
+    EXTEND = 2      # compare and PEXPIRE
+    RELEASE = 3     # compare and DEL; also every clean-up
+    OWNED = 4       # does the key hold our token?
+    LOCKED = 5      # does the key hold anything?
+    RAISE = 6       # where the key holds our token: count to here at least
+    SEED = 7        # count from here, if you have no count
+    KINDS           # one more than the last
+
+cdef enum Vote:
+    FAIL = 0        # no usable answer
+    YES = 1         # granted, ours
+    NO = 2          # taken, foreign, missing
+
+cdef enum ScriptNumber:
+    NO_SCRIPT = 0
+    RELEASE_SCRIPT = 1
+    EXTEND_SCRIPT = 2
+    LOOK_SCRIPT = 3
+    # the same for masters that may be in quarantine, in the order of those above
+    GUARDED_SET_SCRIPT = 4
+    GUARDED_EXTEND_SCRIPT = 5
+    GUARDED_LOOK_SCRIPT = 6
+    # for fences
+    COUNTED_SET_SCRIPT = 7
+    COUNTED_EXTEND_SCRIPT = 8
+    RAISE_SCRIPT = 9
+    SEED_SCRIPT = 10
+    SCRIPTS         # one more than the last
+
+cdef enum Outcome:
+    NOTHING = 0     # no answer so far
+    GRANTED = 1
+    TAKEN = 2
+    OURS = 3
+    FOREIGN = 4
+    MISSING = 5
+    UNASKED = 6
+    TROUBLE = 7     # see Round.troubles
+    WANTED = 8      # ours, and other clients wait for it
+
+cdef enum:
+    ANSWERS = 6     # +OK, nil, 2, 1, 0, -1
+
+cdef struct Meaning:    # of an answer; its outcome is NOTHING if the command cannot have it
+    Vote vote
+    Outcome outcome
+
+cdef struct Row:        # of the table of commands, see `COMMANDS`
+    int script
+    bint must_arrive
+    Meaning answers[ANSWERS]
+
+cdef struct Part:       # what one master has to do with a round
+    int64_t end         # the connection's count of answers when it has answered all
+    int64_t heard_ns    # when the last answer came, 0: never
+    int queued          # items whose command was queued
+    int in_flight       # commands queued and not answered
+    Outcome outcome
+
+cdef struct Node:       # of a round, in a ring of its fleet's
+    Node* before       # NULL: it is in none
+    Node* after
+    int64_t due_ns
+    void* round
+
+cdef Meaning* meaning_of(int kind, Reply reply, int64_t value) noexcept
+
+cdef void ring_init(Node* ring) noexcept
+cdef void ring_put(Node* node, Node* before) noexcept
+cdef void ring_leave(Node* node) noexcept
+cdef void ring_empty(Node* ring) noexcept
+
+cdef class Round:
+    cdef readonly int kind          # a Kind
+    cdef readonly int n             # masters
+    cdef readonly int k             # items: one key and token each
+    cdef readonly int64_t ttl_ms    # of SET and PEXPIRE, else -1
+    cdef public list ttls           # of each item, where they differ; else None
+    cdef bytes key                  # of a single item, which has no lists
+    cdef bytes token
+    cdef list many_keys
+    cdef list many_tokens
+    cdef public int64_t hint        # masters are to count, to here at least; 0: not to
+    cdef readonly list counts       # ... for each item, what masters have answered, by their index
+    cdef int script                 # a ScriptNumber; NO_SCRIPT: it is SET
+    cdef bint must_arrive           # pending on each master until it has answered
+    cdef public int64_t asked_ns    # since when it waited to be started; 0: it did not
+    cdef public int64_t connect_ns  # ... for connections, at most; NEVER: `connect_timeout`
+    cdef readonly bint waiting      # it does so
+    cdef public int64_t start_ns    # read before the first byte was queued
+    cdef public int64_t limit_ns    # when a master that has not answered is late
+    cdef public int64_t until_ns    # ... which is never later than this
+    cdef public bint ended          # every item has its verdict; later votes change nothing
+    cdef bint late                  # ended by its limit
+    cdef readonly bint wanted       # RELEASE: other clients wait for the lock
+    # per master, as bits
+    cdef readonly uint32_t asked    # may hold our key, so is asked at all
+    cdef public uint32_t awaiting   # not ready yet; gets its commands should it become so
+    cdef public uint32_t closed     # given up on: later votes from there do not count
+    # per master
+    cdef Part* parts
+    cdef Part few_parts[FEW]
+    cdef dict troubles              # index -> (outcome word, cause) where outcome is TROUBLE
+    # per item
+    cdef uint8_t* yes               # five arrays of k in one block: yes, no, failed, word, gone
+    cdef uint8_t* no
+    cdef uint8_t* failed
+    cdef uint8_t* word              # rules' verdict
+    cdef uint8_t* gone              # RELEASE: masters that do not hold our token any more
+    cdef uint8_t small[5]           # the block of a single item
+    cdef uint32_t* nils             # bits of the masters that said "taken"
+    cdef uint32_t small_nil
+    cdef int undecided
+    cdef readonly int64_t process   # the generation that the round was started in
+    cdef public int64_t lasts_ms    # a release: its keys expire by themselves after this; 0: ?
+    cdef int64_t lapse_ns           # a delete that is older than this is void: the key has expired
+    cdef Node node                  # among the rounds under way, then among those that have ended
+    cdef Node* ends                # the fleet's ring of those; NULL: the round is not waited for
+    cdef void* waiter               # what waits for it; the driver's, borrowed
+
+    cdef int _begin(self, int kind, int n, int64_t ttl_ms, uint32_t asked) except -1
+    cdef int _hold_many(self, list keys, list tokens) except -1
+    cpdef bytes key_of(self, int item)
+    cpdef bytes token_of(self, int item)
+    cdef int guard(self) except -1
+    cdef Meaning* counted(self, int master, int item, int64_t count) except? NULL
+    cdef int put(self, Buf* b, int item, bint full) except -1
+    cdef int put_chunk(self, Buf* b, int first) except -1
+    cdef int _judge(self, int item, int still_open) noexcept
+    cdef void say(self, int master, Outcome outcome) noexcept
+    cdef void vote(self, int master, int item, Vote vote, int64_t now) noexcept
+    cdef void fail(self, int master, int first, int count) noexcept
+    cdef int refuse(self, str cause) except -1
+    cdef int explain(self, int master, str outcome, str cause) except -1
+    cdef void expire(self) noexcept
+    cdef void give_up(self) noexcept
+    cdef void _end(self) noexcept
+    cdef void close(self, int master) noexcept
+    cpdef int verdict(self, int item=*) except -1
+    cpdef bint pending(self, int item=*) except *
+    cpdef uint32_t reached(self, int item=*) noexcept
+    cpdef uint32_t granted(self, int item, int64_t by_ns) except? 0xFFFFFFFF
+    cpdef uint32_t refused(self, int item=*) except? 0xFFFFFFFF
+
+cpdef Round new_round(int kind, int n, list keys, list tokens, int64_t ttl_ms, uint32_t asked)
+cpdef Round single_round(int kind, int n, bytes key, bytes token, int64_t ttl_ms, uint32_t asked)
+cdef Round deletes_of(Round round, list items)

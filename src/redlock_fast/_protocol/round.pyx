@@ -1,0 +1,466 @@
+"""One round: one command to every master for one or many items, and the counting of votes.
+
+Given keys and tokens, a `Round` writes the commands of its items, is told each master's vote on
+each item, and knows item by item the verdict of `rules`. It ends when every item has one. The other
+modules of the engine tell it the votes; `plan` makes it and reads it; a thread or a task waits for
+it.
+
+Never: system calls, clocks (times are told), knowledge of connections. All under the client's lock.
+"""
+
+from typing import NamedTuple
+
+cimport cython
+from libc.stdint cimport uint64_t
+from libc.stdlib cimport calloc, free
+
+from redlock_fast._protocol import scripts
+from redlock_fast._protocol.wire cimport INTEGER, NIL, OK, put_script, put_set
+from redlock_fast._protocol.rules cimport acquire_verdict, holder_verdict
+
+cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
+
+
+class Command(NamedTuple):
+    """One kind of command of a lock: a row of `COMMANDS`.
+
+    Attributes:
+        script: number of the script that it runs; NO_SCRIPT: it is `SET NX PX`.
+        must_arrive: it stays pending until the master has answered, on whatever connection. Others
+            fail with their connection.
+        answers: what each answer means, as (vote, outcome). Any other answer breaks the protocol.
+    """
+
+    script: int
+    must_arrive: bool
+    answers: dict
+
+
+_HOLDER = {1: (YES, OURS), 0: (NO, FOREIGN), -1: (NO, MISSING)}
+
+COMMANDS = {
+    ACQUIRE: Command(NO_SCRIPT, False, {"OK": (YES, GRANTED), None: (NO, TAKEN)}),
+    EXTEND: Command(EXTEND_SCRIPT, False, _HOLDER),
+    RELEASE: Command(RELEASE_SCRIPT, True, {2: (YES, WANTED), **_HOLDER}),
+    OWNED: Command(LOOK_SCRIPT, False, _HOLDER),
+    LOCKED: Command(LOOK_SCRIPT, False, {1: (YES, OURS), 0: (YES, FOREIGN), -1: (NO, MISSING)}),
+    RAISE: Command(RAISE_SCRIPT, False, _HOLDER),
+    SEED: Command(SEED_SCRIPT, False, {1: (YES, OURS)}),
+}
+
+# The same in C.
+cdef Row _rows[KINDS]
+
+
+def _fill() -> None:
+    cdef int kind, column
+    for kind, command in COMMANDS.items():
+        _rows[kind].script = command.script
+        _rows[kind].must_arrive = command.must_arrive
+        for column, answer in enumerate(("OK", None, 2, 1, 0, -1)):
+            if answer in command.answers:
+                _rows[kind].answers[column].vote = command.answers[answer][0]
+                _rows[kind].answers[column].outcome = command.answers[answer][1]
+
+
+_fill()
+
+
+cdef Meaning* meaning_of(int kind, Reply reply, int64_t value) noexcept:
+    """What a reply means; NULL: this command cannot have it. (Errors are the master's.)"""
+    cdef int column
+    cdef Meaning* meaning
+    if reply == INTEGER and -1 <= value <= 2:
+        column = 4 - value
+    elif reply == OK or reply == NIL:
+        column = reply == NIL
+    else:
+        return NULL
+    meaning = &_rows[kind].answers[column]
+    return meaning if meaning.outcome != NOTHING else NULL
+
+
+# By the number of `ScriptNumber`.
+cdef tuple _SCRIPTS = (
+    None, scripts.RELEASE, scripts.EXTEND, scripts.LOOK,
+    scripts.GUARDED_SET, scripts.GUARDED_EXTEND, scripts.GUARDED_LOOK,
+    scripts.COUNTED_SET, scripts.COUNTED_EXTEND, scripts.RAISE, scripts.SEED,
+)
+
+# Outcome words by the number of `Outcome`.
+_WORDS = (None, "granted", "taken", "ours", "foreign", "missing", "unasked")
+
+
+# Rings are lists that need no memory of their own, and that a round leaves at once.
+
+cdef void ring_init(Node* ring) noexcept:
+    ring.before = ring.after = ring
+
+
+cdef void ring_put(Node* node, Node* before) noexcept:
+    """Move a node to before another one, of this ring or another."""
+    ring_leave(node)
+    node.after = before
+    node.before = before.before
+    node.before.after = node
+    before.before = node
+
+
+cdef void ring_leave(Node* node) noexcept:
+    if node.before != NULL:
+        node.before.after = node.after
+        node.after.before = node.before
+        node.before = node.after = NULL
+
+
+cdef void ring_empty(Node* ring) noexcept:
+    """The fleet goes: no thread or task waits for these rounds."""
+    while ring.after != ring:
+        (<Round> ring.after.round).ends = NULL
+        ring_leave(ring.after)
+
+
+# (Nothing that it refers to refers to it, so the garbage collector need not look at each.)
+@cython.no_gc
+@cython.freelist(1024)  # so many acquiring rounds of tasks may be under way
+@cython.final
+cdef class Round:
+    """One round over `n` masters.
+
+    Args:
+        kind: a `Kind`.
+        n: how many masters are configured.
+        keys: resource of each item, as bytes.
+        tokens: token of each item, as bytes.
+        ttl_ms: expiry that ACQUIRE and EXTEND set, in ms; the count of RAISE and SEED; else -1.
+        asked: bits of the masters that may hold the keys. The others are not asked: a master that
+            was never sent the lock's SET cannot hold its token, so they count as "missing".
+    """
+
+    def __init__(self, int kind, int n, list keys, list tokens, int64_t ttl_ms=-1,
+                 uint32_t asked=0xFFFFFFFF):
+        if self.kind:
+            raise TypeError("a round is begun once")
+        self._hold_many(keys, tokens)
+        self._begin(kind, n, ttl_ms, asked)
+
+    cdef int _hold_many(self, list keys, list tokens) except -1:
+        """The items, unless there is but one, as for most rounds."""
+        if len(keys) != len(tokens):
+            raise ValueError("a token for each key")
+        self.k = len(keys)
+        if self.k == 1:
+            self.key = keys[0]
+            self.token = tokens[0]
+        else:
+            self.many_keys = keys
+            self.many_tokens = tokens
+        return 0
+
+    cdef int _begin(self, int kind, int n, int64_t ttl_ms, uint32_t asked) except -1:
+        """The rest; `k` is set."""
+        cdef int i, j
+        self.kind = kind
+        self.n = n
+        self.ttl_ms = ttl_ms
+        self.asked = asked & <uint32_t> ((<uint64_t> 1 << n) - 1)
+        self.until_ns = self.connect_ns = NEVER
+        self.undecided = self.k
+        self.parts = self.few_parts
+        self.yes = self.small
+        self.nils = &self.small_nil
+        if n > FEW:
+            self.parts = <Part*> calloc(n, sizeof(Part))
+        if self.k > 1:
+            self.yes = <uint8_t*> calloc(self.k, 5)
+            self.nils = <uint32_t*> calloc(self.k, sizeof(uint32_t))
+        if self.parts == NULL or self.yes == NULL or self.nils == NULL:
+            raise MemoryError("no memory for a round")
+        self.no = self.yes + self.k
+        self.failed = self.yes + 2 * self.k
+        self.word = self.yes + 3 * self.k
+        self.gone = self.yes + 4 * self.k
+        self.script = _rows[kind].script
+        self.must_arrive = _rows[kind].must_arrive
+        for i in range(n):
+            if not self.asked >> i & 1:
+                self.parts[i].outcome = UNASKED
+                for j in range(self.k):
+                    self.vote(i, j, NO, 0)
+                    self.gone[j] += 1
+        return 0
+
+    def __dealloc__(self):
+        ring_leave(&self.node)
+        if self.parts != self.few_parts:
+            free(self.parts)
+        if self.yes != self.small:
+            free(self.yes)
+        if self.nils != &self.small_nil:
+            free(self.nils)
+
+    @property
+    def keys(self):
+        """Resource of each item."""
+        return [self.key] if self.many_keys is None else self.many_keys
+
+    @property
+    def tokens(self):
+        """Token of each item."""
+        return [self.token] if self.many_tokens is None else self.many_tokens
+
+    cpdef bytes key_of(self, int item):
+        """Resource of one item."""
+        return self.key if self.many_keys is None else <bytes> self.many_keys[item]
+
+    cpdef bytes token_of(self, int item):
+        """Token of one item."""
+        return self.token if self.many_tokens is None else <bytes> self.many_tokens[item]
+
+    cdef int guard(self) except -1:
+        """Have masters answer only if they are in no quarantine. Deletions go everywhere."""
+        if self.script == NO_SCRIPT:
+            self.script = GUARDED_SET_SCRIPT
+            if self.hint:
+                self.script = COUNTED_SET_SCRIPT
+        elif self.script == EXTEND_SCRIPT:
+            self.script = GUARDED_EXTEND_SCRIPT
+            if self.hint:
+                self.script = COUNTED_EXTEND_SCRIPT
+        elif self.script == LOOK_SCRIPT:
+            self.script = GUARDED_LOOK_SCRIPT
+        if self.hint:
+            self.counts = [{} for _ in range(self.k)]
+
+    cdef int put(self, Buf* b, int item, bint full) except -1:
+        """Append the command of one item; `full`: with the script's text instead of its hash."""
+        if self.script == NO_SCRIPT:
+            return put_set(b, self.key_of(item), self.token_of(item), self.ttl_ms)
+        script = <tuple> _SCRIPTS[self.script]
+        return put_script(
+            b, <bytes> script[0], <bytes> script[1], full,
+            self.key_of(item), self.token_of(item),
+            self.ttl_ms if self.ttls is None else <int64_t> self.ttls[item],
+            self.hint,
+        )
+
+    cdef Meaning* counted(self, int master, int item, int64_t count) except? NULL:
+        """Note what a master has counted to, and return what its answer means."""
+        self.counts[item][master] = count
+        return meaning_of(self.kind, OK if self.kind == ACQUIRE else INTEGER, 1)
+
+    cdef int put_chunk(self, Buf* b, int first) except -1:
+        """Make `b` the next commands of a batch, from this item on; returns how many items."""
+        cdef int item = first
+        cdef int last = min(self.k, first + CHUNK)
+        b.n = 0
+        while item < last and (item == first or b.n < CHUNK_BYTES):
+            self.put(b, item, False)
+            item += 1
+        return item - first
+
+    cdef void say(self, int master, Outcome outcome) noexcept:
+        """Note the outcome of a usable reply; of many items, the trouble of one is told."""
+        if outcome == WANTED:
+            self.wanted = True
+            outcome = OURS
+        if self.k == 1 or self.parts[master].outcome != TROUBLE:
+            self.parts[master].outcome = outcome
+
+    cdef void vote(self, int master, int item, Vote vote, int64_t now) noexcept:
+        """Count one master's vote on one item."""
+        cdef int still_open, word
+        if vote == YES:
+            self.yes[item] += 1
+        elif vote == NO:
+            self.no[item] += 1
+            self.nils[item] |= <uint32_t> 1 << master
+        else:
+            self.failed[item] += 1
+        if now:
+            self.parts[master].heard_ns = now
+        if self.word[item] != 0:
+            return
+        still_open = self.n - self.yes[item] - self.no[item] - self.failed[item]
+        word = self._judge(item, still_open)
+        if word != 0:
+            self.word[item] = word
+            self.undecided -= 1
+            if self.undecided == 0:
+                self._end()
+
+    cdef int _judge(self, int item, int still_open) noexcept:
+        """The verdict that these votes make, in the numbers of `rules`."""
+        if self.kind == ACQUIRE:
+            return acquire_verdict(self.yes[item], self.no[item], still_open, self.n)
+        return holder_verdict(self.yes[item], self.no[item], still_open, self.n)
+
+    cdef void fail(self, int master, int first, int count) noexcept:
+        """No usable answer from this master on `count` items from `first`."""
+        cdef int item
+        for item in range(first, first + count):
+            self.vote(master, item, FAIL, 0)
+
+    cdef int explain(self, int master, str outcome, str cause) except -1:
+        """Note why a master gave no usable answer."""
+        self.parts[master].outcome = TROUBLE
+        if self.troubles is None:
+            self.troubles = {}
+        self.troubles[master] = (outcome, cause)
+        return 0
+
+    cdef int refuse(self, str cause) except -1:
+        """No master can be asked."""
+        cdef int i
+        for i in range(self.n):
+            if self.asked >> i & 1:
+                self.explain(i, "refused", cause)
+                self.fail(i, 0, self.k)
+                self.close(i)
+        return 0
+
+    cdef void close(self, int master) noexcept:
+        """Nothing that comes from this master later counts in this round."""
+        self.closed |= <uint32_t> 1 << master
+        self.awaiting &= ~(<uint32_t> 1 << master)
+
+    cdef void expire(self) noexcept:
+        """Time is up: masters that have not answered do not count."""
+        self.give_up()
+        self._end()
+
+    cdef void give_up(self) noexcept:
+        """The same where a thread cannot have the client's lock: no ring is touched."""
+        cdef int item
+        for item in range(self.k):
+            if self.word[item] == 0:
+                self.word[item] = self._judge(item, 0)
+        self.undecided = 0
+        self.late = self.ended = True
+
+    cdef void _end(self) noexcept:
+        self.ended = True
+        if self.ends != NULL:
+            ring_put(&self.node, self.ends)
+
+    # -- what plan reads ---------------------------------------------------------------------
+
+    cpdef int verdict(self, int item=0) except -1:
+        """The verdict on one item, in the numbers of `rules`."""
+        if not 0 <= item < self.k:
+            raise IndexError(item)
+        return self.word[item]
+
+    cpdef bint pending(self, int item=0) except *:
+        """RELEASE: is a quorum of masters still to confirm that it does not hold our token?
+
+        Answers count here whenever they come, also those to a deletion that was sent again.
+        """
+        if not 0 <= item < self.k:
+            raise IndexError(item)
+        return self.gone[item] < self.n // 2 + 1
+
+    def verdicts(self):
+        """The verdicts of all items, as bytes."""
+        return (<char*> self.word)[:self.k]
+
+    cpdef uint32_t reached(self, int item=0) noexcept:
+        """Bits of the masters to which this item's command was queued."""
+        cdef uint32_t bits = 0
+        cdef int i
+        for i in range(self.n):
+            if self.parts[i].queued > item:
+                bits |= <uint32_t> 1 << i
+        return bits
+
+    cpdef uint32_t refused(self, int item=0) except? 0xFFFFFFFF:
+        """Bits of the masters that answered "taken" (or "not ours") on this item, so far."""
+        if not 0 <= item < self.k:
+            raise IndexError(item)
+        return self.nils[item]
+
+    cpdef uint32_t granted(self, int item, int64_t by_ns) except? 0xFFFFFFFF:
+        """Bits of the masters that had answered "granted" (or "ours") on this item by then.
+
+        Of many items, only masters that had answered all by then, without an error.
+        """
+        cdef uint32_t bits = 0
+        cdef int i
+        cdef Part* part
+        for i in range(self.n):
+            part = &self.parts[i]
+            if (
+                part.queued == self.k and part.in_flight == 0 and part.heard_ns <= by_ns
+                and part.outcome != NOTHING and part.outcome != TROUBLE
+            ):
+                bits |= <uint32_t> 1 << i
+        return bits & ~self.refused(item)
+
+    def votes(self, int item=0):
+        """(yes, no, failed) counted so far on one item."""
+        if not 0 <= item < self.k:
+            raise IndexError(item)
+        return self.yes[item], self.no[item], self.failed[item]
+
+    def outcomes(self):
+        """Per master: (outcome word or None, cause, ms after the start or None)."""
+        cdef list rows = []
+        cdef int i
+        for i in range(self.n):
+            ms = None
+            if self.parts[i].heard_ns:
+                ms = (self.parts[i].heard_ns - self.start_ns) / 1e6
+            if self.parts[i].outcome == TROUBLE:
+                word, cause = self.troubles[i]
+            else:
+                word, cause = _WORDS[self.parts[i].outcome], ""
+            rows.append((word, cause, ms))
+        return rows
+
+    def __reduce__(self):
+        raise TypeError("a round cannot be pickled or copied")
+
+
+cpdef Round new_round(int kind, int n, list keys, list tokens, int64_t ttl_ms, uint32_t asked):
+    """A `Round`, for compiled callers: its arguments stay C values."""
+    cdef Round round = Round.__new__(Round)
+    round._hold_many(keys, tokens)
+    round._begin(kind, n, ttl_ms, asked)
+    return round
+
+
+cpdef Round single_round(int kind, int n, bytes key, bytes token, int64_t ttl_ms, uint32_t asked):
+    """A `Round` of one item."""
+    cdef Round round = Round.__new__(Round)
+    round.k = 1
+    round.key = key
+    round.token = token
+    round._begin(kind, n, ttl_ms, asked)
+    return round
+
+
+cdef Round deletes_of(Round round, list items):
+    """A round that deletes what another one may have set, wherever its SETs went.
+
+    Args:
+        round: see `Fleet.clean_up`; a RELEASE is that round itself.
+        items: which items, as a list of indexes; None for all.
+
+    Returns:
+        None if there is nothing to be deleted.
+    """
+    cdef uint32_t asked = round.asked
+    cdef list keys, tokens
+    if round.kind == ACQUIRE:
+        asked = round.reached(min(items) if items else 0)
+    if not round.k or not asked or items is not None and not items:
+        return None
+    if round.kind == RELEASE:
+        return round
+    if round.k == 1:
+        return single_round(RELEASE, round.n, round.key, round.token, -1, asked)
+    keys, tokens = round.keys, round.tokens
+    if items is not None:
+        keys = [keys[j] for j in items]
+        tokens = [tokens[j] for j in items]
+    return new_round(RELEASE, round.n, keys, tokens, -1, asked)

@@ -1,0 +1,114 @@
+"""TLS of one connection: the commands and replies on one side, records on the other.
+
+Given `tls.TlsOptions`, shakes hands, puts commands into records (`write`, to `out`) and takes
+replies out of them (`read`, to `plain`), with Python's `ssl` over `MemoryBIO`. Driven by the
+connection, which is told of an end by `trouble`.
+
+Never: system calls, clocks. OpenSSL runs with the GIL given up, under the client's lock; no fork
+happens meanwhile, see `system.ClientLock`. `ssl` runs signal handlers in between. When one raises,
+it is not known what was done, and the connection has to be given up.
+"""
+
+from redlock_fast._protocol.wire cimport buf_free, buf_put
+
+cdef enum:
+    MOST = 4096             # bytes taken out at a time
+
+cdef object ssl = None      # the module, imported with the first connection that needs it
+
+
+cdef class TlsStream:
+    """TLS of one connection.
+
+    Args:
+        options: `tls.TlsOptions`.
+        host: what the certificate has to name, in place of what `options` says; or None.
+    """
+
+    def __cinit__(self, options, str host=None):
+        global ssl
+        if ssl is None:
+            import ssl
+        self.options = options
+        self.host = host or options.server_hostname
+        self.due = True
+
+    def __dealloc__(self):
+        buf_free(&self.out)
+        buf_free(&self.plain)
+
+    cdef int shake(self) except -1:
+        """Begin the handshake, or go on with it; `open` says whether that was the end of it."""
+        self.due = False
+        if self.tls is None:
+            self.incoming = ssl.MemoryBIO()
+            self.outgoing = ssl.MemoryBIO()
+            self.tls = self.options.context.wrap_bio(
+                self.incoming, self.outgoing, server_hostname=self.host
+            )
+        try:
+            self.tls.do_handshake()
+            self.open = True
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            self._failed(error)
+        return self._drain()
+
+    cdef int write(self, bytes data) except -1:
+        """Put bytes into records."""
+        try:
+            # With a MemoryBIO, which takes everything, this is all or nothing.
+            self.tls.write(data)
+        except ssl.SSLError as error:
+            self._failed(error)
+        return self._drain()
+
+    cdef int read(self, bytes records) except -1:
+        """Bytes came, cut anywhere: take out what is whole."""
+        cdef bytes data
+        cdef Py_ssize_t size = 0
+        if records:
+            self.incoming.write(records)
+        if not self.open:
+            self.shake()
+        try:
+            # To ask once more for nothing would cost an exception.
+            while self.open and (self.incoming.pending or size == MOST):
+                data = self.tls.read(MOST)
+                size = len(data)
+                if size == 0:
+                    self.trouble = ("closed", "connection closed by the server")
+                    break
+                if buf_put(&self.plain, data, size) != 0:
+                    raise MemoryError("no memory for replies")
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            self._failed(error)
+        return self._drain()
+
+    cdef int _drain(self) except -1:
+        cdef bytes records
+        if self.outgoing.pending:
+            records = self.outgoing.read()
+            if buf_put(&self.out, records, len(records)) != 0:
+                raise MemoryError("no memory for a command")
+        return 0
+
+    cdef int _failed(self, object error) except -1:
+        """Say it in the words of error reports."""
+        cdef str reason = (error.reason or "").replace("_", " ").lower()
+        if isinstance(error, ssl.SSLCertVerificationError):
+            cause = f"the server's certificate was refused: {error.verify_message}"
+            self.trouble = ("CONFIG", cause)
+        elif "alert" in reason:
+            # The server does not like what it was shown, such as no certificate.
+            self.trouble = ("CONFIG", f"the server ended TLS: {reason}")
+        elif reason == "wrong version number":
+            cause = "TLS failed: the answer is no TLS record; does the port speak TLS?"
+            self.trouble = ("PROTO", cause)
+        else:
+            cause = f"TLS failed: {reason or error.strerror or 'no reason given'}"
+            self.trouble = ("PROTO", cause)
+        return 0

@@ -1,0 +1,16 @@
+from typing import final
+
+from redlock_fast._protocol.scripts import Script
+
+@final
+class Replies:
+    integer: int
+    kind: str
+    text: str
+
+def error_kind(text: str) -> str: ...
+def error_text(kind: str, text: str) -> str: ...
+def build_set(key: bytes, token: bytes, ttl_ms: int) -> bytes: ...
+def build_script(
+    script: Script, full: bool, key: bytes, token: bytes, arg_ms: int = ...
+) -> bytes: ...

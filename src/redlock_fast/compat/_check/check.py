@@ -1,0 +1,201 @@
+"""Compares one Python source with the tables of `differences`. Nothing of it is run."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import Any, NamedTuple
+
+from redlock_fast.compat._check.differences import (
+    ALIKE,
+    DIFFERENCES,
+    MISSING,
+    PACKAGES,
+    RENAMED,
+    REPLACED,
+    SIGNATURES,
+    WHOLE,
+)
+from redlock_fast.compat._check.sources import Source
+
+__all__ = ["Finding", "differences", "new_imports", "read"]
+
+_DROP_INS = {name: drop_in for drop_in, names in REPLACED.items() for name in names.split()}
+_HOME = "redlock_fast.compat"
+_BY_USE = defaultdict(list)
+for _difference in DIFFERENCES:
+    for _use in _difference.uses.split():
+        _BY_USE[_use].append(_difference)
+
+
+class Finding(NamedTuple):
+    """What is to be told about a line."""
+
+    line: int
+    text: str
+
+
+class _Use(NamedTuple):
+    """A use, as `differences` has them, and what to call it."""
+
+    line: int
+    name: str
+    value: Any
+    shown: str
+
+
+def read(text: bytes) -> Source:
+    """A source, with the names of the packages replaced. Raises what `Source` does."""
+    return Source(text, PACKAGES, RENAMED)
+
+
+def differences(source: Source) -> list[Finding]:
+    """What would behave differently with the drop-ins, in the order of lines."""
+    return sorted(
+        {
+            Finding(use.line, f"{use.shown}: {difference.why}")
+            for use in _uses(source)
+            for difference in _BY_USE.get(use.name, ())
+            if difference.differs(use.value)
+        }
+        | set(_patched_texts(source))
+    )
+
+
+def _plain(name: str | None) -> str:
+    """As the table of differences has it."""
+    name = (name or "").replace("()", "")
+    for alike, other in ALIKE.items():
+        name = name.replace(alike, other)
+    return name
+
+
+def _uses(source: Source) -> Iterator[_Use]:
+    for node, scope in source.nodes:
+        match node:
+            case ast.Call():
+                yield from _arguments(source, node, scope)
+            case ast.Name(id=name) | ast.Attribute(attr=name):
+                how = "written" if isinstance(node.ctx, ast.Store) else "read"
+                yield _Use(node.lineno, _plain(source.name_of(node, scope)), how, name)
+                if isinstance(node, ast.Attribute) and re.match("_(?!_)", name):
+                    owner = _plain(source.name_of(node.value, scope))
+                    yield _Use(node.lineno, f"{owner}._", name, name)
+            case ast.ExceptHandler(type=ast.expr() as kinds):
+                for kind in kinds.elts if isinstance(kinds, ast.Tuple) else [kinds]:
+                    name = _plain(source.name_of(kind, scope))
+                    yield _Use(node.lineno, name, "caught", f"except {name.rpartition('.')[2]}")
+            case ast.ClassDef(bases=bases, body=body):
+                owners = [_plain(source.name_of(base, scope)) for base in bases]
+                for line, name in _defined(body):
+                    for owner in owners:
+                        yield _Use(line, f"{owner}.{name}", "overridden", name)
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                for decorator in node.decorator_list:
+                    name = _plain(source.name_of(decorator, scope))
+                    yield _Use(node.lineno, f"@{name}", _kind(node), node.name)
+
+
+def _arguments(source: Source, call: ast.Call, scope: Any) -> Iterator[_Use]:
+    """Each argument that a known function could have here."""
+    function = _plain(source.name_of(call.func, scope))
+    given = {each.arg: each.value for each in call.keywords}
+    if function not in SIGNATURES or "lock_class" in given:  # a class of the program's own
+        return
+    result = _plain(source.name_of(call, scope))
+    names = SIGNATURES[function].split()
+    plain = list(takewhile(lambda each: not isinstance(each, ast.Starred), call.args))
+    given.update(zip(names, plain, strict=False))
+    hidden = None in given or len(plain) < len(call.args)  # by `**` or `*`
+    for name in names:
+        if name in given:
+            value = source.value_of(given[name], scope)
+            # (A text or a list may have a password.)
+            short = value is None or isinstance(value, (int, float))
+            shown = f"{name}={value}" if short else name
+            yield _Use(given[name].lineno, f"{result}({name})", value, shown)
+        elif not hidden:
+            yield _Use(call.lineno, f"{result}({name})", MISSING, f"no {name}")
+
+
+def _defined(body: list[ast.stmt]) -> Iterator[tuple[int, str]]:
+    """The names that a class defines."""
+    for each in body:
+        match each:
+            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                yield each.lineno, name
+            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
+                yield each.lineno, name
+
+
+def _kind(function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
+    if isinstance(function, ast.AsyncFunctionDef):
+        return "coroutine function"
+    inner: list[ast.AST] = [*function.body]
+    for node in inner:  # grows meanwhile
+        if isinstance(node, (ast.Yield, ast.YieldFrom)):
+            return "generator function"
+        if not isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)):
+            inner += ast.iter_child_nodes(node)
+    return "function"
+
+
+def _patched_texts(source: Source) -> Iterator[Finding]:
+    """Names that tests replace by their text, as in `patch("redlock.Redlock.lock")`."""
+    for node, _ in source.nodes:
+        match node:
+            case ast.Call(
+                func=ast.Name(id="patch") | ast.Attribute(attr="patch" | "setattr"),
+                args=[ast.Constant(value=str(text)), *_],
+            ):
+                for name, drop_in in _DROP_INS.items():
+                    if f"{text}.".startswith(f"{name}."):
+                        why = "this text stays when the import changes, and patches the old package"
+                        yield Finding(node.lineno, f"{text!r}: {why}; name {_HOME}.{drop_in}")
+
+
+# -- what can simply be changed --------------------------------------------------------------------
+
+
+def new_imports(source: Source) -> list[Finding]:
+    """The imports of the packages replaced, each as it is with the drop-in."""
+    found: dict[str, int] = {}
+    lines: dict[str, int] = {}  # of imported modules, by the names that they have here
+    for node, scope in source.nodes:
+        match node:
+            case ast.Import(names=names):
+                lines.update({each.asname or each.name: node.lineno for each in names})
+            case ast.ImportFrom(module=str(module), names=names, level=0):
+                new: dict[str, list[str]] = {}
+                for each in names:
+                    # What the name stands for here, however many names the package has for it.
+                    name = source.renamed(f"{module}.{each.name}")
+                    home = f"{_HOME}.{_DROP_INS[name]}" if name in _DROP_INS else module
+                    new.setdefault(home, []).append(ast.unparse(each))
+                if new.keys() != {module}:
+                    texts = [f"from {home} import {', '.join(new[home])}" for home in new]
+                    found.setdefault("; ".join(texts), node.lineno)
+            case ast.Attribute(value=owner, attr=attribute):
+                name = source.name_of(node, scope) or ""
+                if name not in _DROP_INS or not name.endswith(f".{attribute}"):
+                    continue
+                drop_in = _DROP_INS[name]
+                if isinstance(owner, ast.Name) and source.name_of(owner, scope) in WHOLE:
+                    text = drop_in if owner.id == drop_in else f"{drop_in} as {owner.id}"
+                    found.setdefault(
+                        f"from {_HOME} import {text}", lines.get(owner.id, node.lineno)
+                    )
+                else:
+                    text = f"from {_HOME}.{drop_in} import {attribute}"
+                    found.setdefault(f"{text}, for {ast.unparse(node)}", node.lineno)
+            case ast.Call(func=ast.Attribute(attr="lock")) if not any(
+                each.arg == "lock_class" for each in node.keywords
+            ):
+                name = (source.name_of(node, scope) or "").removesuffix("()")
+                if name in _DROP_INS:
+                    text = f"from {_HOME}.{_DROP_INS[name]} import Lock"
+                    found.setdefault(f"{text}, for lock(..., lock_class=Lock)", node.lineno)
+    return sorted(Finding(line, f"import can be changed: {text}") for text, line in found.items())

@@ -1,0 +1,399 @@
+"""Which uses of other packages behave differently with the drop-ins, as far as a source shows it.
+
+Data for `python -m redlock_fast.compat check`; all differences are in docs/migrating.md. To add a
+package, name what its drop-in replaces (`REPLACED`), the arguments to look at (`SIGNATURES`), and
+what differs (`DIFFERENCES`).
+
+Names are dotted, without the `()` of calls: `redlock.Redlock.lock` is the method. A use is one of
+
+    NAME             how it is used: "read", "written", "caught", "overridden"
+    NAME(argument)   an argument of a call, with its value; MISSING if it is not given
+    @NAME            what it decorates: "function", "coroutine function", "generator function"
+    NAME._           a private name of it, with that name
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from redlock_fast.compat._check.sources import Made
+
+__all__ = [
+    "ALIKE",
+    "DIFFERENCES",
+    "MISSING",
+    "PACKAGES",
+    "RENAMED",
+    "REPLACED",
+    "SIGNATURES",
+    "WHOLE",
+    "Difference",
+]
+
+REPLACED = {
+    "redlock_py": """redlock.Redlock redlock.Lock redlock.CannotObtainLock
+        redlock.MultipleRedlockException""",
+    "redlock": """redlock.RedLock redlock.ReentrantRedLock redlock.RedLockFactory
+        redlock.RedLockError""",
+    "aioredlock": """aioredlock.Aioredlock aioredlock.Lock aioredlock.AioredlockError
+        aioredlock.LockError aioredlock.LockAcquiringError aioredlock.LockRuntimeError""",
+    "pottery": """pottery.Redlock pottery.AIORedlock pottery.synchronize pottery.ContextTimer
+        pottery.PrimitiveError pottery.QuorumNotAchieved pottery.QuorumIsImpossible
+        pottery.TooManyExtensions pottery.ExtendUnlockedLock pottery.ReleaseUnlockedLock""",
+    "redis_lock": "redis.lock.Lock",
+    "redis_lock_asyncio": "redis.asyncio.lock.Lock",
+    "python_redis_lock": """redis_lock.Lock redis_lock.reset_all redis_lock.AlreadyAcquired
+        redis_lock.NotAcquired redis_lock.AlreadyStarted redis_lock.TimeoutNotUsable
+        redis_lock.InvalidTimeout redis_lock.TimeoutTooLarge redis_lock.NotExpirable""",
+}
+"""By drop-in: the names that it replaces."""
+
+PACKAGES = {"redlock", "aioredlock", "pottery", "redis", "redis_lock", "aioredis", "fakeredis"}
+"""Whose names are looked at."""
+
+WHOLE = {"redlock", "aioredlock", "redis_lock"}
+"""Modules that are replaced as a whole. Others have more than locks."""
+
+RENAMED = [
+    (r"redlock\.lock\.", "redlock."),
+    (r"redlock\.RedLockFactory\(\)\.create_lock\(\)", "redlock.RedLock()"),
+    (r"aioredlock\.errors\.", "aioredlock."),
+    (r"pottery\.(?:redlock|aioredlock|exceptions|timer)\.", "pottery."),
+    (r"redis\.exceptions\.", "redis."),
+    (r"redis(\.asyncio)?(?:\.client)?\.(?:Strict)?Redis(?:\.from_url)?\(\)", r"redis\1.Redis()"),
+    (r"redis(\.asyncio)?(?:\.utils)?\.from_url\(\)", r"redis\1.Redis()"),
+    (r"redis(?:\.asyncio)?(?:\.cluster)?\.RedisCluster(?:\.from_url)?\(\)", "redis.Cluster()"),
+    (r"redis(?:\.asyncio)?(?:\.sentinel)?\.Sentinel\(\)\.\w+_for\(\)", "redis.Sentinel()"),
+    (r"redis(\.asyncio)?\.Redis\(\)\.lock\(\)", r"redis\1.lock.Lock()"),
+]
+"""Patterns of other names for the same thing, each with the name that it has here."""
+
+ALIKE = {
+    "redlock.ReentrantRedLock": "redlock.RedLock",
+    "pottery.AIORedlock": "pottery.Redlock",
+    "redis.asyncio.": "redis.",
+}
+"""What has the same differences as something else."""
+
+SIGNATURES = {
+    "redlock.Redlock": "connection_list retry_count retry_delay",
+    "redlock.Redlock.lock": "resource ttl",
+    "redlock.RedLock": "resource connection_details retry_times",
+    "redlock.RedLockFactory": "connection_details",
+    "redlock.RedLockFactory.create_lock": "resource connection_details retry_times",
+    "aioredlock.Aioredlock": "redis_connections",
+    "pottery.Redlock": "masters auto_release_time context_manager_timeout",  # all are keywords
+    "pottery.Redlock.acquire": "timeout",
+    "pottery.synchronize": "masters auto_release_time timeout",
+    "redis.lock.Lock": "redis name timeout sleep",
+    "redis.Redis.lock": "name timeout sleep",
+    "redis_lock.Lock": "redis_client name expire id",
+    "redis_lock.Lock.acquire": "blocking timeout",
+}
+"""By function: the arguments to look at, in their order."""
+
+MISSING = object()
+"""The value of an argument that is not given."""
+
+
+# -- values that differ ----------------------------------------------------------------------------
+
+
+def _is(*values: Any) -> Callable[[Any], bool]:
+    return lambda value: value in values and not isinstance(value, bool)
+
+
+def _any(value: object) -> bool:
+    return value is not MISSING
+
+
+def _below(limit: float) -> Callable[[Any], bool]:
+    return lambda value: type(value) in (int, float) and value < limit
+
+
+def _no_number(value: object) -> bool:
+    return isinstance(value, (bool, str, bytes))
+
+
+def _each(masters: Any) -> list[Any]:
+    return masters if isinstance(masters, list) else [masters]
+
+
+def _twice(masters: Any) -> bool:
+    """Is a server named twice?"""
+    return any(master in _each(masters)[:i] for i, master in enumerate(_each(masters)))
+
+
+def _fake(client: object) -> bool:
+    return isinstance(client, Made) and client.name.startswith("fakeredis.")
+
+
+def _of_no_server(masters: Any) -> bool:
+    """Is there a client that is not for a single server?"""
+    names = [master.name for master in _each(masters) if isinstance(master, Made)]
+    return any(name.startswith(("redis.Cluster", "redis.Sentinel", "fakeredis.")) for name in names)
+
+
+def _of_aioredis(masters: Any) -> bool:
+    """Is there a client of the package aioredis, or a call that makes one?"""
+    names = [master.name for master in _each(masters) if isinstance(master, Made)]
+    return any(name.startswith("aioredis.") for name in names)
+
+
+def _limited(masters: Any) -> bool:
+    """Has a server options that limit or repeat its commands?"""
+    options = {"socket_timeout", "retry", "retry_on_timeout", "retry_on_error"}
+    found = [each.keywords if isinstance(each, Made) else each for each in _each(masters)]
+    return any(isinstance(each, dict) and options & each.keys() for each in found)
+
+
+# -- the table -------------------------------------------------------------------------------------
+
+
+class Difference(NamedTuple):
+    """One that a source can show."""
+
+    uses: str
+    """Where; one or more."""
+    differs: Callable[[Any], bool]
+    """Whether a use with this value does."""
+    why: str
+    """What happens before and after, and what to do."""
+
+
+_REDLOCK_PY = [
+    Difference(
+        "redlock.Redlock(retry_count)",
+        _is(0),
+        "redlock-py takes 0 for 3 tries, the drop-in makes one; write how many you want",
+    ),
+    Difference(
+        "redlock.Redlock(retry_count)",
+        lambda value: _below(0)(value) or isinstance(value, float),
+        "redlock-py rounds it up, or never tries; the drop-in refuses it; write 1 or more",
+    ),
+    Difference(
+        "redlock.Redlock(retry_delay)",
+        _is(0),
+        "redlock-py takes 0 for 0.2 s, the drop-in does not pause; write the seconds that you want",
+    ),
+    Difference(
+        "redlock.Redlock(retry_delay)",
+        _below(0),
+        "redlock-py fails at the first pause, the drop-in at once; write 0 or more",
+    ),
+    Difference(
+        "redlock.Redlock.lock(ttl)",
+        lambda value: _no_number(value) or isinstance(value, float),
+        "the drop-in always raises ValueError, redlock-py not for True or a text, nor under python "
+        "-O; write whole milliseconds",
+    ),
+    Difference(
+        "redlock.Redlock.lock(ttl)",
+        lambda value: isinstance(value, int) and _below(3)(value),
+        "too short for any lock: redlock-py returns False, the drop-in raises ValueError; write "
+        "milliseconds",
+    ),
+    Difference(
+        "redlock.Redlock.lock(resource)",
+        _is("", b""),
+        "the drop-in raises ValueError for an empty name; write one",
+    ),
+    Difference(
+        "redlock.MultipleRedlockException",
+        _is("caught"),
+        "the drop-in raises it if too few servers answer, where redlock-py returns False, and not "
+        "if a majority granted the lock; check what the handler does",
+    ),
+    Difference(
+        "redlock.Redlock.lock_instance redlock.Redlock.unlock_instance "
+        "redlock.Redlock.unlock_script",
+        _is("overridden"),
+        "the drop-in then asks one server after the other without a time limit, as redlock-py "
+        "does; drop it if you can",
+    ),
+    Difference("redlock.cli", _any, "the drop-in has no command line; call lock and unlock"),
+]
+
+_REDLOCK = [
+    Difference(
+        "redlock.RedLock(retry_times)",
+        _any,
+        "redlock 1.2.0 makes so many tries, the drop-in one more; write one less",
+    ),
+]
+
+_AIOREDLOCK = [
+    Difference(
+        "aioredlock.Aioredlock(redis_connections)",
+        _of_aioredis,
+        "the drop-in refuses clients of aioredis; pass those of redis.asyncio",
+    ),
+    Difference(
+        "aioredlock.Aioredlock.extend aioredlock.Aioredlock.lock.extend",
+        _any,
+        "aioredlock acquires a lock anew that has expired, though another client may have had it; "
+        "with the drop-in that fails; be ready for an error",
+    ),
+    Difference(
+        "aioredlock.LockRuntimeError",
+        _is("caught"),
+        "aioredlock raises it for a lock that is taken, too, if a server fails; the drop-in does "
+        "not; check what the handler does",
+    ),
+]
+
+_POTTERY = [
+    Difference(
+        "pottery.Redlock(auto_release_time) pottery.synchronize(auto_release_time)",
+        _below(0.003),
+        "too short for any lock: pottery waits for ever, the drop-in raises ValueError; write "
+        "seconds",
+    ),
+    Difference(
+        "pottery.Redlock.acquire(timeout) pottery.Redlock(context_manager_timeout) "
+        "pottery.synchronize(timeout)",
+        _is(0),
+        "pottery gives up without a try, the drop-in tries once; drop the call if you want no try",
+    ),
+    Difference(
+        "@pottery.synchronize",
+        _is("coroutine function"),
+        "pottery runs the body without the lock, the drop-in with it; make sure that it may wait",
+    ),
+    Difference(
+        "@pottery.synchronize",
+        _is("generator function"),
+        "pottery runs the body without the lock, the drop-in raises TypeError; lock in the body",
+    ),
+    Difference(
+        "pottery.ReleaseUnlockedLock",
+        _is("caught"),
+        "the drop-in does not raise it if servers do not answer a release, nor in place of an "
+        "exception of the with-block; check what the handler does",
+    ),
+    Difference(
+        "pottery.Redlock.masters",
+        _is("written"),
+        "the drop-in's is read only; make another lock",
+    ),
+    Difference(
+        "pottery.Redlock._",
+        lambda name: (
+            name
+            not in (
+                "_KEY_PREFIX",
+                "_AUTO_RELEASE_TIME",
+                "_CLOCK_DRIFT_FACTOR",
+                "_RETRY_DELAY",
+                "_NUM_EXTENSIONS",
+            )
+        ),
+        "private, and not the same in the drop-in; use public names",
+    ),
+]
+
+_MASTERS = "redlock.Redlock(connection_list) pottery.Redlock(masters) pottery.synchronize(masters)"
+_SEVERAL_SERVERS = [
+    Difference(
+        f"{_MASTERS} redlock.RedLock(connection_details) "
+        "redlock.RedLockFactory(connection_details)",
+        _of_no_server,
+        "the drop-in refuses clients for Sentinel or Cluster, and fake ones, as servers must be "
+        "independent; name single servers",
+    ),
+    Difference(
+        _MASTERS,
+        _twice,
+        "the drop-in refuses a server that is named twice, as that would have two votes; name it "
+        "once",
+    ),
+    Difference(
+        _MASTERS,
+        _limited,
+        "redis-py's time limits and retries have no effect on the drop-in's locks; a try ends "
+        "after 50 ms; for another limit set the class attribute master_timeout",
+    ),
+]
+
+_REDIS_PY = [
+    Difference(
+        "redis.lock.Lock(timeout)",
+        _is(MISSING, None, 0),
+        "redis-py's lock stays for ever if its process dies; the drop-in's is renewed, and ends 10 "
+        "s after its process has died; nothing to do, unless you want another limit",
+    ),
+    Difference(
+        "redis.lock.Lock(timeout)",
+        lambda value: _no_number(value) or _below(0)(value),
+        "the drop-in refuses it before it asks the server; write seconds, more than 0",
+    ),
+    Difference(
+        "redis.lock.Lock(sleep)",
+        _any,
+        "the drop-in is told of the release, and polls only if acquire gets a token; drop it, if "
+        "yours does not",
+    ),
+    Difference(
+        "redis.lock.Lock(name)",
+        _is("", b""),
+        "the drop-in raises ValueError for an empty name; write one",
+    ),
+    Difference(
+        "redis.lock.Lock(redis) redis_lock.Lock(redis_client)",
+        _fake,
+        "the drop-in needs a server; start one with redlock_fast.testing",
+    ),
+    Difference(
+        "redis.lock.Lock.register_scripts redis.lock.Lock.lua_release redis.lock.Lock.lua_extend "
+        "redis.lock.Lock.lua_reacquire redis.lock.Lock.LUA_RELEASE_SCRIPT "
+        "redis.lock.Lock.LUA_EXTEND_SCRIPT redis.lock.Lock.LUA_REACQUIRE_SCRIPT",
+        _any,
+        "the drop-in has none; override do_release, do_extend or do_reacquire",
+    ),
+    Difference(
+        "redis.LockNotOwnedError",
+        _is("caught"),
+        "the drop-in does not raise it in place of an exception of the with-block; check what the "
+        "handler does",
+    ),
+]
+
+_PYTHON_REDIS_LOCK = [
+    Difference(
+        "redis_lock.Lock(expire)",
+        _is(MISSING, None, 0),
+        "python-redis-lock's lock stays for ever if its process dies; the drop-in's is renewed, "
+        "and ends 10 s after its process has died; nothing to do, unless you want another limit",
+    ),
+    Difference(
+        "redis_lock.Lock(expire)",
+        _no_number,
+        "the drop-in raises TypeError; write seconds",
+    ),
+    Difference(
+        "redis_lock.Lock(id)",
+        _any,
+        "callers of the drop-in that wait ask every 0.1 s then; drop it if you can",
+    ),
+    Difference(
+        "redis_lock.Lock.acquire(timeout)",
+        _is(0),
+        "python-redis-lock waits without a limit, the drop-in tries once; write how long to wait",
+    ),
+    Difference(
+        "redis_lock.django_cache", _any, "it is not replaced; keep the original beside the drop-in"
+    ),
+]
+
+DIFFERENCES = [
+    *_REDLOCK_PY,
+    *_REDLOCK,
+    *_AIOREDLOCK,
+    *_POTTERY,
+    *_SEVERAL_SERVERS,
+    *_REDIS_PY,
+    *_PYTHON_REDIS_LOCK,
+]
+"""Those of all packages."""

@@ -1,0 +1,93 @@
+"""Real masters for tests, demos and benchmarks: n servers on this machine's loopback.
+
+Contract: given a number, `LocalMasters` starts that many independent Redis or Valkey
+servers, each on its own free port of 127.0.0.1 or on its own unix socket, without
+persistence, and returns once every one of them has answered PING. Its verbs do to a
+server what the world does to one: `kill` (SIGKILL), `pause` (SIGSTOP: it hangs, its
+sockets stay open), `resume`, `restart` (empty, or with its data), `flush`. Each verb
+returns when its effect is there, not when it was asked for, and within a bounded time.
+
+Nothing is left behind. `stop` ends the servers and removes their directory; so does
+dropping the last reference, and so does the end of the interpreter. If this process is
+killed, a small reaper process does it. The servers are this process's: a forked child
+may talk to them, but neither its verbs nor its end touch them.
+
+Driven by tests, from any thread. Never: any I/O at import; other modules of
+redlock_fast; `redis` before `LocalMaster.command` is
+called; any address but loopback.
+
+    from redlock_fast import Redlock
+    from redlock_fast.testing import LocalMasters
+
+    with LocalMasters(5) as masters:
+        client = Redlock(masters.urls)
+        masters.pause(0)
+        lock = client.acquire("invoices", 10_000)  # four of five are a quorum
+
+For pytest, `pytest_plugins = ["redlock_fast.testing"]` brings two fixtures:
+`local_masters` (five fresh masters) and `make_local_masters` (as many as you like).
+To run an application against such servers: `python -m redlock_fast.testing --help`.
+(PYTEST_DONT_REWRITE: it may be imported before that line is read, and no warning then.)
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from typing import Protocol
+
+from redlock_fast.testing._masters import LocalMaster, LocalMasters, find_server
+
+__all__ = ["LocalMaster", "LocalMasters", "MakeLocalMasters", "find_server"]
+
+
+class MakeLocalMasters(Protocol):
+    """The type of the fixture `make_local_masters`."""
+
+    def __call__(
+        self,
+        n: int = 5,
+        *,
+        ports: Sequence[int] = (),
+        unix: bool = False,
+        args: Sequence[str] = (),
+        password: str | None = None,
+        server: str | os.PathLike[str] | None = None,
+    ) -> LocalMasters:
+        """Start masters; arguments and errors are `LocalMasters`' and its `start`'s."""
+
+
+try:
+    import pytest
+except ImportError:
+    pass  # no fixtures then; everything else works
+else:
+
+    @pytest.fixture
+    def local_masters() -> Iterator[LocalMasters]:
+        """Five fresh masters, stopped after the test."""
+        with LocalMasters(5) as masters:
+            yield masters
+
+    @pytest.fixture
+    def make_local_masters() -> Iterator[MakeLocalMasters]:
+        """A function that starts masters, all of which are stopped after the test."""
+        with ExitStack() as stack:
+
+            def make(
+                n: int = 5,
+                *,
+                ports: Sequence[int] = (),
+                unix: bool = False,
+                args: Sequence[str] = (),
+                password: str | None = None,
+                server: str | os.PathLike[str] | None = None,
+            ) -> LocalMasters:
+                return stack.enter_context(
+                    LocalMasters(
+                        n, ports=ports, unix=unix, args=args, password=password, server=server
+                    )
+                )
+
+            yield make

@@ -1,0 +1,38 @@
+"""`python -m redlock_fast.testing`: servers to run an application against."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from contextlib import suppress
+
+from redlock_fast.testing._masters import LocalMasters
+
+
+def _main() -> None:
+    """Run servers until Ctrl-C; their URLs are all that goes to stdout."""
+    parser = argparse.ArgumentParser(
+        prog="python -m redlock_fast.testing",
+        description="Start independent, empty Redis or Valkey servers on 127.0.0.1, to run an "
+        "application against. Prints their URLs, and stops them on Ctrl-C.",
+    )
+    parser.add_argument("ports", type=int, nargs="*", metavar="PORT", help="one for each server")
+    parser.add_argument("-n", type=int, default=5, help="without ports: how many, on free ones (5)")
+    args = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # what supervisors send
+    with suppress(KeyboardInterrupt):
+        try:
+            masters = LocalMasters(args.n, ports=args.ports).start()
+        except (FileNotFoundError, RuntimeError, ValueError) as error:
+            sys.exit(str(error))
+        with masters:
+            sys.stdout.write("".join(f"{url}\n" for url in masters.urls))
+            sys.stdout.flush()
+            sys.stderr.write("Ctrl-C stops them.\n")
+            while True:
+                signal.pause()
+
+
+if __name__ == "__main__":
+    _main()

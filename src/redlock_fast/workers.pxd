@@ -1,8 +1,0 @@
-# C types of workers.py, so that nothing comes in the middle of `submit`.
-
-cdef class Workers:
-    cdef int most
-    cdef int running
-    cdef object waiting
-
-    cpdef submit(self, object job)

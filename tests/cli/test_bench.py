@@ -1,0 +1,86 @@
+"""`redlock-fast bench` on real servers: it measures, and leaves no key behind."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from support.helpers import are_clean, calls_of, closed_port, eventually
+
+from redlock_fast.__main__ import main
+from redlock_fast.testing import LocalMasters
+
+# Its locks would end by themselves after 2 s.
+BEFORE_THE_TTL_S = 1
+
+
+@pytest.fixture
+def bench(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
+    """Runs it; returns its exit status."""
+
+    def run(urls: list[str], *args: str) -> int:
+        monkeypatch.setenv("REDLOCK_MASTERS", " ".join(urls))
+        monkeypatch.setattr(sys, "argv", ["redlock-fast", "bench", *args])
+        return main()
+
+    return run
+
+
+def test_it_measures(
+    bench: Callable[..., int],
+    masters: LocalMasters,
+    capsys: pytest.CaptureFixture[str],
+    tmp_path: Path,
+) -> None:
+    picture = tmp_path / "bench.svg"
+    args = ["--pairs", "60", "--seconds", "60", "--threads", "3", "--svg", str(picture)]
+    assert bench(masters.urls, *args, "--json") == 0
+    figures = json.loads(capsys.readouterr().out)
+    assert figures["pairs"] + figures["failed"] == 60
+    assert 0 < figures["acquire_ms"]["median"] <= figures["acquire_ms"]["longest"]
+    assert ElementTree.parse(picture).getroot().tag.endswith("svg")
+    eventually(lambda: are_clean(masters), BEFORE_THE_TTL_S)
+
+
+def test_it_ends_in_time(
+    bench: Callable[..., int], masters: LocalMasters, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert bench(masters.urls, "--seconds", "0.2") == 0
+    assert "locks acquired and released in 0." in capsys.readouterr().out
+    eventually(lambda: are_clean(masters), BEFORE_THE_TTL_S)
+
+
+def test_ctrl_c_ends_it_early(masters: LocalMasters) -> None:
+    """On a terminal, where it shows how far it is."""
+    terminal, end = pty.openpty()
+    command = [sys.executable, "-m", "redlock_fast", "bench", "--seconds", "60", "--threads", "4"]
+    with subprocess.Popen(
+        command,
+        env={**os.environ, "REDLOCK_MASTERS": " ".join(masters.urls)},
+        stdout=subprocess.PIPE,
+        stderr=end,
+        text=True,
+    ) as process:
+        os.close(end)
+        eventually(lambda: calls_of(masters[0]).get("set", 0) > 100, 20)
+        process.send_signal(signal.SIGINT)
+        out, _ = process.communicate(timeout=20)
+    assert "locks acquired and released" in out
+    assert process.returncode == 0
+    assert "locks" in os.read(terminal, 4096).decode()
+    os.close(terminal)
+    eventually(lambda: are_clean(masters), BEFORE_THE_TTL_S)
+
+
+def test_without_servers(bench: Callable[..., int], capfd: pytest.CaptureFixture[str]) -> None:
+    with closed_port() as port:
+        assert bench([f"redis://127.0.0.1:{port}"], "--seconds", "0.1") == 69
+    assert "refused" in capfd.readouterr().err

@@ -1,0 +1,619 @@
+"""`redlock-fast`, run as a shell runs it, on real servers."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import random
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.certs import Certs
+from support.fakes import MakeProxy
+from support.helpers import (
+    HOUR,
+    PATIENT,
+    all_have,
+    are_clean,
+    eventually,
+    occupy,
+    values_of,
+)
+from support.tls_front import MakeTlsFront
+
+from redlock_fast import Redlock
+from redlock_fast._cli.durations import duration
+from redlock_fast._platform.system import now_ns
+from redlock_fast.testing import LocalMasters, MakeLocalMasters
+
+PROGRAM = (sys.executable, "-m", "redlock_fast")
+Start = Callable[..., "subprocess.Popen[str]"]
+
+
+@pytest.fixture
+def environment(masters: LocalMasters, tmp_path: Path) -> dict[str, str]:
+    """Names the three masters, and has clients be patient with them."""
+    config = tmp_path / "patient.toml"
+    config.write_text(f"master_timeout = {PATIENT}")
+    urls = " ".join(masters.urls)
+    return {**os.environ, "REDLOCK_MASTERS": urls, "REDLOCK_CONFIG": str(config)}
+
+
+@pytest.fixture
+def start(environment: dict[str, str]) -> Iterator[Start]:
+    """Starts `redlock-fast` with these words, on the three masters."""
+    with ExitStack() as stack:
+
+        def start(*words: str | Path, **env: str) -> subprocess.Popen[str]:
+            process = subprocess.Popen(
+                [*PROGRAM, *words],
+                env={**environment, **env},
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+                process_group=0,
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+@pytest.fixture
+def call(start: Start) -> Callable[..., tuple[int, str, str]]:
+    """The same, to its end. Returns exit status, output and errors."""
+
+    def call(*words: str | Path, **env: str) -> tuple[int, str, str]:
+        process = start(*words, **env)
+        out, errors = process.communicate(timeout=30)
+        return process.returncode, out, errors
+
+    return call
+
+
+def line_of(process: subprocess.Popen[str]) -> str:
+    assert process.stdout
+    return process.stdout.readline().strip()
+
+
+def descendants_of(pid: int) -> list[int]:
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    return [each for child in map(int, children) for each in (child, *descendants_of(child))]
+
+
+def runs(pid: int | str) -> bool:
+    """Does this process run? (Of one that nobody has waited for there is no command line.)"""
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes() != b""
+    except OSError:
+        return False
+
+
+# -- run: what its command gets, and gives back ------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("command", "status"),
+    [
+        (["sh", "-c", 'test "$1" = -- && exit 7', "sh", "--"], 7),
+        (["sh", "-c", "kill -TERM $$"], -signal.SIGTERM),
+        (["no-such-program"], 127),
+        (["/etc/passwd"], 126),
+    ],
+)
+def test_the_status_is_that_of_the_command(
+    call: Any, masters: LocalMasters, command: list[str], status: int
+) -> None:
+    assert call("run", "job", "--", *command)[0] == status
+    assert are_clean(masters)
+
+
+def test_the_command_is_told_of_its_lock(call: Any, masters: LocalMasters, tmp_path: Path) -> None:
+    with Redlock(masters.urls, quarantine=True) as client:
+        client.enroll()
+    config = tmp_path / "locks.toml"
+    config.write_text(f"quarantine = true\nmaster_timeout = {PATIENT}")
+    # The token can be read more than once.
+    script = """
+        echo $REDLOCK_NAME $REDLOCK_FENCE $REDLOCK_DEADLINE
+        cat /dev/fd/$REDLOCK_TOKEN_FD; echo; cat <&$REDLOCK_TOKEN_FD; echo
+        "$1" -m redlock_fast status --json "$REDLOCK_NAME"
+    """
+    words = ("run", "job", "--fence", "--config", config, "--", "sh", "-c", script, "sh")
+    status, out, errors = call(*words, sys.executable)
+    facts, token, again, held = out.splitlines()
+    name, fence, deadline = facts.split()
+    assert (status, errors, name) == (0, "", "job")
+    assert int(fence) > 0
+    assert 0 < float(deadline) - now_ns() / 1e9 < 30
+    assert len(token) == 40
+    assert again == token
+    assert json.loads(held)["token"] == token[:6]
+
+
+def test_closed_files_stay_apart(environment: dict[str, str]) -> None:
+    """None of ours becomes the command's input, or the place of what it says."""
+    script = """
+        "$0" -m redlock_fast run job -- sh -c "cat; echo lost >&2; exit 3" <&- 2>&-; echo $?
+        "$0" -m redlock_fast run job -- sh -c "echo lost; exit 4" >&-; echo $?
+        "$0" -m redlock_fast status job >&-; echo $?
+    """
+    shell = ["sh", "-c", script, sys.executable]
+    done = subprocess.run(shell, env=environment, text=True, capture_output=True, check=True)
+    assert done.stdout.split() == ["3", "4", "1"]
+    assert "redlock" not in done.stderr
+
+
+def test_a_script_that_names_no_shell(call: Any, tmp_path: Path) -> None:
+    script = tmp_path / "script"
+    script.write_text("echo $1 $REDLOCK_NAME")
+    script.chmod(0o755)
+    assert call("run", "job", "--", script, "of") == (0, "of job\n", "")
+
+
+def test_signals_are_passed_on(start: Start) -> None:
+    script = "trap 'echo one' USR1; trap 'echo end; exit 3' TERM; echo; while :; do sleep .01; done"
+    process = start("run", "job", "--", "sh", "-c", script)
+    line_of(process)
+    process.send_signal(signal.SIGUSR1)
+    assert line_of(process) == "one"
+    process.terminate()
+    assert line_of(process) == "end"
+    assert process.wait(10) == 3
+
+
+# Tells how many SIGTERMs it gets.
+COUNTER = """
+    n=0; trap 'n=$((n+1))' TERM; echo
+    while [ $n = 0 ]; do sleep .01; done
+    sleep .3; echo $n
+"""
+
+
+def test_a_signal_for_all_of_our_processes_comes_once(start: Start) -> None:
+    """As `pkill` sends it, by the name."""
+    process = start("run", "job", "--", "sh", "-c", COUNTER)
+    line_of(process)
+    for pid in [process.pid, *descendants_of(process.pid)]:
+        if b"redlock_fast" in Path(f"/proc/{pid}/cmdline").read_bytes():
+            os.kill(pid, signal.SIGTERM)
+    assert line_of(process) == "1"
+    assert process.wait(10) == 0
+
+
+def test_a_terminal_hangs_up(environment: dict[str, str], tmp_path: Path) -> None:
+    """The kernel tells the first process of the session alone, which is ours under `tmux new`."""
+    told = tmp_path / "told"
+    script = f"trap 'echo gone >{told}; exit' HUP; echo up; while :; do sleep .01; done"
+    pid, terminal = pty.fork()
+    if not pid:
+        os.execvpe(PROGRAM[0], [*PROGRAM, "run", "job", "--", "sh", "-c", script], environment)
+    seen = ""
+    while "up" not in seen:
+        seen += os.read(terminal, 100).decode()
+    os.close(terminal)
+    eventually(told.exists)
+    os.waitpid(pid, 0)
+
+
+@pytest.mark.extra
+def test_others_are_left_alone(environment: dict[str, str]) -> None:
+    """`exec` makes us the parent of what the shell has started, also if the command is killed."""
+    script = """
+        (i=0; while [ $i -lt 8 ]; do sleep .2; echo $?; i=$((i+1)); done) &
+        exec "$0" -m redlock_fast run job -- sh -c 'sleep .5; kill -TERM $$'
+    """
+    shell = ["sh", "-c", script, sys.executable]
+    done = subprocess.run(shell, env=environment, text=True, capture_output=True, check=False)
+    assert done.stdout.split() == ["0"] * 8
+
+
+# -- run: a lock that is taken, or cannot be had -----------------------------------------------
+
+
+def test_a_lock_that_is_taken(call: Any, start: Start, masters: LocalMasters) -> None:
+    occupy(masters, "job")
+    assert call("run", "job", "--try", "--", "echo") == (75, "", "")
+    status, out, errors = call("run", "job", "--wait", "10ms", "--", "echo")
+    assert (status, out) == (75, "")
+    assert "'job' is already held" in errors
+    waiting = [start("run", "job", "--", "echo", "mine") for _ in range(2)]
+    with pytest.raises(subprocess.TimeoutExpired):
+        waiting[0].wait(0.7)
+    waiting[1].terminate()
+    assert waiting[1].wait(10) == -signal.SIGTERM
+    masters.flush_all()
+    assert line_of(waiting[0]) == "mine"
+    assert waiting[0].wait(10) == 0
+
+
+def test_the_lock_stands_on_all_masters(
+    start: Start, masters: LocalMasters, make_proxy: MakeProxy
+) -> None:
+    """Not only on those that were connected first."""
+    late = make_proxy(masters[2])
+    late.down.delay_ms = 20
+    urls = " ".join([*masters.urls[:2], late.url])
+    process = start("run", "job", "--", "sh", "-c", "echo; sleep 60", REDLOCK_MASTERS=urls)
+    line_of(process)
+    eventually(lambda: all(values_of(masters, "job")))
+    process.terminate()
+
+
+@pytest.mark.extra
+def test_settings_that_cannot_work(call: Any, start: Start, masters: LocalMasters) -> None:
+    """It does not wait for them. For servers that are down it does, and says so."""
+    for master in masters:
+        master.command("CONFIG", "SET", "requirepass", "secret")
+    status, out, errors = call("run", "job", "--", "echo")
+    assert (status, out) == (69, "")
+    assert "CONFIG" in errors
+    for master in masters:
+        master.kill()
+    process = start("run", "job", "--", "echo", "done")
+    assert process.stderr
+    assert "waits for servers" in process.stderr.readline()
+    for master in masters:
+        master.restart()
+    assert line_of(process) == "done"
+
+
+def test_too_few_masters(call: Any, masters: LocalMasters) -> None:
+    masters.kill(0)
+    masters.kill(1)
+    status, out, errors = call("run", "job", "--try", "--", "echo")
+    assert (status, out) == (69, "")
+    assert "no quorum" in errors
+
+
+def test_durations() -> None:
+    seconds = [duration(text).total_seconds() for text in ("500ms", "30s", "2m", "1.5h")]
+    assert seconds == [0.5, 30, 120, 5400]
+
+
+@pytest.mark.parametrize(
+    ("words", "why"),
+    [
+        (["--ttl=30"], "write a number with its unit, as in 500ms, 30s, 2m or 1h"),
+        (["--ttl=1m", "--grace=40s"], "--grace must be above 0, and at most half of --ttl"),
+        (["--fence"], "needs a client with quarantine=True"),
+        (["echo"], "expected -- and a command"),
+        (["--ttl=9999999999999h"], "9999999999999h"),
+        (["--master=redis://h?password=x"], "others can read a password here"),
+        (["--master=redis://u:x@h"], "others can read a password here"),
+        (["--master=rediss://h?ssl_password=x"], "others can read a password here"),
+    ],
+)
+def test_wrong_use(call: Any, words: list[str], why: str) -> None:
+    status, out, errors = call("run", "job", *words, "--", "echo")
+    assert (status, out) == (64, "")
+    assert why in errors
+
+
+# -- run: the lock is lost ---------------------------------------------------------------------
+
+# Tells its process id and that of a process in a session of its own, heeds no SIGTERM, and says so.
+STUBBORN = "trap 'echo no' TERM; setsid sleep 60 & echo $$ $!; while :; do sleep .01; done"
+
+
+@pytest.mark.extra
+def test_masters_that_are_away_for_too_long(start: Start, masters: LocalMasters) -> None:
+    process = start("run", "job", "--ttl=3s", "--grace=1s", "--", "sh", "-c", STUBBORN)
+    pids = line_of(process).split()
+    time.sleep(3.1)  # it is renewed
+    assert process.poll() is None
+    masters.kill(0)
+    masters.kill(1)
+    assert line_of(process) == "no"
+    assert process.wait(10) == 79
+    assert not any(map(runs, pids))
+    assert "lock 'job' could not be kept" in process.communicate()[1]
+
+
+@pytest.mark.extra
+def test_a_lock_that_was_deleted(call: Any) -> None:
+    """The next renewal finds out, and the command is ended."""
+    script = '"$0" -m redlock_fast release job --token-fd $REDLOCK_TOKEN_FD; sleep 60'
+    status, _, errors = call("run", "job", "--ttl=2s", "--", "sh", "-c", script, sys.executable)
+    assert status == 79
+    assert "the masters do not hold our token" in errors
+
+
+@pytest.mark.extra
+def test_a_holder_that_is_killed(start: Start) -> None:
+    """So is the command, with all that it has started."""
+    process = start("run", "job", "--", "sh", "-c", STUBBORN)
+    pids = line_of(process).split()
+    os.kill(descendants_of(process.pid)[0], signal.SIGKILL)
+    assert process.wait(10) == -signal.SIGKILL
+    assert not any(map(runs, pids))
+
+
+@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+def test_a_guard_that_is_killed(start: Start, masters: LocalMasters, kill: Any) -> None:
+    """All that it runs ends at once, whether its process group was killed, too, or not."""
+    process = start("run", "job", "--", "sh", "-c", STUBBORN)
+    pids = line_of(process).split()
+    kill(process.pid, signal.SIGKILL)
+    eventually(lambda: are_clean(masters))
+    assert not any(map(runs, pids))
+
+
+@pytest.mark.extra
+def test_a_job_that_is_stopped(start: Start, masters: LocalMasters) -> None:
+    """It keeps its lock. If that is lost nevertheless, the job does not go on."""
+    process = start("run", "job", "--ttl=2s", "--", "sh", "-c", STUBBORN)
+    pids = line_of(process).split()
+    os.killpg(process.pid, signal.SIGSTOP)
+    time.sleep(2.5)
+    assert sum(map(bool, values_of(masters, "job"))) >= 2
+    masters.flush_all()
+    eventually(lambda: not any(map(runs, pids)))
+    os.killpg(process.pid, signal.SIGCONT)
+    assert process.wait(10) == 79
+
+
+def test_what_a_command_leaves_running(call: Any, masters: LocalMasters) -> None:
+    """It has a moment to end by itself, then it is ended; only then is the lock released."""
+    script = """
+        (sleep .1; echo last) & setsid sleep 60 & echo $!
+        trap '' TERM; setsid sh -c '"$0" -m redlock_fast status job' "$1" & exit 5
+    """
+    status, out, _ = call(
+        "run", "job", "--grace=10s", "--", "sh", "-c", script, "sh", sys.executable
+    )
+    pid, last, held, *_ = out.splitlines()
+    assert (status, last) == (5, "last")
+    assert "held by" in held
+    assert not runs(pid)
+    assert are_clean(masters)
+
+
+@pytest.mark.slow
+def test_nothing_outlives_its_lock(start: Start, masters: LocalMasters, tmp_path: Path) -> None:
+    """Masters fall silent at random moments of 200 runs; prints the least time that was left."""
+    # None of these processes heeds SIGTERM, and three are in sessions of their own. When all have
+    # ended, the fifo is closed.
+    script = """
+        exec 9>"$1"; trap '' TERM
+        setsid sleep 60 & setsid sh -c 'sleep 60 & sleep 60' & sleep 60 & echo up; wait
+    """
+    ttl_ms = 4000
+    margins = []
+    for turn in range(20):
+        names = [f"{turn}:{i}" for i in range(10)]
+        fifos = {}
+        for name in names:
+            os.mkfifo(tmp_path / name)
+            fifos[os.open(tmp_path / name, os.O_RDONLY | os.O_NONBLOCK)] = name
+        command = ("--ttl=4s", "--grace=2s", "--", "sh", "-c", script, "sh")
+        processes = [start("run", name, *command, tmp_path / name) for name in names]
+        assert [line_of(process) for process in processes] == ["up"] * 10
+        time.sleep(random.uniform(0, ttl_ms / 3000))  # they are renewed each third of the ttl
+        for master in masters:
+            master.command("CLIENT", "PAUSE", 60_000, "WRITE")
+        ends = {}
+        for fifo, name in fifos.items():
+            # Another client could have the lock when two of three masters have it no more.
+            ends[fifo] = sorted(now_ns() / 1e6 + m.command("PTTL", name) for m in masters)[1]
+        while fifos:
+            for fifo in select.select(list(fifos), [], [], 30)[0]:
+                margins.append(ends[fifo] - now_ns() / 1e6)
+                assert os.read(fifo, 1) == b""
+                os.close(fifo)
+                del fifos[fifo]
+        for master in masters:
+            master.command("CLIENT", "UNPAUSE")
+        assert [process.wait(30) for process in processes] == [79] * 10
+    sys.stdout.write(f"least of {len(margins)} margins: {min(margins):.0f} ms\n")
+    assert min(margins) > ttl_ms / 100 + 2  # what the client takes off for errors of the clocks
+
+
+# -- run: the terminal -------------------------------------------------------------------------
+
+
+RUN = '"$PYTHON" -m redlock_fast run'
+
+
+class Terminal:
+    """A shell with job control, at a terminal of its own."""
+
+    def __init__(self, environment: dict[str, str]) -> None:
+        self._fd, shell_fd = pty.openpty()
+        shell = "env --default-signal setsid --ctty bash --norc --noediting -i"
+        self._shell = subprocess.Popen(
+            shell.split(),
+            env={**environment, "PYTHON": sys.executable, "PS1": "$ "},
+            stdin=shell_fd,
+            stdout=shell_fd,
+            stderr=shell_fd,
+        )
+        os.close(shell_fd)
+        self.type("", "$ ")
+
+    def type(self, keys: str, expected: str) -> None:
+        """Type this, and wait for that."""
+        os.write(self._fd, keys.encode())
+        seen = ""
+        while expected not in seen:
+            assert select.select([self._fd], [], [], 10)[0], f"expected {expected!r}, not {seen!r}"
+            seen += os.read(self._fd, 4096).decode()
+
+    def stop(self) -> None:
+        """Type Ctrl-Z, and wait until no process of the job can read what is typed next."""
+        self.type("\x1a", "Stopped")
+        eventually(lambda: self._states() == {"T"})
+
+    def _states(self) -> set[str]:
+        """Those of all processes at this terminal, but for the shell."""
+        states = set()
+        for stat in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(OSError):  # it has ended
+                state, _, _, session, *_ = stat.read_text().rpartition(")")[2].split()
+                if int(session) == self._shell.pid != int(stat.parent.name):
+                    states.add(state)
+        return states
+
+    def close(self) -> None:
+        """Hang up."""
+        os.close(self._fd)
+        self._shell.wait(10)
+
+
+@pytest.fixture
+def terminal(environment: dict[str, str]) -> Iterator[Terminal]:
+    terminal = Terminal(environment)
+    yield terminal
+    terminal.close()
+
+
+def test_a_command_at_a_terminal(terminal: Terminal) -> None:
+    """It reads what is typed; Ctrl-Z stops it, fg and bg go on with it, Ctrl-C ends it."""
+    terminal.type(f"{RUN} job -- sed -u 's/^/got /'\n", "\n")
+    terminal.type("one\n", "got one")
+    terminal.stop()
+    terminal.type("fg\n", "sed -u")
+    terminal.type("two\n", "got two")
+    terminal.stop()
+    terminal.type("bg\n", "&")
+    # It stops again, as it wants to read. `fg` does not go on with a job that stops meanwhile.
+    terminal.type("until jobs -s | grep -q .; do sleep .01; done\n", "$ ")
+    terminal.type("fg\n", "sed -u")
+    terminal.type("three\n", "got three")
+    terminal.type("\x03", "$ ")
+    terminal.type("echo status $?\n", "status 130")
+
+
+def test_a_pager_reads_the_terminal(terminal: Terminal) -> None:
+    pager = "(cat; read -r line </dev/tty; echo typed $line)"
+    terminal.type(f"{RUN} job -- echo one | {pager}\n", "\r\none")
+    terminal.type("two\n", "typed two")
+
+
+def test_scripts_end_with_ctrl_c_alone(terminal: Terminal) -> None:
+    """And not with a command whose exit status looks like it."""
+    typed = f'{RUN} job -- sh -c "exit 130"; {RUN} job -- sed -u s/^/got./; echo next'
+    terminal.type(f"bash -c '{typed}'\n", "\n")
+    terminal.type("one\n", "got.one")
+    terminal.type("\x03", "$ ")
+    terminal.type("echo status $?\n", "status 130")
+
+
+# -- status, release, masters ------------------------------------------------------------------
+
+
+def test_status(call: Any, masters: LocalMasters) -> None:
+    free = ["job: free", *(f"  {address}  free" for address in masters.addresses)]
+    status, out, _ = call("status", "job")
+    assert (status, out.splitlines()) == (1, free)
+    for master, rival in zip(masters, ("one", "two"), strict=False):  # neither of them has the lock
+        master.command("SET", "job", rival, "PX", HOUR)
+    status, out, _ = call("status", "job")
+    assert (status, out.splitlines()[0]) == (0, "job: contended")
+    assert "two" not in out
+    masters.flush_all()
+    for master in masters:
+        master.command("RPUSH", "job", "other")
+    status, out, _ = call("status", "job")
+    assert status == 0
+    assert out.startswith("job: held by another kind of client, without an end")
+    masters.flush_all()
+    with Redlock(masters.urls) as client:
+        client.connect()
+        lock = client.acquire("job", HOUR)
+        assert lock
+        all_have(masters, "job", lock.token)
+    masters.kill(0)
+    status, out, _ = call("status", "job")
+    first, second, third, _ = out.splitlines()
+    assert (status, second) == (0, f"  {masters.addresses[0]}  no answer (ConnectionError)")
+    assert first.startswith(f"job: held by {lock.token[:6]}, 3")
+    assert third.startswith(f"  {masters.addresses[1]}  held by {lock.token[:6]}, 3")
+    assert lock.token not in out
+    masters.kill(1)  # the others may hold it or not
+    status, out, _ = call("status", "job", "--json")
+    found = json.loads(out)
+    assert (status, found["verdict"], found["token"]) == (69, "no quorum", None)
+    assert [row["token"] for row in found["masters"]] == [None, None, lock.token[:6]]
+
+
+def test_release(call: Any) -> None:
+    """A command that releases its own lock has lost it."""
+    script = """
+        for i in 1 2; do
+            "$0" -m redlock_fast release job --token-fd $REDLOCK_TOKEN_FD; echo $?
+        done
+    """
+    status, out, errors = call("run", "job", "--", "sh", "-c", script, sys.executable)
+    assert (status, out) == (79, "0\n1\n")
+    assert "'job' is not held with this token" in errors
+
+
+def test_masters(call: Any, masters: LocalMasters) -> None:
+    with Redlock(masters.urls, quarantine=True, max_ttl=60_000) as client:
+        client.enroll()
+        masters.restart(0)
+        masters.kill(1)
+        client.connect()
+    rows = json.loads(call("masters", "--json")[1])
+    assert [row["outcome"] for row in rows] == ["ready", "refused", "ready"]
+    assert [row["address"] for row in rows] == masters.addresses
+    assert 0 < rows[0]["quarantine_ms"] <= 66_000
+    assert rows[2]["quarantine_ms"] == 0
+    assert rows[2]["version"]
+    status, out, errors = call("masters")
+    first, second, third = out.splitlines()
+    assert "in quarantine for another 6" in first
+    assert "refused" in second
+    assert third.startswith(f"{masters.addresses[2]}  ready  ")
+    assert (status, errors) == (69, "")
+    masters.restart(1)
+    masters[1].command("REPLICAOF", "127.0.0.1", 1)
+    assert f"{masters.addresses[1]}  READONLY" in call("masters")[1]
+
+
+@pytest.mark.extra
+def test_passwords_tls_sockets_and_databases(
+    call: Any,
+    make_local_masters: MakeLocalMasters,
+    make_tls_front: MakeTlsFront,
+    certs: Certs,
+    tmp_path: Path,
+) -> None:
+    (unix,) = make_local_masters(1, unix=True, password="one two%")
+    plain, hidden = make_local_masters(2)
+    front = make_tls_front(hidden)
+    config = tmp_path / "locks.toml"
+    config.write_text(
+        f"""
+        master_timeout = {PATIENT}
+        [[masters]]
+        host = "127.0.0.1"
+        port = {front.port}
+        ssl = true
+        ssl_ca_certs = "{certs.ca}"
+        """
+    )
+    urls = f"{unix.url} {plain.url.removesuffix('0')}3"
+    for where in (
+        {"REDLOCK_MASTERS": urls},
+        {"REDLOCK_MASTERS": "", "REDLOCK_CONFIG": str(config)},
+    ):
+        inner = '"$0" -m redlock_fast status job --json'
+        status, out, errors = call("run", "job", "--", "sh", "-c", inner, sys.executable, **where)
+        assert (status, errors) == (0, "")
+        assert {row["error"] for row in json.loads(out)["masters"]} == {""}
+        status, out, errors = call("masters", **where)
+        assert (status, errors) == (0, "")
+        assert "one" not in out

@@ -1,0 +1,399 @@
+"""`redlock-fast doctor` on real servers: each planted mistake is found, and nothing else is."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+from support.certs import Certs
+from support.fakes import Action, MakeProxy
+from support.helpers import PATIENT, are_clean
+from support.tls_front import MakeTlsFront
+
+from redlock_fast import Redlock
+from redlock_fast.__main__ import main
+from redlock_fast._cli.checks import CHECKS
+from redlock_fast._protocol import scripts
+from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
+
+GOOD = ["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "256mb"]
+
+# Runs it with these masters and settings; returns its exit status and what it found, by check.
+Doctor = Callable[..., tuple[int, dict[str, Any]]]
+
+
+@pytest.fixture
+def doctor(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> Doctor:
+    def run(masters: list[Any], *args: str, **settings: Any) -> tuple[int, dict[str, Any]]:
+        settings = {"masters": masters, "master_timeout": PATIENT, **settings}
+        config = tmp_path / "locks.toml"
+        toml = {name: json.dumps(value).replace('": ', '" = ') for name, value in settings.items()}
+        config.write_text("".join(f"{name} = {text}\n" for name, text in toml.items()))
+        command = ["redlock-fast", "doctor", "--json", "--config", str(config), *args]
+        monkeypatch.setattr(sys, "argv", command)
+        status = main()
+        return status, {
+            finding["check"]: finding for finding in json.loads(capsys.readouterr().out)
+        }
+
+    return run
+
+
+@pytest.fixture
+def good(make_local_masters: MakeLocalMasters) -> LocalMasters:
+    return make_local_masters(3, args=GOOD)
+
+
+# -- a good set-up ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("keywords", [{}, {"password": "S3cr3t!"}, {"unix": True}], ids=str)
+def test_nothing_is_found(
+    doctor: Doctor, make_local_masters: MakeLocalMasters, keywords: dict[str, Any]
+) -> None:
+    masters = make_local_masters(3, args=GOOD, **keywords)
+    assert doctor(masters.urls) == (0, {})
+    assert are_clean(masters)
+
+
+def test_nothing_is_found_with_a_quarantine(
+    doctor: Doctor, make_local_masters: MakeLocalMasters
+) -> None:
+    masters = make_local_masters(3, args=["--maxmemory", "256mb"])
+    with Redlock(masters.urls, quarantine=True, master_timeout=PATIENT) as client:
+        client.enroll()
+    assert doctor(masters.urls, quarantine=True) == (0, {})
+
+
+# -- what is set in a server -----------------------------------------------------------------------
+
+
+def _set(*words: str) -> Callable[[LocalMaster], object]:
+    return lambda master: master.command("CONFIG", "SET", *words)
+
+
+def _promote(master: LocalMaster) -> None:
+    master.command("REPLICAOF", "127.0.0.1", 1)
+    master.command("REPLICAOF", "NO", "ONE")
+
+
+def _fill(master: LocalMaster) -> None:
+    master.command("SET", "other", "x" * 20_000_000)
+    used = re.search(r"used_memory:(\d+)", master.command("INFO", "memory").decode())
+    assert used
+    master.command("CONFIG", "SET", "maxmemory", int(int(used[1]) / 0.95))
+
+
+def _compute(master: LocalMaster) -> None:
+    master.command("EVAL", "for i = 1, 5e7 do end", 0)
+
+
+@pytest.mark.parametrize(
+    ("check", "plant", "found"),
+    [
+        ("eviction", _set("maxmemory-policy", "allkeys-lru"), "maxmemory-policy is allkeys-lru"),
+        ("maxmemory", _set("maxmemory", "0"), "maxmemory is 0"),
+        ("memory-full", _fill, "9"),
+        ("persistence", _set("appendonly", "no"), "appendonly is no"),
+        ("fsync", _set("appendfsync", "everysec"), "appendfsync is everysec"),
+        ("fsync", _set("no-appendfsync-on-rewrite", "yes"), "no-appendfsync-on-rewrite is yes"),
+        ("idle-timeout", _set("timeout", "300"), "timeout is 300"),
+        ("no-locks", _set("min-replicas-to-write", "1"), "NOREPLICAS"),
+        ("replica", lambda master: master.command("REPLICAOF", "127.0.0.1", 1), "it is a replica"),
+        ("promoted", _promote, "it was a replica, or has restarted and "),
+        ("slow-commands", _compute, "1 took longer than master_timeout, up to "),
+        (
+            "other-settings",
+            lambda master: master.command("SET", scripts.RUN_KEY, "run 60000"),
+            "other clients have a quarantine, this one has none",
+        ),
+    ],
+)
+def test_a_setting_is_found(
+    doctor: Doctor,
+    good: LocalMasters,
+    check: str,
+    plant: Callable[[LocalMaster], object],
+    found: str,
+) -> None:
+    plant(good[1])
+    status, findings = doctor(good.urls, master_timeout=50)
+    assert findings.keys() == {check}
+    assert findings[check]["found"].startswith(found)
+    assert findings[check]["masters"] == [good[1].address]
+    assert status == (findings[check]["severity"] != "note")
+
+
+@pytest.mark.parametrize(
+    ("check", "args"),
+    [
+        # It refuses deletions too, so closing the client takes 5 s.
+        pytest.param("cluster", ["--cluster-enabled", "yes"], marks=pytest.mark.extra),
+        ("renamed-commands", ["--rename-command", "PEXPIRE", "hidden"]),
+        # An address that this machine does not have, so nothing listens there.
+        ("no-password", ["--protected-mode", "no", "--bind", "127.0.0.1", "-192.0.2.1"]),
+    ],
+)
+def test_an_argument_is_found(
+    doctor: Doctor, make_local_masters: MakeLocalMasters, check: str, args: list[str]
+) -> None:
+    good, bad = make_local_masters(2, args=GOOD), make_local_masters(1, args=GOOD + args)
+    status, findings = doctor([*good.urls, *bad.urls])
+    assert (status, set(findings)) == (1, {check})
+    assert findings[check]["masters"] == bad.addresses
+
+
+# -- who the client is -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("check", "denied", "found"),
+    [
+        ("permissions", "pexpire", "its user lacks +pexpire"),
+        ("optional-permissions", "publish", "its user lacks +publish"),
+        ("not-checked", "config", "not checked: fsync policy, protected mode, idle timeout"),
+    ],
+)
+def test_a_missing_permission_is_found(
+    doctor: Doctor, good: LocalMasters, check: str, denied: str, found: str
+) -> None:
+    rules = ["on", ">S3cr3t!", "~*", "&*", "+@all", f"-{denied}"]
+    good[1].command("ACL", "SETUSER", "app", *rules)
+    url = good[1].url.replace("redis://", "redis://app:S3cr3t!@")
+    status, findings = doctor([good[0].url, url, good[2].url])
+    assert {name: finding["found"] for name, finding in findings.items()} == {check: found}
+    assert status == (check == "permissions")
+
+
+def test_a_user_with_few_rights_names_a_prefix(doctor: Doctor, good: LocalMasters) -> None:
+    """The user of docs/operations.md."""
+    for master in good:
+        rules = (
+            "on >S3cr3t! ~lock:* resetchannels &lock:* +set +get +del +pexpire +eval +evalsha +info"
+        )
+        optional = "+client|id +client|kill +client|setname +publish +subscribe +unsubscribe"
+        master.command("ACL", "SETUSER", "app", *rules.split(), *optional.split())
+    urls = [url.replace("redis://", "redis://app:S3cr3t!@") for url in good.urls]
+    status, findings = doctor(urls, "--prefix", "lock:")
+    assert (status, set(findings)) == (0, {"not-checked"})
+    assert doctor(urls, "--prefix", "lock:", "--ignore", "not-checked") == (0, {})
+    status, findings = doctor(urls)
+    assert status == 1
+    assert "permissions" in findings
+
+
+def test_a_wrong_password_is_found_and_not_shown(
+    doctor: Doctor, good: LocalMasters, capsys: pytest.CaptureFixture[str]
+) -> None:
+    url = good[1].url.replace("redis://", "redis://app:S3cr3t!@")
+    status, findings = doctor([good[0].url, url, good[2].url])
+    assert (status, set(findings)) == (1, {"no-locks"})
+    assert "S3cr3t!" not in str(findings) + capsys.readouterr().err
+
+
+# -- how many, and which ---------------------------------------------------------------------------
+
+
+def test_one_server_under_two_names_is_found(doctor: Doctor, good: LocalMasters) -> None:
+    other = good[0].url.removesuffix("0") + "1"
+    status, findings = doctor([good[0].url, good[1].url, other])
+    assert (status, set(findings)) == (1, {"same-server"})
+
+
+@pytest.mark.parametrize(("n", "check"), [(1, "one-server"), (2, "even-number")])
+def test_their_number_is_found(doctor: Doctor, good: LocalMasters, n: int, check: str) -> None:
+    status, findings = doctor(good.urls[:n])
+    assert (status, set(findings)) == (n - 1, {check})
+
+
+def test_dead_servers_are_found(doctor: Doctor, good: LocalMasters) -> None:
+    good.kill(0)
+    status, findings = doctor(good.urls)
+    assert (status, set(findings)) == (1, {"no-locks"})
+    good.kill(1)
+    status, findings = doctor(good.urls)
+    assert (status, set(findings)) == (69, {"no-locks"})
+    assert findings["no-locks"]["masters"] == good.addresses[:2]
+
+
+def test_a_watching_sentinel_is_found(doctor: Doctor, good: LocalMasters) -> None:
+    with closing(redis.Redis(port=good[1].port)) as client, client.pubsub() as sentinel:
+        sentinel.subscribe("__sentinel__:hello")
+        assert sentinel.get_message(timeout=5)
+        status, findings = doctor(good.urls)
+    assert (status, set(findings)) == (1, {"sentinel"})
+
+
+def test_a_sentinel_is_found(doctor: Doctor, make_local_masters: MakeLocalMasters) -> None:
+    good, sentinel = make_local_masters(2, args=GOOD), make_local_masters(1, args=["--sentinel"])
+    status, findings = doctor([*good.urls, *sentinel.urls])
+    assert (status, set(findings)) == (1, {"sentinel"})
+
+
+def test_many_connections_are_found(doctor: Doctor, good: LocalMasters) -> None:
+    with ExitStack() as stack:
+        for _ in range(20):
+            stack.enter_context(socket.create_connection(("127.0.0.1", good[1].port)))
+        good[1].command("CONFIG", "SET", "maxclients", 23)
+        status, findings = doctor(good.urls)
+    assert (status, set(findings)) == (1, {"connections"})
+
+
+# -- quarantine ------------------------------------------------------------------------------------
+
+
+def test_the_state_of_a_quarantine_is_found(doctor: Doctor, good: LocalMasters) -> None:
+    status, findings = doctor(good.urls, quarantine=True)
+    assert (status, set(findings)) == (1, {"quarantine"})
+    assert "it is new" in findings["quarantine"]["found"]
+    assert are_clean(good)
+    with Redlock(good.urls, quarantine=True, master_timeout=PATIENT) as client:
+        client.connect()  # which begins it
+    _, findings = doctor(good.urls, quarantine=True)
+    assert "lasts for another 6" in findings["quarantine"]["found"]
+    for master in good:
+        master.command("DEL", scripts.QUARANTINE_KEY)
+    status, findings = doctor(good.urls, quarantine=True, max_ttl=30_000)
+    assert (status, set(findings)) == (1, {"other-settings"})
+    good.restart(1, keep_data=True)
+    status, findings = doctor(good.urls, quarantine=True)
+    assert (status, set(findings)) == (1, {"quarantine"})
+    assert findings["quarantine"]["masters"] == [good[1].address]
+
+
+# -- on the way ------------------------------------------------------------------------------------
+
+
+def _with_version(data: bytes) -> bytes:
+    return re.sub(rb"(redis_version:)\d", rb"\g<1>5", data)
+
+
+def _with_time(data: bytes) -> bytes:
+    return re.sub(
+        rb"(?<=^\*2\r\n\$10\r\n)\d{10}", lambda match: b"%d" % (int(match[0]) + 3600), data
+    )
+
+
+@pytest.mark.parametrize(
+    ("check", "planted", "change"),
+    [("version", 1, _with_version), ("clock", 1, _with_time), ("own-clock", 3, _with_time)],
+)
+def test_what_a_server_says_is_judged(
+    doctor: Doctor,
+    good: LocalMasters,
+    make_proxy: MakeProxy,
+    check: str,
+    planted: int,
+    change: Callable[[bytes], bytes],
+) -> None:
+    proxies = [make_proxy(master) for master in good]
+    for proxy in proxies[:planted]:
+        proxy.down.change = change
+    status, findings = doctor([proxy.url for proxy in proxies])
+    assert (status, set(findings)) == (1, {check})
+
+
+def test_a_server_that_cannot_be_asked_is_named(
+    doctor: Doctor, good: LocalMasters, make_proxy: MakeProxy
+) -> None:
+    proxy = make_proxy(good[0])
+    proxy.up.change = lambda data: Action.RESET if b"SLOWLOG" in data else data
+    status, findings = doctor([proxy.url, good[1].url, good[2].url])
+    assert (status, set(findings)) == (0, {"not-checked"})
+
+
+def test_a_long_way_is_found(doctor: Doctor, good: LocalMasters, make_proxy: MakeProxy) -> None:
+    proxy = make_proxy(good[0])
+    proxy.down.delay_ms = 30
+    status, findings = doctor([proxy.url, good[1].url, good[2].url], master_timeout=50)
+    assert (status, set(findings)) == (1, {"latency"})
+
+
+@pytest.mark.extra
+def test_tls_is_spoken_as_the_settings_say(
+    doctor: Doctor, good: LocalMasters, make_tls_front: MakeTlsFront, certs: Certs
+) -> None:
+    ports = [make_tls_front(master, client_certs=True).port for master in good]
+    options = {"ssl_certfile": certs.client.cert, "ssl_keyfile": certs.client.key}
+    strict = certs.url(ports[0], **options, ssl_min_version="772")
+    flags = certs.url(ports[1], **options, ssl_include_verify_flags="VERIFY_X509_TRUSTED_FIRST")
+    table = {
+        "host": "localhost",
+        "port": ports[2],
+        "ssl": True,
+        "ssl_ca_certs": certs.ca,
+        **options,
+    }
+    assert doctor([strict, flags, table]) == (0, {})
+    unchecked = certs.url(ports[2], **options, ssl_cert_reqs="none")
+    status, findings = doctor([strict, flags, unchecked])
+    assert (status, set(findings)) == (0, {"plain-text"})
+
+
+def test_a_certificate_that_ends_soon_is_found(
+    doctor: Doctor, good: LocalMasters, make_tls_front: MakeTlsFront, certs: Certs
+) -> None:
+    front = make_tls_front(good[0])
+    soon = make_tls_front(good[1], identity=certs.ending)
+    expired = make_tls_front(good[2], identity=certs.expired)
+    status, findings = doctor([front.url, soon.url, expired.url])
+    assert (status, set(findings)) == (1, {"certificate", "no-locks"})
+    assert findings["certificate"]["found"] == "its certificate ends in 7 days"
+    assert "expired" in findings["no-locks"]["found"]
+
+
+def test_plain_text_is_found(
+    doctor: Doctor, make_local_masters: MakeLocalMasters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    masters = make_local_masters(3, args=GOOD, password="S3cr3t!")
+    resolve = socket.getaddrinfo
+
+    def here(host: Any, *args: Any, **keywords: Any) -> Any:
+        return resolve("127.0.0.1" if str(host).endswith(".example") else host, *args, **keywords)
+
+    monkeypatch.setattr(socket, "getaddrinfo", here)
+    urls = [url.replace("127.0.0.1", "redis.example") for url in masters.urls]
+    status, findings = doctor(urls)
+    assert (status, set(findings)) == (0, {"plain-text"})
+
+
+# -- the command -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("no_color", ["", "1"])
+def test_a_terminal_gets_colour(
+    good: LocalMasters,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    no_color: str,
+) -> None:
+    good[1].command("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+    monkeypatch.setenv("REDLOCK_MASTERS", " ".join(good.urls))
+    monkeypatch.setenv("NO_COLOR", no_color)
+    monkeypatch.setattr(sys, "argv", ["redlock-fast", "doctor", "--ignore", "latency"])
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert main() == 1
+    severity = "danger" if no_color else "\x1b[1;31mdanger\x1b[0m"
+    assert capsys.readouterr().out == (
+        f"{severity}: maxmemory-policy is allkeys-lru\n"
+        f"  on    {good[1].address}\n"
+        "  why   When memory is short, it drops held locks, and other clients get them.\n"
+        "  do    CONFIG SET maxmemory-policy noeviction\n"
+        "  more  docs/doctor.md#eviction\n\n"
+        "servers checked: 3; findings: 1\n"
+    )
+
+
+def test_each_check_has_a_section() -> None:
+    page = Path(__file__).resolve().parents[2] / "docs" / "doctor.md"
+    assert re.findall("^### (.*)", page.read_text(), re.MULTILINE) == [c.name for c in CHECKS]

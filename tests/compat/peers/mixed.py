@@ -1,0 +1,191 @@
+"""Old and new in one fleet: a lock package in one process, its drop-in in another, same masters.
+
+Both sides want the same names. Who holds one says so in shared memory, which no master knows of
+(`Board`, of the soak test). There must never be two holders of a name, no side may lose a lock
+before its time, and both must have their turns. Run by `make peer-suites`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import os
+import random
+import select
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from soak.run import Board, now_ns, result_of
+
+from redlock_fast import compat
+from redlock_fast.testing import LocalMasters, MakeLocalMasters
+
+TTL_S = 0.3
+WORKERS = 4  # of each process: threads, or tasks
+TURNS = 50  # of each process, at least
+LIMIT_S = 60
+
+# By pair: the drop-in, and how many masters there are.
+PAIRS = {
+    "redlock-py": ("redlock_py", 3),
+    "pottery": ("pottery", 3),
+    "pottery, asyncio": ("pottery", 3),
+    "redis-py": ("redis_lock", 1),
+    "redis-py, asyncio": ("redis_lock_asyncio", 1),
+}
+
+
+@pytest.mark.parametrize("pair", PAIRS)
+def test_a_mixed_fleet(pair: str, make_local_masters: MakeLocalMasters, tmp_path: Path) -> None:
+    masters = make_local_masters(PAIRS[pair][1])
+    path = str(tmp_path / "board")
+    with _process(pair, path, 0, masters) as old, _process(pair, path, 1, masters) as new:
+        for process in old, new:
+            assert process.stdout
+            ready, _, _ = select.select([process.stdout], [], [], LIMIT_S)
+            assert ready, "a side has too few turns"
+    assert (old.returncode, new.returncode) == (0, 0)
+    assert Board(path).counts()["overlaps"] == 0
+
+
+@contextlib.contextmanager
+def _process(
+    pair: str, path: str, me: int, masters: LocalMasters
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Lock in another process until the block ends: 0 with the original, 1 with the drop-in."""
+    command = [sys.executable, __file__, json.dumps([pair, path, me, masters.urls])]
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment) as process:
+        try:
+            yield process
+            process.communicate(timeout=LIMIT_S)
+        finally:
+            process.kill()
+
+
+# -- such a process --------------------------------------------------------------------------------
+
+
+@dataclass
+class Claim:
+    """How long a lock is good for, whose last command was sent after `start`."""
+
+    start: int
+
+    def remaining(self) -> float:
+        return TTL_S * 990 - 2 - (now_ns() - self.start) / 1e6
+
+
+class RedlockPyLock:
+    """The verbs of the others for redlock-py, whose locks are tuples."""
+
+    def __init__(self, manager: Any, name: str) -> None:
+        self.manager = manager
+        self.name = name
+        self.lock: Any = None
+
+    def acquire(self) -> bool:
+        self.lock = self.manager.lock(self.name, int(TTL_S * 1000))
+        return bool(self.lock)
+
+    def extend(self) -> None:
+        if hasattr(self.manager, "extend"):  # the original cannot
+            self.lock = self.manager.extend(self.lock, int(TTL_S * 1000)) or self.lock
+
+    def release(self) -> None:
+        self.manager.unlock(self.lock)
+
+
+def _locks(pair: str, urls: list[str]) -> tuple[Callable[[str], Any], list[Any], list[Any]]:
+    """What makes a lock, some arguments for its `acquire`, and those for its `extend`."""
+    import pottery
+    import redis
+    import redis.asyncio
+    import redlock
+
+    client = redis.asyncio.Redis if pair.endswith("asyncio") else redis.Redis
+    clients = [client.from_url(url) for url in urls]
+    if pair == "redlock-py":
+        manager = redlock.Redlock(urls, retry_delay=0.02)
+        return lambda name: RedlockPyLock(manager, name), [{}], []
+    if pair.startswith("pottery"):
+        kind: Any = pottery.AIORedlock if pair.endswith("asyncio") else pottery.Redlock
+        waits = [{"blocking": False}, {"timeout": 0.2}]
+        return lambda name: kind(key=name, masters=clients, auto_release_time=TTL_S), waits, []
+    waits = [{"blocking": False}, {"blocking_timeout": 0.2}]
+    return lambda name: clients[0].lock(name, timeout=TTL_S), waits, [TTL_S, True]
+
+
+def _run(pair: str, path: str, me: int, urls: list[str]) -> None:
+    """Lock until stdin is closed. Prints a line once there were enough turns."""
+    if me == 1:
+        compat.install(PAIRS[pair][0])
+    import pottery
+    import redis
+    import redlock
+
+    # A stalled machine is no defect. (The originals wait as long as it takes.)
+    units: Any = {redlock.Redlock: 1000, pottery.Redlock: 1, pottery.AIORedlock: 1}
+    for kind, second in units.items():
+        kind.master_timeout = LIMIT_S * second
+    board = Board(path, me)
+    make, waits, extension = _locks(pair, urls)
+    turns = itertools.count(1)
+    stop = threading.Event()
+
+    async def turn(draw: random.Random) -> None:
+        number = draw.randrange(2)
+        lock = make(f"name {number}")
+        claim = Claim(now_ns())
+        if not await result_of(lock.acquire(**draw.choice(waits))):
+            return
+        board.enter(number, claim)
+        if next(turns) == TURNS:
+            print("enough", flush=True)
+        await asyncio.sleep(draw.uniform(0, 0.01))
+        try:
+            if draw.random() < 0.3:
+                start = now_ns()
+                await result_of(lock.extend(*extension))
+                claim.start = start
+                board.enter(number, claim)
+            if draw.random() < 0.05:
+                return  # the claim stands until the lock has expired
+            board.leave(number, claim)
+            await result_of(lock.release())
+        except (pottery.PrimitiveError, redis.exceptions.LockError):
+            if claim.remaining() > 0:
+                raise
+
+    async def work(seed: int) -> None:
+        draw = random.Random(seed)
+        while not stop.is_set():
+            await turn(draw)
+            await asyncio.sleep(draw.uniform(0, 0.1))
+
+    async def all_tasks() -> None:
+        await asyncio.gather(*map(work, range(WORKERS)))
+
+    with ThreadPoolExecutor() as pool:
+        if pair.endswith("asyncio"):
+            works = [pool.submit(asyncio.run, all_tasks())]
+        else:
+            works = [pool.submit(asyncio.run, work(seed)) for seed in range(WORKERS)]
+        sys.stdin.read()
+        stop.set()
+        for each in works:
+            each.result()
+
+
+if __name__ == "__main__":
+    _run(*json.loads(sys.argv[1]))

@@ -1,0 +1,275 @@
+"""Run another package's own test suite with its module swapped for our drop-in.
+
+    python tests/compat/peers/run.py redlock_py               # against redlock_fast.compat.redlock_py
+    python tests/compat/peers/run.py redlock_py --original    # against the package: is this harness right?
+
+The suite comes from the package's source distribution: of one version, its hash checked, into a
+folder that goes away again. Such suites want a server at localhost:6379. It is started here, where
+the system allows it in a network namespace (so it meets nothing else that is there), else on the
+machine's own port, if that is free. Exit status 0 only if exactly the expected tests passed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import os
+import shutil
+import socket
+import struct
+import subprocess
+import sys
+import tarfile
+import tempfile
+import unittest
+import unittest.mock
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
+
+from peers import pottery_suite
+
+from redlock_fast import compat
+from redlock_fast.testing import LocalMasters
+
+PORT = 6379
+LIMIT_S = 120
+
+
+@dataclass(frozen=True)
+class Suite:
+    """Where a drop-in's acceptance tests come from."""
+
+    package: str
+    version: str
+    sha256: str
+    """Of the source distribution."""
+    module: str
+    """What the suite imports."""
+    passed: int
+    """How many tests there are, without those in `left_out`; all have to pass."""
+    lock: str = "Redlock"
+    """The class in `module` that is tested."""
+    tests: tuple[str, ...] = ("tests",)
+    """Its files or folders."""
+    left_out: Mapping[str, str] = field(default_factory=dict)
+    """Tests by name or id that the drop-in is not to pass, and why. The package passes them."""
+    plugin: object = None
+    """For pytest: what the suite needs besides, where that is not in the source distribution."""
+
+
+# A key without an expiry is never written: it would stay for ever if its holder died.
+_NO_EXPIRY = "expects a key without an expiry"
+# Tokens are 40 hex digits, 160 random bits.
+_NO_UUID = {"test_default_token_is_random_uuid4": "expects a UUID"}
+# Callers that wait are woken by the release.
+_POLLS = "counts the pauses between polls"
+_NO_EXPIRY_TESTS = [
+    "test_lock",
+    "test_lock_token",
+    "test_lock_token_thread_local_false",
+    "test_extend_lock_zero_additional_time_replace_ttl_raises_error",
+    "test_extend_lock_zero_timeout_without_replace_raises_error",
+    "test_reacquire_lock_zero_timeout_keeps_lock",
+]
+_REDIS_PY = {
+    "package": "redis",
+    "version": "8.2.1",
+    "sha256": "5006c60d5f9d2e907cd8e6c6c86353cac4e98373a3325f12bbfca8d160c5f9c7",
+}
+
+# (aioredlock is not here: its source distribution has no tests, and those of its repository need
+# aioredis 1 and asynctest, which Python 3.12 cannot import.)
+SUITES = {
+    "redlock_py": Suite(
+        package="redlock-py",
+        version="1.0.8",
+        sha256="0b8722c4843ddeabc2fc1dd37c05859e0da29fbce3bd1f6ecc73c98396f139ac",
+        module="redlock",
+        passed=6,
+    ),
+    "redlock": Suite(  # (--original needs the package in the place of redlock-py.)
+        package="redlock",
+        version="1.2.0",
+        sha256="b718646239d300745475a76e81d350ec523e7146cf84d696b3c4a7dfdd5dd4d4",
+        module="redlock",
+        lock="RedLock",
+        passed=12,
+    ),
+    "pottery": Suite(
+        package="pottery",
+        version="3.0.1",
+        sha256="c0e223ccfa72d620e4ba16e7e381ab6498745f875e6c939c6b396525e9aee112",
+        module="pottery",
+        passed=56,
+        tests=("tests/test_redlock.py", "tests/test_aioredlock.py"),
+        left_out=pottery_suite.LEFT_OUT,
+        plugin=pottery_suite,
+    ),
+    "redis_lock": Suite(
+        **_REDIS_PY,
+        module="redis.lock",
+        lock="Lock",
+        tests=("tests/test_lock.py",),
+        passed=33,
+        left_out={
+            **dict.fromkeys(_NO_EXPIRY_TESTS, _NO_EXPIRY),
+            **_NO_UUID,
+            "test_blocking_timeout": _POLLS,
+            "test_context_manager_blocking_timeout": _POLLS,
+        },
+    ),
+    "redis_lock_asyncio": Suite(
+        **_REDIS_PY,
+        module="redis.asyncio.lock",
+        lock="Lock",
+        tests=("tests/test_asyncio/test_lock.py",),
+        passed=66,
+        left_out={
+            **dict.fromkeys(_NO_EXPIRY_TESTS, _NO_EXPIRY),
+            **_NO_UUID,
+            "test_blocking_timeout": _POLLS,
+            "test_acquire_sleep_overrides_constructor_sleep": _POLLS,
+            "test_blocking_timeout_sleep_overrides_constructor_sleep": _POLLS,
+        },
+    ),
+}
+
+
+def fetch(suite: Suite, folder: Path) -> None:
+    """Download the source distribution, and unpack its tests only: nothing of it is imported."""
+    wanted = folder / "wanted"
+    wanted.write_text(f"{suite.package}=={suite.version} --hash=sha256:{suite.sha256}\n")
+    pip = [sys.executable, "-m", "pip", "download", "-qq", "--disable-pip-version-check"]
+    pip += ["--no-deps", "--no-binary", ":all:", "--no-build-isolation", "--require-hashes"]
+    subprocess.run([*pip, "-r", wanted, "-d", folder], check=True, timeout=LIMIT_S)
+    (archive,) = folder.glob("*.tar.gz")
+    with tarfile.open(archive) as tar:
+        for member in tar:
+            path = Path(member.name)
+            if member.isfile() and path.parts[1:2] == ("tests",) and ".." not in path.parts:
+                target = folder.joinpath(*path.parts[1:])
+                target.parent.mkdir(parents=True, exist_ok=True)
+                source = tar.extractfile(member)
+                assert source is not None
+                target.write_bytes(source.read())
+
+
+def apart() -> list[str]:
+    """What to put before a command to run it in a network namespace; [] if that cannot be done."""
+    prefix = ["unshare", "--map-root-user", "--net"]
+    if shutil.which(prefix[0]):
+        probe = subprocess.run([*prefix, "true"], capture_output=True, check=False, timeout=10)
+        if probe.returncode == 0:
+            return prefix
+    return []
+
+
+def raise_loopback() -> None:
+    """Switch on the loopback interface of a fresh network namespace."""
+    get_flags, set_flags, up = 0x8913, 0x8914, 1
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        request = fcntl.ioctl(sock, get_flags, struct.pack("16sh14x", b"lo", 0))
+        _, flags = struct.unpack("16sh14x", request)
+        fcntl.ioctl(sock, set_flags, struct.pack("16sh14x", b"lo", flags | up))
+
+
+class Counts:
+    """A pytest plugin that leaves tests out, and counts how the others ended.
+
+    Args:
+        left_out: which, and why.
+        original: run these, too.
+    """
+
+    def __init__(self, left_out: Mapping[str, str], original: bool) -> None:
+        self.left_out = left_out
+        self.original = original
+        self.passed = 0
+        self.other = 0
+        self.more = 0
+
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[Any]) -> None:
+        """Leave out what is to be; a name that no test has is an error."""
+        out = [item for item in items if {item.originalname, item.nodeid} & self.left_out.keys()]
+        named = {name for item in out for name in (item.originalname, item.nodeid)}
+        if missing := self.left_out.keys() - named:
+            raise pytest.UsageError(f"there is no {', '.join(sorted(missing))}")
+        if self.original:
+            self.more = len(out)
+            return
+        for name, why in self.left_out.items():
+            print(f"left out: {name} {why}")
+        items[:] = [item for item in items if item not in out]
+        config.hook.pytest_deselected(items=out)
+
+    def pytest_runtest_logreport(self, report: Any) -> None:
+        """Count; set-up and tear-down count when they fail."""
+        if report.when == "call" and report.passed:
+            self.passed += 1
+        elif not report.passed:
+            self.other += 1
+
+
+def run(name: str, suite: Suite, folder: Path, *, original: bool) -> int:
+    """Run the suite in this process, with a server at PORT."""
+    if not original:
+        compat.install(name)
+    if not hasattr(unittest.TestCase, "assertEquals"):  # gone in 3.12, used by older suites
+        setattr(unittest.TestCase, "assertEquals", unittest.TestCase.assertEqual)  # noqa: B010
+    sys.modules.setdefault("mock", unittest.mock)  # a package of its own once
+    counts = Counts(suite.left_out, original)
+    # The unix socket is for LocalMasters, to see when the server is ready.
+    args = ["--port", str(PORT), "--bind", "127.0.0.1"]
+    with LocalMasters(1, unix=True, args=args):
+        os.chdir(folder)
+        options = ["-v", "-p", "no:cacheprovider", "-c", "/dev/null", "--rootdir", "."]
+        options += ["-o", "asyncio_mode=auto"]
+        options += ["-o", "asyncio_default_fixture_loop_scope=function"]
+        plugins = [counts] if suite.plugin is None else [counts, suite.plugin]
+        pytest.main([*options, *suite.tests], plugins=plugins)
+    tested = getattr(sys.modules[suite.module], suite.lock).__module__
+    expected = suite.passed + counts.more
+    print(f"{counts.passed} of {expected} passed; the lock tested is that of {tested}")
+    swapped = tested.startswith(f"{compat.__name__}.")
+    if swapped == original:
+        print("the wrong module was tested")
+        return 1
+    return 0 if (counts.passed, counts.other) == (expected, 0) else 1
+
+
+def main() -> int:
+    """The exit status."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("name", choices=SUITES, help="the drop-in")
+    parser.add_argument("--original", action="store_true", help="test the package itself")
+    parser.add_argument("--inside", nargs=2, metavar=("FOLDER", "APART"), help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    suite = SUITES[args.name]
+    if args.inside:
+        folder, is_apart = args.inside
+        if is_apart == "yes":
+            raise_loopback()
+        return run(args.name, suite, Path(folder), original=args.original)
+    with tempfile.TemporaryDirectory(prefix="redlock_fast-peers-") as folder:
+        fetch(suite, Path(folder))
+        prefix = apart()
+        if not prefix:
+            with socket.socket() as sock:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                try:
+                    sock.bind(("127.0.0.1", PORT))
+                except OSError as error:
+                    print(f"port {PORT} is needed, and no network namespace allowed: {error}")
+                    return 1
+        again = [sys.executable, *sys.argv, "--inside", folder, "yes" if prefix else "no"]
+        return subprocess.run([*prefix, *again], check=False, timeout=LIMIT_S).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main())

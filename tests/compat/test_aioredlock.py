@@ -1,0 +1,394 @@
+"""The drop-in for aioredlock.
+
+(The original cannot be asked beside it: it needs aioredis 1, which Python 3.12 cannot import.)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+import redis.asyncio
+from support.bridge import Run, soon
+from support.fakes import CLOSE, PASS, Answer, MakeFake, Talk
+from support.helpers import (
+    NT,
+    SLACK_MS,
+    Stopwatch,
+    are_clean,
+    calls_of,
+    closed_port,
+    occupy,
+    pttls_of,
+    refresh_stats,
+    vacate,
+    values_of,
+)
+
+from redlock_fast.compat.aioredlock import (
+    Aioredlock,
+    Lock,
+    LockAcquiringError,
+    LockError,
+    LockRuntimeError,
+)
+from redlock_fast.testing import LocalMasters
+
+pytestmark = pytest.mark.extra
+
+LONG = 3600.0
+Test = Callable[..., Coroutine[Any, Any, None]]
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stalled test machine does not disturb."""
+    monkeypatch.setattr(Aioredlock, "master_timeout", 1.0)
+
+
+@asynccontextmanager
+async def _manager(places: Any, retry_count: int = 1, **settings: Any) -> AsyncIterator[Aioredlock]:
+    """A manager that is connected: else a quorum may grant its first lock before the others."""
+    manager = Aioredlock([getattr(each, "url", each) for each in places], retry_count, **settings)
+    await manager._client.connect()
+    try:
+        yield manager
+    finally:
+        await manager.destroy()
+
+
+# -- the same as the original ------------------------------------------------------------------
+
+
+@pytest.mark.case("C34")
+@pytest.mark.case("C164")
+def test_c34_c164_a_lock(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        async with _manager(masters) as manager:
+            lock = await manager.lock("res", lock_timeout=1.5)
+            assert (lock.valid, lock.resource, lock.lock_timeout) == (True, "res", 1.5)
+            await soon(lambda: values_of(masters, "res") == [lock.id.encode()] * 3)
+            assert all(1500 - SLACK_MS < pttl <= 1500 for pttl in pttls_of(masters, "res"))
+            with pytest.raises(LockAcquiringError):
+                await manager.lock("res")
+            assert await manager.is_locked("res")
+            assert await manager.get_active_locks() == [lock]
+            await manager.extend(lock, 60)
+            await soon(lambda: min(pttls_of(masters, "res")) > 50_000)
+            for _ in range(2):
+                await manager.unlock(lock)
+                assert not lock.valid
+            await soon(lambda: are_clean(masters))
+            assert not await lock.is_locked()
+            assert await manager.get_active_locks() == []
+            with pytest.raises(RuntimeError, match="not valid"):
+                await lock.extend()
+
+    run(main())
+
+
+def test_blocks(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        async with _manager(masters) as manager:
+            async with await manager.lock("res", LONG) as lock:
+                assert lock.valid
+            assert not lock.valid
+            with pytest.raises(KeyError, match="body") as caught:
+                async with await manager.lock("res", LONG):
+                    vacate(masters, "res")
+                    occupy(masters, "res")
+                    raise KeyError("body")
+            assert "LockAcquiringError" in caught.value.__notes__[0]
+            vacate(masters, "res")
+            with pytest.raises(LockAcquiringError, match="another client"):
+                async with await manager.lock("res", LONG):
+                    vacate(masters, "res")
+                    occupy(masters, "res")
+            assert values_of(masters, "res") == [b"rival"] * 3
+
+    run(main())
+
+
+@pytest.mark.case("C166")
+def test_c166_without_a_timeout_it_is_renewed(
+    masters: LocalMasters, run: Run, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        async with _manager(masters, internal_lock_timeout=0.3) as manager:
+            await manager.lock("res")  # which the program forgets
+            start = time.monotonic()
+            while time.monotonic() < start + 0.5:
+                await asyncio.sleep(0.02)
+                assert 0 < sorted(pttls_of(masters, "res"))[1] <= 300
+            (lock,) = await manager.get_active_locks()
+            vacate(masters, "res")
+            occupy(masters, "res")
+            await soon(lambda: not lock.valid)
+            await soon(lambda: "was lost" in caplog.text)
+            with pytest.raises(RuntimeError, match="not valid"):
+                await lock.extend()
+            with pytest.raises(LockAcquiringError):
+                await lock.release()
+            await manager.lock("other")
+        assert values_of(masters, "other") == [None] * 3
+
+    run(main())
+
+
+def test_forms_of_masters(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        client = redis.asyncio.Redis(port=masters.ports[2])
+        places = [
+            {"host": "127.0.0.1", "port": masters.ports[0], "minsize": 1, "encoding": "utf-8"},
+            ("127.0.0.1", masters.ports[1]),
+            client,
+        ]
+        async with _manager(places) as manager, await manager.lock("res") as lock:
+            await soon(lambda: values_of(masters, "res") == [lock.id.encode()] * 3)
+        await client.aclose()
+
+    run(main())
+
+
+@pytest.mark.case("C126")
+@pytest.mark.case("C135")
+def test_c126_c135_tries(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        occupy(masters, "res")
+        async with _manager(masters, 1, retry_delay_min=5, retry_delay_max=5) as manager:
+            refresh_stats(masters)
+            with Stopwatch() as watch, pytest.raises(LockAcquiringError):
+                await manager.lock("res")
+            assert watch.ms < SLACK_MS
+            assert await manager.is_locked("res")  # behind the last SET
+            assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
+        async with _manager(masters, 3) as manager:
+            with Stopwatch() as watch, pytest.raises(LockAcquiringError):
+                await manager.lock("res")
+            assert 200 <= watch.ms < 600 + SLACK_MS
+            asyncio.get_running_loop().call_later(0.05, vacate, masters, "res")
+            assert (await manager.lock("res")).valid
+
+    run(main())
+
+
+def test_locks_that_nobody_releases_are_forgotten(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        async with _manager(masters) as manager:
+            await manager.lock("held")
+            for i in range(63):
+                await manager.lock(f"res {i}", 0.02)
+            await asyncio.sleep(0.03)
+            await manager.lock("last", LONG)
+            assert list(manager._locks) == ["held", "last"]
+        await soon(lambda: are_clean(masters))
+
+    run(main())
+
+
+# -- identifiers that the caller chooses -------------------------------------------------------
+
+
+def test_an_identifier_is_taken_over_by_the_next_process(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        async with _manager(masters) as manager, _manager(masters) as other:
+            lock = await manager.lock("res", 60, "worker 17")
+            assert lock.id == "worker 17"
+            assert values_of(masters, "res").count(b"worker 17") >= 2
+            with pytest.raises(LockAcquiringError):
+                await other.lock("res", 60, "worker 18")
+            with pytest.raises(LockAcquiringError):
+                await other.get_lock("res", "worker 18")
+
+            taken = await other.lock("res", 120, "worker 17")
+            assert sorted(pttls_of(masters, "res"))[1] > 60_000
+            await taken.release()
+            await soon(lambda: are_clean(masters))
+            for _ in range(3):  # the same one again
+                async with await manager.lock("res", 60, "worker 17"):
+                    assert await other.is_locked("res")
+
+    run(main())
+
+
+def test_an_identifier_that_is_held_here_is_extended(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        async with _manager(masters, internal_lock_timeout=0.3) as manager:
+            lock = await manager.lock("res", 60, "worker 17")
+            assert await manager.lock("res", 1, "worker 17") is lock
+            assert lock._held.remaining() < 1000  # the lock claims no more than the masters grant
+            assert await manager.lock("res", None, "worker 17") is lock
+            await asyncio.sleep(0.35)
+            assert lock.valid
+
+    run(main())
+
+
+def test_a_lock_that_another_process_has_acquired(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        async with _manager(masters) as manager, _manager(masters) as other:
+            lock = await manager.lock("res", 60)
+            await soon(lambda: all(values_of(masters, "res")))
+            assert await manager.get_lock("res", lock.id) is lock
+            found = await other.get_lock("res", lock.id)
+            assert found.valid
+            assert min(pttls_of(masters, "res")) > 50_000  # as it was
+            await found.extend()
+            await soon(lambda: max(pttls_of(masters, "res")) <= 10_000)
+            await found.release()
+            assert not found.valid
+            await soon(lambda: are_clean(masters))
+
+            lock = await manager.lock("res", 60)
+            found = await other.get_lock("res", lock.id)
+            await found.release()
+            await found.release()
+            occupy(masters, "res")
+            with pytest.raises(LockAcquiringError):
+                await found.release()
+
+    run(main())
+
+
+# -- better than the original ------------------------------------------------------------------
+
+
+@pytest.mark.case("C30")
+@pytest.mark.case("C31")
+def test_c30_c31_a_late_task_does_not_release_the_next_ones_lock(
+    masters: LocalMasters, run: Run
+) -> None:
+    async def main() -> None:
+        async with _manager(masters) as manager:
+            late = await manager.lock("res", 0.1)
+            await asyncio.sleep(0.12)
+            assert not late.valid  # nor does an extension revive it
+            with pytest.raises(RuntimeError, match="not valid"):
+                await late.extend()
+            lock = await manager.lock("res", LONG)
+            with pytest.raises(LockAcquiringError):
+                await late.release()
+            with pytest.raises(LockAcquiringError):
+                await manager.lock("res")
+            assert lock.valid
+            await lock.release()
+            await soon(lambda: are_clean(masters))
+
+    run(main())
+
+
+def test_a_cancelled_task_leaves_no_key(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        async with _manager(masters, 100) as manager:
+            for identifier in (None, "worker 17"):
+                masters.pause(0)
+                masters.pause(1)
+                task = asyncio.create_task(manager.lock("res", LONG, identifier))
+                await asyncio.sleep(0.05)
+                task.cancel()
+                with pytest.raises(asyncio.CancelledError):
+                    await task
+                masters.resume(0)
+                masters.resume(1)
+                await soon(lambda: are_clean(masters))
+
+    run(main())
+
+
+def test_a_coroutine_that_is_thrown_away(masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        async with _manager(masters) as manager:
+
+            async def work() -> AsyncIterator[Lock]:
+                async with await manager.lock("res") as lock:
+                    yield lock
+
+            steps: Any = work()
+            async for lock in steps:
+                assert lock.valid
+                break
+            await steps.aclose()
+            await soon(lambda: are_clean(masters))
+
+    run(main())
+
+
+# -- masters that fail -------------------------------------------------------------------------
+
+
+def test_one_master_fails(masters: LocalMasters, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Aioredlock, "master_timeout", NT / 1000)
+
+    async def main() -> None:
+        with closed_port() as port:
+            places = [masters[0], f"redis://127.0.0.1:{port}", masters[2]]
+            async with _manager(places) as manager:
+                for identifier in (None, "worker 17"):
+                    with Stopwatch() as watch:
+                        async with await manager.lock("res", LONG, identifier):
+                            with pytest.raises(LockAcquiringError):  # not LockRuntimeError
+                                await manager.lock("res")
+                    assert watch.ms < SLACK_MS
+                await soon(lambda: are_clean(masters))
+        async with _manager(masters) as manager:
+            masters.pause(0)
+            for identifier in (None, "worker 17"):
+                with Stopwatch() as watch:
+                    async with await manager.lock("res", LONG, identifier):
+                        pass
+                assert watch.ms < 4 * NT + SLACK_MS
+            masters.resume(0)
+            await soon(lambda: are_clean(masters))
+
+    run(main())
+
+
+@pytest.mark.case("C167")
+def test_c167_too_few_masters(
+    masters: LocalMasters, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Aioredlock, "master_timeout", NT / 1000)
+
+    async def main() -> None:
+        async with _manager(masters) as manager:
+            lock = await manager.lock("held", LONG)
+            masters.kill(0)
+            masters.kill(1)
+            for call in (
+                lambda: manager.lock("res"),
+                lambda: manager.lock("res", LONG, "worker 17"),
+                lambda: manager.is_locked("held"),
+                lambda: manager.get_lock("held", "worker 17"),
+                lock.extend,
+            ):
+                with pytest.raises(LockRuntimeError) as caught:
+                    await call()
+                assert isinstance(caught.value, LockError)
+            assert lock.valid
+            await lock.release()  # it was ours until now
+
+    run(main())
+
+
+@pytest.mark.parametrize("identifier", [None, "worker 17"])
+def test_a_lost_reply_leaves_no_key(make_fake: MakeFake, run: Run, identifier: str | None) -> None:
+    def answer(command: list[bytes], talk: Talk) -> Answer:
+        if command[0] != b"SET":
+            return PASS
+        fake.behave(command)
+        return CLOSE
+
+    fake = make_fake(answer)
+
+    async def main() -> None:
+        async with _manager([fake]) as manager:
+            with pytest.raises(LockRuntimeError):
+                await manager.lock("res", LONG, identifier)
+            await soon(lambda: not fake.data)
+        assert fake.named("SET")
+
+    run(main())

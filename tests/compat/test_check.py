@@ -1,0 +1,413 @@
+"""`python -m redlock_fast.compat check`: what it says of code, and what it leaves alone."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import redis
+
+from redlock_fast import ConfigurationError, compat
+from redlock_fast.compat import pottery, redlock_py
+from redlock_fast.compat._check import check
+from redlock_fast.compat._check.differences import DIFFERENCES, REPLACED
+
+# Each line that differs says what is to be found there, one `#:` for each.
+REDLOCK_PY = """
+import logging
+from unittest import mock
+
+import redis
+import redlock as r
+from redis.sentinel import Sentinel
+from redlock import MultipleRedlockException, Redlock as Manager, cli
+
+log = logging.getLogger("redlock")
+TRIES = 0
+SERVERS = [{"host": "10.0.0.1", "socket_timeout": 0.1}, {"host": "10.0.0.2"}]
+ONE = redis.StrictRedis("10.0.0.1")
+
+
+class Patient(Manager):
+    unlock_script = "return 1"  #: unlock_script
+
+    def lock_instance(self, server, resource, val, ttl):  #: lock_instance
+        return super().lock_instance(server, resource, val, ttl)
+
+    def get_unique_id(self):
+        return b"mine"
+
+
+class Billing:
+    def __init__(self, resource="invoices"):
+        self.resource = resource
+        self.dlm = r.Redlock(SERVERS, retry_count=TRIES)  #: connection_list #: retry_count=0
+        self.other = None
+        self.other = Manager([ONE, ONE], 2.5)  #: connection_list #: retry_count=2.5
+        self.hasty = Manager([ONE], retry_delay=-1)  #: retry_delay=-1
+
+    def bill(self):
+        try:
+            if lock := self.dlm.lock(self.resource, 10000):
+                self.dlm.unlock(lock)
+            self.other.lock("invoices", ttl=0.5)  #: ttl=0.5
+            self.other.lock("", 2)  #: resource #: ttl=2
+        except (KeyError, MultipleRedlockException) as error:  #: except MultipleRedlockException
+            log.info("failed: %s", error)
+
+
+def run():
+    sentinel = Sentinel([("10.0.0.1", 26379)])
+    r.Redlock([sentinel.master_for("a")], None, 0)  #: connection_list #: retry_delay=0
+    with mock.patch("redlock.Redlock.lock"):  #: 'redlock.Redlock.lock'
+        cli.main()  #: cli
+"""
+
+POTTERY = """
+from pottery import AIORedlock, RedisDict, Redlock, synchronize
+from pottery.exceptions import ReleaseUnlockedLock
+from redis import Redis, RedisCluster
+
+masters = {Redis(port=port) for port in (6379, 6380, 6381)}
+prices = RedisDict(redis=Redis(), key="prices")
+
+
+@synchronize(key="report", masters=masters, auto_release_time=60)
+def report():
+    prices._populate()
+
+
+@synchronize(key="report", masters=masters, timeout=0)  #: timeout=0
+async def report_async():  #: report_async
+    pass
+
+
+@synchronize(key="rows", masters={Redis(retry_on_timeout=True)})  #: masters
+def rows():  #: rows
+    yield from prices
+
+
+def once():
+    lock = Redlock(key="once", masters=masters, auto_release_time=0.001)  #: auto_release_time=0.001
+    lock.masters = {Redis(port=7000)}  #: masters
+    if lock.acquire(timeout=0):  #: timeout=0
+        print(lock._AUTO_RELEASE_TIME, lock._extension_num)  #: _extension_num
+    try:
+        lock.release()
+    except ReleaseUnlockedLock:  #: except ReleaseUnlockedLock
+        pass
+
+
+async def main():
+    async with AIORedlock(key="a", masters=[RedisCluster(host="10.0.0.1")]) as lock:  #: masters
+        await lock.extend()
+    AIORedlock(key="a", masters=[Redis(), Redis()])  #: masters
+    AIORedlock(key="a", masters=masters, context_manager_timeout=0)  #: context_manager_timeout=0
+"""
+
+REDIS_LOCK = """
+import fakeredis
+import redis
+import redis.asyncio as aioredis
+from redis.asyncio.lock import Lock as AioLock
+from redis.exceptions import LockError, LockNotOwnedError
+
+from app import cache, settings
+
+client = redis.Redis.from_url(settings.URL)
+
+
+class Scripted(redis.lock.Lock):
+    LUA_RELEASE_SCRIPT: str = "return 1"  #: LUA_RELEASE_SCRIPT
+
+
+def work(name, options, other: redis.Redis):
+    with client.lock(name, timeout=10, blocking_timeout=5):
+        pass
+    with client.lock(name):  #: no timeout
+        pass
+    with cache.lock(name), client.lock(name, **options), client.lock(name, *options):
+        pass
+    with client.lock(name, lock_class=Scripted):
+        pass
+    lock = other.lock("", timeout="10", sleep=1)  #: name #: timeout #: sleep=1
+    try:
+        lock.release()
+    except LockNotOwnedError:  #: except LockNotOwnedError
+        lock.lua_release = None  #: lua_release
+    except LockError:
+        pass
+    redis.RedisCluster(host="10.0.0.1").lock(name, timeout=10)
+    redis.lock.Lock(fakeredis.FakeRedis(), name, 10)  #: redis
+
+
+async def work_async(name):
+    lock = AioLock(aioredis.Redis(), name, timeout=0)  #: timeout=0
+    async with lock:
+        pass
+    AioLock(aioredis.RedisCluster(host="10.0.0.1"), name, 10)
+"""
+
+REDLOCK = """
+import redis
+import redlock
+from redlock import RedLock, RedLockFactory
+from redlock.lock import ReentrantRedLock
+
+SERVERS = [{"host": "10.0.0.1"}, {"url": "redis://10.0.0.2"}]
+factory = RedLockFactory(SERVERS)
+
+with redlock.RedLock("invoices", SERVERS, ttl=10000):
+    pass
+with factory.create_lock("invoices", retry_times=5):  #: retry_times=5
+    pass
+ReentrantRedLock("invoices", [SERVERS[0], redis_client], 0).acquire()  #: retry_times=0
+RedLockFactory([redis.RedisCluster(host="10.0.0.1")])  #: connection_details
+"""
+
+AIOREDLOCK = """
+import aioredis
+from aioredlock import Aioredlock, LockError
+from aioredlock.errors import LockRuntimeError
+
+
+async def main():
+    manager = Aioredlock([("10.0.0.1", 6379), {"host": "10.0.0.2"}])
+    pool = await aioredis.create_redis_pool("redis://10.0.0.1")
+    Aioredlock([pool])  #: redis_connections
+    try:
+        async with await manager.lock("invoices", lock_timeout=10) as lock:
+            await lock.extend()  #: extend
+            await manager.extend(lock)  #: extend
+    except LockRuntimeError:  #: except LockRuntimeError
+        pass
+    except LockError:
+        await manager.destroy()
+"""
+
+PYTHON_REDIS_LOCK = """
+import redis
+import redis_lock
+from redis_lock import Lock, NotAcquired
+
+client = redis.Redis()
+
+with redis_lock.Lock(client, "invoices", expire=60):
+    pass
+with Lock(client, "invoices"):  #: no expire
+    pass
+lock = Lock(client, "invoices", "60", id="me")  #: expire #: id
+lock.acquire(timeout=0)  #: timeout=0
+cache = redis_lock.django_cache.RedisCache("127.0.0.1", {})  #: django_cache
+"""
+
+SAMPLES = {
+    "redlock-py": REDLOCK_PY,
+    "redlock": REDLOCK,
+    "aioredlock": AIOREDLOCK,
+    "pottery": POTTERY,
+    "redis-py": REDIS_LOCK,
+    "python-redis-lock": PYTHON_REDIS_LOCK,
+}
+
+
+@pytest.mark.parametrize("sample", SAMPLES.values(), ids=SAMPLES)
+def test_what_differs(sample: str) -> None:
+    expected = [
+        (number, what)
+        for number, line in enumerate(sample.splitlines(), 1)
+        for what in re.findall(r"#: ([^#]+?)(?= *#|$)", line)
+    ]
+    found = check.differences(check.read(sample.encode()))
+    assert sorted((line, text.partition(": ")[0]) for line, text in found) == sorted(expected)
+
+
+def test_each_kind_of_difference_is_in_a_sample() -> None:
+    known = {each.why for each in DIFFERENCES}
+    found = [
+        each.text
+        for text in SAMPLES.values()
+        for each in check.differences(check.read(text.encode()))
+    ]
+    assert {why for why in known if not any(text.endswith(f": {why}") for text in found)} == set()
+
+
+def _new(text: str) -> list[str]:
+    source = check.read(text.encode())
+    assert check.differences(source) == []
+    return [what.removeprefix("import can be changed: ") for _, what in check.new_imports(source)]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("from redlock import Redlock as R, Lock", "from {}.redlock_py import Redlock as R, Lock"),
+        ("import redlock\nredlock.Redlock(a).lock(b, c)", "from {} import redlock_py as redlock"),
+        ("import redlock as redlock_py\nredlock_py.Lock", "from {} import redlock_py"),
+        ("import redlock\nredlock.RedLock", "from {} import redlock"),
+        ("from redlock.lock import RedLock", "from {}.redlock import RedLock"),
+        ("from aioredlock import Aioredlock", "from {}.aioredlock import Aioredlock"),
+        (
+            "from pottery import RedisDict, Redlock",
+            "from pottery import RedisDict; from {}.pottery import Redlock",
+        ),
+        ("from pottery.redlock import Redlock", "from {}.pottery import Redlock"),
+        ("import pottery\npottery.Redlock", "from {}.pottery import Redlock, for pottery.Redlock"),
+        ("import redis_lock\nredis_lock.Lock", "from {} import python_redis_lock as redis_lock"),
+        ("from redis.lock import Lock", "from {}.redis_lock import Lock"),
+        ("from redis.asyncio.lock import Lock", "from {}.redis_lock_asyncio import Lock"),
+        (
+            "from redis.asyncio import Redis\nRedis().lock(a, 5)",
+            "from {}.redis_lock_asyncio import Lock, for lock(..., lock_class=Lock)",
+        ),
+    ],
+)
+def test_new_imports(old: str, new: str) -> None:
+    assert _new(old) == [new.format("redlock_fast.compat")]
+
+
+@pytest.mark.parametrize("drop_in", compat._REPLACES)
+def test_drop_ins_have_the_names_that_new_imports_take(drop_in: str) -> None:
+    module = importlib.import_module(f"redlock_fast.compat.{drop_in}")
+    for name in REPLACED[drop_in].split():
+        assert hasattr(module, name.rpartition(".")[2]), name
+
+
+def test_clients_that_are_said_to_be_refused_are() -> None:
+    """If a drop-in learns to take them, its rows in `differences` have to go."""
+    client = redis.Sentinel([("127.0.0.1", 26379)]).master_for("name")
+    for make in (
+        lambda: redlock_py.Redlock([client]),
+        lambda: pottery.Redlock(key="x", masters=[client]),
+    ):
+        with pytest.raises(ConfigurationError):
+            make()
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "import redlock",
+        "import redis\nredis.Redis().get('lock')",
+        "from .redlock import Redlock\nRedlock(a, retry_count=0)",
+        "from redlock import *\nRedlock(a, retry_count=0)",
+        "import threading\nlock = threading.Lock()\nlock.acquire(timeout=0)",
+    ],
+)
+def test_what_is_no_use_of_a_package(text: str) -> None:
+    assert _new(text) == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "dlm = Redlock(a)\ndlm = other()\ndlm.lock(b, 1.5)",
+        "dlm = Redlock(a)\ndef f(dlm): dlm.lock(b, 1.5)",
+        "def f():\n dlm = Redlock(a)\ndef g():\n dlm.lock(b, 1.5)",
+        "for dlm in [Redlock(a)]: dlm.lock(b, 1.5)",
+        "tries = 0\ntries += 1\nRedlock(a, tries)",
+        "class A:\n tries = tries\n dlm = Redlock(a, tries)",
+        "a = b\nb = a\nRedlock(a, b).lock(a, b)",
+        "Redlock(*a, retry_count=b)",
+        "Redlock([{**a}, {**a}])",
+        "Redlock([make(), make()])",
+        "from app import make\nRedlock([make(), make()])",
+        "from app import host\nRedlock([{'host': host()}, {'host': host()}])",
+        "from redis import Redis\ndef f(a: Redis, b: Redis): Redlock([a, b])",
+        "def f():\n global Redlock\n Redlock = None\n Redlock = a\nRedlock(a, 0)",
+    ],
+)
+def test_what_a_source_does_not_show_is_not_claimed(text: str) -> None:
+    assert len(_new(f"from redlock import Redlock\n{text}")) == 1
+
+
+def test_names_that_are_bound_in_a_function_for_the_module() -> None:
+    text = b"import redlock\ndlm = None\ndef f():\n global dlm\n dlm = redlock.Redlock(a)\n"
+    found = check.differences(check.read(text + b"dlm.lock(a, 1.5)"))
+    assert [each.line for each in found] == [6]
+
+
+def test_no_password_is_shown() -> None:
+    text = "import redlock\nredlock.Redlock(['redis://:S3cr3t@a', 'redis://:S3cr3t@a'])"
+    (found,) = check.differences(check.read(text.encode()))
+    assert "S3cr3t" not in found.text
+
+
+# -- the command -----------------------------------------------------------------------------------
+
+
+def _run(*args: str | Path, cwd: Path) -> tuple[int, list[str], str]:
+    """Its exit status, what it prints, and its errors."""
+    done = subprocess.run(
+        [sys.executable, "-m", "redlock_fast.compat", *args],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        cwd=cwd,
+    )
+    return done.returncode, done.stdout.splitlines(), done.stderr
+
+
+def test_a_folder(tmp_path: Path) -> None:
+    fine = "from redlock import Redlock\n"
+    differs = f"{fine}Redlock(a, 0)\n"
+    (tmp_path / "plain.py").write_text(fine)
+    (tmp_path / "latin.py").write_bytes(
+        f"# -*- coding: latin-1 -*-\ndéjà = 1\n{fine}".encode("latin-1")
+    )
+    (tmp_path / "mark.py").write_bytes(b"\xef\xbb\xbf" + differs.encode())
+    (tmp_path / "wrong.py").write_bytes(f"{fine}x = 'd\xe9j\xe0'\n".encode("latin-1"))
+    (tmp_path / "old.py").write_text(f'{fine}print "x"\n')
+    (tmp_path / "old_without.py").write_text('print "x"\n')
+    (tmp_path / "null.py").write_bytes(fine.encode() + b"\0")
+    (tmp_path / "deep.py").write_text(f"{fine}x = {'-' * 5000}1\n")
+    (tmp_path / "escape.py").write_text(f'{fine}x = "\\d"\n')
+    (tmp_path / "gone.py").symlink_to("nowhere")
+    os.mkfifo(tmp_path / "pipe.py")
+    (tmp_path / "notes.ipynb").write_text(differs)
+    (tmp_path / "notes.txt").write_text(differs)
+    for folder in ("app", ".git", "environment"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "x.py").write_text(differs)
+    (tmp_path / "environment" / "pyvenv.cfg").touch()
+
+    status, lines, errors = _run("check", ".", cwd=tmp_path)
+    assert (status, errors) == (1, "")
+    new = "import can be changed: from redlock_fast.compat.redlock_py import Redlock"
+    assert [line for line in lines if "not read" not in line] == [
+        f"escape.py:1: {new}",
+        f"latin.py:3: {new}",
+        next(line for line in lines if line.startswith("mark.py:2: retry_count=0: ")),
+        f"plain.py:1: {new}",
+        next(line for line in lines if line.startswith("app/x.py:2: retry_count=0: ")),
+    ]
+    unread = [line.partition(":")[0] for line in lines[:-1] if ": not read: " in line]
+    assert unread == ["deep.py", "gone.py", "null.py", "old.py", "pipe.py", "wrong.py"]
+    assert lines[-1] == "files: 12, with differences: 2, not read: 6"
+
+
+@pytest.mark.skipif(os.geteuid() == 0, reason="root can read all")
+def test_what_may_not_be_read(tmp_path: Path) -> None:
+    (tmp_path / "x.py").touch(0o000)
+    (tmp_path / "closed").mkdir(0o000)
+    status, lines, _ = _run("check", "x.py", "closed", cwd=tmp_path)
+    assert status == 1
+    assert lines[:2] == [f"{name}: not read: Permission denied" for name in ("x.py", "closed")]
+
+
+def test_exit_status(tmp_path: Path) -> None:
+    (tmp_path / "script").write_text("from redlock import Redlock\n")
+    status, lines, _ = _run("check", "script", cwd=tmp_path)
+    assert (status, lines[-1]) == (0, "files: 1, with differences: 0, not read: 0")
+    for wrong in (["check"], ["check", "nowhere"], ["chek", "script"], []):
+        status, lines, errors = _run(*wrong, cwd=tmp_path)
+        assert (status, lines) == (2, [])
+        assert errors.startswith("usage: python -m redlock_fast.compat")
+    status, lines, errors = _run("--help", cwd=tmp_path)
+    assert (status, errors) == (0, "")

@@ -1,0 +1,572 @@
+"""The drop-in for pottery's locks, beside the original where both can be asked.
+
+Each difference that is meant has a test that shows what the original does instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import multiprocessing
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+import pottery as original
+import pytest
+import redis
+from redis import asyncio as redis_aio
+from support.bridge import Run, soon
+from support.helpers import (
+    HOUR,
+    NT,
+    SLACK_MS,
+    Stopwatch,
+    are_clean,
+    calls_of,
+    clients_of,
+    eventually,
+    occupy,
+    pttls_of,
+    refresh_stats,
+    vacate,
+    values_of,
+)
+
+from redlock_fast import ConfigurationError
+from redlock_fast.compat import pottery
+from redlock_fast.compat._shared import masters as natives
+from redlock_fast.compat.pottery import (
+    AIORedlock,
+    ExtendUnlockedLock,
+    QuorumIsImpossible,
+    QuorumNotAchieved,
+    Redlock,
+    ReleaseUnlockedLock,
+    TooManyExtensions,
+    synchronize,
+)
+from redlock_fast.testing import LocalMasters
+
+pytestmark = pytest.mark.extra
+
+KEY = "redlock:res"
+LONG = HOUR / 1000
+
+
+@pytest.fixture(autouse=True)
+def _patient(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A stalled test machine does not disturb. And connections end with the test.
+
+    (Else they would end with the redis-py clients, which pytest keeps a little longer.)
+    """
+    for kind in (Redlock, AIORedlock):
+        monkeypatch.setattr(kind, "master_timeout", 1.0)
+    yield
+    while natives._clients:
+        natives._clients.popitem()[1].close()
+
+
+@pytest.fixture
+def _hasty(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
+    """For tests that kill masters, or each wait for them would take long."""
+    monkeypatch.setattr(Redlock, "master_timeout", NT / 1000)
+    monkeypatch.setattr(pottery, "_LOOK_S", 0.2)
+
+
+@pytest.fixture
+def clients(masters: LocalMasters) -> Iterator[frozenset[Any]]:
+    """The program's own redis-py clients of the three masters."""
+    clients = frozenset(redis.Redis.from_url(url) for url in masters.urls)
+    yield clients
+    for client in clients:
+        client.close()
+
+
+def _lock(clients: Any, auto_release_time: float = LONG, **settings: Any) -> Redlock:
+    """A lock whose client is connected: else a quorum may grant it before the others are there."""
+    lock = Redlock(key="res", masters=clients, auto_release_time=auto_release_time, **settings)
+    lock._client.connect()
+    return lock
+
+
+# -- the same as the original ------------------------------------------------------------------
+
+
+@pytest.mark.case("C34")
+@pytest.mark.case("C167")
+def test_c34_c167_a_lock(clients: Any, masters: LocalMasters) -> None:
+    lock, other = _lock(clients, 1.5), _lock(clients)
+    assert lock.locked() == 0
+    assert lock.acquire() is True
+    eventually(lambda: all(values_of(masters, KEY)))
+    assert all(1500 - SLACK_MS < pttl <= 1500 for pttl in pttls_of(masters, KEY))
+    assert 1.5 - SLACK_MS / 1000 < lock.locked() <= 1.5 * 0.99 - 0.002
+    assert other.acquire(blocking=False) is False
+    assert other.locked() == 0  # by its meaning: what this object holds
+    assert lock.release() is None  # type: ignore[func-returns-value]
+    eventually(lambda: are_clean(masters))
+    assert lock.locked() == 0
+    for odd in (lock, other):
+        with pytest.raises(ReleaseUnlockedLock) as caught:
+            odd.release()
+        assert isinstance(caught.value, (RuntimeError, original.PrimitiveError))
+        assert (caught.value.key, caught.value.masters) == (KEY, clients)
+
+
+def test_the_original_and_the_drop_in_respect_each_other(
+    clients: Any, masters: LocalMasters
+) -> None:
+    lock = _lock(clients)
+    theirs = original.Redlock(key="res", masters=clients, auto_release_time=LONG)
+    with lock:
+        assert not theirs.acquire(blocking=False)
+    with theirs:
+        assert not lock.acquire(blocking=False)
+    assert lock.acquire(blocking=False)
+
+
+@pytest.mark.slow
+def test_a_mixed_fleet_never_holds_the_lock_twice(clients: Any) -> None:
+    inside: list[Any] = []
+    counts = dict.fromkeys([Redlock, original.Redlock], 0)
+    end = time.monotonic() + 10
+
+    def work(kind: Any) -> None:
+        lock = kind(key="res", masters=clients)
+        while time.monotonic() < end:
+            if lock.acquire(timeout=1):
+                inside.append(lock)
+                time.sleep(0.001)
+                assert inside == [lock]
+                inside.remove(lock)
+                counts[kind] += 1
+                lock.release()
+
+    with ThreadPoolExecutor(6) as pool:
+        for call in [pool.submit(work, kind) for kind in counts for _ in range(3)]:
+            call.result()
+    assert all(count > 5 for count in counts.values()), counts
+
+
+@pytest.mark.case("C34")
+def test_extensions(clients: Any, masters: LocalMasters) -> None:
+    lock = _lock(clients, 5.0, num_extensions=2)
+    with pytest.raises(ExtendUnlockedLock):
+        lock.extend()
+    for _ in range(2):  # each grant may be extended as often
+        with lock:
+            lock.auto_release_time = LONG
+            lock.extend()
+            eventually(lambda: min(pttls_of(masters, KEY)) > 10_000)
+            lock.extend()
+            with pytest.raises(TooManyExtensions):
+                lock.extend()
+        lock.auto_release_time = 5
+    lock.num_extensions = None
+    with lock:
+        for _ in range(5):
+            lock.extend()
+        vacate(masters, KEY)
+        with pytest.raises(ExtendUnlockedLock):
+            lock.extend()
+        lock.acquire()
+
+
+def test_with_blocks(clients: Any, masters: LocalMasters) -> None:
+    lock = _lock(clients, context_manager_blocking=False)
+    with lock as entered:
+        assert entered is lock
+    with pytest.raises(ReleaseUnlockedLock), lock:
+        lock.release()
+    occupy(masters, KEY)
+    with pytest.raises(QuorumNotAchieved), lock:
+        raise AssertionError
+    vacate(masters, KEY)
+    lock.context_manager_blocking = True
+    lock.auto_release_time = 0.1
+    with pytest.raises(ReleaseUnlockedLock), lock:
+        time.sleep(0.12)
+
+
+@pytest.mark.case("C135")
+def test_c135_waiting(clients: Any, masters: LocalMasters, caplog: Any) -> None:
+    caplog.set_level(logging.INFO, "pottery")
+    lock = _lock(clients)
+    occupy(masters, KEY)
+    refresh_stats(masters)
+    with Stopwatch() as watch:
+        assert not lock.acquire(blocking=False)
+    assert watch.ms < SLACK_MS
+    assert [calls_of(master).get("set") for master in masters] == [1, 1, 1]
+    assert not caplog.messages
+    with Stopwatch() as watch:
+        assert not lock.acquire(timeout=0.2)
+    assert 195 <= watch.ms < 200 + SLACK_MS
+    threading.Timer(0.1, vacate, (masters, KEY)).start()
+    assert lock.acquire()
+    first, second = caplog.messages
+    assert first.startswith("source=pottery sample#redlock.enqueued.res=2")
+    assert first.endswith("ms sample#redlock.acquired.res=0")
+    assert second.endswith("ms sample#redlock.acquired.res=1")
+
+
+@pytest.mark.case("C135")
+def test_c135_a_timeout_of_zero_is_one_try(clients: Any) -> None:
+    assert not original.Redlock(key="res", masters=clients).acquire(timeout=0)  # without a try
+    assert _lock(clients).acquire(timeout=0)
+
+
+@pytest.mark.parametrize("kind", [Redlock, original.Redlock])
+def test_what_one_thread_acquires_another_may_release(clients: Any, kind: Any) -> None:
+    lock = kind(key="res", masters=clients)
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lock.acquire).result()
+        assert lock.locked()
+    lock.release()
+
+
+# -- better than the original ------------------------------------------------------------------
+
+
+@pytest.mark.case("C31")
+def test_c31_a_second_acquire_does_not_lose_the_first(clients: Any, masters: LocalMasters) -> None:
+    theirs = original.Redlock(key="theirs", masters=clients, auto_release_time=LONG)
+    assert theirs.acquire()
+    assert not theirs.acquire(blocking=False)
+    with pytest.raises(original.ReleaseUnlockedLock):
+        theirs.release()
+
+    lock = _lock(clients)
+    assert lock.acquire()
+    assert not lock.acquire(blocking=False)
+    assert lock.locked()
+    lock.release()
+    eventually(lambda: not any(values_of(masters, KEY)))
+
+
+@pytest.mark.case("C30")
+@pytest.mark.parametrize("kind", [Redlock, original.Redlock])
+def test_c30_a_late_thread_does_not_release_the_next_ones_lock(clients: Any, kind: Any) -> None:
+    lock = kind(key="res", masters=clients, auto_release_time=0.1)
+    assert lock.acquire()
+    time.sleep(0.12)
+    lock.auto_release_time = LONG
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lock.acquire).result()
+        if kind is original.Redlock:
+            lock.release()
+            return
+        assert lock.locked() == 0
+        for call in (lock.release, lock.release, lock.extend):
+            with pytest.raises((ReleaseUnlockedLock, ExtendUnlockedLock)):
+                call()
+        assert pool.submit(lock.locked).result()
+        pool.submit(lock.release).result()
+    assert lock.acquire()
+    lock.release()
+
+
+def test_the_exception_of_a_block_comes_out(clients: Any, monkeypatch: Any) -> None:
+    theirs = original.Redlock(key="res", masters=clients, auto_release_time=0.05)
+    lock = _lock(clients, 0.05)
+    for each, error in ((theirs, ReleaseUnlockedLock), (lock, OSError)):
+        with pytest.raises(error) as caught, each:
+            time.sleep(0.06)
+            raise OSError("no paper")
+    assert caught.value.__notes__ == [f"ReleaseUnlockedLock at the release of lock {KEY}"]
+    monkeypatch.setattr(pottery, "strict", True)
+    with pytest.raises(ReleaseUnlockedLock), lock:
+        time.sleep(0.06)
+        raise OSError("no paper")
+
+
+def test_a_late_master_keeps_no_key(clients: Any, masters: LocalMasters) -> None:
+    lock = _lock(clients)
+    masters.pause(0)
+    with lock:
+        pass
+    masters.resume(0)
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.usefixtures("_hasty")
+def test_a_minority_of_masters_down(clients: Any, masters: LocalMasters) -> None:
+    lock = _lock(clients)
+    masters.kill(0)
+    for _ in range(3):
+        with lock:
+            assert lock.locked()
+            lock.extend()
+            with Stopwatch() as watch:
+                assert not _lock(clients).acquire(blocking=False)
+            assert watch.ms < SLACK_MS
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.usefixtures("_hasty")
+def test_a_majority_of_masters_down(clients: Any, masters: LocalMasters) -> None:
+    lock, held = _lock(clients), _lock(clients)
+    held.key = "held"
+    assert held.acquire()
+    masters.kill(0)
+    masters.kill(1)
+    assert lock.acquire(blocking=False) is False
+    assert lock.acquire(timeout=0.1) is False
+    assert held.locked() == 0
+    with pytest.raises(ExtendUnlockedLock) as caught:
+        held.extend()
+    errors: Any = caught.value.redis_errors
+    assert len(errors) == 2
+    assert all(isinstance(error, redis.RedisError) for error in errors)
+
+    for ask in (lock.acquire, held.locked, held.extend, held.release):
+        with pytest.raises(QuorumIsImpossible) as failed:
+            ask(raise_on_redis_errors=True)
+        assert len(list(failed.value.redis_errors)) == 2
+
+
+@pytest.mark.usefixtures("_hasty")
+def test_work_that_went_well_is_not_reported_as_failed(clients: Any, masters: LocalMasters) -> None:
+    theirs = original.Redlock(key="theirs", masters=clients)
+    with pytest.raises(ReleaseUnlockedLock), theirs, _lock(clients):
+        masters.kill(0)
+        masters.kill(1)
+
+
+@pytest.mark.usefixtures("_hasty")
+def test_errors_are_raised_while_a_call_waits(clients: Any, masters: LocalMasters) -> None:
+    lock = _lock(clients, raise_on_redis_errors=True)
+    occupy(masters, KEY)
+
+    def fail() -> None:
+        masters.kill(0)
+        masters.kill(1)
+
+    threading.Timer(0.1, fail).start()
+    with pytest.raises(QuorumIsImpossible):
+        lock.acquire()
+
+
+def test_a_forked_child_does_not_hold_its_parents_lock(clients: Any) -> None:
+    lock = _lock(clients)
+    assert lock.acquire()
+
+    def child() -> None:
+        assert lock.locked() == 0
+        with pytest.raises(ReleaseUnlockedLock):
+            lock.release()
+        assert not lock.acquire(blocking=False)
+
+    process = multiprocessing.get_context("fork").Process(target=child)
+    process.start()
+    process.join(20)
+    assert process.exitcode == 0
+    lock.release()
+
+
+# -- connections -------------------------------------------------------------------------------
+
+
+def test_locks_share_connections_until_the_masters_are_dropped(masters: LocalMasters) -> None:
+    before = clients_of(masters[0])
+    gc.collect()
+    gc.disable()  # no cycle keeps them
+    try:
+        servers = {redis.Redis.from_url(url) for url in masters.urls}
+        for i in range(5):
+            with Redlock(key=f"res {i}", masters=servers):
+                pass
+        assert clients_of(masters[0]) == before + 1
+        other = Redlock(key="res", masters=set(servers))
+        assert other._client is Redlock(key="res", masters=list(servers))._client
+        del other, servers
+        eventually(lambda: clients_of(masters[0]) == before)
+    finally:
+        gc.enable()
+    assert not natives._clients
+
+
+def test_the_same_master_twice_is_refused(masters: LocalMasters) -> None:
+    twice = {redis.Redis.from_url(masters.urls[0]) for _ in range(2)}
+    with pytest.raises(ConfigurationError, match="each has one vote"):
+        Redlock(key="res", masters=twice)
+
+
+# -- synchronize -------------------------------------------------------------------------------
+
+
+def test_synchronize(clients: Any, masters: LocalMasters, caplog: Any) -> None:
+    caplog.set_level(logging.INFO, "pottery")
+    inside: list[int] = []
+
+    @synchronize(key="res", masters=clients)
+    def work(number: int) -> int:
+        """Does it."""
+        inside.append(number)
+        assert inside == [number]
+        assert any(values_of(masters, KEY))
+        return inside.pop()
+
+    assert work.__doc__ == "Does it."
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(work, range(8))) == list(range(8))
+    calls = [text for text in caplog.messages if "waited for" in text]
+    assert len(calls) == 8
+    assert "work() waited for redlock:res for " in calls[0]
+    assert " ms; held for " in calls[0]
+    occupy(masters, KEY)
+    with pytest.raises(QuorumNotAchieved):
+        synchronize(key="res", masters=clients, blocking=False)(partial(work, 1))()
+    assert caplog.messages[-1].startswith("partial() waited for redlock:res for ")
+    assert caplog.messages[-1].endswith(" ms; never acquired lock")
+
+
+def test_synchronize_coroutines_and_generators(
+    clients: Any, masters: LocalMasters, run: Run
+) -> None:
+    async def locked() -> bool:
+        return values_of(masters, KEY).count(None) < 2  # the original leaves one now and then
+
+    def generate() -> Iterator[int]:
+        yield 1
+
+    assert asyncio.run(original.synchronize(key="res", masters=clients)(locked)()) is False
+
+    async def main() -> None:
+        assert await synchronize(key="res", masters=clients)(locked)()
+
+    run(main())
+    with pytest.raises(TypeError, match="generator"):
+        synchronize(key="res", masters=clients)(generate)
+
+
+# -- asyncio -----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def aio_clients(masters: LocalMasters) -> frozenset[Any]:
+    return frozenset(redis_aio.Redis.from_url(url) for url in masters.urls)
+
+
+@pytest.mark.case("C34")
+@pytest.mark.case("C167")
+def test_c34_c167_asyncio(aio_clients: Any, masters: LocalMasters, run: Run, caplog: Any) -> None:
+    caplog.set_level(logging.INFO, "pottery")
+
+    async def main() -> None:
+        lock = AIORedlock(key="res", masters=aio_clients, auto_release_time=1.5)
+        other = AIORedlock(key="res", masters=aio_clients, context_manager_blocking=False)
+        with pytest.raises(ExtendUnlockedLock):
+            await lock.extend()
+        async with lock as entered:
+            assert entered is lock
+            assert 1.5 - SLACK_MS / 1000 < await lock.locked() <= 1.5 * 0.99 - 0.002
+            assert sorted(pttls_of(masters, KEY))[1] in range(1500 - SLACK_MS, 1501)
+            assert await other.locked() == 0
+            assert not await other.acquire(timeout=0.05)
+            with pytest.raises(QuorumNotAchieved):
+                async with other:
+                    raise AssertionError
+            for _ in range(3):
+                await lock.extend()
+            with pytest.raises(TooManyExtensions):
+                await lock.extend()
+        with pytest.raises(ReleaseUnlockedLock):
+            await lock.release()
+        lock.auto_release_time = 0.05
+        with pytest.raises(OSError, match="no paper"):
+            async with lock:
+                await asyncio.sleep(0.06)
+                raise OSError("no paper")
+
+    run(main())
+    assert any("sample#aioredlock.acquired.res=0" in text for text in caplog.messages)
+
+
+@pytest.mark.case("C30")
+def test_c30_a_late_task_does_not_release_the_next_ones_lock(aio_clients: Any, run: Run) -> None:
+    async def main() -> None:
+        lock = AIORedlock(key="res", masters=aio_clients, auto_release_time=0.1)
+
+        first, second = asyncio.Event(), asyncio.Event()
+
+        async def late() -> None:
+            assert await lock.acquire()
+            first.set()
+            await second.wait()
+            with pytest.raises(ReleaseUnlockedLock):
+                await lock.release()
+
+        task = asyncio.create_task(late())
+        await first.wait()
+        lock.auto_release_time = LONG
+        assert await lock.acquire()
+        second.set()
+        await task
+        assert await lock.locked()
+        await lock.release()
+
+    run(main())
+
+
+def test_asyncio_masters_down(aio_clients: Any, masters: LocalMasters, run: Run) -> None:
+    async def main() -> None:
+        lock = AIORedlock(key="res", masters=aio_clients)
+        assert await lock.acquire()
+        masters.kill(0)
+        masters.kill(1)
+        assert await lock.locked() == 0
+        with pytest.raises(ExtendUnlockedLock):
+            await lock.extend()
+        other = AIORedlock(key="other", masters=aio_clients)
+        assert not await other.acquire(blocking=False)
+        with pytest.raises(QuorumIsImpossible):
+            await other.acquire(raise_on_redis_errors=True)
+
+    run(main())
+
+
+@pytest.mark.parametrize("kind", [AIORedlock, original.AIORedlock])
+def test_a_cancelled_acquire_leaves_no_key(masters: LocalMasters, run: Run, kind: Any) -> None:
+    async def main() -> None:
+        clients = frozenset(redis_aio.Redis.from_url(url) for url in masters.urls)
+        async with kind(key="warm", masters=clients):
+            pass
+        for master in masters:
+            master.pause()
+        task = asyncio.create_task(kind(key="res", masters=clients).acquire())
+        await asyncio.sleep(0.02)
+        task.cancel()
+        await asyncio.wait([task])
+        for master in masters:
+            master.resume()
+        await soon(lambda: are_clean(masters) == (kind is AIORedlock))
+        for client in clients:
+            await client.aclose()
+
+    run(main())
+
+
+def test_each_loop_has_its_client(aio_clients: Any, masters: LocalMasters) -> None:
+    """One after the other they share it; at the same time they do not."""
+    lock = AIORedlock(key="res", masters=aio_clients)
+    before = clients_of(masters[0])
+
+    async def use(inner: bool) -> None:
+        async with AIORedlock(key=f"res {inner}", masters=aio_clients):
+            if inner:
+                with ThreadPoolExecutor(1) as pool:
+                    pool.submit(asyncio.run, use(False)).result()
+
+    for _ in range(3):
+        asyncio.run(use(False))
+    assert clients_of(masters[0]) == before + 1
+    for _ in range(3):
+        asyncio.run(use(True))
+    assert clients_of(masters[0]) == before + 2
+    assert len(lock._client.by_loop) == 2

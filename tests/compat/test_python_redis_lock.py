@@ -1,0 +1,448 @@
+"""The drop-in for python-redis-lock, beside the original.
+
+Each difference that is meant has a test that shows what the original does instead.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from importlib import import_module
+from itertools import pairwise
+from typing import Any
+
+import pytest
+import redis
+import valkey
+from support.helpers import (
+    SLACK_MS,
+    Stopwatch,
+    calls_of,
+    eventually,
+    occupy,
+    refresh_stats,
+    taught,
+)
+
+from redlock_fast.compat import python_redis_lock, redis_lock
+from redlock_fast.compat.python_redis_lock import (
+    AlreadyAcquired,
+    InvalidTimeout,
+    Lock,
+    NotAcquired,
+    NotExpirable,
+    TimeoutNotUsable,
+    TimeoutTooLarge,
+    reset_all,
+)
+from redlock_fast.testing import LocalMaster, MakeLocalMasters
+
+pytestmark = pytest.mark.extra
+
+original: Any = import_module("redis_lock")  # mypy would take a file in bench for it
+
+KEY, SIGNAL = "lock:res", "lock-signal:res"
+BOTH = pytest.mark.parametrize("kind", [original.Lock, Lock])
+
+
+@pytest.fixture
+def master(make_local_masters: MakeLocalMasters) -> LocalMaster:
+    return taught(make_local_masters(1))[0]
+
+
+@pytest.fixture
+def server(master: LocalMaster) -> Iterator[redis.Redis]:
+    with redis.Redis(port=master.port) as client:
+        yield client
+        # It would end with the client, which pytest keeps for some time.
+        redis_lock.Lock._servers.of(client).client.close()
+
+
+def _is_lasting(master: LocalMaster, ms: float) -> bool:
+    return bool(ms - SLACK_MS < master.command("PTTL", KEY) <= ms)
+
+
+def _in_thread(work: Callable[[], Any]) -> threading.Thread:
+    thread = threading.Thread(target=work)
+    thread.start()
+    return thread
+
+
+# -- the same as the original ------------------------------------------------------------------
+
+
+@pytest.mark.case("C164")
+@pytest.mark.case("C165")
+@pytest.mark.case("C34")
+@BOTH
+def test_c164_c165_c34_one_lock(server: redis.Redis, master: LocalMaster, kind: Any) -> None:
+    lock = kind(server, "res", expire=9)
+    assert not lock.locked()
+    assert lock.get_owner_id() is None
+    assert lock.acquire() is True
+    assert _is_lasting(master, 9000)
+    assert type(lock.id) is str
+    assert master.command("GET", KEY).decode() == lock.id == lock.get_owner_id()
+    assert lock.locked()
+    assert lock.extend(20) is None
+    assert _is_lasting(master, 20_000)
+    assert lock.extend() is None
+    assert _is_lasting(master, 9000)
+    assert lock.release() is None
+    assert master.keys() == [SIGNAL.encode()]
+    assert 0 < master.command("PTTL", SIGNAL) <= 1000
+    assert master.command("LRANGE", SIGNAL, 0, -1) == [b"1"]
+    for verb in (lock.release, lock.extend):
+        with pytest.raises(NotAcquired):
+            verb()
+    with kind(server, "res", expire=9, blocking=False) as lock:
+        assert lock.locked()
+        with pytest.raises(NotAcquired):
+            kind(server, "res", blocking=False).__enter__()
+    assert not lock.locked()
+
+
+@BOTH
+def test_a_lock_goes_by_its_id(server: redis.Redis, kind: Any) -> None:
+    first = kind(server, "res", expire=9)
+    assert first.acquire()
+    second = kind(server, "res", id=first.id)
+    with pytest.raises(AlreadyAcquired):
+        second.acquire()
+    second.extend(20)
+    second.release()
+    with pytest.raises(NotAcquired):
+        first.release()
+
+    for chosen, shown in ((b"mine", "mine"), (b"\xff\x00", "/wA="), ("theirs", "theirs")):
+        lock = kind(server, "res", expire=9, id=chosen)
+        for _ in range(2):
+            assert lock.acquire(blocking=False)
+            assert lock.get_owner_id() == lock.id == shown
+            lock.release()
+    with pytest.raises(TypeError):
+        kind(server, "res", id=17)
+
+
+@BOTH
+def test_an_id_that_was_asked_for_before(server: redis.Redis, kind: Any) -> None:
+    lock = kind(server, "res", expire=9)
+    chosen = lock.id
+    assert lock.acquire()
+    assert lock.get_owner_id() == chosen == lock.id
+    lock.release()
+
+
+@pytest.mark.case("C167")
+@BOTH
+def test_c167_others_see_the_lock_and_may_reset_it(
+    server: redis.Redis, master: LocalMaster, kind: Any
+) -> None:
+    locks = [kind(server, name, expire=9) for name in ("res", "other", "ä")]
+    for lock in locks:
+        assert lock.acquire()
+    master.command("SET", "no lock", 1)
+    other = kind(server, "res")
+    assert other.locked()
+    assert other.get_owner_id() == locks[0].id
+    other.reset()
+    assert not other.locked()
+    with pytest.raises(NotAcquired):
+        locks[0].release()
+    reset = {original.Lock: original.reset_all, Lock: reset_all}[kind]
+    reset(server)
+    assert not server.keys("lock:*")
+    assert master.command("GET", "no lock") == b"1"
+
+
+@pytest.mark.case("C31")
+@BOTH
+def test_c31_an_object_that_holds_already(server: redis.Redis, kind: Any) -> None:
+    lock = kind(server, "res", expire=9)
+    assert lock.acquire()
+    for arguments in ({}, {"blocking": False}):
+        with pytest.raises(AlreadyAcquired):
+            lock.acquire(**arguments)
+    lock.release()
+    assert not lock.locked()
+
+
+@BOTH
+def test_any_thread_may_release(server: redis.Redis, kind: Any) -> None:
+    lock = kind(server, "res", expire=9)
+    assert lock.acquire()
+    _in_thread(lock.release).join(20)
+    assert not lock.locked()
+
+
+@pytest.mark.case("C30")
+@BOTH
+def test_c30_threads_share_an_object(server: redis.Redis, kind: Any) -> None:
+    lock = kind(server, "res", expire=1)
+    assert lock.acquire()
+    server.delete(KEY)  # it has expired, say
+    _in_thread(lock.acquire).join(20)
+    if kind is Lock:
+        with pytest.raises(NotAcquired):
+            lock.release()
+    else:
+        lock.release()
+    assert lock.locked() == (kind is Lock)
+
+
+def test_clients_that_decode_and_those_of_valkey_py(master: LocalMaster) -> None:
+    with redis.Redis(port=master.port, decode_responses=True) as client:
+        with Lock(client, "res", expire=9) as lock:
+            assert lock.get_owner_id() == lock.id
+        reset_all(client)
+        redis_lock.Lock._servers.of(client).client.close()
+    with valkey.Valkey(port=master.port) as client:
+        for kind in (original.Lock, Lock):
+            with pytest.raises(ValueError, match="strict"):
+                kind(client, "res")
+        with Lock(client, "res", expire=9, strict=False) as lock:
+            master.command("DEL", KEY)
+            with pytest.raises(NotAcquired):
+                lock.release()
+            assert lock.acquire()
+        redis_lock.Lock._servers.of(client).client.close()
+
+
+# -- renewal -----------------------------------------------------------------------------------
+
+
+def _is_renewed(master: LocalMaster, most_ms: int) -> Callable[[], bool]:
+    """Whether the key's expiry was put off since; it must always have one."""
+    least = math.inf
+
+    def look() -> bool:
+        nonlocal least
+        left = master.command("PTTL", KEY)
+        assert 0 < left <= most_ms
+        least = min(least, left)
+        return bool(left > least + 50)
+
+    return look
+
+
+@pytest.mark.case("C166")
+@pytest.mark.parametrize("expire", [None, 0])
+def test_c166_a_lock_without_an_expiry_is_renewed(
+    server: redis.Redis, master: LocalMaster, monkeypatch: pytest.MonkeyPatch, expire: Any
+) -> None:
+    monkeypatch.setattr(redis_lock.Lock, "default_timeout", 0.9)
+    for kind in (original.Lock, Lock):
+        with kind(server, "res", expire) as lock:
+            if kind is Lock:
+                eventually(_is_renewed(master, 900))
+            else:
+                assert master.command("PTTL", KEY) == -1
+            with pytest.raises(NotExpirable):
+                lock.extend(9)
+            with pytest.raises(TypeError):
+                lock.extend()
+
+
+def test_auto_renewal(server: redis.Redis, master: LocalMaster) -> None:
+    with Lock(server, "res", 0.9, auto_renewal=True):
+        eventually(_is_renewed(master, 900))
+    assert not master.command("EXISTS", KEY)
+    for kind in (original.Lock, Lock):
+        with pytest.raises(ValueError, match="(?i)expire"):
+            kind(server, "res", auto_renewal=True)
+
+
+_HOLD = """
+import os, redis, sys
+from redlock_fast.compat import redis_lock
+from redlock_fast.compat.python_redis_lock import Lock
+redis_lock.Lock.default_timeout = 0.3
+assert Lock(redis.Redis(port=int(sys.argv[1])), "res").acquire()
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.case("C166")
+def test_c166_it_ends_with_its_process(master: LocalMaster) -> None:
+    done = subprocess.run([sys.executable, "-c", _HOLD, str(master.port)], timeout=60, check=False)
+    assert done.returncode == -signal.SIGKILL
+    eventually(lambda: not master.keys())
+
+
+# -- arguments ---------------------------------------------------------------------------------
+
+
+@pytest.mark.case("C122")
+@pytest.mark.case("C123")
+@pytest.mark.case("C125")
+def test_c122_c123_c125_expiries(server: redis.Redis, master: LocalMaster) -> None:
+    lock = Lock(server, "res", 10)
+    assert lock.acquire()
+    refresh_stats([master])
+    odds: list[Any] = [-1, "10", True, 2.0**53, 2**63, 10**30, math.inf, math.nan]
+    for odd in odds:
+        with pytest.raises((TypeError, ValueError)):
+            Lock(server, "other", odd).acquire()
+        with pytest.raises((TypeError, ValueError)):
+            lock.extend(odd)
+    with pytest.raises(ValueError, match="ttl"):
+        Lock(server, "other", 0.0005).acquire()
+    assert not {"set", "evalsha", "eval", "pexpire"} & calls_of(master).keys()
+    lock.extend(0)  # as the original: for as long as the constructor says
+    assert _is_lasting(master, 10_000)
+    lock.release()
+
+
+@BOTH
+def test_timeouts_that_make_no_sense(server: redis.Redis, kind: Any) -> None:
+    lock = kind(server, "res", expire=5)
+    with pytest.raises(TimeoutNotUsable):
+        lock.acquire(blocking=False, timeout=1)
+    with pytest.raises(InvalidTimeout):
+        lock.acquire(timeout=-1)
+    with pytest.raises(TimeoutTooLarge):
+        lock.acquire(timeout=6)
+    assert not lock.locked()
+
+
+@pytest.mark.case("C126")
+@pytest.mark.case("C135")
+@pytest.mark.parametrize("way", [{"blocking": False}, {"timeout": 0}])
+def test_c126_c135_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
+    """(With a timeout of 0 the original waits without a limit.)"""
+    occupy([master], KEY)
+    lock = Lock(server, "res", 10)
+    lock.locked()
+    refresh_stats([master])
+    with Stopwatch() as watch:
+        assert lock.acquire(**way) is False
+    assert watch.ms < SLACK_MS
+    assert lock.locked()  # behind the last SET
+    assert calls_of(master)["set"] == 1
+    master.command("DEL", KEY)
+    assert lock.acquire(**way)
+    lock.release()
+
+
+# -- waiting -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("holder", "waiter", "most_ms"),
+    [(Lock, original.Lock, 200), (Lock, Lock, 200), (original.Lock, Lock, 1000)],
+)
+def test_a_released_lock_goes_to_who_waits(
+    server: redis.Redis, master: LocalMaster, holder: Any, waiter: Any, most_ms: float
+) -> None:
+    """(Of a release by the original ours learn when they ask the next time.)"""
+    first, second = holder(server, "res", 60), waiter(server, "res", 60)
+    got: list[float] = []
+
+    def wait() -> None:
+        assert second.acquire()
+        got.append(time.monotonic())
+        second.release()
+
+    assert first.acquire()
+    refresh_stats([master])
+    thread = _in_thread(wait)
+    eventually(lambda: calls_of(master).get("set"))
+    time.sleep(0.05)
+    first.release()
+    released = time.monotonic()
+    thread.join(20)
+    assert (got[0] - released) * 1000 < most_ms + SLACK_MS
+
+
+def test_no_signal_where_it_is_not_wanted(server: redis.Redis, master: LocalMaster) -> None:
+    with Lock(server, "res", 10, signal_expire=0):
+        pass
+    assert master.keys() == []
+
+
+def test_a_release_while_the_server_hangs(master: LocalMaster) -> None:
+    """The lock was ours until then, so it is no error; and redis-py is not asked to wait."""
+    with redis.Redis(port=master.port, socket_timeout=0.1) as client:
+        lock = Lock(client, "res", 10)
+        assert lock.acquire()
+        master.pause()
+        with Stopwatch() as watch:
+            lock.release()
+        assert watch.ms < 100 + SLACK_MS
+        master.resume()
+        eventually(lambda: not master.keys())
+        redis_lock.Lock._servers.of(client).client.close()
+
+
+@BOTH
+def test_a_block_whose_lock_was_lost(server: redis.Redis, kind: Any) -> None:
+    def lose(error: Exception | None = None) -> None:
+        with kind(server, "res", 10):
+            server.delete(KEY)
+            if error is not None:
+                raise error
+
+    with pytest.raises(NotAcquired):
+        lose()
+    if kind is Lock:
+        with pytest.raises(KeyError, match="body") as caught:
+            lose(KeyError("body"))
+        assert "NotAcquired" in caught.value.__notes__[0]
+    else:
+        with pytest.raises(NotAcquired):  # and the other is not raised
+            lose(KeyError("body"))
+
+
+# -- a mixed fleet -----------------------------------------------------------------------------
+
+# Holds the lock again and again; writes a line when it has got it, and before it gives it up.
+_WORK = """
+import importlib, logging, random, redis, sys, time
+logging.disable()  # the original warns each time that the lock is taken
+module, port, seed, seconds = sys.argv[1:]
+Lock = importlib.import_module(module).Lock
+client = redis.Redis(port=int(port))
+draw = random.Random(int(seed))
+end = time.monotonic() + float(seconds)
+while time.monotonic() < end:
+    lock = Lock(client, "res", expire=60)
+    if lock.acquire(blocking=draw.random() < 0.8):
+        entered = time.monotonic_ns()
+        time.sleep(draw.random() * 0.003)
+        if draw.random() < 0.3:
+            lock.extend(30)
+        print(entered, time.monotonic_ns())
+        lock.release()
+    time.sleep(draw.random() * 0.002)
+"""
+
+
+@pytest.mark.slow
+def test_one_holder_at_a_time_in_a_mixed_fleet(master: LocalMaster) -> None:
+    """The original and the drop-in, in two processes each: judged by their clock, not by Redis."""
+    modules = [original.__name__, python_redis_lock.__name__] * 2
+    seed = random.randrange(2**32)
+    workers = [
+        subprocess.Popen(
+            [sys.executable, "-c", _WORK, module, str(master.port), str(seed + i), "8"],
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        for i, module in enumerate(modules)
+    ]
+    spans = []
+    for module, worker in zip(modules, workers, strict=True):
+        said, _ = worker.communicate(timeout=60)
+        assert worker.returncode == 0
+        rows = [tuple(map(int, line.split())) for line in said.splitlines()]
+        assert rows, f"{module} never got the lock"
+        spans += rows
+    spans.sort()
+    for (_, left), (entered, _) in pairwise(spans):
+        assert left <= entered, f"two held the lock; seed {seed}"

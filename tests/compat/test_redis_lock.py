@@ -1,0 +1,869 @@
+"""The drop-ins for redis-py's `Lock`, beside the originals.
+
+Each difference that is meant has a test that shows what the original does instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import math
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+import redis
+import redis.asyncio
+import valkey
+from redis.asyncio.lock import Lock as AioOriginal
+from redis.exceptions import LockError, LockNotOwnedError
+from redis.lock import Lock as Original
+from support.bridge import Runner, soon
+from support.fakes import CLOSE, PASS, Answer, MakeFake, Talk
+from support.helpers import (
+    HOUR,
+    SLACK_MS,
+    Monitor,
+    Stopwatch,
+    calls_of,
+    clients_of,
+    closed_port,
+    eventually,
+    in_child,
+    occupy,
+    refresh_stats,
+    taught,
+)
+
+from redlock_fast.compat import redis_lock
+from redlock_fast.compat.redis_lock import Lock
+from redlock_fast.compat.redis_lock_asyncio import Lock as AioLock
+from redlock_fast.testing import LocalMaster, MakeLocalMasters
+
+pytestmark = pytest.mark.extra
+
+
+@pytest.fixture
+def master(make_local_masters: MakeLocalMasters) -> LocalMaster:
+    return taught(make_local_masters(1))[0]
+
+
+@contextmanager
+def _client(port: int, **keywords: Any) -> Iterator[redis.Redis]:
+    """A client of redis-py, with which the native one is closed."""
+    with redis.Redis(port=port, **keywords) as client:
+        yield client
+        # It would end with the client, which pytest keeps for some time.
+        Lock._servers.of(client).client.close()
+
+
+@pytest.fixture
+def server(master: LocalMaster) -> Iterator[redis.Redis]:
+    with _client(master.port) as client:
+        yield client
+
+
+def _runs(make_local_masters: MakeLocalMasters, run: Runner, main: Callable[..., Any]) -> None:
+    """Run `main(client, master)` with an asyncio client of redis-py."""
+    master = taught(make_local_masters(1))[0]
+
+    async def with_client() -> None:
+        async with redis.asyncio.Redis(port=master.port) as client:
+            await main(client, master)
+            # The original's class keeps the first client that it was used with.
+            await AioLock._servers.of(client).client.aclose()
+
+    run(with_client())
+
+
+def _is_lasting(master: LocalMaster, ms: float, key: str = "res") -> bool:
+    return bool(ms - SLACK_MS < master.command("PTTL", key) <= ms)
+
+
+# -- the same as the original ------------------------------------------------------------------
+
+
+@pytest.mark.case("C165")
+@pytest.mark.case("C34")
+def test_c165_c34_one_lock(server: redis.Redis, master: LocalMaster) -> None:
+    lock = server.lock("res", timeout=9.5, lock_class=Lock)
+    assert not lock.locked()
+    assert not lock.owned()
+    assert lock.acquire() is True
+    assert _is_lasting(master, 9500)
+    assert type(lock.local.token) is bytes
+    assert master.command("GET", "res") == lock.local.token
+    assert lock.locked()
+    assert lock.owned()
+
+    assert lock.extend(10) is True
+    assert _is_lasting(master, 19_500)
+    assert lock.extend(3.5, replace_ttl=True) is True
+    assert _is_lasting(master, 3500)
+    assert lock.reacquire() is True
+    assert _is_lasting(master, 9500)
+
+    assert lock.release() is None
+    assert lock.local.token is None
+    assert master.keys() == []
+    with pytest.raises(LockError):
+        lock.release()
+
+
+@pytest.mark.case("C165")
+@pytest.mark.case("C34")
+def test_c165_c34_one_lock_under_asyncio(make_local_masters: MakeLocalMasters, run: Runner) -> None:
+    async def main(client: Any, master: LocalMaster) -> None:
+        lock = client.lock("res", timeout=9.5, lock_class=AioLock)
+        assert not await lock.locked()
+        assert not await lock.owned()
+        assert await lock.acquire() is True
+        assert _is_lasting(master, 9500)
+        assert master.command("GET", "res") == lock.local.token
+        assert await lock.locked()
+        assert await lock.owned()
+        assert await lock.extend(10) is True
+        assert _is_lasting(master, 19_500)
+        assert await lock.extend(3.5, replace_ttl=True) is True
+        assert _is_lasting(master, 3500)
+        assert await lock.reacquire() is True
+        assert _is_lasting(master, 9500)
+        assert await lock.release() is None
+        assert master.keys() == []
+        for verb in (lock.extend, lock.reacquire):
+            with pytest.raises(LockError):  # by the call, as from the original
+                verb(*[1] * (verb == lock.extend))
+        async with client.lock("res", lock_class=AioLock) as lock:
+            assert not await client.lock("res", lock_class=AioLock).acquire(False)
+        with pytest.raises(LockError):
+            await lock.release()
+
+    _runs(make_local_masters, run, main)
+
+
+@pytest.mark.case("C165")
+@pytest.mark.parametrize(("decode", "token"), [(False, "mine"), (True, b"mine")])
+def test_c165_tokens_of_the_caller(master: LocalMaster, decode: bool, token: Any) -> None:
+    with _client(master.port, decode_responses=decode) as server:
+        lock = Lock(server, "res", 10)
+        assert lock.acquire(token=token)
+        assert lock.local.token == b"mine" == master.command("GET", "res")
+        assert lock.owned()
+        assert not Lock(server, "res", 10).acquire(blocking=False, token=token)
+        assert lock.owned()
+        lock.release()
+        assert master.keys() == []
+
+
+@pytest.mark.case("C165")
+def test_c165_locks_of_other_threads(server: redis.Redis) -> None:
+    def elsewhere(work: Callable[[], Any]) -> list[Exception]:
+        errors: list[Exception] = []
+
+        def run() -> None:
+            try:
+                work()
+            except LockError as error:
+                errors.append(error)
+
+        thread = threading.Thread(target=run)
+        thread.start()
+        thread.join(20)
+        return errors
+
+    lock = Lock(server, "res", 10)
+    assert lock.acquire()
+    (error,) = elsewhere(lock.release)
+    assert type(error) is LockError
+    assert "does not own" in str(error)
+    assert lock.owned()
+    lock.release()
+
+    lock = Lock(server, "res", 10, thread_local=False)
+    assert lock.acquire()
+    assert elsewhere(lock.release) == []
+    assert not lock.locked()
+
+
+@pytest.mark.case("C165")
+def test_c165_locks_that_are_lost(server: redis.Redis, master: LocalMaster) -> None:
+    lock = Lock(server, "res", 10)
+    for verb in (lambda: lock.extend(1), lock.reacquire, lock.release):
+        assert lock.acquire()
+        master.command("SET", "res", "rival")
+        assert not lock.owned()
+        with pytest.raises(LockNotOwnedError) as caught:
+            verb()
+        assert caught.value.lock_name == "res"
+        assert master.command("GET", "res") == b"rival"
+        master.command("DEL", "res")
+
+
+def test_the_original_and_the_drop_in_respect_each_other(server: redis.Redis) -> None:
+    theirs, ours = Original(server, "res", 10), Lock(server, "res", 10)
+    for one, other in ((theirs, ours), (ours, theirs)):
+        assert one.acquire()
+        assert other.locked()
+        assert not other.owned()
+        assert not other.acquire(blocking=False)
+        # By its token, as another process would.
+        other.local.token = one.local.token
+        assert other.owned()
+        assert other.extend(10)
+        assert 15_000 < server.pttl("res") <= 20_000
+        assert other.reacquire()
+        assert 5000 < server.pttl("res") <= 10_000
+        other.release()
+        assert not one.locked()
+        with pytest.raises(LockNotOwnedError):
+            one.release()
+
+
+@pytest.mark.extra
+def test_one_holder_at_a_time_among_both(server: redis.Redis) -> None:
+    inside: list[type] = []
+    most = 0
+    held = dict.fromkeys((Original, Lock), 0)
+    end = time.monotonic() + 1
+
+    def work(kind: Any) -> None:
+        nonlocal most
+        while time.monotonic() < end:
+            with kind(server, "res", 10, sleep=0.001):
+                inside.append(kind)
+                most = max(most, len(inside))
+                time.sleep(0.0001)
+                inside.remove(kind)
+                held[kind] += 1
+
+    threads = [threading.Thread(target=work, args=[kind]) for kind in held for _ in range(3)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(20)
+    assert most == 1
+    assert min(held.values()) > 0
+
+
+def test_names_are_encoded_as_the_original_does(server: redis.Redis) -> None:
+    names: list[Any] = ["text \u00e4", b"\xff\x00", memoryview(b"view"), 17, 1.5]
+    for name in names:
+        theirs, ours = Original(server, name, 10), Lock(server, name, 10)
+        assert theirs.acquire()
+        assert not ours.acquire(blocking=False)
+        theirs.release()
+        assert ours.acquire()
+        assert theirs.locked()
+        ours.release()
+
+
+def test_clients_of_valkey_py_get_its_errors(master: LocalMaster) -> None:
+    with valkey.Valkey(port=master.port) as server:
+        lock = server.lock("res", timeout=10, lock_class=Lock)
+        with pytest.raises(valkey.exceptions.LockError):
+            lock.release()
+        assert lock.acquire()
+        master.command("DEL", "res")
+        with pytest.raises(valkey.exceptions.LockNotOwnedError):
+            lock.release()
+
+
+# -- one object, used twice --------------------------------------------------------------------
+
+
+@pytest.mark.case("C30")
+def test_c30_threads_share_an_object(server: redis.Redis) -> None:
+    lock = Lock(server, "res", 0.1)
+    assert lock.acquire()
+    lock.timeout = 60  # of the second one
+    tokens: list[bytes | None] = []
+
+    def second() -> None:
+        assert lock.acquire(blocking_timeout=5)
+        tokens.append(lock.local.token)
+
+    thread = threading.Thread(target=second)
+    thread.start()
+    thread.join(20)
+    with pytest.raises(LockNotOwnedError):
+        lock.release()
+    assert [server.get("res")] == tokens
+
+
+@pytest.mark.case("C30")
+def test_c30_tasks_share_an_object(make_local_masters: MakeLocalMasters, run: Runner) -> None:
+    async def share(client: Any, kind: Any) -> bool:
+        """Whether the first task's release has left the second one's lock alone."""
+        lock = kind(client, "res", 0.1, sleep=0.01)
+        turn = asyncio.Event()
+
+        async def first() -> None:
+            assert await lock.acquire()
+            lock.timeout = 60  # of the second one
+            await turn.wait()
+            await lock.release()
+
+        async def second() -> None:
+            while not await lock.locked():
+                await asyncio.sleep(0.001)
+            assert await lock.acquire()
+            turn.set()
+
+        results = await asyncio.gather(first(), second(), return_exceptions=True)
+        assert results[1] is None
+        left_alone = bool(await client.delete("res"))
+        assert left_alone == isinstance(results[0], LockNotOwnedError)
+        return left_alone
+
+    async def main(client: Any, master: LocalMaster) -> None:
+        assert not await share(client, AioOriginal)
+        assert await share(client, AioLock)
+
+    _runs(make_local_masters, run, main)
+
+
+@pytest.mark.case("C165")
+def test_c165_a_lock_that_a_child_task_acquired(
+    make_local_masters: MakeLocalMasters, run: Runner
+) -> None:
+    """As `asyncio.wait_for` does, before CPython 3.12."""
+
+    async def main(client: Any, master: LocalMaster) -> None:
+        lock = AioLock(client, "res", 10)
+        for _ in range(2):
+            assert await asyncio.create_task(lock.acquire())
+            await lock.release()
+            assert await lock.acquire()
+            await asyncio.create_task(lock.release())
+            assert lock.local.token is None
+
+    _runs(make_local_masters, run, main)
+
+
+@pytest.mark.case("C31")
+def test_c31_an_object_that_holds_already(
+    server: redis.Redis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = Lock(server, "res")
+    assert lock.acquire()
+    assert not lock.acquire(blocking=False)
+    assert lock.owned()
+    # The original waits for ever.
+    monkeypatch.setattr(redis_lock, "PATIENCE_MS", 10)
+    with pytest.raises(RuntimeError, match="holds it"):
+        lock.acquire()
+    with pytest.raises(RuntimeError, match="holds it"):
+        Lock(server, "res").acquire()
+    lock.release()
+    assert not lock.locked()
+
+
+# -- a lock without a timeout ------------------------------------------------------------------
+
+
+BRIEF_S = 0.9
+
+
+class Brief(Lock):
+    default_timeout = BRIEF_S
+
+
+def _is_renewed(master: LocalMaster) -> Callable[[], bool]:
+    """Whether the key's expiry was put off since; it must always have one."""
+    least = math.inf
+
+    def look() -> bool:
+        nonlocal least
+        left = master.command("PTTL", "res")
+        assert 0 < left <= BRIEF_S * 1000
+        least = min(least, left)
+        return bool(left > least + 50)
+
+    return look
+
+
+@pytest.mark.case("C166")
+@pytest.mark.parametrize("timeout", [None, pytest.param(0, marks=pytest.mark.extra)])
+def test_c166_a_lock_without_a_timeout_is_renewed(
+    server: redis.Redis, master: LocalMaster, timeout: Any
+) -> None:
+    with Brief(server, "res", timeout) as lock:
+        eventually(_is_renewed(master))
+        for verb in (lock.reacquire, lambda: lock.extend(1), lambda: lock.extend(0, True)):
+            with pytest.raises(LockError, match="without a timeout"):
+                verb()
+            assert 0 < master.command("PTTL", "res") <= BRIEF_S * 1000
+        assert lock.owned()
+    assert master.keys() == []
+
+    theirs = Original(server, "res", timeout)
+    assert theirs.acquire()
+    assert master.command("PTTL", "res") == -1
+    theirs.release()
+
+
+@pytest.mark.case("C166")
+def test_c166_a_lock_with_a_token_of_the_caller_is_renewed(
+    make_local_masters: MakeLocalMasters, run: Runner
+) -> None:
+    class Brief(AioLock):
+        default_timeout = BRIEF_S
+
+    async def main(client: Any, master: LocalMaster) -> None:
+        lock = Brief(client, "res")
+        assert await lock.acquire(token="mine")
+        await soon(_is_renewed(master))
+        assert master.command("GET", "res") == lock.local.token == b"mine"
+        await lock.release()
+        assert master.keys() == []
+
+    _runs(make_local_masters, run, main)
+
+
+_HOLD = """
+import os, redis, sys
+from redlock_fast.compat.redis_lock import Lock
+Lock.default_timeout = 0.3
+assert Lock(redis.Redis(port=int(sys.argv[1])), "res").acquire()
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.case("C166")
+def test_c166_it_ends_with_its_process(master: LocalMaster) -> None:
+    done = subprocess.run([sys.executable, "-c", _HOLD, str(master.port)], timeout=60, check=False)
+    assert done.returncode == -signal.SIGKILL
+    eventually(lambda: not master.keys())
+
+
+@pytest.mark.case("C166")
+def test_c166_it_ends_when_it_is_dropped(
+    server: redis.Redis, master: LocalMaster, caplog: pytest.LogCaptureFixture
+) -> None:
+    lock = Brief(server, "res")
+    lock.default_timeout = 0.2
+    assert lock.acquire()
+    del lock
+    gc.collect()
+    eventually(lambda: not master.keys())
+    assert "was dropped without a release" in caplog.text
+
+
+# -- arguments ---------------------------------------------------------------------------------
+
+
+@pytest.mark.case("C122")
+@pytest.mark.case("C123")
+@pytest.mark.case("C125")
+def test_c122_c123_c125_timeouts(server: redis.Redis, master: LocalMaster) -> None:
+    lock = Lock(server, "res", 10)
+    assert lock.acquire()
+    refresh_stats([master])
+    huge: list[Any] = [2.0**53, 2**63, 10**30, math.inf, math.nan]
+    odds: list[Any] = ["10", True, *huge]
+    for odd in (-1, 0.0005, *odds):
+        with pytest.raises((TypeError, ValueError)):
+            Lock(server, "other", odd).acquire()
+    for odd in odds:
+        with pytest.raises((TypeError, ValueError)):
+            lock.extend(odd, replace_ttl=True)
+    assert not {"set", "evalsha", "eval", "pexpire"} & calls_of(master).keys()
+    # As the original since 8.2: a ttl that is over changes nothing.
+    for seconds, replace in ((0, True), (-1, True), (-20, False)):
+        assert lock.extend(seconds, replace)
+        assert _is_lasting(master, 10_000)
+    assert lock.owned()
+
+
+@pytest.mark.case("C126")
+@pytest.mark.case("C135")
+@pytest.mark.parametrize("way", [{"blocking": False}, {"blocking_timeout": 0}])
+def test_c126_c135_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
+    occupy([master], "res")
+    locks = [(Lock(server, "res", 10, **way), {}), (Lock(server, "res", 10), way)]
+    for lock, arguments in locks:
+        lock.locked()
+        refresh_stats([master])
+        with Stopwatch() as watch:
+            assert lock.acquire(**arguments) is False
+        assert watch.ms < SLACK_MS
+        assert lock.locked()  # behind the last SET
+        assert calls_of(master)["set"] == 1
+    master.command("DEL", "res")
+    for lock, arguments in locks:
+        assert lock.acquire(**arguments)
+        lock.release()
+
+
+def test_a_wait_ends_when_it_is_to(server: redis.Redis, master: LocalMaster) -> None:
+    occupy([master], "res")
+    with Stopwatch() as watch, pytest.raises(LockError, match="in time"):
+        Lock(server, "res", 10, blocking_timeout=0.2).__enter__()
+    assert 190 <= watch.ms < 200 + SLACK_MS
+    # The original gives up at once, as its next poll would be too late.
+    with Stopwatch() as watch:
+        assert not Original(server, "res", 10, sleep=60, blocking_timeout=0.2).acquire()
+    assert watch.ms < 190
+
+
+# -- waiting -----------------------------------------------------------------------------------
+
+
+def _latency_ms(server: redis.Redis, master: LocalMaster, kind: Any) -> float:
+    """How long after its release a lock goes to a thread that has waited for it."""
+    first, second = kind(server, "res", 10), kind(server, "res", 10, sleep=0.3)
+    got: list[float] = []
+
+    def wait() -> None:
+        assert second.acquire()
+        got.append(time.monotonic())
+        second.release()
+
+    assert first.acquire()
+    refresh_stats([master])
+    thread = threading.Thread(target=wait)
+    thread.start()
+    eventually(lambda: calls_of(master).get("set"))
+    time.sleep(0.05)
+    first.release()
+    released = time.monotonic()
+    thread.join(20)
+    return (got[0] - released) * 1000
+
+
+def test_a_released_lock_goes_to_who_waits(server: redis.Redis, master: LocalMaster) -> None:
+    assert _latency_ms(server, master, Original) > 150
+    assert min(_latency_ms(server, master, Lock) for _ in range(2)) < 50
+
+
+def test_a_lock_that_the_original_releases(server: redis.Redis) -> None:
+    """Nothing tells of that, so the drop-in asks now and then."""
+    theirs = Original(server, "res", 10)
+    assert theirs.acquire()
+    timer = threading.Timer(0.1, server.delete, ["res"])
+    timer.start()
+    with Stopwatch() as watch, Lock(server, "res", 10):
+        pass
+    assert 90 < watch.ms < 200 + SLACK_MS
+    timer.join()
+
+
+@pytest.mark.parametrize("told", [False, True])
+def test_locks_are_handed_on_unless_the_program_knows_the_token(
+    server: redis.Redis, master: LocalMaster, told: bool
+) -> None:
+    stats = Lock._servers.of(server).client.stats
+    tokens: list[Any] = []
+
+    def work() -> None:
+        with Lock(server, "res", 10) as lock:
+            if told:
+                tokens.append(lock.local.token)
+            time.sleep(0.001)
+
+    threads = [threading.Thread(target=work) for _ in range(8)]
+    with Lock(server, "res", 10):
+        for thread in threads:
+            thread.start()
+        eventually(lambda: stats()["waiting"] == 8)
+    for thread in threads:
+        thread.join(20)
+    assert len(set(tokens)) == len(tokens) == 8 * told
+    assert (stats()["handed_on"] > 1) is not told
+    assert master.keys() == []
+
+
+def test_a_cancelled_acquire_leaves_nothing(
+    make_local_masters: MakeLocalMasters, run: Runner
+) -> None:
+    async def main(client: Any, master: LocalMaster) -> None:
+        occupy([master], "res")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(AioLock(client, "res", 10).acquire(), 0.05)
+        master.command("DEL", "res")
+        async with AioLock(client, "res", 10, blocking_timeout=5):
+            pass
+        assert master.keys() == []
+
+    _runs(make_local_masters, run, main)
+
+
+# -- leaving a with-block ----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("loud", [True, False])
+def test_a_block_whose_lock_was_lost(
+    server: redis.Redis, master: LocalMaster, caplog: pytest.LogCaptureFixture, loud: bool
+) -> None:
+    def lose(kind: Any, error: Exception | None = None) -> None:
+        with kind(server, "res", 10, raise_on_release_error=loud):
+            master.command("DEL", "res")
+            if error is not None:
+                raise error
+
+    if loud:
+        with pytest.raises(LockNotOwnedError):
+            lose(Lock)
+        with pytest.raises(LockNotOwnedError):
+            lose(Original, KeyError("body"))  # which nobody hears of
+    else:
+        lose(Lock)
+        assert "no longer owned" in caplog.text
+    with pytest.raises(KeyError, match="body") as caught:
+        lose(Lock, KeyError("body"))
+    assert "LockNotOwnedError" in caught.value.__notes__[0]
+
+
+def test_a_block_under_asyncio_whose_lock_was_lost(
+    make_local_masters: MakeLocalMasters, run: Runner
+) -> None:
+    async def main(client: Any, master: LocalMaster) -> None:
+        with pytest.raises(LockNotOwnedError):
+            async with AioLock(client, "res", 10):
+                master.command("DEL", "res")
+        with pytest.raises(KeyError, match="body"):
+            async with AioLock(client, "res", 10):
+                master.command("DEL", "res")
+                raise KeyError("body")
+
+    _runs(make_local_masters, run, main)
+
+
+# -- servers that fail -------------------------------------------------------------------------
+
+
+def test_a_server_that_refuses(run: Runner) -> None:
+    with closed_port() as port:
+        with _client(port) as server:
+            lock = Lock(server, "res", 10)
+            for verb in (lambda: lock.acquire(blocking=False), lock.locked):
+                with pytest.raises(redis.exceptions.ConnectionError, match=str(port)):
+                    verb()
+            # A caller that may wait gives the server a moment.
+            with pytest.raises(redis.exceptions.ConnectionError, match=str(port)):
+                lock.acquire(blocking_timeout=0.1)
+
+        async def main() -> None:
+            async with redis.asyncio.Redis(port=port) as client:
+                lock = AioLock(client, "res", 10)
+                for verb in (lambda: lock.acquire(blocking=False), lock.locked):
+                    with pytest.raises(redis.exceptions.ConnectionError, match=str(port)):
+                        await verb()
+
+        run(main())
+
+
+def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
+    """The original asks again, is told that the lock is taken, and leaves its own key."""
+
+    def answer(command: list[bytes], talk: Talk) -> Answer:
+        if command[0] != b"SET":
+            return PASS
+        taken = b"res" in fake.data
+        fake.data.setdefault(b"res", (command[2], math.inf))
+        if len(fake.named("SET")) == 1:
+            return CLOSE
+        return b"$-1\r\n" if taken else b"+OK\r\n"
+
+    fake = make_fake(answer)
+    with _client(fake.port, protocol=2) as server:
+        assert not Original(server, "res", 10).acquire(blocking=False)
+        assert fake.data
+
+        fake.data.clear()
+        fake.received.clear()
+        with pytest.raises(redis.exceptions.ConnectionError):
+            Lock(server, "res", 10).acquire(blocking=False)
+        eventually(lambda: not fake.data)
+
+
+def test_a_server_that_goes_away_while_a_caller_waits_for_ever(
+    master: LocalMaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It learns so within `PATIENCE_MS`; later it waits on, with a warning in the log."""
+    monkeypatch.setattr(redis_lock, "PATIENCE_MS", 100)
+    occupy([master], "res")
+    timer = threading.Timer(0.02, master.kill)
+    with _client(master.port, socket_timeout=0.1) as server:
+        timer.start()
+        with pytest.raises(redis.exceptions.ConnectionError):
+            Lock(server, "res", 10).acquire()
+    timer.join()
+
+
+def test_a_release_that_is_not_answered(master: LocalMaster) -> None:
+    """The lock was ours until then, so it is no error; the key is deleted later."""
+    with _client(master.port, socket_timeout=0.1) as server:
+        lock = Lock(server, "res", 10)
+        assert lock.acquire()
+        master.pause()
+        lock.release()
+        assert lock.local.token is None
+        master.resume()
+        eventually(lambda: not master.keys())
+
+        # Of a lock that was not taken here only the server can say whose it is.
+        lock.local.token = b"elsewhere"
+        master.command("SET", "res", "elsewhere", "PX", HOUR)
+        master.pause()
+        with pytest.raises(redis.exceptions.TimeoutError):
+            lock.release()
+        assert lock.local.token == b"elsewhere"
+        master.resume()
+        eventually(lambda: not master.keys())
+
+
+# -- what subclasses may override --------------------------------------------------------------
+
+
+class Clock:
+    """A clock that only sleeping moves."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+
+def test_overridden_verbs_are_called(
+    server: redis.Redis, master: LocalMaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Clock()
+    monkeypatch.setattr(redis_lock, "mod_time", clock)
+    calls: list[str] = []
+
+    class Logged(Lock):
+        def do_acquire(self, token: bytes) -> bool:
+            calls.append("acquire")
+            return super().do_acquire(token)
+
+        def do_release(self, expected_token: bytes) -> None:
+            calls.append("release")
+            super().do_release(expected_token)
+
+        def do_extend(self, additional_time: float, replace_ttl: bool) -> Any:
+            calls.append("extend")
+            return super().do_extend(additional_time, replace_ttl)
+
+    lock = Logged(server, "res", 10)
+    with lock:
+        assert master.command("GET", "res") == lock.local.token
+        lock.extend(1)
+    assert calls == ["acquire", "extend", "release"]
+
+    occupy([master], "res")
+    calls.clear()
+    assert not lock.acquire(sleep=20, blocking_timeout=70)
+    assert calls == ["acquire"] * 4
+    assert clock.now == 60
+    assert not lock.acquire(blocking=False)
+
+
+def test_overridden_verbs_are_called_under_asyncio(
+    make_local_masters: MakeLocalMasters, run: Runner
+) -> None:
+    calls: list[bytes] = []
+
+    class Logged(AioLock):
+        async def do_acquire(self, token: bytes) -> bool:
+            calls.append(token)
+            return await super().do_acquire(token)
+
+    async def main(client: Any, master: LocalMaster) -> None:
+        lock = Logged(client, "res", 10)
+        async with lock:
+            assert calls == [lock.local.token]
+            assert not await Logged(client, "res", 10).acquire(blocking_timeout=0.05, sleep=0.02)
+        assert 1 < len(calls) <= 4
+        assert master.keys() == []
+
+    _runs(make_local_masters, run, main)
+
+
+# -- connections and processes -----------------------------------------------------------------
+
+
+def test_locks_of_one_client_share_a_connection(server: redis.Redis, master: LocalMaster) -> None:
+    server.ping()
+    before = clients_of(master)
+    for i in range(20):
+        with server.lock(f"res {i}", timeout=10, lock_class=Lock):
+            pass
+    assert clients_of(master) == before + 1
+
+
+def test_connections_end_with_the_client(master: LocalMaster) -> None:
+    before = clients_of(master)
+    for _ in range(3):
+        with redis.Redis(port=master.port) as server, Lock(server, "res", 10):
+            pass
+    del server
+    gc.collect()
+    eventually(lambda: clients_of(master) == before)
+
+
+def test_connections_end_with_the_client_under_asyncio(master: LocalMaster, run: Runner) -> None:
+    async def main() -> None:
+        async with redis.asyncio.Redis(port=master.port) as client, AioLock(client, "res", 10):
+            pass
+        del client
+        gc.collect()
+        await asyncio.sleep(0.01)
+        assert clients_of(master) == before
+
+    before = clients_of(master)
+    run(main())
+
+
+def test_a_forked_child_releases_what_its_parent_holds(
+    server: redis.Redis, master: LocalMaster
+) -> None:
+    """As with the original: the token says whose lock it is, not the process."""
+    lock = Lock(server, "res", 10)
+    assert lock.acquire()
+
+    def child() -> None:
+        assert lock.owned()
+        assert lock.extend(10, replace_ttl=True)
+        lock.release()
+        with Lock(server, "other", 10):
+            pass
+
+    in_child(child)
+    assert master.keys() == []
+    with pytest.raises(LockNotOwnedError):
+        lock.release()
+
+
+def test_no_token_is_logged_or_shown(
+    server: redis.Redis, master: LocalMaster, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    lock = Lock(server, "res", 10)
+    assert lock.acquire(token="S3cr3tT0ken")
+    shown = repr(lock) + repr(lock.local)
+    master.command("DEL", "res")
+    with pytest.raises(LockNotOwnedError) as caught:
+        lock.release()
+    assert "S3cr3t" not in f"{shown} {caught.value!r} {caplog.text}"
+
+
+def test_the_wire_is_the_originals(server: redis.Redis, master: LocalMaster) -> None:
+    with Monitor(master) as monitor:
+        for kind in (Original, Lock):
+            with kind(server, "res", 10):
+                pass
+        theirs, ours = monitor.commands("SET")
+    assert (len(theirs[2]), len(ours[2])) == (32, 40)
+    assert int(theirs[2] + ours[2], 16)
+    assert sorted(theirs[:2] + theirs[3:]) == sorted(ours[:2] + ours[3:])

@@ -1,0 +1,351 @@
+"""The drop-in for glasslion's redlock.
+
+(The original cannot be asked beside it: redlock-py, which other tests use, is a `redlock`, too. Its
+own tests run with the drop-in: `make peer-suites`.)
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+import redis
+from support.fakes import CLOSE, PASS, Answer, MakeFake, Talk
+from support.helpers import (
+    HOUR,
+    NT,
+    PATIENT,
+    SLACK_MS,
+    Stopwatch,
+    are_clean,
+    calls_of,
+    clients_of,
+    closed_port,
+    eventually,
+    in_child,
+    occupy,
+    pttls_of,
+    refresh_stats,
+    vacate,
+    values_of,
+)
+
+from redlock_fast import ConfigurationError
+from redlock_fast.compat._shared import masters as natives
+from redlock_fast.compat.redlock import RedLock, RedLockError, RedLockFactory, ReentrantRedLock
+from redlock_fast.testing import LocalMasters
+
+pytestmark = pytest.mark.extra
+
+
+@pytest.fixture(autouse=True)
+def _patient(masters: Any, net: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """A stalled test machine does not disturb. And connections end with the test.
+
+    (Else they would end with the redis-py clients, which pytest keeps a little longer.)
+    """
+    monkeypatch.setattr(RedLock, "master_timeout", PATIENT)
+    yield
+    while natives._clients:
+        natives._clients.popitem()[1].close()
+
+
+def _factory(places: Any) -> RedLockFactory:
+    """A factory whose locks with `retry_times=0` are connected, see `make_client`."""
+    factory = RedLockFactory([{"url": getattr(place, "url", place)} for place in places])
+    factory.create_lock("res", retry_times=0)._client().connect()
+    return factory
+
+
+@pytest.fixture
+def factory(masters: LocalMasters) -> Iterator[RedLockFactory]:
+    factory = _factory(masters)
+    yield factory
+    for node in factory.redis_nodes:
+        node.close()
+
+
+def _lock(factory: RedLockFactory, ttl: int = HOUR, **settings: Any) -> RedLock:
+    return factory.create_lock("res", ttl=ttl, retry_times=0, **settings)
+
+
+def _reentrant(factory: RedLockFactory, ttl: int = HOUR) -> ReentrantRedLock:
+    return ReentrantRedLock("res", factory.redis_nodes, retry_times=0, ttl=ttl)
+
+
+# -- the same as the original ------------------------------------------------------------------
+
+
+@pytest.mark.case("C34")
+@pytest.mark.case("C164")
+def test_c34_c164_a_lock(factory: RedLockFactory, masters: LocalMasters) -> None:
+    lock, other = _lock(factory, 1500), _lock(factory)
+    assert lock.release() is None
+    assert lock.lock_key is None
+    assert lock.acquire() is True
+    eventually(lambda: all(values_of(masters, "res")))
+    assert all(1500 - SLACK_MS < pttl <= 1500 for pttl in pttls_of(masters, "res"))
+    assert lock.lock_key
+    assert [node.get("res") for node in factory.redis_nodes] == [lock.lock_key.encode()] * 3
+    assert other.acquire() is False
+    assert other.acquire_with_validity() == (False, 0)
+    for _ in range(2):
+        assert lock.release() is None
+    eventually(lambda: are_clean(masters))
+
+    acquired, validity = other.acquire_with_validity()
+    assert acquired is True
+    assert type(validity) is float
+    assert HOUR * 0.99 - 2 - SLACK_MS < validity < HOUR * 0.99 - 2
+    other.release()
+
+
+def test_with_blocks(factory: RedLockFactory, masters: LocalMasters) -> None:
+    with _lock(factory, 1500) as validity:
+        assert 1500 - SLACK_MS < validity < 1500 * 0.99 - 2
+        with pytest.raises(RedLockError), _lock(factory):
+            raise AssertionError
+    eventually(lambda: are_clean(masters))
+
+
+def test_an_exception_of_a_block_comes_out(factory: RedLockFactory, masters: LocalMasters) -> None:
+    with pytest.raises(KeyError, match="body"), _lock(factory):
+        vacate(masters, "res")
+        occupy(masters, "res")
+        raise KeyError("body")
+    assert values_of(masters, "res") == [b"rival"] * 3
+
+
+@pytest.mark.case("C167")
+def test_c167_whether_anyone_holds_it(factory: RedLockFactory, masters: LocalMasters) -> None:
+    lock, other = _lock(factory), _lock(factory)
+    assert other.locked() is False
+    with lock:
+        assert lock.locked() is other.locked() is True
+    assert other.locked() is False
+    occupy([masters[0]], "res")  # which keeps no client from acquiring it
+    assert other.locked() is False
+
+
+@pytest.mark.case("C164")
+def test_c164_forms_of_masters(masters: LocalMasters) -> None:
+    client = redis.Redis.from_url(masters.urls[2])
+    details: list[Any] = [
+        {"url": masters.urls[0], "socket_timeout": 1},
+        {"port": masters.ports[1]},
+        client,
+    ]
+    before = [dict(details[0]), dict(details[1])]
+    for _ in range(2):  # the original takes the URL out of the dict: the second is for localhost
+        lock = RedLock("res", details, ttl=HOUR)
+        assert lock.quorum == 2
+        ports = [node.connection_pool.connection_kwargs["port"] for node in lock.redis_nodes]
+        assert ports == masters.ports
+        assert lock.redis_nodes[2] is client
+        with lock:
+            assert lock.locked()
+    assert details[:2] == before
+    client.close()
+
+
+@pytest.mark.case("C126")
+@pytest.mark.case("C135")
+def test_c126_c135_tries(factory: RedLockFactory, masters: LocalMasters) -> None:
+    """As in the repository: 0 is one try. (Release 1.2.0 makes none.)"""
+    lock = factory.create_lock("res", retry_times=0, retry_delay=5000)
+    lock._client().connect()
+    occupy(masters, "res")
+    refresh_stats(masters)
+    with Stopwatch() as watch:
+        assert lock.acquire() is False
+    assert watch.ms < SLACK_MS
+    assert lock.locked()  # behind the last SET
+    assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
+    vacate(masters, "res")
+    assert lock.acquire() is True
+    lock.release()
+
+    lock.retry_times, lock.retry_delay = 100, 200
+    occupy(masters, "res")
+    timer = threading.Timer(0.05, vacate, (masters, "res"))
+    timer.start()
+    assert lock.acquire() is True
+    timer.join()
+
+
+# -- better than the original ------------------------------------------------------------------
+
+
+@pytest.mark.case("C31")
+def test_c31_a_second_acquire_does_not_lose_the_first(
+    factory: RedLockFactory, masters: LocalMasters
+) -> None:
+    lock = _lock(factory)
+    assert lock.acquire()
+    assert not lock.acquire()
+    lock.release()
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.case("C30")
+@pytest.mark.parametrize("make", [_lock, _reentrant])
+def test_c30_a_late_thread_does_not_release_the_next_ones_lock(
+    factory: RedLockFactory, make: Any
+) -> None:
+    lock = make(factory, 100)
+    assert lock.acquire()
+    time.sleep(0.12)
+    lock.ttl = HOUR
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lock.acquire).result()
+        lock.release()
+        assert lock.locked()
+        pool.submit(lock.release).result()
+        assert not lock.locked()
+
+
+def test_what_one_thread_acquires_another_may_release(factory: RedLockFactory) -> None:
+    lock = _lock(factory)
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(lock.acquire).result()
+    lock.release()
+    assert not lock.locked()
+
+
+def test_a_reentrant_lock(factory: RedLockFactory, masters: LocalMasters) -> None:
+    lock = _reentrant(factory)
+    assert lock.release() is False
+    assert lock.acquire() is True
+    with lock as validity:  # whose end the original forgets to count, as its begin
+        assert 0 < validity < HOUR
+        assert lock.acquire_with_validity()[0]
+        assert lock.release() is True
+        with ThreadPoolExecutor(1) as pool:  # in the original it is everyone's
+            assert pool.submit(lock.acquire).result() is False
+            assert pool.submit(lock.release).result() is False
+    assert lock.locked()
+    assert lock.release() is None
+    assert not lock.locked()
+    with lock:
+        assert lock.locked()
+    eventually(lambda: are_clean(masters))
+
+
+def test_a_reentrant_lock_that_was_lost_is_not_entered_again(
+    factory: RedLockFactory, masters: LocalMasters
+) -> None:
+    lock = _reentrant(factory, 50)
+    assert lock.acquire()
+    time.sleep(0.06)
+    occupy(masters, "res")
+    assert lock.acquire() is False
+
+
+def test_a_forked_child_does_not_hold_its_parents_lock(factory: RedLockFactory) -> None:
+    lock, reentrant = _lock(factory), _reentrant(factory)
+    reentrant.resource = "other"
+    assert lock.acquire()
+    assert reentrant.acquire()
+
+    def child() -> None:
+        lock.release()
+        assert lock.locked()
+        assert not reentrant.acquire()
+
+    in_child(child)
+    lock.release()
+    assert not lock.locked()
+
+
+# -- masters that fail -------------------------------------------------------------------------
+
+
+def test_one_master_refuses(masters: LocalMasters) -> None:
+    with closed_port() as port:
+        factory = _factory([masters[0], f"redis://127.0.0.1:{port}", masters[2]])
+        with Stopwatch() as watch, _lock(factory):
+            assert not _lock(factory).acquire()
+        assert watch.ms < SLACK_MS
+        eventually(lambda: are_clean(masters))
+
+
+def test_one_master_hangs(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RedLock, "master_timeout", NT)
+    factory = _factory(masters)
+    masters.pause(0)
+    with Stopwatch() as watch, _lock(factory):
+        pass
+    assert watch.ms < 2 * NT + SLACK_MS
+    masters.resume(0)
+    eventually(lambda: are_clean(masters))  # though the SET comes after the release
+
+
+def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
+    def answer(command: list[bytes], talk: Talk) -> Answer:
+        if command[0] != b"SET":
+            return PASS
+        fake.behave(command)
+        return CLOSE
+
+    fake = make_fake(answer)
+    assert not _lock(_factory([fake])).acquire()
+    assert fake.named("SET")
+    eventually(lambda: not fake.data)
+
+
+def test_too_few_masters(
+    masters: LocalMasters, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(RedLock, "master_timeout", NT)
+    factory = _factory(masters)
+    lock, held = _lock(factory), factory.create_lock("held", retry_times=0)
+    assert held.acquire()
+    masters.kill(0)
+    masters.kill(1)
+    held.release()  # it was ours until now
+    assert lock.acquire() is False
+    assert "no quorum" in caplog.text
+    with pytest.raises(RedLockError), lock:
+        raise AssertionError
+    with pytest.raises(redis.exceptions.ConnectionError):
+        lock.locked()
+
+
+# -- connections -------------------------------------------------------------------------------
+
+
+def test_locks_of_a_factory_share_connections(factory: RedLockFactory, masters: Any) -> None:
+    before = clients_of(masters[0])
+    for i in range(5):
+        with factory.create_lock(f"res {i}", retry_times=0):
+            pass
+    assert clients_of(masters[0]) == before
+
+
+def test_the_same_master_twice_is_refused(masters: LocalMasters) -> None:
+    client = redis.Redis.from_url(masters.urls[0])
+    for twice in ([{"url": masters.urls[0]}] * 2, [client, client]):
+        for make in (RedLockFactory, lambda details: RedLock("res", details)):
+            with pytest.raises(ConfigurationError, match="each has one vote"):
+                make(twice)
+    client.close()
+
+
+_EXIT = """
+import sys
+from redlock_fast.compat.redlock import RedLock
+RedLock.master_timeout = 1000
+with RedLock("res", [{"url": url} for url in sys.argv[1:]]):
+    pass
+"""
+
+
+def test_a_process_that_ends_at_once_leaves_no_key(masters: LocalMasters) -> None:
+    subprocess.run([sys.executable, "-c", _EXIT, *masters.urls], check=True, timeout=60)
+    eventually(lambda: are_clean(masters))

@@ -1,0 +1,413 @@
+"""Renewal under an event loop: a loss cancels the block, and nothing else is mistaken for it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import anyio
+import pytest
+from support.helpers import HOUR, Monitor, are_clean, eventually, ms, vacate
+
+from redlock_fast import asyncio as redlock_asyncio
+from redlock_fast.asyncio import ClosedError, LockLost, NotAcquired, Redlock
+from redlock_fast.testing import LocalMasters
+
+
+async def _client(masters: LocalMasters, **settings: Any) -> Redlock:
+    client = Redlock(masters.urls, **{"master_timeout": 2000, **settings})
+    await client.connect()
+    return client
+
+
+@pytest.mark.case("C181")
+def test_c181_a_long_await(run: Any, masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with await _client(masters) as client, await _client(masters) as rival:
+            before = threading.active_count(), len(asyncio.all_tasks())
+            async with client.lock("res", ms(300), wait=5000) as lock:
+                for _ in range(12):
+                    await asyncio.sleep(0.1)
+                    assert await rival.acquire("res", 1000, wait=0) is None
+                assert lock.held
+                assert (threading.active_count(), len(asyncio.all_tasks())) == before
+            assert not lock.lost
+
+    run(main())
+
+
+@pytest.mark.case("C139")
+def test_c139_a_loss_cancels_the_block(run: Any, masters: LocalMasters) -> None:
+    losses: list[Any] = []
+
+    async def on_lost(lock: Any, reason: str) -> None:
+        await asyncio.sleep(0)
+        losses.append((lock, reason))
+
+    async def main() -> None:
+        async with await _client(masters) as client:
+            began = time.monotonic()
+            with pytest.raises(LockLost) as caught:
+                async with client.lock("res", ms(300), wait=5000, on_lost=on_lost) as lock:
+                    vacate(masters, "res")
+                    await asyncio.sleep(10)
+            assert time.monotonic() - began < 0.3
+            assert caught.value.reason == "foreign"
+            assert isinstance(caught.value.__cause__, asyncio.CancelledError)
+            task = asyncio.current_task()
+            assert task
+            assert task.cancelling() == 0
+            await asyncio.sleep(0.01)  # nothing is left to cancel
+            assert losses == [(lock, "foreign")]
+
+    run(main())
+
+
+def test_a_block_whose_renewal_begins_late(run: Any, masters: LocalMasters) -> None:
+    """The loss cancels it all the same."""
+    losses: list[Any] = []
+
+    async def main() -> None:
+        async with await _client(masters) as client:
+            with pytest.raises(LockLost):
+                async with client.lock("res", ms(300), wait=5000, renew=False) as lock:
+                    client.start_renewal(lock, on_lost=lambda *_: losses.append(_))
+                    vacate(masters, "res")
+                    await asyncio.sleep(1)
+                    pytest.fail("it was not cancelled")
+            await asyncio.sleep(0.01)
+            assert losses == [(lock, "foreign")]
+
+    run(main())
+
+
+def test_a_payment_goes_on(run: Any, masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with await _client(masters) as client:
+            done = False
+            with pytest.raises(LockLost):
+                async with client.lock("res", ms(300), wait=5000, cancel=False) as lock:
+                    vacate(masters, "res")
+                    assert await lock.wait_lost(1000)
+                    await asyncio.sleep(0.2)
+                    done = True
+            assert done
+
+    run(main())
+
+
+def test_the_bodys_own_exception_wins(run: Any, masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with await _client(masters) as client:
+            with pytest.raises(ValueError, match="clean-up") as caught:
+                async with client.lock("res", ms(300), wait=5000):
+                    vacate(masters, "res")
+                    try:
+                        await asyncio.sleep(10)
+                    finally:
+                        raise ValueError("clean-up")
+            assert "LockLost" in caught.value.__notes__[0]
+            task = asyncio.current_task()
+            assert task
+            assert task.cancelling() == 0
+
+    run(main())
+
+
+def test_a_body_that_swallows_the_cancellation(run: Any, masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with await _client(masters) as client:
+            with pytest.raises(LockLost):
+                async with client.lock("res", ms(300), wait=5000):
+                    vacate(masters, "res")
+                    with pytest.raises(asyncio.CancelledError):
+                        await asyncio.sleep(10)
+            await asyncio.sleep(0)
+
+    run(main())
+
+
+async def _timeout_outside(body: Callable[[], Any]) -> None:
+    async with asyncio.timeout(10):
+        await body()
+
+
+async def _task_group(body: Callable[[], Any]) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.sleep(0.001))
+        await body()
+
+
+async def _anyio_scope(body: Callable[[], Any]) -> None:
+    with anyio.move_on_after(10):
+        async with anyio.create_task_group() as group:
+            group.start_soon(anyio.sleep, 0.001)
+            await body()
+
+
+async def _in_timeout() -> None:
+    async with asyncio.timeout(10):
+        await asyncio.sleep(10)
+
+
+async def _in_task_group() -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(asyncio.sleep(10))
+
+
+async def _in_anyio() -> None:
+    with anyio.move_on_after(10):
+        async with anyio.create_task_group() as group:
+            group.start_soon(anyio.sleep, 10)
+
+
+@pytest.mark.parametrize("outside", [_timeout_outside, _task_group, _anyio_scope])
+@pytest.mark.parametrize("inside", [_in_timeout, _in_task_group, _in_anyio])
+def test_within_and_around_other_scopes(
+    run: Any, masters: LocalMasters, outside: Any, inside: Any
+) -> None:
+    """A loss is a loss, and no scope's timeout; the scopes go on working."""
+
+    async def main() -> None:
+        async with await _client(masters) as client:
+
+            async def body() -> None:
+                with pytest.raises(LockLost):
+                    async with client.lock("res", ms(300), wait=5000):
+                        vacate(masters, "res")
+                        await inside()
+                await asyncio.sleep(0.001)
+
+            await outside(body)
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.01):
+                    await asyncio.sleep(10)
+
+    run(main())
+
+
+def test_cancelled_from_outside_at_the_same_moment(run: Any, masters: LocalMasters) -> None:
+    """The cancellation from outside is not swallowed."""
+
+    async def main() -> None:
+        async with await _client(masters) as client:
+
+            async def work() -> None:
+                async with client.lock("res", ms(300), wait=5000) as lock:
+                    vacate(masters, "res")
+                    lock.watch(lambda: asyncio.get_running_loop().call_soon(task.cancel))
+                    await asyncio.sleep(10)
+
+            task = asyncio.create_task(work())
+            with pytest.raises(asyncio.CancelledError) as caught:
+                await task
+            assert task.cancelled()
+            assert "LockLost" in caught.value.__notes__[0]
+
+    run(main())
+
+
+def test_two_locks_are_lost_at_once(run: Any, masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with await _client(masters) as client:
+            with pytest.raises(LockLost, match="outer"):
+                async with (
+                    client.lock("outer", ms(300), wait=5000),
+                    client.lock("inner", ms(300), wait=5000),
+                ):
+                    vacate(masters, "outer")
+                    vacate(masters, "inner")
+                    await asyncio.sleep(10)
+            await asyncio.sleep(0.001)
+
+    run(main())
+
+
+@pytest.mark.case("C147")
+def test_c147_a_loop_that_stood_still(run: Any, masters: LocalMasters) -> None:
+    """If the keys go meanwhile, that is told at the first chance, and leaving takes no time."""
+
+    async def main() -> None:
+        async with await _client(masters) as client:
+            with pytest.raises(LockLost) as caught:
+                async with client.lock("res", ms(200), wait=5000) as lock:
+                    vacate(masters, "res")
+                    time.sleep(0.4)
+                    assert not lock.held
+                    began = time.monotonic()
+                    await asyncio.sleep(10)
+            assert time.monotonic() - began < 0.1
+            assert caught.value.reason == "expired"
+
+    run(main())
+
+
+@pytest.mark.case("C142")
+def test_c142_cancelled_at_any_point(run: Any, masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with await _client(masters) as client:
+
+            async def work() -> None:
+                lock = await client.acquire("res", ms(300), wait=5000, renew=True)
+                assert lock
+                await client.release(lock)
+
+            for i in range(200):
+                task = asyncio.create_task(work())
+                for _ in range(i % 12):
+                    await asyncio.sleep(0)
+                task.cancel()
+                await asyncio.gather(task, return_exceptions=True)
+            await asyncio.to_thread(eventually, lambda: are_clean(masters))
+            with Monitor(masters[0]) as monitor:
+                await asyncio.sleep(0.4)
+                assert monitor.commands("EVAL", "EVALSHA", "SET") == []
+
+    run(main())
+
+
+def test_a_task_that_would_wait_for_itself(run: Any, masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with await _client(masters) as client:
+            async with client.lock("res", HOUR):
+                with pytest.raises(RuntimeError, match="'res'.*very thread or task"):
+                    await client.acquire("res", 1000, wait=math.inf)
+                with pytest.raises(RuntimeError, match="'res'"):
+                    async with client.lock("res", wait=math.inf):
+                        pytest.fail("not reentrant")
+                with pytest.raises(NotAcquired):
+                    async with client.lock("res", wait=0):
+                        pytest.fail("not reentrant")
+                other = asyncio.create_task(client.acquire("res", 1000, wait=math.inf))
+                await asyncio.sleep(0.01)
+            lock = await other
+            assert lock
+            assert await client.release(lock)
+
+    run(main())
+
+
+def test_a_task_that_waits_for_the_end_of_its_own_lock(run: Any, masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with await _client(masters) as client:
+            with pytest.raises(LockLost):
+                async with client.lock("res", ms(300), renew=False, cancel=False):
+                    lock = await client.acquire("res", 1000, wait=math.inf)
+            assert lock
+            assert await client.release(lock)
+
+    run(main())
+
+
+def test_start_stop_and_the_next_loop(masters: LocalMasters) -> None:
+    client = Redlock(masters.urls)
+
+    async def take() -> Any:
+        lock = await client.acquire("res", ms(600), wait=5000)
+        assert lock
+        client.start_renewal(lock)
+        return lock
+
+    async def wait(lock: Any) -> None:
+        assert await client.acquire("other", 1000)
+        await asyncio.sleep(1)
+        assert lock.held
+        client.stop_renewal(lock)
+        assert await lock.wait_lost(1000)
+        lock = await client.acquire("res", HOUR, wait=5000)
+        await client.aclose()
+        with pytest.raises(ClosedError):
+            client.start_renewal(lock)
+
+    lock = asyncio.run(take())
+    asyncio.run(wait(lock))
+
+
+def test_a_program_that_cancels_tasks_that_are_not_its_own(run: Any, masters: LocalMasters) -> None:
+    """As many do before they end. The one that renews may not even have begun."""
+
+    async def main() -> None:
+        async with await _client(masters) as client, client.lock("res", ms(300), wait=5000) as lock:
+            others = asyncio.all_tasks()
+            cancelled = 0
+            until = time.monotonic() + 0.15
+            while time.monotonic() < until:
+                for task in asyncio.all_tasks() - others:
+                    cancelled += task.cancel()
+                await asyncio.sleep(0)
+            assert cancelled
+            await asyncio.sleep(0.5)
+            assert lock.held
+
+    run(main())
+
+
+def test_a_block_that_is_thrown_away_after_its_loop(
+    masters: LocalMasters, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = Redlock(masters.urls)
+    losses: list[Any] = []
+
+    async def work() -> None:
+        async with client.lock("res", ms(200), renew=False, on_lost=lambda *_: losses.append(_)):
+            await asyncio.Event().wait()
+
+    loop = asyncio.new_event_loop()
+    coroutine = work()
+    task = loop.create_task(coroutine)
+    loop.run_until_complete(asyncio.sleep(0.1))
+    loop.close()
+    time.sleep(0.2)
+    coroutine.close()  # raises nothing
+    assert not losses
+    assert "lock 'res' was lost, and on_lost is not called" in caplog.text
+    del task
+
+
+def test_a_block_that_another_task_leaves(run: Any, masters: LocalMasters) -> None:
+    """As fixtures and dependencies do. Its cancellation is not mistaken for the loss."""
+
+    async def main() -> None:
+        async with await _client(masters) as client:
+            context = client.lock("res", ms(300), wait=5000)
+
+            async def work() -> None:
+                try:
+                    await asyncio.sleep(10)
+                except asyncio.CancelledError as exc:
+                    await context.__aexit__(type(exc), exc, None)
+                    raise
+
+            lock = await asyncio.create_task(context.__aenter__())
+            task = asyncio.create_task(work())
+            vacate(masters, "res")
+            assert await lock.wait_lost(1000)
+            await asyncio.sleep(0.01)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
+
+    run(main())
+
+
+def test_many_locks_outlive_their_loop(masters: LocalMasters) -> None:
+    """What was granted is held, though the loop is closed."""
+    client = Redlock(masters.urls, master_timeout=2000)
+
+    async def take() -> Any:
+        await client.connect()
+        return await client.acquire_many(["a", "b", "c"], HOUR)
+
+    async def release(locks: Any) -> None:
+        assert await client.release_many(locks) == [True] * 3
+        await client.aclose()
+
+    asyncio.run(release(asyncio.run(take())))
+
+
+def test_errors_are_in_the_module_too() -> None:
+    assert {"NotAcquired", "NoQuorum", "LockLost"} <= set(redlock_asyncio.__all__)

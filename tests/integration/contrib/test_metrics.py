@@ -1,0 +1,468 @@
+"""What clients count and time, and how Prometheus, OpenTelemetry and logs have it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import time
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import prometheus_client
+import pytest
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from prometheus_client.parser import text_string_to_metric_families
+from support.fakes import MakeProxy
+from support.helpers import (
+    HOUR,
+    PATIENT,
+    Child,
+    MakeClient,
+    Stopwatch,
+    eventually,
+    in_child,
+    ms,
+    occupy,
+    pair,
+    vacate,
+)
+
+import redlock_fast.asyncio
+from redlock_fast import LockLost, NoQuorum, NotAcquired, Redlock
+from redlock_fast.contrib.metrics import METRICS
+from redlock_fast.contrib.opentelemetry import instrument
+from redlock_fast.contrib.prometheus import Collector
+from redlock_fast.testing import LocalMasters
+
+DOCS = Path(__file__).resolve().parents[3] / "docs"
+
+
+def check(times: dict[str, Any], count: int, least_ms: float, most_ms: float) -> None:
+    """There are so many times, in buckets for what took at least, and at most, so long."""
+    assert times["count"] == count
+    assert count * least_ms <= times["sum"] <= count * most_ms
+    if count:
+        assert min(times["buckets"]) >= least_ms
+        assert max(times["buckets"]) <= max(2 * most_ms, 0.0625)
+
+
+# -- stats() -----------------------------------------------------------------------------------
+
+
+def test_calls_are_timed(
+    masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
+) -> None:
+    proxies = [make_proxy(master) for master in masters]
+    client = make_client(proxies)
+    for proxy in proxies:
+        proxy.down.delay_ms = 20
+    with Stopwatch() as watch:
+        lock = client.acquire("res", 10_000)
+        assert lock
+        assert lock.extend()
+        assert client.acquire("res", 10_000) is None
+        assert lock.release()
+    eventually(lambda: all(row["in_flight"] == 0 for row in client.stats()["masters"]))
+    stats = client.stats()
+    check(stats["acquire_ms"], 2, 20, watch.ms)
+    check(stats["validity_ms"], 1, lock.validity, lock.validity)
+    check(stats["margin_ms"], 1, 9_900 - watch.ms, lock.validity - 20)
+    check(stats["waited_ms"], 0, 0, 0)
+    for row in stats["masters"]:
+        times = row["round_trip_ms"]
+        assert times["count"] + row["late"] == 5  # the second try is deleted, besides
+        check(times, times["count"], 20, watch.ms)
+    # Two answers decide each round.
+    assert sum(row["round_trip_ms"]["count"] for row in stats["masters"]) >= 8
+
+
+def test_waits_are_timed(client: Redlock) -> None:
+    for pause_s in (0.05, 0):  # the second time the lock may be handed on
+        lock = client.acquire("res", HOUR)
+        assert lock
+        with ThreadPoolExecutor(1) as pool:
+            waiter = pool.submit(client.acquire, "res", HOUR, wait=60_000)
+            eventually(lambda: client.stats()["waiting"])
+            time.sleep(pause_s)
+            assert lock.release()
+            lock = waiter.result()
+        assert lock
+        assert lock.release()
+    stats = client.stats()
+    assert stats["waited_ms"]["count"] == 2
+    assert max(stats["waited_ms"]["buckets"]) >= 64
+    assert stats["acquire_ms"]["count"] == stats["validity_ms"]["count"] == 4
+
+
+def test_batches_are_timed(client: Redlock, masters: LocalMasters) -> None:
+    """Each lock counts, as in the other figures."""
+    occupy(masters, "taken")
+    client.acquire_many(["a", "b", "taken"], HOUR)
+    stats = client.stats()
+    assert [row["round_trip_ms"]["count"] for row in stats["masters"]] == [0, 0, 0]
+    assert stats["acquire_ms"]["count"] == 3
+    assert stats["validity_ms"]["count"] == 2
+
+
+def test_cancelled_releases_count(masters: LocalMasters) -> None:
+    async def main() -> None:
+        async with redlock_fast.asyncio.Redlock(masters.urls, master_timeout=PATIENT) as client:
+            lock = await client.acquire("res", HOUR)
+            assert lock
+            release = asyncio.create_task(lock.release())
+            await asyncio.sleep(0)
+            release.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await release
+            assert client.stats()["released"] == 1
+            assert await client.acquire("res", HOUR, wait=10_000)
+
+    asyncio.run(main())
+
+
+# -- Prometheus --------------------------------------------------------------------------------
+
+
+def scrape(port: int) -> dict[tuple[str, ...], float]:
+    """What prometheus-client serves there: the name and labels of each sample, and its value."""
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
+        families = text_string_to_metric_families(answer.read().decode())
+        return {
+            (sample.name, *sample.labels.values()): sample.value
+            for family in families
+            for sample in family.samples
+        }
+
+
+def serve(clients: Any) -> Any:
+    """Has these clients' metrics served: (server, its thread)."""
+    registry = prometheus_client.CollectorRegistry(auto_describe=True)
+    registry.register(Collector(clients))
+    return prometheus_client.start_http_server(0, "127.0.0.1", registry)
+
+
+@pytest.fixture
+def served(masters: LocalMasters) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """A port with the metrics of the clients in a dict."""
+    clients: dict[str, Any] = {}
+    server, thread = serve(clients)
+    yield server.server_port, clients
+    server.shutdown()
+    server.server_close()
+    thread.join()
+
+
+def test_prometheus_scrapes_clients(
+    served: Any, masters: LocalMasters, make_client: MakeClient
+) -> None:
+    port, clients = served
+    clients["orders"] = client = make_client(masters)
+    clients["mail"] = redlock_fast.asyncio.Redlock(masters.urls[0])  # not used yet
+    for _ in range(3):
+        pair(client)
+    eventually(lambda: all(row["in_flight"] == 0 for row in client.stats()["masters"]))
+
+    found = scrape(port)
+    stats = client.stats()
+    for key in ("acquired", "contended", "released", "lost"):
+        assert found[f"redlock_{key}_total", "orders"] == stats[key]
+    assert found["redlock_acquired_total", "mail"] == 0
+    times = stats["acquire_ms"]
+    assert found["redlock_acquire_seconds_count", "orders"] == 3
+    assert found["redlock_acquire_seconds_sum", "orders"] == times["sum"] / 1000
+    for bound, count in times["buckets"].items():
+        assert found["redlock_acquire_seconds_bucket", "orders", str(bound / 1000)] == count
+    assert found["redlock_acquire_seconds_bucket", "orders", "+Inf"] == 3
+    assert found["redlock_validity_seconds_bucket", "orders", "65.536"] == 0
+    for row in stats["masters"]:
+        assert found["redlock_master_up", "orders", row["address"]] == 1
+        count = found["redlock_master_round_trip_seconds_count", "orders", row["address"]]
+        assert count + found["redlock_master_late_total", "orders", row["address"]] == 6
+    assert ("redlock_master_up", "mail", masters.addresses[0]) not in found
+    client.close()
+    assert ("redlock_master_up", "orders", masters.addresses[0]) not in scrape(port)
+
+
+def test_the_recipe(masters: LocalMasters) -> None:
+    """That of metrics.md: an application, and two workers that it forks."""
+    page = (DOCS / "metrics.md").read_text()
+    files = re.findall(r"<!-- file: \S+ -->\n```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    code = "\n".join(files)
+    code = code.replace("start_http_server(9100)", 'main = start_http_server(0, "127.0.0.1")')
+    code = code.replace("start_http_server(port)", 'start_http_server(port, "127.0.0.1")')
+    for i, url in enumerate(masters.urls, 1):
+        code = code.replace(f"redis://10.0.0.{i}", url)
+    session: dict[str, Any] = {}
+
+    def work(server: Any, count: int) -> None:
+        for _ in range(count):
+            pair(session["client"], wait=10_000)
+        assert scrape(server.server_port)["redlock_acquired_total", "orders"] == count
+
+    def application() -> None:
+        exec(code, session)
+        work(session["main"][0], 1)
+        workers = [Child(lambda: work(session["post_fork"](None, None)[0], 2)) for _ in range(2)]
+        for worker in workers:
+            worker.join()
+
+    in_child(application)
+
+
+def test_the_dashboard_and_the_alerts_know_their_metrics(served: Any, client: Redlock) -> None:
+    port, clients = served
+    clients["orders"] = client
+    exported = {metric.key for metric in METRICS}
+    assert client.stats().keys() - exported == {"handed_on_ms", "told_ms", "masters"}
+    known = {name for name, *_ in scrape(port)}
+    page = (DOCS / "metrics.md").read_text()
+    (alerts,) = re.findall(r"^```yaml\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    dashboard = json.loads((DOCS / "grafana.json").read_text())
+    for text in (alerts, json.dumps(dashboard["panels"])):
+        used = set(re.findall(r"redlock_\w+", text))
+        assert len(used) > 4
+        assert used <= known
+    told = set(re.findall(r"^\| `(redlock_\w+)`", page, re.MULTILINE))
+    assert told == {re.sub("_(bucket|count|sum)$", "", name) for name in known if "redlock" in name}
+
+
+# -- OpenTelemetry -----------------------------------------------------------------------------
+
+
+class Telemetry:
+    """What the SDK has received."""
+
+    def __init__(self) -> None:
+        self.spans = InMemorySpanExporter()
+        self.reader = InMemoryMetricReader()
+        self.tracers = TracerProvider(shutdown_on_exit=False)
+        self.tracers.add_span_processor(SimpleSpanProcessor(self.spans))
+        self.meters = MeterProvider([self.reader], shutdown_on_exit=False)
+
+    def instrument(self, client: Any, **settings: Any) -> None:
+        instrument(
+            {"orders": client},
+            tracer_provider=self.tracers,
+            meter_provider=self.meters,
+            **settings,
+        )
+
+    def names(self) -> list[tuple[str, Any]]:
+        """The spans that have ended since the last time: their names and outcomes."""
+        spans = self.spans.get_finished_spans()
+        self.spans.clear()
+        return [(span.name, (span.attributes or {}).get("redlock.outcome")) for span in spans]
+
+
+@pytest.fixture
+def telemetry() -> Iterator[Telemetry]:
+    telemetry = Telemetry()
+    yield telemetry
+    telemetry.tracers.shutdown()
+    telemetry.meters.shutdown()
+
+
+HELD = [("acquire", "granted"), ("hold", "released")]
+LOST = [("acquire", "granted"), ("hold", "lost")]
+LEFT = [("acquire", "granted"), ("hold", "expired")]
+
+
+def test_locks_make_spans(client: Redlock, masters: LocalMasters, telemetry: Telemetry) -> None:
+    telemetry.instrument(client)
+    lock = client.acquire("res", HOUR)
+    assert lock
+    assert client.acquire("res", HOUR) is None
+    assert telemetry.names() == [("acquire", "granted"), ("acquire", "taken")]
+    assert lock.release()
+    assert not lock.release()
+    assert telemetry.names() == [("hold", "released")]
+    with client.lock("res"):
+        pass
+    assert telemetry.names() == HELD
+    with pytest.raises(LockLost), client.lock("res"):
+        vacate(masters, "res")
+    assert telemetry.names() == LOST
+
+    @client.lock(lambda name: name)
+    def work(name: str) -> str:
+        with pytest.raises(NotAcquired):
+            client.lock(name, wait=0).__enter__()
+        return name
+
+    assert work("res") == "res"
+    assert telemetry.names() == [HELD[0], ("acquire", "taken"), HELD[1]]
+    client.release_many([lock for lock in client.acquire_many(["a", "b"], HOUR) if lock])
+    assert telemetry.names() == [HELD[0], HELD[0], HELD[1], HELD[1]]
+
+
+def test_spans_belong_to_the_callers_span(client: Redlock, telemetry: Telemetry) -> None:
+    telemetry.instrument(client)
+    tracer = telemetry.tracers.get_tracer("test")
+    with tracer.start_as_current_span("request"):
+        before_ns = time.time_ns()
+        with client.lock("res"):
+            time.sleep(0.01)
+    acquire, hold, request = telemetry.spans.get_finished_spans()
+    assert request.context
+    assert acquire.parent == hold.parent == request.context
+    assert hold.start_time
+    assert hold.end_time
+    assert before_ns < hold.start_time + 1_000_000
+    assert hold.end_time - hold.start_time > 10_000_000
+
+
+def test_spans_follow_the_conventions_and_keep_secrets(
+    masters: LocalMasters, make_client: MakeClient, telemetry: Telemetry
+) -> None:
+    client = make_client([masters[0]])
+    telemetry.instrument(client)
+    with client.lock("ada@example.org") as lock:
+        pass
+    masters.kill(0)
+    with pytest.raises(NoQuorum):
+        client.acquire("ada@example.org", HOUR)
+    acquire, hold, failure = telemetry.spans.get_finished_spans()
+    host, port = masters.addresses[0].split(":")
+    place = {
+        "db.system.name": "redis",
+        "db.operation.name": "acquire",
+        "server.address": host,
+        "server.port": int(port),
+    }
+    assert acquire.attributes == {**place, "redlock.outcome": "granted"}
+    assert hold.attributes == {"redlock.outcome": "released"}
+    error = {"redlock.outcome": "no_quorum", "error.type": "no_quorum"}
+    assert failure.attributes == {**place, **error}
+    assert not failure.status.is_ok
+    text = "".join(span.to_json() for span in (acquire, hold, failure))
+    assert "ada" not in text
+    assert lock.token not in text
+
+
+def test_the_name_of_a_lock_is_an_attribute_on_request(
+    client: Redlock, telemetry: Telemetry
+) -> None:
+    telemetry.instrument(client, resources=True)
+    pair(client)
+    names = [
+        (span.attributes or {})["redlock.resource"] for span in telemetry.spans.get_finished_spans()
+    ]
+    assert names == ["res", "res"]
+
+
+def test_locks_of_tasks_make_spans(masters: LocalMasters, telemetry: Telemetry) -> None:
+    async def main() -> None:
+        async with redlock_fast.asyncio.Redlock(masters.urls, master_timeout=PATIENT) as client:
+            telemetry.instrument(client)
+            async with client.lock("res"):
+                pass
+            with pytest.raises(LockLost):
+                async with client.lock("res") as lock:
+                    vacate(masters, "res")
+                    assert not await lock.extend()
+                    await asyncio.sleep(60)  # until it is cancelled
+            assert await client.acquire("res", HOUR)
+            assert await client.acquire("res", HOUR, wait=0) is None
+
+    asyncio.run(main())
+    assert telemetry.names() == [*HELD, *LOST, *LEFT, ("acquire", "taken")]
+
+
+@pytest.mark.extra
+def test_a_slow_tracer_does_not_age_locks(client: Redlock) -> None:
+    def trace(*_: Any) -> None:
+        time.sleep(0.3)
+
+    client._tell(trace)
+    for _ in range(3):
+        with client.lock("res", ms(250), renew=False) as lock:
+            assert lock.held
+
+
+def test_a_tracer_that_fails_or_uses_the_client(
+    client: Redlock, caplog: pytest.LogCaptureFixture
+) -> None:
+    told = []
+
+    def trace(context: Any, word: str, *_: Any) -> None:
+        told.append(word)
+        pair(client)
+        if word == "hold":
+            raise IndexError("mine")
+
+    client._tell(trace)
+    pair(client)
+    assert told == ["acquire", "hold"]
+    assert "the tracer failed" in caplog.text
+    lock = client.acquire("res", HOUR)
+    assert lock
+    assert lock.release()
+
+
+def test_locks_that_are_left_to_their_ttl_make_spans(
+    client: Redlock, masters: LocalMasters, telemetry: Telemetry
+) -> None:
+    telemetry.instrument(client)
+    assert client.acquire("res", HOUR)
+    lock = client.acquire("other", HOUR)
+    assert lock
+    assert lock.detach()
+    client.close()
+    assert telemetry.names() == [*LEFT, *HELD]
+
+    async def main() -> None:
+        async with redlock_fast.asyncio.Redlock(masters.urls, master_timeout=PATIENT) as client:
+            telemetry.instrument(client)
+            lock = await client.acquire("task", HOUR)
+            assert lock
+            await lock.release()
+
+    asyncio.run(main())
+    assert telemetry.names() == HELD
+
+
+def test_a_meter_reads_metrics(client: Redlock, telemetry: Telemetry) -> None:
+    telemetry.instrument(client)
+    pair(client)
+    pair(client)
+    data = telemetry.reader.get_metrics_data()
+    assert data is not None
+    points: dict[str, Any] = {
+        metric.name: metric.data.data_points
+        for metric in data.resource_metrics[0].scope_metrics[0].metrics
+    }
+    (acquired,) = points["redlock.acquired"]
+    assert (acquired.value, dict(acquired.attributes)) == (2, {"client": "orders"})
+    buckets = points["redlock.acquire_seconds.bucket"]
+    assert [point.value for point in buckets if point.attributes["le"] == "+Inf"] == [2]
+    assert len(points["redlock.master.up"]) == 3
+
+
+# -- logs --------------------------------------------------------------------------------------
+
+
+def test_log_records_have_fields(
+    masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = make_client(masters)
+
+    def records() -> list[Any]:
+        pair(client)
+        return list(caplog.records)
+
+    masters.kill(0)
+    (failure,) = eventually(records)
+    assert failure.redlock_master == masters.addresses[0]
+    assert failure.redlock_outcome in {"closed", "refused"}
+    caplog.clear()
+    with client.lock("res"):
+        client.close()
+    assert {record.__dict__["redlock_resource"] for record in caplog.records} == {"res"}

@@ -1,0 +1,291 @@
+"""`fence=True`: a number for each holder of a lock, larger than those of all before."""
+
+from __future__ import annotations
+
+import signal
+import sqlite3
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from operator import methodcaller
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from support.helpers import MakeClient, eventually, ms, occupy, vacate
+
+from redlock_fast import NoQuorum
+from redlock_fast._protocol.scripts import COUNT_KEY
+from redlock_fast.testing import LocalMasters, MakeLocalMasters
+
+TTL = 5000
+
+
+@pytest.fixture
+def masters(make_local_masters: MakeLocalMasters) -> LocalMasters:
+    return make_local_masters(3)
+
+
+@pytest.fixture
+def make(masters: LocalMasters, make_client: MakeClient) -> Any:
+    """Makes clients of masters that vote and count."""
+    make_client(masters, quarantine=True, max_ttl=TTL).enroll()
+    return lambda **more: make_client(masters, quarantine=True, max_ttl=TTL, **more)
+
+
+def counts(masters: LocalMasters) -> list[int]:
+    return [int(master.command("GET", COUNT_KEY)) for master in masters]
+
+
+def count_to(masters: LocalMasters, *numbers: int) -> None:
+    for master, number in zip(masters, numbers, strict=True):
+        master.command("SET", COUNT_KEY, number)
+
+
+def test_each_holder_has_a_larger_one(make: Any) -> None:
+    clients = [make() for _ in range(3)]
+    last = 0
+    for i in range(60):
+        lock = clients[i % 3].acquire("res", TTL, fence=True)
+        assert lock.fence > last
+        last = lock.fence
+        lock.release()
+    assert last < 2**53
+    lock = clients[0].acquire("res", TTL)
+    assert lock.fence is None
+    with clients[1].lock("other", TTL, fence=True) as lock:
+        assert lock.fence > last
+
+
+def test_masters_that_have_counted_differently(make: Any, masters: LocalMasters) -> None:
+    """The largest count is written back, so that no quorum is without it."""
+    far = 2**52
+    count_to(masters, far, 5, 7)
+    occupy([masters[2]], "a")
+    assert make().acquire("a", TTL, fence=True).fence == far + 1
+    assert counts(masters) == [far + 1, far + 1, 7]
+
+    count_to(masters, far, 5, 7)
+    occupy([masters[0]], "b")
+    assert make().acquire("b", TTL, fence=True).fence < far  # its quorum has not heard of it
+
+
+HOLDER = """
+import sqlite3, sys
+from redlock_fast import Redlock
+
+file, change, *urls = sys.argv[1:]
+client = Redlock(urls, quarantine=True, max_ttl=5000, master_timeout=1000)
+lock = client.acquire("account", 1000, fence=True)
+print("locked", flush=True)
+sys.stdin.readline()
+with sqlite3.connect(file) as db:
+    print(db.execute(change, ("paused", lock.fence)).rowcount)
+"""
+
+
+@pytest.mark.parametrize(
+    ("condition", "written", "last"), [("", "1", "paused"), (" WHERE fence <= ?2", "0", "other")]
+)
+def test_a_holder_that_was_paused(
+    make: Any, masters: LocalMasters, tmp_path: Path, condition: str, written: str, last: str
+) -> None:
+    """It writes after its lock has ended. Without a look at the fence that destroys newer data."""
+    file = tmp_path / "db"
+    db = sqlite3.connect(file)
+    db.execute("CREATE TABLE account (writer, fence)")
+    db.execute("INSERT INTO account VALUES ('', 0)")
+    db.commit()
+    change = "UPDATE account SET writer = ?1, fence = ?2" + condition
+    command = [sys.executable, "-c", HOLDER, str(file), change, *masters.urls]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as holder:
+        assert holder.stdout
+        assert holder.stdout.readline() == "locked\n"
+        holder.send_signal(signal.SIGSTOP)
+        with make().lock("account", TTL, wait=5000, fence=True) as lock:
+            db.execute(change, ("other", lock.fence))
+            db.commit()
+        holder.send_signal(signal.SIGCONT)
+        assert holder.communicate("go on\n")[0] == f"{written}\n"
+    assert db.execute("SELECT writer FROM account").fetchone() == (last,)
+    db.close()
+
+
+def test_callers_that_wait(make: Any) -> None:
+    """A lock with a fence does not go from caller to caller without the masters."""
+    client = make()
+    found = []
+
+    def work(_: int) -> None:
+        with client.lock("res", TTL, wait=20_000, fence=True) as lock:
+            found.append(lock.fence)
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(work, range(100)))
+    assert found == sorted(set(found))
+    assert len(found) == 100
+
+
+def test_a_master_that_lost_its_count_goes_on_from_the_others(
+    make: Any, masters: LocalMasters
+) -> None:
+    client = make()
+    far = 2**52
+    count_to(masters, far, far, far)
+    masters[1].command("DEL", COUNT_KEY)
+    for _ in range(5):
+        client.acquire("res", TTL, fence=True).release()
+    assert min(counts(masters)) > far
+
+
+@pytest.mark.parametrize("lost", [2, 3])
+def test_without_a_quorum_that_counts(make: Any, masters: LocalMasters, lost: int) -> None:
+    client = make(retries=0)
+    for i in range(lost):
+        masters[i].command("DEL", COUNT_KEY)
+    with pytest.raises(NoQuorum, match="count was lost"):
+        client.acquire("res", TTL, fence=True)
+    assert client.acquire("res", TTL)
+    client.enroll()
+    assert client.acquire("other", TTL, fence=True).fence
+
+
+def test_it_needs_a_quarantine(make_client: MakeClient, masters: LocalMasters) -> None:
+    with pytest.raises(ValueError, match="quarantine=True"):
+        make_client(masters).acquire("res", TTL, fence=True)
+
+
+def test_a_taken_lock(make: Any, masters: LocalMasters) -> None:
+    occupy(masters, "res")
+    client = make()
+    assert client.acquire("res", TTL, wait=0, fence=True) is None
+    vacate(masters, "res")
+    assert client.acquire("res", TTL, wait=0, fence=True)
+
+
+@pytest.mark.extra
+def test_a_single_master_counts_on_by_the_clock(
+    make_local_masters: MakeLocalMasters, make_client: MakeClient
+) -> None:
+    """It has no others to learn from."""
+    masters = make_local_masters(1)
+
+    def acquire() -> Any:
+        client = make_client(masters, quarantine=True, max_ttl=1000, fence_from_clock=True)
+        lock = client.acquire("res", 1000, wait=10_000, fence=True)
+        assert lock
+        return lock
+
+    before = acquire().fence
+    masters.restart(0)
+    assert acquire().fence > before
+
+
+def test_each_lock_of_a_batch_has_its_own(make: Any, masters: LocalMasters) -> None:
+    client = make()
+    names = [f"res:{i}" for i in range(500)]
+    count_to(masters, 5, 2**52, 7)
+    occupy([masters[2]], names[1])
+    locks = client.acquire_many(names, TTL, fence=True)
+    last = max(lock.fence for lock in locks)
+    assert len({lock.fence for lock in locks}) == len(names)
+    assert sum(count >= last for count in counts(masters)) >= 2
+    client.release_many(locks)
+    locks = make().acquire_many(names, TTL, fence=True)
+    assert min(lock.fence for lock in locks) > last
+    assert make().acquire_many([names[0], "free"], TTL, fence=True)[0] is None
+
+
+def test_one_who_takes_a_lock_over_has_a_larger_one(make: Any, masters: LocalMasters) -> None:
+    lock = make().acquire("res", TTL, fence=True)
+    first = lock.fence
+    token = lock.detach()
+    count_to(masters, 2**52, 5, first)
+    second = make().adopt("res", token, TTL, fence=True)
+    assert second.fence > 2**52
+    assert sum(count >= second.fence for count in counts(masters)) >= 2
+    assert second.release()
+    assert make().acquire("res", TTL, fence=True).fence > second.fence
+    assert make().adopt("res", token, TTL, fence=True) is None
+
+
+def test_two_who_take_a_lock_over_at_a_time_have_different_ones(
+    make: Any, masters: LocalMasters
+) -> None:
+    """Each master numbers them, and perhaps not in the same order."""
+    count_to(masters, *[2**52] * 3)  # so that no clock tells the clients apart
+    client, *others = make(), make(), make()
+    for i in range(300):
+        token = client.acquire(f"{i}", TTL, fence=True).detach()
+        adopt = methodcaller("adopt", f"{i}", token, TTL, fence=True)
+        with ThreadPoolExecutor(2) as pool:
+            first, second = pool.map(adopt, others)
+        assert first.fence != second.fence
+
+
+def test_a_lock_that_got_old_while_it_was_taken_over_is_no_grant(make: Any) -> None:
+    """It is extended anew, and numbered anew."""
+    client = make()
+    token = client.acquire("res", TTL).detach().encode()
+    steps = client._fences.adopt(client._fleet, client._settings, b"res", token, TTL)
+    first = next(steps)
+    now = client._driver.run(first)
+    assert steps.send(now) is None
+    second = steps.send(now + TTL * 1_000_000)
+    assert second.kind == first.kind
+    assert second is not first
+    steps.close()
+
+
+def test_masters_restart_one_after_the_other_under_short_programs(
+    make_local_masters: MakeLocalMasters, make_client: MakeClient
+) -> None:
+    """Each takes one lock. Masters get their counts back all the same, in time for the next one."""
+    masters = make_local_masters(3)
+
+    def make() -> Any:
+        return make_client(masters, quarantine=True, max_ttl=ms(500))
+
+    make().enroll()
+    last = 0
+    for master in masters:
+        master.restart()
+
+        def is_back(master: Any = master) -> bool:
+            nonlocal last
+            with make() as client:
+                lock = client.acquire("res", ms(500), wait=5000, fence=True)
+                assert lock.fence > last
+                last = lock.fence
+                lock.release()
+            return int(master.command("GET", COUNT_KEY) or 0) > 0
+
+        eventually(is_back)
+
+
+@pytest.mark.slow
+def test_a_hundred_thousand_are_in_the_order_of_holders(make: Any, masters: LocalMasters) -> None:
+    """16 clients want 64 names, while now and then a count jumps ahead, or a lock expires."""
+    found: list[list[int]] = [[] for _ in range(64)]
+    least = 100_000
+
+    def work(seed: int) -> None:
+        random = Random(seed)
+        client = make()
+        while sum(map(len, found)) < least:
+            name = random.randrange(len(found))
+            lock = client.acquire(f"{name}", TTL, wait=1000, fence=True)
+            if lock is None:
+                continue
+            found[name].append(lock.fence)
+            if random.random() < 0.001:
+                masters[random.randrange(3)].command("INCRBY", COUNT_KEY, 1_000_000)
+            if random.random() < 0.001:
+                masters[random.randrange(3)].command("DEL", f"{name}")  # as if it had expired there
+            lock.release()
+
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(work, range(16)))
+    assert [numbers == sorted(set(numbers)) for numbers in found] == [True] * len(found)

@@ -1,0 +1,219 @@
+"""`quarantine=True`: masters that may have lost their keys have no vote until all would be over."""
+
+from __future__ import annotations
+
+import threading
+import time
+from datetime import timedelta
+from random import Random
+from typing import Any
+
+import pytest
+from support.helpers import MakeClient, eventually, occupy, outcomes, vacate
+
+from redlock_fast import NoQuorum
+from redlock_fast.testing import LocalMasters, MakeLocalMasters
+
+TTL = timedelta(milliseconds=600)
+
+
+@pytest.fixture
+def masters(make_local_masters: MakeLocalMasters) -> LocalMasters:
+    return make_local_masters(3)
+
+
+@pytest.fixture
+def make(masters: LocalMasters, make_client: MakeClient) -> Any:
+    """Makes a client with a quarantine."""
+    return lambda **more: make_client(masters, quarantine=True, max_ttl=TTL, **more)
+
+
+@pytest.fixture
+def client(make: Any) -> Any:
+    """The same; its masters vote."""
+    client = make()
+    client.enroll()
+    return client
+
+
+def test_new_masters_have_no_vote_until_then(make: Any) -> None:
+    client = make(retries=0)
+    began = time.monotonic()
+    with pytest.raises(NoQuorum) as error:
+        client.acquire("res", TTL)
+    assert outcomes(error.value).count("QUARANTINED") >= 2
+    assert client.acquire("res", TTL, wait=5000)
+    assert time.monotonic() - began > 0.6
+
+
+def test_enrolled_masters_vote_at_once(client: Any, make: Any) -> None:
+    lock = client.acquire("res", TTL)
+    assert lock
+    assert client.owned(lock)
+    assert lock.extend()
+    assert make().acquire("res", TTL, wait=0) is None
+    assert lock.release()
+    client.enroll()  # again: nothing to do
+
+
+def forget(masters: LocalMasters, how: str) -> None:
+    """Have a master lose all its keys."""
+    if how == "restart":
+        masters.restart(1)
+    else:
+        masters.flush(1)
+
+
+@pytest.mark.parametrize("how", ["restart", "flush"])
+@pytest.mark.parametrize("quarantine", [True, False])
+def test_a_master_that_lost_its_keys(
+    client: Any,
+    make: Any,
+    masters: LocalMasters,
+    make_client: MakeClient,
+    quarantine: bool,
+    how: str,
+) -> None:
+    """Two of three hold the key. If one of them forgets it, a second client may get a quorum."""
+    occupy([masters[2]], "res")
+    lock = client.acquire("res", TTL)
+    assert lock
+    vacate([masters[2]], "res")
+    forget(masters, how)
+    if not quarantine:
+        assert make_client(masters).acquire("res", TTL)
+        assert lock.held
+        return
+    other = make(retries=0)
+    while lock.held:
+        assert other.acquire("res", TTL) is None or not lock.held
+    assert other.acquire("res", TTL, wait=5000)
+
+
+def test_a_promoted_replica_has_no_vote_at_first(client: Any, masters: LocalMasters) -> None:
+    """It knows none of the locks that were granted at its address."""
+    masters[0].command("CONFIG", "SET", "repl-diskless-sync-delay", 0)
+    replica = masters[1]
+    replica.command("REPLICAOF", "127.0.0.1", masters[0].port)
+    eventually(lambda: b"master_link_status:up" in replica.command("INFO", "replication"))
+    replica.command("REPLICAOF", "NO", "ONE")
+    replica.command("CLIENT", "KILL", "TYPE", "normal")
+    masters.kill(2)
+    with pytest.raises(NoQuorum, match="QUARANTINED"):
+        client.acquire("res", TTL, wait=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("quarantine", [True, False])
+def test_many_restarts(masters: LocalMasters, make_client: MakeClient, quarantine: bool) -> None:
+    """Masters restart without their keys, while 16 clients want three locks."""
+    guard = {"quarantine": True, "max_ttl": TTL} if quarantine else {}
+    if quarantine:
+        make_client(masters, **guard).enroll()
+    held: dict[str, Any] = {}
+    counts = {"locks": 0, "overlaps": 0}
+    over = threading.Event()
+
+    def work(seed: int) -> None:
+        random = Random(seed)
+        client = make_client(masters, **guard)
+        while not over.is_set():
+            name = random.choice("abc")
+            try:
+                lock = client.acquire(name, TTL, wait=300)
+            except NoQuorum:
+                continue
+            if lock is None:
+                continue
+            before, held[name] = held.get(name), lock
+            counts["locks"] += 1
+            counts["overlaps"] += before is not None and before.held
+            time.sleep(random.uniform(0, 0.5))
+            lock.release()
+
+    threads = [threading.Thread(target=work, args=[i]) for i in range(16)]
+    for thread in threads:
+        thread.start()
+    random = Random(0)
+    for _ in range(200):
+        masters.restart(random.randrange(3))
+        time.sleep(random.uniform(0, 1.0))
+    over.set()
+    for thread in threads:
+        thread.join()
+    assert counts["locks"] > 100
+    assert bool(counts["overlaps"]) != quarantine, counts
+
+
+def test_it_does_not_extend_in_quarantine(client: Any, masters: LocalMasters) -> None:
+    """Its vote would prove nothing, and it does not get the key again."""
+    lock = client.acquire("res", TTL)
+    masters.restart(1)
+    assert lock.extend()
+    assert masters[1].command("EXISTS", "res") == 0
+    masters.restart(2)
+    with pytest.raises(NoQuorum):
+        lock.extend()
+
+
+def test_masters_of_which_some_vote_are_not_enrolled(client: Any, masters: LocalMasters) -> None:
+    masters.restart(1)
+    with pytest.raises(RuntimeError, match=str(masters[1].port)):
+        client.enroll()
+
+
+def test_all_clients_need_the_same_max_ttl(
+    client: Any, make_client: MakeClient, masters: LocalMasters
+) -> None:
+    with pytest.raises(ValueError, match="max_ttl"):
+        client.acquire("res", 10_000)
+    with pytest.raises(ValueError, match="max_ttl"):
+        client.acquire("res", TTL).extend(10_000)
+    other = make_client(masters, quarantine=True, retries=0)
+    with pytest.raises(NoQuorum, match="another max_ttl"):
+        other.acquire("res", TTL)
+
+
+def test_scripts_are_forgotten(client: Any, masters: LocalMasters) -> None:
+    """It is sent again, but never behind its own deletion."""
+    for _ in range(3):
+        lock = client.acquire("res", TTL)
+        assert lock.release()
+        for master in masters:
+            master.command("SCRIPT", "FLUSH")
+
+
+def test_masters_that_may_evict_keys_have_no_vote(make: Any, masters: LocalMasters) -> None:
+    for master in masters:
+        master.command("CONFIG", "SET", "maxmemory", "100mb")
+        master.command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    with pytest.raises(NoQuorum, match="noeviction"):
+        make(retries=0).acquire("res", TTL)
+
+
+def test_it_is_for_clients_that_have_one(make_client: MakeClient, masters: LocalMasters) -> None:
+    with pytest.raises(ValueError, match="quarantine=True"):
+        make_client(masters).enroll()
+
+
+def test_the_least_permission(make_client: MakeClient, masters: LocalMasters) -> None:
+    """As docs/operations.md has it."""
+    rules = ["~res", "~redlock_fast:*", "+set", "+get", "+del", "+pexpire", "+eval", "+evalsha"]
+    rules += ["+mget", "+pttl", "+info"]
+    for master in masters:
+        master.command("ACL", "SETUSER", "app", "reset", "on", ">secret", *rules)
+    urls = [f"redis://app:secret@127.0.0.1:{port}" for port in masters.ports]
+    client = make_client(urls, quarantine=True)
+    client.enroll()
+    lock = client.acquire("res", 10_000)
+    assert lock
+    assert lock.extend()
+    assert lock.release()
+
+
+def test_without_info_there_is_no_vote(make_client: MakeClient, masters: LocalMasters) -> None:
+    for master in masters:
+        master.command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-info")
+    urls = [f"redis://app:secret@127.0.0.1:{port}" for port in masters.ports]
+    with pytest.raises(NoQuorum, match="INFO"):
+        make_client(urls, quarantine=True, retries=0).acquire("res", 10_000)

@@ -1,0 +1,143 @@
+"""The first call of a service waits for its connections (C182), and sends nothing before."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+from support.helpers import (
+    HOUR,
+    MakeClient,
+    Monitor,
+    Stopwatch,
+    are_clean,
+    eventually,
+    in_child,
+    outcomes,
+    taught,
+    values_of,
+)
+
+from redlock_fast import NoQuorum
+from redlock_fast.testing import LocalMasters, MakeLocalMasters
+
+pytestmark = pytest.mark.case("C182")
+
+# Each way, so that connecting takes longer than the master_timeout below; a round does not.
+DELAY_MS = 100
+TIMEOUT = 380
+
+
+@pytest.mark.parametrize("wait", [0, None, 2000])
+def test_connections_that_take_longer_than_a_round(
+    masters: LocalMasters, make_proxy: Any, make_client: MakeClient, wait: int | None
+) -> None:
+    proxies = [make_proxy(master) for master in masters]
+    for proxy in proxies:
+        proxy.up.delay_ms = proxy.down.delay_ms = DELAY_MS
+    client = make_client(proxies, warm=False, master_timeout=TIMEOUT)
+    with Stopwatch() as watch:
+        lock = client.acquire("res", HOUR, wait=wait)
+    assert lock
+    assert watch.ms > TIMEOUT
+    assert client.stats()["no_quorum"] == 0
+    assert client.release(lock)
+    eventually(lambda: are_clean(masters))
+
+
+def test_the_first_lock_stands_on_all_masters(
+    masters: LocalMasters, make_proxy: Any, make_client: MakeClient
+) -> None:
+    """Also if one takes half as long again to connect to; else one restart gives the lock away."""
+    proxies = [make_proxy(master) for master in masters]
+    for proxy, ms in zip(proxies, (40, 40, 60), strict=True):
+        proxy.up.delay_ms = ms
+    client = make_client(proxies, warm=False)
+    lock = client.acquire("res", HOUR, wait=0)
+    assert lock
+    eventually(lambda: values_of(masters, "res") == [lock.token.encode()] * 3)
+
+
+@pytest.mark.extra
+def test_after_a_fork_and_after_an_idle_close(
+    masters: LocalMasters, make_proxy: Any, make_client: MakeClient
+) -> None:
+    proxies = [make_proxy(master) for master in masters]
+    for proxy in proxies:
+        proxy.up.delay_ms = proxy.down.delay_ms = DELAY_MS
+    client = make_client(proxies, master_timeout=TIMEOUT)
+    assert client.release(client.acquire("res", HOUR, wait=0))  # type: ignore[arg-type]
+
+    def work() -> None:
+        lock = client.acquire("child", HOUR, wait=0)
+        assert lock
+        assert client.release(lock)
+
+    in_child(work)
+    for proxy in proxies:
+        proxy.reset()
+    time.sleep(0.1)
+    lock = client.acquire("res", HOUR, wait=0)
+    assert lock
+    assert client.release(lock)
+
+
+@pytest.mark.parametrize("how", ["dead", "silent"])
+def test_two_of_five_are_not_waited_for(
+    make_local_masters: MakeLocalMasters, make_client: MakeClient, how: str
+) -> None:
+    masters = taught(make_local_masters(5))
+    for i in (1, 3):
+        masters.kill(i) if how == "dead" else masters.pause(i)
+    client = make_client(masters, warm=False, master_timeout=TIMEOUT, connect_timeout=5000)
+    with Stopwatch() as watch:
+        lock = client.acquire("res", HOUR, wait=0)
+    assert lock
+    assert watch.ms < 1000
+    assert client.release(lock)
+    for i in (1, 3):
+        masters.restart(i)
+
+
+def test_nothing_is_sent_before_a_quorum_is_connected(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """Or two new services would each lock the first server they reach."""
+    masters.pause(1)
+    masters.pause(2)
+    client = make_client(masters, warm=False, master_timeout=50, connect_timeout=400)
+    with Monitor(masters[0]) as monitor:
+        with Stopwatch() as watch, pytest.raises(NoQuorum) as caught:
+            client.acquire("res", HOUR, wait=0)
+        assert monitor.commands("SET") == []
+    assert 380 < watch.ms < 900
+    assert set(outcomes(caught.value)[1:]) <= {"connecting", "timeout"}
+    # A wait bounds it.
+    client = make_client(masters, warm=False, master_timeout=50, connect_timeout=5000)
+    with Stopwatch() as watch, pytest.raises(NoQuorum):
+        client.acquire("res", HOUR, wait=200)
+    assert watch.ms < 800
+    for i in (1, 2):
+        masters.resume(i)
+
+
+def test_masters_that_failed_are_not_waited_for(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    masters.kill(0)
+    masters.kill(1)
+    client = make_client(masters, warm=False, connect_timeout=5000)
+    for _ in range(3):
+        with Stopwatch() as watch, pytest.raises(NoQuorum):
+            client.acquire("res", HOUR, wait=0)
+        assert watch.ms < 1000
+
+
+def test_no_call_waits_for_a_tick(masters: LocalMasters, make_client: MakeClient) -> None:
+    """What opens the first connections is due at once, and not when signals are looked for."""
+    client = make_client(masters, warm=False)
+    client._driver.tick_ns = 10**12
+    lock = client.acquire("res", HOUR)
+    assert lock
+    assert client.release(lock)

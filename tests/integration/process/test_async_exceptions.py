@@ -1,0 +1,83 @@
+"""Exceptions that another thread sets for one that waits (C169): time limits, debuggers."""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from support.helpers import HOUR, MakeClient, are_clean, eventually, occupy, vacate
+
+from redlock_fast import Redlock
+from redlock_fast.testing import LocalMasters
+
+pytestmark = pytest.mark.case("C169")
+
+
+class TimeLimit(BaseException):
+    """What a task queue raises in a thread whose time is up."""
+
+
+def _stopped(work: Callable[[], Any]) -> float:
+    """Do this in a thread, and stop that one; how long it took to end, in seconds."""
+    caught: list[BaseException] = []
+
+    def run() -> None:
+        try:
+            work()
+        except TimeLimit as error:
+            caught.append(error)
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    time.sleep(0.25)
+    assert thread.ident
+    began = time.monotonic()
+    done = ctypes.pythonapi.PyThreadState_SetAsyncExc(
+        ctypes.c_ulong(thread.ident), ctypes.py_object(TimeLimit)
+    )
+    assert done == 1
+    thread.join(20)
+    assert caught
+    return time.monotonic() - began
+
+
+@pytest.mark.parametrize("wait", [4000, math.inf])
+def test_between_two_tries(client: Redlock, masters: LocalMasters, wait: float) -> None:
+    occupy(masters, "res")
+    assert _stopped(lambda: client.acquire("res", HOUR, wait=wait)) < 0.2
+    vacate(masters, "res")
+    eventually(lambda: are_clean(masters))
+
+
+def test_while_masters_are_silent(masters: LocalMasters, make_client: MakeClient) -> None:
+    client = make_client(masters, master_timeout=10_000)
+    for i in range(3):
+        masters.pause(i)
+    assert _stopped(lambda: client.acquire("res", HOUR)) < 0.2
+    for i in range(3):
+        masters.resume(i)
+    eventually(lambda: are_clean(masters))
+
+
+def test_wait_lost(client: Redlock) -> None:
+    with client.lock("res") as lock:
+        assert _stopped(lock.wait_lost) < 0.2
+        assert lock.held
+
+
+def test_close(masters: LocalMasters, make_client: MakeClient) -> None:
+    client = make_client(masters, master_timeout=4000)
+    lock = client.acquire("res", HOUR)
+    assert lock
+    for i in range(3):
+        masters.pause(i)
+    threading.Thread(target=client.release, args=[lock]).start()
+    assert _stopped(client.close) < 0.2
+    for i in range(3):
+        masters.resume(i)
+    eventually(lambda: are_clean(masters))

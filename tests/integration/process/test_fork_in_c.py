@@ -1,0 +1,241 @@
+"""Forks that Python's own hooks do not see (C168): by C code, as uWSGI makes them.
+
+The child is to find what it finds after `os.fork`: it owns nothing of its parent's, shares no
+connection, and works. Only its descriptors stay open until it first calls the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import os
+import platform
+import signal
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import pytest
+from support.helpers import (
+    HOUR,
+    Child,
+    MakeClient,
+    all_have,
+    are_clean,
+    clients_of,
+    eventually,
+    in_child,
+    occupy,
+    state_of,
+    values_of,
+)
+
+from redlock_fast import ClosedError, Lock, Redlock
+from redlock_fast import asyncio as redlock_asyncio
+from redlock_fast.testing import LocalMasters
+
+pytestmark = pytest.mark.case("C168")
+
+Fork = Callable[[], int]
+
+# PyDLL keeps the GIL: a fork without it hangs CPython itself.
+_c = ctypes.PyDLL(None)
+_CLONE = {"x86_64": 56, "aarch64": 220}[platform.machine()]
+
+
+def _clone() -> int:
+    """A fork that runs no handler of the C library's either."""
+    pid: int = _c.syscall(_CLONE, int(signal.SIGCHLD), 0, 0, 0, 0)
+    return pid
+
+
+FORKS = [pytest.param(_c.fork, id="fork"), pytest.param(_clone, id="clone")]
+
+
+def _lives(client: Redlock, name: str) -> None:
+    lock = client.acquire(name, HOUR, wait=5000)
+    assert lock
+    assert lock.extend()
+    assert client.release(lock) is True
+
+
+def _owns_nothing(client: Redlock, lock: Lock) -> None:
+    assert not lock.held
+    assert lock.remaining() == 0.0
+    assert lock.extend() is False
+    assert lock.release() is False
+    assert client.owned(lock) is False
+    assert client.release_many([lock]) == [False]
+    with lock:
+        pass
+
+
+def _sleeps(thread: threading.Thread) -> bool:
+    """Has the system not run this thread for a while?"""
+
+    def runs() -> list[str]:
+        status = Path(f"/proc/self/task/{thread.native_id}/status").read_text()
+        return [line for line in status.splitlines() if "ctxt_switches" in line]
+
+    before = runs()
+    time.sleep(0.05)
+    return runs() == before
+
+
+@pytest.mark.parametrize("fork", FORKS)
+def test_a_child_owns_nothing_and_shares_nothing(
+    client: Redlock, masters: LocalMasters, fork: Fork
+) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock
+    all_have(masters, "res", lock.token)
+
+    def work() -> None:
+        _owns_nothing(client, lock)
+        client.connect()
+        assert client.acquire("res", HOUR) is None
+        assert [clients_of(master) for master in masters] == [2] * 3
+        _lives(client, "child")
+        if fork is _clone:
+            # Without the C library's handlers, a child inherits malloc as other threads have it.
+            eventually(lambda: len(os.listdir("/proc/self/task")) == 1)
+        in_child(partial(_lives, client, "grandchild"), fork)
+
+    in_child(work, fork)
+
+    assert lock.held
+    assert values_of(masters, "res") == [lock.token.encode()] * 3
+    _lives(client, "parent")
+    assert [row["reconnects"] for row in client.stats()["masters"]] == [0] * 3
+    assert client.release(lock) is True
+
+
+@pytest.mark.parametrize("verb", ["acquire", "acquire_many", "locked", "connect", "stats", "close"])
+def test_whatever_a_child_calls_first(client: Redlock, masters: LocalMasters, verb: str) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock
+    all_have(masters, "res", lock.token)
+    first = {
+        "acquire": lambda: client.acquire("child", 1000),
+        "acquire_many": lambda: client.acquire_many(["a", "b"], 1000),
+        "locked": lambda: client.locked("res"),
+        "connect": client.connect,
+        "stats": client.stats,
+        "close": client.close,
+    }[verb]
+
+    def work() -> None:
+        first()
+        assert not lock.held
+
+    in_child(work, _c.fork)
+    assert client.owned(lock)
+    assert [row["reconnects"] for row in client.stats()["masters"]] == [0] * 3
+    assert client.release(lock) is True
+
+
+def test_while_other_threads_wait(masters: LocalMasters, make_client: MakeClient) -> None:
+    """One waits for answers, one sleeps between two tries, and deletions are pending.
+
+    Both sleep soundly: a thread of Python's that wants the GIL at a fork in C hangs the child.
+    """
+    client = make_client(masters, master_timeout=60_000, retry_delay=60_000)
+    client._driver.tick_ns = 10**12
+    client._settings.jitter = lambda: 0.5
+    occupy(masters, "taken")
+    lock = client.acquire("res", HOUR)
+    assert lock
+    replies = state_of(client, 0)["replies"]
+    got: list[Lock | None] = []
+
+    def wait_for(name: str) -> None:
+        with contextlib.suppress(ClosedError):
+            got.append(client.acquire(name, HOUR, wait=60_000))
+
+    sleeper = threading.Thread(target=wait_for, args=("taken",))
+    sleeper.start()
+    eventually(lambda: state_of(client, 0)["replies"] > replies and _sleeps(sleeper))
+    for i in (0, 1):
+        masters.pause(i)
+    assert client.release(lock, confirm=False) is True
+    waiter = threading.Thread(target=wait_for, args=("other",))
+    waiter.start()
+    eventually(lambda: client._driver.fleet.waited == 1 and _sleeps(waiter))
+
+    def work() -> None:
+        assert [row["in_flight"] for row in client.stats()["masters"]] == [0] * 3
+        assert not client.acquire("taken", HOUR, wait=0)
+        _lives(client, "child")
+
+    child = Child(work, _c.fork)
+    for i in (0, 1):
+        masters.resume(i)
+    child.join()
+    waiter.join(20)
+    assert len(got) == 1
+    assert got[0]
+    assert client.release(got[0]) is True
+    client.close()
+    sleeper.join(20)
+    assert not sleeper.is_alive()
+
+
+def test_asyncio(masters: LocalMasters) -> None:
+    client = redlock_asyncio.Redlock(masters.urls, master_timeout=5000)
+    loop = asyncio.new_event_loop()
+    loop.run_until_complete(client.connect())
+    lock = loop.run_until_complete(client.acquire("res", HOUR, wait=5000))
+    assert lock
+    all_have(masters, "res", lock.token)
+
+    async def life(name: str) -> None:
+        async with client.lock(name, HOUR, wait=5000) as mine:
+            assert await mine.extend()
+
+    async def child() -> None:
+        assert not lock.held
+        assert await lock.release() is False
+        assert await client.acquire("res", HOUR) is None
+        await life("child")
+        await client.aclose()
+
+    in_child(lambda: asyncio.run(child()), _c.fork)
+
+    assert lock.held
+    loop.run_until_complete(life("parent"))
+    assert [row["reconnects"] for row in client.stats()["masters"]] == [0] * 3
+    assert loop.run_until_complete(lock.release()) is True
+    loop.run_until_complete(client.aclose())
+    loop.close()
+
+
+@pytest.mark.parametrize("times", [25, pytest.param(1000, marks=pytest.mark.slow)])
+def test_one_after_the_other(
+    client: Redlock, masters: LocalMasters, times: int, tmp_path: os.PathLike[str]
+) -> None:
+    """No child takes the parent's lock, deletes its key, or leaves one of its own."""
+    lock = client.acquire("parent", HOUR)
+    assert lock
+    all_have(masters, "parent", lock.token)
+    inside = os.path.join(tmp_path, "inside")
+
+    def work() -> None:
+        assert lock.release() is False
+        assert client.acquire("parent", HOUR, wait=0) is None
+        with client.lock("common", HOUR, wait=10_000):
+            os.close(os.open(inside, os.O_CREAT | os.O_EXCL))
+            os.unlink(inside)
+
+    for _ in range(times // 2):
+        one, other = Child(work, _c.fork), Child(work, _c.fork)
+        with client.lock("common", HOUR, wait=10_000):
+            os.close(os.open(inside, os.O_CREAT | os.O_EXCL))
+            os.unlink(inside)
+        one.join()
+        other.join()
+    assert values_of(masters, "parent") == [lock.token.encode()] * 3
+    assert client.release(lock) is True
+    eventually(lambda: are_clean(masters))

@@ -1,0 +1,97 @@
+"""uWSGI: it forks its workers in C, and runs Python's fork hooks only when it is told to."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.helpers import are_clean, eventually, values_of
+
+from redlock_fast.testing import LocalMasters
+
+pytestmark = [pytest.mark.case("C168"), pytest.mark.slow]
+
+_APP = """
+import json, os, sys
+from redlock_fast import Redlock
+
+client = Redlock(os.environ["MASTERS"].split())
+mine = client.acquire(f"loaded by {os.getpid()}", 600_000, wait=5000)
+loader = os.getpid()
+assert mine
+
+def application(environ, start_response):
+    inside = os.environ["INSIDE"]
+    with client.lock("common", 60_000, wait=30_000):
+        os.close(os.open(inside, os.O_CREAT | os.O_EXCL))  # fails if another is inside, too
+        os.unlink(inside)
+    told = {"pid": os.getpid(), "loader": loader, "held": mine.held, "token": mine.token}
+    if os.getpid() != loader:
+        told["released"] = mine.release()
+    start_response("200 OK", [("Content-Type", "application/json")])
+    return [json.dumps(told).encode()]
+"""
+
+
+@contextlib.contextmanager
+def _uwsgi(masters: LocalMasters, folder: Path, *options: str) -> Iterator[str]:
+    """The server with two workers; yields its URL."""
+    (folder / "app.py").write_text(_APP)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.set_inheritable(True)
+        port = listener.getsockname()[1]
+        server = subprocess.Popen(
+            [
+                os.path.join(os.path.dirname(sys.executable), "uwsgi"),
+                *("--http-socket", f"fd://{listener.fileno()}"),
+                *("--master", "--processes", "2", "--need-app", "--die-on-term"),
+                *("--virtualenv", sys.prefix, "--wsgi-file", str(folder / "app.py"), *options),
+            ],
+            env={
+                **os.environ,
+                "MASTERS": " ".join(masters.urls),
+                "INSIDE": str(folder / "inside"),
+                "PYTHONPATH": os.pathsep.join(sys.path),
+            },
+            pass_fds=[listener.fileno()],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
+    try:
+        yield f"http://127.0.0.1:{port}/"
+    finally:
+        server.terminate()
+        server.wait(20)
+
+
+def _ask(url: str) -> dict[str, Any]:
+    with urllib.request.urlopen(url, timeout=60) as response:
+        told: dict[str, Any] = json.load(response)
+    return told
+
+
+@pytest.mark.parametrize("options", [(), ("--lazy-apps",)], ids=["default", "lazy-apps"])
+def test_c168_uwsgi(masters: LocalMasters, tmp_path: Path, options: tuple[str, ...]) -> None:
+    with _uwsgi(masters, tmp_path, *options) as url, ThreadPoolExecutor(8) as pool:
+        told = list(pool.map(_ask, [url] * 400))
+        assert len({each["pid"] for each in told}) == 2
+        for each in told:
+            assert each["held"] == (each["pid"] == each["loader"])
+            assert not each.get("released")
+            # The lock of the process that loaded the application stands.
+            name = f"loaded by {each['loader']}"
+            assert values_of(masters, name).count(each["token"].encode()) >= 2
+    for loader in {each["loader"] for each in told}:
+        for master in masters:
+            master.command("DEL", f"loaded by {loader}")
+    eventually(lambda: are_clean(masters))

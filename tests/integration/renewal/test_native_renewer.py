@@ -1,0 +1,395 @@
+"""Locks that are renewed while Python cannot: a call keeps the GIL, a coroutine the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import gc
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import pytest
+from support.bridge import Run
+from support.fakes import PASS, MakeFake, MakeProxy, Talk
+from support.helpers import (
+    HOUR,
+    MakeClient,
+    are_clean,
+    eventually,
+    ms,
+    pttls_of,
+    thread_count,
+    vacate,
+)
+
+from redlock_fast import LockLost, NoQuorum, Redlock
+from redlock_fast import asyncio as aio
+from redlock_fast.testing import LocalMasters
+
+pytestmark = pytest.mark.extra
+
+_c = ctypes.PyDLL(None)  # its calls keep the GIL
+
+TTL_MS = 300
+TIMES = [2, pytest.param(50, marks=pytest.mark.slow)]
+
+# Another process that wants the lock all the time, and says so when it gets it.
+_RIVAL = """
+import sys, time
+from redlock_fast import NoQuorum, Redlock
+with Redlock(sys.argv[1:], master_timeout=1000) as client:
+    client.connect()
+    print("tries", flush=True)
+    while True:
+        try:
+            lock = client.acquire("res", 1000, wait=0)
+        except NoQuorum:
+            lock = None
+        if lock:
+            print("got it", flush=True)
+            lock.release()
+        time.sleep(0.005)
+"""
+
+
+@contextmanager
+def _rival(urls: list[str]) -> Iterator[Callable[[], list[str]]]:
+    """Gives a function that ends it, and returns what it said before."""
+    rival = subprocess.Popen(
+        [sys.executable, "-c", _RIVAL, *urls], stdout=subprocess.PIPE, text=True
+    )
+    assert rival.stdout is not None
+
+    def said() -> list[str]:
+        rival.terminate()
+        assert rival.stdout is not None
+        return rival.stdout.read().splitlines()
+
+    try:
+        assert rival.stdout.readline() == "tries\n"
+        yield said
+    finally:
+        rival.kill()
+        rival.wait()
+        rival.stdout.close()
+
+
+@pytest.mark.case("C147", "C181")
+@pytest.mark.parametrize("times", TIMES)
+@pytest.mark.parametrize("dead", [0, 1])
+def test_a_call_that_keeps_the_gil(
+    make_local_masters: Any, make_client: MakeClient, dead: int, times: int
+) -> None:
+    """For three ttls, from any moment of the lock's life on."""
+    masters = make_local_masters(5)
+    for i in range(dead):
+        masters.kill(i)
+    client = make_client(masters)
+    for i in range(times):
+        with client.lock("res", ms(TTL_MS), wait=5000) as lock, _rival(masters.urls) as said:
+            time.sleep(i % 10 * TTL_MS / 10_000)
+            _c.usleep(3 * TTL_MS * 1000)
+            assert lock.held
+            assert said() == []
+
+
+@pytest.mark.case("C147", "C181")
+@pytest.mark.parametrize("times", TIMES)
+@pytest.mark.parametrize("dead", [0, 1])
+def test_a_coroutine_that_keeps_the_loop(
+    run: Run, make_local_masters: Any, dead: int, times: int
+) -> None:
+    masters = make_local_masters(5)
+    for i in range(dead):
+        masters.kill(i)
+
+    async def main() -> None:
+        async with aio.Redlock(masters.urls, master_timeout=1000) as client:
+            await client.connect()
+            for i in range(times):
+                async with client.lock("res", ms(TTL_MS), wait=5000) as lock:
+                    with _rival(masters.urls) as said:
+                        time.sleep(i % 10 * TTL_MS / 10_000 + 3 * TTL_MS / 1000)
+                        assert lock.held
+                        assert said() == []
+
+    run(main())
+
+
+@pytest.mark.parametrize("unix", [False, True])
+def test_many_locks(make_local_masters: Any, make_client: MakeClient, unix: bool) -> None:
+    """More than a socket takes, on unix ones."""
+    masters = make_local_masters(3, unix=unix)
+    client = make_client(masters)
+    locks = [lock for lock in client.acquire_many(map(str, range(2000)), 1000) if lock]
+    assert len(locks) == 2000
+    for lock in locks:
+        client.start_renewal(lock)
+    _c.usleep(2_000_000)
+    assert all(lock.held for lock in locks)
+    assert all(lock.remaining() > 300 for lock in locks)
+    assert client.release_many(locks) == [True] * 2000
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+def test_keys_that_vanish_meanwhile(run: Run, masters: LocalMasters, lost: int) -> None:
+    """The lock is lost with the quorum, and the first look is final."""
+
+    async def main() -> None:
+        async with aio.Redlock(masters.urls, master_timeout=1000) as client:
+            await client.connect()
+            lock = await client.acquire("res", ms(TTL_MS), wait=5000)
+            assert lock
+            await asyncio.sleep(0.05)  # all three have granted it
+            client.start_renewal(lock)
+            vacate([*masters][:lost], "res")
+            time.sleep(2 * TTL_MS / 1000)
+            assert lock.held == (lost == 1)
+            assert lock.lost == (lost == 2)
+            assert await lock.release() == (lost == 1)
+
+    run(main())
+
+
+def test_the_first_look_after_the_deadline_is_final(
+    run: Run, masters: LocalMasters, make_proxy: MakeProxy
+) -> None:
+    """Answers that come after it save nothing."""
+    proxies = [make_proxy(master) for master in masters]
+
+    async def main() -> None:
+        async with aio.Redlock([proxy.url for proxy in proxies], master_timeout=1000) as client:
+            await client.connect()
+            lock = await client.acquire("res", ms(TTL_MS), wait=5000)
+            assert lock
+            client.start_renewal(lock)
+            for proxy in proxies:
+                proxy.down.holding = True
+            time.sleep(2 * TTL_MS / 1000)
+            assert not lock.held
+            for proxy in proxies:
+                proxy.heal()
+            time.sleep(0.05)
+            assert not lock.held
+            assert lock.lost
+
+    run(main())
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_a_grant_that_comes_late_proves_nothing(run: Run, make_fake: MakeFake, late: bool) -> None:
+    """Another client may have held the lock before that SET was carried out."""
+    stalled = False
+
+    def answer(i: int) -> Callable[[list[bytes], Talk], Any]:
+        def say(command: list[bytes], talk: Talk) -> Any:
+            if command[0] == b"SET" and i == 2 and late:
+                return [TTL_MS / 1000, b"+OK\r\n"]
+            if command[0] in (b"EVAL", b"EVALSHA") and stalled and i == 0:
+                return b":-1\r\n"
+            return b":1\r\n" if command[0] in (b"EVAL", b"EVALSHA") else PASS
+
+        return say
+
+    fakes = [make_fake(answer(i)) for i in range(3)]
+
+    async def main() -> None:
+        nonlocal stalled
+        async with aio.Redlock([fake.url for fake in fakes], master_timeout=1000) as client:
+            await client.connect()
+            lock = await client.acquire("res", ms(TTL_MS), wait=0)
+            assert lock
+            await asyncio.sleep(0.05)  # who grants in time has done so
+            client.start_renewal(lock)
+            stalled = True
+            time.sleep(3 * TTL_MS / 1000)
+            assert lock.held == (not late)
+
+    run(main())
+
+
+def test_no_longer_than_allowed(client: Redlock, masters: LocalMasters) -> None:
+    with (
+        pytest.raises(LockLost),
+        client.lock("res", ms(TTL_MS), wait=5000, max_hold=ms(2 * TTL_MS)) as lock,
+    ):
+        _c.usleep(3 * TTL_MS * 1000)
+        assert not lock.held
+        assert are_clean(masters)
+
+
+def test_a_short_time_before_the_limit(client: Redlock) -> None:
+    with client.lock("res", ms(TTL_MS), wait=5000, max_hold=ms(TTL_MS * 5 // 2)) as lock:
+        _c.usleep(2 * TTL_MS * 1000)
+        assert 0 < lock.remaining() < TTL_MS // 2
+
+
+def test_its_thread_ends_with_the_last_lock(client: Redlock) -> None:
+    """However long the ttl is."""
+    with client.lock("res", HOUR):
+        assert client._driver.native_renewer.running
+    eventually(lambda: not client._driver.native_renewer.running)
+
+
+def test_it_sleeps_when_there_is_nothing_to_do(client: Redlock) -> None:
+    with client.lock("res", ms(TTL_MS), wait=5000, max_hold=ms(TTL_MS)):
+        time.sleep(TTL_MS * 0.7 / 1000)
+    before = time.process_time()
+    time.sleep(0.5)
+    assert time.process_time() - before < 0.25
+
+
+def test_another_ttl(client: Redlock) -> None:
+    """The last extension says how long it is renewed for."""
+    with client.lock("res", HOUR) as lock:
+        assert lock.extend(ms(TTL_MS))
+        _c.usleep(3 * TTL_MS * 1000)
+        assert 0 < lock.remaining() <= TTL_MS
+        assert lock.extend(HOUR)
+        assert lock.remaining() > 2 * TTL_MS
+
+
+@pytest.mark.parametrize(("ttl", "other"), [(900, 3_600_000), (10_000, 900)])
+def test_it_renews_with_the_ttl_of_the_plans(
+    run: Run, masters: LocalMasters, ttl: int, other: int
+) -> None:
+    """Also after an extension to another one that no quorum has answered."""
+
+    async def main() -> None:
+        async with aio.Redlock(masters.urls, master_timeout=50) as client:
+            await client.connect()
+            lock = await client.acquire("res", ms(ttl), wait=5000)
+            assert lock
+            assert await lock.extend()
+            client.start_renewal(lock)
+            for i in (0, 1):
+                masters.pause(i)
+            with pytest.raises(NoQuorum):
+                await lock.extend(ms(other))
+            for i in (0, 1):
+                masters.resume(i)
+            renewal = asyncio.ensure_future(lock.extend())
+            for _ in range(3):
+                await asyncio.sleep(0)
+            time.sleep(1)
+            with suppress(NoQuorum):  # two masters were silent just now
+                await renewal
+            assert sorted(pttls_of(masters, "res"))[1] >= lock.remaining()
+
+    run(main())
+
+
+def test_a_renewal_that_begins_in_the_middle_of_an_extension(
+    run: Run, masters: LocalMasters
+) -> None:
+    """The standby knows the old ttl, and its command comes last."""
+
+    async def main() -> None:
+        async with aio.Redlock(masters.urls, master_timeout=1000) as client:
+            await client.connect()
+            lock = await client.acquire("res", ms(900), wait=5000)
+            assert lock
+            extension = asyncio.ensure_future(lock.extend(10_000))
+            for _ in range(3):
+                await asyncio.sleep(0)
+            client.start_renewal(lock)
+            time.sleep(0.7)
+            assert await extension
+            assert sorted(pttls_of(masters, "res"))[1] >= lock.remaining() > 0
+
+    run(main())
+
+
+@pytest.mark.parametrize("verb", ["extend", "release", "stop"])
+def test_the_first_thing_after_a_pause(run: Run, masters: LocalMasters, verb: str) -> None:
+    """Whatever it is: what has arrived is read before, though another task has a round to send."""
+
+    async def main() -> None:
+        async with aio.Redlock(masters.urls, master_timeout=1000) as client:
+            await client.connect()
+            lock = await client.acquire("res", ms(TTL_MS), wait=5000)
+            assert lock
+            client.start_renewal(lock)
+
+            async def work() -> None:
+                time.sleep(3 * TTL_MS / 1000)
+                if verb == "stop":
+                    client.stop_renewal(lock)
+                    assert lock.held
+                else:
+                    assert await (lock.extend() if verb == "extend" else lock.release())
+
+            other, _ = await asyncio.gather(client.acquire("other", HOUR, wait=0), work())
+            assert other
+            assert [row["state"] for row in client.stats()["masters"]] == ["ready"] * 3
+
+    run(main())
+
+
+def test_scripts_that_were_forgotten(run: Run, masters: LocalMasters) -> None:
+    """Python is not there to hear of it."""
+
+    async def main() -> None:
+        async with aio.Redlock(masters.urls, master_timeout=1000) as client:
+            await client.connect()
+            async with client.lock("res", ms(TTL_MS), wait=5000) as lock:
+                assert await lock.extend()
+                for master in masters:
+                    master.command("SCRIPT", "FLUSH")
+                time.sleep(3 * TTL_MS / 1000)
+                assert lock.held
+
+    run(main())
+
+
+@pytest.mark.parametrize("held_up", [False, True])
+@pytest.mark.parametrize("before", ["nothing", "stop", "start"])
+def test_a_lock_is_not_handed_over_while_a_renewal_is_on_its_way(
+    run: Run, masters: LocalMasters, make_proxy: MakeProxy, before: str, held_up: bool
+) -> None:
+    """It could cut short the ttl that the next owner sets."""
+    proxies = [make_proxy(master) for master in masters]
+
+    async def main() -> None:
+        async with aio.Redlock([proxy.url for proxy in proxies], master_timeout=2000) as client:
+            await client.connect()
+            lock = await client.acquire("res", ms(900), wait=5000)
+            assert lock
+            client.start_renewal(lock)
+            for proxy in proxies:
+                proxy.up.holding = held_up
+            time.sleep(0.6)  # the standby has renewed the lock, and a renewal is not due yet
+            if before == "stop":
+                client.stop_renewal(lock)
+            elif before == "start":
+                client.start_renewal(lock)
+            if held_up:
+                with pytest.raises(NoQuorum, match="unanswered"):
+                    await lock.detach()
+                for proxy in proxies:
+                    proxy.heal()
+                assert await lock.extend()
+            masters.pause(2)
+            assert await lock.detach()
+
+    run(main())
+
+
+def test_its_thread_goes_with_a_client_that_was_dropped(masters: LocalMasters) -> None:
+    """Also if the garbage collector finds it, with its lock held."""
+    before = thread_count()
+    for _ in range(20):
+        client = Redlock(masters.urls)
+        lock = client.acquire("res", HOUR, wait=5000, renew=True)
+        assert lock
+        assert thread_count() > before
+        vacate(masters, "res")
+        client.lock = (client, lock)  # type: ignore[assignment, method-assign]
+        del client, lock
+        gc.collect()
+        eventually(lambda: thread_count() == before)

@@ -1,0 +1,752 @@
+"""A lock that lasts as long as the work: the background thread, losses, forks, the end."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import math
+import os
+import random
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import pytest
+from support.helpers import (
+    HOUR,
+    MakeClient,
+    Monitor,
+    Stopwatch,
+    all_have,
+    are_clean,
+    eventually,
+    in_child,
+    ms,
+    occupy,
+    pttls_of,
+    run_script,
+    state_of,
+    thread_count,
+    vacate,
+    values_of,
+)
+
+from redlock_fast import ClosedError, LockLost, NoQuorum, NotAcquired, Redlock
+from redlock_fast.testing import LocalMasters
+
+
+def _losses() -> tuple[list[tuple[str, float]], Callable[[Any, str], None]]:
+    """What `on_lost` was told, and how long after the deadline, in ms."""
+    losses: list[tuple[str, float]] = []
+
+    def on_lost(lock: Any, reason: str) -> None:
+        late_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) - lock.deadline_ns
+        losses.append((reason, late_ns / 1e6))
+
+    return losses, on_lost
+
+
+@pytest.mark.case("C181")
+def test_c181_nobody_gets_in_before_the_body_has_ended(
+    client: Redlock, masters: LocalMasters, make_client: MakeClient
+) -> None:
+    rival = make_client(masters)
+    got = []
+    with client.lock("res", ms(300), wait=5000) as lock:
+        end = time.monotonic() + 1.2  # four ttls, in one call after the other
+        while time.monotonic() < end:
+            got.append(rival.acquire("res", 1000, wait=0))
+        assert lock.held
+        assert lock.remaining() > 100
+    assert set(got) == {None}
+    assert rival.acquire("res", 1000, wait=5000)
+
+
+@pytest.mark.extra
+def test_two_threads_that_are_there_while_they_are_needed(client: Redlock) -> None:
+    before = thread_count()
+    with client.lock("a", ms(300)), client.lock("b", ms(300)), client.lock("c", ms(600)):
+        time.sleep(0.7)
+        assert thread_count() == before + 2
+    eventually(lambda: thread_count() == before)
+    with client.lock("a", ms(300)) as lock:
+        time.sleep(0.7)
+        assert lock.held
+    client.close()
+    assert thread_count() == before
+
+
+@pytest.mark.extra
+@pytest.mark.case("C21")
+@pytest.mark.parametrize("how", ["taken", "down"])
+def test_a_lock_spreads_to_masters_that_did_not_grant_it(
+    make_local_masters: Any, make_client: MakeClient, how: str
+) -> None:
+    """Once they can: or it would rest on a bare quorum for as long as it is held."""
+    masters = make_local_masters(5)
+    client = make_client(masters)
+    late = [masters[3], masters[4]]
+    if how == "taken":
+        occupy(late, "res", 50)
+    else:
+        for i in (3, 4):
+            masters.kill(i)
+    lock = client.acquire("res", ms(600), wait=5000, renew=True)
+    assert lock
+    if how == "down":
+        for i in (3, 4):
+            masters.restart(i)
+        eventually(
+            lambda: (
+                not client.locked("other")
+                and state_of(client, 3)["state"] == "ready"
+                and state_of(client, 4)["state"] == "ready"
+            )
+        )
+    all_have(masters, "res", lock.token)
+    time.sleep(0.4)  # they are asked from the next renewal on
+    masters.kill(0)
+    masters.kill(1)
+    time.sleep(1)
+    assert lock.held
+    assert client.release(lock)
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.case("C139")
+@pytest.mark.parametrize("how", ["gone", "taken"])
+def test_c139_a_loss_is_told(client: Redlock, masters: LocalMasters, how: str) -> None:
+    losses, on_lost = _losses()
+    with pytest.raises(LockLost) as caught, client.lock("res", ms(900), on_lost=on_lost) as lock:
+        all_have(masters, "res", lock.token)
+        vacate([*masters][:2], "res")
+        if how == "taken":
+            occupy([*masters][:2], "res")
+        assert lock.wait_lost(600) is True
+        assert lock.lost
+        assert not lock.held
+        eventually(lambda: losses)
+    assert caught.value.reason == "foreign"
+    assert [reason for reason, _ in losses] == ["foreign"]
+    vacate([*masters][:2], "res")
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.parametrize("how", ["deleted", "clock jumped"])
+@pytest.mark.parametrize("times", [3, pytest.param(200, marks=pytest.mark.slow)])
+def test_the_loss_of_the_keys_is_told_before_the_deadline(
+    client: Redlock, masters: LocalMasters, how: str, times: int
+) -> None:
+    late = []
+    for i in range(times):
+        losses, on_lost = _losses()
+        lock = client.acquire(f"res:{i}", ms(900), wait=10_000)
+        assert lock
+        client.start_renewal(lock, on_lost=on_lost)
+        all_have(masters, f"res:{i}", lock.token)
+
+        # (Again if a renewal came in between: that gives a master its key back.)
+        def lost(lock: Any = lock, key: str = f"res:{i}") -> bool:
+            for master in [*masters][:2]:
+                if how == "deleted":
+                    master.command("DEL", key)
+                else:  # as it does to a key: its time is over at once
+                    master.command("PEXPIRE", key, 1)
+            return bool(lock.wait_lost(400))
+
+        eventually(lost)
+        assert not lock.held
+        eventually(partial(bool, losses))
+        late += [late_ms for _, late_ms in losses]
+        assert [reason for reason, _ in losses] == ["foreign"]
+    assert max(late) <= 50
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("how", ["killed", "hung"])
+@pytest.mark.parametrize("times", [3, pytest.param(200, marks=pytest.mark.slow)])
+def test_the_loss_comes_at_the_deadline_without_an_answer(
+    masters: LocalMasters, make_client: MakeClient, how: str, times: int
+) -> None:
+    client = make_client(masters, master_timeout=50)
+    late = []
+    for _ in range(times):
+        losses, on_lost = _losses()
+        lock = client.acquire("res", ms(300), wait=10_000)
+        assert lock
+        client.start_renewal(lock, on_lost=on_lost)
+        for i in range(3):
+            masters.pause(i) if how == "hung" else masters.kill(i)
+        assert lock.wait_lost(1000)
+        eventually(partial(bool, losses))
+        late += [late_ms for _, late_ms in losses]
+        assert [reason for reason, _ in losses] == ["expired"]
+        for i in range(3):
+            masters.resume(i) if how == "hung" else masters.restart(i)
+    assert min(late) >= 0
+    assert max(late) <= 50
+
+
+@pytest.mark.extra
+@pytest.mark.case("C140")
+@pytest.mark.parametrize("how", ["hung", "cut"])
+def test_c140_it_goes_on_after_a_fault(
+    masters: LocalMasters, make_client: MakeClient, how: str
+) -> None:
+    client = make_client(masters, master_timeout=50)
+    with client.lock("res", 1500, wait=5000) as lock:
+        for _ in range(3):
+            for i, master in enumerate(masters):
+                if how == "hung":
+                    masters.pause(i)
+                else:
+                    master.command("CLIENT", "KILL", "TYPE", "normal")
+            time.sleep(0.6)
+            for i in range(3):
+                masters.resume(i)
+            time.sleep(0.6)
+            assert lock.held
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.extra
+@pytest.mark.case("C143")
+def test_c143_a_process_that_stood_still(masters: LocalMasters, make_client: MakeClient) -> None:
+    """The old holder knows at its first look, and leaves the new one alone."""
+    code = """
+import sys, time
+from datetime import timedelta
+from redlock_fast import Redlock
+client = Redlock(sys.argv[1:])
+lock = client.acquire("res", timedelta(milliseconds=500), wait=5000, renew=True)
+print("ready", flush=True)
+before = time.monotonic()
+while True:
+    now = time.monotonic()
+    if now - before > 1:
+        break
+    before = now
+print(lock.held, lock.lost, client.release(lock), flush=True)
+"""
+    holder = subprocess.Popen(
+        [sys.executable, "-c", code, *masters.urls], stdout=subprocess.PIPE, text=True
+    )
+    assert holder.stdout
+    assert holder.stdout.readline() == "ready\n"
+    time.sleep(0.7)
+    holder.send_signal(signal.SIGSTOP)
+    time.sleep(0.6)
+    client = make_client(masters)
+    mine = client.acquire("res", 10_000, wait=5000)
+    assert mine
+    time.sleep(0.6)
+    holder.send_signal(signal.SIGCONT)
+    assert holder.communicate(timeout=20)[0] == "False True False\n"
+    assert values_of(masters, "res") == [mine.token.encode()] * 3
+    assert min(pttls_of(masters, "res")) > 5000
+    assert client.release(mine)
+
+
+@pytest.mark.case("C142")
+def test_c142_an_interrupted_acquire_renews_nothing(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    client = make_client(masters)
+
+    class Rung(Exception):
+        pass
+
+    def ring(*_: object) -> None:
+        raise Rung
+
+    before = signal.signal(signal.SIGALRM, ring)
+    draw = random.Random(1)
+    try:
+        for _ in range(200):
+            try:
+                signal.setitimer(signal.ITIMER_REAL, draw.uniform(0.00005, 0.0012))
+                with client.lock("res", ms(300), wait=5000):
+                    time.sleep(0.001)
+            except Rung:
+                pass
+            finally:
+                signal.setitimer(signal.ITIMER_REAL, 0)
+    finally:
+        signal.signal(signal.SIGALRM, before)
+    eventually(lambda: are_clean(masters))
+    with Monitor(masters[0]) as monitor:
+        time.sleep(0.5)
+        assert monitor.commands("EVAL", "EVALSHA", "SET") == []
+
+
+@pytest.mark.case("C145")
+def test_c145_a_stuck_holder(client: Redlock, masters: LocalMasters) -> None:
+    losses, on_lost = _losses()
+    with pytest.raises(LockLost) as caught, client.lock(
+        "res", ms(300), max_hold=1000, on_lost=on_lost, wait=5000
+    ) as lock:  # fmt: skip
+        began = time.monotonic()
+        assert lock.wait_lost()
+        assert 0.8 < time.monotonic() - began < 1.05
+    assert caught.value.reason == "expired"
+    eventually(lambda: [reason for reason, _ in losses] == ["expired"])
+    assert client.acquire("res", 1000, wait=500)
+    with pytest.raises(ValueError, match="shorter than the ttl"):
+        client.lock("res", 2000, max_hold=1000)
+
+
+@pytest.mark.case("C147")
+def test_c147_a_busy_program(client: Redlock) -> None:
+    with client.lock("res", ms(300), wait=5000) as lock:
+        end = time.monotonic() + 1.5
+        while time.monotonic() < end:
+            sum(range(1000))
+        assert lock.held
+
+
+@pytest.mark.extra
+@pytest.mark.case("C148")
+@pytest.mark.parametrize("count", [500, pytest.param(5000, marks=pytest.mark.slow)])
+def test_c148_many_locks_and_a_master_that_hangs(
+    masters: LocalMasters, make_client: MakeClient, count: int
+) -> None:
+    client = make_client(masters, master_timeout=50)
+    before = thread_count()
+    lost: list[Any] = []
+    locks = [lock for lock in client.acquire_many(map(str, range(count)), 3000) if lock]
+    assert len(locks) == count
+    for lock in locks:
+        client.start_renewal(lock, on_lost=lambda *loss: lost.append(loss))
+    masters.pause(2)
+    time.sleep(4)
+    masters.resume(2)
+    assert thread_count() == before + 2
+    assert lost == []
+    assert all(lock.held for lock in locks)
+    assert client.release_many(locks) == [True] * count
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.case("C149")
+def test_c149_after_a_release_nothing_is_sent(client: Redlock, masters: LocalMasters) -> None:
+    for i in range(300):
+        with client.lock(f"res:{i % 7}", ms(300), wait=5000):
+            if i % 50 == 0:
+                time.sleep(0.15)
+    with Monitor(masters[0]) as monitor:
+        time.sleep(0.6)
+        assert monitor.commands("EVAL", "EVALSHA", "SET") == []
+
+
+@pytest.mark.extra
+def test_no_renewal_follows_a_release(client: Redlock, masters: LocalMasters) -> None:
+    """Released at any moment of a renewal, from another thread."""
+    draw = random.Random(7)
+    with Monitor(masters[0]) as monitor:
+        for i in range(60):
+            lock = client.acquire(f"res:{i}", ms(100), wait=5000, renew=True)
+            assert lock
+            time.sleep(draw.uniform(0.02, 0.045))
+            client.release(lock)
+        time.sleep(0.2)
+        seen = monitor.commands("EVAL", "EVALSHA")
+    last: dict[bytes, int] = {}
+    for words in seen:
+        last[words[3]] = len(words)
+    assert len(last) == 60
+    assert set(last.values()) == {5}  # a release has no ttl
+
+
+@pytest.mark.case("C150")
+def test_c150_forks(client: Redlock) -> None:
+    """Both renew their own."""
+    lock = client.acquire("parent", ms(300), wait=5000, renew=True)
+    assert lock
+    time.sleep(0.2)
+
+    def work() -> None:
+        assert thread_count() == 1
+        with client.lock("child", ms(300), wait=5000) as mine:
+            time.sleep(1)
+            assert mine.held
+        assert not lock.held
+
+    in_child(work)
+    assert lock.held
+    assert client.owned(lock)
+    assert client.release(lock)
+
+
+_FORKING = """
+import os, sys, time
+# What is registered first is called last.
+os.register_at_fork(before=lambda: print(len(os.listdir("/proc/self/task"))))
+from redlock_fast import Redlock
+client = Redlock(sys.argv[1:])
+with client.lock("res", 3000, wait=5000):
+    time.sleep(0.1)
+    print(len(os.listdir("/proc/self/task")), flush=True)
+    if not os.fork():
+        os._exit(0)
+    os.wait()
+    print(len(os.listdir("/proc/self/task")))
+"""
+
+
+@pytest.mark.case("C150")
+def test_c150_no_thread_of_ours_is_there_at_a_fork(masters: LocalMasters) -> None:
+    done = run_script(_FORKING, *masters.urls)
+    assert done.stdout.split() == ["3", "1", "3"]
+
+
+def test_forks_in_several_threads(client: Redlock) -> None:
+    """None of them waits for long, and the lock is renewed in between."""
+    lock = client.acquire("res", ms(500), wait=5000, renew=True)
+    assert lock
+    took = []
+    end = time.monotonic() + 1.5
+
+    def work() -> None:
+        while time.monotonic() < end:
+            began = time.monotonic()
+            pid = os.fork()
+            if not pid:
+                os._exit(0)
+            took.append(time.monotonic() - began)
+            os.waitpid(pid, 0)
+
+    threads = [threading.Thread(target=work) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert max(took) < 0.5
+    assert lock.held
+    assert client.release(lock)
+
+
+def test_a_client_for_each_lock(masters: LocalMasters) -> None:
+    """It takes its thread along when the program drops it."""
+    before = thread_count()
+    for i in range(20):
+        with Redlock(masters.urls).lock(f"res:{i}", HOUR):
+            pass
+    eventually(lambda: thread_count() == before)
+
+
+@pytest.mark.case("C113")
+def test_c113_a_dropped_lock_ends(
+    client: Redlock, masters: LocalMasters, caplog: pytest.LogCaptureFixture
+) -> None:
+    lock = client.acquire("res", ms(300), wait=5000, renew=True)
+    assert lock
+    with caplog.at_level(logging.WARNING):
+        del lock
+        gc.collect()
+        eventually(lambda: are_clean(masters), 0.6)
+    assert caplog.text.count("'res' was dropped without a release") == 1
+
+
+_ENDING = """
+import random, sys, time
+from datetime import timedelta
+from redlock_fast import Redlock
+client = Redlock(sys.argv[2:])
+names = [f"{sys.argv[1]}:{i}" for i in range(50)]
+locks = client.acquire_many(names, timedelta(milliseconds=90), wait=5000)
+for lock in locks:
+    lock and client.start_renewal(lock)
+time.sleep(random.random() / 10)
+"""
+
+
+@pytest.mark.case("C114")
+@pytest.mark.case("C115")
+@pytest.mark.parametrize("times", [5, pytest.param(200, marks=pytest.mark.slow)])
+def test_c115_the_end_of_a_program(masters: LocalMasters, times: int) -> None:
+    for i in range(times):
+        began = time.monotonic()
+        done = run_script(_ENDING, str(i), *masters.urls)
+        assert (done.returncode, done.stderr, done.stdout) == (0, "", "")
+        assert time.monotonic() - began < 2
+    eventually(lambda: are_clean(masters))
+
+
+def test_a_thread_that_would_wait_for_itself(client: Redlock) -> None:
+    with client.lock("res", 1000):
+        for call in (
+            lambda: client.acquire("res", 1000, wait=math.inf),
+            lambda: client.lock("res", 1000, wait=math.inf).__enter__(),
+        ):
+            with pytest.raises(RuntimeError, match="'res'.*very thread"):
+                call()
+        assert client.acquire("res", 1000, wait=0) is None
+        got: list[Any] = []
+        other = threading.Thread(
+            target=lambda: got.append(client.acquire("res", 1000, wait=math.inf))
+        )
+        other.start()
+    other.join(20)
+    assert got[0]
+
+
+def test_a_thread_with_the_number_of_one_that_has_ended(client: Redlock) -> None:
+    """It may wait for the lock that the other one has left."""
+    first: list[Any] = []
+    numbers: list[int] = []
+    got: list[Any] = []
+
+    def take() -> None:
+        numbers.append(threading.get_ident())
+        first.append(client.acquire("res", HOUR, renew=True))
+
+    def wait() -> None:
+        numbers.append(threading.get_ident())
+        if numbers[-1] == numbers[0]:
+            got.append(client.acquire("res", 1000, wait=math.inf))
+
+    with client.lock("other"):  # the background thread has its number
+        thread = threading.Thread(target=take)
+        thread.start()
+        thread.join()
+        while numbers[0] not in numbers[1:]:
+            assert len(numbers) < 1000
+            thread = threading.Thread(target=wait)
+            thread.start()
+            thread.join(0.1)
+        assert client.release(first[0])
+        thread.join()
+        assert got[0]
+
+
+def test_a_child_that_waits_for_its_parents_lock(client: Redlock) -> None:
+    lock = client.acquire("res", HOUR, renew=True)
+    assert lock
+    timer = threading.Timer(0.2, lock.release)
+    timer.start()
+
+    def work() -> None:
+        mine = client.acquire("res", 1000, wait=math.inf)
+        assert mine
+        assert client.release(mine)
+
+    in_child(work)
+    timer.join()
+
+
+def test_start_and_stop(client: Redlock, masters: LocalMasters) -> None:
+    lock = client.acquire("res", ms(300), wait=5000)
+    assert lock
+    client.start_renewal(lock)
+    time.sleep(0.5)
+    assert lock.held
+    client.stop_renewal(lock)
+    assert lock.wait_lost(1000)
+    with pytest.raises(LockLost):
+        client.start_renewal(lock)
+    lock = client.acquire("res", HOUR, wait=5000)
+    assert lock
+    assert client.release(lock)
+    assert lock.wait_lost(1000) is False
+    with pytest.raises(ValueError, match="released"):
+        client.start_renewal(lock)
+    lock = client.acquire("res", 1000, wait=5000)
+    assert lock
+    client.close()
+    with pytest.raises(ClosedError):
+        client.start_renewal(lock)
+
+
+def test_a_start_late_in_the_ttl(client: Redlock) -> None:
+    """More than two thirds of it are over."""
+    lock = client.acquire("res", ms(600), wait=5000)
+    assert lock
+    time.sleep(0.45)
+    client.start_renewal(lock)
+    time.sleep(0.5)
+    assert lock.held
+    assert client.release(lock)
+
+
+def test_a_lock_that_was_given_away(client: Redlock, masters: LocalMasters) -> None:
+    with client.lock("res", ms(400), wait=5000) as lock:
+        token = lock.detach()
+        assert not lock.held
+        assert not lock.lost
+        assert lock.release() is False
+        with pytest.raises(ValueError, match="released before"):
+            lock.detach()
+    mine = client.adopt("res", token, 1000)
+    assert mine
+    assert client.release(mine)
+    eventually(lambda: are_clean(masters))
+
+
+def test_a_late_renewal_undoes_nothing_of_the_next_owner(
+    masters: LocalMasters, make_proxy: Any, make_client: MakeClient
+) -> None:
+    """It would cut short what another client has extended."""
+    proxies = [make_proxy(master) for master in masters]
+    client = make_client(proxies, master_timeout=100)
+    lock = client.acquire("res", 1500, wait=5000, renew=True)
+    assert lock
+    time.sleep(0.4)
+    for proxy in proxies:
+        proxy.up.holding = True
+    time.sleep(0.12)  # the renewal is sent
+    with pytest.raises(NoQuorum, match=r"'res'.*extend it first"):
+        lock.detach()
+    for proxy in proxies:
+        proxy.heal()
+    assert eventually(lambda: lock.extend())
+    mine = make_client(masters).adopt("res", lock.detach(), HOUR)
+    assert mine
+    time.sleep(0.2)
+    assert min(pttls_of(masters, "res")) > 10_000
+
+
+def test_an_extension_to_a_shorter_ttl(client: Redlock) -> None:
+    with client.lock("res", HOUR) as lock:
+        assert lock.extend(timedelta(milliseconds=300))
+        time.sleep(0.7)
+        assert lock.held
+
+
+def test_a_shorter_ttl_that_no_quorum_has_confirmed(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """Some may have set it, so the deadline is near, and the next renewal comes before it."""
+    client = make_client(masters, master_timeout=50)
+    with client.lock("res", HOUR, wait=5000) as lock:
+        for i in range(3):
+            masters.pause(i)
+        with pytest.raises(NoQuorum):
+            lock.extend(ms(600))
+        for i in range(3):
+            masters.resume(i)
+        time.sleep(0.8)
+        assert lock.held
+
+
+def test_a_renewal_that_waits_for_an_extension_to_a_longer_ttl(
+    client: Redlock, masters: LocalMasters
+) -> None:
+    """It does not undo what the user was promised."""
+    lock = client.acquire("res", ms(900), wait=5000, renew=True)
+    assert lock
+    for i in range(3):
+        masters.pause(i)
+
+    def resume() -> None:
+        for i in range(3):
+            masters.resume(i)
+
+    timer = threading.Timer(0.45, resume)
+    timer.start()
+    assert lock.extend(HOUR)
+    time.sleep(0.1)
+    client.stop_renewal(lock)
+    assert lock.ttl == HOUR
+    assert min(pttls_of(masters, "res")) > HOUR // 2
+    assert client.release(lock)
+    timer.join()
+
+
+def test_a_callback_that_is_slow_or_fails(
+    client: Redlock, masters: LocalMasters, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Other locks are renewed all the same."""
+
+    def slow(*_: object) -> None:
+        time.sleep(0.8)
+        raise ValueError("callback")
+
+    with client.lock("other", ms(300), wait=5000) as other:
+        lock = client.acquire("res", ms(300), wait=5000)
+        assert lock
+        client.start_renewal(lock, on_lost=slow)
+        vacate(masters, "res")
+        assert lock.wait_lost(1000)
+        time.sleep(1)
+        assert other.held
+    eventually(lambda: "ValueError: callback" in caplog.text)
+
+
+_NO_THREADS = """
+import _thread, resource, sys, time
+from datetime import timedelta
+from redlock_fast import Redlock
+client = Redlock(sys.argv[1:])
+lock = client.acquire("res", timedelta(milliseconds=300), wait=5000)
+client.start_renewal(lock, on_lost=print)
+client.stop_renewal(lock)
+client.start_renewal(lock, on_lost=print, max_hold=timedelta(milliseconds=300))
+_thread.stack_size(1 << 40)
+time.sleep(0.5)
+print(lock.lost, lock.release())
+"""
+
+
+def test_a_process_that_can_start_no_thread(masters: LocalMasters) -> None:
+    """The loss is final all the same, and the log tells of it."""
+    done = run_script(_NO_THREADS, *masters.urls)
+    assert done.stdout == "True False\n"
+    assert done.stderr.startswith("lock 'res' was lost, and on_lost is not called: ")
+    assert done.stderr.count("\n") == 1
+
+
+def test_without_renewal(client: Redlock, masters: LocalMasters) -> None:
+    losses, on_lost = _losses()
+    with pytest.raises(LockLost), client.lock("res", ms(200), renew=False, on_lost=on_lost) as lock:
+        with pytest.raises(NotAcquired), client.lock("res", ms(200), wait=0):
+            pytest.fail("it is held")
+        assert lock.wait_lost(300)
+        eventually(lambda: losses)
+    assert [reason for reason, _ in losses] == ["expired"]
+
+
+def test_on_lost_is_kept_by_another_start(client: Redlock, masters: LocalMasters) -> None:
+    told: list[str] = []
+    lock = client.acquire("res", ms(600), wait=5000)
+    assert lock
+    client.start_renewal(lock, on_lost=lambda _, reason: told.append(reason))
+    client.start_renewal(lock)
+    for master in masters:
+        master.command("FLUSHALL")
+    eventually(lambda: told == ["foreign"])
+
+
+def test_what_a_forked_child_does_with_a_renewed_lock(client: Redlock) -> None:
+    lock = client.acquire("res", HOUR, renew=True)
+    assert lock
+
+    def work() -> None:
+        assert lock.wait_lost(5000) is False
+        with pytest.raises(LockLost):
+            lock.detach()
+
+    with Stopwatch() as watch:
+        in_child(work)
+    assert watch.ms < 4000
+    assert lock.release()
+
+
+@pytest.mark.extra
+@pytest.mark.case("C21")
+def test_c21_masters_restart_empty_under_a_held_lock(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """One after the other, with time to heal in between: more than half of them, in the end all."""
+    client = make_client(masters)
+    with client.lock("res", ms(900)) as lock:
+        for i in range(len(masters)):
+            masters.restart(i)
+            all_have(masters, "res", lock.token)
+        assert lock.held
+    eventually(lambda: are_clean(masters))

@@ -1,0 +1,456 @@
+"""Which server is this: INFO, run ids, aliases, connections to be killed, second connections."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from support.world import (
+    DOWN,
+    FOREIGN,
+    GREETING,
+    INFO,
+    MISSING,
+    MS,
+    NIL,
+    NO_INFO,
+    OK,
+    READY,
+    T0,
+    YES,
+    begin_dial,
+    commands,
+    connection_of,
+    due,
+    lose,
+    make_fleet,
+    opened,
+    ready_fleet,
+    receive,
+    resp,
+    set_round,
+    take,
+    verbs,
+)
+
+from redlock_fast._protocol.fleet import Fleet
+
+LOCAL = "127.0.0.1:55555"
+
+
+def info(run_id: str = "a" * 40) -> bytes:
+    text = f"# Server\r\nredis_version:7.4.0\r\nrun_id:{run_id}\r\ntcp_port:6379\r\n".encode()
+    return b"$%d\r\n%s\r\n" % (len(text), text)
+
+
+def greeted(fleet: Fleet, i: int = 0, now: int = T0, client_id: int = 7) -> Any:
+    """Open a connection up to the answer to INFO."""
+    begin_dial(fleet, i, now)
+    opened(fleet, i, now)
+    master: Any = fleet.masters[i]
+    connection_of(fleet, i).local = LOCAL
+    steps = len(commands(take(fleet, i)))
+    receive(fleet, i, OK * (steps - 1) + b":%d\r\n" % client_id, now)
+    assert take(fleet, i) == INFO
+    assert master.state == GREETING
+    return master
+
+
+def connected(fleet: Fleet, i: int = 0, now: int = T0, run_id: str = "a" * 40, **more: int) -> Any:
+    master = greeted(fleet, i, now, **more)
+    receive(fleet, i, info(run_id), now)
+    return master
+
+
+# -- INFO -----------------------------------------------------------------------------------------
+
+
+@pytest.mark.case("C71")
+def test_info_cut_anywhere() -> None:
+    data = info("0123abc")
+    cuts = [[data], [bytes([byte]) for byte in data]]
+    cuts += [[data[:at], data[at:]] for at in range(1, len(data))]
+    for parts in cuts:
+        fleet = make_fleet()
+        master = greeted(fleet)
+        for part in parts:
+            assert master.state == GREETING
+            receive(fleet, 0, part, T0)
+        assert master.state == READY
+        assert connection_of(fleet, 0).run_id == "0123abc"
+        assert master.in_flight == 0
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        NO_INFO,
+        b"-ERR unknown command 'INFO'\r\n",
+        b"$0\r\n\r\n",
+        b"$8\r\n# Server\r\n",
+        b"$13\r\nno_run_id:x\r\n\r\n",
+    ],
+)
+def test_info_is_optional(reply: bytes) -> None:
+    fleet = make_fleet()
+    master = greeted(fleet)
+    receive(fleet, 0, reply, T0)
+    assert master.state == READY
+    assert connection_of(fleet, 0).run_id == ""
+    assert fleet.events == []
+
+
+@pytest.mark.case("C75")
+@pytest.mark.case("C77")
+@pytest.mark.parametrize(
+    "reply",
+    [
+        b":1\r\n",
+        b"+PONG\r\n",
+        b"$-1\r\n",
+        b"$-2\r\n",
+        b"*1\r\n+x\r\n",
+        b"%1\r\n+x\r\n:1\r\n",
+        b"$\r\n",
+        b"$x\r\n",
+        b"$1x\r\n",
+        b"$65537\r\n",
+        b"$2147483648\r\n",
+        b"$9223372036854775807\r\n",
+        b"$999999999999999999999999\r\n",
+        b"=15\r\ntxt:Some string\r\n",
+        b"+OK\r\n",
+        b"$3\r\nabcXY",
+        b"$ 3\r\nabc\r\n",
+    ],
+)
+def test_c77_other_answers_to_info(reply: bytes) -> None:
+    for parts in ([reply], [bytes([byte]) for byte in reply]):
+        fleet = make_fleet()
+        master = greeted(fleet)
+        round = set_round(1)
+        fleet.start(round, T0)
+        for part in parts:
+            receive(fleet, 0, part, T0)
+        assert master.state == DOWN
+        assert master.outcome == "PROTO"
+        assert round.votes() == (0, 0, 1)
+
+
+@pytest.mark.parametrize("more", [OK, b"+", b"\r\n", info()])
+def test_more_than_the_answer_to_info(more: bytes) -> None:
+    fleet = make_fleet()
+    master = greeted(fleet)
+    round = set_round(1)
+    fleet.start(round, T0)
+    receive(fleet, 0, info() + more, T0)
+    assert master.state == DOWN
+    assert round.votes() == (0, 0, 1)
+
+
+@pytest.mark.case("C80")
+@pytest.mark.parametrize(
+    "start",
+    [
+        b"$",
+        b"-",
+        b"+",
+        b"$60000\r\n",
+    ],
+)
+def test_c80_endless_answer_to_info_is_bounded(start: bytes) -> None:
+    fleet = make_fleet()
+    master = greeted(fleet)
+    receive(fleet, 0, start, T0)
+    for _ in range(20):
+        receive(fleet, 0, b"1" * 10_000, T0)
+    assert master.state == DOWN
+
+
+# -- aliases --------------------------------------------------------------------------------------
+
+
+@pytest.mark.case("C28")
+def test_c28_one_server_under_two_addresses_never_votes_twice() -> None:
+    fleet = make_fleet(3)
+    connected(fleet, 0, run_id="same")
+    alias = connected(fleet, 1, run_id="same")
+    connected(fleet, 2, run_id="other")
+    assert [master.state for master in fleet.masters] == [READY, DOWN, READY]
+    assert (alias.outcome, alias.cause) == ("CONFIG", "is the same server as 127.0.0.1:7001")
+    assert fleet.events == [("127.0.0.1:7002", "CONFIG", alias.cause)]
+    round = set_round(3)
+    fleet.start(round, alias.retry_ns - 1)
+    assert [verbs(take(fleet, i)) for i in range(3)] == [["SET"], [], ["SET"]]
+
+
+@pytest.mark.case("C28")
+def test_c28_an_alias_that_becomes_ready_in_a_round_is_not_asked() -> None:
+    fleet = make_fleet(3)
+    connected(fleet, 0, run_id="same")
+    connected(fleet, 2, run_id="other")
+    round = set_round(3)
+    fleet.start(round, T0)
+    receive(fleet, 0, OK, T0)
+    master = greeted(fleet, 1)
+    receive(fleet, 1, info("same"), T0)
+    assert master.state == DOWN
+    assert take(fleet, 1) == b""
+    assert round.outcomes()[1][0] == "CONFIG"
+    assert round.votes() == (1, 0, 1)
+    assert not round.ended
+
+
+@pytest.mark.case("C28")
+def test_c28_of_two_that_become_ready_together_the_first_one_stays() -> None:
+    fleet = make_fleet(3)
+    for i in (0, 1):
+        greeted(fleet, i)
+    for i in (1, 0):
+        fleet.feed(connection_of(fleet, i), info("same"), len(info("same")), T0)
+    fleet.book()
+    fleet.tick(T0)
+    assert [master.state for master in fleet.masters] == [READY, DOWN, DOWN]
+
+
+@pytest.mark.case("C28")
+def test_c28_an_alias_is_not_hammered() -> None:
+    fleet = make_fleet(2)
+    connected(fleet, 0, run_id="same")
+    now, pauses = T0, []
+    for _ in range(8):
+        master = connected(fleet, 1, now, run_id="same")
+        pauses.append((master.retry_ns - now) // MS)
+        now = master.retry_ns
+    assert pauses == [10, 20, 40, 80, 160, 320, 500, 500]
+    assert len(fleet.events) == 1
+
+
+@pytest.mark.case("C28")
+def test_c28_two_databases_of_one_server_are_worth_one_warning() -> None:
+    fleet = make_fleet(masters=["redis://127.0.0.1:7001/0", "redis://127.0.0.1:7001/1"])
+    now = T0
+    for _ in range(3):
+        for i in range(2):
+            connected(fleet, i, now, run_id="same")
+        assert [master.state for master in fleet.masters] == [READY, READY]
+        for i in range(2):
+            lose(fleet, i, "closed", "reset", now)
+        now += 1000 * MS
+    (news,) = (row for row in fleet.events if row[1] == "same server")
+    assert news == (
+        "127.0.0.1:7001",
+        "same server",
+        "is the same server as 127.0.0.1:7001, another db of it",
+    )
+
+
+def test_servers_that_do_not_tell_are_not_taken_for_one() -> None:
+    fleet = ready_fleet(3)  # INFO is refused
+    assert [connection_of(fleet, i).run_id for i in range(3)] == ["", "", ""]
+    assert [master.state for master in fleet.masters] == [READY] * 3
+
+
+# -- what a broken connection leaves --------------------------------------------------------------
+
+
+def kill(client_id: int = 7) -> bytes:
+    return resp("CLIENT", "KILL", "ID", client_id, "ADDR", LOCAL)
+
+
+def test_the_connection_of_an_unanswered_set_is_killed_before_all_else() -> None:
+    fleet = make_fleet()
+    connected(fleet)
+    round = set_round(1, b"k", b"old")
+    fleet.start(round, T0)
+    take(fleet, 0)
+    lose(fleet, 0, "closed", "reset", T0)
+    fleet.clean_up(round)
+    waiting = set_round(1, b"k", b"new")
+    fleet.start(waiting, T0)
+    master = connected(fleet, now=T0 + 10 * MS, client_id=8)
+    sent = take(fleet, 0)
+    assert sent.startswith(kill())
+    assert verbs(sent) == ["CLIENT", "release", "SET"]
+    receive(fleet, 0, b":1\r\n" + MISSING + OK, T0 + 10 * MS)
+    assert waiting.verdict() == YES
+    assert master.in_flight == 0
+    lose(fleet, 0, "closed", "reset", T0 + 20 * MS)
+    connected(fleet, now=T0 + 30 * MS)
+    assert take(fleet, 0) == b""  # killed once
+
+
+@pytest.mark.parametrize("reply", [b":0\r\n", b"-ERR No such client\r\n", b"-NOPERM no\r\n"])
+def test_a_kill_that_is_refused_is_no_trouble(reply: bytes) -> None:
+    fleet = make_fleet()
+    connected(fleet)
+    round = set_round(1)
+    fleet.start(round, T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    fleet.clean_up(round)
+    master = connected(fleet, now=T0 + 10 * MS)
+    assert verbs(take(fleet, 0)) == ["CLIENT", "release"]
+    receive(fleet, 0, reply + MISSING, T0 + 10 * MS)
+    assert (master.state, master.in_flight, fleet.has_deletes()) == (READY, 0, False)
+
+
+@pytest.mark.parametrize("reply", [OK, NIL, b"$2\r\nOK\r\n"])
+def test_a_wrong_answer_to_kill_breaks_the_connection(reply: bytes) -> None:
+    fleet = make_fleet()
+    connected(fleet)
+    fleet.start(set_round(1), T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    master = connected(fleet, now=T0 + 10 * MS)
+    receive(fleet, 0, reply, T0 + 10 * MS)
+    assert master.state == DOWN
+
+
+@pytest.mark.parametrize("run_id", ["b" * 40, ""])
+def test_nobody_is_killed_on_another_server(run_id: str) -> None:
+    fleet = make_fleet()
+    connected(fleet)
+    round = set_round(1)
+    fleet.start(round, T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    fleet.clean_up(round)
+    connected(fleet, now=T0 + 10 * MS, run_id=run_id)
+    assert verbs(take(fleet, 0)) == ["release"]
+
+
+def test_nobody_is_killed_when_every_set_was_answered() -> None:
+    fleet = make_fleet()
+    connected(fleet)
+    round = set_round(1)
+    fleet.start(round, T0)
+    receive(fleet, 0, OK, T0)
+    fleet.clean_up(round)
+    lose(fleet, 0, "closed", "reset", T0)
+    connected(fleet, now=T0 + 10 * MS)
+    assert verbs(take(fleet, 0)) == ["release"]
+
+
+def test_a_kill_outlasts_connections_that_do_not_become_ready() -> None:
+    fleet = make_fleet()
+    connected(fleet)
+    fleet.start(set_round(1), T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    now = T0 + 600 * MS
+    greeted(fleet, now=now)
+    receive(fleet, 0, b"-LOADING x\r\n", now)
+    lose(fleet, 0, "closed", "reset", now)
+    connected(fleet, now=now + 600 * MS, client_id=9)
+    assert take(fleet, 0) == kill()
+
+
+def test_a_kill_that_was_not_answered_is_sent_again() -> None:
+    fleet = make_fleet()
+    connected(fleet)
+    fleet.start(set_round(1), T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    connected(fleet, now=T0 + 10 * MS, client_id=8)
+    assert take(fleet, 0) == kill()
+    lose(fleet, 0, "closed", "reset", T0 + 11 * MS)  # before the server read it
+    connected(fleet, now=T0 + 30 * MS, client_id=9)
+    assert kill() in take(fleet, 0)
+
+
+def test_two_broken_connections_are_both_killed() -> None:
+    fleet = make_fleet()
+    connected(fleet, client_id=7)
+    fleet.start(set_round(1), T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    connected(fleet, now=T0 + 10 * MS, client_id=8)
+    fleet.start(set_round(1), T0 + 10 * MS)
+    lose(fleet, 0, "closed", "reset", T0 + 11 * MS)  # neither KILL nor SET was answered
+    connected(fleet, now=T0 + 600 * MS, client_id=9)
+    sent = take(fleet, 0)
+    assert kill(7) in sent
+    assert kill(8) in sent
+
+
+# -- second connections ---------------------------------------------------------------------------
+
+
+def silent(fleet: Fleet) -> None:
+    """Master 0 owes an answer, and is suspect at T0."""
+    fleet.start(set_round(fleet.n), T0 - 50 * MS)
+    for i in range(fleet.n):
+        take(fleet, i)
+        if i:
+            receive(fleet, i, OK, T0 - 50 * MS)
+    fleet.tick(T0)
+    assert fleet.masters[0].suspect
+
+
+@pytest.mark.case("C42")
+def test_c42_a_second_connection_is_tried_beside_a_silent_one() -> None:
+    fleet = ready_fleet(3)
+    assert due(fleet, T0) == due(fleet, T0, spare=True) == 0
+    silent(fleet)
+    assert due(fleet, T0) == 0
+    assert due(fleet, T0, spare=True) == 0b001
+    begin_dial(fleet, 0, T0, spare=True)
+    first, second = connection_of(fleet, 0), connection_of(fleet, 0, spare=True)
+    opened(fleet, 0, T0, spare=True)
+    assert verbs(take(fleet, 0, spare=True)) == ["CLIENT"]
+    receive(fleet, 0, b":5\r\n", T0, spare=True)
+    assert take(fleet, 0, spare=True) == INFO
+    receive(fleet, 0, info(), T0, spare=True)
+    assert connection_of(fleet, 0) is second  # it carries on
+    assert second.state == READY
+    assert first.state == DOWN
+    assert connection_of(fleet, 0, spare=True) is None
+    assert due(fleet, T0, spare=True) == 0
+
+
+@pytest.mark.case("C42")
+def test_c42_a_second_connection_that_fails_backs_off_and_disturbs_nobody() -> None:
+    fleet = ready_fleet(3)
+    silent(fleet)
+    round = set_round(3)
+    fleet.start(round, T0)
+    assert round.awaiting == 0b001
+    now, pauses = T0, []
+    for _ in range(4):
+        begin_dial(fleet, 0, now, spare=True)
+        lose(fleet, 0, "refused", "no", now, spare=True)
+        assert round.awaiting == (
+            0b001 if now < round.limit_ns else 0
+        )  # the first one may answer yet
+        retry_ns = fleet.masters[0].due_ns(True)
+        pauses.append((retry_ns - now) // MS)
+        now = retry_ns
+    assert pauses == [10, 20, 40, 80]
+    assert round.votes() == (0, 0, 0)
+    assert fleet.events == []
+
+
+def test_a_second_connection_is_dropped_when_the_first_answers() -> None:
+    fleet = ready_fleet(3)
+    silent(fleet)
+    begin_dial(fleet, 0, T0, spare=True)
+    second = connection_of(fleet, 0, spare=True)
+    receive(fleet, 0, OK, T0 + MS)
+    assert second.state == DOWN
+    assert connection_of(fleet, 0, spare=True) is None
+    assert due(fleet, T0 + MS, spare=True) == 0
+
+
+def test_there_is_one_second_connection() -> None:
+    fleet = ready_fleet(3)
+    silent(fleet)
+    begin_dial(fleet, 0, T0, spare=True)
+    fleet.tick(T0 + 100 * MS)
+    assert due(fleet, T0 + 100 * MS, spare=True) == 0
+
+
+def test_clean_ups_go_behind_their_set_on_the_first_connection() -> None:
+    fleet = ready_fleet(1)
+    round = set_round(1)
+    fleet.start(round, T0 - 50 * MS)
+    fleet.tick(T0)
+    fleet.clean_up(round)
+    assert due(fleet, T0, spare=True) == 0b1
+    assert [words[0][:4] for words in commands(take(fleet, 0))] == [b"SET", b"EVAL"]
+    receive(fleet, 0, OK + FOREIGN, T0)
+    assert fleet.masters[0].in_flight == 0

@@ -1,0 +1,375 @@
+"""Release: to every master, by compare-and-delete, and what is said about a lock that was lost."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.fakes import MakeProxy
+from support.helpers import (
+    HOUR,
+    NT,
+    SLACK_MS,
+    MakeClient,
+    Monitor,
+    Stopwatch,
+    all_have,
+    are_clean,
+    eventually,
+    in_time,
+    keys_of,
+    ms,
+    occupy,
+    pttls_of,
+    vacate,
+    values_of,
+)
+
+from redlock_fast import LockLost, Redlock
+from redlock_fast.testing import LocalMasters
+
+
+def test_a_released_lock_is_gone_everywhere(client: Redlock, masters: LocalMasters) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock is not None
+    all_have(masters, "res", lock.token)
+
+    assert client.release(lock) is True
+
+    assert not lock
+    assert not lock.held
+    assert lock.remaining() == 0.0
+    lock.raise_if_lost()  # released is not lost
+    eventually(lambda: are_clean(masters))
+    assert client.stats()["released"] == 1
+
+
+def test_a_second_release_is_false_without_io(client: Redlock, masters: LocalMasters) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock is not None
+    assert lock.release() is True
+    eventually(lambda: are_clean(masters))
+
+    with Monitor(masters[0]) as monitor:
+        assert lock.release() is False
+        assert client.release(lock) is False
+        assert monitor.commands("EVAL", "EVALSHA") == []
+
+
+@pytest.mark.case("C16")
+def test_c16_an_expired_holder_does_nothing_to_the_next_one(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    x, y = make_client(masters), make_client(masters)
+    old = x.acquire("res", ms(200), wait=5000)
+    assert old is not None
+    # On every master: else one of them may refuse `new` a moment before it forgets `old`.
+    eventually(lambda: are_clean(masters))
+    new = y.acquire("res", HOUR)
+    assert new is not None
+    assert not old.held
+    all_have(masters, "res", new.token)
+    before = pttls_of(masters, "res")
+
+    assert x.release(old) is False
+    assert x.extend(old, 5000) is False
+    # Behind whatever the two may have sent.
+    assert x.locked("res")
+
+    assert values_of(masters, "res") == [new.token.encode()] * 3
+    assert all(b - 60_000 < a <= b for a, b in zip(pttls_of(masters, "res"), before, strict=True))
+    assert y.owned(new)
+    assert y.release(new)
+
+
+@pytest.mark.case("C16")
+def test_c16_extend_before_release(masters: LocalMasters, make_client: MakeClient) -> None:
+    x, y = make_client(masters), make_client(masters)
+    old = x.acquire("res", ms(200), wait=5000)
+    assert old is not None
+    # On every master: else one of them may refuse `new` a moment before it forgets `old`.
+    eventually(lambda: are_clean(masters))
+    new = y.acquire("res", HOUR)
+    assert new is not None
+    all_have(masters, "res", new.token)
+
+    assert old.extend(5000) is False
+    assert old.release() is False
+    assert x.locked("res")
+
+    with pytest.raises(LockLost):
+        old.raise_if_lost()
+    assert values_of(masters, "res") == [new.token.encode()] * 3
+    assert min(pttls_of(masters, "res")) > 60_000
+
+
+@pytest.mark.case("C17")
+def test_c17_one_master_without_the_key_is_no_failure(
+    client: Redlock, masters: LocalMasters
+) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock is not None
+    all_have(masters, "res", lock.token)
+    vacate([masters[2]], "res")
+
+    assert client.release(lock) is True
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.case("C17")
+def test_c17_a_quorum_without_the_key_is_a_loss(client: Redlock, masters: LocalMasters) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock is not None
+    all_have(masters, "res", lock.token)
+    vacate([masters[1], masters[2]], "res")
+
+    assert client.release(lock) is False
+
+    with pytest.raises(LockLost) as caught:
+        lock.raise_if_lost()
+    assert caught.value.reason == "foreign"
+    eventually(lambda: are_clean(masters))
+    assert client.stats()["lost"] == 1
+
+
+def test_a_foreign_value_is_never_deleted(client: Redlock, masters: LocalMasters) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock is not None
+    all_have(masters, "res", lock.token)
+    vacate(masters, "res")
+    occupy([masters[0]], "res")
+    masters[1].command("LPUSH", "res", "x")
+    masters[2].command("SET", "res", lock.token + "0")
+
+    assert client.release(lock) is False
+    assert client.locked("res")  # behind it
+    assert values_of([masters[0]], "res") == [b"rival"]
+    assert masters[1].command("TYPE", "res") == b"list"
+    assert values_of([masters[2]], "res") == [lock.token.encode() + b"0"]
+
+
+@pytest.mark.case("C18")
+@pytest.mark.case("C179")
+def test_c18_what_is_not_confirmed_is_deleted_in_the_background(
+    masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    client = make_client(masters, master_timeout=NT)
+    lock = client.acquire("res", HOUR, wait=5000)
+    assert lock is not None
+    all_have(masters, "res", lock.token)
+    masters.pause(1)
+    masters.pause(2)
+
+    with Stopwatch() as watch:
+        assert client.release(lock) is True
+
+    assert watch.ms < 1000 * in_time(NT)
+    assert not lock.held
+    assert lock.release_pending
+    assert client.release(lock) is False  # released before
+    assert client.extend(lock) is False
+    lock.raise_if_lost()
+    (warning,) = [r.getMessage() for r in caplog.records if "not confirmed" in r.getMessage()]
+    assert all(f"127.0.0.1:{port} timeout" in warning for port in masters.ports[1:])
+    masters.resume(1)
+    masters.resume(2)
+    eventually(lambda: are_clean(masters))
+    eventually(lambda: not lock.release_pending)
+
+
+# -- without confirmation ----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("by", ["call", "client"])
+def test_without_confirmation_no_answer_is_waited_for(
+    masters: LocalMasters, make_client: MakeClient, make_proxy: MakeProxy, by: str
+) -> None:
+    proxies = [make_proxy(master) for master in masters]
+    client = make_client(proxies, master_timeout=60_000, confirm_release=by == "call")
+    keywords = {"confirm": False} if by == "call" else {}
+    one, *more = [lock for lock in client.acquire_many(["one", "two", "three"], HOUR) if lock]
+    eventually(lambda: keys_of(masters) == [[b"one", b"three", b"two"]] * 3)
+    for proxy in proxies:
+        proxy.down.holding = True
+
+    with Stopwatch() as watch:
+        assert one.release(**keywords) is True
+        assert client.release_many([*more, one], **keywords) == [True, True, False]
+
+    assert watch.ms < SLACK_MS
+    assert not one.held
+    eventually(lambda: are_clean(masters))
+    assert one.release_pending
+    assert client.stats()["released"] == 3
+    for proxy in proxies:
+        proxy.heal()
+    eventually(lambda: not any(lock.release_pending for lock in [one, *more]))
+
+
+def test_the_call_overrides_the_client(masters: LocalMasters, make_client: MakeClient) -> None:
+    client = make_client(masters, master_timeout=NT, confirm_release=False)
+    lock = client.acquire("res", HOUR, wait=5000)
+    assert lock
+    for i in range(3):
+        masters.pause(i)
+    with Stopwatch() as watch:
+        assert lock.release(confirm=True) is True
+    assert watch.ms >= NT
+    for i in range(3):
+        masters.resume(i)
+
+
+def test_without_confirmation_our_clock_decides(client: Redlock, masters: LocalMasters) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock
+    all_have(masters, "res", lock.token)
+    vacate(masters, "res")
+    assert lock.release(confirm=False) is True  # no master was asked
+    lock = client.acquire("res", ms(200), wait=5000)
+    assert lock
+    while lock.held:
+        time.sleep(0.001)
+    assert lock.release(confirm=False) is False
+    with pytest.raises(LockLost) as caught:
+        lock.raise_if_lost()
+    assert caught.value.reason == "expired"
+
+
+def test_a_block_without_confirmation(masters: LocalMasters, make_client: MakeClient) -> None:
+    """Its end raises nothing for masters that are down, and they delete the key when they can."""
+    client = make_client(masters, master_timeout=NT, confirm_release=False)
+    with client.lock("res", HOUR, wait=5000) as lock:
+        all_have(masters, "res", lock.token)
+        masters.pause(0)
+        masters.pause(1)
+    assert lock.release_pending
+    lock.raise_if_lost()
+    eventually(lambda: masters[2].keys() == [])
+    masters.resume(0)
+    masters.resume(1)
+    eventually(lambda: are_clean(masters))
+    eventually(lambda: not lock.release_pending)
+
+
+def test_an_unconfirmed_release_is_no_silence_of_a_master(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """Nothing was sent for longer than `master_timeout`: that is not held against the masters."""
+    client = make_client(masters, master_timeout=NT)
+    for _ in range(3):
+        lock = client.acquire("res", HOUR, wait=5000)
+        assert lock
+        time.sleep(2 * NT / 1000)
+        assert lock.release(confirm=False)
+        states = [row["state"] for row in client.stats()["masters"]]
+        assert states == ["ready"] * 3
+        again = client.acquire("other", HOUR, wait=0)
+        assert again
+        assert again.release()
+
+
+def test_closing_waits_for_unconfirmed_releases(
+    masters: LocalMasters, make_client: MakeClient, make_proxy: MakeProxy
+) -> None:
+    proxies = [make_proxy(master) for master in masters]
+    client = make_client(proxies)
+    lock = client.acquire("res", HOUR)
+    assert lock
+    all_have(masters, "res", lock.token)
+    for proxy in proxies:
+        proxy.up.delay_ms = 50
+    assert lock.release(confirm=False)
+    client.close()
+    assert are_clean(masters)
+
+
+# -- who was it --------------------------------------------------------------------------------
+
+
+@pytest.mark.case("C176")
+@pytest.mark.parametrize("key", ["gone", "taken", "there"])
+def test_c176_past_the_deadline_the_reason_is_expired(
+    masters: LocalMasters, make_client: MakeClient, key: str
+) -> None:
+    """Whatever the masters say of the key: a server's clock may be slow."""
+    client = make_client(masters, clock_drift_factor=0.999)  # a minute, held for 58 ms
+    for verb in (client.release, client.extend):
+        lock = client.acquire("res", 60_000, wait=5000)
+        assert lock
+        all_have(masters, "res", lock.token)
+        while lock.held:
+            time.sleep(0.001)
+        if key != "there":
+            vacate(masters, "res")
+        if key == "taken":
+            occupy(masters, "res")
+
+        assert verb(lock) is False
+
+        with pytest.raises(LockLost) as caught:
+            lock.raise_if_lost()
+        assert caught.value.reason == "expired"
+        assert client.release(lock) is False
+        if key == "taken":
+            assert values_of(masters, "res") == [b"rival"] * 3
+            vacate(masters, "res")
+        eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.case("C29")
+def test_c29_one_client_has_many_locks(client: Redlock, masters: LocalMasters) -> None:
+    one, two, three = (client.acquire(f"r{i}", HOUR) for i in range(3))
+    assert one
+    assert two
+    assert three
+    assert len({one.token, two.token, three.token}) == 3
+
+    assert client.release(two)
+    assert client.release(one)
+    assert client.release(three)
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.case("C29")
+def test_c29_a_hundred_locks_of_ten_threads(client: Redlock, masters: LocalMasters) -> None:
+    def life(thread: int) -> list[bool]:
+        locks = [client.acquire(f"r{thread}:{i}", HOUR) for i in range(10)]
+        assert all(locks)
+        order = [3, 1, 4, 0, 5, 9, 2, 6, 8, 7]
+        results = []
+        for i in order:
+            time.sleep(0.001)
+            results.append(client.release(locks[i]))  # type: ignore[arg-type]
+        return results
+
+    with ThreadPoolExecutor(10) as pool:
+        results = list(itertools.chain(*pool.map(life, range(10))))
+
+    assert results == [True] * 100
+    eventually(lambda: are_clean(masters))
+    assert client.stats()["released"] == 100
+
+
+def test_deletions_that_a_socket_took_late_leave_without_a_further_call(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """More than fits into the sockets' buffers, while one master stands still."""
+    client = make_client(masters)
+    names = [f"{i:03}".ljust(60_000, "x") for i in range(200)]
+    locks = [lock for lock in client.acquire_many(names, HOUR) if lock]
+    assert len(locks) == len(names)
+    masters.pause(0)
+    assert all(client.release_many(locks, confirm=False))
+    time.sleep(0.3)
+    masters.resume(0)
+    eventually(lambda: are_clean(masters))
+
+
+def test_a_lock_that_is_not_held_cannot_be_entered(client: Redlock) -> None:
+    lock = client.acquire("res", HOUR)
+    assert lock
+    assert lock.release()
+    with pytest.raises(ValueError, match="was released before"):
+        lock.__enter__()

@@ -1,0 +1,380 @@
+"""Callers that wait for a lock: how it goes from one to the next, within a client and between them.
+
+Retry delays are a minute here where nothing but a message, or the line, may be what helps.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from support.fakes import MakeProxy
+from support.helpers import (
+    HOUR,
+    PATIENT,
+    SLACK_MS,
+    MakeClient,
+    Stopwatch,
+    are_clean,
+    calls_of,
+    eventually,
+    occupy,
+    refresh_stats,
+    values_of,
+)
+
+from redlock_fast import Redlock
+from redlock_fast.testing import LocalMaster, LocalMasters
+
+MINUTE = 60_000
+
+
+class Caller(threading.Thread):
+    """A thread that acquires a lock; `lock` is what it got."""
+
+    def __init__(self, client: Redlock, ttl: Any = HOUR, name: str = "res", **how: Any) -> None:
+        super().__init__()
+        self.lock: Any = None
+        self.got_at = 0.0
+        self.ask: Callable[[], Any] = lambda: client.acquire(name, ttl, **{"wait": MINUTE, **how})
+        self.start()
+        eventually(lambda: not self.is_alive() or client.stats()["waiting"])
+
+    def run(self) -> None:
+        self.lock = self.ask()
+        self.got_at = time.monotonic()
+
+    def end(self) -> Any:
+        """Its lock."""
+        self.join(30)
+        assert not self.is_alive()
+        return self.lock
+
+
+def listeners(masters: Iterable[LocalMaster], name: str = "res") -> list[int]:
+    """How many clients each master tells of this lock's release."""
+    return [master.command("PUBSUB", "NUMSUB", f"{name}:released")[1] for master in masters]
+
+
+# -- between clients -------------------------------------------------------------------------------
+
+
+def test_another_client_hears_of_a_release(masters: LocalMasters, make_client: MakeClient) -> None:
+    holder, client = make_client(masters), make_client(masters, retry_delay=MINUTE)
+    held = holder.acquire("res", HOUR)
+    assert held
+    waiter = Caller(client)
+    eventually(lambda: listeners(masters) == [1, 1, 1])
+
+    with Stopwatch() as watch:
+        assert holder.release(held)
+        lock = waiter.end()
+
+    assert lock
+    assert watch.ms < SLACK_MS
+    assert client.stats()["told"] == 1
+    assert client.stats()["told_ms"] > 0
+    eventually(lambda: listeners(masters) == [0, 0, 0])
+
+
+@pytest.mark.case("C137")
+def test_c137_a_release_before_the_subscription_is_noticed(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """The lock is asked for again when masters begin to tell."""
+    holder, client = make_client(masters), make_client(masters, retry_delay=MINUTE)
+    for _ in range(20):
+        held = holder.acquire("res", HOUR)
+        assert held
+        waiter = Caller(client)  # which is refused, and then subscribes
+        assert holder.release(held)
+        lock = waiter.end()
+        assert lock
+        assert client.release(lock)
+
+
+@pytest.mark.case("C137")
+def test_c137_connections_that_are_cut_while_a_caller_waits(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """They are made anew. The lock may have been released meanwhile, so it is asked for again."""
+    holder, client = make_client(masters), make_client(masters, retry_delay=MINUTE)
+    held = holder.acquire("res", HOUR)
+    assert held
+    waiter = Caller(client)
+    eventually(lambda: listeners(masters) == [1, 1, 1])
+    for master in masters:
+        master.command("CLIENT", "KILL", "TYPE", "pubsub")
+    assert holder.release(held)
+    assert waiter.end()
+
+
+@pytest.mark.case("C137")
+def test_c137_a_client_that_may_not_subscribe_asks_now_and_then(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    rules = ["on", ">secret", "~*", "resetchannels", "+@all"]
+    for master in masters:
+        master.command("ACL", "SETUSER", "mute", *rules)
+    places = [master.url.replace("redis://", "redis://mute:secret@") for master in masters]
+    holder, client = make_client(places), make_client(places, retry_delay=50)
+    held = holder.acquire("res", HOUR)
+    assert held
+    waiter = Caller(client)
+    time.sleep(0.3)
+    with Stopwatch() as watch:
+        assert holder.release(held)
+        lock = waiter.end()
+    assert lock
+    assert watch.ms < 50 + SLACK_MS
+    assert client.stats()["told"] == 0
+    assert client.release(lock)
+    eventually(lambda: are_clean(masters))
+
+
+def test_a_minority_that_is_away_changes_nothing(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    holder, client = make_client(masters), make_client(masters, retry_delay=MINUTE)
+    masters.kill(0)
+    held = holder.acquire("res", HOUR)
+    assert held
+    waiter = Caller(client)
+    eventually(lambda: listeners(list(masters)[1:]) == [1, 1])
+    assert holder.release(held)
+    assert waiter.end()
+
+
+def test_locks_that_others_release_are_asked_for(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """Other libraries tell nobody, and so do keys that expire."""
+    client = make_client(masters, retry_delay=50)
+    occupy(masters, "res", 300)
+    with Stopwatch() as watch:
+        assert client.acquire("res", HOUR, wait=MINUTE)
+    assert 250 < watch.ms < 300 + 50 + SLACK_MS
+
+
+def test_a_client_stays_away_from_a_lock_that_others_wait_for(
+    masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
+) -> None:
+    """For two of its round trips, so that one which is farther away gets the lock, too."""
+    near, far = ([make_proxy(master) for master in masters] for _ in range(2))
+    holder = make_client(near, master_timeout=PATIENT)
+    client = make_client(far, master_timeout=PATIENT, retry_delay=MINUTE)  # so it asks when told
+    held = holder.acquire("res", HOUR)
+    assert held
+    waiter = Caller(client)
+    eventually(lambda: listeners(masters) == [1, 1, 1])
+    for way, delay_ms in ((near, 40), (far, 80)):
+        for proxy in way:
+            proxy.down.delay_ms = delay_ms
+
+    assert holder.release(held)
+    again = Caller(holder)
+    lock = waiter.end()
+    assert lock
+    assert again.is_alive()
+    assert client.release(lock)
+    assert again.end()
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("confirm", [True, False])
+def test_a_client_that_holds_a_lock_again_and_again_lets_others_have_it(
+    masters: LocalMasters, make_client: MakeClient, confirm: bool
+) -> None:
+    clients = [make_client(masters, confirm_release=confirm) for _ in range(2)]
+    counts = [0, 0]
+    until = time.monotonic() + 2
+
+    def want(i: int) -> None:
+        while time.monotonic() < until:
+            lock = clients[i].acquire("res", HOUR, wait=MINUTE)
+            assert lock
+            counts[i] += 1
+            time.sleep(0.002)
+            clients[i].release(lock)
+
+    threads = [threading.Thread(target=want, args=[i]) for i in range(2)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(30)
+    assert min(counts) > 0.2 * sum(counts) > 10
+
+
+@pytest.mark.extra
+def test_connections_to_hear_by_are_closed_when_idle(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    holder, client = make_client(masters), make_client(masters)
+    held = holder.acquire("res", HOUR)
+    assert held
+
+    def connected() -> int:
+        return int(masters[0].command("CLIENT", "LIST").count(b"\n"))
+
+    before = connected()
+    waiter = Caller(client)
+    eventually(lambda: connected() == before + 1)
+    holder.release(held)
+    lock = waiter.end()
+    assert lock
+    client.release(lock)
+    eventually(lambda: connected() == before, 10)
+
+
+# -- within a client -------------------------------------------------------------------------------
+
+
+def test_a_lock_is_handed_on_without_a_word_to_the_masters(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    client = make_client(masters, retry_delay=MINUTE)
+    for _ in range(50):  # as it is handed on only while it is fresh, and this machine may be busy
+        held = client.acquire("res", HOUR)
+        assert held
+        waiter = Caller(client)
+        refresh_stats(masters)
+        assert client.release(held)
+        lock = waiter.end()
+        if client.stats()["handed_on"]:
+            break
+        assert client.release(lock)
+
+    assert held is not None
+    assert [calls_of(master).get("set", 0) for master in masters] == [0, 0, 0]
+    stats = client.stats()
+    assert stats["handed_on"] == 1
+    assert stats["released"] == stats["acquired"] - 1
+    assert lock is not held
+    assert lock.held
+    assert lock.remaining() > 0.9 * HOUR
+    assert not held.held
+    assert not held.lost
+    assert client.release(held) is False
+    assert client.extend(held) is False
+    assert client.owned(lock)
+    assert client.release(lock)
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.parametrize("why", ["its token is known", "another ttl", "extended", "old"])
+def test_a_lock_that_is_not_handed_on(
+    masters: LocalMasters, make_client: MakeClient, why: str
+) -> None:
+    """It is released on the masters, and the next caller gets one of its own."""
+    client = make_client(masters, retry_delay=MINUTE)
+    held = client.acquire("res", HOUR)
+    assert held
+    waiter = Caller(client, HOUR // 2 if why == "another ttl" else HOUR)
+    token = held.token if why == "its token is known" else ""
+    if why == "extended":
+        assert client.extend(held)
+    if why == "old":
+        time.sleep(0.06)
+    assert client.release(held)
+    lock = waiter.end()
+    assert lock
+    assert client.stats()["handed_on"] == 0
+    assert lock.token != token
+    assert client.release(lock)
+
+
+def test_first_come_first_served(masters: LocalMasters, make_client: MakeClient) -> None:
+    client = make_client(masters, retry_delay=MINUTE)
+    held = client.acquire("res", HOUR)
+    assert held
+    waiters = []
+    for i in range(5):
+        waiters.append(Caller(client))
+        eventually(lambda i=i: client.stats()["waiting"] == i + 1)  # type: ignore[misc]
+    for waiter in waiters:
+        assert client.release(held)
+        held = waiter.end()
+        assert held
+    assert client.release(held)
+    assert client.stats()["waiting"] == 0
+
+
+def test_callers_that_give_up_leave_the_line(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    client = make_client(masters, retry_delay=MINUTE)
+    held = client.acquire("res", HOUR)
+    assert held
+    hasty = [Caller(client, wait=200) for _ in range(3)]
+    patient = Caller(client)
+    assert [waiter.end() for waiter in hasty] == [None] * 3
+    assert client.stats()["waiting"] == 1
+    assert values_of(masters, "res") == [held.token.encode()] * 3
+    assert client.release(held)
+    assert patient.end()
+
+
+def test_a_dropped_lock_holds_a_line_up_until_its_ttl(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    client = make_client(masters, retry_delay=50)
+    assert client.acquire("res", timedelta(milliseconds=500))
+    waiters = [Caller(client) for _ in range(3)]
+    for _ in waiters:
+        eventually(lambda: any(waiter.lock for waiter in waiters))
+        (first,) = [waiter for waiter in waiters if waiter.lock]
+        client.release(first.end())
+        first.lock = None
+
+
+def test_a_lock_of_ones_own_client_is_hardly_asked_for(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """The line hears of its release in any case."""
+    client = make_client(masters, retry_delay=10)
+    held = client.acquire("res", HOUR)
+    assert held
+    waiters = [Caller(client) for _ in range(5)]
+    refresh_stats(masters)
+    time.sleep(1)
+    assert calls_of(masters[0]).get("set", 0) < 80  # twice as many would fit in
+    for _ in waiters:
+        client.release(held)
+        eventually(lambda: any(waiter.lock for waiter in waiters))
+        (first,) = [waiter for waiter in waiters if waiter.lock]
+        held, first.lock = first.end(), None
+    client.release(held)
+
+
+def test_locks_that_are_never_released_are_forgotten(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
+    """Or a program that takes one for each user and day would need ever more memory."""
+    client = make_client(masters, retry_delay=MINUTE)
+    held = client.acquire("res", HOUR)
+    assert held
+    waiter = Caller(client)
+    origin: Any = held.origin
+    known = 0
+    for i in range(25_000):
+        client._lines.names[b"%d" % i] = origin
+        if len(client._lines.names) >= client._lines.most:
+            client._lines.sift()
+        known = max(known, len(client._lines.names))
+    assert known < 21_000
+    assert client.release(held)
+    assert waiter.end()
+
+
+def test_no_wait_is_no_place_in_the_line(client: Redlock, masters: LocalMasters) -> None:
+    held = client.acquire("res", HOUR)
+    assert held
+    refresh_stats(masters)
+    assert client.acquire("res", HOUR, wait=0) is None
+    assert client.acquire_many(["res", "other"], HOUR)[0] is None
+    eventually(lambda: [calls_of(master)["set"] for master in masters] == [3, 3, 3])
+    assert client.stats()["waiting"] == 0

@@ -1,0 +1,44 @@
+"""Programs frozen by PyInstaller, which looks for imports in sources, not in compiled modules."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support.helpers import are_clean, eventually
+
+from redlock_fast.testing import LocalMasters
+
+pytestmark = [pytest.mark.case("C175"), pytest.mark.slow]
+
+_PROGRAM = """
+import asyncio, sys
+import redlock_fast
+import redlock_fast.asyncio
+
+async def main():
+    async with redlock_fast.asyncio.Redlock(sys.argv[1:]) as client, client.lock("res") as lock:
+        print(await client.owned(lock))
+
+with redlock_fast.Redlock(sys.argv[1:]) as client, client.lock("res") as lock:
+    print(client.owned(lock))
+asyncio.run(main())
+"""
+
+
+def test_c175_a_frozen_program_runs(masters: LocalMasters, tmp_path: Path) -> None:
+    """Frozen without any option that concerns this library."""
+    (tmp_path / "program.py").write_text(_PROGRAM)
+    freeze = [sys.executable, "-m", "PyInstaller", "--log-level=WARN", "program.py"]
+    made = subprocess.run(
+        freeze, cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False
+    )
+    assert made.returncode == 0, made.stderr
+    program = tmp_path / "dist" / "program" / "program"
+    done = subprocess.run(
+        [program, *masters.urls], capture_output=True, text=True, timeout=60, check=False
+    )
+    assert (done.stdout, done.stderr) == ("True\nTrue\n", "")
+    eventually(lambda: are_clean(masters))

@@ -1,0 +1,76 @@
+"""The layers of docs/design.md: each has a row, and imports only from the rows below."""
+
+import re
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCES = ROOT / "src" / "redlock_fast"
+IMPORT = re.compile(
+    r"^\s*(?:from (redlock_fast[\w.]*) c?import (\([^)]*\)|[^\n#]*)|c?import (redlock_fast[\w.]*))",
+    re.MULTILINE,
+)
+FILES = [path for path in SOURCES.rglob("*.p*") if path.suffix in {".py", ".pyx", ".pxd"}]
+
+
+def module(path):
+    return ".".join(path.relative_to(SOURCES).with_suffix("").parts)
+
+
+def layer(name):
+    return name.partition(".")[0]
+
+
+def rows():
+    """The number of each layer's row in the page's table, from the top."""
+    page = (ROOT / "docs" / "design.md").read_text()
+    table = page.partition("| layer | |\n")[2].partition("\n\n")[0]
+    return {
+        name: number
+        for number, row in enumerate(table.splitlines())
+        for name in re.findall(r"`(\w+)`", row.split("|")[1])
+    }
+
+
+def imports():
+    """For each module, the modules of this package that it imports or cimports."""
+    graph = {module(path): set() for path in FILES}
+    for path in FILES:
+        code = re.sub(r'""".*?"""', "", path.read_text(), flags=re.DOTALL)
+        for source, names, whole in IMPORT.findall(code):
+            base = (source or whole).removeprefix("redlock_fast").lstrip(".")
+            inside = {f"{base}.{name}".lstrip(".") for name in re.findall(r"\w+", names)}
+            graph[module(path)] |= (inside & graph.keys()) or {base or "__init__"}
+    return graph
+
+
+def test_every_layer_has_a_row():
+    assert set(rows()) == {layer(module(path)) for path in FILES}
+
+
+def test_imports_point_down():
+    row = rows()
+    wrong = [
+        (name, other)
+        for name, others in imports().items()
+        for other in others
+        if (layer(name) != layer(other) and row[layer(other)] <= row[layer(name)])
+        or (layer(name), layer(other)) == ("_locking", "_io")
+    ]
+    assert wrong == []
+
+
+def test_there_is_no_cycle():
+    graph = imports()
+    assert set(TopologicalSorter(graph).static_order()) >= graph.keys()
+
+
+def test_imports_and_cimports_are_seen():
+    graph = imports()
+    assert graph["_io.reactor"] >= {"_protocol.fleet", "_protocol.wire"}
+    assert graph["client"] >= {"_api.client", "errors"}
+
+
+def test_the_top_folder_is_small():
+    files = [path for path in SOURCES.glob("*.*") if path.suffix not in {".so", ".pyd", ".c"}]
+    assert len(files) <= 12

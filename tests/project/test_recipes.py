@@ -1,0 +1,321 @@
+"""What docs/recipes.md shows runs as it stands there, with the packages that it is about.
+
+Files and commands are those of the page, but for the server's URL and the reader's work, the lines
+that start with `...`. Most work here tells a second server, the desk, that it has begun, and ends
+when the test says so there. So tests wait for what happens, never for a time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from support.helpers import are_clean, eventually
+
+from redlock_fast.testing import LocalMaster, MakeLocalMasters
+
+pytestmark = pytest.mark.slow
+
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "recipes.md").read_text()
+FILES = dict(
+    re.findall(r"^<!-- file: (\S+) -->\n```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
+)
+COMMANDS = re.findall(r"^```sh\n(.*)\n```$", PAGE, re.MULTILINE)
+PATIENCE_S = 60  # for what takes a second or two on an idle machine
+
+DESK = """
+import asyncio, os, redis
+
+desk = redis.Redis.from_url(os.environ["DESK"])
+
+def work():
+    desk.rpush("began", os.getpid())
+    _, how = desk.blpop("end", 60)
+    assert how == b"well"
+
+async def work_async():
+    await asyncio.to_thread(work)
+
+async def count(customer):
+    before = int(desk.get(customer) or 0)
+    await asyncio.sleep(0.001)
+    desk.set(customer, before + 1)
+
+def convert(target):
+    desk.rpush("converted", target.name)
+    target.touch()
+"""
+
+
+class Program:
+    """A program in a process group of its own; what it says goes to a file."""
+
+    def __init__(
+        self, command: list[str], folder: Path, env: dict[str, str], fds: Iterable[int]
+    ) -> None:
+        self._log = folder / f"{os.urandom(4).hex()}.log"
+        with self._log.open("wb") as log:
+            self._process = subprocess.Popen(
+                command,
+                cwd=folder,
+                env=env,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                pass_fds=tuple(fds),
+                start_new_session=True,
+            )
+
+    def said(self) -> str:
+        return self._log.read_text()
+
+    def wait(self) -> int:
+        """Its exit status."""
+        return self._process.wait(PATIENCE_S)
+
+    def end(self) -> None:
+        self._process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._process.wait(10)
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+        sys.stdout.write(self.said())  # pytest shows it if the test fails
+
+
+class Recipe:
+    """Files and commands of the page, with two servers: one has the locks, one is the desk."""
+
+    def __init__(self, folder: Path, locks: LocalMaster, desk: LocalMaster) -> None:
+        self.folder = folder
+        self.locks = locks
+        self.desk = desk
+        self.programs: list[Program] = []
+        self.env = {
+            **os.environ,
+            "DESK": desk.url,
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(folder),
+        }
+        (folder / "desk.py").write_text(DESK)
+
+    def write(self, name: str, work: str) -> None:
+        """Write this file of the page, with this work in it."""
+        code, count = re.subn(r"\.\.\.  # .*", f"import desk; {work}", FILES[name])
+        assert count
+        path = self.folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(code.replace("redis://127.0.0.1:6379", self.locks.url))
+
+    def start(
+        self,
+        beginning: str,
+        *args: str,
+        fds: Iterable[int] = (),
+        places: Mapping[str, str] | None = None,
+    ) -> Program:
+        """Start the command of the page that begins like this, with more arguments.
+
+        Args:
+            places: some of its arguments, and what is in place of each.
+        """
+        command = next(line for line in COMMANDS if line.startswith(beginning))
+        words = [(places or {}).get(word, word) for word in shlex.split(command)]
+        program = Program([*words, *args], self.folder, self.env, fds)
+        self.programs.append(program)
+        return program
+
+    def wait_until_work_begins(self) -> int:
+        """The id of the process that works."""
+        return int(eventually(lambda: self.desk.command("LPOP", "began"), PATIENCE_S))
+
+    def let_work_end(self, how: str = "well") -> None:
+        """Unless it ends well, the work raises."""
+        self.desk.command("RPUSH", "end", how)
+
+
+@pytest.fixture
+def recipe(make_local_masters: MakeLocalMasters, tmp_path: Path) -> Iterator[Recipe]:
+    recipe = Recipe(tmp_path, *make_local_masters(2))
+    yield recipe
+    for program in recipe.programs:
+        program.end()
+
+
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    """A web server gets it ready, so requests wait until the server accepts them."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener
+
+
+def _post(listener: socket.socket, path: str) -> int:
+    """The status of the answer."""
+    url = f"http://127.0.0.1:{listener.getsockname()[1]}{path}"
+    try:
+        with urllib.request.urlopen(url, b"", timeout=PATIENCE_S) as answer:
+            return int(answer.status)
+    except urllib.error.HTTPError as error:
+        error.close()
+        return error.code
+
+
+def test_fastapi(recipe: Recipe, listener: socket.socket) -> None:
+    recipe.write("main.py", "await desk.work_async()")
+    fd = listener.fileno()
+    recipe.start("uvicorn", "--fd", str(fd), fds=[fd])
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(_post, listener, "/reports/2026")
+        recipe.wait_until_work_begins()
+        assert _post(listener, "/reports/2026") == 409
+        recipe.let_work_end()
+        assert first.result() == 200
+
+        lost = pool.submit(_post, listener, "/reports/2026")
+        recipe.wait_until_work_begins()
+        recipe.locks.flush()
+        assert lost.result() == 500
+        recipe.let_work_end()
+
+
+@pytest.mark.parametrize("server", ["gunicorn", "uwsgi"])
+def test_flask(recipe: Recipe, listener: socket.socket, server: str) -> None:
+    recipe.write("reports.py", "desk.work()")
+    fd = listener.fileno()
+    how = {"gunicorn": ["--bind", f"fd://{fd}"], "uwsgi": ["--virtualenv", sys.prefix]}
+    recipe.start(server, *how[server], fds=[fd], places={"127.0.0.1:8000": f"fd://{fd}"})
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(_post, listener, "/reports/2026")
+        one = recipe.wait_until_work_begins()
+        # That worker is busy, so the other one answers.
+        assert _post(listener, "/reports/2026") == 409
+        second = pool.submit(_post, listener, "/reports/2027")
+        assert recipe.wait_until_work_begins() != one
+        recipe.let_work_end()
+        recipe.let_work_end()
+        assert [first.result(), second.result()] == [200, 200]
+
+        lost = pool.submit(_post, listener, "/reports/2026")
+        recipe.wait_until_work_begins()
+        recipe.locks.flush()
+        recipe.let_work_end()
+        assert lost.result() == 500
+
+
+@pytest.mark.case("C183")
+def test_c183_celery(recipe: Recipe) -> None:
+    recipe.write("tasks.py", "desk.work()")
+    worker = recipe.start("celery", "--concurrency=2", "--without-mingle")
+
+    def send(calls: str) -> None:
+        code = f"from tasks import *; {calls}"
+        subprocess.run([sys.executable, "-c", code], env=recipe.env, check=True)
+
+    def results() -> list[str]:
+        return re.findall(r"succeeded in .*'(\w+)'", worker.said())
+
+    send("import_orders.delay('north'); import_orders.delay('north')")
+    recipe.wait_until_work_begins()
+    eventually(lambda: results() == ["skipped"], PATIENCE_S)
+    recipe.let_work_end()
+    eventually(lambda: results() == ["skipped", "done"], PATIENCE_S)
+
+    send("send_newsletter.delay()")
+    recipe.wait_until_work_begins()
+    recipe.let_work_end("badly")
+    eventually(lambda: "AssertionError" in worker.said(), PATIENCE_S)
+
+    # Three machines schedule it, and one clock is slow by more than the work takes.
+    send("send_newsletter.delay(); send_newsletter.delay()")
+    recipe.wait_until_work_begins()
+    eventually(lambda: results()[2:] == ["skipped"], PATIENCE_S)
+    recipe.let_work_end()
+    eventually(lambda: results()[2:] == ["skipped", "done"], PATIENCE_S)
+    send("send_newsletter.delay()")
+    eventually(lambda: results()[2:] == ["skipped", "done", "skipped"], PATIENCE_S)
+    assert recipe.locks.command("PTTL", "newsletter") <= 12 * 3600 * 1000  # so it runs tomorrow
+
+
+def test_django(recipe: Recipe) -> None:
+    recipe.write("shop/management/commands/rebuild_index.py", "desk.work()")
+    (recipe.folder / "manage.py").write_text(
+        "from django.conf import settings\n"
+        "from django.core.management import execute_from_command_line\n"
+        "settings.configure(INSTALLED_APPS=['shop'])\n"
+        "execute_from_command_line()\n"
+    )
+    first = recipe.start("python manage.py")
+    recipe.wait_until_work_begins()
+    second = recipe.start("python manage.py")
+    assert second.wait() == 0
+    assert second.said() == "skipped: it runs on another machine\n"
+    recipe.let_work_end()
+    recipe.wait_until_work_begins()  # the second part
+    recipe.let_work_end()
+    assert first.wait() == 0
+    assert first.said() == ""
+
+    lost = recipe.start("python manage.py")
+    recipe.wait_until_work_begins()
+    recipe.let_work_end()
+    recipe.wait_until_work_begins()
+    recipe.locks.flush()
+    recipe.let_work_end()
+    assert lost.wait() == 1
+    assert "LockLost" in lost.said()
+
+
+def test_apscheduler(recipe: Recipe) -> None:
+    recipe.write("schedule.py", "desk.work()")
+    path = recipe.folder / "schedule.py"
+    path.write_text(path.read_text().replace("minutes=10", "seconds=0.5"))
+    programs = [recipe.start("python schedule.py") for _ in range(2)]
+    for _ in range(3):
+        recipe.wait_until_work_begins()
+        assert recipe.desk.command("BLPOP", "began", 1.2) is None  # the other one does not run it
+        recipe.let_work_end()
+    recipe.wait_until_work_begins()
+    recipe.let_work_end()
+    assert "Traceback" not in "".join(program.said() for program in programs)
+
+
+def test_asyncio(recipe: Recipe) -> None:
+    recipe.write("events.py", "await desk.count(customer)")
+    programs = [recipe.start("python events.py") for _ in range(3)]
+    assert [program.wait() for program in programs] == [0, 0, 0]
+    counts = [recipe.desk.command("GET", name) for name in ("ada", "ben", "cleo")]
+    assert counts == [b"120", b"120", b"60"]
+    assert are_clean([recipe.locks])
+
+
+def test_threads(recipe: Recipe) -> None:
+    recipe.write("convert.py", "desk.convert(target)")
+    pictures = recipe.folder / "pictures"
+    pictures.mkdir()
+    for i in range(100):
+        (pictures / f"{i}.png").touch()
+    programs = [recipe.start("python convert.py") for _ in range(3)]
+    assert [program.wait() for program in programs] == [0, 0, 0]
+    converted = recipe.desk.command("LRANGE", "converted", 0, -1)
+    assert sorted(converted) == sorted(f"{i}.webp".encode() for i in range(100))
+
+
+def test_pytest(recipe: Recipe) -> None:
+    recipe.write("reports.py", "")
+    for name in "conftest.py", "test_reports.py":
+        (recipe.folder / name).write_text(FILES[name])
+    tests = recipe.start("python -m pytest")
+    assert tests.wait() == 0, tests.said()
+    assert "2 passed" in tests.said()

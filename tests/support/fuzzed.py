@@ -1,0 +1,299 @@
+"""What any bytes lead to: as the answers of servers, and as the settings of masters.
+
+`replies` and `masters` are given bytes, and raise if anything is wrong. Hypothesis draws the bytes
+in `test_fuzzed`, and a fuzzer, guided by the code that they reach, in `tests/tools/fuzz/run.py`.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from support.world import (
+    ACQUIRE,
+    BY_SHA,
+    BY_TEXT,
+    DOWN,
+    EXTEND,
+    FOREIGN,
+    LOCKED,
+    MISSING,
+    MS,
+    NIL,
+    OK,
+    OURS,
+    OWNED,
+    READY,
+    RELEASE,
+    commands,
+    connection_of,
+)
+
+from redlock_fast._config.masters import parse_masters
+from redlock_fast._io.native_renewer import NativeRenewer
+from redlock_fast._io.reactor import Reactor
+from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._protocol.round import Round
+from redlock_fast.errors import ConfigurationError
+
+SECRET = "S3cr3t!"  # in passwords and tokens; no text may show it
+MASTERS = parse_masters(
+    [
+        {"host": "127.0.0.1", "port": 7001, "password": SECRET, "db": 1, "client_name": "w1"},
+        "redis://127.0.0.1:7002",
+        "redis://127.0.0.1:7003",
+    ]
+)
+SAY_OK = {b"SET", b"AUTH", b"SELECT", b"SETNAME"}  # the answer to other commands is :1
+
+# By kind of round: its command, and the lines that vote yes and no.
+VOTES = {
+    ACQUIRE: ("SET", {OK}, {NIL}),
+    EXTEND: ("extend", {OURS}, {FOREIGN, MISSING}),
+    RELEASE: ("release", {OURS}, {FOREIGN, MISSING}),
+    OWNED: ("look", {OURS}, {FOREIGN, MISSING}),
+    LOCKED: ("look", {OURS, FOREIGN}, {MISSING}),
+}
+
+
+class Talk:
+    """One connection: the commands that were sent on it, and the bytes that came."""
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self.in_flight: list[tuple[list[bytes], int]] = []  # ... and what had come before, in bytes
+        self.answers: list[tuple[list[bytes], bytes]] = []  # each command with its own answer
+        self.came = bytearray()
+        self.at = 0  # where the next answer begins
+        self.next = bytearray()  # what comes in the next turn
+        self.correct = True  # the server has only answered as it should
+
+    def look(self) -> None:
+        """Take what was sent, and find the answers in what came."""
+        if data := self.connection.take():
+            self.in_flight += [(words, len(self.came)) for words in commands(data)]
+        while self.in_flight:
+            words, before = self.in_flight[0]
+            end = self.came.find(b"\n", self.at) + 1
+            if words[0] == b"INFO" and (bulk := re.match(rb"\$([0-9]+)\r\n", self.came[self.at :])):
+                end = self.at + bulk.end() + int(bulk[1]) + 2
+            if not before <= self.at < end <= len(self.came):
+                break
+            self.answers.append((words, bytes(self.came[self.at : end])))
+            self.in_flight.pop(0)
+            self.at = end
+
+
+class Play:
+    """Three masters, whose bytes are written by whoever plays; each method of `MOVES` is a move."""
+
+    def __init__(self) -> None:
+        self.fleet = Fleet(MASTERS, 50 * MS, 1000 * MS, lambda: 0.0)
+        self.now = time.clock_gettime_ns(time.CLOCK_BOOTTIME)  # the standby's clock
+        self.talks: list[Talk] = []
+        self.rounds: list[Round] = []
+        self.waited: list[Round] = []  # those of them that somebody waits for
+        self.covers: list[tuple[bytes, Any]] = []
+        self.native_renewer: NativeRenewer | None = None
+        self.master = 0
+        self.spare = False
+        self.turn()
+
+    @property
+    def talk(self) -> Talk | None:
+        """The connection that bytes come on."""
+        connection = connection_of(self.fleet, self.master, self.spare)
+        return next((talk for talk in self.talks if talk.connection is connection), None)
+
+    def write(self, data: bytes) -> None:
+        """The server sends these bytes in the next turn."""
+        if self.talk:
+            self.talk.next += data
+            self.talk.correct = False
+
+    def new_token(self) -> bytes:
+        return b"%s%d" % (SECRET.encode(), len(self.rounds) + len(self.covers))
+
+    # -- moves
+
+    def turn(self) -> None:
+        """What was sent arrives, then what servers have sent, in one piece for each."""
+        live = [talk for talk in self.talks if talk.connection.state != DOWN]
+        for talk in live:
+            talk.look()
+            if talk.next:
+                talk.came += talk.next
+                self.fleet.feed(talk.connection, bytes(talk.next), len(talk.next), self.now)
+            talk.next.clear()
+        self.fleet.book()
+        self.fleet.tick(self.now)
+        for master in self.fleet.masters:
+            for spare in (False, True):
+                if master.due_ns(spare) <= self.now:
+                    connection = master.connect(spare, self.now)
+                    connection.connected(self.now)
+                    connection.local = "10.0.0.1:5000"
+                    live.append(Talk(connection))
+                    self.talks.append(live[-1])
+        for talk in live:
+            talk.look()
+
+    def start(self, kind: int, items: int = 1) -> None:
+        """A round begins."""
+        tokens = [self.new_token() + b":%d" % j for j in range(items)]
+        ttl_ms = 1000 if kind in (ACQUIRE, EXTEND) else -1
+        self.rounds.append(Round(kind, 3, [b"k%d" % j for j in range(items)], tokens, ttl_ms))
+        self.waited.append(self.rounds[-1])
+        self.fleet.start(self.rounds[-1], self.now)
+
+    def renew(self) -> None:
+        """The standby renews a lock: seldom, as a thread starts for it, which may take its time."""
+        ready = any(master.state == READY for master in self.fleet.masters)
+        if ready and len(self.covers) < 3:
+            self.native_renewer = self.native_renewer or NativeRenewer(Reactor(self.fleet))
+            token = self.new_token()
+            cover = self.native_renewer.cover(b"k", token, 1000, 0, 1 << 62)
+            assert cover
+            self.covers.append((token, cover))
+            cover.put_off(0, 7, 7)
+            while not cover.in_flight:
+                time.sleep(0)
+            self.native_renewer.end()
+
+    def leave(self) -> None:
+        """Whoever waits for the last round does not any more, and what it has set is deleted."""
+        if self.waited:
+            round = self.waited.pop()
+            self.fleet.finish(round)
+            if round.kind == ACQUIRE:
+                self.fleet.clean_up(round)
+
+    def wait(self) -> None:
+        """So long that masters are silent."""
+        self.turn()
+        self.now += 60 * MS
+        self.turn()
+
+    def other_master(self) -> None:
+        self.master = (self.master + 1) % 3
+
+    def other_connection(self) -> None:
+        self.spare = not self.spare
+
+    def repeat(self) -> None:
+        """What was written comes so often that no line may be as long."""
+        if self.talk:
+            self.talk.next *= 70_000 // max(len(self.talk.next), 1)
+
+    def echo(self) -> None:
+        """The server refuses the first command in flight, and repeats it."""
+        if self.talk and self.talk.in_flight:
+            words = b" ".join(self.talk.in_flight[0][0]).replace(b"\n", b" ")
+            self.write(b"-ERR unknown command '%s'\r\n" % words)
+
+    def answer(self) -> None:
+        """All servers answer all that they were sent, and the greeting, as they should."""
+        for _ in range(4):
+            for talk in self.talks:
+                talk.look()
+                for words, _ in talk.in_flight:
+                    run_id = b"run_id:%d" % talk.connection.index
+                    info = b"$%d\r\n%s\r\n" % (len(run_id), run_id)
+                    good = OK if SAY_OK.intersection(words[:2]) else OURS
+                    talk.next += info if words[0] == b"INFO" else good
+            self.turn()
+
+    def close(self) -> None:
+        """The server closes the connection."""
+        if self.talk:
+            self.fleet.broke(self.talk.connection, "closed", "by the server", self.now)
+
+    # -- what must hold
+
+    def check(self) -> None:
+        """Only a command's own answer counted, no secret is told, and every round ends."""
+        self.turn()
+        heard: dict[tuple[str, bytes, bytes], set[int]] = defaultdict(set)
+        for talk in self.talks:
+            for words, line in talk.answers:
+                if words[0] == b"SET":
+                    heard["SET", words[2], line].add(talk.connection.index)
+                elif words[0].startswith(b"EVAL"):
+                    script = BY_SHA.get(words[1]) or BY_TEXT[words[1]]
+                    heard[script, words[4], line].add(talk.connection.index)
+            if talk.connection.state != DOWN:
+                assert talk.connection.in_flight == len(talk.in_flight)
+            assert talk.connection.outcome != "PROTO" or not talk.correct
+        for round in self.rounds:
+            command, yes, no = VOTES[round.kind]
+            for item, token in enumerate(round.tokens):
+                for votes, lines in zip(round.votes(item), (yes, no), strict=False):
+                    said = [heard[command, token, line] for line in lines]
+                    assert votes <= len(set().union(*said))
+        for token, cover in self.covers:
+            assert cover.until_ns() == 0 or len(heard["extend", token, OURS]) >= 2
+        for _ in range(3):  # to connect, to begin, to end
+            self.now += 60_000 * MS
+            self.turn()
+        assert all(round.ended for round in self.waited)
+        told = [self.fleet.events, self.fleet.stats(), *[each.outcomes() for each in self.rounds]]
+        assert SECRET not in repr(told)
+
+
+# What servers may well send, and pieces of it.
+LINES = [OK, NIL, OURS, FOREIGN, MISSING, b"$8\r\nrun_id:7\r\n", b"-OOM x\r\n"]
+LINES += [b"-NOSCRIPT x\r\n", b"-LOADING x\r\n", b"-READONLY x\r\n", b"+O", b"K\r\n"]
+
+# What the bytes from 0x81 on stand for. All others are sent as they are, and so is one behind 0x80.
+MOVES: list[Callable[[Play], None]] = [
+    lambda play: play.start(ACQUIRE),
+    lambda play: play.start(EXTEND),
+    lambda play: play.start(RELEASE),
+    lambda play: play.start(OWNED),
+    lambda play: play.start(LOCKED),
+    lambda play: play.start(ACQUIRE, 3),
+    Play.renew,
+    Play.leave,
+    Play.turn,
+    Play.wait,
+    Play.other_master,
+    Play.other_connection,
+    Play.repeat,
+    Play.echo,
+    Play.answer,
+    Play.close,
+    *[partial(Play.write, data=line) for line in LINES],
+]
+
+
+def replies(data: bytes) -> None:
+    """Bytes of servers, with `MOVES` in between."""
+    play = Play()
+    rest = iter(data)
+    for byte in rest:
+        if 0 <= byte - 0x81 < len(MOVES):
+            MOVES[byte - 0x81](play)
+        else:
+            play.write(bytes([next(rest, 0) if byte == 0x80 else byte]))
+    play.check()
+
+
+def masters(data: bytes) -> None:
+    """A text as a URL, as one with a password, and as keywords: name=value&..."""
+    text = data.decode(errors="surrogateescape")
+    scheme, _, rest = text.partition("://")
+    keywords = dict(pair.partition("=")[::2] for pair in text.split("&"))
+    for master in (
+        text,
+        f"{scheme}://{SECRET}:{SECRET}@{rest}",
+        {**keywords, "username": SECRET, "password": SECRET, "ssl_password": SECRET},
+    ):
+        try:
+            told = repr(parse_masters([master]))
+        except ConfigurationError as error:
+            told = repr((error, error.__cause__, error.__context__))
+        assert SECRET not in told or SECRET in text

@@ -1,0 +1,710 @@
+"""A world made of dicts: masters, connections and a clock, to drive a fleet and plans by hand.
+
+No sockets, no sleeps. Time is an int of nanoseconds that moves only when there is something to
+wait for, so every rule about time is exact. `World` moves bytes and tells the time, one event after
+the other; all else is done by the fleet that runs in production.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable, Iterator
+from itertools import count
+from typing import Any
+
+from hypothesis import settings as hypothesis_settings
+
+from redlock_fast._config.masters import parse_masters
+from redlock_fast._locking import plan
+from redlock_fast._locking import wait_queue as waiting
+from redlock_fast._locking.fencing import Fences
+from redlock_fast._locking.hold import Hold, Settings
+from redlock_fast._protocol import scripts
+from redlock_fast._protocol.dial import Answer
+from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.wire import error_kind, error_text
+
+MS = 1_000_000
+T0 = 1_000_000 * MS  # when every clock here starts
+
+ACQUIRE, EXTEND, RELEASE, OWNED, LOCKED = range(1, 6)
+UNDECIDED, YES, NO, NO_QUORUM = range(4)
+DOWN, CONNECTING, GREETING, READY = range(4)
+
+# Hypothesis without surprises: the same examples every time, no clock.
+QUICK = hypothesis_settings(derandomize=True, deadline=None, database=None, max_examples=50)
+
+OK = b"+OK\r\n"
+NIL = b"$-1\r\n"
+OURS = b":1\r\n"
+FOREIGN = b":0\r\n"
+MISSING = b":-1\r\n"
+
+
+# -- the wire, written a second time --------------------------------------------------------------
+
+
+def resp(*words: bytes | str | int) -> bytes:
+    """One command, as RESP."""
+    out = b"*%d\r\n" % len(words)
+    for word in words:
+        if not isinstance(word, bytes):
+            word = str(word).encode()
+        out += b"$%d\r\n%s\r\n" % (len(word), word)
+    return out
+
+
+def parse(data: bytes) -> tuple[list[list[bytes]], bytes]:
+    """The whole commands in `data`, and what is left of it."""
+    found: list[list[bytes]] = []
+    at = 0
+    while at < len(data):
+        start = at
+        words: list[bytes] = []
+        try:
+            at = data.index(b"\r\n", at)
+            left = int(data[start + 1 : at])
+            at += 2
+            while left:
+                left -= 1
+                end = data.index(b"\r\n", at)
+                size = int(data[at + 1 : end])
+                if len(data) < end + size + 4:
+                    return found, data[start:]
+                assert data[at : at + 1] == b"$"
+                assert data[end + size + 2 : end + size + 4] == b"\r\n"
+                words.append(data[end + 2 : end + 2 + size])
+                at = end + size + 4
+        except ValueError:
+            return found, data[start:]
+        assert data[start : start + 1] == b"*"
+        found.append(words)
+    return found, b""
+
+
+def commands(data: bytes) -> list[list[bytes]]:
+    """The commands in `data`, which must be whole."""
+    found, rest = parse(data)
+    assert rest == b""
+    return found
+
+
+def verbs(data: bytes) -> list[str]:
+    """The verbs of the commands in `data`; scripts by what they do, in full or by their hash."""
+    return [name.rstrip("!") for name in forms(data)]
+
+
+def forms(data: bytes) -> list[str]:
+    """As `verbs`, with a `!` where a script's text was sent."""
+    names = []
+    for words in commands(data):
+        verb = words[0].decode()
+        if verb == "EVALSHA":
+            verb = BY_SHA[words[1]]
+        elif verb == "EVAL":
+            verb = BY_TEXT[words[1]] + "!"
+        names.append(verb)
+    return names
+
+
+SCRIPTS = {
+    "release": scripts.RELEASE,
+    "extend": scripts.EXTEND,
+    "look": scripts.LOOK,
+    "greet": scripts.GREET,
+    "guarded set": scripts.GUARDED_SET,
+    "guarded extend": scripts.GUARDED_EXTEND,
+    "guarded look": scripts.GUARDED_LOOK,
+    "counted set": scripts.COUNTED_SET,
+    "counted extend": scripts.COUNTED_EXTEND,
+    "raise": scripts.RAISE,
+    "seed": scripts.SEED,
+}
+BY_SHA = {script.sha: name for name, script in SCRIPTS.items()}
+BY_TEXT = {script.text: name for name, script in SCRIPTS.items()}
+
+
+# -- a fleet without masters ----------------------------------------------------------------------
+
+
+def make_fleet(
+    n: int = 1,
+    *,
+    patience_ms: int = 50,
+    connect_ms: int = 1000,
+    jitter: Callable[[], float] = lambda: 0.0,
+    masters: Iterable[Any] | None = None,
+    quarantine: tuple[bytes, bytes, bytes] | None = None,
+) -> Fleet:
+    """A fleet without connections."""
+    if masters is None:
+        masters = [f"redis://127.0.0.1:{7001 + i}" for i in range(n)]
+    options = parse_masters(list(masters))
+    return Fleet(options, patience_ms * MS, connect_ms * MS, jitter, quarantine)
+
+
+# The reactor's part, by hand. `i` is a master; `spare`: its spare connection instead of its first.
+
+
+def due(fleet: Fleet, now: int, spare: bool = False) -> int:
+    """Bits of the masters for which a socket is to be opened, if connections are wanted."""
+    return sum([1 << master.index for master in fleet.masters if master.due_ns(spare) <= now])
+
+
+def connection_of(fleet: Fleet, i: int, spare: bool = False) -> Any:
+    """The connection, or None."""
+    return fleet.masters[i].spare if spare else fleet.masters[i].connection
+
+
+def begin_dial(fleet: Fleet, i: int, now: int, spare: bool = False) -> None:
+    """Begin an attempt to connect, unless one is under way."""
+    if connection_of(fleet, i, spare) is None:
+        fleet.masters[i].connect(spare, now)
+
+
+def must_ask(fleet: Fleet, i: int) -> bool:
+    """Are the addresses, or the credentials, to be asked for?"""
+    return fleet.masters[i].must_ask(connection_of(fleet, i))
+
+
+def was_asked(fleet: Fleet, i: int, answer: Answer, now: int) -> None:
+    """They were asked for; this answer is filled in, now or later."""
+    fleet.masters[i].ask(answer, now)
+
+
+def next_address(fleet: Fleet, i: int, now: int) -> Any:
+    """Where to connect to: (family, sockaddr); None as long as that is not known."""
+    connection = connection_of(fleet, i)
+    address = fleet.masters[i].next_address(connection, now)
+    if connection.state == DOWN:
+        fleet.broke(connection, "", "", now)
+    return address
+
+
+def opened(fleet: Fleet, i: int, now: int, spare: bool = False) -> None:
+    """The socket is connected; the greeting is there to `take`."""
+    connection_of(fleet, i, spare).connected(now)
+
+
+def receive(fleet: Fleet, i: int, data: bytes, now: int, spare: bool = False) -> None:
+    """Bytes came on the connection, cut anywhere."""
+    connection = connection_of(fleet, i, spare)
+    if connection is not None:
+        fleet.feed(connection, data, len(data), now)
+        fleet.book()
+    fleet.tick(now)
+
+
+def lose(fleet: Fleet, i: int, outcome: str, cause: str, now: int, spare: bool = False) -> None:
+    """The connection fails; if there is none, the attempt to make one does."""
+    begin_dial(fleet, i, now, spare)
+    fleet.broke(connection_of(fleet, i, spare), outcome, cause, now)
+    fleet.tick(now)
+
+
+def take(fleet: Fleet, i: int, spare: bool = False) -> bytes:
+    """Take away the bytes to be sent on the connection."""
+    fleet.do_deferred()
+    connection = connection_of(fleet, i, spare)
+    return b"" if connection is None else connection.take()
+
+
+INFO = resp("INFO", "server")
+NO_INFO = b"-NOPERM this user has no permissions to run the 'info' command\r\n"
+
+
+def connect(fleet: Fleet, i: int = 0, now: int = T0) -> None:
+    """Open a connection up to READY (masters without password)."""
+    begin_dial(fleet, i, now)
+    opened(fleet, i, now)
+    assert take(fleet, i).endswith(resp("CLIENT", "ID"))
+    receive(fleet, i, b":%d\r\n" % (1000 + i), now)
+    assert take(fleet, i) == INFO
+    receive(fleet, i, NO_INFO, now)
+    assert fleet.masters[i].state == READY
+
+
+def ready_fleet(n: int = 1, **keywords: Any) -> Fleet:
+    """A fleet whose masters have been READY for a second at T0, with nothing in flight."""
+    fleet = make_fleet(n, **keywords)
+    for i in range(fleet.n):
+        connect(fleet, i, T0 - 1000 * MS)
+    return fleet
+
+
+def set_round(n: int, key: bytes = b"k", token: bytes = b"t", ttl_ms: int = 1000) -> Round:
+    """A try for one lock."""
+    return Round(ACQUIRE, n, [key], [token], ttl_ms)
+
+
+def many(kind: int, n: int, k: int, ttl_ms: int = -1) -> Round:
+    """A round over `k` items."""
+    return Round(kind, n, [b"k%d" % j for j in range(k)], [b"t%d" % j for j in range(k)], ttl_ms)
+
+
+# -- one master, step by step ---------------------------------------------------------------------
+
+TOKEN = b"0123456789abcdef0123456789abcdef01234567"
+
+
+def one_round(kind: int, token: bytes = TOKEN) -> Round:
+    return Round(kind, 1, [b"k"], [token], 1000 if kind in (ACQUIRE, EXTEND) else -1)
+
+
+def outcome(round: Round, i: int = 0) -> str | None:
+    word: str | None = round.outcomes()[i][0]
+    return word
+
+
+def told(reply: bytes) -> str:
+    """What is told of a server's error."""
+    text = reply[1:].decode().strip()
+    return error_text(error_kind(text), text)
+
+
+def cause(round: Round, i: int = 0) -> str:
+    text: str = round.outcomes()[i][1]
+    return text
+
+
+def greet(quarantine: Any = None, **options: Any) -> Fleet:
+    """A fleet of one master that is connected, and not yet greeted."""
+    master = {"host": "127.0.0.1", "port": 7001, **options}
+    fleet = make_fleet(masters=[master], quarantine=quarantine)
+    begin_dial(fleet, 0, T0)
+    assert fleet.masters[0].state == CONNECTING
+    assert take(fleet, 0) == b""
+    opened(fleet, 0, T0)
+    assert fleet.masters[0].state == GREETING
+    return fleet
+
+
+# -- masters --------------------------------------------------------------------------------------
+
+
+class Master:
+    """One master: a callable that is given a command and the time, and returns its reply.
+
+    Attributes:
+        keys: what it holds: key -> (value, when that expires in ns).
+        known: hashes of the scripts it knows.
+        seen: every command it has executed.
+        up: accepts connections.
+        stopped: reads nothing (SIGSTOP); goes on where it was afterwards.
+        mute: executes, but its replies do not come before it is no longer mute.
+        delay_ns: how long a reply takes.
+        connect_ns: how long a connect takes.
+        answers: verb (or "script") -> what it says instead of executing: bytes, or a callable.
+    """
+
+    def __init__(self) -> None:
+        self.keys: dict[bytes, tuple[bytes, int]] = {}
+        self.known = set(BY_SHA)
+        self.seen: list[list[bytes]] = []
+        self.up = True
+        self.stopped = False
+        self.mute = False
+        self.delay_ns = 0
+        self.connect_ns = 0
+        self.answers: dict[str, bytes | Callable[[list[bytes]], bytes | None]] = {}
+
+    def get(self, key: bytes, now: int) -> bytes | None:
+        """The value of a key, unless it has expired."""
+        value, expires = self.keys.get(key, (b"", 0))
+        if now < expires:
+            return value
+        self.keys.pop(key, None)
+        return None
+
+    def pttl(self, key: bytes, now: int) -> int:
+        """How long a key lasts, in ns."""
+        return self.keys[key][1] - now if self.get(key, now) is not None else -1
+
+    def __call__(self, words: list[bytes], now: int) -> bytes:
+        self.seen.append(words)
+        verb = words[0].decode()
+        said = self.answers.get("script" if verb.startswith("EVAL") else verb)
+        if callable(said):
+            said = said(words)
+        if said is not None:
+            return said
+        if verb == "SET":
+            _, key, token, nx, px, ttl = words
+            assert (nx, px) == (b"NX", b"PX")
+            return self.run("set", [key, token, ttl], now)
+        if verb == "EVAL":
+            self.known.update(sha for sha, name in BY_SHA.items() if BY_TEXT[words[1]] == name)
+            return self.run(BY_TEXT[words[1]], words[3:], now)
+        if verb == "EVALSHA":
+            if words[1] not in self.known:
+                return b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
+            return self.run(BY_SHA[words[1]], words[3:], now)
+        if verb == "CLIENT":
+            return b":77\r\n" if words[1] == b"ID" else OK
+        if verb == "INFO":
+            return NO_INFO
+        assert verb in ("AUTH", "SELECT")
+        return OK
+
+    def run(self, name: str, words: list[bytes], now: int) -> bytes:
+        """A script: what `scripts` says that it does."""
+        if name == "greet":
+            return self.greet(words, now)
+        if name.startswith(("guarded", "counted", "raise", "seed")):
+            if self.get(scripts.QUARANTINE_KEY, now) is not None:
+                return b"-QUARANTINED 7 ms\r\n"
+            if self.get(scripts.RUN_KEY, now) is None:
+                return b"-UNMARKED all keys were lost\r\n"
+            name = name.removeprefix("guarded ")
+        key, token = words[:2]
+        count = int(self.get(scripts.COUNT_KEY, now) or -1)
+        if name == "seed":
+            if count < 0:
+                self.keys[key] = (words[2], 1 << 62)
+            return OURS
+        if name.startswith("counted"):
+            if count < 0:
+                return b"-UNCOUNTED the count was lost\r\n"
+            answer = self.run(name.removeprefix("counted "), words, now)
+            if answer not in (OK, OURS):
+                return answer
+            count = max(count + 1, int(words[3]))
+            self.keys[scripts.COUNT_KEY] = (b"%d" % count, 1 << 62)
+            return b":%d\r\n" % count
+        if name == "set":
+            if self.get(key, now) is not None:
+                return NIL
+            self.keys[key] = (token, now + int(words[2]) * MS)
+            return OK
+        held = self.get(key, now)
+        if held is None:
+            return MISSING
+        if held != token:
+            return FOREIGN
+        if name == "release":
+            del self.keys[key]
+        elif name == "raise":
+            self.keys[scripts.COUNT_KEY] = (b"%d" % max(count, int(words[2])), 1 << 62)
+        elif name == "extend":
+            self.keys[key] = (token, now + int(words[2]) * MS)
+        return OURS
+
+    def greet(self, words: list[bytes], now: int) -> bytes:
+        """Begin a quarantine, unless this run of the server is known."""
+        run, quarantine, count, run_id, max_ttl, ms, count_from = words
+        if self.get(run, now) == run_id + b" " + max_ttl:
+            return OURS if self.get(quarantine, now) or self.get(count, now) else b":2\r\n"
+        self.keys[run] = (run_id + b" " + max_ttl, 1 << 62)
+        self.keys[quarantine] = (b"1", now + int(ms) * MS)
+        self.keys[count] = (count_from, 1 << 62)
+        return FOREIGN
+
+    def count(self, verb: str) -> int:
+        """How many commands of this verb it was sent; "script" is EVAL and EVALSHA."""
+        verbs = ("EVAL", "EVALSHA") if verb == "script" else (verb,)
+        return sum(words[0].decode() in verbs for words in self.seen)
+
+
+class Deaf:
+    """Subscriber for masters that do not tell of releases."""
+
+    def listen(self, line: Any) -> None:
+        pass
+
+    def ignore(self, line: Any) -> None:
+        pass
+
+
+def acquire(
+    fleet: Fleet,
+    settings: Settings,
+    key: bytes,
+    ttl_ms: int,
+    wait_ns: int | None,
+    lines: waiting.Lines | None = None,
+    fences: Fences | None = None,
+) -> plan.Plan[tuple[Any, Round]]:
+    """All of acquiring one lock as a plan: the first try, which drivers run without one, too."""
+    if lines is None:
+        lines = waiting.Lines(fleet.n, settings, Deaf)
+    round = waiting.first_try(fleet, settings, lines, key, ttl_ms, wait_ns)
+    hold = None
+    if round is None:
+        now = yield None
+    else:
+        if fences is not None:
+            fences.ask(round)
+        try:
+            now = yield round
+        except BaseException:
+            fleet.clean_up(round)
+            lines.end(key, round)
+            raise
+        hold = plan.granted(fleet, settings, round, now)
+        if hold is not None and fences is not None:
+            fences.give(fleet, hold, round)
+        if hold is not None and (fences is None or hold.number):
+            return hold, round
+    steps = waiting.again(fleet, settings, lines, key, ttl_ms, round, now, wait_ns, fences, hold)
+    return (yield from steps)
+
+
+def release(fleet: Fleet, settings: Settings, hold: Any, now: int) -> plan.Plan[bool]:
+    """All of releasing one lock as a plan; drivers run its one round without one."""
+    round = plan.deletion(fleet, hold, now)
+    now = yield round
+    return bool(plan.deleted(fleet, settings, hold, now))
+
+
+def interrupt(fleet: Fleet, round: Round) -> None:
+    """A round is cut short, begun or not: what the drivers do."""
+    fleet.finish(round)
+    if round.kind == plan.RELEASE and round.start_ns == 0:
+        fleet.clean_up(round)
+
+
+class World:
+    """Masters, a fleet, and a driver that runs plans.
+
+    Args:
+        masters: how many, or those of another world (a rival's client).
+        jitter: what every draw gives, or an iterator of draws.
+        now: when it starts, in ns.
+        ready: connect before anything happens.
+    """
+
+    def __init__(
+        self,
+        masters: int | list[Master] = 3,
+        *,
+        patience_ms: int = 50,
+        connect_ms: int = 1000,
+        retries: int = 0,
+        retry_delay_ms: int = 0,
+        drift_factor: float = 0.01,
+        jitter: float | Iterator[float] = 0.5,
+        now: int = T0,
+        ready: bool = True,
+    ) -> None:
+        self.masters = [Master() for _ in range(masters)] if isinstance(masters, int) else masters
+        self.n = len(self.masters)
+        self.now = now
+        self.jitter = jitter
+        self.fleet = make_fleet(
+            self.n, patience_ms=patience_ms, connect_ms=connect_ms, jitter=self._draw_jitter
+        )
+        self.settings = Settings(
+            retries, retry_delay_ms * MS, drift_factor, self._draw, self._draw_jitter, Hold
+        )
+        self.tokens: list[bytes] = []
+        self.rounds: list[Round] = []
+        self.pauses: list[int] = []
+        self._events: list[tuple[int, int, int, int, Callable[[], None]]] = []
+        self._order = count()
+        self._life = [0] * self.n  # which connection an event belongs to
+        self._inbox = [b""] * self.n
+        self._held: list[list[bytes]] = [[] for _ in range(self.n)]
+        self._said = [0] * self.n  # when the last reply of each arrives; they keep their order
+        if ready:
+            self.settle(0)
+
+    # -- what plans are given
+
+    _serial = count(1)
+
+    def _draw(self, number: int) -> list[bytes]:
+        fresh = [b"%040x" % next(World._serial) for _ in range(number)]
+        self.tokens += fresh
+        return fresh
+
+    def _draw_jitter(self) -> float:
+        return self.jitter if isinstance(self.jitter, float) else next(self.jitter)
+
+    # -- the plans, ready to run
+
+    def acquire(self, key: bytes = b"k", ttl_ms: int = 1000, wait_ns: int | None = 0) -> Any:
+        """Acquire one lock; the lock or None."""
+        return self.run(acquire(self.fleet, self.settings, key, ttl_ms, wait_ns))[0]
+
+    def acquire_many(self, keys: list[bytes], ttl_ms: int = 1000, wait_ns: int | None = 0) -> Any:
+        """Run `plan.acquire_many`."""
+        return self.run(plan.acquire_many(self.fleet, self.settings, keys, ttl_ms, wait_ns))
+
+    def extend(self, hold: Any, ttl_ms: int = 1000) -> bool | None:
+        """Run `plan.extend` for one lock."""
+        results, _ = self.run(plan.extend(self.fleet, self.settings, [hold], [ttl_ms]))
+        (result,) = results
+        return result  # type: ignore[no-any-return]
+
+    def release(self, hold: Any) -> bool:
+        """Release one lock."""
+        result: bool = self.run(release(self.fleet, self.settings, hold, self.now))
+        return result
+
+    # -- driving
+
+    def run(self, steps: Any) -> Any:
+        """Run a plan to its end."""
+        try:
+            step = next(steps)
+            while True:
+                if isinstance(step, Round):
+                    self.run_round(step)
+                elif step is not None:
+                    self.pause(step)
+                step = steps.send(self.now)
+        except StopIteration as stop:
+            return stop.value
+        finally:
+            steps.close()
+            self.flush()
+
+    def pause(self, step: Any) -> None:
+        """Sleep as a plan wants to: so many ns, or in line."""
+        if isinstance(step, waiting.Place):
+            step = 0 if step.rung else step.until_ns - self.now
+        self.pauses.append(step)
+        self.sleep(step)
+
+    def next_round(self, steps: Any) -> Round:
+        """The next round of a plan, after its pauses."""
+        step = steps.send(self.now)
+        while not isinstance(step, Round):
+            self.pause(step)
+            step = steps.send(self.now)
+        return step
+
+    def run_round(self, round: Round) -> None:
+        """Run one round to its end."""
+        self.begin(round)
+        while not round.ended:
+            self.step(round)
+        self.fleet.finish(round)
+
+    def begin(self, round: Round) -> None:
+        """Start a round, without sending anything yet."""
+        self.rounds.append(round)
+        self.tick()
+        self.fleet.start(round, self.now)
+
+    def step(self, round: Round) -> None:
+        """Send, then let the next thing happen that this round waits for."""
+        self.flush()
+        if not round.ended:
+            self.now = max(self.now, self._next())
+            self.happen()
+
+    def sleep(self, ns: int) -> None:
+        """Let time pass, with everything that happens meanwhile."""
+        until = self.now + ns
+        for _ in range(100_000):
+            self.flush()
+            at = self._next()
+            if at > until:
+                self.now = until
+                return
+            self.now = max(self.now, at)
+            self.happen()
+        raise AssertionError("the world does not come to rest")
+
+    def settle(self, ms: int = 100) -> None:
+        """Have the connections opened that are due, and let time pass."""
+        self.tick()
+        self.sleep(ms * MS)
+
+    def flush(self) -> None:
+        """Send what is to be sent; masters read it at once, unless they are stopped."""
+        for i, master in enumerate(self.masters):
+            self._bury(i)
+            if self.fleet.masters[i].state in (GREETING, READY):
+                self._inbox[i] += take(self.fleet, i)
+            if not master.stopped and self._inbox[i]:
+                found, self._inbox[i] = parse(self._inbox[i])
+                for words in found:
+                    self._held[i].append(master(words, self.now))
+            if self._held[i] and not master.mute:
+                self._say(i, b"".join(self._held[i]), master.delay_ns)
+                self._held[i] = []
+
+    def cut(self, i: int, word: str = "closed", cause: str = "connection reset by peer") -> None:
+        """The connection to this master breaks; what was under way is lost."""
+        self.flush()
+        lose(self.fleet, i, word, cause, self.now)
+        self._bury(i)
+
+    # -- what tests look at
+
+    def values(self, key: bytes = b"k") -> list[bytes | None]:
+        """Each master's value of a key."""
+        return [master.get(key, self.now) for master in self.masters]
+
+    def clean(self, *keys: bytes) -> bool:
+        """Does no master hold a token that was drawn here?"""
+        ours = set(self.tokens)
+        return not any(
+            value in ours and self.now < expires
+            for master in self.masters
+            for value, expires in master.keys.values()
+        )
+
+    def plant(self, i: int, key: bytes = b"k", value: bytes = b"rival", ms: int = 60_000) -> None:
+        """A key of somebody else."""
+        self.masters[i].keys[key] = (value, self.now + ms * MS)
+
+    # -- inside
+
+    def _say(self, i: int, data: bytes, delay_ns: int) -> None:
+        self._said[i] = max(self._said[i], self.now + delay_ns)
+        self._later(i, self._said[i] - self.now, lambda: receive(self.fleet, i, data, self.now))
+
+    def _later(self, i: int, delay_ns: int, what: Callable[[], None]) -> None:
+        at = self.now + delay_ns
+        heapq.heappush(self._events, (at, next(self._order), i, self._life[i], what))
+
+    def _next(self) -> int:
+        at = self._events[0][0] if self._events else 1 << 63
+        return min(at, self.fleet.next_ns())
+
+    def happen(self) -> bool:
+        """Let the first event happen that is due, and time pass. Was there one?"""
+        happened = False
+        while not happened and self._events and self._events[0][0] <= self.now:
+            _, _, i, life, what = heapq.heappop(self._events)
+            self._bury(i)
+            if life == self._life[i]:
+                what()
+                happened = True
+        self.tick()
+        return happened
+
+    def tick(self) -> None:
+        """Tell the fleet the time, and open the connections that it wants."""
+        self.fleet.tick(self.now)
+        for i in range(self.n):
+            if due(self.fleet, self.now, spare=True) >> i & 1:
+                begin_dial(self.fleet, i, self.now, spare=True)  # which is never answered
+        wanted = due(self.fleet, self.now)
+        for i, master in enumerate(self.masters):
+            if not wanted >> i & 1:
+                continue
+            self._bury(i)
+            begin_dial(self.fleet, i, self.now)
+            if not master.connect_ns:
+                self._opened(i)
+            else:
+                self._later(i, master.connect_ns, lambda i=i: self._opened(i))  # type: ignore[misc]
+
+    def _opened(self, i: int) -> None:
+        if self.masters[i].up:
+            opened(self.fleet, i, self.now)
+        else:
+            lose(self.fleet, i, "refused", "connection refused", self.now)
+
+    def _bury(self, i: int) -> None:
+        """A master that is DOWN has no connection any more, nor anything on its way."""
+        if self.fleet.masters[i].state == DOWN:
+            self._life[i] += 1
+            self._said[i] = 0
+            self._inbox[i] = b""
+            self._held[i] = []

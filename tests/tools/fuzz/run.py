@@ -1,0 +1,117 @@
+"""Give `support.fuzzed` bytes that reach ever more code, and keep those that something fails with.
+
+    python tests/tools/fuzz/run.py 60             # seconds, for all that there is to be tried
+    python tests/tools/fuzz/run.py 60 replies     # for this alone
+
+The engine is compiled once more for that, with sanitizers and with what tells the fuzzer which code
+was reached. What reached new code stays in build/fuzz, and is where the next run begins. Exit
+status 0 only if nothing failed.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import sysconfig
+import traceback
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from importlib.machinery import ModuleSpec
+from importlib.util import spec_from_file_location
+from pathlib import Path
+
+import atheris
+
+ROOT = Path(__file__).resolve().parents[3]
+FOLDER = ROOT / "build" / "fuzz"
+CORE = ROOT / "build" / "cython" / "src" / "redlock_fast" / "_protocol"  # as `make setup` leaves it
+ENGINE = ["wire", "round", "lease", "connection", "master", "fleet"]
+GCC = ["gcc", "-O1", "-g", "-fPIC", "-shared", "-pthread", f"-I{sysconfig.get_path('include')}"]
+CHECKS = ["-fsanitize=address,undefined", "-fsanitize-coverage=trace-pc", "-fno-omit-frame-pointer"]
+CHECKS += ["-nodefaultlibs", "-lc"]  # the sanitizers that come with atheris know libFuzzer
+# What the first run begins with; of "replies": greetings, three commands, an echo, answers.
+SEEDS = {
+    "replies": [b"\x8f\x81\x82\x83\x89\x8e\x93\x94\x8b\x92\x97\x93\x89"],
+    "masters": [
+        b"redis://u:p@127.0.0.1:7001/1?client_name=x&db=2&port=7",
+        b"rediss://name.example?ssl_cert_reqs=none&ssl_ca_data=x&ssl_min_version=771",
+        b"unix:///run/%41.sock?username=u&db=3",
+        b"host=fe80::1%25lo&port=7001&db=1&ssl=true&ssl_ca_certs=x&ssl_ciphers=x",
+    ],
+}
+
+
+def build(source: Path, module: Path, options: Sequence[str] = ()) -> None:
+    """Compile one C file, unless that was done."""
+    if not module.exists() or module.stat().st_mtime < source.stat().st_mtime:
+        print(f"compiling {module.name}", flush=True)
+        subprocess.run([*GCC, *options, str(source), "-o", str(module)], check=True)
+
+
+def run(name: str, seconds: int) -> bool:
+    """Try one function in a process of its own. Did nothing fail?"""
+    folder = FOLDER / name
+    folder.mkdir(exist_ok=True)
+    for number, seed in enumerate(SEEDS[name]):
+        (folder / f"seed{number}").write_bytes(seed)
+    before = set(FOLDER.glob("*-*"))
+    options = f"-max_total_time={seconds} -max_len=99 -len_control=0 -timeout=30 -rss_limit_mb=1000"
+    options += f" -print_final_stats=1 -artifact_prefix={FOLDER}/"
+    environment = {
+        **os.environ,
+        "LD_PRELOAD": f"{FOLDER}/cover.so {atheris.path()}/asan_with_fuzzer.so",
+        "ASAN_OPTIONS": "detect_leaks=0:quarantine_size_mb=10",
+        "UBSAN_OPTIONS": "halt_on_error=1:print_stacktrace=1",
+    }
+    command = [sys.executable, __file__, "--inside", name, *options.split(), str(folder)]
+    result = subprocess.run(command, env=environment)
+    for path in set(FOLDER.glob("*-*")) - before:
+        print(f"\n{path.relative_to(ROOT)} holds what fails:\n{name}({path.read_bytes()!r})")
+    return result.returncode == 0
+
+
+class Finder:
+    """Finds the modules that were compiled here before those that are installed."""
+
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        module = FOLDER / f"{name}.so"
+        return spec_from_file_location(name, module) if module.exists() else None
+
+
+def fuzz(name: str) -> None:
+    """Never returns: libFuzzer ends the process."""
+    sys.path.insert(0, str(ROOT / "tests"))
+    sys.meta_path.insert(0, Finder)
+    with atheris.instrument_imports(
+        include=["redlock_fast._config.masters", "redlock_fast._settings"]
+    ):
+        from support import fuzzed
+
+    def target(data: bytes) -> None:
+        try:
+            getattr(fuzzed, name)(data)
+        except BaseException:  # noqa: BLE001 - as it is shown, and ends the process
+            # libFuzzer keeps by itself only what ends the process in C.
+            traceback.print_exc()
+            (FOLDER / f"crash-{os.getpid()}").write_bytes(data)
+            os._exit(1)
+
+    atheris.Setup([sys.argv[0], *sys.argv[3:]], target)
+    atheris.Fuzz()
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "--inside":
+        fuzz(sys.argv[2])
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    build(Path(__file__).with_name("cover.c"), FOLDER / "cover.so")
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        modules = [FOLDER / f"redlock_fast._protocol.{name}.so" for name in ENGINE]
+        sources = [CORE / f"{name}.c" for name in ENGINE]
+        list(pool.map(partial(build, options=CHECKS), sources, modules))
+    names = sys.argv[2:] or list(SEEDS)
+    passed = [run(name, int(sys.argv[1]) // len(names)) for name in names]
+    sys.exit(not all(passed))

@@ -1,0 +1,489 @@
+"""Lock for minutes while servers and clients fail, and look for two holders of one name.
+
+    python tests/tools/soak/run.py --time 300 --seed 7
+
+Client processes, each with 16 threads or 1,000 tasks, want the same few hundred names. Meanwhile
+five masters are killed, paused, restarted and cut off, and clients are killed and stopped. Who
+holds a lock writes that into shared memory, which no master knows of, and looks for others there.
+
+Exit status 1 if two held one name at a time, a key outlived its ttl, memory or descriptors grew, a
+client ended by itself or had another error than `NoQuorum`, or a lock was lost that no fault
+explains. The seed settles which faults come, but not what meets them. Ctrl-C ends it early, with a
+summary.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import inspect
+import json
+import logging
+import math
+import mmap
+import os
+import random
+import signal
+import statistics
+import subprocess
+import sys
+import threading
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import accumulate
+from pathlib import Path
+from typing import Any
+
+from redlock_fast import LockLost, NoQuorum, NotAcquired, Redlock
+from redlock_fast import asyncio as aio
+from redlock_fast.testing import LocalMasters
+
+MASTERS = 5
+# The first two live as long as the run, so that their memory can be compared. Others get killed.
+CLIENTS = ["threads", "asyncio", "threads", "uvloop"]
+WORKERS = {"threads": 16, "asyncio": 1000, "uvloop": 1000}
+PAUSE_S = {"threads": 0.05, "asyncio": 3.0, "uvloop": 3.0}  # between two turns of a worker, at most
+NAMES = 500
+TTLS = [1000, 2000, 3000]
+LONGEST_S = TTLS[-1] / 1000
+
+# A master that answers later, or a client whose sleepers wake later, has a fault. So a machine that
+# has too much to do explains a loss, too.
+LATE_S = 0.2
+COUNTED = [
+    "locks held",
+    "found taken",
+    "waits cancelled",
+    "no quorum",
+    "lost by faults: expired",
+    "lost by faults: foreign",
+    "lost without a cause",
+    "overlaps",
+]
+BREACHES = COUNTED[-2:]
+
+
+def now_ns() -> int:
+    """The clock of the locks' deadlines, the same in all processes."""
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+
+
+def timed(what: str) -> str:
+    """A line of the log."""
+    return f"{now_ns() / 1e9:.3f}: {what}"
+
+
+class Board:
+    """Memory that all processes share: who is inside until when, counts, when masters had faults.
+
+    Each number has one process that writes it. A holder's claim ends with the validity that it has
+    published, so a process that was stopped or killed inside disturbs nobody after that.
+    """
+
+    def __init__(self, path: str, me: int = 0) -> None:
+        sizes = [len(CLIENTS) * len(COUNTED), MASTERS, len(CLIENTS) * NAMES]
+        with open(path, "a+b") as file:
+            file.truncate(8 * sum(sizes))
+            cells = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+        ends = accumulate(sizes)
+        parts = [cells[end - size : end] for size, end in zip(sizes, ends, strict=True)]
+        self._counts, self.faults_ns, self._claims = parts
+        self._me = me
+        self._holders: dict[int, Any] = {}  # of this process
+        self._guard = threading.Lock()
+
+    def count(self, what: str, number: int = 1) -> None:
+        with self._guard:
+            self._counts[self._me * len(COUNTED) + COUNTED.index(what)] += number
+
+    def counts(self) -> dict[str, int]:
+        return {what: sum(self._counts[i :: len(COUNTED)]) for i, what in enumerate(COUNTED)}
+
+    def enter(self, name: int, lock: Any) -> None:
+        """Publish that this lock's holder is inside while it is valid; nobody else may be."""
+        until = now_ns() + int(lock.remaining() * 1e6)
+        self._claim(name, lock, until)
+
+    def leave(self, name: int, lock: Any) -> None:
+        self._claim(name, lock, 0)
+
+    def _claim(self, name: int, lock: Any, until: int) -> None:
+        claims = self._claims[name * len(CLIENTS) : (name + 1) * len(CLIENTS)]
+        with self._guard:
+            before = claims[self._me]
+            ours = self._holders.get(name) is lock
+            if until:
+                claims[self._me] = until
+                self._holders[name] = lock
+            others = [claim for i, claim in enumerate(claims) if i != self._me]
+            if not ours:
+                others.append(before)
+            # The clock is read last: whoever was stopped in between has no claim any more.
+            mine = until or (before if ours else 0)
+            overlap = min(mine, max(others)) - now_ns()
+            if ours and not until:
+                claims[self._me] = 0
+                del self._holders[name]
+        if overlap > 0:
+            self.count("overlaps")
+            print(timed(f"two holders at a time: {lock!r}"), file=sys.stderr)
+
+
+# -- a client process ------------------------------------------------------------------------------
+
+
+async def result_of(value: Any) -> Any:
+    """What a verb returns, of either facade."""
+    return await value if inspect.isawaitable(value) else value
+
+
+class Crowd:
+    """The workers of one client, which lock and unlock until they are told to stop.
+
+    What they do is written once, as coroutines; with the sync client these never wait.
+    """
+
+    def __init__(self, board: Board, client: Any, kind: str, seed: str) -> None:
+        self.board = board
+        self.client = client
+        self.kind = kind
+        self.seed = seed
+        self.stop = False
+        self.late_ns = 0  # when somebody last woke too late, as the process had stood still
+
+    async def sleep(self, seconds: float) -> None:
+        end = now_ns() + (seconds + LATE_S) * 1e9
+        if self.kind == "threads":
+            time.sleep(seconds)
+        else:
+            await asyncio.sleep(seconds)
+        if now_ns() > end:
+            self.late_ns = now_ns()
+
+    async def work(self, number: int) -> None:
+        draw = random.Random(f"{self.seed} {number}")
+        while not self.stop:
+            await self.sleep(draw.uniform(0, PAUSE_S[self.kind]))
+            try:
+                if self.kind != "threads" and draw.random() < 0.2:
+                    async with asyncio.timeout(draw.choice([0.001, 0.01, 0.1, 1])):
+                        locks = await self.turn(draw, math.inf)
+                else:
+                    locks = await self.turn(draw, draw.choice([0, None, 20, 500]))
+                await self.judge([lock for lock in locks if lock.lost])
+            except TimeoutError:
+                self.board.count("waits cancelled")
+            except NotAcquired:
+                self.board.count("found taken")
+            except NoQuorum:
+                self.board.count("no quorum")
+            except Exception:  # noqa: BLE001 - a breach, as all that is written to stderr
+                traceback.print_exc()
+
+    async def turn(self, draw: random.Random, wait: float | None) -> list[Any]:
+        """Take one lock, or some, and release them. Returns them."""
+        name = draw.randrange(draw.choice([10, NAMES]))
+        ttl = draw.choice(TTLS)
+        what = draw.random()
+        if what < 0.05:
+            context = self.client.lock(str(name), ttl, wait=wait)
+            seconds = draw.uniform(0, 2) * ttl / 1000
+            with contextlib.suppress(LockLost):
+                if self.kind == "threads":
+                    with context as lock:
+                        await self.hold({name: lock}, seconds)
+                else:
+                    async with context as lock:
+                        await self.hold({name: lock}, seconds)
+            return [lock]
+        if what < 0.1:
+            names = draw.sample(range(NAMES), draw.choice([2, 10, 100]))
+            found = await result_of(self.client.acquire_many(map(str, names), ttl))
+        else:
+            names = [name]
+            found = [await result_of(self.client.acquire(str(name), ttl, wait=wait))]
+        locks = {name: lock for name, lock in zip(names, found, strict=True) if lock is not None}
+        if not locks:
+            raise NotAcquired("taken")
+        try:
+            await self.hold(locks, draw.uniform(0, 0.05))
+            if draw.random() < 0.2:
+                await result_of(self.client.extend_many(locks.values(), draw.choice(TTLS)))
+                await self.hold(locks, draw.uniform(0, 0.05))
+        finally:
+            confirm = draw.choice([None, False])
+            await result_of(self.client.release_many(locks.values(), confirm=confirm))
+        return list(locks.values())
+
+    async def judge(self, lost: list[Any]) -> None:
+        """Count losses. Only faults may be the cause: of this client, or of a lock's masters.
+
+        Only masters that may hold the key matter. Those that refused it at first do not.
+        """
+        since = now_ns()
+        if lost:
+            await self.sleep(2 * LATE_S)  # until all that was late has been noticed
+        for lock in lost:
+            recent = since - 2 * lock.ttl * 10**6
+            well = [i for i, fault in enumerate(self.board.faults_ns) if fault < recent]
+            if self.late_ns > recent or sum(lock.voters() >> i & 1 for i in well) <= MASTERS // 2:
+                self.board.count(f"lost by faults: {lock.reason}")
+            else:
+                self.board.count("lost without a cause")
+                what = f"ttl {lock.ttl}, masters {lock.voters():05b}, of which {well} were well"
+                print(timed(f"{self.kind}: {lock!r}, {what}"), file=sys.stderr)
+
+    async def hold(self, locks: dict[int, Any], seconds: float) -> None:
+        """Be inside for so long."""
+        self.board.count("locks held", len(locks))
+        end = time.monotonic() + seconds
+        try:
+            while True:
+                for name, lock in locks.items():
+                    self.board.enter(name, lock)  # again, as it may have been renewed
+                left = end - time.monotonic()
+                if left <= 0:
+                    return
+                await self.sleep(min(left, 0.1))
+        finally:
+            for name, lock in locks.items():
+                self.board.leave(name, lock)
+
+
+def run_client(path: str, me: int, seed: str, urls: list[str]) -> None:
+    """Lock until stdin is closed."""
+    logging.basicConfig(level=logging.ERROR)  # masters that fail are no news here
+    kind = CLIENTS[me]
+    facade: Any = Redlock if kind == "threads" else aio.Redlock
+    crowd = Crowd(Board(path, me), facade(urls, master_timeout=200), kind, seed)
+    works: list[Coroutine[Any, Any, None]] = [crowd.work(i) for i in range(WORKERS[kind])]
+
+    def in_thread(work: Coroutine[Any, Any, None]) -> None:
+        with contextlib.suppress(StopIteration):
+            work.send(None)
+
+    async def main() -> None:
+        async with crowd.client:
+            tasks = [asyncio.create_task(work) for work in works]
+            await asyncio.to_thread(sys.stdin.read)
+            crowd.stop = True
+            await asyncio.gather(*tasks)
+
+    if kind == "threads":
+        with crowd.client:
+            threads = [threading.Thread(target=in_thread, args=(work,)) for work in works]
+            for thread in threads:
+                thread.start()
+            sys.stdin.read()
+            crowd.stop = True
+            for thread in threads:
+                thread.join()
+    elif kind == "uvloop":
+        import uvloop
+
+        uvloop.run(main())
+    else:
+        asyncio.run(main())
+
+
+# -- what starts and disturbs them -----------------------------------------------------------------
+
+
+class Soak:
+    """Masters, clients, and threads that disturb and watch them."""
+
+    def __init__(self, masters: LocalMasters, seed: int) -> None:
+        self.masters = masters
+        self.seed = seed
+        self.path = f"{masters.directory}/board"
+        self.board = Board(self.path)
+        self.faults: Counter[str] = Counter()
+        self.log: list[str] = []
+        self.breaches: list[str] = []
+        self.complaints = Path(masters.directory, "complaints")
+        self.over = threading.Event()
+        self.clients = [self.start(i) for i in range(len(CLIENTS))]
+        self.usage: dict[int, list[tuple[float, int]]] = {0: [], 1: []}  # of those that last
+
+    def start(self, i: int) -> subprocess.Popen[bytes]:
+        """Start a client process. It ends when its stdin is closed, so also with this process."""
+        seed = f"{self.seed} {i} {self.faults['clients killed']}"
+        what = json.dumps([self.path, i, seed, self.masters.urls])
+        # A Ctrl-C of the terminal is not theirs.
+        with self.complaints.open("ab") as stderr:
+            return subprocess.Popen(
+                [sys.executable, "-X", "faulthandler", __file__, "--client", what],
+                stdin=subprocess.PIPE,
+                stderr=stderr,
+                start_new_session=True,
+            )
+
+    def note(self, what: str, some: list[int], seconds: float) -> None:
+        self.faults[what] += len(some)
+        self.log.append(timed(f"{what}: {some} for {seconds} s"))
+
+    def disturb_masters(self) -> None:
+        masters = self.masters
+        revive = partial(masters.restart, keep_data=True)
+        faults: dict[str, tuple[Callable[[int], Any], Callable[[int], Any]]] = {
+            "paused": (masters.pause, masters.resume),
+            "killed": (masters.kill, revive),
+            "restarted": (revive, bool),
+            "emptied": (masters.kill, masters.restart),
+            "cut": (lambda i: masters[i].command("CLIENT", "KILL", "TYPE", "normal"), bool),
+            "robbed of scripts": (lambda i: masters[i].command("SCRIPT", "FLUSH"), bool),
+        }
+        draw = random.Random(f"{self.seed} masters")
+        while not self.over.wait(draw.choice([0.2, 1, LONGEST_S + 1])):
+            what = draw.choice(list(faults))
+            some = draw.sample(range(MASTERS), draw.choice([1, 1, 2, 2, 3, 5]))
+            seconds = draw.choice([0.05, 0.5, 1, 4])
+            if what == "emptied":
+                # It could grant what is held elsewhere, so it stays away until all that has ended.
+                some, seconds = some[:2], LONGEST_S
+            self.note(f"masters {what}", some, seconds)
+            begin, end = faults[what]
+            for i in some:
+                begin(i)
+            time.sleep(seconds)
+            for i in some:
+                end(i)
+
+    def watch_masters(self) -> None:
+        """Note which of them do not answer in time, for whatever reason."""
+
+        def watch(i: int) -> None:
+            while not self.over.wait(LATE_S / 2):
+                answer = None
+                with contextlib.suppress(OSError):
+                    answer = self.masters[i]._ask(("PING",), limit_s=LATE_S)
+                if answer != [b"+PONG"]:
+                    self.board.faults_ns[i] = now_ns()
+
+        with ThreadPoolExecutor(MASTERS) as pool:
+            list(pool.map(watch, range(MASTERS)))
+
+    def disturb_clients(self) -> None:
+        draw = random.Random(f"{self.seed} clients")
+        while not self.over.wait(draw.uniform(1, 8)):
+            i = draw.randrange(len(CLIENTS))
+            client = self.clients[i]
+            if i in self.usage or draw.random() < 0.5:
+                seconds = draw.choice([0.1, 1, LONGEST_S + 1])
+                self.note("clients stopped", [i], seconds)
+                client.send_signal(signal.SIGSTOP)
+                time.sleep(seconds)
+                client.send_signal(signal.SIGCONT)
+            elif client.poll() is None:
+                self.note("clients killed", [i], 0)
+                client.kill()
+                client.communicate()
+                self.clients[i] = self.start(i)
+
+    def guarded(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except Exception as error:  # noqa: BLE001 - told at the end
+            self.breaches.append(f"{work.__name__}: {error!r}")
+
+    def run(self, seconds: float) -> None:
+        """Until the time is over, something is wrong, or Ctrl-C."""
+        threads = [
+            threading.Thread(target=self.guarded, args=(work,))
+            for work in (self.disturb_masters, self.disturb_clients, self.watch_masters)
+        ]
+        for thread in threads:
+            thread.start()
+        try:
+            for second in range(1, int(seconds) + 1):
+                time.sleep(1)
+                if self.breaches or any(client.poll() is not None for client in self.clients[:2]):
+                    break
+                for i, rows in self.usage.items():
+                    rows.append(usage_of(self.clients[i].pid))
+                if second % 10 == 0:
+                    counts = self.board.counts()
+                    done = [f"{counts[what]} {what}" for what in ("locks held", *BREACHES)]
+                    done.append(f"{self.faults.total()} faults")
+                    print(f"{second:5} s: {', '.join(done)}", flush=True)
+        except KeyboardInterrupt:
+            print("interrupted", flush=True)
+        finally:
+            self.over.set()
+            for thread in threads:
+                thread.join()
+            self.end_clients()
+
+    def end_clients(self) -> None:
+        for client in self.clients:
+            assert client.stdin is not None
+            client.stdin.close()
+        for i, client in enumerate(self.clients):
+            try:
+                client.wait(30)
+            except subprocess.TimeoutExpired:
+                client.send_signal(signal.SIGABRT)  # shows where its threads are
+                client.wait()
+            if client.returncode:
+                self.breaches.append(f"client {i} ended with status {client.returncode}")
+
+    def audit(self) -> None:
+        """Nobody locks any more: no key may outlast its ttl. Memory and descriptors were flat."""
+        time.sleep(LONGEST_S)
+        for i, master in enumerate(self.masters):
+            if keys := master.keys():
+                self.breaches.append(f"master {i} still has {len(keys)} keys, such as {keys[0]!r}")
+        for i, rows in self.usage.items():
+            quarter = len(rows) // 4 + 1
+            for what, values in zip(("MB", "descriptors"), zip(*rows, strict=True), strict=False):
+                early = statistics.median(values[quarter : 2 * quarter] or values)
+                late = statistics.median(values[-quarter:])
+                print(f"client {i} ({CLIENTS[i]}): {early:.1f} {what}, later {late:.1f}")
+                if late > 1.1 * early + 2:
+                    self.breaches.append(f"client {i} has grown")
+
+    def tell(self) -> int:
+        """Print the summary. Returns the exit status."""
+        if complaints := self.complaints.read_text():
+            print(*self.log, complaints, sep="\n")
+            self.breaches.append("clients complained")
+        counts = self.board.counts()
+        for what, count in [*counts.items(), *sorted(self.faults.items())]:
+            print(f"{count:10} {what}")
+        self.breaches += [f"{counts[what]} {what}" for what in BREACHES if counts[what]]
+        print(f"FAILED: {'; '.join(self.breaches)}" if self.breaches else "all well")
+        return bool(self.breaches)
+
+
+def usage_of(pid: int) -> tuple[float, int]:
+    """Resident memory in MB, and descriptors."""
+    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
+    return pages * mmap.PAGESIZE / 2**20, len(os.listdir(f"/proc/{pid}/fd"))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--time", type=float, default=300, help="seconds")
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6))
+    parser.add_argument("--client", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.client:
+        run_client(*json.loads(args.client))
+        return 0
+    print(f"seed {args.seed}, {args.time:.0f} s", flush=True)
+    # What a master was told is in its file before it answers, so a killed one comes back with it.
+    settings = ["--appendonly", "yes", "--appendfsync", "no", "--auto-aof-rewrite-min-size", "16mb"]
+    with LocalMasters(MASTERS, args=settings) as masters:
+        soak = Soak(masters, args.seed)
+        soak.run(args.time)
+        soak.audit()
+        return soak.tell()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

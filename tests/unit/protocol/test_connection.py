@@ -1,0 +1,1182 @@
+"""One connection, by hand: its tables, greeting, replies, their order, NOSCRIPT."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from support.world import (
+    ACQUIRE,
+    DOWN,
+    EXTEND,
+    FOREIGN,
+    GREETING,
+    INFO,
+    LOCKED,
+    MISSING,
+    MS,
+    NIL,
+    NO,
+    NO_INFO,
+    OK,
+    OURS,
+    OWNED,
+    QUICK,
+    READY,
+    RELEASE,
+    T0,
+    TOKEN,
+    YES,
+    begin_dial,
+    cause,
+    commands,
+    connect,
+    connection_of,
+    due,
+    forms,
+    greet,
+    lose,
+    make_fleet,
+    many,
+    one_round,
+    opened,
+    outcome,
+    ready_fleet,
+    receive,
+    resp,
+    set_round,
+    take,
+    told,
+    verbs,
+)
+
+from redlock_fast._protocol import scripts
+from redlock_fast._protocol.connection import FOLLOWS, STEPS
+from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._protocol.round import Round
+
+PASSWORD = "S3cr3t!"
+CLIENT_ID = resp("CLIENT", "ID")
+NOSCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
+DAY_NS = 86_400_000 * MS
+
+
+# -- greeting -------------------------------------------------------------------------------------
+
+
+def test_greeting_of_a_master_without_settings_is_the_proof_of_life() -> None:
+    fleet = greet()
+    assert take(fleet, 0) == CLIENT_ID
+    receive(fleet, 0, b":42\r\n", T0)
+    assert fleet.masters[0].state == GREETING
+    assert take(fleet, 0) == INFO
+    receive(fleet, 0, NO_INFO, T0)
+    assert fleet.masters[0].state == READY
+    assert connection_of(fleet, 0).client_id == 42
+    assert fleet.masters[0].in_flight == 0
+    assert take(fleet, 0) == b""
+
+
+@pytest.mark.case("C53")
+def test_c53_nothing_goes_out_before_auth_was_answered() -> None:
+    fleet = greet(password=PASSWORD, db=3, client_name="me")
+    round = set_round(1)
+    fleet.start(round, T0)
+    assert take(fleet, 0) == resp("AUTH", PASSWORD)
+    fleet.tick(T0 + 10 * MS)
+    fleet.start(Round(RELEASE, 1, [b"k"], [b"t"]), T0 + 20 * MS)
+    fleet.clean_up(round)
+    assert take(fleet, 0) == b""
+    receive(fleet, 0, OK, T0 + 30 * MS)
+    assert take(fleet, 0) == (
+        resp("SELECT", 3) + resp("CLIENT", "SETNAME", "me") + resp("CLIENT", "ID")
+    )
+    receive(fleet, 0, OK + OK, T0 + 31 * MS)
+    assert fleet.masters[0].state == GREETING
+    assert take(fleet, 0) == b""
+    receive(fleet, 0, b":5\r\n", T0 + 32 * MS)
+    assert take(fleet, 0) == INFO
+    receive(fleet, 0, NO_INFO, T0 + 33 * MS)
+    assert fleet.masters[0].state == READY
+    assert "release" in verbs(take(fleet, 0))
+
+
+@pytest.mark.case("C91")
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"password": "p"}, ["AUTH", "p"]),
+        ({"username": "u", "password": "p"}, ["AUTH", "u", "p"]),
+        ({"username": "u"}, ["AUTH", "u", ""]),
+        ({"username": "ü", "password": "p@ss:w/rd#?%25$ é"}, ["AUTH", "ü", "p@ss:w/rd#?%25$ é"]),
+        ({"password": "a\r\nFLUSHALL\r\n"}, ["AUTH", "a\r\nFLUSHALL\r\n"]),
+    ],
+)
+def test_c91_words_of_auth(options: dict[str, Any], words: list[str]) -> None:
+    assert take(greet(**options), 0) == resp(*words)
+
+
+@pytest.mark.parametrize(
+    ("options", "after"),
+    [
+        ({"db": 0}, []),
+        ({"db": 1}, [["SELECT", 1]]),
+        ({"db": 15, "client_name": "x"}, [["SELECT", 15], ["CLIENT", "SETNAME", "x"]]),
+        ({"client_name": "x"}, [["CLIENT", "SETNAME", "x"]]),
+    ],
+)
+def test_steps_without_auth(options: dict[str, Any], after: list[list[Any]]) -> None:
+    expected = b"".join(resp(*words) for words in after) + CLIENT_ID
+    assert take(greet(**options), 0) == expected
+
+
+SETTINGS: dict[str, Any] = {"username": "user", "password": PASSWORD, "db": 3, "client_name": "me"}
+NAMES_OF_STEPS = ["AUTH", "SELECT", "SETNAME", "ID"]
+
+
+def refuse(step: str, reply: bytes) -> tuple[Fleet, Round]:
+    """Answer the greeting up to `step` well, and that step with `reply`."""
+    fleet = greet(**SETTINGS)
+    round = set_round(1)
+    fleet.start(round, T0)
+    for before in NAMES_OF_STEPS[: NAMES_OF_STEPS.index(step)]:
+        receive(fleet, 0, OK, T0)
+        assert fleet.masters[0].state == GREETING, before
+    take(fleet, 0)
+    receive(fleet, 0, reply, T0 + MS)
+    return fleet, round
+
+
+@pytest.mark.parametrize("cut", ["whole", "bytes"])
+@pytest.mark.parametrize(
+    ("step", "reply", "word"),
+    [
+        ("AUTH", b"-WRONGPASS invalid username-password pair or user is disabled.", "CONFIG"),
+        ("AUTH", b"-ERR invalid password", "CONFIG"),
+        ("AUTH", b"-ERR Client sent AUTH, but no password is set", "CONFIG"),
+        ("AUTH", b"-ERR wrong number of arguments for 'auth' command", "CONFIG"),
+        ("AUTH", b"-NOPERM not you", "CONFIG"),
+        ("AUTH", b"-DENIED Redis is running in protected mode because ...", "CONFIG"),
+        ("AUTH", b"-ERR max number of clients reached", "MAXCLIENTS"),
+        ("AUTH", b"-LOADING Redis is loading the dataset in memory", "LOADING"),
+        ("AUTH", b"-BUSY Redis is busy running a script.", "BUSY"),
+        ("AUTH", b"+QUEUED", "PROTO"),
+        ("AUTH", b":1", "PROTO"),
+        ("AUTH", b"$-1", "PROTO"),
+        ("AUTH", b"$2\r\nOK", "PROTO"),
+        ("SELECT", b"-ERR DB index is out of range", "CONFIG"),
+        ("SELECT", b"-NOPERM User user has no permissions to run the 'select' command", "CONFIG"),
+        ("SELECT", b"-NOAUTH Authentication required.", "CONFIG"),
+        ("SELECT", b"-LOADING Redis is loading the dataset in memory", "LOADING"),
+        ("SELECT", b"-BUSY Redis is busy running a script.", "BUSY"),
+        ("SELECT", b":1", "PROTO"),
+        ("SETNAME", b"-NOAUTH Authentication required.", "CONFIG"),
+        ("SETNAME", b"-LOADING Redis is loading the dataset in memory", "LOADING"),
+        ("SETNAME", b"$-1", "PROTO"),
+        ("ID", b"-NOAUTH Authentication required.", "CONFIG"),
+        ("ID", b"-LOADING Redis is loading the dataset in memory", "LOADING"),
+        ("ID", b"-BUSY Redis is busy running a script.", "BUSY"),
+        ("ID", b"+OK", "PROTO"),
+        ("ID", b"$-1", "PROTO"),
+        ("ID", b":x", "PROTO"),
+    ],
+)
+def test_a_refused_step_fails_the_master(step: str, reply: bytes, word: str, cut: str) -> None:
+    fleet, round = refuse(step, b"")
+    data = reply + b"\r\n"
+    for part in [data] if cut == "whole" else [bytes([b]) for b in data]:
+        receive(fleet, 0, part, T0 + MS)
+    master = fleet.masters[0]
+    assert master.state == DOWN
+    assert take(fleet, 0) == b""
+    assert master.retry_ns == T0 + 11 * MS  # jitter 0: 10 ms
+    # The round that hoped for it knows why it was in vain, and that it was.
+    assert round.ended
+    assert outcome(round) == word
+    assert master.stats()["cause"].startswith(word)
+    if word != "PROTO":
+        assert cause(round) == told(reply)
+    assert fleet.events == [("127.0.0.1:7001", word, cause(round))]
+    assert PASSWORD not in repr((round.outcomes(), master.stats(), fleet.events))
+
+
+@pytest.mark.parametrize(
+    ("step", "reply"),
+    [
+        ("SETNAME", b"-NOPERM no permissions to run the 'client|setname' command"),
+        ("SETNAME", b"-ERR unknown command 'CLIENT'"),
+        ("ID", b"-NOPERM no permissions to run the 'client|id' command"),
+        ("ID", b"-ERR Unknown subcommand or wrong number of arguments for 'ID'"),
+        ("ID", b"-ERR unknown command 'CLIENT'"),
+        ("ID", b"-READONLY what"),
+    ],
+)
+def test_a_refusal_of_what_is_optional_is_silent(step: str, reply: bytes) -> None:
+    fleet, _ = refuse(step, reply + b"\r\n")
+    if step != "ID":
+        receive(fleet, 0, b":5\r\n", T0)
+    assert take(fleet, 0).endswith(INFO)
+    receive(fleet, 0, NO_INFO, T0)
+    assert fleet.masters[0].state == READY
+    assert connection_of(fleet, 0).client_id == (None if step == "ID" else 5)
+    assert fleet.events == []
+    assert verbs(take(fleet, 0)) == ["SET"]
+
+
+@pytest.mark.case("C46")
+@pytest.mark.case("C47")
+@pytest.mark.parametrize(
+    ("banner", "word"),
+    [
+        (b"-ERR max number of clients reached\r\n", "MAXCLIENTS"),
+        (b"-DENIED Redis is running in protected mode because ...\r\n", "CONFIG"),
+    ],
+)
+@pytest.mark.parametrize("options", [{}, {"password": PASSWORD}])
+def test_c46_c47_banners(banner: bytes, word: str, options: dict[str, Any]) -> None:
+    fleet = greet(**options)
+    round = set_round(1)
+    fleet.start(round, T0)
+    receive(fleet, 0, banner, T0)
+    assert fleet.masters[0].state == DOWN
+    assert outcome(round) == word
+    assert cause(round) == told(banner)
+    assert round.votes() == (0, 0, 1)
+    assert not due(fleet, T0)  # not hammered
+    assert due(fleet, T0 + 10 * MS)
+
+
+@pytest.mark.case("C62")
+@pytest.mark.parametrize("when", ["greeting", "set"])
+@pytest.mark.parametrize(
+    ("data", "hint"),
+    [
+        (b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n", "HTTP"),
+        (b"<html>\r\n", "HTTP"),
+        (b"\x15\x03\x01\x00\x02\x02\n", "TLS"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", "not a Redis reply"),
+        (b"220 smtp.example ESMTP\r\n", "not a Redis reply"),
+        (b"\r\n", "not a Redis reply"),
+        (b"\n", "not a Redis reply"),
+        (b"\0\0\0\0\n", "not a Redis reply"),
+        (b"\xff\xfe\n", "not a Redis reply"),
+    ],
+)
+def test_c62_other_protocols(data: bytes, hint: str, when: str) -> None:
+    fleet = greet() if when == "greeting" else ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    receive(fleet, 0, data, T0)
+    assert fleet.masters[0].state == DOWN
+    assert outcome(round) == "PROTO"
+    assert hint in cause(round)
+    assert cause(round).isprintable()
+    assert round.votes() == (0, 0, 1)
+
+
+@pytest.mark.case("C63")
+def test_c63_tls_alert_is_a_breach_at_once() -> None:
+    fleet = greet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    receive(fleet, 0, bytes.fromhex("15030100020246"), T0)
+    assert fleet.masters[0].state == DOWN
+    assert outcome(round) == "PROTO"
+    assert "TLS" in cause(round)
+
+
+@pytest.mark.case("C54")
+@pytest.mark.case("C48")
+@pytest.mark.parametrize(
+    "reply", [b"-WRONGPASS no\r\n", b"-LOADING wait\r\n", b"HTTP/1.0 400 no\r\n", b"+QUEUED\r\n"]
+)
+def test_c54_failed_greetings_back_off(reply: bytes) -> None:
+    fleet = greet(password=PASSWORD)
+    master = fleet.masters[0]
+    now = T0
+    pauses = []
+    for _ in range(9):
+        receive(fleet, 0, reply, now)
+        assert master.state == DOWN
+        pauses.append((master.retry_ns - now) // MS)
+        assert not due(fleet, master.retry_ns - 1)
+        assert due(fleet, master.retry_ns) == 1
+        now = master.retry_ns
+        begin_dial(fleet, 0, now)
+        opened(fleet, 0, now)
+        assert take(fleet, 0) == resp("AUTH", PASSWORD)
+    assert pauses == [10, 20, 40, 80, 160, 320, 500, 500, 500]
+    assert len(fleet.events) == 1  # C161: one line, not nine
+
+
+@pytest.mark.case("C161")
+def test_c161_news_of_trouble_and_of_recovery_once() -> None:
+    fleet = make_fleet()
+    now = T0
+    for _ in range(20):
+        begin_dial(fleet, 0, now)
+        lose(fleet, 0, "refused", "connection refused", now)
+        now += 500 * MS
+    connect(fleet, 0, now)
+    for _ in range(3):
+        fleet.start(set_round(1), now)
+        receive(fleet, 0, OK, now)
+    assert fleet.events == [
+        ("127.0.0.1:7001", "refused", "connection refused"),
+        ("127.0.0.1:7001", "recovered", ""),
+    ]
+
+
+@pytest.mark.case("C151")
+def test_c151_a_server_that_repeats_the_password() -> None:
+    fleet = greet(password=PASSWORD)
+    round = set_round(1)
+    fleet.start(round, T0)
+    # Redis with `rename-command AUTH ""`, and other servers
+    receive(
+        fleet,
+        0,
+        f"-ERR unknown command 'AUTH', with args beginning with: '{PASSWORD}' \r\n".encode(),
+        T0,
+    )
+    assert outcome(round) == "CONFIG"
+    assert PASSWORD not in repr((round.outcomes(), fleet.stats(), fleet.events))
+
+
+@pytest.mark.case("C153")
+def test_c153_a_server_that_repeats_the_token() -> None:
+    fleet = ready_fleet()
+    round = one_round(RELEASE)
+    fleet.start(round, T0)
+    receive(
+        fleet,
+        0,
+        b"-ERR unknown command 'EVALSHA', with args beginning with: '%s' '1' 'k' '%s' \r\n"
+        % (scripts.RELEASE.sha, TOKEN),
+        T0,
+    )
+    assert outcome(round) == "ERR"
+    assert TOKEN.decode() not in repr((round.outcomes(), fleet.stats(), fleet.events))
+
+
+@pytest.mark.case("C153")
+@pytest.mark.parametrize("token", [TOKEN, b"22LettersDigitsRandom0"], ids=["ours", "redlock-py's"])
+def test_c153_a_server_with_words_of_its_own(token: bytes) -> None:
+    fleet = ready_fleet()
+    round = one_round(RELEASE, token)
+    fleet.start(round, T0)
+    receive(fleet, 0, b"-ERR cannot take %s here\r\n" % token, T0)
+    assert token.decode() not in repr((round.outcomes(), fleet.stats(), fleet.events))
+
+
+def test_causes_are_one_printable_line_of_bounded_length() -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    receive(fleet, 0, b"-ERR \x1b[31m\x00\xff\t" + b"x" * 60_000 + b"\r\n", T0)
+    assert outcome(round) == "ERR"
+    assert cause(round).isprintable()
+    assert len(cause(round)) <= 200
+
+
+def test_a_new_connection_counts_as_alive_only_after_one_answer() -> None:
+    fleet = make_fleet(connect_ms=1000)
+    round = set_round(1)
+    begin_dial(fleet, 0, T0)
+    opened(fleet, 0, T0)
+    fleet.start(round, T0)
+    assert take(fleet, 0) == CLIENT_ID
+    fleet.tick(T0 + 999 * MS)
+    assert fleet.masters[0].state == GREETING
+    assert fleet.next_ns() == T0 + 1000 * MS
+    fleet.tick(T0 + 1000 * MS)
+    assert fleet.masters[0].state == DOWN
+    assert outcome(round) == "timeout"
+    assert "handshake" in cause(round)
+
+
+# -- the tables -----------------------------------------------------------------------------------
+
+# An answer of each type that the table names: OK, INTEGER, TEXT.
+ANSWER = {1: OK, 4: b":7\r\n", 100: b"$13\r\nrun_id:0123ab\r\n"}
+
+
+def in_state(state: int) -> tuple[Fleet, Any]:
+    """A connection in this state."""
+    fleet = make_fleet()
+    if state == READY:
+        connect(fleet)
+        return fleet, connection_of(fleet, 0)
+    begin_dial(fleet, 0, T0)
+    connection = connection_of(fleet, 0)
+    if state == GREETING:
+        opened(fleet, 0, T0)
+    elif state == DOWN:
+        lose(fleet, 0, "closed", "reset", T0)
+    assert connection.state == state
+    return fleet, connection
+
+
+def answered(fleet: Fleet, connection: Any) -> None:
+    for answer in (ANSWER[4], ANSWER[100]):
+        fleet.feed(connection, answer, len(answer), T0)
+        fleet.book()
+
+
+@pytest.mark.parametrize("state", FOLLOWS)
+def test_each_state_is_followed_by_what_the_table_says(state: int) -> None:
+    seen = set()
+    for event in (
+        lambda _, connection: connection.connected(T0),
+        answered,
+        lambda fleet, connection: fleet.broke(connection, "closed", "reset", T0),
+    ):
+        fleet, connection = in_state(state)
+        event(fleet, connection)
+        seen.add(connection.state)
+    assert seen - {state} == set(FOLLOWS[state])
+
+
+def greet_until(part: int) -> Fleet:
+    """Answer the greeting well up to this part, whose commands were sent then."""
+    fleet = greet((b"60000", b"66000", b""), **SETTINGS)
+    for before in range(part + 1):
+        steps = [step for step in STEPS if step.part == before]
+        connection = connection_of(fleet, 0)
+        assert commands(take(fleet, 0)) == [list(step.words(connection) or ()) for step in steps]
+        if before < part:
+            receive(fleet, 0, b"".join(ANSWER[step.answer] for step in steps), T0)
+    return fleet
+
+
+@pytest.mark.parametrize("step", STEPS[:-1], ids=lambda step: step.name)
+def test_each_step_of_the_greeting_goes_by_the_table(step: Any) -> None:
+    others = [other for other in STEPS if other.part == step.part]
+    before = b"".join(ANSWER[other.answer] for other in others[: others.index(step)])
+    after = b"".join(ANSWER[other.answer] for other in others[others.index(step) + 1 :])
+    optional = step.optional and step.name != "INFO"  # a quarantine needs the server's run
+
+    for refusal, ends in (
+        (ANSWER[step.answer], ""),
+        (b"-ERR unknown command\r\n", "" if optional else "CONFIG"),
+        (b"-NOPERM no permissions\r\n", "" if optional else "CONFIG"),
+        (b"-NOAUTH Authentication required.\r\n", "CONFIG"),
+        (b"-LOADING Redis is loading the dataset in memory\r\n", "LOADING"),
+        *((answer, "PROTO") for answer in (OK, b":7\r\n", NIL) if answer != ANSWER[step.answer]),
+    ):
+        fleet = greet_until(step.part)
+        receive(fleet, 0, before + refusal + after, T0)
+        master = fleet.masters[0]
+        if ends:
+            assert (master.state, master.outcome) == (DOWN, ends)
+        else:
+            last = step.part == STEPS[-2].part
+            assert master.state == (READY if last else GREETING)
+            assert (take(fleet, 0) == b"") == last
+
+
+# -- replies: cut anywhere ------------------------------------------------------------------------
+
+
+def view(fleet: Fleet, rounds: list[Round]) -> Any:
+    """All that is to be the same however the bytes were cut."""
+    master = fleet.masters[0]
+    return (
+        master.state,
+        master.in_flight,
+        master.suspect,
+        sum(count for _, _, count in master.deletes),
+        [round.votes(j) for round in rounds for j in range(round.k)],
+        [round.verdicts() for round in rounds],
+        [round.ended for round in rounds],
+        [
+            (word, "" if word == "PROTO" else text, ms)
+            for round in rounds
+            for word, text, ms in round.outcomes()
+        ],
+        take(fleet, 0),
+        [(text if word != "PROTO" else word) for _, word, text in fleet.events],
+    )
+
+
+def feed(kinds: list[int], parts: list[bytes]) -> Any:
+    """Begin a round of each kind, feed the parts, and look."""
+    fleet = ready_fleet()
+    rounds = [one_round(kind) for kind in kinds]
+    for round in rounds:
+        fleet.start(round, T0)
+    assert len(commands(take(fleet, 0))) == len(rounds)
+    for part in parts:
+        receive(fleet, 0, part, T0 + MS)
+    return view(fleet, rounds)
+
+
+LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
+STREAMS: dict[str, tuple[list[int], bytes]] = {
+    "granted": ([ACQUIRE], OK),
+    "taken": ([ACQUIRE], NIL),
+    "ours": ([RELEASE], OURS),
+    "foreign": ([RELEASE], FOREIGN),
+    "missing": ([RELEASE], MISSING),
+    "extended": ([EXTEND], OURS),
+    "owned": ([OWNED], OURS),
+    "locked": ([LOCKED], FOREIGN),
+    "noscript": ([RELEASE], b"-NOSCRIPT x\r\n"),
+    "noscript to SET": ([ACQUIRE], b"-NOSCRIPT x\r\n"),
+    "err": ([ACQUIRE], b"-ERR x\r\n"),
+    "err to a script": ([RELEASE], b"-ERR x\r\n"),
+    "loading": ([ACQUIRE], LOADING),
+    "loading to a release": ([RELEASE], LOADING),
+    "readonly": ([ACQUIRE], b"-READONLY x\r\n"),
+    "noauth": ([EXTEND], b"-NOAUTH x\r\n"),
+    "nil array": ([ACQUIRE], b"*-1\r\n"),
+    "null of RESP3": ([ACQUIRE], b"_\r\n"),
+    "hello map": ([ACQUIRE], b"%2\r\n+server\r\n+redis\r\n+proto\r\n:3\r\n"),
+    "push": ([ACQUIRE], b">2\r\n+invalidate\r\n*1\r\n+k\r\n"),
+    "bulk": ([ACQUIRE], b"$2\r\nOK\r\n"),
+    "garbage": ([ACQUIRE], b"garbage\r\n"),
+    "bad integer": ([RELEASE], b":1a\r\n"),
+    "too many": ([ACQUIRE, RELEASE, ACQUIRE], OK + OURS + NIL),
+    "one and a half": ([ACQUIRE, RELEASE], OK + b":1"),
+    "one and a carriage return": ([ACQUIRE, RELEASE], OK + b":1\r"),
+    "half": ([ACQUIRE], b"+O"),
+    "a type byte": ([RELEASE], b":"),
+    "errors among answers": (
+        [ACQUIRE, RELEASE, EXTEND, ACQUIRE],
+        OK + b"-ERR x\r\n" + MISSING + b"-OOM x\r\n",
+    ),
+    "noscript among answers": (
+        [RELEASE, RELEASE, ACQUIRE, RELEASE],
+        NOSCRIPT + NOSCRIPT + OK + OURS,
+    ),
+}
+
+
+@pytest.mark.case("C71")
+@pytest.mark.case("C72")
+@pytest.mark.case("C73")
+@pytest.mark.parametrize("name", STREAMS)
+def test_c71_whole_split_and_byte_by_byte_are_the_same(name: str) -> None:
+    kinds, data = STREAMS[name]
+    whole = feed(kinds, [data])
+    assert feed(kinds, [bytes([byte]) for byte in data]) == whole
+    for at in range(1, len(data)):
+        assert feed(kinds, [data[:at], data[at:]]) == whole, at
+    assert feed(kinds, [data[:1], data[1:-1], data[-1:]]) == whole
+    assert feed(kinds, [b"", data, b""]) == whole
+
+
+ANSWERS = {
+    ACQUIRE: [OK, NIL, b"-ERR x\r\n", b"-OOM no\r\n"],
+    RELEASE: [OURS, FOREIGN, MISSING, b"-ERR x\r\n", NOSCRIPT, LOADING],
+    EXTEND: [OURS, FOREIGN, MISSING, b"-WRONGTYPE x\r\n", NOSCRIPT],
+    LOCKED: [OURS, FOREIGN, MISSING, b"-NOPERM x\r\n", NOSCRIPT],
+}
+ROUNDS = st.sampled_from(list(ANSWERS)).flatmap(
+    lambda kind: st.tuples(st.just(kind), st.sampled_from(ANSWERS[kind]))
+)
+
+
+@pytest.mark.case("C71")
+@pytest.mark.case("C72")
+@given(st.lists(ROUNDS, min_size=1, max_size=12), st.data())
+@QUICK
+def test_c71_any_cut_of_any_pipeline(rounds: list[tuple[int, bytes]], data: st.DataObject) -> None:
+    kinds = [kind for kind, _ in rounds]
+    stream = b"".join(answer for _, answer in rounds)
+    cuts = sorted(data.draw(st.sets(st.integers(1, len(stream) - 1), max_size=8)))
+    parts = [stream[a:b] for a, b in zip([0, *cuts], [*cuts, len(stream)], strict=True)]
+    assert feed(kinds, parts) == feed(kinds, [stream])
+
+
+@pytest.mark.case("C72")
+def test_c72_each_reply_is_matched_to_its_command() -> None:
+    fleet = ready_fleet()
+    first, second, third = one_round(ACQUIRE), one_round(RELEASE), one_round(ACQUIRE)
+    for round in (first, second, third):
+        fleet.start(round, T0)
+    assert verbs(take(fleet, 0)) == ["SET", "release", "SET"]
+    receive(fleet, 0, OK + FOREIGN + b"$", T0)
+    assert (outcome(first), outcome(second), outcome(third)) == ("granted", "foreign", None)
+    receive(fleet, 0, b"-1\r\n", T0)
+    assert outcome(third) == "taken"
+
+
+@pytest.mark.parametrize(
+    ("kind", "reply", "word", "verdict"),
+    [
+        (ACQUIRE, OK, "granted", YES),
+        (ACQUIRE, NIL, "taken", NO),
+        (RELEASE, OURS, "ours", YES),
+        (RELEASE, FOREIGN, "foreign", NO),
+        (RELEASE, MISSING, "missing", NO),
+        (EXTEND, OURS, "ours", YES),
+        (EXTEND, FOREIGN, "foreign", NO),
+        (EXTEND, MISSING, "missing", NO),
+        (OWNED, OURS, "ours", YES),
+        (OWNED, FOREIGN, "foreign", NO),
+        (OWNED, MISSING, "missing", NO),
+        (LOCKED, OURS, "ours", YES),
+        (LOCKED, FOREIGN, "foreign", YES),
+        (LOCKED, MISSING, "missing", NO),
+    ],
+)
+def test_what_each_answer_means(kind: int, reply: bytes, word: str, verdict: int) -> None:
+    fleet = ready_fleet()
+    round = one_round(kind)
+    fleet.start(round, T0)
+    receive(fleet, 0, reply, T0 + 3 * MS)
+    assert round.ended
+    assert round.verdict() == verdict
+    assert round.outcomes() == [(word, "", 3.0)]
+    assert fleet.masters[0].state == READY
+
+
+# -- replies: only the expected one counts --------------------------------------------------------
+
+BAD_INTEGERS = [
+    b":",
+    b":+1",
+    b":1a",
+    b":1 ",
+    b": 1",
+    b":99999999999999999999",
+    b":9223372036854775808",
+    b":-0",
+    b":01",
+    b":0x1",
+    b":1.0",
+    b":1\r",
+    b":1\0",
+    b":\xd9\xa1",
+    b":3",
+    b":-2",
+    b":9223372036854775807",
+    b":4294967297",
+    b":-4294967295",
+]
+WRONG_FOR_SCRIPTS = [
+    b"+OK",
+    b"+1",
+    b"$-1",
+    b"$1\r\n1",
+    b"*-1",
+    b"*0",
+    b"*1\r\n:1",
+    b"#t",
+    b",1.0",
+    b"(1",
+    b"_",
+    b"$ 3\r\nabc",
+    b"$03\r\nabc",
+    b"$3\r\nabcdef",
+]
+WRONG_FOR_SET = [
+    b":1",
+    b":0",
+    b"+QUEUED",
+    b"+PONG",
+    b"+ok",
+    b"+OKAY",
+    b"+OK ",
+    b"+OK\0",
+    b"+OK\r",
+    b"+",
+    b"$2\r\nOK",
+    b"$0\r\n",
+    b"*0",
+    b"*-1",
+    b"#t",
+    b"_",
+    b"=6\r\ntxt:OK",
+    b"~1\r\n+OK",
+]
+# C74, C75
+HUGE = [
+    b"*4294967295",
+    b"*9223372036854775807",
+    b"%9223372036854775807",
+    b"$9223372036854775807",
+    b"$2147483648",
+    b"*-2",
+    b"$-2",
+    b"$-9223372036854775808",
+    b"$-99999999999999999999",
+    b"$-",
+    b"$-1x",
+    b"$-01",
+    b"$",
+    b"*",
+]
+
+
+def must_break(kind: int, data: bytes) -> None:
+    """Whole and byte by byte: no vote, connection gone, and no promise kept from it."""
+    for parts in (
+        [data],
+        [bytes([byte]) for byte in data] if len(data) < 100 else [data[:50], data[50:]],
+    ):
+        fleet = ready_fleet()
+        round, behind = one_round(kind), one_round(RELEASE)
+        fleet.start(round, T0)
+        fleet.start(behind, T0)
+        for part in parts:
+            receive(fleet, 0, part, T0)
+        master = fleet.masters[0]
+        assert master.state == DOWN
+        assert round.votes() == (0, 0, 1)
+        assert behind.votes() == (0, 0, 1)
+        assert outcome(round) == "PROTO"
+        assert cause(round)
+        assert master.stats()["errors"] == {"PROTO": 1}
+        assert take(fleet, 0) == b""
+        receive(fleet, 0, OK + OURS, T0)  # too late: a connection is not reused
+        assert round.votes() == (0, 0, 1)
+        assert master.in_flight == 0
+
+
+@pytest.mark.case("C76")
+@pytest.mark.parametrize("reply", BAD_INTEGERS)
+def test_c76_bad_integers(reply: bytes) -> None:
+    for kind in (RELEASE, EXTEND, OWNED, LOCKED):
+        must_break(kind, reply + b"\r\n")
+
+
+@pytest.mark.case("C76")
+@pytest.mark.case("C77")
+@pytest.mark.parametrize("reply", WRONG_FOR_SCRIPTS)
+def test_c77_wrong_types_for_scripts(reply: bytes) -> None:
+    for kind in (RELEASE, EXTEND):
+        must_break(kind, reply + b"\r\n")
+
+
+@pytest.mark.case("C77")
+@pytest.mark.parametrize("reply", WRONG_FOR_SET)
+def test_c77_wrong_types_for_set(reply: bytes) -> None:
+    must_break(ACQUIRE, reply + b"\r\n")
+
+
+@pytest.mark.case("C75")
+@pytest.mark.parametrize("reply", HUGE)
+def test_c75_giant_counts(reply: bytes) -> None:
+    for kind in (ACQUIRE, RELEASE):
+        must_break(kind, reply + b"\r\n")
+
+
+@pytest.mark.case("C74")
+@pytest.mark.parametrize("depth", [1, 9, 100_000, 1_000_000])
+def test_c74_deep_nesting(depth: int) -> None:
+    must_break(ACQUIRE, b"*1\r\n" * depth)
+
+
+@pytest.mark.case("C79")
+@pytest.mark.parametrize(
+    "data",
+    [
+        b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n" + OK,
+        b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n" * 1000 + OK,
+        b"|1\r\n+a\r\n+b\r\n" + OK,
+        b">0\r\n",
+    ],
+)
+def test_c79_pushes_are_a_breach(data: bytes) -> None:
+    must_break(ACQUIRE, data)
+
+
+@pytest.mark.case("C79")
+def test_c79_push_behind_an_answer_never_is_one() -> None:
+    fleet = ready_fleet()
+    first, second = set_round(1), set_round(1)
+    fleet.start(first, T0)
+    fleet.start(second, T0)
+    receive(fleet, 0, OK, T0)
+    receive(fleet, 0, b">2\r\n+invalidate\r\n+k\r\n" + OK, T0)
+    assert fleet.masters[0].state == DOWN
+    assert outcome(first) == "granted"
+    assert outcome(second) == "PROTO"
+
+
+@pytest.mark.case("C79")
+def test_c79_push_while_idle() -> None:
+    fleet = ready_fleet()
+    receive(fleet, 0, b">2\r\n+invalidate\r\n*1\r\n+k\r\n", T0)
+    assert fleet.masters[0].state == DOWN
+
+
+@pytest.mark.case("C80")
+@pytest.mark.parametrize("start", [b"-ERR ", b"+", b":", b"$-", b"$", b"*", b"x"])
+@pytest.mark.parametrize("step", [1000, 16_384, 65_536, 300_000])
+def test_c80_endless_line_is_bounded(start: bytes, step: int) -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    receive(fleet, 0, start, T0)
+    given_bytes = 0
+    while fleet.masters[0].state != DOWN:
+        receive(fleet, 0, b"1" * step, T0)
+        given_bytes += step
+        assert given_bytes <= 64 * 1024 + step
+    assert outcome(round) == "PROTO"
+    assert round.votes() == (0, 0, 1)
+
+
+@pytest.mark.case("C80")
+def test_c80_long_line_that_ends() -> None:
+    for size, state in ((65_000, READY), (65_535, DOWN), (200_000, DOWN)):
+        data = b"-ERR " + b"x" * (size - 5) + b"\r\n"
+        for parts in ([data], [data[:30_000], data[30_000:60_000], data[60_000:]]):
+            fleet = ready_fleet()
+            round = set_round(1)
+            fleet.start(round, T0)
+            for part in parts:
+                receive(fleet, 0, part, T0)
+            assert fleet.masters[0].state == state, (size, len(parts))
+            assert round.votes() == (0, 0, 1)
+
+
+@pytest.mark.case("C80")
+def test_c80_many_whole_lines_and_an_endless_one() -> None:
+    fleet = ready_fleet()
+    round = many(ACQUIRE, 1, 200, 1000)
+    fleet.start(round, T0)
+    receive(fleet, 0, OK * 100 + b"-" + b"x" * 70_000, T0)
+    assert fleet.masters[0].state == DOWN
+    for j in range(200):
+        yes, no, failed = round.votes(j)
+        assert (no, yes + failed) == (0, 1)
+
+
+@pytest.mark.parametrize("data", [OK, OURS, NIL, b"-ERR x\r\n", b"+O\r\n"])
+def test_unasked_replies_close_an_idle_connection(data: bytes) -> None:
+    fleet = ready_fleet()
+    receive(fleet, 0, data, T0)
+    assert fleet.masters[0].state == DOWN
+    assert fleet.masters[0].stats()["errors"] == {"PROTO": 1}
+
+
+def test_more_replies_than_were_asked_for() -> None:
+    fleet = ready_fleet()
+    first, second = set_round(1), set_round(1)
+    fleet.start(first, T0)
+    fleet.start(second, T0)
+    receive(fleet, 0, OK * 3, T0)  # whatever shifted the order, none can be trusted
+    assert fleet.masters[0].state == DOWN
+    assert first.votes() == second.votes() == (0, 0, 1)
+
+
+@pytest.mark.parametrize("before", [b"", OK])
+def test_half_a_reply_that_nobody_asked_for_is_no_answer(before: bytes) -> None:
+    fleet = ready_fleet()
+    if before:
+        fleet.start(set_round(1), T0)
+    receive(fleet, 0, before + b"+O", T0)
+    round = set_round(1)
+    fleet.start(round, T0 + MS)
+    receive(fleet, 0, b"K\r\n", T0 + 2 * MS)  # not an answer to that SET
+    assert round.votes()[0] == 0
+    assert fleet.masters[0].state == DOWN
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        b":7\r\n" + OURS,
+        b"+OK\r\n" + OURS,
+        b"-READONLY x\r\n" + OURS,
+        b":x\r\n" + OURS,
+        b"-ERR x\n" + OURS,
+        b"-NOAUTH x\r\n" + OURS,
+    ],
+)
+def test_what_a_broken_connection_still_said_counts_for_nobody(first: bytes) -> None:
+    """The parser is shared by all masters: the rest of one's chunk is never another's answer."""
+    fleet = ready_fleet(3)
+    one, two = Round(RELEASE, 3, [b"a"], [b"t"]), Round(RELEASE, 3, [b"b"], [b"t"])
+    fleet.start(one, T0)
+    fleet.start(two, T0)
+    receive(fleet, 0, first, T0)
+    assert fleet.masters[0].state == DOWN
+    receive(fleet, 1, FOREIGN, T0)
+    receive(fleet, 2, MISSING + FOREIGN, T0)
+    assert [outcome(one, i) for i in (1, 2)] == ["foreign", "missing"]
+    assert [outcome(two, i) for i in (1, 2)] == [None, "foreign"]
+    assert one.votes() == (0, 2, 1)
+    assert two.votes() == (0, 1, 1)
+
+
+@given(st.binary(max_size=60), st.lists(st.integers(1, 59), max_size=3))
+@QUICK
+def test_garbage_never_votes_yes(data: bytes, cuts: list[int]) -> None:
+    for kind, grants in ((ACQUIRE, b"+OK\r\n"), (RELEASE, b":1\r\n")):
+        fleet = ready_fleet()
+        round = one_round(kind)
+        fleet.start(round, T0)
+        at = 0
+        for cut in [*sorted(cuts), len(data)]:
+            receive(fleet, 0, data[at:cut], T0)
+            at = max(at, cut)
+        assert round.votes()[0] == 0 or data.startswith(grants)
+        assert sum(round.votes()) <= 1
+
+
+LINES = st.lists(
+    st.sampled_from(
+        [
+            *(OK, NIL, OURS, FOREIGN, MISSING, NOSCRIPT, LOADING),
+            *(b"-READONLY x\r\n", b"+x\r\n", b":7\r\n", b"*1\r\n", b"\r\n"),
+            *(b"+OK\n", b":1\n", b"$-1\n", b"-ERR\n", b"+OK", b":1", b"\r", b"\n"),
+        ]
+    ),
+    max_size=8,
+).map(b"".join)
+
+
+@given(LINES, st.lists(st.sampled_from([ACQUIRE, RELEASE, EXTEND]), min_size=1, max_size=4))
+@QUICK
+def test_nearly_right_streams_never_vote_twice_nor_shift(data: bytes, kinds: list[int]) -> None:
+    """Whatever comes: at most one vote per command, and a YES only for its own line."""
+    fleet = ready_fleet()
+    rounds = [one_round(kind) for kind in kinds]
+    for round in rounds:
+        fleet.start(round, T0)
+    receive(fleet, 0, data, T0)
+    lines = data.split(b"\n")
+    for place, round in enumerate(rounds):
+        assert sum(round.votes()) <= 1
+        if round.votes()[0] and b"NOSCRIPT" not in data:
+            assert lines[place] == (b"+OK\r" if round.kind == ACQUIRE else b":1\r")
+
+
+# -- order ----------------------------------------------------------------------------------------
+
+
+def test_stragglers_of_ended_rounds_are_dropped() -> None:
+    fleet = ready_fleet()
+    late = set_round(1, b"late")
+    fleet.start(late, T0)
+    fleet.tick(T0 + 50 * MS)
+    assert late.ended
+    fleet.clean_up(late)
+    receive(fleet, 0, b"", T0 + 60 * MS)
+    round = Round(RELEASE, 1, [b"k"], [b"t"])
+    fleet.start(round, T0 + 60 * MS)
+    assert fleet.masters[0].in_flight == 3
+    receive(fleet, 0, OK, T0 + 61 * MS)  # of the late try
+    assert not round.ended
+    receive(fleet, 0, OURS, T0 + 61 * MS)  # of its clean-up
+    assert not round.ended
+    assert late.verdict() != YES
+    receive(fleet, 0, FOREIGN, T0 + 61 * MS)
+    assert round.ended
+    assert round.verdict() == NO
+    assert fleet.masters[0].in_flight == 0
+
+
+@pytest.mark.parametrize("count", [1, 63, 64, 65, 200, 1000])
+def test_fifo_of_many_rounds(count: int) -> None:
+    fleet = ready_fleet()
+    rounds: list[Round] = []
+    done = 0
+    for j in range(count):  # the ring wraps around and grows while it is in use
+        round = set_round(1, b"%d" % j)
+        fleet.start(round, T0)
+        rounds.append(round)
+        if j % 3 == 2:
+            receive(fleet, 0, OK if done % 5 else NIL, T0)
+            done += 1
+    assert [words[1] for words in commands(take(fleet, 0))] == [b"%d" % j for j in range(count)]
+    answers = [OK if j % 5 else NIL for j in range(done, count)]
+    receive(fleet, 0, b"".join(answers), T0)
+    assert [round.verdict() for round in rounds] == [YES if j % 5 else NO for j in range(count)]
+    assert fleet.masters[0].in_flight == 0
+
+
+def test_rounds_are_let_go_when_they_are_answered_or_lost() -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    before = sys.getrefcount(round)
+    fleet.start(round, T0)
+    assert sys.getrefcount(round) > before
+    receive(fleet, 0, OK, T0)
+    assert sys.getrefcount(round) == before
+    fleet.start(round, T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    gc.collect()
+    assert sys.getrefcount(round) == before
+
+
+# -- NOSCRIPT -------------------------------------------------------------------------------------
+
+
+def warm(fleet: Fleet) -> Fleet:
+    """Every script was used once on every connection, so its hash is enough from here on."""
+    for kind in (RELEASE, EXTEND, OWNED):
+        round = Round(kind, fleet.n, [b"w"], [b"w"], 1 if kind == EXTEND else -1)
+        fleet.start(round, T0 - MS)
+        for i in range(fleet.n):
+            take(fleet, i)
+            receive(fleet, i, MISSING, T0 - MS)
+    return fleet
+
+
+NAMES = [(RELEASE, "release"), (EXTEND, "extend"), (OWNED, "look"), (LOCKED, "look")]
+
+
+@pytest.mark.case("C59")
+@pytest.mark.parametrize(("kind", "name"), NAMES)
+def test_c59_a_connection_needs_the_text_once(kind: int, name: str) -> None:
+    """Whether by NOSCRIPT or ahead of it, by then the text was sent, and the hash is enough."""
+    fleet = ready_fleet()
+    seen = []
+    for known in (False, True, True):
+        round = one_round(kind)
+        fleet.start(round, T0)
+        for form in forms(take(fleet, 0)):
+            seen.append(form)
+            known = known or form.endswith("!")
+            receive(fleet, 0, OURS if known else NOSCRIPT, T0)
+        seen += forms(take(fleet, 0))
+        if not round.ended:
+            receive(fleet, 0, OURS, T0)
+        assert round.votes() == (1, 0, 0)
+    assert seen.count(name + "!") == 1
+    assert seen[-2:] == [name, name]
+
+
+@pytest.mark.case("C59")
+@pytest.mark.parametrize(("kind", "name"), NAMES)
+def test_c59_text_after_noscript_and_the_hash_again_afterwards(kind: int, name: str) -> None:
+    fleet = warm(ready_fleet())
+    round = one_round(kind)
+    fleet.start(round, T0)
+    assert forms(take(fleet, 0)) == [name]
+    receive(fleet, 0, NOSCRIPT, T0)
+    assert not round.ended
+    sent = take(fleet, 0)
+    assert forms(sent) == [name + "!"]
+    tail = [b"1000"] if kind == EXTEND else []
+    assert commands(sent)[0][2:] == [b"1", b"k", TOKEN, *tail]
+    receive(fleet, 0, OURS, T0)
+    assert round.votes() == (1, 0, 0)
+    assert round.verdict() == YES
+    again = one_round(kind)
+    fleet.start(again, T0)
+    assert forms(take(fleet, 0)) == [name]
+    receive(fleet, 0, OURS, T0)
+    assert fleet.masters[0].stats()["errors"] == {}
+
+
+@pytest.mark.case("C60")
+def test_c60_what_was_under_way_follows_by_hash() -> None:
+    fleet = warm(ready_fleet())
+    rounds = [Round(RELEASE, 1, [b"k%d" % j], [b"t"]) for j in range(4)]
+    granted = set_round(1)
+    for round in [*rounds[:3], granted, rounds[3]]:
+        fleet.start(round, T0)
+    assert forms(take(fleet, 0)) == ["release", "release", "release", "SET", "release"]
+    receive(fleet, 0, NOSCRIPT * 2, T0)
+    assert forms(take(fleet, 0)) == ["release!", "release"]
+    receive(fleet, 0, NOSCRIPT + OK + NOSCRIPT, T0)
+    assert granted.verdict() == YES
+    sent = take(fleet, 0)
+    assert forms(sent) == ["release", "release"]
+    assert [words[3] for words in commands(sent)] == [b"k2", b"k3"]
+    receive(fleet, 0, OURS + MISSING + OURS + FOREIGN, T0)
+    assert [round.votes() for round in rounds] == [(1, 0, 0), (0, 1, 0), (1, 0, 0), (0, 1, 0)]
+    assert fleet.masters[0].in_flight == 0
+
+
+@pytest.mark.case("C60")
+def test_c60_batch_of_500() -> None:
+    fleet = warm(ready_fleet())
+    round = many(RELEASE, 1, 500)
+    fleet.start(round, T0)
+    assert forms(take(fleet, 0)) == ["release"] * 500
+    # SCRIPT FLUSH strikes after 100 of them.
+    receive(fleet, 0, OURS * 100 + NOSCRIPT * 400, T0)
+    again = take(fleet, 0)
+    assert forms(again) == ["release!"] + ["release"] * 399
+    assert [words[3] for words in commands(again)] == [b"k%d" % j for j in range(100, 500)]
+    receive(fleet, 0, OURS * 399 + MISSING, T0)
+    assert [round.votes(j) for j in range(499)] == [(1, 0, 0)] * 499
+    assert round.votes(499) == (0, 1, 0)
+    assert round.verdicts() == bytes([YES] * 499 + [NO])
+    assert fleet.masters[0].in_flight == 0
+    assert not fleet.refill(round, T0)
+    assert take(fleet, 0) == b""
+
+
+def test_texts_of_two_scripts_are_sent_once_each() -> None:
+    fleet = warm(ready_fleet())
+    rounds = [one_round(RELEASE), one_round(EXTEND), one_round(RELEASE), one_round(EXTEND)]
+    for round in rounds:
+        fleet.start(round, T0)
+    assert forms(take(fleet, 0)) == ["release", "extend"] * 2
+    receive(fleet, 0, NOSCRIPT * 4, T0)
+    assert forms(take(fleet, 0)) == ["release!", "extend!", "release", "extend"]
+    receive(fleet, 0, OURS * 4, T0)
+    assert [round.verdict() for round in rounds] == [YES] * 4
+
+
+def test_flushed_again_behind_the_text() -> None:
+    fleet = warm(ready_fleet())
+    for _ in range(3):
+        round = one_round(RELEASE)
+        fleet.start(round, T0)
+        assert forms(take(fleet, 0)) == ["release"]
+        receive(fleet, 0, NOSCRIPT, T0)
+        assert forms(take(fleet, 0)) == ["release!"]
+        receive(fleet, 0, OURS, T0)
+        assert round.votes() == (1, 0, 0)
+
+
+def test_a_new_connection_knows_nothing_of_what_the_old_one_sent() -> None:
+    fleet = warm(ready_fleet())
+    fleet.start(one_round(RELEASE), T0)
+    take(fleet, 0)
+    lose(fleet, 0, "closed", "reset", T0)
+    connect(fleet, 0, T0)  # another server may be there now
+    sent = forms(take(fleet, 0))
+    if "release!" not in sent:
+        receive(fleet, 0, NOSCRIPT, T0)
+        sent = forms(take(fleet, 0))
+    assert sent == ["release!"]
+
+
+@pytest.mark.parametrize("make", [ready_fleet, lambda: warm(ready_fleet())], ids=["new", "warm"])
+def test_endless_noscript_is_bounded(make: Callable[[], Fleet]) -> None:
+    fleet = make()
+    round = one_round(RELEASE)
+    fleet.start(round, T0)
+    sent = forms(take(fleet, 0))
+    while fleet.masters[0].in_flight:
+        receive(fleet, 0, NOSCRIPT, T0)
+        sent += forms(take(fleet, 0))
+        assert len(sent) < 10
+    assert round.votes() == (0, 0, 1)
+    assert outcome(round) == "NOSCRIPT"
+    assert fleet.masters[0].state == READY
+
+
+def test_noscript_is_no_answer_to_set() -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    take(fleet, 0)
+    receive(fleet, 0, NOSCRIPT, T0)
+    assert outcome(round) == "NOSCRIPT"
+    assert take(fleet, 0) == b""
+
+
+def test_an_answer_by_text_keeps_the_master_from_being_suspect() -> None:
+    fleet = warm(ready_fleet())
+    round = one_round(RELEASE)
+    fleet.start(round, T0)
+    receive(fleet, 0, NOSCRIPT, T0 + 40 * MS)
+    fleet.tick(T0 + 60 * MS)
+    assert not fleet.masters[0].suspect

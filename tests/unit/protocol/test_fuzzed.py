@@ -1,0 +1,97 @@
+"""Any bytes as the answers of servers, anything at all as masters; `make fuzz` looks further."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import settings as hypothesis_settings
+from hypothesis import strategies as st
+from support import fuzzed
+from support.fuzzed import MOVES, SECRET
+from support.world import (
+    EXTEND,
+    QUICK,
+    T0,
+    one_round,
+    ready_fleet,
+    receive,
+)
+
+from redlock_fast._config.keywords import KNOWN
+from redlock_fast._config.masters import parse_masters
+from redlock_fast.errors import ConfigurationError
+
+MANY = hypothesis_settings(QUICK, max_examples=150)
+ANSWER = bytes([0x81 + MOVES.index(fuzzed.Play.answer)])
+BYTES = st.integers(0x81, 0x80 + len(MOVES)) | st.integers(0, 255)
+
+
+@given(st.sampled_from([b"", ANSWER]), st.lists(BYTES, max_size=40).map(bytes))
+@MANY
+def test_any_bytes_of_servers(greeting: bytes, data: bytes) -> None:
+    fuzzed.replies(greeting + data)
+
+
+def test_half_a_reply_is_no_answer_to_what_follows() -> None:
+    """A script is sent again after NOSCRIPT: what had come before cannot be its answer."""
+    fleet = ready_fleet()
+    round = one_round(EXTEND)
+    fleet.start(round, T0)
+    receive(fleet, 0, b"-NOSCRIPT x\r\n:", T0)
+    receive(fleet, 0, b"1\r\n", T0)
+    assert round.votes() == (0, 0, 1)
+
+
+URLS = [
+    "redis://",
+    "rediss://",
+    "unix://",
+    "127.0.0.1",
+    "[::1]",
+    "[fe80::1%25lo]",
+    "localhost",
+    "%",
+]
+URLS += [
+    "host=",
+    "port=",
+    "db=",
+    "path=",
+    "ssl=",
+    "ssl_ca_data=",
+    "ssl_ca_certs=",
+    "unix_socket_path",
+]
+URLS += [":", "/", "?", "&", "=", "@", "[", "]", "1", "#", "%00", "%ff", "0", "true", "\udcff"]
+
+
+@given(st.lists(st.sampled_from(URLS) | st.text(max_size=3), max_size=12).map("".join))
+@MANY
+def test_any_text_as_a_master(text: str) -> None:
+    fuzzed.masters(text.encode(errors="surrogateescape"))
+
+
+ANYTHING = st.one_of(
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=9),
+    st.binary(max_size=9) | st.lists(st.integers(), max_size=2) | st.just(object()),
+)
+NAMES = st.sampled_from(sorted(KNOWN)) | st.none() | st.integers() | st.text(max_size=9)
+
+
+@given(st.dictionaries(NAMES, ANYTHING))
+@MANY
+def test_any_keywords(keywords: dict[Any, Any]) -> None:
+    try:
+        told = repr(parse_masters([{"password": SECRET, **keywords}]))
+    except ConfigurationError as error:
+        told = repr((error, error.__cause__, error.__context__))
+    assert SECRET not in told
+
+
+@given(ANYTHING | st.lists(ANYTHING, max_size=3))
+@QUICK
+def test_anything_but_masters(masters: Any) -> None:
+    with pytest.raises(ConfigurationError):
+        parse_masters(masters)

@@ -1,0 +1,517 @@
+"""One master across its connections, by hand: errors, back-off, pending deletes."""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Callable
+
+import pytest
+from support.world import (
+    ACQUIRE,
+    DOWN,
+    EXTEND,
+    FOREIGN,
+    INFO,
+    LOCKED,
+    MISSING,
+    MS,
+    NIL,
+    NO_INFO,
+    OK,
+    OURS,
+    OWNED,
+    READY,
+    RELEASE,
+    T0,
+    YES,
+    begin_dial,
+    cause,
+    commands,
+    connect,
+    due,
+    lose,
+    make_fleet,
+    many,
+    one_round,
+    opened,
+    outcome,
+    ready_fleet,
+    receive,
+    resp,
+    set_round,
+    take,
+    told,
+    verbs,
+)
+
+from redlock_fast._protocol.fleet import Fleet
+
+PASSWORD = "S3cr3t!"
+CLIENT_ID = resp("CLIENT", "ID")
+NOSCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
+LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
+
+
+# -- errors ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.case("C49")
+@pytest.mark.parametrize(
+    ("reply", "word"),
+    [
+        (b"-READONLY You can't write against a read only replica.", "READONLY"),
+        (b"-NOAUTH Authentication required.", "CONFIG"),
+        (b"-ERR max number of clients reached", "MAXCLIENTS"),
+        (b"-DENIED Redis is running in protected mode", "CONFIG"),
+    ],
+)
+def test_c49_errors_that_end_the_connection(reply: bytes, word: str) -> None:
+    fleet = ready_fleet()
+    round, behind = set_round(1), one_round(EXTEND)
+    fleet.start(round, T0)
+    fleet.start(behind, T0)
+    receive(fleet, 0, reply + b"\r\n", T0)
+    master = fleet.masters[0]
+    assert master.state == DOWN
+    assert round.votes() == behind.votes() == (0, 0, 1)
+    assert cause(round) == told(reply)
+    assert outcome(behind) == word
+    assert master.stats()["cause"] == f"{word}: {told(reply)}"
+    assert master.retry_ns == T0 + 10 * MS  # it never served
+
+
+@pytest.mark.case("C49")
+def test_c49_a_connection_that_served_is_dialled_again_at_once_but_not_for_ever() -> None:
+    fleet = ready_fleet()
+    fleet.start(set_round(1), T0)
+    receive(fleet, 0, OK, T0)
+    pauses = []
+    now = T0
+    for _ in range(4):
+        fleet.start(set_round(1), now)
+        receive(fleet, 0, b"-READONLY x\r\n", now)
+        pauses.append((fleet.masters[0].retry_ns - now) // MS)
+        now = fleet.masters[0].retry_ns
+        connect(fleet, 0, now)
+    assert pauses == [0, 10, 20, 40]
+
+
+@pytest.mark.case("C48")
+@pytest.mark.case("C50")
+@pytest.mark.case("C52")
+@pytest.mark.parametrize(
+    "word",
+    ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "OOM", "MISCONF", "ERR"],
+)
+def test_c48_errors_that_pass_keep_the_connection_and_back_off(word: str) -> None:
+    fleet = ready_fleet()
+    master = fleet.masters[0]
+    now = T0
+    pauses = []
+    for _ in range(8):
+        round = set_round(1)
+        fleet.start(round, now)
+        assert verbs(take(fleet, 0)) == ["SET"]
+        receive(fleet, 0, f"-{word} why\r\n".encode(), now)
+        assert outcome(round) == word
+        assert cause(round) == told(f"-{word} why".encode())
+        assert master.state == READY
+        pauses.append((master.retry_ns - now) // MS)
+        early = set_round(1)
+        fleet.start(early, master.retry_ns - 1)
+        assert take(fleet, 0) == b""
+        fleet.finish(early)
+        now = master.retry_ns
+    assert pauses == [10, 20, 40, 80, 160, 320, 500, 500]
+    assert len(fleet.events) == 1
+    fleet.start(set_round(1), now)
+    receive(fleet, 0, OK, now)
+    assert fleet.events[-1][1] == "recovered"
+    fleet.start(set_round(1), now)
+    receive(fleet, 0, f"-{word} again\r\n".encode(), now)
+    assert (master.retry_ns - now) // MS == 10  # it had recovered
+
+
+@pytest.mark.case("C48")
+def test_c48_few_requests_while_a_master_loads() -> None:
+    fleet = ready_fleet()
+    asked = 0
+    for ms in range(3000):  # an acquire every millisecond
+        now = T0 + ms * MS
+        round = set_round(1)
+        fleet.start(round, now)
+        found = len(commands(take(fleet, 0)))
+        asked += found
+        if found:
+            receive(fleet, 0, LOADING, now)
+        fleet.finish(round)
+    assert 3 <= asked < 50
+
+
+def test_back_off_holds_up_sets_only() -> None:
+    fleet = ready_fleet()
+    fleet.start(set_round(1), T0)
+    take(fleet, 0)
+    receive(fleet, 0, LOADING, T0)
+    for kind in (EXTEND, RELEASE, OWNED, LOCKED):
+        fleet.start(one_round(kind), T0 + MS)
+    assert verbs(take(fleet, 0)) == ["extend", "release", "look", "look"]
+
+
+def test_errors_are_counted_by_kind() -> None:
+    fleet = ready_fleet()
+    for reply in (b"-ERR a\r\n", b"-ERR b\r\n", b"-OOM c\r\n"):
+        fleet.start(one_round(EXTEND), T0)
+        receive(fleet, 0, reply, T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    stats = fleet.masters[0].stats()
+    assert stats["errors"] == {"ERR": 2, "OOM": 1, "closed": 1}
+    assert stats["state"] == "down"
+    assert stats["cause"] == "closed: reset"
+
+
+@pytest.mark.case("C61")
+@pytest.mark.parametrize("reply", [b"-MOVED 15784 10.9.9.9:7003\r\n", b"-CROSSSLOT Keys\r\n"])
+def test_c61_cluster_errors_are_failures_and_lead_nowhere_else(reply: bytes) -> None:
+    fleet = ready_fleet()
+    for round in (set_round(1), one_round(RELEASE)):
+        fleet.start(round, T0)
+        receive(fleet, 0, reply, T0)
+        assert round.votes() == (0, 0, 1)
+    assert fleet.masters[0].address == "127.0.0.1:7001"
+    assert fleet.masters[0].state == READY
+
+
+@pytest.mark.case("C61")
+def test_c61_says_that_this_is_cluster_mode() -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    receive(fleet, 0, b"-MOVED 15784 10.9.9.9:7003\r\n", T0)
+    assert outcome(round) == "CONFIG"
+    assert "cluster" in cause(round)
+
+
+# -- broken connections and debts -----------------------------------------------------------------
+
+
+@pytest.mark.case("C45")
+@pytest.mark.parametrize("part", [b"", b"+O", b"+OK\r", b"$", b"$-"])
+def test_c45_half_a_reply_is_forgotten_with_its_connection(part: bytes) -> None:
+    fleet = ready_fleet()
+    round = set_round(1, ttl_ms=1000)
+    fleet.start(round, T0)
+    take(fleet, 0)
+    receive(fleet, 0, part, T0)
+    lose(fleet, 0, "closed", "connection reset by peer", T0)
+    assert round.votes() == (0, 0, 1)
+    assert (outcome(round), cause(round)) == ("closed", "connection reset by peer")
+    fleet.clean_up(round)
+    connect(fleet, 0, T0 + MS)
+    assert verbs(take(fleet, 0)) == ["release"]
+    again = set_round(1)
+    fleet.start(again, T0 + MS)
+    receive(fleet, 0, MISSING + OK, T0 + MS)
+    assert again.verdict() == YES
+
+
+@pytest.mark.case("C15")
+def test_c15_a_set_is_never_sent_twice() -> None:
+    fleet = ready_fleet()
+    round = set_round(1, b"k", b"first")
+    fleet.start(round, T0)
+    assert verbs(take(fleet, 0)) == ["SET"]
+    lose(fleet, 0, "closed", "reset", T0)
+    assert round.ended
+    connect(fleet, 0, T0)
+    fleet.tick(T0)
+    assert take(fleet, 0) == b""
+    fleet.clean_up(round)
+    sent = take(fleet, 0)
+    assert verbs(sent) == ["release"]
+    assert commands(sent)[0][3:5] == [b"k", b"first"]
+
+
+def test_debts_go_first_on_the_next_connection() -> None:
+    fleet = ready_fleet()
+    rounds = [set_round(1, b"k%d" % j, b"t%d" % j) for j in range(3)]
+    for round in rounds:
+        fleet.start(round, T0)
+    take(fleet, 0)
+    lose(fleet, 0, "closed", "reset", T0)
+    for round in rounds:
+        fleet.clean_up(round)
+    assert fleet.has_deletes()
+    fleet.do_deferred()
+    assert fleet.masters[0].stats()["pending_deletes"] == 3
+    waiting = set_round(1, b"new", b"new")
+    fleet.start(waiting, T0)  # a round that hopes for the next connection
+    begin_dial(fleet, 0, T0)
+    opened(fleet, 0, T0)
+    assert take(fleet, 0) == CLIENT_ID
+    receive(fleet, 0, b":1\r\n", T0)
+    assert take(fleet, 0) == INFO
+    receive(fleet, 0, NO_INFO, T0)
+    sent = take(fleet, 0)
+    assert verbs(sent) == ["release", "release", "release", "SET"]
+    assert [words[3:5] for words in commands(sent)[:3]] == [
+        [b"k0", b"t0"],
+        [b"k1", b"t1"],
+        [b"k2", b"t2"],
+    ]
+    receive(fleet, 0, OURS + MISSING + FOREIGN + OK, T0)
+    assert waiting.verdict() == YES
+    assert not fleet.has_deletes()
+
+
+def test_a_clean_up_that_was_under_way_is_sent_again() -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    fleet.clean_up(round)
+    assert verbs(take(fleet, 0)) == ["SET", "release"]  # behind the SET, on the same connection
+    receive(fleet, 0, OK, T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    assert fleet.masters[0].stats()["pending_deletes"] == 1
+    connect(fleet, 0, T0)
+    assert verbs(take(fleet, 0)) == ["release"]
+    receive(fleet, 0, OURS, T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    assert not fleet.has_deletes()  # paid
+
+
+def test_bytes_that_were_never_sent_are_dropped_with_the_connection() -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    fleet.clean_up(round)
+    lose(fleet, 0, "closed", "reset", T0)
+    connect(fleet, 0, T0)
+    assert verbs(take(fleet, 0)) == ["release"]
+
+
+def test_the_part_of_a_batch_of_debts_that_was_answered_is_not_sent_again() -> None:
+    fleet = ready_fleet()
+    round = many(ACQUIRE, 1, 600, 1000)
+    fleet.start(round, T0)
+    take(fleet, 0)
+    receive(fleet, 0, OK * 600, T0)
+    fleet.clean_up(round)
+    assert verbs(take(fleet, 0)) == ["release"] * 600
+    receive(fleet, 0, OURS * 300, T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    assert fleet.masters[0].stats()["pending_deletes"] == 300
+    connect(fleet, 0, T0)
+    sent = commands(take(fleet, 0))
+    assert sorted(words[3] for words in sent) == sorted(b"k%d" % j for j in range(300, 600))
+    receive(fleet, 0, OURS * 300, T0)
+    assert not fleet.has_deletes()
+    assert fleet.masters[0].in_flight == 0
+
+
+def test_debts_survive_connections_that_never_serve() -> None:
+    fleet = ready_fleet()
+    round = set_round(1, ttl_ms=60_000)
+    fleet.start(round, T0)
+    fleet.clean_up(round)
+    lose(fleet, 0, "closed", "reset", T0)
+    now = T0
+    for reply in (b"-LOADING x\r\n", b"-WRONGPASS x\r\n", b"HTTP/1.0 404\r\n"):
+        now += 600 * MS
+        begin_dial(fleet, 0, now)
+        opened(fleet, 0, now)
+        receive(fleet, 0, reply, now)
+        begin_dial(fleet, 0, now)
+        lose(fleet, 0, "refused", "connection refused", now)
+    assert fleet.masters[0].stats()["pending_deletes"] == 1
+    assert fleet.next_ns() == fleet.masters[0].retry_ns
+    connect(fleet, 0, now + 600 * MS)
+    assert verbs(take(fleet, 0)) == ["release"]
+
+
+@pytest.mark.parametrize("ttl_ms", [1000, 60_000, 30 * 86_400_000])
+def test_a_debt_ends_with_its_key(ttl_ms: int) -> None:
+    for late_ms, expected in ((0, ["release"]), (60_000, [])):
+        fleet = ready_fleet()
+        round = set_round(1, ttl_ms=ttl_ms)
+        fleet.start(round, T0)
+        fleet.clean_up(round)
+        lose(fleet, 0, "closed", "reset", T0)
+        connect(fleet, 0, T0 + (ttl_ms + late_ms) * MS)
+        assert verbs(take(fleet, 0)) == expected
+        receive(fleet, 0, MISSING * len(expected), T0 + (ttl_ms + late_ms) * MS)
+        assert not fleet.has_deletes()
+
+
+@pytest.mark.case("C52")
+@pytest.mark.parametrize("word", [b"LOADING", b"BUSY", b"MASTERDOWN", b"TRYAGAIN"])
+def test_a_clean_up_that_a_busy_master_refused_is_sent_again(word: bytes) -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    fleet.clean_up(round)
+    take(fleet, 0)
+    receive(fleet, 0, OK + b"-%s later\r\n" % word, T0)
+    master = fleet.masters[0]
+    assert master.stats()["pending_deletes"] == 1
+    assert fleet.next_ns() == master.retry_ns == T0 + 10 * MS
+    fleet.tick(T0 + 9 * MS)
+    assert take(fleet, 0) == b""
+    fleet.tick(T0 + 10 * MS)
+    assert verbs(take(fleet, 0)) == ["release"]
+    receive(fleet, 0, OURS, T0 + 11 * MS)
+    assert not fleet.has_deletes()
+
+
+@pytest.mark.case("C52")
+def test_c52_a_release_that_a_busy_master_refused_is_asked_again_in_its_round() -> None:
+    fleet = ready_fleet()
+    round = one_round(RELEASE)
+    fleet.start(round, T0)
+    take(fleet, 0)
+    receive(fleet, 0, b"-BUSY script\r\n", T0)
+    assert not round.ended
+    fleet.tick(T0 + 10 * MS)
+    assert verbs(take(fleet, 0)) == ["release"]
+    receive(fleet, 0, OURS, T0 + 11 * MS)
+    assert round.votes() == (1, 0, 0)
+    assert round.verdict() == YES
+
+
+@pytest.mark.case("C43")
+def test_c43_an_idle_connection_that_was_closed_is_no_trouble() -> None:
+    fleet = ready_fleet()
+    fleet.start(set_round(1), T0)
+    receive(fleet, 0, OK, T0)
+    lose(fleet, 0, "closed", "connection closed by the server", T0 + MS)
+    assert due(fleet, T0 + MS) == 1
+    assert fleet.events == []
+    connect(fleet, 0, T0 + MS)
+    assert fleet.masters[0].stats()["reconnects"] == 1
+
+
+def test_a_connection_that_broke_is_down_and_says_nothing() -> None:
+    fleet = ready_fleet()
+    fleet.start(set_round(1), T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    assert take(fleet, 0) == b""
+    assert fleet.masters[0].in_flight == 0
+    receive(fleet, 0, OK, T0)
+    assert fleet.masters[0].state == DOWN
+    fleet.start(set_round(1), T0)
+    assert take(fleet, 0) == b""
+
+
+def test_only_answers_that_a_round_waits_for_are_timed() -> None:
+    fleet = ready_fleet(3)
+    fleet.start(set_round(3), T0)
+    for i, ms in enumerate((1, 2, 900)):
+        receive(fleet, i, OK, T0 + ms * MS)
+    rows = [master.stats() for master in fleet.masters]
+    assert [row["round_trip_ms"]["sum"] for row in rows] == [1, 2, 0]
+    assert [row["late"] for row in rows] == [0, 0, 1]
+
+
+def test_stats_of_a_link() -> None:
+    fleet = ready_fleet()
+    round = set_round(1)
+    fleet.start(round, T0)
+    assert fleet.masters[0].stats() == {
+        "address": "127.0.0.1:7001",
+        "state": "ready",
+        "in_flight": 1,
+        "pending_deletes": 0,
+        "reconnects": 0,
+        "replies": 2,
+        "errors": {},
+        "cause": "",
+        "ms": None,
+        "round_trip_ms": fleet.times()["acquire_ms"],  # which is empty, too
+        "late": 0,
+    }
+    receive(fleet, 0, OK, T0 + 2 * MS)
+    assert fleet.masters[0].stats()["ms"] == 2.0
+    assert fleet.stats()["masters"] == [fleet.masters[0].stats()]
+    words = []
+    fresh = make_fleet()
+    words.append(fresh.masters[0].stats()["state"])
+    begin_dial(fresh, 0, T0)
+    words.append(fresh.masters[0].stats()["state"])
+    opened(fresh, 0, T0)
+    words.append(fresh.masters[0].stats()["state"])
+    assert words == ["down", "connecting", "greeting"]
+
+
+# -- what failures leave behind -------------------------------------------------------------------
+
+
+def _errors(fleet: Fleet, now: int) -> None:
+    for kind, reply in ((ACQUIRE, b"-ERR no\r\n"), (RELEASE, NOSCRIPT), (RELEASE, b"-ERR no\r\n")):
+        round = one_round(kind)
+        fleet.start(round, now)
+        assert take(fleet, 0)
+        receive(fleet, 0, reply, now)
+        while fleet.masters[0].in_flight:  # after NOSCRIPT
+            assert take(fleet, 0)
+            receive(fleet, 0, NOSCRIPT, now)
+        assert round.ended
+        fleet.finish(round)
+
+
+def _half_replies(fleet: Fleet, now: int) -> None:
+    round = one_round(ACQUIRE)
+    fleet.start(round, now)
+    assert take(fleet, 0)
+    receive(fleet, 0, b"+O", now)
+    lose(fleet, 0, "closed", "", now)
+    assert round.ended
+    fleet.finish(round)
+    connect(fleet, 0, now)
+
+
+def _refusals(fleet: Fleet, now: int) -> None:
+    round = one_round(ACQUIRE)
+    fleet.start(round, now)
+    assert take(fleet, 0)
+    receive(fleet, 0, NIL, now)
+    assert round.ended
+    fleet.finish(round)
+    fleet.clean_up(round)
+    assert take(fleet, 0)
+    receive(fleet, 0, MISSING, now)
+
+
+@pytest.mark.case("C155")
+@pytest.mark.parametrize("collector", [True, False])
+@pytest.mark.parametrize("fail", [_errors, _half_replies, _refusals])
+@pytest.mark.parametrize("count", [3000, pytest.param(50_000, marks=pytest.mark.slow)])
+def test_c155_failures_leave_no_object(
+    fail: Callable[[Fleet, int], None], collector: bool, count: int
+) -> None:
+    """Also no cycle, which only the collector would find. (`_errors` are four replies each.)"""
+    fleet = ready_fleet()
+
+    def times(count: int, now: int) -> int:
+        for _ in range(count):
+            now += 1000 * MS
+            fail(fleet, now)
+            fleet.events.clear()
+        return now
+
+    now = times(100, T0)
+    gc.collect()
+    objects = len(gc.get_objects())
+    before = sys.getallocatedblocks()
+    if not collector:
+        gc.disable()
+    try:
+        times(count, now)
+        if collector:
+            gc.collect()
+        grown = sys.getallocatedblocks() - before
+        more = len(gc.get_objects()) - objects
+    finally:
+        gc.enable()
+    assert grown < 500  # one for each failure would be 3000, or more
+    assert more < 100

@@ -1,0 +1,92 @@
+"""The Lua scripts are constants, and their hashes are right. (Integration tests run them.)"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+
+import pytest
+from support.world import SCRIPTS as ALL
+
+from redlock_fast._protocol import scripts
+
+PLAIN = {name: ALL[name] for name in ("release", "extend", "look")}  # of clients without quarantine
+each = pytest.mark.parametrize("script", ALL.values(), ids=ALL)
+each_plain = pytest.mark.parametrize("script", PLAIN.values(), ids=PLAIN)
+
+
+@each
+def test_the_hash_is_the_sha1_of_the_text(script: scripts.Script) -> None:
+    assert type(script.text) is bytes
+    assert type(script.sha) is bytes
+    assert script.sha == hashlib.sha1(script.text).hexdigest().encode()
+    assert re.fullmatch(rb"[0-9a-f]{40}", script.sha)
+
+
+@pytest.mark.case("C157")
+def test_c157_texts_are_constants() -> None:
+    """Pinned, so that a change is meant: every text stays in the masters' caches for ever."""
+    assert {name: script.sha.decode() for name, script in ALL.items()} == {
+        "release": "841c97035e7c2ed2099f95d90b58be1865281869",
+        "extend": "82d3eb59e55c7cce63c5badbe8ac3d0e7ba6a15a",
+        "look": "126feaa2e3f8c4ce3aef26f107d0efd86612c398",
+        "greet": "46dce3a2af83b5baf0fa5b661095610638ab9546",
+        "guarded set": "a20daecb3d88e223f602f862203af30725a8c816",
+        "guarded extend": "b57284ac78326489b15fe6d43536649a7b3db519",
+        "guarded look": "c4fb717b4aea14b1e454d019a9b332ed62ce892d",
+        "counted set": "74da8a4cb10df5e30e2122a79441f828650ceb9c",
+        "counted extend": "0025a159b61e3ebd156870ff3d3a072e6b1b4b7f",
+        "raise": "993ba7fcf35a7bb250bf6ba479020807a34f4063",
+        "seed": "c5c9b9c026d2ca6c8abbdf0bb2703282c1ce754c",
+    }
+
+
+@pytest.mark.case("C58")
+@each_plain
+def test_c58_only_keys_1_is_touched(script: scripts.Script) -> None:
+    text = script.text.decode("ascii")
+    calls = re.findall(r"redis\.p?call\((.*?)\)", text)
+    assert calls
+    for call in calls:
+        # (A channel is no key.)
+        assert call.split(", ")[1] == "KEYS[1]" or call.startswith("'publish', KEYS[1] .. ")
+    assert set(re.findall(r"KEYS\[.\]", text)) == {"KEYS[1]"}
+
+
+@pytest.mark.case("C81")
+@each_plain
+def test_c81_the_comparison_is_done_on_the_server(script: scripts.Script) -> None:
+    lines = script.text.decode("ascii").split("\n")
+    returned = {
+        line.rpartition("return ")[2].removesuffix(" end") for line in lines if "return" in line
+    }
+    assert "held == ARGV[1]" in script.text.decode()
+    assert returned <= {
+        "-1",
+        "0",
+        "1",
+        "2",
+        "held",  # an error, checked to be a table
+        "redis.call('pexpire', KEYS[1], ARGV[2])",
+    }
+
+
+@each_plain
+def test_least_permission(script: scripts.Script) -> None:
+    """Rule 10: +get +del +pexpire. All else is optional, so it is called by `pcall`."""
+    commands = set(re.findall(r"redis\.p?call\('(\w+)'", script.text.decode()))
+    assert commands - {"publish"} <= {"get", "del", "pexpire"}
+    assert "redis.call('publish'" not in script.text.decode()
+    if script is scripts.LOOK:
+        assert commands == {"get"}
+
+
+def test_all_differ_and_are_tested() -> None:
+    assert len({script.sha for script in ALL.values()}) == len(ALL)
+    found = [value for value in vars(scripts).values() if isinstance(value, scripts.Script)]
+    assert sorted(found) == sorted(ALL.values())
+
+
+@pytest.mark.parametrize("name", ["extend", "look"])
+def test_a_guarded_script_goes_on_as_the_plain_one(name: str) -> None:
+    assert ALL[f"guarded {name}"].text.endswith(b"\n" + PLAIN[name].text)
