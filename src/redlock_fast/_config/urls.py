@@ -18,7 +18,7 @@ from urllib.parse import parse_qsl, unquote, unquote_to_bytes
 from redlock_fast._config.keywords import ESCAPE, KNOWN, TLS_OPTIONS, check_names
 from redlock_fast._config.values import FALSE, Refused, is_true
 
-__all__ = ["keywords_of_url"]
+__all__ = ["keywords_of_url", "split_masters"]
 
 # Scheme: whether it means TLS.
 _SCHEMES = {"redis": False, "rediss": True, "valkey": False, "valkeys": True, "unix": False}
@@ -29,6 +29,25 @@ NUMBERS: dict[str, type[int | float]] = {
     **dict.fromkeys(["socket_read_size", "max_connections", "health_check_interval"], int),
     **dict.fromkeys(["ssl_min_version", "protocol"], int),
 }
+# Options whose value may hold a bare '@'. Anywhere else in a query it is the end of a password
+# that has a bare '?'.
+_FREE_TEXT = re.compile(r".*(?:name|password|path|file)|ssl_ca_certs|ssl_ciphers")
+_ANY_SCHEME = r"[A-Za-z][A-Za-z0-9+.-]{0,31}://"
+_SECOND_URL = re.compile(
+    rf"[\s,;|]{_ANY_SCHEME}|(?:rediss?|valkeys?|unix|sentinel|cluster):/", re.IGNORECASE
+)
+# One item of a list: its login is taken whole, and a comma ends it only before another URL.
+_ITEM = re.compile(rf"(?=[^\s,])(?:{_ANY_SCHEME}[^/?#@\n]*@)?(?:[^\s,]|,(?![\s,]*{_ANY_SCHEME}))*")
+
+
+def split_masters(text: str) -> list[str]:
+    """Split a list of URLs that are separated by whitespace or commas.
+
+    Commas in a password, or between the hosts of a Sentinel or Cluster URL, separate nothing.
+    Items that are not URLs are returned too, so that `parse_masters` rejects them.
+    """
+    # A comma at the end of a query may belong to a password.
+    return [item if "?" in item else item.rstrip(",") for item in _ITEM.findall(text)]
 
 
 def keywords_of_url(url: str) -> dict[str, object]:
@@ -53,10 +72,10 @@ def keywords_of_url(url: str) -> dict[str, object]:
     userinfo, _, place = authority.rpartition("@")
     username, _, password = userinfo.partition(":")
 
-    if scheme != "unix" and "://" in rest:
+    if "://" in rest or _SECOND_URL.search(query):
         raise Refused(
-            "there is a second URL in this one, as host or port: "
-            f"expected {scheme}://10.0.0.1:6379; {ESCAPE}"
+            "there is a second URL in this one: expected redis://10.0.0.1:6379, "
+            f"or a list with one URL for each master; {ESCAPE}"
         )
     if scheme == "unix":
         if place:
@@ -103,7 +122,7 @@ def _query(query: str, known: frozenset[str]) -> dict[str, object]:
     """The options behind the '?': the first one of a name counts, empty ones do not."""
     # surrogateescape: bytes that are no UTF-8 come through to passwords and file names.
     pairs = parse_qsl(query, keep_blank_values=True, errors="surrogateescape")
-    check_names((name for name, _ in pairs), known)
+    _check_option_names(query, [name for name, _ in pairs], known)
     given: dict[str, object] = {}
     for name, value in pairs:
         if value:
@@ -116,6 +135,21 @@ def _query(query: str, known: frozenset[str]) -> dict[str, object]:
     for name in given.keys() & {"username", "password", "client_name", "path", "ssl_password"}:
         given[name] = str(given[name]).encode("utf-8", "surrogateescape")
     return given
+
+
+def _check_option_names(query: str, names: list[str], known: frozenset[str]) -> None:
+    """Reject unknown options, without showing a name that may be a piece of a password."""
+    fields = [field for field in query.split("&") if field]
+    for index, (name, field) in enumerate(zip(names, fields, strict=True)):
+        if name in known:
+            if "@" in field and not _FREE_TEXT.fullmatch(name):
+                raise Refused(f"there is an '@' among the options; {ESCAPE}")
+        elif "@" in query or any("pass" in before.lower() for before in names[:index]):
+            raise Refused(
+                f"unknown option (number {index + 1}), with a name that is not shown; "
+                f"{ESCAPE}, and so must '&' in an option"
+            )
+    check_names(names, known)
 
 
 def _check_tls(given: dict[str, object], scheme: str) -> None:
