@@ -15,6 +15,7 @@ import redis
 
 from redlock_fast import ConfigurationError
 from redlock_fast.compat import aioredlock
+from redlock_fast.compat._shared import native
 from redlock_fast.compat.aioredlock import Aioredlock, Lock, Sentinel
 
 ONE = [("127.0.0.1", 7001)]
@@ -35,7 +36,7 @@ def test_settings() -> None:
             odd: dict[str, Any] = {name: value}
             with pytest.raises(error):
                 Aioredlock(ONE, **odd)
-    settings = Aioredlock(ONE, 5, 0.1, 0.4)._client._settings
+    settings = native.settings(Aioredlock(ONE, 5, 0.1, 0.4)._client)
     assert settings.retries == 4
     pauses = [settings.retry_delay_ns * settings.jitter() / 1e9 for _ in range(1000)]
     assert 0.1 <= min(pauses) < max(pauses) <= 0.4

@@ -14,6 +14,7 @@ import redis
 
 from redlock_fast import ConfigurationError
 from redlock_fast.compat import redlock
+from redlock_fast.compat._shared import native
 from redlock_fast.compat.redlock import RedLock, RedLockFactory, ReentrantRedLock
 
 ONE = [redis.Redis("127.0.0.1", 7001)]
@@ -60,7 +61,7 @@ def test_c122_c123_c125_ttls() -> None:
 @pytest.mark.case("C126")
 def test_c126_tries_and_pauses() -> None:
     lock = RedLock("name", ONE, retry_times=0, retry_delay=0)
-    settings = lock._client()._settings
+    settings = native.settings(lock._client())
     assert (settings.retries, settings.retry_delay_ns) == (0, 0)
     for name in ("retry_times", "retry_delay"):
         for value in (-1, "3", 1.5, True, None):

@@ -17,18 +17,16 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from redlock_fast import asyncio as aio
-from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
-from redlock_fast._api.lock import shown
 from redlock_fast._config.masters import listed
-from redlock_fast._locking import plan
-from redlock_fast._locking.by_token import acquire_as
-from redlock_fast._platform.system import draw_jitter, generation
+from redlock_fast._platform.system import draw_jitter
+from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.native import shown
 from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError, LockLost, NoQuorum
 
@@ -212,7 +210,7 @@ class Aioredlock:
             del redis_connections  # no frame of ours may hold a password while this passes
             raise ConfigurationError(problem)
         least = min(self.retry_delay_min / self.retry_delay_max, 1.0)
-        self._client._settings.jitter = lambda: least + (1 - least) * draw_jitter()
+        native.settings(self._client).jitter = lambda: least + (1 - least) * draw_jitter()
         # By resource: a lock is held though the program forgets it. When there are so many, those
         # that are over are dropped.
         self._locks: dict[str, Lock] = {}
@@ -258,7 +256,7 @@ class Aioredlock:
             if lock is not None and await lock._held.extend(ttl):
                 self._client.stop_renewal(lock._held)
                 return lock
-            hold = await self._take(acquire_as, resource, identifier, ttl)
+            hold = await native.acquire_as(self._client, resource, identifier.encode(), ttl)
             if self._known(resource, identifier) is None:  # no other task was faster
                 return self._keep(resource, hold)
 
@@ -287,7 +285,7 @@ class Aioredlock:
             if isinstance(lock._held, aio.Lock):
                 extended = await lock._held.extend(ttl)
             else:
-                hold = await self._take(plan.adopt, lock.resource, lock._held, ttl)
+                hold = await native.adopt(self._client, lock.resource, lock._held.encode(), ttl)
                 extended = hold is not None
                 if extended:
                     lock._held = hold
@@ -309,8 +307,8 @@ class Aioredlock:
             if isinstance(lock._held, aio.Lock):
                 lost = not await lock._held.release() and lock._held.lost
             else:
-                steps = plan.release_token(*self._named(lock.resource, lock._held))
-                lost = not await self._client._driver.drive(steps)
+                token = lock._held.encode()
+                lost = not await native.release_token(self._client, lock.resource, token)
             if lost and await self._client.locked(lock.resource):
                 raise LockAcquiringError(f"lock {shown(lock.resource)} is another client's by now")
 
@@ -336,10 +334,8 @@ class Aioredlock:
         lock = self._known(resource, lock_identifier)
         if lock is not None:
             return lock
-        fleet, key, secret = self._named(resource, lock_identifier)
         with _failures():
-            steps = plan.look(fleet, plan.OWNED, key, secret, plan.ALL_MASTERS)
-            if not await self._client._driver.drive(steps):
+            if not await native.owned(self._client, resource, lock_identifier.encode()):
                 raise LockAcquiringError(f"lock {shown(resource)} is not held with this identifier")
         return Lock(self, resource, lock_identifier, self.internal_lock_timeout, True)
 
@@ -363,21 +359,6 @@ class Aioredlock:
         """The lock that was acquired here with this identifier and is held, or None."""
         lock = self._locks.get(resource) if identifier else None
         return lock if lock is not None and lock.valid and lock.id == identifier else None
-
-    def _named(self, resource: str, identifier: str) -> tuple[Any, bytes, bytes]:
-        """What plans need for a lock that goes by its identifier."""
-        generation()  # in a child that C code has forked, the client has another fleet now
-        return self._client._fleet, arguments.resource_key(resource), identifier.encode()
-
-    async def _take(
-        self, plan_of: Callable[..., Any], resource: str, identifier: str, ttl: Milliseconds
-    ) -> Any:
-        """The native lock that such a plan comes to, or None."""
-        fleet, key, secret = self._named(resource, identifier)
-        settings = self._client._settings
-        ms = arguments.ttl_ms(ttl, settings.drift_factor)
-        hold = await self._client._driver.drive(plan_of(fleet, settings, key, secret, ms))
-        return self._client._claimed(hold, resource)
 
 
 def _report(hold: Any, reason: str) -> None:

@@ -40,6 +40,7 @@ import redlock_fast.asyncio as aio
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._api.decorator import wrapped, wrapped_coroutine
 from redlock_fast._protocol import rules
+from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.masters import native_client, shared
 from redlock_fast.compat._shared.redis_errors import redis_errors
 from redlock_fast.compat._shared.taken import Taken
@@ -155,7 +156,7 @@ class _LoopClients:
     def close(self) -> None:
         """Disconnect all, from whatever thread."""
         for client in self.by_loop.values():
-            client._driver.abandon()
+            native.abandon(client)
 
 
 _defaults: dict[str, Any] = {}  # by URL
@@ -350,7 +351,7 @@ class _BaseLock:
         if self._raises(raising) and hold.release_pending:
             states = [
                 Report(row["address"], row["state"], row["cause"], None)
-                for row in hold.owner.stats()["masters"]
+                for row in native.client_of(hold).stats()["masters"]
                 if row["state"] != "ready"
             ]
             errors = redis_errors(NoQuorum("", states), exceptions)
@@ -490,7 +491,7 @@ class Redlock(_BaseLock):
         """
         hold = self._held()
         try:
-            if hold is None or not hold.owner.owned(hold):
+            if hold is None or not native.client_of(hold).owned(hold):
                 return 0
         except NoQuorum as error:
             self._failed(error, raise_on_redis_errors)
@@ -522,7 +523,7 @@ class Redlock(_BaseLock):
                 raised. The client goes on to send it.
         """
         hold = self._held()
-        released = hold is not None and hold.owner.release(hold)
+        released = hold is not None and hold.release()
         self._released(hold, released, raise_on_redis_errors)
 
     def __enter__(self) -> Self:
@@ -602,7 +603,7 @@ class AIORedlock(_BaseLock):
         """For how many more seconds this object holds the lock; see `Redlock.locked`."""
         hold = self._held()
         try:
-            if hold is None or not await hold.owner.owned(hold):
+            if hold is None or not await native.client_of(hold).owned(hold):
                 return 0
         except NoQuorum as error:
             self._failed(error, raise_on_redis_errors)
@@ -622,7 +623,7 @@ class AIORedlock(_BaseLock):
     async def release(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Release the lock; see `Redlock.release`."""
         hold = self._held()
-        released = hold is not None and await hold.owner.release(hold)
+        released = hold is not None and await hold.release()
         self._released(hold, released, raise_on_redis_errors)
 
     async def __aenter__(self) -> Self:

@@ -29,6 +29,7 @@ import redlock_fast
 from redlock_fast._platform.system import draw_tokens
 from redlock_fast._protocol.scripts import CHANNEL
 from redlock_fast.compat import redis_lock
+from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.redis_lock_base import HeldBy
 from redlock_fast.compat._shared.values import ms_of
 
@@ -274,7 +275,7 @@ def _is_free(held: Any) -> bool:
     """
     if not isinstance(held, redlock_fast.Lock):
         return True
-    return held.ending is not None and not held.release_pending
+    return native.is_deleted(held)
 
 
 def _bytes(key: str | bytes) -> bytes:

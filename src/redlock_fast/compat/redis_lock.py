@@ -23,7 +23,7 @@ from threading import local
 from typing import Any, Literal, Self
 
 import redlock_fast
-from redlock_fast._locking.hold import RELEASED
+from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.redis_lock_base import (
     PATIENCE_MS,
     BaseLock,
@@ -145,19 +145,19 @@ class Lock(BaseLock):
         ttl_ms = self._ttl_ms()
         if not self.redis.set(self.name, token, nx=True, px=ttl_ms):
             return False
-        hold = self._ask(self._adopt, token, ttl_ms)
-        if self._keep_adopted(hold) and self._is_renewed():
+        hold = self._ask(native.adopt, token, span(ttl_ms))
+        if self._keep(hold) and self._is_renewed():
             self._server.client.start_renewal(hold)
         return hold is not None
 
     def locked(self) -> bool:
         """Whether the server has the lock's key, with any token."""
-        return bool(self._ask(self._server.client._plan_locked, self._key()))
+        return bool(self._call(self._server.client.locked, self._key()))
 
     def owned(self) -> bool:
         """Whether the server still has the lock's key with our token."""
         token = secret_of(self.local.held)
-        return token is not None and bool(self._ask(self._look, token))
+        return token is not None and bool(self._ask(native.owned, token))
 
     def release(self) -> None:
         """Release the lock.
@@ -189,10 +189,10 @@ class Lock(BaseLock):
         hold = self._native(held)
         if hold is None:
             # (Once: it is sent again by itself, and a second one would not find the key.)
-            released = self._ask(self._release_token, secret_of(held), tries=1)
+            released = self._ask(native.release_token, secret_of(held), tries=1)
         else:
             # (Released: by a call before this one, which was interrupted.)
-            released = self._server.client.release(hold) or hold.state == RELEASED
+            released = self._server.client.release(hold) or native.is_released(hold)
         if not released:
             raise self._not_owned("release")
 
@@ -233,17 +233,17 @@ class Lock(BaseLock):
         if ttl_ms <= 0:
             extended = self.owned()
         elif hold is None:
-            hold = self._ask(self._adopt, secret_of(held), ttl_ms)
-            extended = self._keep_adopted(hold)
+            hold = self._ask(native.adopt, secret_of(held), span(ttl_ms))
+            extended = self._keep(hold)
         else:
             extended = self._call(self._server.client.extend, hold, span(ttl_ms))
         if not extended:
             raise self._not_owned(what)
         return True
 
-    def _ask(self, plan: Callable[..., Any], *args: Any, tries: int = 2) -> Any:
-        """Run a plan. Raises what `_call` does."""
-        return self._call(lambda: self._server.client._driver.drive(plan(*args)), tries=tries)
+    def _ask(self, verb: Callable[..., Any], *args: Any, tries: int = 2) -> Any:
+        """Call a function of `native` for this lock. Raises what `_call` does."""
+        return self._call(verb, self._server.client, self._key(), *args, tries=tries)
 
     def _call(self, verb: Callable[..., Any], *args: Any, tries: int = 2, **keywords: Any) -> Any:
         """Call the native client. Raises what redis-py would for a server that does not answer.

@@ -21,7 +21,7 @@ from threading import local
 from typing import Any, Literal, Self
 
 from redlock_fast import asyncio as aio
-from redlock_fast._locking.hold import RELEASED
+from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.redis_lock_base import (
     PATIENCE_MS,
     BaseLock,
@@ -40,8 +40,7 @@ class _Client(aio.Redlock):
     """Disconnects when it is dropped, and does not complain: its user cannot close it."""
 
     def __del__(self) -> None:
-        if self._driver is not None:  # it was made
-            self._driver.abandon()
+        native.abandon(self)
 
 
 class _HeldByTask(HeldBy, local):
@@ -122,19 +121,19 @@ class Lock(BaseLock):
         ttl_ms = self._ttl_ms()
         if not await self.redis.set(self.name, token, nx=True, px=ttl_ms):
             return False
-        hold = await self._ask(self._adopt, token, ttl_ms)
-        if self._keep_adopted(hold) and self._is_renewed():
+        hold = await self._ask(native.adopt, token, span(ttl_ms))
+        if self._keep(hold) and self._is_renewed():
             self._server.client.start_renewal(hold)
         return hold is not None
 
     async def locked(self) -> bool:
         """Whether the server has the lock's key, with any token."""
-        return bool(await self._ask(self._server.client._plan_locked, self._key()))
+        return bool(await self._call(self._server.client.locked, self._key()))
 
     async def owned(self) -> bool:
         """Whether the server still has the lock's key with our token."""
         token = secret_of(self.local.held)
-        return token is not None and bool(await self._ask(self._look, token))
+        return token is not None and bool(await self._ask(native.owned, token))
 
     async def release(self) -> None:
         """Release the lock; see the sync `Lock.release`."""
@@ -160,10 +159,10 @@ class Lock(BaseLock):
         hold = self._native(held)
         if hold is None:
             # (Once: it is sent again by itself, and a second one would not find the key.)
-            released = await self._ask(self._release_token, secret_of(held), tries=1)
+            released = await self._ask(native.release_token, secret_of(held), tries=1)
         else:
             # (Released: by a call before this one, which was cancelled.)
-            released = await self._server.client.release(hold) or hold.state == RELEASED
+            released = await self._server.client.release(hold) or native.is_released(hold)
         if not released:
             raise self._not_owned("release")
 
@@ -198,17 +197,17 @@ class Lock(BaseLock):
         if ttl_ms <= 0:
             extended = await self.owned()
         elif hold is None:
-            hold = await self._ask(self._adopt, secret_of(held), ttl_ms)
-            extended = self._keep_adopted(hold)
+            hold = await self._ask(native.adopt, secret_of(held), span(ttl_ms))
+            extended = self._keep(hold)
         else:
             extended = await self._call(self._server.client.extend, hold, span(ttl_ms))
         if not extended:
             raise self._not_owned(what)
         return True
 
-    async def _ask(self, plan: Callable[..., Any], *args: Any, tries: int = 2) -> Any:
-        """Run a plan. Raises what `_call` does."""
-        return await self._call(lambda: self._server.client._driver.drive(plan(*args)), tries=tries)
+    async def _ask(self, verb: Callable[..., Any], *args: Any, tries: int = 2) -> Any:
+        """Call a function of `native` for this lock. Raises what `_call` does."""
+        return await self._call(verb, self._server.client, self._key(), *args, tries=tries)
 
     async def _call(
         self, verb: Callable[..., Any], *args: Any, tries: int = 2, **keywords: Any

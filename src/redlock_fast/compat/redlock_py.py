@@ -32,11 +32,10 @@ from typing import Any, Literal, NamedTuple, NoReturn, Self
 from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import listed
-from redlock_fast._locking import plan
-from redlock_fast._locking.hold import HELD
-from redlock_fast._platform.system import draw_jitter, generation, now_ns
+from redlock_fast._platform.system import draw_jitter, now_ns
 from redlock_fast._protocol import rules, scripts
 from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.masters import native_client, servers
 from redlock_fast.compat._shared.redis_errors import redis_errors
 from redlock_fast.compat._shared.values import name_of, span
@@ -173,7 +172,7 @@ class Redlock:
             del connection_list  # no frame of ours may hold a password while this passes
             raise _BadConnection(problem)
         self._quorum = rules.quorum(len(connection_list))
-        settings = self._client._settings
+        settings = native.settings(self._client)
         settings.draw = _draw_with(weakref.ref(self))
         settings.jitter = _jitter
         self.retry_count = self.default_retry_count if retry_count is None else retry_count
@@ -187,7 +186,7 @@ class Redlock:
     @property
     def retry_count(self) -> int:
         """Number of tries."""
-        return self._client._settings.retries + 1
+        return int(native.settings(self._client).retries) + 1
 
     @retry_count.setter
     def retry_count(self, value: int) -> None:
@@ -196,7 +195,7 @@ class Redlock:
         count = arguments.count("retry_count", value)
         if strict:
             count = count or self.default_retry_count
-        self._client._settings.retries = max(count - 1, 0)
+        native.settings(self._client).retries = max(count - 1, 0)
 
     @property
     def retry_delay(self) -> float:
@@ -212,7 +211,7 @@ class Redlock:
         if strict:
             value = value or self.default_retry_delay
         self._retry_delay = value
-        self._client._settings.retry_delay_ns = int(value * _LONGEST_PAUSE * 1e9)
+        native.settings(self._client).retry_delay_ns = int(value * _LONGEST_PAUSE * 1e9)
 
     # -- locks -----------------------------------------------------------------------------------
 
@@ -256,17 +255,10 @@ class Redlock:
             return
         hold = self._known(lock)
         try:
-            if hold is not None and (self._client.release(hold) or hold.state != HELD):
+            if hold is not None and (self._client.release(hold) or native.has_ended(hold)):
                 return
             # Another client's, or a parent process': by its key alone.
-            generation()  # in a child that C code has forked, the driver is another one now
-            self._client._driver.drive(
-                plan.release_token(
-                    self._client._fleet,
-                    arguments.resource_key(name_of(lock.resource)),
-                    _bytes(lock.key),
-                )
-            )
+            native.release_token(self._client, name_of(lock.resource), _bytes(lock.key))
         except NoQuorum as error:
             log.warning("unlock: %s", error)
 
@@ -291,23 +283,14 @@ class Redlock:
             if hold is not None:
                 if client.extend(hold, duration):
                     return self._granted(hold.remaining(), lock.resource, hold)
-                if hold.state != HELD:
+                if native.has_ended(hold):
                     return False
-            generation()
-            hold = client._driver.drive(
-                plan.adopt(
-                    client._fleet,
-                    client._settings,
-                    arguments.resource_key(name_of(lock.resource)),
-                    _bytes(lock.key),
-                    arguments.ttl_ms(duration, client._settings.drift_factor),
-                )
-            )
+            hold = native.adopt(client, name_of(lock.resource), _bytes(lock.key), duration)
         except NoQuorum as error:
             raise _failed(error) from error
         if hold is None:
             return False
-        return Lock(hold.validity_ns // NS_PER_MS, lock.resource, lock.key)
+        return Lock(int(hold.validity), lock.resource, lock.key)
 
     def close(self) -> None:
         """Disconnect; held locks are not released. Idempotent. Not in the original."""
@@ -327,7 +310,7 @@ class Redlock:
     def _known(self, lock: Lock) -> Any:
         """The native lock behind this one, if this client took it."""
         hold = getattr(lock, "_hold", None)
-        return hold if hold is not None and hold.owner is self._client else None
+        return hold if hold is not None and native.client_of(hold) is self._client else None
 
     def _granted(self, validity_ms: float, resource: Any, hold: Any) -> Lock:
         key = hold.token if self._text_keys else hold.token.encode()
@@ -371,7 +354,9 @@ class Redlock:
         from redis.exceptions import RedisError
 
         ttl_ms = arguments.ttl_ms(ttl, self.clock_drift_factor)
-        lasting_ns = self._client._settings.lasting_ns(ttl_ms)
+        lasting_ns = rules.ns_of(ttl_ms) - rules.drift_ns(
+            rules.ns_of(ttl_ms), self.clock_drift_factor
+        )
         errors: list[Exception] = []
         for attempt in range(self.retry_count):
             if attempt:

@@ -1,7 +1,7 @@
 """Run another package's own test suite with its module swapped for our drop-in.
 
-    python tests/compat/peers/run.py redlock_py               # against redlock_fast.compat.redlock_py
-    python tests/compat/peers/run.py redlock_py --original    # against the package: is this harness right?
+    python run.py redlock_py               # against redlock_fast.compat.redlock_py
+    python run.py redlock_py --original    # against the package: is this harness right?
 
 The suite comes from the package's source distribution: of one version, its hash checked, into a
 folder that goes away again. Such suites want a server at localhost:6379. It is started here, where

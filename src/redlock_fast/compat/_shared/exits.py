@@ -9,8 +9,7 @@ import atexit
 import weakref
 
 from redlock_fast import Redlock
-from redlock_fast._platform.system import now_ns
-from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast.compat._shared import native
 
 _open: weakref.WeakSet[Redlock] = weakref.WeakSet()
 
@@ -27,7 +26,4 @@ def _settle_all() -> None:
     Closes nothing: a daemon thread may be in a call.
     """
     for client in list(_open):
-        driver = client._driver
-        end_ns = now_ns() + driver.fleet.master_timeout_ns
-        while not driver.closed and driver.fleet.unsettled and now_ns() < end_ns:
-            driver.last_call(5 * NS_PER_MS)
+        native.settle(client)

@@ -19,6 +19,7 @@ from weakref import ref
 from redlock_fast._config.clients import keywords_of_connections
 from redlock_fast._config.keywords import HONOURED
 from redlock_fast._config.masters import MasterOptions, parse_masters
+from redlock_fast.compat._shared import native
 
 __all__ = ["Locate", "login_of", "node_of", "sentinels_master"]
 
@@ -52,7 +53,7 @@ class Locate:
         if not inspect.iscoroutine(answer):
             return answer
         try:
-            future = asyncio.run_coroutine_threadsafe(answer, self.native()._driver.loop)
+            future = asyncio.run_coroutine_threadsafe(answer, native.loop_of(self.native()))
         except RuntimeError:  # the loop was closed
             answer.close()
             raise

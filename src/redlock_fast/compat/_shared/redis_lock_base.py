@@ -15,15 +15,12 @@ from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
-from redlock_fast._api import arguments
-from redlock_fast._api import lock as locks
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import MasterOptions
-from redlock_fast._locking import plan
-from redlock_fast._locking.hold import RELEASED
-from redlock_fast._platform.system import draw_tokens, generation, now_ns
+from redlock_fast._platform.system import draw_tokens
 from redlock_fast._protocol import rules
 from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.moving import login_of, node_of, sentinels_master
 from redlock_fast.compat._shared.redis_errors import redis_error
 from redlock_fast.compat._shared.values import ms_of, span
@@ -157,11 +154,7 @@ class Held:
     def token(self) -> Any:
         """The value that signs the lock (bytes), or None."""
         held = self.held
-        if not isinstance(held, locks.BaseLock):
-            return held
-        # Before the look at its state: from here on the native client does not hand it on.
-        held.told = True
-        return None if held.state == RELEASED else held.secret
+        return native.reveal(held) if native.is_lock(held) else held
 
     @token.setter
     def token(self, value: Any) -> None:
@@ -214,7 +207,7 @@ class HeldBy:
 
 def secret_of(held: Any) -> Any:
     """The token of what is held, not to be told to the program."""
-    return held.secret if isinstance(held, locks.BaseLock) else held
+    return native.secret(held) if native.is_lock(held) else held
 
 
 class BaseLock:
@@ -260,7 +253,7 @@ class BaseLock:
 
     def _ttl_ms(self) -> int:
         """The same in milliseconds, checked."""
-        return arguments.ttl_ms(self._ttl(), self._server.client._settings.drift_factor)
+        return native.ttl_ms(self._server.client, self._ttl())
 
     def _extended_ms(self, additional_time: float, left_ms: int) -> int:
         """The ttl after an extension, where `left_ms` of it are left."""
@@ -282,28 +275,6 @@ class BaseLock:
     def _token(self, token: Any) -> bytes:
         return draw_tokens(1)[0] if token is None else bytes(self._server.encode(token))
 
-    # -- what goes by a token alone --------------------------------------------------------------
-
-    def _look(self, token: bytes) -> Any:
-        """The plan that tells whether the server has the key with this token."""
-        key = arguments.resource_key(self._key())
-        return plan.look(self._fleet(), plan.OWNED, key, token, plan.ALL_MASTERS)
-
-    def _release_token(self, token: bytes) -> Any:
-        """The plan that releases a lock which was not taken here."""
-        return plan.release_token(self._fleet(), arguments.resource_key(self._key()), token)
-
-    def _adopt(self, token: bytes, ttl_ms: int) -> Any:
-        """The plan that extends such a lock, and makes it one that was taken here."""
-        settings = self._server.client._settings
-        ms = arguments.ttl_ms(span(ttl_ms), settings.drift_factor)
-        key = arguments.resource_key(self._key())
-        return plan.adopt(self._fleet(), settings, key, token, ms)
-
-    def _fleet(self) -> Any:
-        generation()  # in a child that C code has forked, the client has another one now
-        return self._server.client._fleet
-
     # -- what is held ----------------------------------------------------------------------------
 
     def _keep(self, hold: Any) -> bool:
@@ -312,14 +283,9 @@ class BaseLock:
             self.local.keep(hold)
         return hold is not None
 
-    def _keep_adopted(self, hold: Any) -> bool:
-        """The same for one that was adopted by its token."""
-        return self._keep(self._server.client._claimed(hold, self._key()))
-
     def _native(self, held: Any) -> Any:
         """What is held, if it is a native lock of this process; else None: it goes by its token."""
-        ours = isinstance(held, locks.BaseLock) and held.process == generation()
-        return held if ours else None
+        return held if native.is_local(held) else None
 
     def _extendable(self, what: str) -> None:
         """Raises LockError if it is not."""
@@ -330,10 +296,9 @@ class BaseLock:
 
     def _left_ms(self, hold: Any) -> int:
         """How long the key still lasts on the server."""
-        factor = self._server.client._settings.drift_factor
+        factor = native.settings(self._server.client).drift_factor
         drift_ns = rules.drift_ns(rules.ns_of(hold.ttl), factor)
-        left_ns: int = hold.deadline_ns + drift_ns - now_ns()
-        return left_ns // NS_PER_MS
+        return int(hold.remaining() + drift_ns / NS_PER_MS)
 
     def _left_unowned(self, error: Exception, exc: BaseException | None) -> None:
         """A with-block whose lock was lost has ended; `exc` is the body's exception."""

@@ -1,0 +1,136 @@
+"""All that the drop-ins need of a native client or lock beyond its documented members.
+
+Functions that ask the servers return the result for a sync client, and an awaitable of it for an
+asyncio client. They raise `NoQuorum` as the client's methods do. Tokens are any bytes.
+"""
+
+from __future__ import annotations
+
+from asyncio import AbstractEventLoop
+from collections.abc import Callable
+from typing import Any
+
+from redlock_fast._api import arguments
+from redlock_fast._api.arguments import Milliseconds, resource_key
+from redlock_fast._api.lock import BaseLock
+from redlock_fast._locking import by_token, plan
+from redlock_fast._locking.hold import HELD, RELEASED
+from redlock_fast._locking.telemetry import shown as shown
+from redlock_fast._platform.system import generation, now_ns
+from redlock_fast._protocol.rules import NS_PER_MS
+
+# -- clients -------------------------------------------------------------------------------------
+
+
+def settings(client: Any) -> Any:
+    """The client's settings. `retries`, `retry_delay_ns`, `jitter` and `draw` may be assigned."""
+    return client._settings
+
+
+def ttl_ms(client: Any, ttl: Milliseconds) -> int:
+    """A ttl in milliseconds, checked as the client's methods check it."""
+    return arguments.ttl_ms(ttl, settings(client).drift_factor)
+
+
+def loop_of(client: Any) -> AbstractEventLoop:
+    """The event loop that an asyncio client runs in."""
+    return client._driver.loop  # type: ignore[no-any-return]
+
+
+def abandon(client: Any) -> None:
+    """Disconnect an asyncio client from any thread, also one whose constructor has raised."""
+    if client._driver is not None:
+        client._driver.abandon()
+
+
+def settle(client: Any) -> None:
+    """Wait for the replies to a sync client's deletions, for its `master_timeout` at most."""
+    driver = client._driver
+    end_ns = now_ns() + driver.fleet.master_timeout_ns
+    while not driver.closed and driver.fleet.unsettled and now_ns() < end_ns:
+        driver.last_call(5 * NS_PER_MS)
+
+
+# -- locks known by their token ------------------------------------------------------------------
+
+
+def owned(client: Any, name: str | bytes, token: bytes) -> Any:
+    """Whether a quorum has the key with this token."""
+    steps = plan.look(_fleet(client), plan.OWNED, resource_key(name), token, plan.ALL_MASTERS)
+    return client._driver.drive(steps)
+
+
+def release_token(client: Any, name: str | bytes, token: bytes) -> Any:
+    """As `Redlock.release_token`."""
+    steps = plan.release_token(_fleet(client), resource_key(name), token)
+    return client._driver.drive(steps)
+
+
+def adopt(client: Any, name: str | bytes, token: bytes, ttl: Milliseconds) -> Any:
+    """As `Redlock.adopt`."""
+    return _lock_from(plan.adopt, client, name, token, ttl)
+
+
+def acquire_as(client: Any, name: str | bytes, token: bytes, ttl: Milliseconds) -> Any:
+    """Acquire a lock with this token, or adopt the one that has it. None: another token has it."""
+    return _lock_from(by_token.acquire_as, client, name, token, ttl)
+
+
+def _lock_from(
+    plan_of: Callable[..., Any], client: Any, name: str | bytes, token: bytes, ttl: Milliseconds
+) -> Any:
+    args = _fleet(client), settings(client), resource_key(name), token, ttl_ms(client, ttl)
+
+    def steps() -> Any:
+        return client._claimed((yield from plan_of(*args)), name)
+
+    return client._driver.drive(steps())
+
+
+def _fleet(client: Any) -> Any:
+    generation()  # notices a fork made by C code, after which the client has a new fleet
+    return client._fleet
+
+
+# -- native locks --------------------------------------------------------------------------------
+
+
+def is_lock(value: object) -> bool:
+    """Whether this is a native lock, sync or asyncio."""
+    return isinstance(value, BaseLock)
+
+
+def is_local(value: object) -> bool:
+    """Whether this is a native lock that this process acquired, and not its parent."""
+    return isinstance(value, BaseLock) and value.process == generation()
+
+
+def client_of(lock: Any) -> Any:
+    """The client that acquired the lock."""
+    return lock.owner
+
+
+def secret(lock: Any) -> bytes:
+    """The lock's token, for use within the drop-in."""
+    return lock.secret  # type: ignore[no-any-return]
+
+
+def reveal(lock: Any) -> bytes | None:
+    """The lock's token for the program, which rules out a local handover. None: it is released."""
+    lock.told = True
+    return None if is_released(lock) else secret(lock)
+
+
+def is_released(lock: Any) -> bool:
+    """Whether the lock was released or detached while it was still held."""
+    return bool(lock.state == RELEASED)
+
+
+def has_ended(lock: Any) -> bool:
+    """Whether the lock was released, or found to be lost."""
+    return bool(lock.state != HELD)
+
+
+def is_deleted(lock: Any) -> bool:
+    """Whether a quorum has confirmed the deletion of the lock's key."""
+    return lock.ending is not None and not lock.release_pending
