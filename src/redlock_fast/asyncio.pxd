@@ -3,7 +3,7 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from redlock_fast._platform.system cimport now_ns
+from redlock_fast._platform.clock cimport now_ns
 from redlock_fast._io.wait_asyncio cimport RoundFuture
 from redlock_fast._api.client cimport BaseClient
 from redlock_fast._drivers.tasks cimport Driver

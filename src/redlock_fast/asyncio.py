@@ -28,7 +28,8 @@ from redlock_fast._drivers.tasks import Driver
 from redlock_fast._io.wait_asyncio import RoundFuture
 from redlock_fast._locking import plan
 from redlock_fast._locking.plan import deleted, deletion, granted
-from redlock_fast._platform.system import generation, now_ns
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._platform.forks import generation
 from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
 from redlock_fast.errors import (

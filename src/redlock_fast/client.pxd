@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t
 
-from redlock_fast._platform.system cimport now_ns
+from redlock_fast._platform.clock cimport now_ns
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._api.client cimport BaseClient
 from redlock_fast._drivers.threads cimport Driver

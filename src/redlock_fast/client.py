@@ -18,9 +18,10 @@ from redlock_fast._api.lock import BaseContext, BaseLock, Name, OnLost
 from redlock_fast._drivers.threads import Driver, Guard
 from redlock_fast._locking import plan
 from redlock_fast._locking.plan import deleted, deletion, granted
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._platform.forks import generation
 from redlock_fast._platform.interrupts import raise_pending
 from redlock_fast._platform.pool import in_thread
-from redlock_fast._platform.system import generation, now_ns
 from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
 from redlock_fast.errors import ClosedError, NoQuorum

@@ -26,7 +26,7 @@ from redlock_fast._locking.fencing import Fences
 from redlock_fast._locking.hold import HELD, Settings
 from redlock_fast._locking.schedule import Renewals
 from redlock_fast._locking.wait_queue import Line, Lines, Place, hand_on
-from redlock_fast._platform.system import generation
+from redlock_fast._platform.forks import generation
 from redlock_fast._protocol import scripts
 from redlock_fast._protocol.round import Round
 from redlock_fast.errors import NoQuorum

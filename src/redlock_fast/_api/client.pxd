@@ -5,7 +5,9 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport Round
-from redlock_fast._platform.system cimport generation, let_others_run, now_ns
+from redlock_fast._platform.clock cimport now_ns
+from redlock_fast._platform.forks cimport generation
+from redlock_fast._platform.threads cimport let_others_run
 from redlock_fast._api.arguments cimport resource_key, ttl_ms
 from redlock_fast._locking.hold cimport Hold, Settings
 from redlock_fast._locking.schedule cimport Renewals

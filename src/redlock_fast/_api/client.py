@@ -26,15 +26,10 @@ from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.schedule import Renewals
 from redlock_fast._locking.traces import Traces
 from redlock_fast._locking.wait_queue import Lines, again, first_try, hand_on
-from redlock_fast._platform.system import (
-    draw_jitter,
-    draw_tokens,
-    generation,
-    let_others_run,
-    now_ns,
-    tell_of_forks,
-    wall_us,
-)
+from redlock_fast._platform.clock import now_ns, wall_us
+from redlock_fast._platform.entropy import draw_jitter, draw_tokens
+from redlock_fast._platform.forks import generation, tell_of_forks
+from redlock_fast._platform.threads import let_others_run
 from redlock_fast._protocol import rules
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.round import Round

@@ -3,7 +3,8 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from redlock_fast._platform.system cimport generation, now_ns
+from redlock_fast._platform.clock cimport now_ns
+from redlock_fast._platform.forks cimport generation
 from redlock_fast._api.arguments cimport resource_key
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.wait_queue cimport Lines

@@ -16,7 +16,8 @@ from redlock_fast._api.decorator import check_name
 from redlock_fast._locking.hold import HELD, LOST, RELEASED, Hold, OnLost
 from redlock_fast._locking.plan import FOREVER, ended
 from redlock_fast._locking.telemetry import reports_of, shown
-from redlock_fast._platform.system import generation, now_ns
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._platform.forks import generation
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.errors import LockLost, NotAcquired

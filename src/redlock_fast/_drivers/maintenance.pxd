@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t
 
-from redlock_fast._platform.system cimport sem_t
+from redlock_fast._platform.threads cimport sem_t
 
 cdef class MaintenanceThread:
     cdef object __weakref__

@@ -15,8 +15,15 @@ from weakref import ref
 from libc.stdint cimport int64_t
 
 from redlock_fast._platform.background cimport has_ended, may_start
-from redlock_fast._platform.system cimport (
-    clock_ns, may_sleep, nap, park, sem_destroy, sem_init, sem_post, stay_awake, thread_exists,
+from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.forks cimport may_sleep, stay_awake
+from redlock_fast._platform.threads cimport (
+    nap,
+    park,
+    sem_destroy,
+    sem_init,
+    sem_post,
+    thread_exists,
 )
 
 from redlock_fast.errors import ClosedError

@@ -12,7 +12,8 @@ from libc.stdint cimport int64_t
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._io.wait_asyncio cimport RoundFuture, Loop
 from redlock_fast._protocol.round cimport Round
-from redlock_fast._platform.system cimport clock_ns, process_now
+from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.forks cimport process_now
 from redlock_fast._locking.hold cimport Settings
 from redlock_fast._locking.plan cimport advance
 from redlock_fast._locking.schedule cimport Renewals

@@ -14,7 +14,9 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport ACQUIRE, Round
-from redlock_fast._platform.system cimport clock_ns, let_others_run, process_now
+from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.forks cimport process_now
+from redlock_fast._platform.threads cimport let_others_run
 from redlock_fast._io.wait_threads cimport Threads
 from redlock_fast._drivers.maintenance cimport MaintenanceThread
 from redlock_fast._locking.hold cimport Settings

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint32_t
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.lease cimport Lease
 from redlock_fast._io.reactor cimport Reactor
-from redlock_fast._platform.system cimport pthread_t, sem_t
+from redlock_fast._platform.threads cimport pthread_t, sem_t
 
 cdef struct Entry:
     int64_t at                  # when to look at it: no later than it is due

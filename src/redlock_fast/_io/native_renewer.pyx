@@ -19,9 +19,16 @@ from redlock_fast._platform.background cimport has_ended, may_start
 from redlock_fast._protocol.lease cimport drop_lease, end_lease, new_lease
 from redlock_fast._protocol.master cimport Master
 from redlock_fast._io.reactor cimport Reactor
-from redlock_fast._platform.system cimport (
-    clock_ns, join_thread, may_sleep, park, process_now, sem_destroy, sem_init, sem_post,
-    start_thread, stay_awake, this_tid,
+from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.forks cimport may_sleep, process_now, stay_awake
+from redlock_fast._platform.threads cimport (
+    join_thread,
+    park,
+    sem_destroy,
+    sem_init,
+    sem_post,
+    start_thread,
+    this_tid,
 )
 
 # The thread sleeps at least so long: many locks are due one shortly after the other.

@@ -5,7 +5,8 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from redlock_fast._protocol.connection cimport Connection
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport MAX_MASTERS
-from redlock_fast._platform.system cimport ClientLock, Poller, Ready, pthread_mutex_t
+from redlock_fast._platform.sockets cimport Poller, Ready
+from redlock_fast._platform.threads cimport ClientLock, pthread_mutex_t
 from redlock_fast._protocol.wire cimport Buf
 
 cdef extern from "<pthread.h>" nogil:

@@ -28,10 +28,21 @@ from posix.unistd cimport close
 from redlock_fast._protocol.connection cimport ENDED, READY, Connection, wire_out
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.master cimport Master
-from redlock_fast._platform.system cimport (
-    ClientLock, Poller, Ready, clock_ns, connect_error, is_readable, is_writable, local_address,
-    name_of, open_socket, receive_now, reset_on_close, sched_yield, send_now,
+from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.sockets cimport (
+    Poller,
+    Ready,
+    connect_error,
+    is_readable,
+    is_writable,
+    local_address,
+    name_of,
+    open_socket,
+    receive_now,
+    reset_on_close,
+    send_now,
 )
+from redlock_fast._platform.threads cimport ClientLock, sched_yield
 from redlock_fast._protocol.wire cimport Buf, buf_free, buf_put
 
 cdef extern from "<pthread.h>" nogil:

@@ -19,7 +19,7 @@ from redlock_fast._protocol.connection cimport READY, Connection
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.master cimport Master
 from redlock_fast._io.reactor cimport Reactor
-from redlock_fast._platform.system cimport clock_ns
+from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._protocol.wire cimport put_command
 
 import hiredis

@@ -29,7 +29,8 @@ from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport ACQUIRE, Round
 from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._io.native_renewer cimport NativeRenewer
-from redlock_fast._platform.system cimport clock_ns, process_now
+from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.forks cimport process_now
 
 from redlock_fast.errors import ClosedError
 

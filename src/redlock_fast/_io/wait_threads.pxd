@@ -6,7 +6,7 @@ from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport MAX_MASTERS, Round
 from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._io.native_renewer cimport NativeRenewer
-from redlock_fast._platform.system cimport sem_t
+from redlock_fast._platform.threads cimport sem_t
 
 # One waiting thread. Guarded by the reactor's mutex.
 cdef struct Waiter:

@@ -28,17 +28,10 @@ from redlock_fast._io.reactor cimport (
     pthread_mutex_unlock,
 )
 from redlock_fast._io.native_renewer cimport NativeRenewer
-from redlock_fast._platform.system cimport (
-    Ready,
-    clock_ns,
-    nap,
-    park,
-    process_now,
-    sem_destroy,
-    sem_init,
-    sem_post,
-    sem_wait,
-)
+from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.forks cimport process_now
+from redlock_fast._platform.sockets cimport Ready
+from redlock_fast._platform.threads cimport nap, park, sem_destroy, sem_init, sem_post, sem_wait
 
 from redlock_fast.errors import ClosedError
 from redlock_fast._platform.interrupts import raise_pending

@@ -4,7 +4,7 @@ cimport cython
 from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._protocol.round cimport Round
-from redlock_fast._platform.system cimport generation
+from redlock_fast._platform.forks cimport generation
 from redlock_fast._locking.key_repair cimport Healing
 from redlock_fast._protocol.rules cimport drift_ns, ns_of
 

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 import cython
 
 from redlock_fast._locking.key_repair import Healing
-from redlock_fast._platform.system import generation
+from redlock_fast._platform.forks import generation
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import MAX_MS, drift_ns, ns_of

@@ -17,7 +17,7 @@ from _thread import get_ident
 from threading import main_thread
 from weakref import ref
 
-from redlock_fast._platform.system cimport after_fork_in_child
+from redlock_fast._platform.forks cimport after_fork_in_child
 
 cdef extern from "Python.h":
     int Py_AddPendingCall(int (*)(void*) noexcept, void*)

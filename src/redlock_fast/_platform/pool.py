@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from redlock_fast._platform.system import after_fork_in_child
+from redlock_fast._platform.forks import after_fork_in_child
 
 log = logging.getLogger("redlock_fast")
 

@@ -38,7 +38,8 @@ from redlock_fast import NoQuorum, NotAcquired, Redlock
 from redlock_fast._config.masters import parse_masters
 from redlock_fast._locking import plan
 from redlock_fast._locking.hold import Settings
-from redlock_fast._platform.system import draw_tokens, now_ns
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._platform.entropy import draw_tokens
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.round import Round
 from redlock_fast.client import Lock

@@ -1,8 +1,8 @@
 """Build the sdist and from it a wheel, install that where nothing else is, and try it.
 
-    python tests/tools/smoke/run.py                          # with this interpreter
-    python tests/tools/smoke/run.py python3.11 python3.15    # with these
-    python tests/tools/smoke/run.py --all                    # with every CPython from 3.11 on found here
+    python tests/tools/smoke/run.py                        # with this interpreter
+    python tests/tools/smoke/run.py python3.11 python3.15  # with these
+    python tests/tools/smoke/run.py --all                  # with every CPython 3.11+ found here
 
 What git holds must be in the sdist, all sources but C files and .pyx in the wheel, with a .pxd and
 types for each compiled module. In the empty environment of each interpreter `smoke.py` must

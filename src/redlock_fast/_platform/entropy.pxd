@@ -1,0 +1,1 @@
+# Marks entropy.pyx as compiled.

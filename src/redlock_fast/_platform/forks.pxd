@@ -1,0 +1,14 @@
+from libc.stdint cimport int64_t
+
+cdef int64_t* mark
+
+cpdef int64_t generation() noexcept
+cpdef after_fork_in_child(object hook)
+cpdef tell_of_forks(object owner)
+cdef void stay_awake() noexcept nogil
+cdef void may_sleep() noexcept nogil
+
+
+cdef inline int64_t process_now() noexcept:
+    """`generation()`, in line: each call of a client reads it some ten times."""
+    return mark[0] if mark[0] else generation()
