@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator
-from itertools import count
+from itertools import count, takewhile
 from typing import Any
 
 from hypothesis import settings as hypothesis_settings
@@ -19,7 +19,7 @@ from redlock_fast._locking import plan
 from redlock_fast._locking import wait_queue as waiting
 from redlock_fast._locking.fencing import Fences
 from redlock_fast._locking.hold import Hold, Settings
-from redlock_fast._protocol import scripts
+from redlock_fast._protocol import lease_set, scripts
 from redlock_fast._protocol.dial import Answer
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.round import Round
@@ -120,6 +120,17 @@ SCRIPTS = {
     "counted extend": scripts.COUNTED_EXTEND,
     "raise": scripts.RAISE,
     "seed": scripts.SEED,
+    "counter": scripts.COUNTER,
+    "number": lease_set.NUMBER,
+    "join": lease_set.JOIN,
+    "leave": lease_set.LEAVE,
+    "share": lease_set.SHARE,
+    "share extend": lease_set.SHARE_EXTEND,
+    "share look": lease_set.SHARE_LOOK,
+    "share release": lease_set.SHARE_RELEASE,
+    "guarded share": lease_set.GUARDED_SHARE,
+    "guarded share extend": lease_set.GUARDED_SHARE_EXTEND,
+    "guarded share look": lease_set.GUARDED_SHARE_LOOK,
 }
 BY_SHA = {script.sha: name for name, script in SCRIPTS.items()}
 BY_TEXT = {script.text: name for name, script in SCRIPTS.items()}
@@ -283,6 +294,24 @@ def greet(quarantine: Any = None, **options: Any) -> Fleet:
 # -- masters --------------------------------------------------------------------------------------
 
 
+class Queue(dict):
+    """The value of a wait queue's key: entry -> when its lease ends, in ns."""
+
+    def eligible(self, now: int = -1) -> list[bytes]:
+        """The live entries before which no conflicting one sorts."""
+        live = sorted(entry for entry, ends in self.items() if now < ends)
+        return list(takewhile(lambda entry: entry.endswith(b"0"), live)) or live[:1]
+
+
+class Readers(dict):
+    """The value of a key that readers hold: token -> when its lease ends, in ns."""
+
+
+def queue_entries(value: bytes | None) -> list[bytes]:
+    """The entries, in order, in what a real server replies to GET of a wait queue."""
+    return [line.split()[0] for line in (value or b"").splitlines()[1:]]
+
+
 class Master:
     """One master: a callable that is given a command and the time, and returns its reply.
 
@@ -290,6 +319,8 @@ class Master:
         keys: what it holds: key -> (value, when that expires in ns).
         known: hashes of the scripts it knows.
         seen: every command it has executed.
+        published: every (channel, payload) that `publish` was given.
+        subscribed: channels that have a subscriber.
         up: accepts connections.
         stopped: reads nothing (SIGSTOP); goes on where it was afterwards.
         mute: executes, but its replies do not come before it is no longer mute.
@@ -299,9 +330,11 @@ class Master:
     """
 
     def __init__(self) -> None:
-        self.keys: dict[bytes, tuple[bytes, int]] = {}
+        self.keys: dict[bytes, tuple[Any, int]] = {}
         self.known = set(BY_SHA)
         self.seen: list[list[bytes]] = []
+        self.published: list[tuple[bytes, bytes]] = []
+        self.subscribed: set[bytes] = set()
         self.up = True
         self.stopped = False
         self.mute = False
@@ -351,7 +384,7 @@ class Master:
         """A script: what `scripts` says that it does."""
         if name == "greet":
             return self.greet(words, now)
-        if name.startswith(("guarded", "counted", "raise", "seed")):
+        if name.startswith(("guarded", "counted", "counter", "raise", "seed")):
             if self.get(scripts.QUARANTINE_KEY, now) is not None:
                 return b"-QUARANTINED 7 ms\r\n"
             if self.get(scripts.RUN_KEY, now) is None:
@@ -359,6 +392,12 @@ class Master:
             name = name.removeprefix("guarded ")
         key, token = words[:2]
         count = int(self.get(scripts.COUNT_KEY, now) or -1)
+        if name in ("number", "join", "leave"):
+            return self.run_queue(name, words, now)
+        if name.startswith("share"):
+            return self.run_readers(name, words, now)
+        if name == "counter":
+            return b"-UNCOUNTED the count was lost\r\n" if count < 0 else b":%d\r\n" % (count + 1)
         if name == "seed":
             if count < 0:
                 self.keys[key] = (words[2], 1 << 62)
@@ -383,12 +422,62 @@ class Master:
         if held != token:
             return FOREIGN
         if name == "release":
-            del self.keys[key]
-        elif name == "raise":
+            return self.free(key)
+        if name == "raise":
             self.keys[scripts.COUNT_KEY] = (b"%d" % max(count, int(words[2])), 1 << 62)
         elif name == "extend":
             self.keys[key] = (token, now + int(words[2]) * MS)
         return OURS
+
+    def publish(self, channel: bytes, payload: bytes) -> bool:
+        """Publish a message; returns whether the channel has a subscriber."""
+        self.published.append((channel, payload))
+        return channel in self.subscribed
+
+    def free(self, key: bytes) -> bytes:
+        """Delete a lock's key, and notify its waiters."""
+        del self.keys[key]
+        return b":2\r\n" if self.publish(key + scripts.CHANNEL, b"") else OURS
+
+    def run_queue(self, name: str, words: list[bytes], now: int) -> bytes:
+        """A script of the wait queue."""
+        key, me = words[:2]
+        old = Queue() if self.get(key, now) is None else self.get(key, now)
+        if not isinstance(old, Queue):
+            return FOREIGN if name == "leave" else OURS
+        new = Queue({entry: ends for entry, ends in old.items() if now < ends})
+        if name == "number":
+            return b":%d\r\n" % (int(max(new, default=b"0")[:15]) + 1)
+        new.pop(me, None)
+        if name == "join":
+            new[me] = now + int(words[2]) * MS
+        _, expires = self.keys.pop(key, (None, 0))
+        if new:
+            self.keys[key] = (new, max(expires, *new.values()))
+        for entry in new.eligible():
+            if entry != me and entry not in old.eligible():
+                self.publish(key + b":" + entry[15:39] + scripts.CHANNEL, entry)
+        if name == "join":
+            return OURS if me in new.eligible() else FOREIGN
+        return OURS if now < old.get(me, 0) else MISSING
+
+    def run_readers(self, name: str, words: list[bytes], now: int) -> bytes:
+        """A script of a read lock."""
+        key, me = words[:2]
+        old = Readers() if self.get(key, now) is None else self.get(key, now)
+        if not isinstance(old, Readers):
+            return NIL if name == "share" else FOREIGN
+        new = Readers({token: ends for token, ends in old.items() if now < ends})
+        if (me in new) == (name == "share"):
+            return NIL if name == "share" else MISSING
+        if name == "share release":
+            del new[me]
+            if not new:
+                return self.free(key)
+        elif name != "share look":
+            new[me] = now + int(words[2]) * MS
+        self.keys[key] = (new, max(new.values()))
+        return OK if name == "share" else OURS
 
     def greet(self, words: list[bytes], now: int) -> bytes:
         """Begin a quarantine, unless this run of the server is known."""
@@ -643,7 +732,8 @@ class World:
         """Does no master hold a token that was drawn here?"""
         ours = set(self.tokens)
         return not any(
-            value in ours and self.now < expires
+            not ours.isdisjoint(value if isinstance(value, dict) else [value])
+            and self.now < expires
             for master in self.masters
             for value, expires in master.keys.values()
         )

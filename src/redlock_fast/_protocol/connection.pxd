@@ -3,9 +3,10 @@
 from cpython.object cimport PyObject
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
+from redlock_fast._protocol.commands cimport SCRIPTS
 from redlock_fast._protocol.dial cimport Dial
 from redlock_fast._protocol.lease cimport Lease
-from redlock_fast._protocol.round cimport SCRIPTS, Round
+from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.tls_stream cimport TlsStream
 from redlock_fast._protocol.wire cimport Buf, Replies, Reply
 

@@ -21,12 +21,10 @@ from libc.stdint cimport int64_t, uint32_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memmove, memset
 
+from redlock_fast._protocol.commands cimport NO_SCRIPT, SCRIPTS, YES, Meaning, meaning_of
 from redlock_fast._protocol.dial cimport Dial
 from redlock_fast._protocol.lease cimport drop_lease, put_renewal
-from redlock_fast._protocol.round cimport (
-    ACQUIRE, EXTEND, EXTEND_SCRIPT, GUARDED_EXTEND_SCRIPT, NO_SCRIPT, SCRIPTS, YES, Meaning, Round,
-    meaning_of,
-)
+from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.tls_stream cimport TlsStream
 from redlock_fast._protocol.wire cimport (
     ERROR,
@@ -287,18 +285,19 @@ cdef class Connection:
     cdef bint renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil:
         """Queue a renewal for which no round waits. False: not here, or not now."""
         cdef Ticket* t
-        cdef int script = GUARDED_EXTEND_SCRIPT if self.guarded else EXTEND_SCRIPT
+        cdef int script = lease.row.guarded if self.guarded else lease.row.script
         cdef int64_t sent = self.text_sent[script]
         # Python may be away, and not read NOSCRIPT: the second one in a row brings the text along.
         cdef bint full = sent < 0 or self.renewing > 0 and sent < self.answered
         # (A suspect master may have answered since Python went away.)
         cdef int64_t most = MAX_IN_FLIGHT if self.suspect else MAX_RENEWING
-        if self.state != READY or self.renewing >= most:
+        # (TLS needs the interpreter.)
+        if self.state != READY or self.stream is not None or self.renewing >= most:
             return False
         t = self._new_ticket()
         if t == NULL:
             return False
-        if not put_renewal(&self.out, lease, ttl_ms, script == GUARDED_EXTEND_SCRIPT, full):
+        if not put_renewal(&self.out, lease, ttl_ms, script, full):
             self.tail -= 1
             return False
         if full:
@@ -540,7 +539,7 @@ cdef class Connection:
             if reply == INTEGER and self.replies.integer > 0 and round.counts is not None:
                 meaning = round.counted(i, t.item + t.done, self.replies.integer)
             else:
-                meaning = meaning_of(round.kind, reply, self.replies.integer)
+                meaning = meaning_of(round.row, reply, self.replies.integer)
             if meaning == NULL:
                 # The command stays in flight: it fails with the others.
                 return self.end("PROTO", "an answer of the wrong type")
@@ -565,7 +564,7 @@ cdef class Connection:
                 self.replies.kind == "NOSCRIPT" and round.script != NO_SCRIPT and again < MAX_AGAIN
                 and not (self.part.n and self.asked == self.answered)
                 # (What sets a key must not follow its own deletion.)
-                and (round.kind != ACQUIRE or round.ends != NULL and not round.ended)
+                and (not round.creates or round.ends != NULL and not round.ended)
             ):
                 return self._send_again(round, item, again + 1)
             if self.replies.kind == "NOSCRIPT":
@@ -576,7 +575,7 @@ cdef class Connection:
         if round.must_arrive:
             round.gone[item] += 1
         self.served = True
-        self.served_set = round.kind == ACQUIRE
+        self.served_set = round.creates and not round.row.advisory
         if not round.closed >> i & 1:
             round.say(i, meaning.outcome)
             round.vote(i, item, meaning.vote, now)
@@ -587,13 +586,13 @@ cdef class Connection:
         cdef Ticket* t = &self.ring[self.head & self.mask]
         cdef Meaning* meaning
         if reply != ERROR:
-            meaning = meaning_of(EXTEND, reply, self.replies.integer)
+            meaning = meaning_of(t.lease.row, reply, self.replies.integer)
             if meaning == NULL:
                 return self.end("PROTO", "an answer of the wrong type")
             t.lease.until_ns[self.index] = t.until_ns if meaning.vote == YES else 0
         elif self.replies.kind == "NOSCRIPT":
             # The next one brings it along.
-            self.text_sent[<int> EXTEND_SCRIPT] = self.text_sent[<int> GUARDED_EXTEND_SCRIPT] = -1
+            self.text_sent[t.lease.row.script] = self.text_sent[t.lease.row.guarded] = -1
         self.answered += 1
         self.renewing -= 1
         self.drop_oldest()

@@ -26,9 +26,10 @@ from redlock_fast._protocol.connection cimport (
 from redlock_fast._protocol.histogram cimport add_time, read_times
 from redlock_fast._protocol.master cimport Master, is_deleting, is_ready
 from redlock_fast._protocol.round cimport (
-    ACQUIRE, CHUNK, CHUNK_BYTES, MAX_MASTERS, Node, Round, deletes_of, ring_empty, ring_init,
+    CHUNK, CHUNK_BYTES, MAX_MASTERS, Node, Round, deletes_of, ring_empty, ring_init,
     ring_leave, ring_put,
 )
+from redlock_fast._protocol.rules cimport quorum
 from redlock_fast._platform.system cimport process_now
 from redlock_fast._protocol.wire cimport Replies, buf_free
 
@@ -156,9 +157,9 @@ cdef class Fleet:
                 ready += 1
             elif master.failures == 0 and not round.closed >> i & 1:
                 soon += 1
-        if 2 * ready <= self.n:
-            return ready + soon > self.n // 2
-        if soon == 0 or round.kind != ACQUIRE:
+        if ready < quorum(self.n):
+            return ready + soon >= quorum(self.n)
+        if soon == 0 or not round.creates:
             return False
         if round.waiting and self.lingers_ns < round.asked_ns:
             self.lingers_ns = now + max(now - round.asked_ns, 1_000_000)
@@ -199,7 +200,7 @@ cdef class Fleet:
                 round.parts[i].queued = round.k
             round.awaiting |= bit
             if master.retry_ns > round.limit_ns and (
-                master.connection is None or is_ready(master) and round.kind == ACQUIRE
+                master.connection is None or is_ready(master) and round.creates
             ):
                 away |= bit
         if away:
@@ -225,7 +226,7 @@ cdef class Fleet:
         for i in range(self.n):
             if away >> i & 1:
                 master = <Master> self.at[i]
-                if others < self.n // 2 + 1 and master.may_redial(now):
+                if others < quorum(self.n) and master.may_redial(now):
                     master.retry_ns = now
                 else:
                     master.give_up(round)
@@ -248,7 +249,7 @@ cdef class Fleet:
             if not round.asked & bit or (round.awaiting | round.closed) & bit:
                 continue
             master = <Master> self.at[i]
-            if not is_ready(master) or round.kind == ACQUIRE and master.retry_ns > now:
+            if not is_ready(master) or round.creates and master.retry_ns > now:
                 # It broke, or answers with errors, half way: the rest is not sent.
                 round.explain(i, master.outcome, master.cause)
                 master.skip_rest(round)
@@ -344,7 +345,7 @@ cdef class Fleet:
                 round.parts[i].queued = round.k
                 master.send_deletes(self.now_ns)
             elif (
-                round.kind == ACQUIRE and round.ended and not round.late and first > 0
+                round.creates and round.ended and not round.late and first > 0
                 and round.k - first <= WINDOW and master.takes(round, self.now_ns)
             ):
                 while round.parts[i].queued < round.k:

@@ -2,6 +2,7 @@
 
 from libc.stdint cimport int64_t, uint32_t
 
+from redlock_fast._protocol.commands cimport Row
 from redlock_fast._protocol.wire cimport Buf
 
 cdef struct Lease:
@@ -13,6 +14,7 @@ cdef struct Lease:
     int64_t drift_ns    # of that
     int64_t last_ns     # until when the last renewal is good
     uint32_t asked      # bits of the masters that may hold the key
+    Row* row            # of the command that renews it
     Buf key_and_token   # as they stand in the command
     int64_t* until_ns   # by master: until when it has confirmed the lock; 0: it has not
 
@@ -23,8 +25,8 @@ cdef extern from *:
     """
     void end_lease(Lease*) noexcept nogil
 
-cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms) except NULL
+cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms, int kind=*) except NULL
 cdef void drop_lease(Lease* lease) noexcept nogil
 cdef bint put_renewal(
-    Buf* out, Lease* lease, int64_t ttl_ms, bint guarded, bint full
+    Buf* out, Lease* lease, int64_t ttl_ms, int script, bint full
 ) noexcept nogil

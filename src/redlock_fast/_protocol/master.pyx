@@ -13,6 +13,7 @@ from collections import deque
 
 cimport cython
 
+from redlock_fast._protocol.commands cimport FAIL
 from redlock_fast._protocol.connection cimport (
     CONNECTING,
     ENDED,
@@ -32,7 +33,7 @@ from redlock_fast._protocol.connection cimport (
 )
 from redlock_fast._protocol.dial cimport Answer, Dial
 from redlock_fast._protocol.histogram cimport add_time, read_times
-from redlock_fast._protocol.round cimport ACQUIRE, FAIL, Round
+from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.wire cimport Buf, Replies, buf_free
 
 from redlock_fast._protocol import rules
@@ -108,7 +109,7 @@ cdef class Master:
             return round.k == 1 or load_of(self.connection) < MAX_IN_FLIGHT
         if self.connection.suspect:
             return False
-        if round.kind != ACQUIRE:
+        if not round.creates:
             return True
         return (
             now >= self.retry_ns
@@ -197,6 +198,12 @@ cdef class Master:
         cdef str kind = self.replies.kind
         cdef bint open = False
         self.errors[kind] = self.errors.get(kind, 0) + 1
+        if round.row.advisory:
+            connection.refused = None
+            round.explain(self.index, kind, text)
+            if not round.closed >> self.index & 1:
+                round.vote(self.index, connection.refused_item, FAIL, now)
+            return 0
         if kind in _CLUSTER and self.options.locate is None:
             kind = "CONFIG"
             text = f"the server is in cluster mode, which is not for independent masters: {text}"
@@ -215,9 +222,9 @@ cdef class Master:
         connection.refused = None
         # (A key that this user may not touch says nothing of the others; nor does a script that was
         # forgotten, see `Connection.book`; or a count that was lost.)
-        if round.kind == ACQUIRE and kind not in _HARMLESS or kind in _LATER:
+        if round.creates and kind not in _HARMLESS or kind in _LATER:
             self.failures += 1
-            self.refuses_sets = self.refuses_sets or round.kind == ACQUIRE
+            self.refuses_sets = self.refuses_sets or round.creates
             self.retry_ns = now + <int64_t> rules.backoff_ns(self.failures, self.jitter())
             self._report()
         return 0

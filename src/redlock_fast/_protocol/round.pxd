@@ -2,67 +2,14 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t
 
-from redlock_fast._protocol.wire cimport Buf, Reply
+from redlock_fast._protocol.commands cimport ACQUIRE, Meaning, Outcome, Row, Vote
+from redlock_fast._protocol.wire cimport Buf
 
 cdef enum:
     MAX_MASTERS = 32
     FEW = 8                     # masters that need no memory besides the round's own
     CHUNK = 256                 # commands that leave a batch at once
     CHUNK_BYTES = 256 * 1024    # or so many bytes, if that is less
-
-cdef enum Kind:
-    ACQUIRE = 1     # SET NX PX
-    EXTEND = 2      # compare and PEXPIRE
-    RELEASE = 3     # compare and DEL; also every clean-up
-    OWNED = 4       # does the key hold our token?
-    LOCKED = 5      # does the key hold anything?
-    RAISE = 6       # where the key holds our token: count to here at least
-    SEED = 7        # count from here, if you have no count
-    KINDS           # one more than the last
-
-cdef enum Vote:
-    FAIL = 0        # no usable answer
-    YES = 1         # granted, ours
-    NO = 2          # taken, foreign, missing
-
-cdef enum ScriptNumber:
-    NO_SCRIPT = 0
-    RELEASE_SCRIPT = 1
-    EXTEND_SCRIPT = 2
-    LOOK_SCRIPT = 3
-    # the same for masters that may be in quarantine, in the order of those above
-    GUARDED_SET_SCRIPT = 4
-    GUARDED_EXTEND_SCRIPT = 5
-    GUARDED_LOOK_SCRIPT = 6
-    # for fences
-    COUNTED_SET_SCRIPT = 7
-    COUNTED_EXTEND_SCRIPT = 8
-    RAISE_SCRIPT = 9
-    SEED_SCRIPT = 10
-    SCRIPTS         # one more than the last
-
-cdef enum Outcome:
-    NOTHING = 0     # no answer so far
-    GRANTED = 1
-    TAKEN = 2
-    OURS = 3
-    FOREIGN = 4
-    MISSING = 5
-    UNASKED = 6
-    TROUBLE = 7     # see Round.troubles
-    WANTED = 8      # ours, and other clients wait for it
-
-cdef enum:
-    ANSWERS = 6     # +OK, nil, 2, 1, 0, -1
-
-cdef struct Meaning:    # of an answer; its outcome is NOTHING if the command cannot have it
-    Vote vote
-    Outcome outcome
-
-cdef struct Row:        # of the table of commands, see `COMMANDS`
-    int script
-    bint must_arrive
-    Meaning answers[ANSWERS]
 
 cdef struct Part:       # what one master has to do with a round
     int64_t end         # the connection's count of answers when it has answered all
@@ -77,8 +24,6 @@ cdef struct Node:       # of a round, in a ring of its fleet's
     int64_t due_ns
     void* round
 
-cdef Meaning* meaning_of(int kind, Reply reply, int64_t value) noexcept
-
 cdef void ring_init(Node* ring) noexcept
 cdef void ring_put(Node* node, Node* before) noexcept
 cdef void ring_leave(Node* node) noexcept
@@ -86,6 +31,7 @@ cdef void ring_empty(Node* ring) noexcept
 
 cdef class Round:
     cdef readonly int kind          # a Kind
+    cdef Row* row                   # of that kind
     cdef readonly int n             # masters
     cdef readonly int k             # items: one key and token each
     cdef readonly int64_t ttl_ms    # of SET and PEXPIRE, else -1
@@ -96,8 +42,9 @@ cdef class Round:
     cdef list many_tokens
     cdef public int64_t hint        # masters are to count, to here at least; 0: not to
     cdef readonly list counts       # ... for each item, what masters have answered, by their index
-    cdef int script                 # a ScriptNumber; NO_SCRIPT: it is SET
-    cdef bint must_arrive           # pending on each master until it has answered
+    cdef int script                 # its number; NO_SCRIPT: it is SET
+    cdef readonly bint creates      # it may create a key
+    cdef readonly bint must_arrive  # pending on each master until it has answered
     cdef public int64_t asked_ns    # since when it waited to be started; 0: it did not
     cdef public int64_t connect_ns  # ... for connections, at most; NEVER: `connect_timeout`
     cdef readonly bint waiting      # it does so

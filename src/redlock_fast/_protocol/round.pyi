@@ -1,11 +1,4 @@
-from typing import NamedTuple, NoReturn, final
-
-class Command(NamedTuple):
-    script: int
-    must_arrive: bool
-    answers: dict[int | str | None, tuple[int, int]]
-
-COMMANDS: dict[int, Command]
+from typing import NoReturn, final
 
 @final
 class Round:

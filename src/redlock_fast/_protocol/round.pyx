@@ -8,84 +8,17 @@ it.
 Never: system calls, clocks (times are told), knowledge of connections. All under the client's lock.
 """
 
-from typing import NamedTuple
-
 cimport cython
 from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
-from redlock_fast._protocol import scripts
-from redlock_fast._protocol.wire cimport INTEGER, NIL, OK, put_script, put_set
-from redlock_fast._protocol.rules cimport acquire_verdict, holder_verdict
+from redlock_fast._protocol.commands cimport (
+    FAIL, NO, NO_SCRIPT, NOTHING, OURS, TROUBLE, UNASKED, WANTED, YES, call_of, meaning_of, row_of,
+)
+from redlock_fast._protocol.rules cimport acquire_verdict, holder_verdict, quorum
+from redlock_fast._protocol.wire cimport INTEGER, OK, put_script, put_set
 
 cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
-
-
-class Command(NamedTuple):
-    """One kind of command of a lock: a row of `COMMANDS`.
-
-    Attributes:
-        script: number of the script that it runs; NO_SCRIPT: it is `SET NX PX`.
-        must_arrive: it stays pending until the master has answered, on whatever connection. Others
-            fail with their connection.
-        answers: what each answer means, as (vote, outcome). Any other answer breaks the protocol.
-    """
-
-    script: int
-    must_arrive: bool
-    answers: dict
-
-
-_HOLDER = {1: (YES, OURS), 0: (NO, FOREIGN), -1: (NO, MISSING)}
-
-COMMANDS = {
-    ACQUIRE: Command(NO_SCRIPT, False, {"OK": (YES, GRANTED), None: (NO, TAKEN)}),
-    EXTEND: Command(EXTEND_SCRIPT, False, _HOLDER),
-    RELEASE: Command(RELEASE_SCRIPT, True, {2: (YES, WANTED), **_HOLDER}),
-    OWNED: Command(LOOK_SCRIPT, False, _HOLDER),
-    LOCKED: Command(LOOK_SCRIPT, False, {1: (YES, OURS), 0: (YES, FOREIGN), -1: (NO, MISSING)}),
-    RAISE: Command(RAISE_SCRIPT, False, _HOLDER),
-    SEED: Command(SEED_SCRIPT, False, {1: (YES, OURS)}),
-}
-
-# The same in C.
-cdef Row _rows[KINDS]
-
-
-def _fill() -> None:
-    cdef int kind, column
-    for kind, command in COMMANDS.items():
-        _rows[kind].script = command.script
-        _rows[kind].must_arrive = command.must_arrive
-        for column, answer in enumerate(("OK", None, 2, 1, 0, -1)):
-            if answer in command.answers:
-                _rows[kind].answers[column].vote = command.answers[answer][0]
-                _rows[kind].answers[column].outcome = command.answers[answer][1]
-
-
-_fill()
-
-
-cdef Meaning* meaning_of(int kind, Reply reply, int64_t value) noexcept:
-    """What a reply means; NULL: this command cannot have it. (Errors are the master's.)"""
-    cdef int column
-    cdef Meaning* meaning
-    if reply == INTEGER and -1 <= value <= 2:
-        column = 4 - value
-    elif reply == OK or reply == NIL:
-        column = reply == NIL
-    else:
-        return NULL
-    meaning = &_rows[kind].answers[column]
-    return meaning if meaning.outcome != NOTHING else NULL
-
-
-# By the number of `ScriptNumber`.
-cdef tuple _SCRIPTS = (
-    None, scripts.RELEASE, scripts.EXTEND, scripts.LOOK,
-    scripts.GUARDED_SET, scripts.GUARDED_EXTEND, scripts.GUARDED_LOOK,
-    scripts.COUNTED_SET, scripts.COUNTED_EXTEND, scripts.RAISE, scripts.SEED,
-)
 
 # Outcome words by the number of `Outcome`.
 _WORDS = (None, "granted", "taken", "ours", "foreign", "missing", "unasked")
@@ -160,6 +93,7 @@ cdef class Round:
     cdef int _begin(self, int kind, int n, int64_t ttl_ms, uint32_t asked) except -1:
         """The rest; `k` is set."""
         cdef int i, j
+        self.row = row_of(kind)
         self.kind = kind
         self.n = n
         self.ttl_ms = ttl_ms
@@ -180,8 +114,11 @@ cdef class Round:
         self.failed = self.yes + 2 * self.k
         self.word = self.yes + 3 * self.k
         self.gone = self.yes + 4 * self.k
-        self.script = _rows[kind].script
-        self.must_arrive = _rows[kind].must_arrive
+        self.script = self.row.script
+        self.must_arrive = self.row.must_arrive
+        self.creates = self.row.creates
+        if self.row.numeric:
+            self.counts = [{} for _ in range(self.k)]
         for i in range(n):
             if not self.asked >> i & 1:
                 self.parts[i].outcome = UNASKED
@@ -219,27 +156,17 @@ cdef class Round:
 
     cdef int guard(self) except -1:
         """Have masters answer only if they are in no quarantine. Deletions go everywhere."""
-        if self.script == NO_SCRIPT:
-            self.script = GUARDED_SET_SCRIPT
-            if self.hint:
-                self.script = COUNTED_SET_SCRIPT
-        elif self.script == EXTEND_SCRIPT:
-            self.script = GUARDED_EXTEND_SCRIPT
-            if self.hint:
-                self.script = COUNTED_EXTEND_SCRIPT
-        elif self.script == LOOK_SCRIPT:
-            self.script = GUARDED_LOOK_SCRIPT
-        if self.hint:
+        self.script = self.row.guarded
+        if self.hint and self.row.counted:
+            self.script = self.row.counted
             self.counts = [{} for _ in range(self.k)]
 
     cdef int put(self, Buf* b, int item, bint full) except -1:
         """Append the command of one item; `full`: with the script's text instead of its hash."""
         if self.script == NO_SCRIPT:
             return put_set(b, self.key_of(item), self.token_of(item), self.ttl_ms)
-        script = <tuple> _SCRIPTS[self.script]
         return put_script(
-            b, <bytes> script[0], <bytes> script[1], full,
-            self.key_of(item), self.token_of(item),
+            b, call_of(self.script, full), self.key_of(item), self.token_of(item),
             self.ttl_ms if self.ttls is None else <int64_t> self.ttls[item],
             self.hint,
         )
@@ -247,7 +174,7 @@ cdef class Round:
     cdef Meaning* counted(self, int master, int item, int64_t count) except? NULL:
         """Note what a master has counted to, and return what its answer means."""
         self.counts[item][master] = count
-        return meaning_of(self.kind, OK if self.kind == ACQUIRE else INTEGER, 1)
+        return meaning_of(self.row, OK if self.creates else INTEGER, 1)
 
     cdef int put_chunk(self, Buf* b, int first) except -1:
         """Make `b` the next commands of a batch, from this item on; returns how many items."""
@@ -291,7 +218,7 @@ cdef class Round:
 
     cdef int _judge(self, int item, int still_open) noexcept:
         """The verdict that these votes make, in the numbers of `rules`."""
-        if self.kind == ACQUIRE:
+        if self.creates:
             return acquire_verdict(self.yes[item], self.no[item], still_open, self.n)
         return holder_verdict(self.yes[item], self.no[item], still_open, self.n)
 
@@ -358,7 +285,7 @@ cdef class Round:
         """
         if not 0 <= item < self.k:
             raise IndexError(item)
-        return self.gone[item] < self.n // 2 + 1
+        return self.gone[item] < quorum(self.n)
 
     def verdicts(self):
         """The verdicts of all items, as bytes."""
@@ -451,16 +378,16 @@ cdef Round deletes_of(Round round, list items):
     """
     cdef uint32_t asked = round.asked
     cdef list keys, tokens
-    if round.kind == ACQUIRE:
+    if round.creates:
         asked = round.reached(min(items) if items else 0)
     if not round.k or not asked or items is not None and not items:
         return None
-    if round.kind == RELEASE:
+    if round.must_arrive:
         return round
     if round.k == 1:
-        return single_round(RELEASE, round.n, round.key, round.token, -1, asked)
+        return single_round(round.row.undone_by, round.n, round.key, round.token, -1, asked)
     keys, tokens = round.keys, round.tokens
     if items is not None:
         keys = [keys[j] for j in items]
         tokens = [tokens[j] for j in items]
-    return new_round(RELEASE, round.n, keys, tokens, -1, asked)
+    return new_round(round.row.undone_by, round.n, keys, tokens, -1, asked)

@@ -1,9 +1,14 @@
 # C types of rules.py, for the compiled core; the rules themselves stand there.
 
 cimport cython
+from libc.stdint cimport uint32_t
 
 cpdef int quorum(int n) noexcept
 cpdef long long ns_of(long long ms) noexcept
+
+
+@cython.locals(count=int)
+cpdef bint is_quorum(uint32_t bits, int n) noexcept
 
 
 @cython.locals(q=int)

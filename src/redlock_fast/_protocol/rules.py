@@ -1,4 +1,4 @@
-"""The arithmetic of the lock: quorum, drift, deadlines, verdicts, pauses.
+"""The arithmetic of the lock: quorum, drift, verdicts, pauses.
 
 Pure functions of numbers: no clock, no randomness, no I/O, no state; the caller passes all three.
 Times are whole nanoseconds unless a name says `_ms`. Compiled through `rules.pxd`, and importable
@@ -10,6 +10,8 @@ Source: "Distributed Locks with Redis", sections "The Redlock Algorithm" and "Sa
 from __future__ import annotations
 
 NS_PER_MS = 1_000_000
+# Later than any deadline, with room in an int64 to add a duration.
+FOREVER = 1 << 62
 # The longest duration that is accepted, in ms (139 years): far from any overflow in int64
 # nanoseconds here and in the masters' own arithmetic.
 MAX_MS = 2**42
@@ -31,13 +33,22 @@ def quorum(n: int) -> int:
     return n // 2 + 1
 
 
+def is_quorum(bits: int, n: int) -> bool:
+    """Are the masters in the bit mask `bits` a quorum of `n`?"""
+    count = 0
+    while bits:
+        bits &= bits - 1
+        count += 1
+    return count >= quorum(n)
+
+
 def acquire_verdict(yes: int, no: int, still_open: int, n: int) -> int:
     """The verdict of a try with `yes` grants, `no` refusals ("taken") and `still_open` masters.
 
     Decided as soon as a quorum granted; or when no grant is possible any more and it is settled
     whether that is contention (a quorum gave a usable answer) or the lack of a quorum.
     """
-    q = n // 2 + 1
+    q = quorum(n)
     if yes >= q:
         return 1
     if yes + still_open >= q:
@@ -55,7 +66,7 @@ def holder_verdict(yes: int, no: int, still_open: int, n: int) -> int:
     `yes` masters said ours, `no` said foreign or missing. Lost only when "not ours" leaves no
     quorum that could hold the key: more than `n - quorum` masters.
     """
-    q = n // 2 + 1
+    q = quorum(n)
     if yes >= q:
         return 1
     if no > n - q:
@@ -79,11 +90,6 @@ def drift_ns(ttl_ns: int, factor: float) -> int:
 def ns_of(ms: int) -> int:
     """Milliseconds in nanoseconds."""
     return ms * 1_000_000
-
-
-def deadline_ns(start_ns: int, ttl_ns: int, drift: int) -> int:
-    """Until when a lock is ours whose try started at `start_ns`."""
-    return start_ns + ttl_ns - drift
 
 
 def backoff_ns(failures: int, jitter: float) -> int:

@@ -27,7 +27,8 @@ class Script(NamedTuple):
     sha: bytes
 
 
-def _script(*lines: str) -> Script:
+def script(*lines: str) -> Script:
+    """The script that consists of these lines."""
     text = "\n".join(lines).encode("ascii")
     return Script(text, sha1(text, usedforsecurity=False).hexdigest().encode("ascii"))
 
@@ -49,22 +50,20 @@ def _compared(action: str) -> tuple[str, ...]:
 
 # What a name's channel is called, behind the name.
 CHANNEL: Final = b":released"
-# KEYS[1] resource, ARGV[1] token
-RELEASE: Final = _script(
-    *_compared(
-        "\n"
-        "  redis.call('del', KEYS[1])\n"
-        f"  local told = redis.pcall('publish', KEYS[1] .. '{CHANNEL.decode()}', '')\n"
-        "  if type(told) == 'number' and told > 0 then return 2 end\n"
-        "  return 1\n"
-    )
+# How a script ends that has freed a lock.
+NOTIFY: Final = (
+    f"local told = redis.pcall('publish', KEYS[1] .. '{CHANNEL.decode()}', '')",
+    "if type(told) == 'number' and told > 0 then return 2 end",
+    "return 1",
 )
+# KEYS[1] resource, ARGV[1] token
+RELEASE: Final = script(*_compared("\n".join(("redis.call('del', KEYS[1])", *NOTIFY))))
 # KEYS[1] resource, ARGV[1] token, ARGV[2] new ttl in ms; a shorter ttl is set too
 _EXTEND = _compared("return redis.call('pexpire', KEYS[1], ARGV[2])")
-EXTEND: Final = _script(*_EXTEND)
+EXTEND: Final = script(*_EXTEND)
 # KEYS[1] resource, ARGV[1] token; changes nothing
 _LOOK = _compared("return 1")
-LOOK: Final = _script(*_LOOK)
+LOOK: Final = script(*_LOOK)
 
 # -- quarantine ------------------------------------------------------------------------------------
 # A master that may have lost keys has no vote until all of them would have expired. It is known by
@@ -79,7 +78,7 @@ COUNT_KEY: Final = b"redlock_fast:fence"
 # KEYS these three, ARGV[1] the server's run, ARGV[2] the longest ttl of all clients, ARGV[3] how
 # long the quarantine is to last, both in ms, ARGV[4] what it is to count from then, or nothing.
 # Answers 0 if the quarantine begins now; 2 if there is none any more, and no count either; else 1.
-GREET: Final = _script(
+GREET: Final = script(
     "local run = redis.call('get', KEYS[1])",
     "local mine = ARGV[1] .. ' ' .. ARGV[2]",
     "if run == mine then",
@@ -95,7 +94,7 @@ GREET: Final = _script(
     "redis.call('set', KEYS[1], mine)",
     "return 0",
 )
-_GUARD = (
+GUARD = (
     f"local found = redis.call('mget', '{RUN_KEY.decode()}', '{QUARANTINE_KEY.decode()}', "
     f"'{COUNT_KEY.decode()}')",
     "if found[2] then",
@@ -105,16 +104,16 @@ _GUARD = (
     "if not found[1] then return redis.error_reply('UNMARKED all keys were lost') end",
 )
 # The same as without a quarantine, where the master has a vote.
-GUARDED_SET: Final = _script(
-    *_GUARD, "return redis.call('set', KEYS[1], ARGV[1], 'nx', 'px', ARGV[2])"
+GUARDED_SET: Final = script(
+    *GUARD, "return redis.call('set', KEYS[1], ARGV[1], 'nx', 'px', ARGV[2])"
 )
-GUARDED_EXTEND: Final = _script(*_GUARD, *_EXTEND)
-GUARDED_LOOK: Final = _script(*_GUARD, *_LOOK)
+GUARDED_EXTEND: Final = script(*GUARD, *_EXTEND)
+GUARDED_LOOK: Final = script(*GUARD, *_LOOK)
 
 # -- fences ----------------------------------------------------------------------------------------
 
 _COUNTED = (
-    *_GUARD,
+    *GUARD,
     "if not found[3] then return redis.error_reply('UNCOUNTED the count was lost') end",
 )
 _COUNT = (
@@ -124,18 +123,18 @@ _COUNT = (
 )
 # KEYS[1] resource, ARGV[1] token, ARGV[2] ttl in ms, ARGV[3] a hint: the master counts to there at
 # least. As without a fence, but the answer for a free lock, or one of ours, is the count.
-COUNTED_SET: Final = _script(
+COUNTED_SET: Final = script(
     *_COUNTED,
     "if not redis.call('set', KEYS[1], ARGV[1], 'nx', 'px', ARGV[2]) then return false end",
     *_COUNT,
 )
-COUNTED_EXTEND: Final = _script(
+COUNTED_EXTEND: Final = script(
     *_COUNTED,
     *_compared("\n".join(("", "  redis.call('pexpire', KEYS[1], ARGV[2])", *_COUNT, ""))),
 )
 # KEYS[1] resource, ARGV[1] token, ARGV[2] the count that the master is to reach at least
-RAISE: Final = _script(
-    *_GUARD,
+RAISE: Final = script(
+    *GUARD,
     *_compared(
         "\n"
         "  if tonumber(found[3]) < tonumber(ARGV[2]) then\n"
@@ -144,5 +143,7 @@ RAISE: Final = _script(
         "  return 1\n"
     ),
 )
+# KEYS[1] is COUNT_KEY. Replies the count plus 1, and changes nothing.
+COUNTER: Final = script(*_COUNTED, "return found[3] + 1")
 # KEYS[1] is COUNT_KEY, ARGV[2] the count that a master without any goes on from
-SEED: Final = _script(*_GUARD, "redis.call('set', KEYS[1], ARGV[2], 'nx')", "return 1")
+SEED: Final = script(*GUARD, "redis.call('set', KEYS[1], ARGV[2], 'nx')", "return 1")

@@ -17,7 +17,7 @@ cdef int put_bulk(Buf* b, const char* p, size_t n) noexcept nogil
 cdef int put_number(Buf* b, int64_t value) noexcept nogil
 cdef int put_set(Buf* b, bytes key, bytes token, int64_t ttl_ms) except -1
 cdef int put_script(
-    Buf* b, bytes text, bytes sha, bint full, bytes key, bytes token, int64_t arg_ms, int64_t more=*
+    Buf* b, Buf* call, bytes key, bytes token, int64_t arg_ms, int64_t more=*
 ) except -1
 cdef int put_command(Buf* b, tuple words) except -1
 

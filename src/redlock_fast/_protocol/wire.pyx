@@ -135,25 +135,22 @@ cdef int put_set(Buf* b, bytes key, bytes token, int64_t ttl_ms) except -1:
 
 
 cdef int put_script(
-    Buf* b, bytes text, bytes sha, bint full, bytes key, bytes token, int64_t arg_ms, int64_t more=0
+    Buf* b, Buf* call, bytes key, bytes token, int64_t arg_ms, int64_t more=0
 ) except -1:
-    """Append `EVALSHA sha 1 key token [arg [more]]`, or the `EVAL` of the text when `full`.
+    """Append `EVALSHA sha 1 key token [arg [more]]`; `call` has the first two words, encoded.
 
     `arg_ms` < 0 leaves that argument out, `more` == 0 the last one.
     """
     cdef size_t nk = PyBytes_GET_SIZE(key)
     cdef size_t nt = PyBytes_GET_SIZE(token)
-    cdef bytes body = text if full else sha
-    cdef size_t nb = PyBytes_GET_SIZE(body)
     cdef char* to
-    if buf_reserve(b, nk + nt + nb + 224) != 0:
+    if buf_reserve(b, nk + nt + call.n + 224) != 0:
         raise MemoryError("no memory for a command")
     to = b.p + b.n
     to[0] = c'*'
     to[1] = c'5' + (arg_ms >= 0) + (more != 0)
     to = _lay(to + 2, b"\r\n", 2)
-    to = _lay(to, b"$4\r\nEVAL\r\n", 10) if full else _lay(to, b"$7\r\nEVALSHA\r\n", 13)
-    to = _lay_bulk(to, PyBytes_AS_STRING(body), nb)
+    to = _lay(to, call.p, call.n)
     to = _lay(to, b"$1\r\n1\r\n", 7)
     to = _lay_bulk(to, PyBytes_AS_STRING(key), nk)
     to = _lay_bulk(to, PyBytes_AS_STRING(token), nt)
@@ -259,6 +256,8 @@ cpdef str error_kind(str text):
         return first
     if "max number of clients" in text:
         return "MAXCLIENTS"
+    if "The user executing the script" in text or "ACL failure in script" in text:
+        return "NOPERM"
     if "running script" in text:
         for word in text.split():
             if word.lstrip("-") in _KINDS:
@@ -457,8 +456,11 @@ def build_set(bytes key not None, bytes token not None, int64_t ttl_ms):
 def build_script(script, bint full, bytes key not None, bytes token not None, int64_t arg_ms=-1):
     """The bytes of one `EVALSHA` (or `EVAL`, when `full`) of a `scripts.Script`."""
     cdef Buf b = Buf(NULL, 0, 0)
+    words = (b"EVAL", script.text) if full else (b"EVALSHA", script.sha)
+    cdef bytes head = b"".join([b"$%d\r\n%s\r\n" % (len(word), word) for word in words])
+    cdef Buf call = Buf(head, len(head), 0)
     try:
-        put_script(&b, script.text, script.sha, full, key, token, arg_ms)
+        put_script(&b, &call, key, token, arg_ms)
         return b.p[:b.n]
     finally:
         buf_free(&b)

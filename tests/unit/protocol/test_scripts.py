@@ -8,7 +8,7 @@ import re
 import pytest
 from support.world import SCRIPTS as ALL
 
-from redlock_fast._protocol import scripts
+from redlock_fast._protocol import lease_set, scripts
 
 PLAIN = {name: ALL[name] for name in ("release", "extend", "look")}  # of clients without quarantine
 each = pytest.mark.parametrize("script", ALL.values(), ids=ALL)
@@ -27,7 +27,7 @@ def test_the_hash_is_the_sha1_of_the_text(script: scripts.Script) -> None:
 def test_c157_texts_are_constants() -> None:
     """Pinned, so that a change is meant: every text stays in the masters' caches for ever."""
     assert {name: script.sha.decode() for name, script in ALL.items()} == {
-        "release": "841c97035e7c2ed2099f95d90b58be1865281869",
+        "release": "3ca6c73d77340bc0f7b6d1ac1332aac6065314a5",
         "extend": "82d3eb59e55c7cce63c5badbe8ac3d0e7ba6a15a",
         "look": "126feaa2e3f8c4ce3aef26f107d0efd86612c398",
         "greet": "46dce3a2af83b5baf0fa5b661095610638ab9546",
@@ -38,6 +38,17 @@ def test_c157_texts_are_constants() -> None:
         "counted extend": "0025a159b61e3ebd156870ff3d3a072e6b1b4b7f",
         "raise": "993ba7fcf35a7bb250bf6ba479020807a34f4063",
         "seed": "c5c9b9c026d2ca6c8abbdf0bb2703282c1ce754c",
+        "counter": "3b5b1ea8e8e38d596db82eb93872e7e2eb80753d",
+        "number": "9a8f9467632909ff064725b73126b32c17731ea0",
+        "join": "c557d6932ddfa763584f0a4654ebb7c5e8696d14",
+        "leave": "92939300f7d366acf5a5b258c6ed20a3ae131e75",
+        "share": "a1fbaff5acf6a01946486b1f9b559c9376d732bc",
+        "share extend": "ae1a7d8b85db9c86dd6c798b8733037ef6684d3b",
+        "share look": "b66478278f839b969ca8938ac0366b1512ae4d83",
+        "share release": "7873d89c0628963f865ebd2cb589ed851729c309",
+        "guarded share": "9a1f84893d00fa80ca4abed6ba3821ef5ce4742b",
+        "guarded share extend": "a172d8d79959e0869eca58a67b88aa10a6fd351f",
+        "guarded share look": "74eeb6b3b986da008909b02435613cbc524d3a96",
     }
 
 
@@ -83,7 +94,8 @@ def test_least_permission(script: scripts.Script) -> None:
 
 def test_all_differ_and_are_tested() -> None:
     assert len({script.sha for script in ALL.values()}) == len(ALL)
-    found = [value for value in vars(scripts).values() if isinstance(value, scripts.Script)]
+    values = [*vars(scripts).values(), *vars(lease_set).values()]
+    found = [value for value in values if isinstance(value, scripts.Script)]
     assert sorted(found) == sorted(ALL.values())
 
 

@@ -1,0 +1,76 @@
+# The table of commands. See commands.pyx for the contract.
+
+from libc.stdint cimport int64_t
+
+from redlock_fast._protocol.wire cimport INTEGER, NIL, OK, Buf, Reply
+
+cdef enum Kind:
+    ACQUIRE = 1     # SET NX PX
+    EXTEND = 2      # compare and PEXPIRE
+    RELEASE = 3     # compare and DEL; also every clean-up
+    OWNED = 4       # does the key hold our token?
+    LOCKED = 5      # does the key hold anything?
+    RAISE = 6       # where the key holds our token: count to here at least
+    SEED = 7        # count from here, if you have no count
+    COUNTER = 8     # the count, plus 1
+    NUMBER = 9      # wait queue: the number for a new entry,
+    JOIN = 10       # ... add or refresh an entry,
+    LEAVE = 11      # ... remove it
+    SHARE = 12      # ACQUIRE, EXTEND, OWNED and RELEASE of a reader
+    SHARE_EXTEND = 13
+    SHARE_LOOK = 14
+    SHARE_RELEASE = 15
+    KINDS           # one more than the last
+
+cdef enum Vote:
+    FAIL = 0        # no usable answer
+    YES = 1         # granted, ours
+    NO = 2          # taken, foreign, missing
+
+cdef enum Outcome:
+    NOTHING = 0     # no answer so far
+    GRANTED = 1
+    TAKEN = 2
+    OURS = 3
+    FOREIGN = 4
+    MISSING = 5
+    UNASKED = 6
+    TROUBLE = 7     # see Round.troubles
+    WANTED = 8      # ours, and other clients wait for it
+
+cdef enum:
+    ANSWERS = 6     # +OK, nil, 2, 1, 0, -1
+    NO_SCRIPT = 0   # in place of a script's number: the command is SET
+    SCRIPTS = 48    # scripts have numbers below this
+
+cdef struct Meaning:    # of an answer; its outcome is NOTHING if the command cannot have it
+    Vote vote
+    Outcome outcome
+
+cdef struct Row:        # a `Command`
+    int script
+    int guarded
+    int counted
+    bint creates
+    int undone_by
+    bint must_arrive
+    bint numeric
+    bint advisory
+    Meaning answers[ANSWERS]
+
+cdef Row* row_of(int kind) except NULL
+cdef Buf* call_of(int script, bint full) noexcept nogil
+
+
+cdef inline Meaning* meaning_of(Row* row, Reply reply, int64_t value) noexcept:
+    """What a reply means; NULL: this command cannot have it. (Errors are the master's.)"""
+    cdef int column
+    cdef Meaning* meaning
+    if reply == INTEGER and -1 <= value <= 2:
+        column = 4 - value
+    elif reply == OK or reply == NIL:
+        column = reply == NIL
+    else:
+        return NULL
+    meaning = &row.answers[column]
+    return meaning if meaning.outcome != NOTHING else NULL

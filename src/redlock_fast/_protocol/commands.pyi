@@ -1,0 +1,33 @@
+from typing import NamedTuple
+
+from redlock_fast._protocol.scripts import Script
+
+ACQUIRE: int
+EXTEND: int
+RELEASE: int
+OWNED: int
+LOCKED: int
+RAISE: int
+SEED: int
+COUNTER: int
+NUMBER: int
+JOIN: int
+LEAVE: int
+SHARE: int
+SHARE_EXTEND: int
+SHARE_LOOK: int
+SHARE_RELEASE: int
+
+class Command(NamedTuple):
+    name: str
+    script: Script | None
+    answers: dict[int | str | None, tuple[int, int]]
+    guarded: Script | None = ...
+    counted: Script | None = ...
+    creates: bool = ...
+    undone_by: int = ...
+    must_arrive: bool = ...
+    numeric: bool = ...
+    advisory: bool = ...
+
+COMMANDS: dict[int, Command]

@@ -1,0 +1,141 @@
+"""The table of commands: for each kind of round, its scripts, and what their replies mean.
+
+Kinds are numbered in commands.pxd. Compiled modules cimport them; Python imports them as ints.
+"""
+
+from typing import NamedTuple
+
+cimport cython
+
+from redlock_fast._protocol.wire cimport buf_put
+
+from redlock_fast._protocol import lease_set, scripts
+
+
+class Command(NamedTuple):
+    """One kind of command: a row of `COMMANDS`.
+
+    Attributes:
+        name: the name under which this module exports the kind.
+        script: the script that it runs; None: it is `SET NX PX`.
+        answers: what each reply means, as (vote, outcome). Any other reply breaks the protocol.
+        guarded: the script for clients with a quarantine, if that is another one.
+        counted: the guarded script that also counts, for a fence.
+        creates: it may create a key, so it must never be sent after the command that undoes it.
+        undone_by: the kind that removes its token.
+        must_arrive: it stays pending until the master has replied, on whatever connection. Others
+            fail with their connection.
+        numeric: any positive integer means what 1 does, and is kept in `Round.counts`.
+        advisory: no lock depends on it. An error reply fails the command and has no other effect.
+    """
+
+    name: str
+    script: object
+    answers: dict
+    guarded: object = None
+    counted: object = None
+    creates: bool = False
+    undone_by: int = RELEASE
+    must_arrive: bool = False
+    numeric: bool = False
+    advisory: bool = False
+
+
+_GRANT = {"OK": (YES, GRANTED), None: (NO, TAKEN)}
+_DONE = {1: (YES, OURS)}
+_HOLDER = {**_DONE, 0: (NO, FOREIGN), -1: (NO, MISSING)}
+_RELEASED = {**_HOLDER, 2: (YES, WANTED)}
+
+COMMANDS = {
+    ACQUIRE: Command(
+        "ACQUIRE", None, _GRANT, scripts.GUARDED_SET, scripts.COUNTED_SET, creates=True
+    ),
+    EXTEND: Command(
+        "EXTEND", scripts.EXTEND, _HOLDER, scripts.GUARDED_EXTEND, scripts.COUNTED_EXTEND
+    ),
+    RELEASE: Command("RELEASE", scripts.RELEASE, _RELEASED, must_arrive=True),
+    OWNED: Command("OWNED", scripts.LOOK, _HOLDER, scripts.GUARDED_LOOK),
+    LOCKED: Command("LOCKED", scripts.LOOK, {**_HOLDER, 0: (YES, FOREIGN)}, scripts.GUARDED_LOOK),
+    RAISE: Command("RAISE", scripts.RAISE, _HOLDER),
+    SEED: Command("SEED", scripts.SEED, _DONE),
+    COUNTER: Command("COUNTER", scripts.COUNTER, _DONE, numeric=True),
+    NUMBER: Command(
+        "NUMBER", lease_set.NUMBER, _DONE, undone_by=LEAVE, numeric=True, advisory=True
+    ),
+    JOIN: Command(
+        "JOIN", lease_set.JOIN, {1: (YES, GRANTED), 0: (NO, TAKEN)},
+        creates=True, undone_by=LEAVE, advisory=True,
+    ),
+    LEAVE: Command(
+        "LEAVE", lease_set.LEAVE, _HOLDER, undone_by=LEAVE, must_arrive=True, advisory=True
+    ),
+    SHARE: Command(
+        "SHARE", lease_set.SHARE, _GRANT, lease_set.GUARDED_SHARE,
+        creates=True, undone_by=SHARE_RELEASE,
+    ),
+    SHARE_EXTEND: Command(
+        "SHARE_EXTEND", lease_set.SHARE_EXTEND, _HOLDER, lease_set.GUARDED_SHARE_EXTEND,
+        undone_by=SHARE_RELEASE,
+    ),
+    SHARE_LOOK: Command(
+        "SHARE_LOOK", lease_set.SHARE_LOOK, _HOLDER, lease_set.GUARDED_SHARE_LOOK,
+        undone_by=SHARE_RELEASE,
+    ),
+    SHARE_RELEASE: Command(
+        "SHARE_RELEASE", lease_set.SHARE_RELEASE, _RELEASED,
+        undone_by=SHARE_RELEASE, must_arrive=True,
+    ),
+}
+globals().update({command.name: kind for kind, command in COMMANDS.items()})
+
+# The same in C, where a script is a number.
+cdef Row _rows[KINDS]
+cdef Buf _calls[SCRIPTS][2]
+cdef dict _numbers = {None: NO_SCRIPT}
+
+
+cdef int _number(script) except -1:
+    """The number of a script; a new one has its calls encoded."""
+    cdef int number = len(_numbers)
+    cdef bytes call
+    if script not in _numbers:
+        if number == SCRIPTS:
+            raise AssertionError("SCRIPTS is too small")
+        _numbers[script] = number
+        for full, words in enumerate(((b"EVALSHA", script.sha), (b"EVAL", script.text))):
+            call = b"".join([b"$%d\r\n%s\r\n" % (len(word), word) for word in words])
+            if buf_put(&_calls[number][full], call, len(call)) != 0:
+                raise MemoryError("no memory for a script")
+    return _numbers[script]
+
+
+cdef int _fill(Row* row, command) except -1:
+    row.script = _number(command.script)
+    row.guarded = _number(command.guarded or command.script)
+    row.counted = _number(command.counted)
+    row.creates = command.creates
+    row.undone_by = command.undone_by
+    row.must_arrive = command.must_arrive
+    row.numeric = command.numeric
+    row.advisory = command.advisory
+    for column, answer in enumerate(("OK", None, 2, 1, 0, -1)):
+        if answer in command.answers:
+            row.answers[column].vote, row.answers[column].outcome = command.answers[answer]
+    return 0
+
+
+for _kind in COMMANDS:
+    _fill(&_rows[_kind], COMMANDS[_kind])
+
+
+cdef Row* row_of(int kind) except NULL:
+    """The row of a kind."""
+    if not 0 < kind < KINDS:
+        raise ValueError(f"there is no command of kind {kind}")
+    return &_rows[kind]
+
+
+@cython.linetrace(False)
+cdef Buf* call_of(int script, bint full) noexcept nogil:
+    """The first two words of a script's command: `EVAL text` if `full`, else `EVALSHA hash`."""
+    return &_calls[script][full]

@@ -1,0 +1,178 @@
+"""Lua scripts for sets whose members expire one by one: a lock's wait queue, and its readers.
+
+Each member has a lease that ends by the server's clock. The key expires with the longest lease, and
+is deleted with the last member. A key that lacks our mark is foreign, and is never changed.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from redlock_fast._protocol.scripts import CHANNEL, GUARD, NOTIFY, script
+
+_NOW = """\
+local time = redis.call('time')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)"""
+
+# -- the wait queue --------------------------------------------------------------------------------
+# The queue is advisory: it says when to try, and the lock's own key grants. KEYS[1] is the lock's
+# name followed by QUEUE. ARGV[1] is an entry of 40 bytes: a number in 15 decimal digits, a client
+# id in 24 hex digits, and "1" (exclusive) or "0" (reader). An entry is eligible if none sorts
+# before it where one of the two is exclusive.
+#
+# The value is a string of fixed-width lines, so that a script needs one read and one write, and
+# parses only the ends of the queue. Times are Unix milliseconds in 13 digits.
+#
+#     redlock_fast:queue <when the key expires>\n      33 bytes
+#     <entry> <when its lease ends>\n                  55 bytes each, in byte order
+
+QUEUE: Final = b":redlock-queue"
+
+
+def _read_queue(foreign: int) -> str:
+    """Lua that sets `old` to the lines of the entries, or returns `foreign`."""
+    return f"""\
+local key, me = KEYS[1], ARGV[1]
+local value = redis.pcall('get', key)
+local old, expiry = '', 0
+if type(value) == 'table' then
+  return string.find(value.err, 'WRONGTYPE', 1, true) and {foreign} or value
+elseif value then
+  expiry = #value % 55 == 33 and tonumber(value:match('^redlock_fast:queue (%d+)\\n') or '')
+  if not expiry then return {foreign} end
+  old = value:sub(34)
+end
+{_NOW}
+local function ends(lines, at) return tonumber(lines:sub(at + 41, at + 53)) end"""
+
+
+_REMOVE_ENTRY = """\
+local mine = old:find(me .. ' ', 1, true)
+local new = mine and old:sub(1, mine - 1) .. old:sub(mine + 55) or old"""
+
+# Stores `new` without the expired entries at its front, and wakes those that have become eligible.
+_WRITE_QUEUE = f"""\
+local function front(lines, since)
+  local found, at = '', 1
+  while at < #lines do
+    if ends(lines, at) >= since then
+      local exclusive = lines:sub(at + 39, at + 39) == '1'
+      if exclusive and found ~= '' then break end
+      found = found .. lines:sub(at, at + 54)
+      if exclusive then return found, at + 55 end
+    end
+    at = at + 55
+  end
+  return found, at
+end
+local eligible, rest = front(new, now)
+if eligible ~= '' then
+  local head = string.format('redlock_fast:queue %013.0f\\n', expiry)
+  redis.call('set', key, head .. eligible .. new:sub(rest), 'px', expiry - now + 1)
+elseif value then
+  redis.call('del', key)
+end
+local woken = front(old, 0)
+for at = 1, #eligible, 55 do
+  local entry = eligible:sub(at, at + 39)
+  if entry ~= me and not woken:find(entry, 1, true) then
+    local channel = key .. ':' .. entry:sub(16, 39) .. '{CHANNEL.decode()}'
+    redis.pcall('publish', channel, entry)
+  end
+end"""
+
+# Replies the largest number of a live entry plus 1. Changes nothing.
+NUMBER: Final = script(
+    _read_queue(foreign=1),
+    "for at = #old - 54, 1, -55 do",
+    "  if ends(old, at) >= now then return old:sub(at, at + 14) + 1 end",
+    "end",
+    "return 1",
+)
+# ARGV[2] is the lease in ms. Adds or refreshes the entry; replies 1 if it is eligible, else 0.
+JOIN: Final = script(
+    "if #ARGV[1] ~= 40 then return redis.error_reply('ERR malformed queue entry') end",
+    _read_queue(foreign=1),
+    _REMOVE_ENTRY,
+    # The head may wait for long. Its refresh keeps dead entries from piling up behind it.
+    "if mine == 1 then",
+    "  new = new:gsub('%x+ (%d+)\\n', function(ms) return tonumber(ms) < now and '' end)",
+    "end",
+    # Lua's `<` on strings follows the server's locale.
+    "local function precedes(at)",
+    "  local order = me:sub(1, 15) - new:sub(at, at + 14)",
+    "  for i = 16, 40 do",
+    "    if order ~= 0 then break end",
+    "    order = me:byte(i) - new:byte(at + i - 1)",
+    "  end",
+    "  return order < 0",
+    "end",
+    "local place = mine or #new + 1",
+    "while place > 1 and precedes(place - 55) do place = place - 55 end",
+    "local line = string.format('%s %013.0f\\n', me, now + ARGV[2])",
+    "new = new:sub(1, place - 1) .. line .. new:sub(place)",
+    "expiry = math.max(expiry, now + ARGV[2])",
+    _WRITE_QUEUE,
+    "return eligible:find(me, 1, true) and 1 or 0",
+)
+# Removes the entry. Replies 1, or -1 if it was not there, or 0 for a foreign key.
+LEAVE: Final = script(
+    _read_queue(foreign=0),
+    _REMOVE_ENTRY,
+    _WRITE_QUEUE,
+    "return mine and ends(old, mine) >= now and 1 or -1",
+)
+
+# -- readers ---------------------------------------------------------------------------------------
+# KEYS[1] is the lock's own key, so `SET NX` of a writer fails while there are readers. It is a
+# sorted set of tokens, scored with the ends of their leases, and marked by the member
+# "redlock_fast". Arguments and replies are those of the plain lock's commands.
+
+
+def _read_readers(foreign: str) -> str:
+    """Lua that sets `mine` if the token has a live lease, or returns `foreign`."""
+    return f"""\
+local key, me = KEYS[1], ARGV[1]
+local kind = redis.call('type', key).ok
+if kind ~= 'none' and (kind ~= 'zset' or redis.call('zscore', key, 'redlock_fast') ~= '-1') then
+  return {foreign}
+end
+{_NOW}
+local mine = tonumber(redis.call('zscore', key, me) or 0) >= now"""
+
+
+_PRUNE = "redis.call('zremrangebyscore', key, 0, now - 1)"
+_LAST = "local last = tonumber(redis.call('zrange', key, -1, -1, 'withscores')[2])"
+_EXPIRE = "redis.call('pexpire', key, last - now + 1)"
+_ADD = "redis.call('zadd', key, -1, 'redlock_fast', now + ARGV[2], me)"
+
+_SHARE = (
+    _read_readers("false"),
+    "if mine then return false end",
+    # A script is not rolled back: a command that an ACL refuses must fail before the key exists
+    # without an expiry.
+    "local last = redis.call('zrange', key, -1, -1, 'withscores')[2] or 0",
+    "last = math.max(last, now + ARGV[2])",
+    "if kind == 'none' then redis.call('pexpire', key, 1) end",
+    _ADD,
+    _EXPIRE,
+    _PRUNE,
+    "return redis.status_reply('OK')",
+)
+_MINE = (_read_readers("0"), "if not mine then return -1 end")
+_SHARE_EXTEND = (*_MINE, _PRUNE, _ADD, _LAST, _EXPIRE, "return 1")
+_SHARE_RELEASE = (
+    *_MINE,
+    "redis.call('zrem', key, me)",
+    _LAST,
+    f"if last >= now then {_EXPIRE} return 1 end",
+    "redis.call('del', key)",
+)
+
+SHARE: Final = script(*_SHARE)
+SHARE_EXTEND: Final = script(*_SHARE_EXTEND)
+SHARE_LOOK: Final = script(*_MINE, "return 1")
+SHARE_RELEASE: Final = script(*_SHARE_RELEASE, *NOTIFY)
+GUARDED_SHARE: Final = script(*GUARD, *_SHARE)
+GUARDED_SHARE_EXTEND: Final = script(*GUARD, *_SHARE_EXTEND)
+GUARDED_SHARE_LOOK: Final = script(*GUARD, *_MINE, "return 1")

@@ -1,0 +1,179 @@
+"""The model of a master in `support.world` replies, stores and publishes as a real server does."""
+
+import random
+
+import pytest
+import redis
+from support.world import (
+    MS,
+    NIL,
+    OK,
+    SCRIPTS,
+    T0,
+    Master,
+    Queue,
+    Readers,
+    World,
+    outcome,
+    queue_entries,
+)
+
+from redlock_fast._protocol import scripts
+from redlock_fast._protocol.commands import JOIN, LEAVE, NUMBER, SHARE
+from redlock_fast._protocol.round import Round
+
+HOUR_MS = 3_600_000
+
+
+class Twins:
+    """A real server and a model, given the same commands."""
+
+    def __init__(self, real, listener):
+        self.real, self.listener, self.model, self.now = real, listener, Master(), T0
+
+    def subscribe(self, *channels):
+        for channel in channels:
+            self.listener.subscribe(channel)
+            assert self.listener.get_message(timeout=30)["type"] == "subscribe"
+            self.model.subscribed.add(channel)
+
+    def set(self, key, value):
+        self.real.set(key, value)
+        self.model.keys[key] = (value, 1 << 62)
+
+    def run(self, name, keys, *args):
+        words = [b"EVAL", SCRIPTS[name].text, len(keys), *keys, *args]
+        words = [b"%d" % word if isinstance(word, int) else word for word in words]
+        expected = self.model(words, self.now)
+        try:
+            reply = self.real.eval(*words[1:])
+        except redis.ResponseError as error:
+            reply = str(error).split()[0]
+            assert expected.startswith(f"-{reply} ".encode())
+        else:
+            assert expected == ({None: NIL, b"OK": OK}.get(reply) or b":%d\r\n" % reply)
+        self.real.publish(b"end", b"")
+        heard = []
+        while (message := self.listener.get_message(timeout=30))["channel"] != b"end":
+            heard.append((message["channel"], message["data"]))
+        assert heard == [row for row in self.model.published if row[0] in self.model.subscribed]
+        self.model.published.clear()
+        return reply
+
+    def pass_ms(self, ms):
+        def clock_us():
+            seconds, us = self.real.time()
+            return seconds * 1_000_000 + us
+
+        until = clock_us() + ms * 1000
+        while clock_us() < until:
+            pass
+        self.now += ms * MS
+
+    def compare(self, key):
+        value = self.model.get(key, self.now)
+        if not isinstance(value, dict):
+            assert self.real.get(key) == value
+            return
+        live = sorted(member for member, ends in value.items() if self.now < ends)
+        if isinstance(value, Queue):
+            assert [found for found in queue_entries(self.real.get(key)) if found in live] == live
+        else:
+            assert set(self.real.zrange(key, 1, -1)) >= set(live)
+        assert self.real.pttl(key) > HOUR_MS // 2
+
+
+@pytest.fixture
+def twins(make_local_masters):
+    with redis.from_url(make_local_masters(1)[0].url, protocol=2) as real, real.pubsub() as pubsub:
+        both = Twins(real, pubsub)
+        both.subscribe(b"end")
+        yield both
+
+
+def entry(number, client, exclusive=True):
+    return b"%015d%024x%d" % (number, client, exclusive)
+
+
+def test_the_wait_queue(twins):
+    draw = random.Random(1)
+    entries = [entry(10**14 + i // 3, 12 - i, i % 3 == 0) for i in range(7)]
+    twins.subscribe(*[b"q:%s:released" % each[15:39] for each in entries])
+    for _ in range(400):
+        name = draw.choice(["number", "join", "join", "leave", "leave"])
+        lease = draw.choice([1, HOUR_MS, HOUR_MS]) if name == "join" else HOUR_MS
+        twins.run(name, [b"q"], draw.choice(entries), lease)
+        twins.pass_ms(5 * (lease == 1))
+        twins.compare(b"q")
+    for each in entries:
+        twins.run("leave", [b"q"], each)
+    assert twins.real.keys() == []
+
+
+def test_dead_entries_do_not_pile_up_behind_the_head(twins):
+    twins.run("join", [b"q"], entry(1, 1), HOUR_MS)
+    twins.run("join", [b"q"], entry(2, 2), 1)
+    twins.pass_ms(5)
+    twins.run("join", [b"q"], entry(1, 1), HOUR_MS)
+    assert queue_entries(twins.real.get(b"q")) == [entry(1, 1)]
+
+
+@pytest.mark.parametrize("guard", ["", "guarded "])
+def test_readers_beside_writers(twins, guard):
+    draw = random.Random(2)
+    twins.subscribe(b"k:released")
+    twins.set(scripts.RUN_KEY, b"run 1")
+    names = [guard + name for name in ("share", "share extend", "share look", "look", "extend")]
+    for _ in range(300):
+        name = draw.choice([*names, "share release", "release", "release", "guarded set"])
+        ttl = draw.choice([1, HOUR_MS, HOUR_MS, HOUR_MS])
+        twins.run(name, [b"k"], draw.choice([b"a", b"b"]), ttl)
+        twins.pass_ms(5 * (ttl == 1))
+        twins.compare(b"k")
+
+
+@pytest.mark.parametrize(
+    "command",
+    [("SET", "k", ""), ("SET", "k", "x" * 88), ("ZADD", "k", 1, "redlock_fast"), ("SADD", "k", 1)],
+)
+def test_a_foreign_key_is_never_changed(twins, command):
+    twins.real.execute_command(*command)
+    twins.model.keys[b"k"] = (b"foreign", 1 << 62)
+    before = twins.real.dump("k")
+    names = ("number", "join", "leave", "share", "share extend", "share look", "share release")
+    assert [twins.run(name, [b"k"], entry(1, 1), 9) for name in names] == [1, 1, 0, None, 0, 0, 0]
+    assert (twins.real.dump("k"), twins.real.pttl("k")) == (before, -1)
+
+
+def test_the_counter(twins):
+    key = [scripts.COUNT_KEY]
+    assert twins.run("counter", key, b"") == "UNMARKED"
+    twins.set(scripts.RUN_KEY, b"run 1")
+    assert twins.run("counter", key, b"") == "UNCOUNTED"
+    twins.run("seed", key, b"", 2**52)
+    assert twins.run("counter", key, b"") == 2**52 + 1
+    twins.set(scripts.QUARANTINE_KEY, b"1")
+    assert twins.run("counter", key, b"") == "QUARANTINED"
+
+
+@pytest.mark.parametrize(("kind", "value"), [(JOIN, Queue), (SHARE, Readers)])
+def test_a_clean_up_undoes_its_own_kind(kind, value):
+    world = World()
+    round = Round(kind, 3, [b"k"], [entry(1, 1)], 1000)
+    world.run_round(round)
+    assert [type(found) for found in world.values()] == [value] * 3
+    world.fleet.clean_up(round)
+    world.settle()
+    assert world.values() == [None] * 3
+
+
+@pytest.mark.parametrize("kind", [NUMBER, JOIN, LEAVE])
+@pytest.mark.parametrize("error", ["NOPERM", "ERR", "OOM", "MOVED"])
+def test_an_error_of_the_queue_does_not_affect_locks(kind, error):
+    world = World(1)
+    world.masters[0].answers["script"] = f"-{error} no\r\n".encode()
+    round = Round(kind, 1, [b"q"], [entry(1, 1)], 1000)
+    world.run_round(round)
+    assert outcome(round) == error
+    assert world.fleet.ready(world.now) == 1
+    assert not world.fleet.has_deletes()
