@@ -1,0 +1,206 @@
+"""A real Cluster on loopback."""
+
+from __future__ import annotations
+
+import os
+import random
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import combinations
+from typing import Literal
+
+from redlock_fast.testing._masters import LocalMaster
+from redlock_fast.testing._replication import (
+    Deployment,
+    check_failover,
+    replicates,
+    responsive,
+    wait_until,
+)
+
+_SLOTS = 16384
+_BUS_OFFSET = 10000
+_ARGS = (
+    *("--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1"),
+    *("--cluster-node-timeout", "2000", "--cluster-require-full-coverage", "no"),
+    *("--cluster-allow-replica-migration", "no", "--cluster-replica-validity-factor", "0"),
+    *("--repl-ping-replica-period", "1"),
+)
+
+
+class LocalCluster(Deployment):
+    """A Cluster on this machine, with its slots spread evenly over the primaries.
+
+        with LocalCluster(3, replicas=1) as servers, Redlock(servers.url) as client:
+            lock = client.acquire("invoices", 30_000)
+            servers.migrate("invoices")
+            servers.failover("invoices")
+
+    Args:
+        primaries: how many primaries there are.
+        replicas: how many replicas each of them has.
+        args: more arguments for the command line of each server.
+        password: of the default user.
+        server: the server program, as for `find_server`.
+
+    Attributes:
+        nodes: all servers, as `LocalMasters`; those that start as primaries come first.
+    """
+
+    def __init__(
+        self,
+        primaries: int = 3,
+        replicas: int = 0,
+        *,
+        args: Sequence[str] = (),
+        password: str | None = None,
+        server: str | os.PathLike[str] | None = None,
+    ) -> None:
+        if primaries < 1 or replicas < 0:
+            raise ValueError("local cluster: expected 1 or more primaries and 0 or more replicas")
+        super().__init__(args, password, server)
+        self._shards = primaries
+        self.nodes = self._group(primaries * (1 + replicas))
+
+    @property
+    def url(self) -> str:
+        """The `redis+cluster://` URL, as `Redlock` takes it."""
+        return f"redis+cluster://{self._authority(self.nodes)}"
+
+    @property
+    def primaries(self) -> list[LocalMaster]:
+        """The primaries that are neither dead nor paused."""
+        return [node for node in responsive(self.nodes) if node.command("ROLE")[0] == b"master"]
+
+    def primary_of(self, name: str | bytes) -> LocalMaster:
+        """The primary that owns the slot of this lock name."""
+        return self._owner(self.primaries[0], self._slot(name))
+
+    def migrate(self, name: str | bytes, to: LocalMaster | None = None) -> LocalMaster:
+        """Move the slot of this lock name, with its keys, to another primary, and return that."""
+        with self.migrating(name, to) as target:
+            return target
+
+    @contextmanager
+    def migrating(self, name: str | bytes, to: LocalMaster | None = None) -> Iterator[LocalMaster]:
+        """`migrate`, held half way: in the block the keys have moved, and the owner replies ASK.
+
+        Raises:
+            ValueError: `to` is not another primary, or there is none.
+        """
+        slot, primaries = self._slot(name), self.primaries
+        source = self._owner(primaries[0], slot)
+        target = to or primaries[primaries.index(source) - 1]
+        if target is source or target not in primaries:
+            raise ValueError("migrate: expected a primary other than the slot's owner")
+        target_id = target.command("CLUSTER", "MYID")
+        # The target claims the slot with a new epoch, which has to exceed the source's.
+        epoch = _info(source)[b"cluster_current_epoch"]
+        wait_until("gossip", lambda: int(_info(target)[b"cluster_current_epoch"]) >= int(epoch))
+        target.command("CLUSTER", "SETSLOT", slot, "IMPORTING", source.command("CLUSTER", "MYID"))
+        source.command("CLUSTER", "SETSLOT", slot, "MIGRATING", target_id)
+        login = () if self._password is None else ("AUTH", self._password)
+        while keys := source.command("CLUSTER", "GETKEYSINSLOT", slot, 100):
+            source.command("MIGRATE", "127.0.0.1", target.port, "", 0, 5000, *login, "KEYS", *keys)
+        try:
+            yield target
+        finally:
+            for node in responsive(dict.fromkeys([target, source, *primaries])):
+                node.command("CLUSTER", "SETSLOT", slot, "NODE", target_id)
+
+    def failover(
+        self, name: str | bytes, how: Literal["forced", "crash", "pause"] = "forced"
+    ) -> LocalMaster:
+        """Replace the primary of this lock name by a replica, and return it once all agree.
+
+        Args:
+            name: any lock name of the shard.
+            how: "forced" is `CLUSTER FAILOVER`, which loses no write. After "crash" the old primary
+                stays dead, and after "pause" paused, until `heal`; both need three primaries.
+
+        Raises:
+            RuntimeError: there is no replica, or none was promoted within a minute.
+        """
+        check_failover(how)
+        slot, old = self._slot(name), self.primary_of(name)
+        replicas = [n for n in responsive(self.nodes) if n.command("ROLE")[2] == old.port]
+        if not replicas:
+            raise RuntimeError("failover: the primary has no replica")
+        if how == "forced":
+            replicas[0].command("CLUSTER", "FAILOVER")
+        elif how == "crash":
+            old.kill()
+        else:
+            old.pause()
+        wait_until(
+            "a new primary",
+            lambda: all(self._owner(node, slot) is not old for node in responsive(self.nodes)),
+        )
+        wait_until("the Cluster to be ready", self._is_ready)
+        return self.primary_of(name)
+
+    def heal(self) -> None:
+        """Resume or restart all servers, and wait until they agree on the slots."""
+        for node in self.nodes:
+            node.resume()
+            if not node.running:
+                node.restart(keep_data=True)  # the data include its identity in the Cluster
+        wait_until("the Cluster to be ready", self._is_ready)
+
+    def _start(self, stack: ExitStack) -> None:
+        count, shards = len(self.nodes), self._shards
+        self.nodes = self._group(count, *_ARGS, *self._args, ports=_free_ports(count))
+        nodes = list(stack.enter_context(self.nodes))
+        for i, node in enumerate(nodes):
+            node.command("CLUSTER", "SET-CONFIG-EPOCH", i + 1)
+            if i < shards:
+                slots = range(_SLOTS * i // shards, _SLOTS * (i + 1) // shards)
+                node.command("CLUSTER", "ADDSLOTS", *slots)
+        for node, other in combinations(nodes, 2):
+            node.command("CLUSTER", "MEET", "127.0.0.1", other.port)
+        for i, node in enumerate(nodes[shards:]):
+            primary = nodes[i % shards]
+            words = "CLUSTER", "REPLICATE", primary.command("CLUSTER", "MYID")
+            wait_until("the nodes to meet", partial(node.command, *words))
+            wait_until("replication", partial(replicates, node, primary))
+        self.heal()
+
+    def _slot(self, name: str | bytes) -> int:
+        return int(responsive(self.nodes)[0].command("CLUSTER", "KEYSLOT", name))
+
+    def _owner(self, asked: LocalMaster, slot: int) -> LocalMaster:
+        for first, last, primary, *_ in asked.command("CLUSTER", "SLOTS"):
+            if first <= slot <= last:
+                return self.nodes[self.nodes.ports.index(primary[1])]
+        raise RuntimeError(f"slot {slot} has no owner")
+
+    def _is_ready(self) -> bool:
+        """Whether all responsive nodes serve, and agree on a table that lists each of them."""
+        nodes = responsive(self.nodes)
+        tables = set()
+        for node in nodes:
+            rows = node.command("CLUSTER", "SLOTS")
+            listed = {server[1] for row in rows for server in row[2:]}
+            if _info(node)[b"cluster_state"] != b"ok" or any(n.port not in listed for n in nodes):
+                return False
+            tables.add(frozenset((row[0], row[1], row[2][1]) for row in rows))
+        return len(tables) == 1
+
+
+def _info(node: LocalMaster) -> dict[bytes, bytes]:
+    return dict(line.split(b":", 1) for line in node.command("CLUSTER", "INFO").split())
+
+
+def _free_ports(count: int) -> list[int]:
+    """Free ports whose bus ports are free too, all below the range of outgoing connections."""
+    ports: list[int] = []
+    for port in random.SystemRandom().sample(range(12000, 22000), count + 100):
+        with suppress(OSError), socket.socket() as data, socket.socket() as bus:
+            data.bind(("127.0.0.1", port))
+            bus.bind(("127.0.0.1", port + _BUS_OFFSET))
+            ports.append(port)
+        if len(ports) == count:
+            return ports
+    raise RuntimeError(f"local cluster: found no {count} free ports")
