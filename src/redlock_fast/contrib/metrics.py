@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Any, NamedTuple, TypeAlias
@@ -16,6 +17,15 @@ Client: TypeAlias = Redlock | asyncio.Redlock
 def read_all(clients: Mapping[str, Client]) -> dict[str, dict[str, Any]]:
     """The `stats()` of each."""
     return {name: client.stats() for name, client in list(clients.items())}
+
+
+def _labelled(rows: list[dict[str, Any]]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Give each master a unique label: its address, and `#2`, `#3` for more databases there."""
+    seen: Counter[str] = Counter()
+    for row in rows:
+        address = row["address"]
+        seen[address] += 1
+        yield address if seen[address] == 1 else f"{address}#{seen[address]}", row
 
 
 class Metric(NamedTuple):
@@ -37,7 +47,7 @@ class Metric(NamedTuple):
     @property
     def name(self) -> str:
         """As `redlock.master.round_trip_seconds`."""
-        return ".".join(["redlock", *self.labels[1:], self.key.replace("_ms", "_seconds")])
+        return ".".join(["redlock", *self.labels[1:2], self.key.replace("_ms", "_seconds")])
 
     def read(self, stats: Mapping[str, dict[str, Any]]) -> Iterator[tuple[list[str], Any]]:
         """The values of its labels, and its own, for each client or its masters.
@@ -51,11 +61,14 @@ class Metric(NamedTuple):
             if "master" not in self.labels:
                 yield [name], self._value(client)
                 continue
-            for row in client["masters"]:
+            for master, row in _labelled(client["masters"]):
                 # Nothing is known of servers that the client has not used, or uses no more.
                 unknown = row["state"] == "closed" or (row["state"] == "down" and not row["cause"])
-                if self.key != "up" or not unknown:
-                    yield [name, row["address"]], self._value(row)
+                if "outcome" in self.labels:
+                    for outcome, count in row[self.key].items():
+                        yield [name, master, outcome], count
+                elif self.key != "up" or not unknown:
+                    yield [name, master], self._value(row)
 
     def _value(self, row: dict[str, Any]) -> Any:
         if self.key == "up":
@@ -73,16 +86,16 @@ class Metric(NamedTuple):
 
 METRICS = (
     Metric("counter", "acquired", "Locks that were granted"),
-    Metric("counter", "contended", "Calls that ended because the lock was taken"),
+    Metric("counter", "contended", "Calls that ended because another client held the lock"),
     Metric("counter", "no_quorum", "Calls that ended because too few servers answered"),
     Metric("counter", "too_late", "Calls that ended because a majority granted the lock too late"),
     Metric("counter", "released", "Locks that were released while they were held"),
     Metric("counter", "extended", "Extensions, renewals and adoptions"),
     Metric("counter", "lost", "Locks that were found lost"),
     Metric("counter", "handed_on", "Locks that one caller of the client gave to the next"),
-    Metric("counter", "told", "Locks that were granted after servers had told of a release"),
+    Metric("counter", "told", "Locks that were granted after a release notification"),
     Metric("gauge", "waiting", "Callers that wait for a lock"),
-    Metric("histogram", "acquire_ms", "Time from the call to the verdict of an acquire"),
+    Metric("histogram", "acquire_ms", "Duration of calls that acquire"),
     Metric(
         "histogram",
         "waited_ms",
@@ -97,8 +110,11 @@ METRICS = (
             ("gauge", "in_flight", "Commands that the server has not answered"),
             ("gauge", "pending_deletes", "Keys to delete when the server is connected again"),
             ("counter", "reconnects", "Connections opened after the first one"),
-            ("histogram", "round_trip_ms", "Time to an answer that came while a call waited"),
-            ("counter", "late", "Answers that came when no call waited for them any more"),
+            ("histogram", "round_trip_ms", "Latency of replies that a call waited for"),
+            ("counter", "late", "Replies that arrived after their call was decided"),
         )
     ],
+    Metric(
+        "counter", "errors", "Error replies and failed connections", ("client", "master", "outcome")
+    ),
 )

@@ -7,17 +7,25 @@ token, and the name of a lock only on request: it may be personal data.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import Context
 from functools import partial
 from typing import Any
 
 from opentelemetry import metrics, trace
 
-from redlock_fast._platform.system import now_ns
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._protocol.histogram import BOUNDS
 from redlock_fast.contrib.metrics import METRICS, Client, Metric, read_all
 
 _FAILURES = {"no_quorum", "too_late", "lost"}
+_HISTOGRAMS = {
+    "acquire": ("redlock.acquire.duration", "Duration of calls that acquire"),
+    "hold": ("redlock.hold.duration", "Time from the grant of a lock to its release or loss"),
+}
+# The SDK's default boundaries suit milliseconds. These are those of `stats()`, and a few more for
+# locks that are held for long.
+_BOUNDS_S = [*(bound / 1000 for bound in BOUNDS[:-1]), 300.0, 900.0, 3600.0]
 
 
 def instrument(
@@ -38,9 +46,16 @@ def instrument(
         tracer_provider, meter_provider: None: the global ones.
     """
     tracer = trace.get_tracer("redlock_fast", tracer_provider=tracer_provider)
-    for client in clients.values():
-        client._tell(partial(_make_span, tracer, _attributes(client), resources))
     meter = metrics.get_meter("redlock_fast", meter_provider=meter_provider)
+    histograms = {
+        operation: meter.create_histogram(
+            name, "s", description, explicit_bucket_boundaries_advisory=_BOUNDS_S
+        )
+        for operation, (name, description) in _HISTOGRAMS.items()
+    }
+    for name, client in clients.items():
+        make_span = partial(_make_span, tracer, _attributes(client), resources)
+        client._tell(partial(_record, name, histograms, make_span))
     for metric in METRICS:
         _measure(meter, clients, metric)
 
@@ -56,6 +71,27 @@ def _attributes(client: Client) -> dict[str, Any]:
         else:
             found |= {"server.address": host.strip("[]"), "server.port": int(port)}
     return found
+
+
+def _record(
+    client: str,
+    histograms: Mapping[str, metrics.Histogram],
+    make_span: Callable[..., None],
+    context: Context,
+    operation: str,
+    key: bytes,
+    since_ns: int,
+    until_ns: int,
+    outcome: str,
+) -> None:
+    """Record a finished operation in its histogram, and as a span."""
+    attributes = {"client": client, "redlock.outcome": outcome}
+    if outcome in _FAILURES:
+        attributes["error.type"] = outcome
+    seconds = max(until_ns - since_ns, 0) / 1e9
+    # In the caller's context, so that exemplars point to the caller's trace.
+    context.run(histograms[operation].record, seconds, attributes)
+    make_span(context, operation, key, since_ns, until_ns, outcome)
 
 
 def _make_span(

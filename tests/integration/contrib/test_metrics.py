@@ -191,6 +191,32 @@ def test_prometheus_scrapes_clients(
     assert ("redlock_master_up", "orders", masters.addresses[0]) not in scrape(port)
 
 
+def refuse_a_lock(client, masters):
+    masters[0].command("CONFIG", "SET", "maxmemory", 1)
+    pair(client)
+    eventually(lambda: client.locked("res") or client.stats()["masters"][0]["errors"])
+
+
+def test_errors_are_counted_by_server_and_outcome(served, client, masters, telemetry):
+    port, clients = served
+    clients["orders"] = client
+    telemetry.instrument(client)
+    refuse_a_lock(client, masters)
+    errors = {key: count for key, count in scrape(port).items() if "errors" in key[0]}
+    assert errors == {("redlock_master_errors_total", "orders", masters.addresses[0], "OOM"): 1}
+    (point,) = telemetry.metrics()["redlock.master.errors"].data.data_points
+    assert (point.value, point.attributes["outcome"]) == (1, "OOM")
+
+
+def test_databases_of_one_server_have_separate_series(masters):
+    address = masters.addresses[0]
+    with Redlock([f"redis://{address}/{db}" for db in range(3)]) as client:
+        samples = [s for family in Collector({"orders": client}).collect() for s in family.samples]
+    assert len({(s.name, *s.labels.values()) for s in samples}) == len(samples)
+    labels = [s.labels["master"] for s in samples if s.name == "redlock_master_in_flight"]
+    assert labels == [address, f"{address}#2", f"{address}#3"]
+
+
 def test_the_recipe(masters: LocalMasters) -> None:
     """That of metrics.md: an application, and two workers that it forks."""
     page = (DOCS / "metrics.md").read_text()
@@ -217,8 +243,9 @@ def test_the_recipe(masters: LocalMasters) -> None:
     in_child(application)
 
 
-def test_the_dashboard_and_the_alerts_know_their_metrics(served: Any, client: Redlock) -> None:
+def test_the_dashboard_and_the_alerts_know_their_metrics(served, client, masters):
     port, clients = served
+    refuse_a_lock(client, masters)
     clients["orders"] = client
     exported = {metric.key for metric in METRICS}
     assert client.stats().keys() - exported == {"handed_on_ms", "told_ms", "masters"}
@@ -254,6 +281,10 @@ class Telemetry:
             meter_provider=self.meters,
             **settings,
         )
+
+    def metrics(self):
+        (scope,) = self.reader.get_metrics_data().resource_metrics[0].scope_metrics
+        return {metric.name: metric for metric in scope.metrics}
 
     def names(self) -> list[tuple[str, Any]]:
         """The spans that have ended since the last time: their names and outcomes."""
@@ -444,6 +475,25 @@ def test_a_meter_reads_metrics(client: Redlock, telemetry: Telemetry) -> None:
     buckets = points["redlock.acquire_seconds.bucket"]
     assert [point.value for point in buckets if point.attributes["le"] == "+Inf"] == [2]
     assert len(points["redlock.master.up"]) == 3
+
+
+def test_durations_are_real_histograms(client, masters, telemetry):
+    telemetry.instrument(client)
+    occupy(masters, "other")
+    assert client.acquire("other", HOUR) is None
+    with client.lock("res"):
+        time.sleep(0.01)
+    pair(client)
+    found = telemetry.metrics()
+    acquire, hold = found["redlock.acquire.duration"], found["redlock.hold.duration"]
+    assert acquire.unit == hold.unit == "s"
+    points = acquire.data.data_points
+    assert {p.attributes["redlock.outcome"]: p.count for p in points} == {"taken": 1, "granted": 2}
+    assert sum(p.sum for p in points) == pytest.approx(client.stats()["acquire_ms"]["sum"] / 1000)
+    (point,) = hold.data.data_points
+    assert point.attributes == {"client": "orders", "redlock.outcome": "released"}
+    assert point.max >= 0.01
+    assert 0.001 in point.explicit_bounds
 
 
 # -- logs --------------------------------------------------------------------------------------
