@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import os
 import signal
 import sys
 from importlib import import_module
@@ -12,8 +11,8 @@ from typing import NoReturn
 
 from redlock_fast import NoQuorum, __version__
 from redlock_fast._cli import statuses
+from redlock_fast._cli.exits import SIGPIPE, die_of, drop_unwritable_output, prepare_streams
 from redlock_fast._cli.messages import say
-from redlock_fast._cli.processes import die_of
 from redlock_fast._cli.settings import add_servers
 
 # What each is for is the first line of its module.
@@ -52,7 +51,7 @@ def main() -> int:
         end = words.index("--")
         words, command = words[:end], words[end + 1 :]
     logging.getLogger("redlock_fast").addHandler(logging.NullHandler())  # errors say enough
-    _open_standard_files()
+    prepare_streams()
     try:
         options = parser().parse_args(words, argparse.Namespace(command=command))
         status: int = options.main(options)
@@ -63,20 +62,13 @@ def main() -> int:
     except KeyboardInterrupt:
         return die_of(signal.SIGINT)
     except BrokenPipeError:
-        return die_of(signal.SIGPIPE)
+        return die_of(SIGPIPE)
     except (ValueError, TypeError, OSError, RuntimeError) as error:
         say(error)
         return statuses.WRONG_USE
+    finally:
+        drop_unwritable_output()
     return status
-
-
-def _open_standard_files() -> None:
-    """Open those that are closed, or other files would get their numbers."""
-    while (file := os.open(os.devnull, os.O_RDWR)) <= 2:
-        os.set_inheritable(file, True)
-    os.close(file)
-    sys.stdout = sys.stdout or os.fdopen(1, "w")
-    sys.stderr = sys.stderr or os.fdopen(2, "w")
 
 
 if __name__ == "__main__":

@@ -11,13 +11,23 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.certs import Certs
+from support.command_line import (
+    PROGRAM,
+    Start,
+    call,
+    descendants_of,
+    environment,
+    line_of,
+    runs,
+    start,
+)
 from support.fakes import MakeProxy
 from support.helpers import (
     HOUR,
@@ -31,74 +41,12 @@ from support.helpers import (
 from support.tls_front import MakeTlsFront
 
 from redlock_fast import Redlock
-from redlock_fast._cli.durations import duration
-from redlock_fast._platform.system import now_ns
+from redlock_fast._platform.clock import now_ns
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
-PROGRAM = (sys.executable, "-m", "redlock_fast")
-Start = Callable[..., "subprocess.Popen[str]"]
+__all__ = ["call", "environment", "start"]  # fixtures
 
-
-@pytest.fixture
-def environment(masters: LocalMasters, tmp_path: Path) -> dict[str, str]:
-    """Names the three masters, and has clients be patient with them."""
-    config = tmp_path / "patient.toml"
-    config.write_text(f"master_timeout = {PATIENT}")
-    urls = " ".join(masters.urls)
-    return {**os.environ, "REDLOCK_MASTERS": urls, "REDLOCK_CONFIG": str(config)}
-
-
-@pytest.fixture
-def start(environment: dict[str, str]) -> Iterator[Start]:
-    """Starts `redlock-fast` with these words, on the three masters."""
-    with ExitStack() as stack:
-
-        def start(*words: str | Path, **env: str) -> subprocess.Popen[str]:
-            process = subprocess.Popen(
-                [*PROGRAM, *words],
-                env={**environment, **env},
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                text=True,
-                process_group=0,
-            )
-            stack.enter_context(process)
-            stack.callback(process.kill)
-            return process
-
-        yield start
-
-
-@pytest.fixture
-def call(start: Start) -> Callable[..., tuple[int, str, str]]:
-    """The same, to its end. Returns exit status, output and errors."""
-
-    def call(*words: str | Path, **env: str) -> tuple[int, str, str]:
-        process = start(*words, **env)
-        out, errors = process.communicate(timeout=30)
-        return process.returncode, out, errors
-
-    return call
-
-
-def line_of(process: subprocess.Popen[str]) -> str:
-    assert process.stdout
-    return process.stdout.readline().strip()
-
-
-def descendants_of(pid: int) -> list[int]:
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    return [each for child in map(int, children) for each in (child, *descendants_of(child))]
-
-
-def runs(pid: int | str) -> bool:
-    """Does this process run? (Of one that nobody has waited for there is no command line.)"""
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes() != b""
-    except OSError:
-        return False
-
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
 
 # -- run: what its command gets, and gives back ------------------------------------------------
 
@@ -275,11 +223,6 @@ def test_too_few_masters(call: Any, masters: LocalMasters) -> None:
     status, out, errors = call("run", "job", "--try", "--", "echo")
     assert (status, out) == (69, "")
     assert "no quorum" in errors
-
-
-def test_durations() -> None:
-    seconds = [duration(text).total_seconds() for text in ("500ms", "30s", "2m", "1.5h")]
-    assert seconds == [0.5, 30, 120, 5400]
 
 
 @pytest.mark.parametrize(

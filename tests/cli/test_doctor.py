@@ -15,7 +15,7 @@ import pytest
 import redis
 from support.certs import Certs
 from support.fakes import Action, MakeProxy
-from support.helpers import PATIENT, are_clean
+from support.helpers import PATIENT, are_clean, eventually
 from support.tls_front import MakeTlsFront
 
 from redlock_fast import Redlock
@@ -303,13 +303,43 @@ def test_what_a_server_says_is_judged(
     assert (status, set(findings)) == (1, {check})
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "found"),
+    [
+        (b"maxmemory_policy", b"something_hidden", {}),  # CONFIG GET still shows it
+        (b"policy", b"hidden", {"eviction-unknown": "it does not show its maxmemory-policy"}),
+        (b"noeviction", b"optimistic", {"eviction": "maxmemory-policy is not noeviction"}),
+    ],
+)
+def test_only_a_visible_noeviction_is_safe(doctor, good, make_proxy, old, new, found):
+    proxy = make_proxy(good[0])
+    proxy.down.change = lambda data: data.replace(old, new)
+    status, findings = doctor([proxy.url, *good.urls[1:]])
+    assert {name: finding["found"] for name, finding in findings.items()} == found
+    assert status == bool(found)
+
+
+def test_replicas_are_found(doctor, good):
+    good[1].command("REPLICAOF", "127.0.0.1", good[0].port)
+    eventually(lambda: b"connected_slaves:1" in good[0].command("INFO", "replication"))
+    status, findings = doctor(good.urls[:1], "--ignore", "One_Server, latency,")
+    assert (status, set(findings)) == (1, {"replicas"})
+    assert findings["replicas"]["found"] == "it has 1 replica"
+
+
+def test_an_unrelated_danger_does_not_hide_a_refusal(doctor, good):
+    good[0].command("CONFIG", "SET", "appendonly", "no")
+    good[0].command("CONFIG", "SET", "min-replicas-to-write", 1)
+    assert set(doctor(good.urls)[1]) == {"persistence", "no-locks"}
+
+
 def test_a_server_that_cannot_be_asked_is_named(
     doctor: Doctor, good: LocalMasters, make_proxy: MakeProxy
 ) -> None:
     proxy = make_proxy(good[0])
     proxy.up.change = lambda data: Action.RESET if b"SLOWLOG" in data else data
     status, findings = doctor([proxy.url, good[1].url, good[2].url])
-    assert (status, set(findings)) == (0, {"not-checked"})
+    assert (status, set(findings)) == (1, {"not-checked", "eviction-unknown"})
 
 
 def test_a_long_way_is_found(doctor: Doctor, good: LocalMasters, make_proxy: MakeProxy) -> None:

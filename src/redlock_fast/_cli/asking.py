@@ -6,6 +6,8 @@ import os
 import socket
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from inspect import signature
 from typing import Any, Final, NamedTuple, TypeVar
 
 import redis
@@ -19,7 +21,7 @@ T = TypeVar("T")
 
 # For one answer. Whether a master is fast enough is judged by its round trip.
 LIMIT_S: Final = 2.0
-# Passed on if they are given: older versions of redis-py do not know them all.
+# Passed on if they are given, and if the installed redis-py knows them.
 _TLS_OPTIONS = (
     *("ssl_ca_certs", "ssl_ca_path", "ssl_ca_data", "ssl_certfile", "ssl_keyfile", "ssl_password"),
     *("ssl_ciphers", "ssl_min_version", "ssl_include_verify_flags", "ssl_exclude_verify_flags"),
@@ -73,7 +75,7 @@ def keywords_of(spec: MasterSpec, options: MasterOptions) -> dict[str, Any]:
         "decode_responses": True,
         "encoding_errors": "backslashreplace",
     }
-    if options.places and options.places[0][0] == socket.AF_UNIX:
+    if options.places and options.places[0][0] == getattr(socket, "AF_UNIX", None):
         return keywords | {"unix_socket_path": os.fsdecode(options.places[0][1])}  # type: ignore[arg-type]
     keywords["host"], keywords["port"] = inet(options)
     if options.tls is not None:
@@ -84,13 +86,41 @@ def keywords_of(spec: MasterSpec, options: MasterOptions) -> dict[str, Any]:
             "ssl_include_verify_flags": [context.verify_flags],
             "ssl_exclude_verify_flags": [~context.verify_flags],
         }
-        keywords |= {n: parsed.get(n, given[n]) for n in _TLS_OPTIONS if n in given}
+        wanted = given.keys() & _TLS_OPTIONS
+        supported = signature(redis.Redis).parameters.keys()
+        keywords |= {name: parsed.get(name, given[name]) for name in wanted & supported}
+        if wanted - supported:
+            keywords["redis_connect_func"] = partial(_log_in_if_tls_passes, options)
         keywords |= {
             "ssl": True,
             "ssl_cert_reqs": context.verify_mode,
             "ssl_check_hostname": context.check_hostname,
         }
     return keywords
+
+
+def _log_in_if_tls_passes(options: MasterOptions, connection: Any) -> None:
+    """Send no password to a server that fails a TLS option which redis-py cannot enforce."""
+    try:
+        peer_certificate(options)
+    except OSError as error:
+        raise redis.ConnectionError("the TLS handshake failed") from error
+    connection.on_connect()
+
+
+def peer_certificate(options: MasterOptions) -> dict[str, Any]:
+    """Shake hands with the client's own TLS settings. Returns the certificate, if it was checked.
+
+    Raises:
+        OSError: the connection or the handshake failed.
+    """
+    if (tls := options.tls) is None:
+        return {}
+    with (
+        socket.create_connection(inet(options), LIMIT_S) as plain,
+        tls.context.wrap_socket(plain, server_hostname=tls.server_hostname) as encrypted,
+    ):
+        return encrypted.getpeercert() or {}
 
 
 def inet(options: MasterOptions) -> tuple[str, int]:

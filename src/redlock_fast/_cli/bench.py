@@ -22,6 +22,7 @@ from redlock_fast import NoQuorum, Redlock
 from redlock_fast._cli import latencies
 from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.statuses import DONE
+from redlock_fast._cli.text import name_prefix
 
 # If this process is killed, its locks end so soon.
 _TTL_MS = 2_000
@@ -35,7 +36,10 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--pairs", type=int, default=10**7, help="how many locks at most")
     parser.add_argument("--threads", type=int, default=1, help="how many share the client (1)")
     parser.add_argument(
-        "--prefix", default="redlock-fast-bench:", help="what names of its locks begin with"
+        "--prefix",
+        type=name_prefix,
+        default="redlock-fast-bench:",
+        help="what names of its locks begin with",
     )
     parser.add_argument("--svg", type=Path, metavar="FILE", help="write the histogram as a picture")
     parser.add_argument("--json", action="store_true", help="figures, for scripts")
@@ -96,12 +100,12 @@ class _Run:
 
     def go(self) -> None:
         """Return when the time is over, or after Ctrl-C; no lock is held then."""
-        began, computed = time.monotonic(), time.process_time()
+        began, computed = time.perf_counter(), time.process_time()
         work: list[Future[None]] = []
         with ThreadPoolExecutor(self._options.threads) as pool:
             try:
                 work += [pool.submit(self._work) for _ in range(self._options.threads)]
-                while (left := began + self._options.seconds - time.monotonic()) > 0:
+                while (left := began + self._options.seconds - time.perf_counter()) > 0:
                     self._show_progress(1 - left / self._options.seconds)
                     if not wait(work, min(left, _LOOK_S)).not_done:
                         break
@@ -111,7 +115,7 @@ class _Run:
                 self._over = True
         for done in work:
             done.result()  # which raises what was raised there
-        self.took_s = time.monotonic() - began
+        self.took_s = time.perf_counter() - began
         self._computed_s = time.process_time() - computed
         if sys.stderr.isatty():
             sys.stderr.write("\x1b[K")  # the progress
@@ -163,5 +167,8 @@ def _show(figures: dict[str, Any], acquire: Sequence[int]) -> None:
     for verb in ("acquire", "release"):
         row = "".join(f"{ms:11.2f}" for ms in figures[f"{verb}_ms"].values())
         sys.stdout.write(f"{verb}{row}\n")
-    sys.stdout.write(f"\nHow long it took to acquire one, from\n{latencies.text(acquire)}\n")
+    histogram = latencies.text(acquire)
+    if not "█".encode(sys.stdout.encoding, "ignore"):  # redirected output on Windows
+        histogram = histogram.replace("█", "#")
+    sys.stdout.write(f"\nHow long it took to acquire one, from\n{histogram}\n")
     sys.stdout.write(f"{figures['limit']}\n")

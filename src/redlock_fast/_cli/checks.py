@@ -140,6 +140,16 @@ def _replica(case: Case) -> str:
 
 
 @_check(
+    WARNING,
+    "Hosted services promote replicas automatically, and a replica may lack the latest locks.",
+    f"{_INDEPENDENT}; or pass --ignore replicas if they are never promoted",
+)
+def _replicas(case: Case) -> str:
+    count = _number(case.info.get("connected_slaves"))
+    return f"it has {count} replica{'s' * (count > 1)}" if count else ""
+
+
+@_check(
     NOTE,
     "Locks that a replica had not received when it became a master are granted again.",
     _INDEPENDENT,
@@ -231,7 +241,7 @@ def _not_checked(case: Case) -> str:
 
 # -- what it keeps ---------------------------------------------------------------------------------
 
-_EVICTING = {
+_KNOWN_POLICIES = {
     *("allkeys-lru", "allkeys-lfu", "allkeys-random"),
     *("volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"),
 }
@@ -243,8 +253,26 @@ _EVICTING = {
     "CONFIG SET maxmemory-policy noeviction",
 )
 def _eviction(case: Case) -> str:
-    policy = case.info.get("maxmemory_policy")
-    return f"maxmemory-policy is {policy}" if policy in _EVICTING else ""
+    policy = _eviction_policy(case)
+    if policy in (None, "noeviction"):
+        return ""
+    return f"maxmemory-policy is {policy if policy in _KNOWN_POLICIES else 'not noeviction'}"
+
+
+@_check(
+    WARNING,
+    "It may evict held locks: most hosted services evict keys by default.",
+    "set noeviction in the provider's console, then pass --ignore eviction-unknown; "
+    "or ACL SETUSER NAME +info",
+)
+def _eviction_unknown(case: Case) -> str:
+    hidden = _eviction_policy(case) is None and not case.master.refusal
+    return "it does not show its maxmemory-policy" if hidden else ""
+
+
+def _eviction_policy(case: Case) -> str | None:
+    policy = case.info.get("maxmemory_policy") or case.master.config.get("maxmemory-policy")
+    return str(policy) if policy else None
 
 
 @_check(
@@ -257,7 +285,9 @@ def _maxmemory(case: Case) -> str:
 
 
 @_check(
-    WARNING, "A full server grants no locks.", "CONFIG SET maxmemory 512mb, or what the machine has"
+    WARNING,
+    "A full server grants no locks.",
+    "raise maxmemory with CONFIG SET, or delete other data",
 )
 def _memory_full(case: Case) -> str:
     return _share(case.info.get("used_memory"), case.info.get("maxmemory"), "maxmemory")
@@ -276,7 +306,8 @@ def _persistence(case: Case) -> str:
 @_check(
     WARNING,
     "After a power cut it has forgotten the latest locks, and grants them again.",
-    "quarantine=True for all clients; or CONFIG SET appendfsync always",
+    "quarantine=True for all clients; or CONFIG SET appendfsync always, "
+    "and no-appendfsync-on-rewrite no",
 )
 def _fsync(case: Case) -> str:
     if case.info.get("aof_enabled") != 1 or case.settings["quarantine"]:
@@ -440,7 +471,11 @@ def _plain_text(case: Case) -> str:
     return "" if checked else "its certificate is not checked, so it may be another server"
 
 
-@_check(WARNING, "When it has too many, new clients get no locks.", "CONFIG SET maxclients 10000")
+@_check(
+    WARNING,
+    "When it has too many, new clients get no locks.",
+    "raise maxclients with CONFIG SET, or close connections: CLIENT LIST shows them",
+)
 def _connections(case: Case) -> str:
     most = case.info.get("maxclients", case.master.config.get("maxclients"))
     return _share(case.info.get("connected_clients"), most, "maxclients")
@@ -481,12 +516,13 @@ def _one_server(case: Case) -> str:
 @_check(
     DANGER,
     "A lock was tried, and this server has not granted it.",
-    "start it, or correct its URL, user, password or certificate; docs/errors.md has all outcomes",
+    "start it, or correct its URL, user, password or certificate; a database other than 0 needs "
+    "+select; docs/errors.md has all outcomes",
 )
 def _no_locks(case: Case) -> str:
     refusal = case.master.refusal
-    others = (check for check in CHECKS[:-1] if check.severity == DANGER)  # this is the last one
-    if refusal is None or any(check.look(case) for check in others):
+    causes = _sentinel, _cluster, _replica, _permissions, _renamed_commands
+    if refusal is None or any(look(case) for look in causes):
         return ""
     return f"{refusal.outcome}: {refusal.cause}" if refusal.cause else refusal.outcome
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import sys
 from collections.abc import Sequence
 from inspect import signature
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING
 from redlock_fast import Redlock
 from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.statuses import DONE, NO, NO_QUORUM
+from redlock_fast._cli.text import name_prefix, printable
 from redlock_fast._protocol.rules import quorum
 
 if TYPE_CHECKING:
@@ -31,7 +33,10 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--ignore", action="append", default=[], metavar="CHECK,...", help="leave these out"
     )
     parser.add_argument(
-        "--prefix", default="redlock-fast-doctor:", help="what the name of its lock begins with"
+        "--prefix",
+        type=name_prefix,
+        default="redlock-fast-doctor:",
+        help="what the name of its lock begins with",
     )
     parser.add_argument("--json", action="store_true", help="a list of findings, for scripts")
 
@@ -40,10 +45,10 @@ def main(options: argparse.Namespace) -> int:
     """Ask all servers, and say what is wrong."""
     from redlock_fast._cli import checks, facts  # slow: they import redis-py
 
-    ignored = {name for names in options.ignore for name in names.split(",")}
+    ignored = set(re.findall(r"""[^\s,'"]+""", ",".join(options.ignore).lower().replace("_", "-")))
     unknown = ignored - {check.name for check in checks.CHECKS}
     if unknown:
-        raise ValueError(f"--ignore: there is no check {', '.join(sorted(unknown))}")
+        raise ValueError(f"--ignore: there is no check {printable(', '.join(sorted(unknown)))}")
     given = signature(Redlock).bind(**client_settings(options))
     given.apply_defaults()
     masters = facts.ask_all(given.arguments, options.prefix)

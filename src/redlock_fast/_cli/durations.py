@@ -1,25 +1,57 @@
-"""Durations as a shell user writes them: `30s`, `500ms`, `2m`, `1h`."""
+"""Durations as people type them: `500ms`, `30 s`, `1m30s`, `2 hours`."""
 
 from __future__ import annotations
 
 import argparse
 import re
 from datetime import timedelta
+from decimal import Decimal
 
-_UNITS = {"ms": "milliseconds", "s": "seconds", "m": "minutes", "h": "hours"}
+from redlock_fast._cli.text import unquote
+from redlock_fast._protocol.rules import MAX_MS
+
+_UNIT_MS = {
+    **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 1),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1000),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60_000),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3_600_000),
+    **dict.fromkeys(("d", "day", "days"), 86_400_000),
+}
+_PART = rf"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)\s*({'|'.join(_UNIT_MS)})(?![a-z])\s*"
+
+
+def milliseconds(text: str) -> int:
+    """Parse a duration: numbers with units, the largest unit first.
+
+    Only 0 needs no unit: the Python API reads a bare number as milliseconds, `sleep` as seconds.
+
+    Raises:
+        ValueError: the text is malformed, ambiguous or out of range.
+    """
+    cleaned = unquote(text).lower()
+    if cleaned == "0":
+        return 0
+    if re.search("[0-9],[0-9]", cleaned):
+        raise ValueError(f"the comma in {text!r} is ambiguous: write 1.5s or 1500ms")
+    if not re.fullmatch(f"(?:{_PART})+", cleaned):
+        raise ValueError(
+            f"{text!r} is not a duration: write a number with its unit, as in 500ms, 30s, 2m or 1h"
+        )
+    parts = [(Decimal(number), _UNIT_MS[unit]) for number, unit in re.findall(_PART, cleaned)]
+    units = [unit for _, unit in parts]
+    if units != sorted(set(units), reverse=True):
+        raise ValueError(f"{text!r}: use each unit once, the largest first, as in 1m30s")
+    total = sum(number * unit for number, unit in parts)
+    if total > MAX_MS:
+        raise ValueError(f"{text!r} is too long")
+    if total % 1:
+        raise ValueError(f"{text!r} is not a whole number of milliseconds")
+    return int(total)
 
 
 def duration(text: str) -> timedelta:
-    """A number and its unit. For the `type` of an argument.
-
-    A number alone is refused: the Python API means milliseconds by it, and `sleep` seconds.
-    """
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)(ms|s|m|h)", text, re.ASCII)
-    if match is None:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is no duration: write a number with its unit, as in 500ms, 30s, 2m or 1h"
-        )
+    """Parse a duration, as the `type` of an argument."""
     try:
-        return timedelta(**{_UNITS[match[2]]: float(match[1])})
-    except OverflowError:
-        raise argparse.ArgumentTypeError(f"{text} is too long") from None
+        return timedelta(milliseconds=milliseconds(text))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None

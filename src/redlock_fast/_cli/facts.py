@@ -7,7 +7,6 @@ name of its own. Never judges: see `checks`.
 
 from __future__ import annotations
 
-import socket
 import ssl
 import time
 from collections.abc import Mapping
@@ -20,7 +19,7 @@ from typing import Any
 import redis
 
 from redlock_fast import NoQuorum, Redlock
-from redlock_fast._cli.asking import LIMIT_S, each, inet, keywords_of
+from redlock_fast._cli.asking import LIMIT_S, each, keywords_of, peer_certificate
 from redlock_fast._config.masters import MasterOptions, MasterSpec
 from redlock_fast._protocol.scripts import CHANNEL, COUNT_KEY, LOOK, QUARANTINE_KEY, RUN_KEY
 from redlock_fast.errors import Report
@@ -28,7 +27,7 @@ from redlock_fast.errors import Report
 _KEY_MS = 1_000
 _ROUND_TRIPS = 5
 _CONFIG = (
-    *("appendfsync", "no-appendfsync-on-rewrite", "maxclients"),
+    *("appendfsync", "no-appendfsync-on-rewrite", "maxclients", "maxmemory-policy"),
     *("bind", "port", "protected-mode", "timeout"),
 )
 
@@ -175,12 +174,12 @@ def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
 
 def _time(client: redis.Redis) -> tuple[float, float]:
     """How long one round trip took, and how far the master's clock is ahead, in seconds."""
-    here, began = time.time(), time.monotonic()
+    here, began = time.time(), time.perf_counter()
     try:
         seconds, micros = client.time()
     except redis.ResponseError:  # a refusal takes a round trip, too
-        return time.monotonic() - began, 0.0
-    took = time.monotonic() - began
+        return time.perf_counter() - began, 0.0
+    took = time.perf_counter() - began
     return took, seconds + micros / 1e6 - here - took / 2
 
 
@@ -195,16 +194,7 @@ def _needs_password(keywords: dict[str, Any]) -> bool:
 
 
 def _certificate_s(options: MasterOptions) -> float | None:
-    if options.tls is None:
-        return None
-    with (
-        suppress(OSError),
-        socket.create_connection(inet(options), LIMIT_S) as plain,
-        options.tls.context.wrap_socket(
-            plain, server_hostname=options.tls.server_hostname
-        ) as encrypted,
-    ):
-        certificate = encrypted.getpeercert()
-        if certificate:  # which is empty if it was not checked
+    with suppress(OSError):
+        if certificate := peer_certificate(options):
             return ssl.cert_time_to_seconds(str(certificate["notAfter"])) - time.time()
     return None

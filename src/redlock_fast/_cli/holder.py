@@ -21,11 +21,18 @@ from typing import Any, NoReturn
 from redlock_fast._api.lock import BaseLock
 from redlock_fast._cli import statuses
 from redlock_fast._cli.messages import say
-from redlock_fast._cli.processes import adopt_orphans, descendants, hear_of_parent, reap, tell
-from redlock_fast._platform.system import now_ns
+from redlock_fast._cli.processes import (
+    adopt_orphans,
+    descendants,
+    hear_of_parent,
+    initial_environment,
+    reap,
+    tell,
+)
+from redlock_fast._cli.relay import CATCHABLE, Relay
+from redlock_fast._cli.text import printable
+from redlock_fast._platform.clock import now_ns
 
-# Signals for the command have numbers that no one else sends.
-RELAY = signal.SIGRTMIN
 # What a command leaves running may end by itself for so long: a `tee` writes its last lines.
 _LINGER_NS = 500_000_000
 # ... and has so long at most from SIGTERM to SIGKILL.
@@ -41,6 +48,7 @@ class Holder:
 
     Args:
         front: the parent, which the shell knows. If it is killed, the command is.
+        relay: brings the signals that the front receives.
         name: of the lock.
         command: the words.
         grace_ns: between SIGTERM and the end of the lock.
@@ -51,10 +59,18 @@ class Holder:
     """
 
     def __init__(
-        self, front: int, name: str, command: list[str], grace_ns: int, mask: Iterable[int]
+        self,
+        front: int,
+        relay: Relay,
+        name: str,
+        command: list[str],
+        grace_ns: int,
+        mask: Iterable[int],
     ) -> None:
         self.code: int | None = None
         self._front = front
+        self._relay = relay
+        self._unread = self._relaying = False
         self._grace_ns = grace_ns
         self._waits = True  # for the lock
         adopt_orphans()
@@ -65,33 +81,35 @@ class Holder:
             _become(name, command, grant, mask)
         os.close(grant)
         os.setsid()
+        relay.announce(self._command)
         self._wake, wake = os.pipe()
         os.set_blocking(self._wake, False)
         os.set_blocking(wake, False)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
 
-    def listen(self, passed_on: Iterable[int]) -> None:
-        """Give the command these signals from now on, and those that came before.
+    def listen(self) -> None:
+        """Pass relayed signals to the command, including those that have already arrived.
 
-        They come as `RELAY` and their number. Plain ones are ignored: systemd sends them to all
-        processes of a service, the command among them.
+        Signals sent straight to this process are ignored: systemd sends them to all processes of a
+        service, the command among them.
 
         Until `run`, KeyboardInterrupt says that there is no need to wait for the lock any more.
         """
-        heard: set[int] = {signal.SIGCHLD}
-        for number in passed_on:
-            signal.signal(number, signal.SIG_IGN)
-            heard.add(RELAY + number)
-        for number in heard:
-            signal.signal(number, self._hear)
+        for number in CATCHABLE:
+            signal.signal(number, self._hear if number == signal.SIGCHLD else signal.SIG_IGN)
         hear_of_parent(signal.SIGCHLD)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, heard)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, CATCHABLE)
         self._hear(signal.SIGCHLD, None)  # the parent may have ended before
 
-    def _hear(self, number: int, _frame: FrameType | None) -> None:
-        if number != signal.SIGCHLD:
-            tell([self._command] if self.code is None else descendants(), number - RELAY)
-        elif self._waits:
+    def _hear(self, _number: int, _frame: FrameType | None) -> None:
+        # Python may enter a handler again while it runs, and SIGCONT must not overtake a stop.
+        self._unread = True
+        while self._unread and not self._relaying:
+            self._relaying, self._unread = True, False
+            if numbers := self._relay.receive():
+                tell([self._command] if self.code is None else descendants(), *numbers)
+            self._relaying = False
+        if self._waits:
             self._reap()
             if self._is_over():
                 self._waits = False
@@ -176,10 +194,10 @@ def _become(name: str, command: list[str], grant: int, mask: Iterable[int]) -> N
             if os.getppid() == holder:
                 _execute(command, _environment(name, token, deadline, fence))
     except FileNotFoundError as error:
-        say(f"{command[0]}: {error.strerror}")
+        say(f"{printable(command[0])}: {error.strerror}")
         status = statuses.NOT_FOUND
     except OSError as error:
-        say(f"{command[0]}: {error.strerror}")
+        say(f"{printable(command[0])}: {error.strerror}")
     finally:
         os._exit(status)
 
@@ -189,7 +207,7 @@ def _environment(name: str, token: str, deadline: str, fence: str) -> dict[str, 
     os.write(file, token.encode())
     os.lseek(file, 0, os.SEEK_SET)
     return {
-        **os.environ,
+        **initial_environment(),
         "REDLOCK_NAME": name,
         "REDLOCK_TOKEN_FD": str(file),
         "REDLOCK_DEADLINE": deadline,

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.statuses import DONE, NO_QUORUM
+from redlock_fast._cli.text import name_prefix
 from redlock_fast._protocol.rules import quorum
 from redlock_fast._protocol.scripts import QUARANTINE_KEY, RUN_KEY
 
@@ -27,7 +28,10 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     """How to say it."""
     parser.epilog = "Exit status: 0 a majority grants locks, 69 it does not."
     parser.add_argument(
-        "--prefix", default="redlock-fast-masters:", help="what names of its locks begin with"
+        "--prefix",
+        type=name_prefix,
+        default="redlock-fast-masters:",
+        help="what names of its locks begin with",
     )
     parser.add_argument("--json", action="store_true", help="say it in JSON")
 

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import ctypes
 import os
-import resource
-import signal
 from collections import defaultdict
 from collections.abc import Collection
 from contextlib import suppress
-
-from redlock_fast._cli.statuses import SIGNALLED
+from pathlib import Path
 
 # <linux/prctl.h>
 _PR_SET_PDEATHSIG = 1
@@ -88,14 +85,31 @@ def reap(pid: int) -> int | None:
     return code
 
 
-def die_of(number: int) -> int:
-    """End by a signal: a shell ends its script, and systemd counts a success, only then.
+def status_of(pid: int) -> dict[str, str]:
+    """Return the fields of /proc/PID/status; none if the process has exited or is hidden."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_text("latin-1").split("\n")
+    except OSError:
+        return {}
+    return dict(line.partition(":\t")[::2] for line in lines)
 
-    Returns an exit status where that does nothing: in the first process of a container.
-    """
-    resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-    with suppress(OSError):  # of those that cannot be caught, or that C libraries use
-        signal.signal(number, signal.SIG_DFL)
-    os.kill(os.getpid(), number)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
-    return SIGNALLED + number
+
+def has_default_action(pid: int, number: int) -> bool:
+    """Return whether a process neither catches nor ignores a signal."""
+    status = status_of(pid)
+    changed = int(status.get("SigCgt", "0"), 16) | int(status.get("SigIgn", "0"), 16)
+    return not changed >> (number - 1) & 1
+
+
+def initial_environment() -> dict[str, str]:
+    """Return the caller's environment. `os.environ` differs: Python may set LC_CTYPE (PEP 538)."""
+    try:
+        entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
+    except OSError:  # an interpreter with file capabilities may not read it
+        return dict(os.environ)
+    environment: dict[str, str] = {}
+    for entry in entries:
+        name, equals, value = entry.partition("=")
+        if name and equals:
+            environment.setdefault(name, value)
+    return environment

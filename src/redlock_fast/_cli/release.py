@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import argparse
-from pathlib import Path
+import os
+import stat
+import sys
+import time
 
 from redlock_fast import Redlock
+from redlock_fast._api.arguments import token as checked_token
 from redlock_fast._cli.messages import say
-from redlock_fast._cli.settings import client_settings
+from redlock_fast._cli.settings import client_settings, reading
 from redlock_fast._cli.statuses import DONE, NO
+from redlock_fast._cli.text import decode, lock_name, unquote
+from redlock_fast._locking.telemetry import shown
+
+_MAX_BYTES = 4096
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -16,7 +24,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "Exit status: 0 the lock was held with this token, 1 it was not, 69 too few servers answer."
     )
-    parser.add_argument("name", metavar="NAME", help="of the lock")
+    parser.add_argument("name", type=lock_name, metavar="NAME", help="the name of the lock")
     parser.add_argument(
         "--token-fd",
         type=int,
@@ -28,9 +36,30 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> int:
     """Delete the lock's key where it has this token."""
-    token = Path(f"/dev/fd/{options.token_fd}").read_bytes()  # that of `run` from its beginning
-    with Redlock(**client_settings(options)) as client:
-        if client.release_token(options.name, token.strip()):
+    settings = client_settings(options)
+    with reading(f"--token-fd {options.token_fd}"):
+        token = checked_token(unquote(decode(_read(options.token_fd))).lower())
+    with Redlock(**settings) as client:
+        if client.release_token(options.name, token):
             return DONE
-    say(f"{options.name!r} is not held with this token")
+    say(f"{shown(options.name)} is not held with this token")
     return NO
+
+
+def _read(descriptor: int) -> bytes:
+    """Read a file from its start, or a pipe, socket or terminal up to the end of a line."""
+    if stat.S_ISREG(os.fstat(descriptor).st_mode):
+        if sys.platform != "win32":
+            return os.pread(descriptor, _MAX_BYTES, 0)  # other processes share the offset
+        os.lseek(descriptor, 0, os.SEEK_SET)
+    data = b""
+    while len(data) < _MAX_BYTES and b"\n" not in data.lstrip():
+        try:
+            chunk = os.read(descriptor, _MAX_BYTES)
+        except BlockingIOError:
+            time.sleep(0.01)  # select() would not take every descriptor on every platform
+            continue
+        if not chunk:
+            break
+        data += chunk
+    return data

@@ -7,66 +7,139 @@ from __future__ import annotations
 
 import argparse
 import os
-import tomllib
-from inspect import signature
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from redlock_fast import Redlock
-from redlock_fast._config.urls import keywords_of_url
+from redlock_fast import ConfigurationError, Redlock
+from redlock_fast._cli.messages import say
+from redlock_fast._cli.settings_file import read_settings
+from redlock_fast._cli.text import printable, unquote
+from redlock_fast._config.masters import parse_masters
+from redlock_fast._config.urls import keywords_of_url, split_masters
 from redlock_fast._config.values import Refused
 
 _ABOUT = """\
-Servers are those of --master, else of REDLOCK_MASTERS (URLs with spaces between them), else of the
-file: TOML with the settings of Redlock, such as masters = ["redis://10.0.0.1"], quarantine = true.
+Servers come from --master, else from REDLOCK_MASTERS (URLs separated by spaces or commas), else
+from a TOML file with the settings of Redlock, such as masters = ["redis://10.0.0.1"].
 """
-
-
-def _url(text: str) -> str:
-    """A URL without a password."""
-    try:
-        given = keywords_of_url(text)
-    except Refused as error:  # which does not repeat the text
-        raise argparse.ArgumentTypeError(str(error)) from None
-    if given.keys() & {"password", "ssl_password"}:
-        raise argparse.ArgumentTypeError(
-            "others can read a password here: use REDLOCK_MASTERS or a file"
-        )
-    return text
+_ADDRESS = r"(?:[\w.-]+|\[[\w:.%]+\]):[0-9]+(?:/[0-9]+)?"
+_QUOTED = r"""(?:"[^"]*"|'[^']*'|“[^”]*”|‘[^’]*’)"""
 
 
 def add_servers(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that say which servers a command is about."""
     group = parser.add_argument_group("servers", _ABOUT)
     group.add_argument(
-        "--master", type=_url, action="append", metavar="URL", help="a server; once for each"
+        "--master", type=_public_urls, action="extend", metavar="URL", help="a server; repeatable"
     )
-    group.add_argument(
-        "--config", type=Path, metavar="FILE", help="the file; default: what REDLOCK_CONFIG says"
-    )
+    group.add_argument("--config", metavar="FILE", help="the TOML file (REDLOCK_CONFIG)")
 
 
 def client_settings(options: argparse.Namespace) -> dict[str, Any]:
-    """The keywords for a client, `masters` among them.
+    """Return the keyword arguments for a client, including `masters`.
 
     Raises:
-        ValueError: there are no servers, or the file is wrong.
-        OSError: the file cannot be read.
+        ValueError: a setting is missing or invalid. The message names its source.
     """
-    path = options.config or os.environ.get("REDLOCK_CONFIG")
-    settings: dict[str, Any] = {}
-    if path:
-        try:
-            settings = tomllib.loads(Path(path).read_text("utf-8"))
-        except ValueError as error:  # no TOML, or no UTF-8
-            raise ValueError(f"{path}: {error}") from None
-        unknown = settings.keys() - signature(Redlock).parameters
-        if unknown:
-            raise ValueError(f"{path}: there is no setting {', '.join(sorted(unknown))}")
-    masters = options.master or os.environ.get("REDLOCK_MASTERS", "").split()
-    if masters:
-        settings["masters"] = masters
-    if not settings.get("masters"):
-        raise ValueError("no servers: give --master, REDLOCK_MASTERS or a file")
-    Redlock(**settings).close()  # which complains of what makes no sense
+    path = unquote(options.config or os.environ.get("REDLOCK_CONFIG", ""))
+    if options.config is not None and not unquote(options.config):
+        raise ValueError("--config: the file name is empty")
+    file = f"{'--config ' if options.config else 'REDLOCK_CONFIG='}{printable(path)}"
+    with reading(file):
+        settings = read_settings(Path(path).expanduser()) if path else {}
+    with reading("--master" if options.master else "REDLOCK_MASTERS"):
+        override = options.master or _urls(os.environ.get("REDLOCK_MASTERS", ""))
+        if override:
+            parse_masters(override)
+    in_file = settings.get("masters")
+    if not override and not in_file:
+        raise ValueError("no servers: set --master, REDLOCK_MASTERS, or masters in a --config file")
+    with reading(file):
+        settings["masters"] = override or _masters_of_file(in_file)
+        Redlock(**settings).close()  # validates the rest
+    if override and in_file and not options.master and not _same_servers(override, in_file):
+        say(f"warning: REDLOCK_MASTERS overrides the different masters of {file}")
     return settings
+
+
+@contextmanager
+def reading(source: str) -> Iterator[None]:
+    """Turn errors about input into a ValueError that names its flag, variable or file."""
+    try:
+        yield
+    except OSError as error:
+        raise ValueError(f"{source}: {error.strerror}") from None
+    except (ConfigurationError, OverflowError, Refused, TypeError, ValueError) as error:
+        raise ValueError(f"{source}: {error}") from None
+
+
+def servers_of(masters: Any) -> list[tuple[str, int]]:
+    """Return the address and database of each master, sorted, to compare two configurations."""
+    return sorted((master.address, master.db) for master in parse_masters(masters))
+
+
+def _same_servers(override: list[str], in_file: Any) -> bool:
+    try:
+        return servers_of(override) == servers_of(_masters_of_file(in_file))
+    except (ConfigurationError, Refused):
+        return False
+
+
+def _masters_of_file(value: Any) -> list[Any]:
+    masters: list[Any] = []
+    for item in value if isinstance(value, list) else [value]:
+        masters += _one_or_more_urls(item) if isinstance(item, str) else [item]
+    return masters
+
+
+def _public_urls(text: str) -> list[str]:
+    """Parse the value of --master, which must hold no password."""
+    try:
+        urls = _one_or_more_urls(text)
+        if any("password" in name for url in urls for name in keywords_of_url(url)):
+            raise Refused("others can read a password here: use REDLOCK_MASTERS or a file")
+    except Refused as error:  # which does not repeat the text
+        raise argparse.ArgumentTypeError(str(error)) from None
+    return urls
+
+
+def _one_or_more_urls(text: str) -> list[str]:
+    """Like `_urls`, where one URL is expected: it may contain spaces, and must not be missing."""
+    text = unquote(text)
+    if not text.strip(", "):
+        raise Refused("a master's URL is empty")
+    single = re.match(r"[\w+]+://", text) and text.count("://") == 1
+    if single and re.search(r"\s", text) and not re.search(rf"[\s,]{_ADDRESS}", text):
+        return [_lower_scheme(text)]
+    return _urls(text)
+
+
+def _urls(text: str) -> list[str]:
+    """Parse a list of URLs or `host:port` addresses, with or without quotes and brackets."""
+    text = unquote(text)
+    if re.fullmatch(rf"\[?\s*(?:{_QUOTED}[\s,]*)+\]?", text):
+        return [url for item in re.findall(_QUOTED, text) for url in _one_or_more_urls(item)]
+    urls: list[str] = []
+    for item in split_masters(text):
+        if re.fullmatch(rf"{_ADDRESS}(?:,{_ADDRESS})*", item):
+            urls += [f"redis://{address}" for address in item.split(",")]
+        elif item[0] in "\"'“‘":
+            raise Refused("put quotes around all of the URLs, around each, or around none")
+        elif "://" not in item:
+            raise Refused(
+                f"item {len(urls) + 1} is neither a URL such as redis://10.0.0.1 nor host:port; "
+                "separate items with spaces or commas, and write a space inside a URL as %20"
+            )
+        elif re.search(rf"\?.*[,;]{_ADDRESS}$", item):
+            raise Refused("host:port follows the options of a URL: start each item with redis://")
+        else:
+            urls.append(_lower_scheme(item))
+    return urls
+
+
+def _lower_scheme(url: str) -> str:
+    scheme, separator, rest = url.partition("://")
+    return scheme.lower() + separator + rest

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.statuses import DONE, NO, NO_QUORUM
+from redlock_fast._cli.text import lock_name, printable
 from redlock_fast._protocol.rules import quorum
 
 if TYPE_CHECKING:
@@ -27,8 +28,8 @@ _OTHER = "another kind of client"
 
 def arguments(parser: argparse.ArgumentParser) -> None:
     """The lock, and how to say it."""
-    parser.epilog = "Exit status: 0 it is taken, 1 it is free, 69 too few servers answer to tell."
-    parser.add_argument("name", metavar="NAME", help="of the lock")
+    parser.epilog = "Exit status: 0 it is held, 1 it is free, 69 too few servers answer to tell."
+    parser.add_argument("name", type=lock_name, metavar="NAME", help="the name of the lock")
     parser.add_argument("--json", action="store_true", help="say it in JSON")
 
 
@@ -41,9 +42,9 @@ def main(options: argparse.Namespace) -> int:
     def key(client: Redis) -> Any:
         try:
             token = client.get(options.name)
-        except NoPermissionError:
-            raise
-        except ResponseError:  # a key of another type
+        except ResponseError as error:
+            if not str(error).startswith("WRONGTYPE"):
+                raise
             token = _OTHER
         left: Any = None
         with suppress(NoPermissionError):
@@ -87,7 +88,7 @@ def _key(token: str | None, left: int | None) -> dict[str, Any]:
 
 
 def _in_words(found: dict[str, Any]) -> str:
-    lines = [f"{found['name']}: {found['verdict']}{_held(found)}\n"]
+    lines = [f"{printable(found['name'])}: {found['verdict']}{_held(found)}\n"]
     for row in found["masters"]:
         state = "held" if row["token"] else "free"
         if row["error"]:

@@ -1,0 +1,97 @@
+"""Read the TOML file that holds the keyword arguments of `Redlock`."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from difflib import get_close_matches
+from inspect import signature
+from pathlib import Path
+from typing import Any
+
+from redlock_fast import Redlock
+from redlock_fast._cli.durations import milliseconds
+from redlock_fast._cli.text import decode, printable
+
+_MAX_BYTES = 4 << 20
+_DURATIONS = {"retry_delay", "master_timeout", "connect_timeout", "max_ttl"}
+_BOOLEANS = {
+    **dict.fromkeys(("true", "yes", "on", "1"), True),
+    **dict.fromkeys(("false", "no", "off", "0"), False),
+}
+# Text copied from web pages has spaces that TOML refuses. Group 1 matches the strings and comments,
+# which must stay as they are.
+_UNUSUAL_SPACE = re.compile(
+    r"""("{3}(?:\\.|[^\\])*?"{3,5}|'{3}.*?'{3,5}|"(?:\\.|[^"\\\n])*"|'[^'\n]*'|#[^\n]*)"""
+    r"|[\xa0\u2000-\u200b\u202f\u3000\ufeff]",
+    re.DOTALL,
+)
+# What a line with a syntax error may contain, and the advice for it.
+_HINTS = {
+    "[“”‘’„]": 'replace the typographic quotes with "',
+    r"=\s*(?i:true|false|yes|no|on|off)\b(?<!true)(?<!false)": "write true or false, in lower case",
+    r"=\s*[0-9.]+\s*[A-Za-z]": 'put a duration in quotes, as in "100ms"',
+    r"=\s*[0-9]+,[0-9]": "write numbers without a comma, as in 60000 or 0.01",
+    r"^[^\"']*://": "put each URL in quotes",
+    r"^\s*\w+\s*:": "write name = value",
+    r'"[^"]*\\': "put text with backslashes in single quotes",
+}
+
+
+def read_settings(path: Path) -> dict[str, Any]:
+    """Return the file's settings, with durations in milliseconds.
+
+    Raises:
+        ValueError: the content is invalid. The message quotes no line: it may hold a password.
+        OSError: the file cannot be read.
+    """
+    with path.open("rb") as file:
+        data = file.read(_MAX_BYTES + 1)
+    if len(data) > _MAX_BYTES:
+        raise ValueError("the file is larger than 4 MiB")
+    known = signature(Redlock).parameters
+    settings: dict[str, Any] = {}
+    for key, value in _parse(decode(data)).items():
+        name = key.lower().replace("-", "_")
+        if name not in known:
+            hint = "".join(f"; did you mean {n}?" for n in get_close_matches(name, known, 1))
+            if isinstance(value, dict) and value.keys() & known:
+                hint = "; remove this table header"
+            raise ValueError(f"there is no setting {printable(key)}{hint}")
+        if name in settings:
+            raise ValueError(f"{name} is set twice")
+        try:
+            settings[name] = _convert(name, value, type(known[name].default))
+        except ValueError as error:
+            raise ValueError(f"{name}: {error}") from None
+    return settings
+
+
+def _parse(text: str) -> dict[str, Any]:
+    text = _UNUSUAL_SPACE.sub(lambda match: match[1] or " ", re.sub(r"\r\n?", "\n", text))
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        position = re.search(r"at line (\d+), column \d+\)$", str(error))
+        line = text.split("\n")[int(position[1]) - 1] if position else ""
+        hints = (f": {hint}" for pattern, hint in _HINTS.items() if re.search(pattern, line))
+        raise ValueError(f"invalid TOML: {error}{next(hints, '')}") from None
+
+
+def _convert(name: str, value: Any, kind: type) -> Any:
+    """Convert a value to the type of its setting, where its meaning is certain."""
+    text = str(value).strip().lower()
+    if kind is bool:
+        if text not in _BOOLEANS:
+            raise ValueError("expected true or false")
+        return _BOOLEANS[text]
+    if name in _DURATIONS and not re.fullmatch("-?[0-9]+", text):
+        if not isinstance(value, str):
+            raise ValueError('expected whole milliseconds, or a duration such as "1.5s"')
+        return milliseconds(value)
+    if kind in (int, float) and isinstance(value, str):
+        try:
+            return kind(text)
+        except ValueError:
+            raise ValueError(f"expected a number such as {3 if kind is int else 0.01}") from None
+    return value

@@ -1,0 +1,109 @@
+"""The Linux processes of `run`.
+
+The *front* is the process that the shell started. It forks the *holder*, which holds the lock and
+forks the command. The front relays signals, and exits as the command did.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+import signal
+import time
+import traceback
+from datetime import timedelta
+from typing import Any
+
+from redlock_fast import LockLost, NoQuorum, NotAcquired, Redlock
+from redlock_fast._cli import nesting, statuses
+from redlock_fast._cli.exits import die_of
+from redlock_fast._cli.holder import Holder
+from redlock_fast._cli.messages import say
+from redlock_fast._cli.processes import adopt_orphans, descendants, reap, tell
+from redlock_fast._cli.relay import CATCHABLE, Relay
+from redlock_fast._locking.telemetry import shown
+
+# How long to wait for unreachable servers before saying so.
+_SILENCE = timedelta(seconds=5)
+# Outcomes that waiting does not cure.
+_FINAL = {"CONFIG", "NOPERM", "UNCOUNTED"}
+
+
+def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: timedelta) -> int:
+    """Run the command under the lock. Returns the exit status, in the front and in the holder."""
+    adopt_orphans()
+    label = nesting.label_of(options.name, settings["masters"])
+    if outer := nesting.marked_ancestor(label):
+        say(
+            f"lock {shown(options.name)} is held by an enclosing `redlock-fast run` (process "
+            f"{outer}) until this command ends: remove one of the two, or use another name"
+        )
+        return statuses.TAKEN
+    others = descendants()  # of a shell that has become this process
+    front = os.getpid()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignored, it would take statuses away
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, CATCHABLE)
+    relay = Relay()
+    pid = os.fork()
+    if not pid:
+        nesting.mark(label)
+        grace_ns = round(grace.total_seconds() * 1e9)
+        holder = Holder(front, relay, options.name, options.command, grace_ns, mask)
+        return _hold(options, settings, holder)
+    code = relay.forward_until_exit(pid)
+    if code >= 0:
+        return code
+    for _ in range(100):  # the holder itself may have been killed
+        left = descendants(others)
+        if not left:
+            break
+        tell(left, signal.SIGKILL)
+        time.sleep(0.01)
+        reap(pid)
+    return die_of(-code)
+
+
+def _hold(options: argparse.Namespace, settings: dict[str, Any], holder: Holder) -> int:
+    """Get the lock, and run the command. Returns the exit status."""
+    try:
+        holder.listen()
+        with Redlock(**settings) as client:
+            client.connect()  # a distant server is to have the lock, too
+            kept = _run(client, options, holder)
+    except KeyboardInterrupt:  # the command has ended before there was a lock
+        kept = True
+    except NotAcquired as error:
+        if options.wait is not None:
+            say(error)
+        return statuses.TAKEN
+    except LockLost as error:
+        say(error)
+        return statuses.LOST
+    if not kept:
+        say(f"the command was ended, as lock {shown(options.name)} could not be kept")
+        return statuses.LOST
+    code = holder.code or 0
+    return die_of(-code) if code < 0 else code
+
+
+def _run(client: Redlock, options: argparse.Namespace, holder: Holder) -> bool:
+    """Wait for the lock, and run the command with it. Was the lock kept?"""
+    waits: list[Any] = [options.wait] if options.wait != math.inf else [_SILENCE, math.inf]
+    while True:
+        wait = waits.pop(0)
+        try:
+            with client.lock(options.name, options.ttl, wait=wait, fence=options.fence) as lock:
+                try:
+                    return holder.run(lock)
+                except Exception:  # noqa: BLE001 - a fault of ours, which must not release the lock
+                    say(traceback.format_exc())
+                    os.kill(os.getpid(), signal.SIGKILL)
+        except NotAcquired:
+            if not waits:
+                raise
+        except NoQuorum as error:
+            final = [report for report in error.reports if report.outcome in _FINAL]
+            if not waits or 2 * len(final) > len(error.reports):
+                raise
+            say(f"waits for servers: {error}")

@@ -1,0 +1,100 @@
+"""`run` changes neither a command's environment nor its signals, and never waits for itself."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support.command_line import PROGRAM, call, environment, line_of, start
+from support.helpers import eventually
+
+__all__ = ["call", "environment", "start"]  # fixtures
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
+
+PRINT_SIGNALS = """
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+for number in signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU:
+    signal.signal(number, print)
+print(flush=True)
+while received := signal.sigtimedwait(signal.valid_signals(), 30):
+    print(received.si_signo, flush=True)
+"""
+
+
+@pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=str)
+def test_the_environment_is_unchanged(environment, locale):
+    kept = ("PATH", "PYTHONPATH", "LD_PRELOAD", "ASAN_OPTIONS", "REDLOCK_MASTERS", "REDLOCK_CONFIG")
+    env = {name: environment[name] for name in kept if name in environment}
+    env |= {"odd.name": "caf\udce9=\n", "EMPTY": "", **locale}
+    alone, locked = (
+        set(subprocess.check_output([*wrapper, "env", "-0"], env=env).split(b"\0"))
+        for wrapper in ((), (*PROGRAM, "run", "job", "--"))
+    )
+    changed = sorted(entry.partition(b"=")[0] for entry in alone ^ locked)
+    assert changed == [b"REDLOCK_DEADLINE", b"REDLOCK_FENCE", b"REDLOCK_NAME", b"REDLOCK_TOKEN_FD"]
+
+
+def test_every_signal_is_passed_on_once(start):
+    process = start("run", "job", "--", sys.executable, "-c", PRINT_SIGNALS)
+    line_of(process)
+    for number in sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}):
+        process.send_signal(number)
+        assert line_of(process) == str(number)
+
+
+def test_the_wrapper_stops_and_continues_with_the_command(start):
+    process = start("run", "job", "--", "sh", "-c", "echo $$; exec sleep 60")
+    status = Path(f"/proc/{line_of(process)}/status")
+    for number in signal.SIGTSTP, signal.SIGTTIN:
+        process.send_signal(number)
+        assert os.WSTOPSIG(os.waitpid(process.pid, os.WUNTRACED)[1]) == number
+        eventually(lambda: "stopped" in status.read_text())
+        process.send_signal(signal.SIGCONT)
+        eventually(lambda: "stopped" not in status.read_text())
+    process.send_signal(signal.SIGALRM)
+    assert process.wait(10) == -signal.SIGALRM
+
+
+@pytest.mark.parametrize(
+    "inner",
+    [
+        ["job"],
+        pytest.param(["job", "--try"], marks=pytest.mark.extra),
+        pytest.param(["other", "--", *PROGRAM, "run", "job"], marks=pytest.mark.extra),
+    ],
+)
+def test_a_nested_run_of_the_same_lock_says_so(call, inner):
+    status, out, errors = call("run", "job", "--", *PROGRAM, "run", *inner, "--", "echo")
+    assert (status, out) == (75, "")
+    assert "'job' is held by an enclosing" in errors
+
+
+@pytest.mark.extra
+def test_the_same_name_on_other_servers_is_another_lock(call, masters):
+    inner = ("run", "job", "--master", f"{masters.addresses[0]}/1", "--", "echo", "ran")
+    assert call("run", "job", "--", *PROGRAM, *inner) == (0, "ran\n", "")
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        ("status job <&- >&- 2>&-", 1),
+        ("masters --json >&-", 0),
+        ("--version >&-", 0),
+        ("status 2>&-", 64),
+        ("status 2>/dev/full", 64),
+        ("status job >/dev/full", 64),
+        ("status job 1</dev/null", 64),
+    ],
+)
+def test_exit_statuses_with_unusable_streams(environment, words, status):
+    environment.pop("PYTHONUNBUFFERED", None)
+    shell = ["sh", "-c", f'"$@" {words}', "sh", *PROGRAM]
+    done = subprocess.run(shell, env=environment, capture_output=True, check=False)
+    assert done.returncode == status
+    assert b"Exception" not in done.stderr

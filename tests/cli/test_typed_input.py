@@ -1,0 +1,244 @@
+"""Settings, names and tokens as people type them give the clean result, or a clear error."""
+
+import os
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+from support.helpers import HOUR, PATIENT, occupy
+
+from redlock_fast.__main__ import main, parser
+from redlock_fast._cli.durations import milliseconds
+from redlock_fast._cli.settings import client_settings
+
+A, B = "redis://127.0.0.1:1", "redis://127.0.0.1:2"  # only parsed
+FILE = f'masters = ["{A}", "{B}"]\nmaster_timeout = 100\nquarantine = true\nretries = 2\n'
+
+
+@pytest.fixture
+def settings(monkeypatch, tmp_path):
+    def read(*flags, variable="", file=b""):
+        path = tmp_path / "locks.toml"
+        path.write_bytes(file.encode() if isinstance(file, str) else file)
+        monkeypatch.setenv("REDLOCK_MASTERS", variable)
+        return client_settings(parser().parse_args(["masters", "--config", str(path), *flags]))
+
+    return read
+
+
+@pytest.fixture
+def command(monkeypatch, capfd, make_local_masters, tmp_path):
+    """Runs a command in this process, on `command.masters`; returns status, output and errors."""
+
+    def run(*words):
+        monkeypatch.setattr(sys, "argv", ["redlock-fast", *map(str, words)])
+        try:
+            status = main()
+        except SystemExit as error:
+            status = error.code
+        return status, *capfd.readouterr()
+
+    run.masters = make_local_masters(1)
+    path = tmp_path / "patient.toml"
+    path.write_text(f"master_timeout = {PATIENT}")
+    monkeypatch.setenv("REDLOCK_MASTERS", run.masters.urls[0])
+    monkeypatch.setenv("REDLOCK_CONFIG", f'"{path}"\r')
+    return run
+
+
+@pytest.mark.parametrize(
+    ("ms", "texts"),
+    [
+        (0, ["0", "0s"]),
+        (500, ["500ms", ".5s", "0.5 sec"]),
+        (30_000, ["30s", "30 s", "30S", "30\xa0seconds", '"30s"\r']),
+        (90_000, ["1m30s", "1 min 30 s", "1.5m"]),
+        (5_400_000, ["1.5h", "1H30M"]),
+    ],
+)
+def test_durations(ms, texts):
+    assert {milliseconds(text) for text in texts} == {ms}
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        *((text, "with its unit") for text in ("", "30", "1m30", "-1s", "1 month", "1 500ms")),
+        ("1,500s", "comma"),
+        ("1s500m", "largest first"),
+        ("0.5ms", "whole number"),
+    ],
+)
+def test_unclear_durations(text, cause):
+    with pytest.raises(ValueError, match=cause):
+        milliseconds(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *(f"{A}{separator}{B}" for separator in (" ", ",", ", ", " , ", "\r\n", "\xa0")),
+        *(f"{A},{B},", f"\ufeff{A} {B}\n", f"{A},{B}".upper()),
+        *(f'"{A} {B}"', f"'{A}' '{B}'", f'["{A}", "{B}"]', f"“{A}”, “{B}”"),
+        *("127.0.0.1:1,127.0.0.1:2", "127.0.0.1:1, 127.0.0.1:2", f"{A} 127.0.0.1:2"),
+    ],
+)
+def test_lists_of_servers(settings, text):
+    assert settings(variable=text) == {"masters": [A, B]}
+    assert settings("--master", text) == {"masters": [A, B]}
+    assert settings(file=f"masters = '''{text} '''") == {"masters": [A, B]}
+
+
+def test_a_list_is_not_read_as_an_option_of_its_first_url(settings):
+    urls = [f"{url}?client_name=cron" for url in (A, B)]
+    assert settings(variable=",".join(urls)) == {"masters": urls}
+    with pytest.raises(ValueError, match="REDLOCK_MASTERS: "):
+        settings(variable=f"{urls[0]},127.0.0.1:2")
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://:Blue,\xa0'Horse' 1@127.0.0.1:1",
+        f"{A}?password=Blue, Horse",
+        f"{A}?password=a\xa0b,",
+    ],
+)
+def test_passwords_in_a_file_are_unchanged(settings, url):
+    assert settings(file=f'masters =\xa0["{url}"]') == {"masters": [url]}
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [(f'"{A}', "quotes"), (f"{A}?password=blue horse", "space"), (f"{A},{A}", "one vote")],
+)
+def test_errors_name_the_variable(settings, text, cause):
+    with pytest.raises(ValueError, match=f"^REDLOCK_MASTERS: .*{cause}") as error:
+        settings(variable=text)
+    assert "horse" not in str(error.value)
+
+
+def test_overriding_the_file_with_other_servers_warns(settings, capfd):
+    settings(variable=f"{B}/0 {A}", file=FILE)
+    settings("--master", A, file=FILE)
+    assert capfd.readouterr().err == ""
+    assert settings(variable=A, file=FILE)["masters"] == [A]
+    assert "REDLOCK_MASTERS overrides the different masters of --config" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "file",
+    [
+        *(FILE.encode(encoding) for encoding in ("utf-8", "utf-8-sig", "utf-16")),
+        *(FILE.replace("100", text) for text in ('"100ms"', '"0.1 s"', '"100"')),
+        FILE.replace("\n", "\r\n").replace(" ", "\xa0"),
+        FILE.replace("master_timeout", "MASTER-TIMEOUT").replace("redis://", ""),
+        FILE.replace("true", '"Yes"').replace("= 2", '= "2"'),
+    ],
+)
+def test_files(settings, file):
+    clean = {"masters": [A, B], "master_timeout": 100, "quarantine": True, "retries": 2}
+    assert settings(file=file) == clean
+
+
+@pytest.mark.parametrize(
+    ("file", "cause"),
+    [
+        (FILE.replace("100", "100ms"), "line 2.*in quotes"),
+        (FILE.replace("100", "1.0"), "master_timeout: expected whole milliseconds"),
+        (FILE.replace("100", "0"), "master_timeout: expected at least 1 ms"),
+        (FILE.replace("true", "True"), "line 3.*lower case"),
+        (FILE.replace('"', "”"), "typographic quotes"),
+        (FILE.replace("masters", "master"), "did you mean masters"),
+        (FILE.replace(B, ""), "URL is empty"),
+        (FILE + "RETRIES = 1", "set twice"),
+        ("[redlock]\n" + FILE, "table header"),
+        (FILE.encode() + b"# caf\xe9", "line 5.*UTF-8"),
+    ],
+)
+def test_errors_name_the_file(settings, file, cause):
+    with pytest.raises(ValueError, match=f"^--config .*locks.toml: .*{cause}"):
+        settings(file=file)
+
+
+def test_names_are_escaped(command):
+    for name in "a: free\nb", "job\r", "\x1b[31mjob", "job ", "\u202ejob":
+        occupy(command.masters, name)
+        status, out, _ = command("status", name)
+        assert status == 0
+        assert out.startswith(f"{name!a}: held")
+    assert command("status", "café")[1].startswith("café: free")
+
+
+def test_names_are_checked(command):
+    for name, cause in ("", "empty"), ("caf\udce9", "UTF-8"), ("x" * 65537, "too long"):
+        uses = [("status", name), ("release", name, "--token-fd=0"), ("run", name)]
+        uses += [(verb, "--prefix", name) for verb in ("doctor", "masters", "bench") if name]
+        for words in uses:
+            status, out, errors = command(*words)
+            assert (status, out) == (64, "")
+            assert cause in errors
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="its sockets and terminals have no descriptors")
+@pytest.mark.parametrize("kind", ["file", "pipe", "socket", "terminal"])
+def test_a_token_comes_from_any_descriptor(command, tmp_path, kind):
+    token = "ab" * 20
+    command.masters[0].command("SET", "job", token, "PX", HOUR)
+    reader, writer = {
+        "file": lambda: [os.open(tmp_path / "token", os.O_RDWR | os.O_CREAT)] * 2,
+        "pipe": os.pipe,
+        "socket": lambda: [end.detach() for end in socket.socketpair()],
+        "terminal": lambda: os.openpty()[::-1],
+    }[kind]()
+    with ExitStack() as stack:
+        for descriptor in {reader, writer}:
+            stack.callback(os.close, descriptor)
+        os.set_blocking(reader, False)
+        os.write(writer, f"\ufeff{token}\r\n".encode())  # and the writer stays open
+        assert command("release", "job", "--token-fd", reader) == (0, "", "")
+    assert not command.masters[0].command("EXISTS", "job")
+
+
+def test_an_invalid_descriptor_is_named(command):
+    for number in -1, 99_999, 2**70:
+        status, _, errors = command("release", "job", f"--token-fd={number}")
+        assert status == 64
+        assert f"--token-fd {number}: " in errors
+
+
+def test_run_says_that_it_needs_linux(command, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "platform", "darwin")
+        status, _, errors = command("run", "job", "--", "true")
+    assert (status, errors.count("\n")) == (64, 1)
+    assert "run needs Linux" in errors
+
+
+WITHOUT_POSIX = """
+import os, signal, socket, sys
+import redis, redlock_fast
+for module in os, signal, socket:
+    for name in "fork memfd_create SIGHUP SIGKILL SIGPIPE SIGRTMIN sigwaitinfo".split():
+        vars(module).pop(name, None)
+sys.modules.update(ctypes=None, resource=None)
+from redlock_fast.__main__ import main
+for words in "status a,release a --token-fd 0,masters,doctor,bench --pairs 9,enroll".split(","):
+    sys.argv[1:] = words.split()
+    print(main(), file=sys.stderr)
+"""
+
+
+@pytest.mark.extra
+def test_other_commands_need_neither_linux_calls_nor_utf8_output(command):
+    done = subprocess.run(
+        [sys.executable, "-c", WITHOUT_POSIX],
+        input=b"ab" * 20,
+        env={**os.environ, "PYTHONIOENCODING": "cp1252"},
+        capture_output=True,
+        check=True,
+    )
+    assert [int(line) for line in done.stderr.splitlines() if line.isdigit()] == [1, 1, 0, 1, 0, 0]
+    assert b"####" in done.stdout

@@ -1,0 +1,79 @@
+"""Fixtures and helpers that run `redlock-fast` as a shell does."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from support.helpers import PATIENT
+
+from redlock_fast.testing import LocalMasters
+
+PROGRAM = (sys.executable, "-m", "redlock_fast")
+Start = Callable[..., "subprocess.Popen[str]"]
+
+
+@pytest.fixture
+def environment(masters: LocalMasters, tmp_path: Path) -> dict[str, str]:
+    """Names the three masters, and has clients be patient with them."""
+    config = tmp_path / "patient.toml"
+    config.write_text(f"master_timeout = {PATIENT}")
+    urls = " ".join(masters.urls)
+    return {**os.environ, "REDLOCK_MASTERS": urls, "REDLOCK_CONFIG": str(config)}
+
+
+@pytest.fixture
+def start(environment: dict[str, str]) -> Iterator[Start]:
+    """Starts `redlock-fast` with these words, on the three masters."""
+    with ExitStack() as stack:
+
+        def start(*words: str | Path, **env: str) -> subprocess.Popen[str]:
+            process = subprocess.Popen(
+                [*PROGRAM, *words],
+                env={**environment, **env},
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                text=True,
+                process_group=0,
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+@pytest.fixture
+def call(start: Start) -> Callable[..., tuple[int, str, str]]:
+    """The same, to its end. Returns exit status, output and errors."""
+
+    def call(*words: str | Path, **env: str) -> tuple[int, str, str]:
+        process = start(*words, **env)
+        out, errors = process.communicate(timeout=30)
+        return process.returncode, out, errors
+
+    return call
+
+
+def line_of(process: subprocess.Popen[str]) -> str:
+    assert process.stdout
+    return process.stdout.readline().strip()
+
+
+def descendants_of(pid: int) -> list[int]:
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    return [each for child in map(int, children) for each in (child, *descendants_of(child))]
+
+
+def runs(pid: int | str) -> bool:
+    """Does this process run? (Of one that nobody has waited for there is no command line.)"""
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes() != b""
+    except OSError:
+        return False
