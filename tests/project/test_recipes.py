@@ -28,7 +28,8 @@ from redlock_fast.testing import LocalMaster, MakeLocalMasters
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "recipes.md").read_text()
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+PAGE = (DOCS / "recipes.md").read_text()
 FILES = dict(
     re.findall(r"^<!-- file: (\S+) -->\n```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 )
@@ -77,6 +78,7 @@ class Program:
                 pass_fds=tuple(fds),
                 start_new_session=True,
             )
+        self.pid = self._process.pid
 
     def said(self) -> str:
         return self._log.read_text()
@@ -260,13 +262,17 @@ def test_django(recipe: Recipe) -> None:
     recipe.wait_until_work_begins()
     second = recipe.start("python manage.py")
     assert second.wait() == 0
-    assert second.said() == "skipped: it runs on another machine\n"
+    assert second.said() == "skipped: today's run is already claimed\n"
     recipe.let_work_end()
     recipe.wait_until_work_begins()  # the second part
     recipe.let_work_end()
     assert first.wait() == 0
     assert first.said() == ""
 
+    late = recipe.start("python manage.py")  # on a machine with a slow clock
+    assert (late.wait(), late.said()) == (0, second.said())
+
+    recipe.locks.flush()  # the next day
     lost = recipe.start("python manage.py")
     recipe.wait_until_work_begins()
     recipe.let_work_end()
@@ -277,18 +283,102 @@ def test_django(recipe: Recipe) -> None:
     assert "LockLost" in lost.said()
 
 
-def test_apscheduler(recipe: Recipe) -> None:
-    recipe.write("schedule.py", "desk.work()")
+def schedule_every_second(recipe, work, replicas):
+    recipe.write("schedule.py", work)
     path = recipe.folder / "schedule.py"
-    path.write_text(path.read_text().replace("minutes=10", "seconds=0.5"))
-    programs = [recipe.start("python schedule.py") for _ in range(2)]
-    for _ in range(3):
-        recipe.wait_until_work_begins()
-        assert recipe.desk.command("BLPOP", "began", 1.2) is None  # the other one does not run it
-        recipe.let_work_end()
+    code = path.read_text().replace('minute="*/10"', 'second="*"').replace("/ 600", "/ 1")
+    report = "import desk; desk.desk.rpush(f'fired:{slot}', 1)"
+    path.write_text(code.replace("    if client.acquire", f"    {report}\n    if client.acquire"))
+    return [recipe.start("python schedule.py") for _ in range(replicas)]
+
+
+def slots_fired_by(recipe, replicas):
+    keys = recipe.desk.command("KEYS", "fired:*")
+    return sum(recipe.desk.command("LLEN", key) >= replicas for key in keys)
+
+
+def test_apscheduler_runs_a_short_job_on_one_replica(recipe):
+    """The job ends while the other replicas are still retrying."""
+    schedule_every_second(recipe, "desk.desk.rpush('ran', slot)", 3)
+    eventually(lambda: slots_fired_by(recipe, 3) >= 3, PATIENCE_S)
+    eventually(lambda: recipe.desk.command("LLEN", "ran") >= 3, PATIENCE_S)
+    ran = recipe.desk.command("LRANGE", "ran", 0, -1)
+    assert len(ran) == len(set(ran))
+
+
+def test_apscheduler_does_not_overlap_a_long_job(recipe):
+    programs = schedule_every_second(recipe, "desk.work()", 2)
+    recipe.wait_until_work_begins()
+    before = slots_fired_by(recipe, 1)
+    eventually(lambda: slots_fired_by(recipe, 1) >= before + 2, PATIENCE_S)
+    assert not recipe.desk.command("EXISTS", "began")
+    recipe.let_work_end()
     recipe.wait_until_work_begins()
     recipe.let_work_end()
     assert "Traceback" not in "".join(program.said() for program in programs)
+
+
+def test_cron_runs_a_short_job_on_one_machine(recipe):
+    page = (DOCS / "command-line.md").read_text()
+    (script,) = re.findall(r"^#!/bin/sh\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+    script = script.replace("/usr/local/bin/backup", "(echo ran >>runs; exit 3)")
+    script = script.replace("sleep 60", "until [ -e minute-over ]; do sleep .05; done")
+    words = ["redlock-fast", "run", "backup", "--try", "--master", recipe.locks.url, "--"]
+
+    def start():
+        recipe.programs.append(Program([*words, "sh", "-c", script], recipe.folder, recipe.env, ()))
+        return recipe.programs[-1]
+
+    first = start()
+    eventually((recipe.folder / "runs").exists, PATIENCE_S)
+    assert start().wait() == 75  # the job itself has ended
+    (recipe.folder / "minute-over").touch()
+    assert first.wait() == 3
+    assert (recipe.folder / "runs").read_text() == "ran\n"
+
+
+def candidates(recipe, count, work, ttl):
+    recipe.write("leader.py", work)
+    path = recipe.folder / "leader.py"
+    path.write_text(path.read_text().replace("ttl=10_000", f"ttl={ttl}"))
+    programs = [recipe.start("python leader.py") for _ in range(count)]
+    eventually(lambda: all("standing by" in program.said() for program in programs), PATIENCE_S)
+    return {program.pid: program for program in programs}
+
+
+def test_a_leader_steps_down_on_sigterm(recipe):
+    programs = candidates(recipe, 3, "desk.work()", ttl=3_600_000)  # only a release ends it
+    leader = programs.pop(recipe.wait_until_work_begins())
+    standby, successor = programs.values()
+    os.kill(leader.pid, signal.SIGTERM)
+    os.kill(standby.pid, signal.SIGTERM)
+    assert standby.wait() == 0
+    assert not recipe.desk.command("EXISTS", "began")  # the leader's step is not over
+    recipe.let_work_end()
+    assert leader.wait() == 0
+    assert recipe.wait_until_work_begins() == successor.pid
+    os.kill(successor.pid, signal.SIGTERM)
+    recipe.let_work_end()
+    assert successor.wait() == 0
+    assert not recipe.locks.command("EXISTS", "leader")
+
+
+def test_a_leader_is_elected_after_a_crash_and_after_an_outage(recipe):
+    programs = candidates(recipe, 2, "desk.desk.set('leader', desk.os.getpid())", ttl=2000)
+
+    def leader():
+        return int(recipe.desk.command("GETDEL", "leader") or 0)
+
+    os.kill(programs.pop(eventually(leader, PATIENCE_S)).pid, signal.SIGKILL)
+    (successor,) = programs.values()
+    eventually(lambda: leader() == successor.pid, PATIENCE_S)
+    recipe.locks.kill()
+    eventually(lambda: "was lost" in successor.said().partition("not leading")[2], PATIENCE_S)
+    leader()
+    eventually(lambda: "no quorum" in successor.said().rpartition("not leading")[2], PATIENCE_S)
+    assert not leader()
+    recipe.locks.restart()
+    eventually(lambda: leader() == successor.pid, PATIENCE_S)
 
 
 def test_asyncio(recipe: Recipe) -> None:
@@ -316,6 +406,12 @@ def test_pytest(recipe: Recipe) -> None:
     recipe.write("reports.py", "")
     for name in "conftest.py", "test_reports.py":
         (recipe.folder / name).write_text(FILES[name])
+    (recipe.folder / "test_decorated.py").write_text(
+        "from reports import client\n"
+        "@client.lock('job')\n"
+        "def test_the_test_server_is_used(masters):\n"
+        "    assert masters[0].command('EXISTS', 'job')\n"
+    )
     tests = recipe.start("python -m pytest")
     assert tests.wait() == 0, tests.said()
-    assert "2 passed" in tests.said()
+    assert "4 passed" in tests.said()
