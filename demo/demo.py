@@ -18,12 +18,12 @@ from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "bench"))
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-import harness
 from common import IN_COLOUR, painted, run, timed
-from loads import Threads
 
+from bench.harness import measure as harness
+from bench.harness.loads import Threads
 from redlock_fast import Redlock, RedlockError
 from redlock_fast.testing import LocalMasters
 

@@ -31,12 +31,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "bench"))
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-import compare
-import harness
 from common import painted, run, timed
 
+from bench.harness import faults as compare
+from bench.harness import measure as harness
 from redlock_fast import Lock, LockLost, NoQuorum, NotAcquired, Redlock, RedlockError, Report
 from redlock_fast.testing import LocalMasters
 

@@ -27,10 +27,17 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-import harness
-from harness import CLIENTS, CONTESTANTS, DROP_INS, FLOOR, OURS, Contestant, Result, Spread
+from bench.harness import measure as harness
+from bench.harness.measure import (
+    CLIENTS,
+    CONTESTANTS,
+    DROP_INS,
+    FLOOR,
+    OURS,
+    Contestant,
+    Result,
+    Spread,
+)
 
 DETECTION = 0.2
 """Seconds after a fault that count for the slowest call only, not for p50 and p99."""

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-import harness
-from harness import Contestant, Result
+from bench.harness import measure as harness
+from bench.harness.measure import Contestant, Result
 
 Load: TypeAlias = Callable[[Contestant, float], Result]
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import compare
-import harness
 import pytest
-from conftest import USUAL, Make, bench_pairs
-from harness import OURS, Pottery
-from relay import Relay
+
+from bench.harness import faults as compare
+from bench.harness import measure as harness
+from bench.harness.measure import OURS, Pottery
+from bench.harness.relay import Relay
+from bench.pytest.conftest import USUAL, Make, bench_pairs
 
 DELAY_MS = 5
 

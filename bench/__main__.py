@@ -32,17 +32,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-import aio
-import compare
-import costs
-import harness
-import instructions
-import node
-import page
-import turns
-from harness import (
+from bench.harness import aio, node
+from bench.harness import faults as compare
+from bench.harness import measure as harness
+from bench.harness.loads import Batch, Load, Threads, one_thread
+from bench.harness.measure import (
     FLOOR,
     OURS,
     Contestant,
@@ -52,8 +46,10 @@ from harness import (
     RedlockPy,
     Result,
 )
-from loads import Batch, Load, Threads, one_thread
-from relay import Relay
+from bench.harness.relay import Relay
+from bench.report import page
+from bench.scenarios import costs, instructions
+from bench.scenarios import handover as turns
 
 ROOT = Path(__file__).resolve().parent.parent
 MOST = 7

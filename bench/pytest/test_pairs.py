@@ -14,10 +14,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import harness
 import pytest
-from conftest import USUAL, Make, bench_pairs, checked, floor_timed
-from harness import FLOOR, OURS, Pottery, RedisLock, RedlockPy
+
+from bench.harness import measure as harness
+from bench.harness.measure import FLOOR, OURS, Pottery, RedisLock, RedlockPy
+from bench.pytest.conftest import USUAL, Make, bench_pairs, checked, floor_timed
 
 SIZES = (1, 3, 5, 7)
 CLIENTS = [(n, name) for n in SIZES for name in harness.CLIENTS] + [(1, RedisLock.name)]

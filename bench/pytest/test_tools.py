@@ -5,12 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import harness
-import instructions
-import page
 import pytest
-import suite
-import turns
+
+from bench import __main__ as suite
+from bench.harness import measure as harness
+from bench.report import page
+from bench.scenarios import handover as turns
+from bench.scenarios import instructions
 
 TINY = suite.Effort(0.02, 1)
 WHERE = {"command": "make bench", "date": "today", "took_s": 1.0, "cores": 2, "processor": "one"}

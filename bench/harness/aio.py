@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import loads
-from harness import TTL, Contestant, Counts, Result
+from bench.harness import loads
+from bench.harness.measure import TTL, Contestant, Counts, Result
 
 JOIN_S = 60.0
 """A task that does not come back by then fails the run."""

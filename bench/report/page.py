@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
 
-import aio
-import plots
-from compare import number, table
-from harness import FLOOR, OURS, Pottery, RedlockPy
+from bench.harness import aio
+from bench.harness.faults import number, table
+from bench.harness.measure import FLOOR, OURS, Pottery, RedlockPy
+from bench.report import plots
 
 PY, PO = RedlockPy.name, Pottery.name
 Data: TypeAlias = Mapping[str, Any]
@@ -305,9 +305,8 @@ def fault_rows(kind: str, rows: Sequence[Data]) -> list[list[str]]:
 
 def cost_lines(data: Data) -> list[str]:
     """Turns of two processes; import, memory, instructions."""
-    import costs
-    import instructions
-    import turns
+    from bench.scenarios import costs, instructions
+    from bench.scenarios import handover as turns
 
     lines = []
     if data.get("turns"):

@@ -26,11 +26,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-import turns
-from relay import Relay
-
 import redlock_fast
 import redlock_fast.asyncio
+from bench.harness.relay import Relay
+from bench.scenarios import handover as turns
 from redlock_fast.testing import LocalMasters
 
 SECONDS = 4.0

@@ -14,7 +14,6 @@ import argparse
 import socket
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
@@ -23,10 +22,7 @@ from pathlib import Path
 
 import trustme
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-import harness
-
+from bench.harness import measure as harness
 from redlock_fast import Redlock
 from redlock_fast.testing import LocalMasters
 

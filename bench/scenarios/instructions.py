@@ -33,10 +33,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-import aio
-import harness
+from bench.harness import aio
+from bench.harness import measure as harness
 
 FEW, MANY = 200, 1200
 HAND_OFF = "PyEval_SaveThread"
@@ -156,7 +154,7 @@ def count(name: str, pairs: int, urls: Sequence[str], tasks: int) -> Profile:
     with tempfile.TemporaryDirectory(prefix="redlock_fast-callgrind-") as directory:
         out = Path(directory) / "out"
         command = ["valgrind", "--tool=callgrind", "--separate-threads=yes", "--error-exitcode=0"]
-        command += [f"--callgrind-out-file={out}", sys.executable, __file__]
+        command += [f"--callgrind-out-file={out}", sys.executable, "-m", __spec__.name]
         command += ["--child", str(pairs), "--client", name, "--asyncio", str(tasks), *urls]
         done = subprocess.run(
             command,

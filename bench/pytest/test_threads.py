@@ -10,8 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from conftest import USUAL, Make, checked
-from harness import OURS, Pottery, RedlockPy
+
+from bench.harness.measure import OURS, Pottery, RedlockPy
+from bench.pytest.conftest import USUAL, Make, checked
 
 PAIRS = 640
 WAIT = 60.0

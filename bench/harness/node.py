@@ -11,9 +11,9 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from harness import Contestant, Result, floor_address
+from bench.harness.measure import Contestant, Result, floor_address
 
-PROGRAM = Path(__file__).with_name("node") / "clients.js"
+PROGRAM = Path(__file__).parents[1] / "node" / "clients.js"
 
 
 def installed() -> tuple[str, ...]:

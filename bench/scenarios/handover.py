@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-import node
+from bench.harness import node
 
 HELD_S = 0.02
 """So long that the other process waits already."""
@@ -124,7 +124,7 @@ def take_turns(acquire: Acquire) -> None:
 
 def measure(client: str, urls: Sequence[str], seconds: float) -> dict[str, Any]:
     """Milliseconds from one process' release to the other's grant."""
-    command = [sys.executable, __file__, "--process", client, *urls]
+    command = [sys.executable, "-m", __spec__.name, "--process", client, *urls]
     if client in node.CLIENTS:
         command = node.command("turns", client, NAME, urls)
     gaps: list[float] = []

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any, TypeAlias
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))  # whatever the import mode
-
-import harness
+from bench.harness import measure as harness
 
 MOST = 7
 """Masters started once for all benches; a bench with fewer takes the first of them."""
