@@ -1,32 +1,41 @@
 """Show on one screen what redlock_fast does, on five real servers: `make demo`.
 
 Every figure is measured while this runs. What is not as promised gets a red cross, and the exit
-status is 1. `full.py` shows more.
+status is 1.
 """
 
 from __future__ import annotations
 
 import logging
 import multiprocessing
+import os
 import signal
 import statistics
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import ParamSpec, TypeVar
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from common import IN_COLOUR, painted, run, timed
-
-from bench.harness import measure as harness
+from bench.harness.clients import RedlockFast, RedlockPy
+from bench.harness.compare import Run, interleave
 from bench.harness.loads import Threads
+from bench.harness.measure import Names, measure
+from bench.harness.section import Effort
+from bench.harness.servers import server_version
 from redlock_fast import Redlock, RedlockError
 from redlock_fast.testing import LocalMasters
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
+PLAIN = os.environ.get("TERM") == "dumb" or bool(os.environ.get("NO_COLOR"))
+IN_COLOUR = sys.stdout.isatty() and not PLAIN
 TTL = 10_000
 """Milliseconds."""
 HAND_OVERS = 20
@@ -34,7 +43,7 @@ WORK_S = 0.02
 """How long the lock is held in each hand-over, so that the other process waits by then."""
 DEAD_S = 0.5
 """How long locks are taken and released while two servers are dead."""
-PEERS = (harness.OURS, "redlock-py")
+PEERS = (RedlockFast, RedlockPy)
 ROUNDS = 3
 RUN_S = 0.12
 """Of each client in each round of the comparison."""
@@ -43,6 +52,18 @@ BAR = 40
 """Characters of the longest bar."""
 
 failures = 0
+
+
+def painted(text: str, style: str) -> str:
+    """The text in this style, an SGR code, if stdout shows colours."""
+    return f"\x1b[{style}m{text}\x1b[0m" if style and IN_COLOUR else text
+
+
+def timed(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> tuple[T, float]:
+    """The result of a call, and its time in ms."""
+    start = time.perf_counter()
+    value = call(*args, **kwargs)
+    return value, (time.perf_counter() - start) * 1e3
 
 
 def tell(what: str, result: str, ok: bool) -> None:
@@ -129,7 +150,7 @@ def one_holder(client: Redlock, other: Connection) -> None:
 def two_dead(client: Redlock, masters: LocalMasters) -> None:
     """A minority of the servers dies while a lock is held."""
     title("Two of the five servers are killed")
-    names = harness.Names("de")
+    names = Names("de")
 
     def pair(name: str) -> bool:
         lock = client.acquire(name, TTL)
@@ -138,9 +159,7 @@ def two_dead(client: Redlock, masters: LocalMasters) -> None:
     with client.lock("invoice:17") as lock:
         masters.kill(0)
         masters.kill(1)
-        done = harness.measure(
-            pair, DEAD_S, names, errors=(RedlockError,), warm_up=0, rate_too=False
-        )
+        done = measure(pair, DEAD_S, names, errors=(RedlockError,), warm_up=0, rate_too=False)
         owned = client.owned(lock)
     tell("A lock that was held before", "still held" if owned else "lost", owned)
     result = f"{done.failed} failed, the slowest took {done.max_ms:.1f} ms"
@@ -153,18 +172,22 @@ def speed(urls: list[str]) -> None:
     """Bars beside redlock-py."""
     title("Locks taken and released per second, on five servers")
     with ExitStack() as stack:
-        clients = [stack.enter_context(closing(harness.CLIENTS[name](urls))) for name in PEERS]
-        runs: dict[str, harness.Run] = {f"one thread  {each.name}": each.run for each in clients}
+        clients = [stack.enter_context(closing(peer(urls))) for peer in PEERS]
+        runs: dict[str, Run] = {f"one thread  {each.name}": each.run for each in clients}
         for each in clients:
             runs[f"{THREADS} threads  {each.name}"] = partial(Threads(THREADS), each)
-        outcome = harness.interleave(
-            runs, RUN_S, ROUNDS, lambda done: progress(f"    measuring, {done + 1} of {ROUNDS} ...")
+        outcome = interleave(
+            runs,
+            Effort(RUN_S, ROUNDS),
+            lambda done: progress(f"    measuring, {done + 1} of {ROUNDS} ..."),
         )
     progress()
-    rates = {name: outcome.median(name, "pairs_per_s") or 0 for name in runs}
+    rates = {name: outcome.median(name) for name in runs}
     for name, rate in rates.items():
         bar = "█" * max(1, round(BAR * rate / max(rates.values())))
-        print(f"    {name:<25} {painted(bar, '32' if harness.OURS in name else '2')} {rate:,.0f}")
+        print(
+            f"    {name:<25} {painted(bar, '32' if RedlockFast.name in name else '2')} {rate:,.0f}"
+        )
 
 
 def show() -> int:
@@ -172,7 +195,7 @@ def show() -> int:
     start = time.monotonic()
     with LocalMasters(5) as masters:
         ms = (time.monotonic() - start) * 1e3
-        version = harness.server_version(masters[0])
+        version = server_version(masters[0])
         print(f"Five servers ({version}) run on this machine, started in {ms:.0f} ms.", flush=True)
         with Redlock(masters.urls) as client:
             client.connect()
@@ -181,10 +204,25 @@ def show() -> int:
             two_dead(client, masters)
         speed(masters.urls)
     print(f"\nAll of this was measured just now, in {time.monotonic() - start:.0f} s.")
-    print("More: make demo-full, docs/quickstart.md")
+    print("More: make bench, docs/quickstart.md")
     return 1 if failures else 0
+
+
+def main() -> int:
+    """Run the demonstration; the exit status."""
+    try:
+        return show()
+    except KeyboardInterrupt:
+        print("\nInterrupted. The servers are stopped.")
+        return 130
+    except FileNotFoundError as error:  # there is no server program
+        print(painted(f"\nCannot start servers: {error}", "31;1"))
+        return 1
+    except BrokenPipeError:  # `demo.py | head`
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return 1
 
 
 if __name__ == "__main__":
     logging.getLogger("redlock_fast").addHandler(logging.NullHandler())  # it warns of dead servers
-    sys.exit(run(show))
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""What the scenarios share: clients, loads, the C baseline and the types of results."""

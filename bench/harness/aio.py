@@ -1,41 +1,39 @@
 """The asyncio side of the benches: contestants whose pairs are awaited, and the load of tasks.
 
 A contestant has an event loop of its own, of asyncio or uvloop, which runs only while a load does.
-`CLIENTS` has what is installed: no uvloop, no rows of it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import importlib
-import importlib.metadata
-import importlib.util
+import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from bench.harness import loads
-from bench.harness.measure import TTL, Contestant, Counts, Result
+from bench.harness.clients import RELEASE, Contestant, glide_config, glide_nx_px
+from bench.harness.measure import TTL, Result
 
 JOIN_S = 60.0
 """A task that does not come back by then fails the run."""
 
 
 class AsyncContestant(Contestant):
-    """A client for tasks: `await acquire(name)`, `await release(lock)`, and `Tasks` as its load."""
+    """A client for tasks: `pair` is awaited, and `Tasks` is its load."""
 
     fast_loop = False
     """uvloop's instead of asyncio's own."""
 
-    def __init__(self, urls: Sequence[str]) -> None:
+    def __init__(self, urls: Sequence[str], **options: Any) -> None:
         super().__init__(urls)
+        self.options = options
         if self.fast_loop:
             import uvloop
 
             self.loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
-            self.built += f", on uvloop {importlib.metadata.version('uvloop')}"
         else:
             self.loop = asyncio.new_event_loop()
         self.loop.run_until_complete(self.start())
@@ -48,17 +46,8 @@ class AsyncContestant(Contestant):
         """Close its connections."""
         raise NotImplementedError
 
-    def acquire(self, name: str) -> Awaitable[Any]:
-        """A lock; or None: not granted. To be awaited, with no coroutine of ours around it."""
-        raise NotImplementedError
-
-    def release(self, lock: Any) -> Awaitable[bool]:
-        """Likewise: was it ours until now?"""
-        raise NotImplementedError
-
     async def pair(self, name: str) -> bool:  # type: ignore[override]
-        lock = await self.acquire(name)
-        return lock is not None and await self.release(lock)
+        raise NotImplementedError
 
     def close(self) -> None:
         self.loop.run_until_complete(self.end())
@@ -71,33 +60,41 @@ class AsyncRedlockFast(AsyncContestant):
 
     name = "redlock_fast.asyncio"
     tag = "ra"
-    built = "redlock_fast.asyncio.Redlock([url, ...])"
+    ours = native = True
 
     async def start(self) -> None:
-        import redlock_fast
+        import redlock_fast.asyncio
 
-        module = importlib.import_module("redlock_fast.asyncio")
         self.errors = (redlock_fast.RedlockError,)
-        self.client: Any = module.Redlock(self.urls)
+        self.client: Any = redlock_fast.asyncio.Redlock(self.urls, **self.options)
         await self.client.connect()
 
-    def acquire(self, name: str) -> Awaitable[Any]:
-        return self.client.acquire(name, TTL)  # type: ignore[no-any-return]
-
-    def release(self, lock: Any) -> Awaitable[bool]:
-        return self.client.release(lock)  # type: ignore[no-any-return]
+    async def pair(self, name: str) -> bool:  # type: ignore[override]
+        lock = await self.client.acquire(name, TTL)
+        return lock is not None and await self.client.release(lock)
 
     def in_flight(self) -> int:
         return sum(master["in_flight"] for master in self.client.stats()["masters"])
 
-    def counts(self) -> Counts:
-        return Counts(self.client._driver.sends)
-
-    def version(self) -> str:
-        return importlib.metadata.version("redlock_fast")
-
     async def end(self) -> None:
         await self.client.aclose()
+
+
+class OnUvloop(AsyncRedlockFast):
+    """The same client on uvloop."""
+
+    name = "redlock_fast.asyncio on uvloop"
+    fast_loop = True
+
+
+class AsyncWithBlock(AsyncRedlockFast):
+    """`async with client.lock(name):`."""
+
+    name = "redlock_fast.asyncio, with-block"
+
+    async def pair(self, name: str) -> bool:  # type: ignore[override]
+        async with self.client.lock(name):
+            return True
 
 
 class AsyncPottery(AsyncContestant):
@@ -105,7 +102,6 @@ class AsyncPottery(AsyncContestant):
 
     name = "pottery.AIORedlock"
     tag = "pa"
-    built = "pottery.AIORedlock(key=..., masters={redis.asyncio.Redis.from_url(url), ...}) for each"
 
     async def start(self) -> None:
         import pottery
@@ -116,16 +112,12 @@ class AsyncPottery(AsyncContestant):
         self.factory: Any = pottery.AIORedlock
         self.masters = frozenset(redis.asyncio.Redis.from_url(url) for url in self.urls)
 
-    async def acquire(self, name: str) -> Any:
+    async def pair(self, name: str) -> bool:  # type: ignore[override]
         lock = self.factory(key=name, masters=self.masters, auto_release_time=TTL / 1000)
-        return lock if await lock.acquire(blocking=False) else None
-
-    async def release(self, lock: Any) -> bool:
+        if not await lock.acquire(blocking=False):
+            return False
         await lock.release()
         return True
-
-    def version(self) -> str:
-        return importlib.metadata.version("pottery")
 
     async def end(self) -> None:
         for master in self.masters:
@@ -135,9 +127,9 @@ class AsyncPottery(AsyncContestant):
 class AsyncCompatPottery(AsyncPottery):
     """This project's drop-in for it."""
 
-    name = "compat-pottery.AIORedlock"
+    name = "drop-in for pottery.AIORedlock"
+    ours = True
     tag = "ca"
-    built = "redlock_fast.compat.pottery.AIORedlock(key=..., masters=...) for each"
 
     async def start(self) -> None:
         await super().start()
@@ -145,16 +137,12 @@ class AsyncCompatPottery(AsyncPottery):
 
         self.factory = pottery.AIORedlock
 
-    def version(self) -> str:
-        return importlib.metadata.version("redlock_fast")
-
 
 class AsyncRedisLock(AsyncContestant):
     """redis-py's own, on the first master only, with no quorum."""
 
     name = "redis.asyncio Lock"
     tag = "la"
-    built = "redis.asyncio.Redis.from_url(url).lock(name, timeout=10, blocking=False) for each lock"
 
     async def start(self) -> None:
         import redis
@@ -163,46 +151,41 @@ class AsyncRedisLock(AsyncContestant):
         self.errors = (redis.RedisError,)
         self.client: Any = redis.asyncio.Redis.from_url(self.urls[0])
 
-    async def acquire(self, name: str) -> Any:
+    async def pair(self, name: str) -> bool:  # type: ignore[override]
         lock = self.client.lock(name, timeout=TTL / 1000, blocking=False)
-        return lock if await lock.acquire() else None
-
-    async def release(self, lock: Any) -> bool:
+        if not await lock.acquire():
+            return False
         await lock.release()
         return True
-
-    def version(self) -> str:
-        return importlib.metadata.version("redis")
 
     async def end(self) -> None:
         await self.client.aclose()
 
 
-def on_uvloop(client: type[AsyncContestant]) -> type[AsyncContestant]:
-    """The same client on the other loop."""
-    name = f"{client.name} on uvloop"
-    return type(f"{client.__name__}OnUvloop", (client,), {"name": name, "fast_loop": True})
+class AsyncGlide(AsyncContestant):
+    """A minimal Redlock on valkey-glide that asks all servers concurrently."""
 
+    name = "lock on valkey-glide"
+    tag = "ga"
 
-def installed() -> Mapping[str, type[AsyncContestant]]:
-    """What can take part; nothing, where ours is not there."""
-    if not importlib.util.find_spec("redlock_fast.asyncio"):
-        return {}
-    clients: list[type[AsyncContestant]] = [
-        AsyncRedlockFast,
-        AsyncCompatPottery,
-        AsyncPottery,
-        AsyncRedisLock,
-    ]
-    if importlib.util.find_spec("uvloop"):
-        clients.insert(1, on_uvloop(AsyncRedlockFast))
-    return {client.name: client for client in clients}
+    async def start(self) -> None:
+        import glide
 
+        self.errors = (glide.GlideError,)
+        self.servers = [await glide.GlideClient.create(glide_config(glide, u)) for u in self.urls]
+        self.script, self.nx_px = glide.Script(RELEASE), glide_nx_px(glide)
 
-CLIENTS = installed()
-OURS = AsyncRedlockFast.name
-OURS_ON_UVLOOP = f"{OURS} on uvloop"
-PEERS = (AsyncCompatPottery.name, AsyncPottery.name, AsyncRedisLock.name)
+    async def pair(self, name: str) -> bool:  # type: ignore[override]
+        token = secrets.token_hex(20)
+        granted = await asyncio.gather(*[s.set(name, token, *self.nx_px) for s in self.servers])
+        deleted = await asyncio.gather(
+            *[s.invoke_script(self.script, [name], [token]) for s in self.servers]
+        )
+        return 2 * min(granted.count("OK"), sum(deleted)) > len(self.servers)
+
+    async def end(self) -> None:
+        for server in self.servers:
+            await server.close()
 
 
 @dataclass(frozen=True)
@@ -224,8 +207,7 @@ class Tasks:
     async def stretch(self, contestant: Any, seconds: float, timed: bool) -> Result:
         """One stretch; p50, p99 and the slowest call are 0 unless `timed`."""
         tally = loads.Tally(contestant, self.count)
-        acquire: Callable[[str], Awaitable[Any]] = contestant.acquire
-        release: Callable[[Any], Awaitable[bool]] = contestant.release
+        pair = contestant.pair
         errors, next_name = contestant.errors, contestant.names.next
 
         async def work(index: int) -> None:
@@ -235,8 +217,7 @@ class Tasks:
             while not tally.over:
                 calls += 1
                 try:
-                    lock = await acquire(next_name())
-                    good += lock is not None and await release(lock)
+                    good += await pair(next_name())
                 except errors as error:
                     contestant.blame(error)
                 tally.done[index] = good
@@ -248,7 +229,7 @@ class Tasks:
         gc.collect()
         tasks = [asyncio.ensure_future(work(i)) for i in range(self.count)]
         try:
-            await asyncio.sleep(loads.START_S)
+            await asyncio.sleep(min(loads.START_S, seconds))
             tally.begin()
             await asyncio.sleep(seconds)
             while tally.lacking():

@@ -1,13 +1,14 @@
 /* The floor: what a bare C client, with no Python, no parsing and no rules, reaches against the same masters in the
- * same run. It is the yardstick of bench/compare.py, not a lock client: it never looks at what a reply says.
+ * same run. It is the yardstick of the benchmarks, not a lock client: it never looks at what a reply says.
  *
  *   cc -O2 -o floor floor.c                              or, with what OpenSSL's headers and libraries need:
  *   cc -O2 -DOVER_TLS -o floor floor.c -lssl -lcrypto    over TLS, without a look at certificates
- *   floor all|quorum SECONDS BATCH PORT|/SOCKET/PATH...
- *   floor all|quorum - BATCH PORT|/SOCKET/PATH...
+ *   floor textbook|coalescing SECONDS BATCH PORT|/SOCKET/PATH...
+ *   floor textbook|coalescing - BATCH PORT|/SOCKET/PATH...
  *
- * all: a round ends when every master has answered; quorum: at the deciding reply, as redlock_fast does.
+ * A round ends at the reply that completes a majority, as in redlock_fast.
  * One pair = SET NX PX on every master, then EVALSHA compare-and-delete on every master. BATCH pairs go together.
+ * textbook: one EVALSHA per key. coalescing: one per CHUNK keys, with a token and a result for each key.
  *
  * stdout: pairs_per_s p50_us p99_us cpu_us_per_pair      (p50, p99: one batch of pairs; cpu: user + system, this process)
  * stderr: owed REPLIES                                   (still to come when the clock stopped: a backlog flatters a run)
@@ -38,11 +39,18 @@
 #define WARM_UP 30
 #define POLL_MS 5000
 #define COMMAND_MAX 256 /* one encoded command, with room to spare */
-#define KEY_LEN 18      /* fl:PPPPPPP:KKKKKKK; bench/harness.py makes keys of the same length */
+#define KEY_LEN 18      /* fl:PPPPPPP:KKKKKKK; measure.py makes keys of the same length */
 #define TOKEN "0123456789abcdef0123456789abcdef01234567"
 #define LUA "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end"
+#define CHUNK 100
+/* The results are the digits of a status reply, so that this reply is one line too. */
+#define LUA_MANY                                                                                   \
+    "local v,d,r,n=redis.call('mget',unpack(KEYS)),{},{},0 "                                       \
+    "for i=1,#KEYS do if v[i]==ARGV[i] then n=n+1 d[n]=KEYS[i] r[i]='1' else r[i]='0' end end "    \
+    "if n>0 then redis.call('del',unpack(d)) end return {ok=table.concat(r)}"
 
-static int fd[MAX_MASTERS], n_masters, quorum, at_quorum;
+static int fd[MAX_MASTERS], n_masters, quorum;
+static int chunk;              /* keys per EVALSHA */
 static long owed[MAX_MASTERS]; /* replies this master has yet to send, earlier rounds' included */
 static char sha[41];           /* of LUA, as the masters say it */
 
@@ -163,28 +171,37 @@ static int put_set(char *to, const char *key) {
                    KEY_LEN, key, TOKEN);
 }
 
-static int put_delete(char *to, const char *key) {
-    return sprintf(to, "*5\r\n$7\r\nEVALSHA\r\n$40\r\n%s\r\n$1\r\n1\r\n$%d\r\n%s\r\n$40\r\n%s\r\n",
-                   sha, KEY_LEN, key, TOKEN);
-}
-
 /* The pid is in the key: what an earlier process left behind cannot refuse ours. */
 static void put_key(char key[KEY_LEN + 1], long k) {
     snprintf(key, KEY_LEN + 1, "fl:%07lu:%07lu", (unsigned long)getpid() % 10000000, (unsigned long)k % 10000000);
 }
 
+/* One EVALSHA that releases `count` keys, numbered from `first`. */
+static int put_delete(char *to, long first, int count) {
+    char key[KEY_LEN + 1];
+    int len = sprintf(to, "*%d\r\n$7\r\nEVALSHA\r\n$40\r\n%s\r\n$%d\r\n%d\r\n", 3 + 2 * count, sha,
+                      snprintf(NULL, 0, "%d", count), count);
+    for (int k = 0; k < count; k++) {
+        put_key(key, first + k);
+        len += sprintf(to + len, "$%d\r\n%s\r\n", KEY_LEN, key);
+    }
+    for (int k = 0; k < count; k++) len += sprintf(to + len, "$40\r\n%s\r\n", TOKEN);
+    return len;
+}
+
 /* Load the script and see once that both commands do what the measurement counts. */
 static void set_up(int i) {
     char command[512], reply[512], key[KEY_LEN + 1];
-    int len = sprintf(command, "*3\r\n$6\r\nSCRIPT\r\n$4\r\nLOAD\r\n$%zu\r\n%s\r\n", strlen(LUA), LUA);
+    const char *lua = chunk > 1 ? LUA_MANY : LUA;
+    int len = sprintf(command, "*3\r\n$6\r\nSCRIPT\r\n$4\r\nLOAD\r\n$%zu\r\n%s\r\n", strlen(lua), lua);
     ask(i, command, len, reply, sizeof reply);
     if (strncmp(reply, "$40\r\n", 5) || strlen(reply) != 47) fail("SCRIPT LOAD was refused");
     memcpy(sha, reply + 5, 40);
     put_key(key, 0);
     ask(i, command, put_set(command, key), reply, sizeof reply);
     if (strcmp(reply, "+OK\r\n")) fail("SET was refused");
-    ask(i, command, put_delete(command, key), reply, sizeof reply);
-    if (strcmp(reply, ":1\r\n")) fail("compare-and-delete found no key");
+    ask(i, command, put_delete(command, 0, 1), reply, sizeof reply);
+    if (strcmp(reply, chunk > 1 ? "+1\r\n" : ":1\r\n")) fail("compare-and-delete found no key");
 }
 
 /* Take what has arrived from master i. Every reply of these two commands is one line, so a reply is a '\n'. */
@@ -206,11 +223,11 @@ static size_t give(int i, const char *bytes, size_t len) {
     return w < 0 ? 0 : w;
 }
 
-/* `count` commands, already encoded, to every master; back when `want` masters have answered all they owe. */
+/* `count` commands, already encoded, to every master; back when a majority of them have answered all they owe. */
 static void round_trip(const char *commands, size_t len, long count) {
     size_t sent[MAX_MASTERS];
     struct pollfd p[MAX_MASTERS];
-    int who[MAX_MASTERS], done[MAX_MASTERS] = {0}, ready = 0, want = at_quorum ? quorum : n_masters;
+    int who[MAX_MASTERS], done[MAX_MASTERS] = {0}, ready = 0;
 
     for (int i = 0; i < n_masters; i++) {
         owed[i] += count;
@@ -226,7 +243,7 @@ static void round_trip(const char *commands, size_t len, long count) {
                 who[asked++] = i;
             }
         }
-        if (ready >= want && !unsent) return;
+        if (ready >= quorum && !unsent) return;
         int hot = poll(p, asked, POLL_MS);
         if (hot < 0 && errno == EINTR) continue;
         if (hot < 0) die("poll");
@@ -264,16 +281,16 @@ static void drain(void) {
 static double timed_batch(const char *acquire, size_t acquire_len, const char *release, size_t release_len, long batch) {
     double began = now();
     round_trip(acquire, acquire_len, batch);
-    round_trip(release, release_len, batch);
+    round_trip(release, release_len, (batch + chunk - 1) / chunk);
     return now() - began;
 }
 
 int main(int argc, char **argv) {
-    if (argc < 5 || (strcmp(argv[1], "all") && strcmp(argv[1], "quorum"))) {
-        fprintf(stderr, "usage: floor all|quorum SECONDS|- BATCH PORT|/SOCKET/PATH...\n");
+    if (argc < 5 || (strcmp(argv[1], "textbook") && strcmp(argv[1], "coalescing"))) {
+        fprintf(stderr, "usage: floor textbook|coalescing SECONDS|- BATCH PORT|/SOCKET/PATH...\n");
         return 2;
     }
-    at_quorum = !strcmp(argv[1], "quorum");
+    chunk = strcmp(argv[1], "textbook") ? CHUNK : 1;
     double seconds = atof(argv[2]);
     long batch = atol(argv[3]);
     n_masters = argc - 4;
@@ -296,13 +313,10 @@ int main(int argc, char **argv) {
         char key[KEY_LEN + 1];
         put_key(key, k);
         acquire_len += put_set(acquire + acquire_len, key);
-        release_len += put_delete(release + release_len, key);
+        if (k % chunk == 0) release_len += put_delete(release + release_len, k, batch - k < chunk ? batch - k : chunk);
     }
 
-    for (int i = 0; i < WARM_UP; i++) {
-        round_trip(acquire, acquire_len, batch);
-        round_trip(release, release_len, batch);
-    }
+    for (int i = 0; i < (batch > 100 ? 3 : WARM_UP); i++) timed_batch(acquire, acquire_len, release, release_len, batch);
     if (!strcmp(argv[2], "-")) {
         for (long told; scanf("%ld", &told) == 1; fflush(stdout))
             while (told-- > 0) printf("%.9f\n", timed_batch(acquire, acquire_len, release, release_len, batch));

@@ -1,7 +1,7 @@
-"""How a client is driven: one thread, several, beside a busy one, batches.
+"""How a client is driven: one thread, several, batches.
 
 A *load* takes a contestant and a time and gives a `Result`, as `Contestant.run` does for one thread
-that makes one pair after another. Anything with that shape can stand in a row of `suite.py`.
+that makes one pair after another. Anything with that shape can stand in a `Row`.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from bench.harness import measure as harness
-from bench.harness.measure import Contestant, Result
+from bench.harness.clients import Contestant
+from bench.harness.measure import WARM_UP, Result, cpu_seconds, quantile
 
 Load: TypeAlias = Callable[[Contestant, float], Result]
 
@@ -41,30 +41,19 @@ class Threads:
     """
 
     count: int
-    busy: bool = False
-    """Beside them one more thread, which computes in Python and never waits."""
 
     def __call__(self, contestant: Contestant, seconds: float) -> Result:
-        stop: list[None] = []
-        spinner = threading.Thread(target=spin, args=(stop,), daemon=True)
-        try:
-            if self.busy:
-                spinner.start()
-            rate = self.stretch(contestant, seconds, spinner, timed=False)
-            times = self.stretch(contestant, seconds / 2, spinner, timed=True)
-        finally:
-            stop.append(None)
-        return joined(rate, times)
+        rate = self.stretch(contestant, seconds, timed=False)
+        return joined(rate, self.stretch(contestant, seconds / 2, timed=True))
 
-    def stretch(
-        self, contestant: Contestant, seconds: float, spinner: threading.Thread, *, timed: bool
-    ) -> Result:
+    def stretch(self, contestant: Contestant, seconds: float, *, timed: bool) -> Result:
         """One stretch; p50, p99 and the slowest call are 0 unless `timed`."""
-        tally = Tally(contestant, self.count, spinner)
-        pair, errors, next_name = contestant.pair, contestant.errors, contestant.names.next
+        tally = Tally(contestant, self.count)
+        pair, errors = contestant.pair, contestant.errors
 
         def work(index: int) -> None:
             good = calls = 0
+            next_name = contestant.names.stream().__next__
             clock, note = time.perf_counter, tally.took[index].append
             end = clock()
             while not tally.over:
@@ -84,7 +73,7 @@ class Threads:
         for thread in threads:
             thread.start()
         try:
-            time.sleep(START_S)
+            time.sleep(min(START_S, seconds))
             tally.begin()
             time.sleep(seconds)
             while tally.lacking():
@@ -102,11 +91,8 @@ class Threads:
 class Tally:
     """What several callers have done between two moments."""
 
-    def __init__(
-        self, contestant: Contestant, count: int, spinner: threading.Thread | None = None
-    ) -> None:
+    def __init__(self, contestant: Contestant, count: int) -> None:
         self.contestant = contestant
-        self.spinner = spinner
         self.done, self.failed = [0] * count, [0] * count
         self.took: list[list[float]] = [[] for _ in range(count)]
         self.over = False
@@ -114,8 +100,8 @@ class Tally:
 
     def begin(self) -> None:
         """From here on it counts."""
-        self.before, self.counts = list(self.done), self.contestant.counts()
-        self.start, self.cpu = time.perf_counter(), cpu_without(self.spinner)
+        self.before = list(self.done)
+        self.start, self.cpu = time.perf_counter(), cpu_seconds()
 
     def lacking(self) -> bool:
         """Too few pairs to say anything, and there is time."""
@@ -125,27 +111,25 @@ class Tally:
     def end(self) -> None:
         """Up to here it counts."""
         self.elapsed = time.perf_counter() - self.start
-        self.cpu = cpu_without(self.spinner) - self.cpu
+        self.cpu = cpu_seconds() - self.cpu
         self.each = [b - a for a, b in zip(self.before, self.done, strict=True)]
-        self.counted, self.in_flight = self.contestant.counts(), self.contestant.in_flight()
+        self.in_flight = self.contestant.in_flight()
 
     def result(self) -> Result:
         """When all have stopped."""
         pairs = sum(self.each)
         calls = max(pairs, 1)
         flat = sorted(value for one in self.took for value in one) or [0.0]
-        counts = self.counted.since(self.counts, calls) if self.counts and self.counted else {}
         return Result(
             pairs=pairs,
             failed=sum(self.failed),
             pairs_per_s=pairs / self.elapsed,
-            p50_us=harness.quantile(flat, 0.5) * 1e6,
-            p99_us=harness.quantile(flat, 0.99) * 1e6,
+            p50_us=quantile(flat, 0.5) * 1e6,
+            p99_us=quantile(flat, 0.99) * 1e6,
             max_ms=flat[-1] * 1e3,
             cpu_us=self.cpu / calls * 1e6,
             in_flight=self.in_flight,
             slowest=min(self.each) * len(self.each) / calls,
-            **counts,
         )
 
 
@@ -161,20 +145,6 @@ def joined(rate: Result, times: Result) -> Result:
     )
 
 
-def cpu_without(spinner: threading.Thread | None) -> float:
-    """Seconds of processor time of this process, less those of the busy thread."""
-    if spinner is None or not spinner.is_alive() or spinner.ident is None:
-        return harness.cpu_seconds()
-    return harness.cpu_seconds() - time.clock_gettime(time.pthread_getcpuclockid(spinner.ident))
-
-
-def spin(stop: list[None]) -> None:
-    """Compute in Python until told to stop."""
-    number = 0
-    while not stop:
-        number += 1
-
-
 @dataclass(frozen=True)
 class Batch:
     """`count` pairs at a time with acquire_many and release_many; p50 and p99 are of a batch.
@@ -185,37 +155,35 @@ class Batch:
     count: int
 
     def __call__(self, contestant: Any, seconds: float) -> Result:
-        warm_up = max(3, min(harness.WARM_UP, 3000 // self.count))
+        warm_up = max(3, min(WARM_UP, 3000 // self.count))
         for _ in range(warm_up):
             contestant.batch(contestant.names.take(self.count))
         gc.collect()
         took: list[float] = []
         pairs = failed = 0
         used = 0.0
-        counts = contestant.counts()
         end = time.perf_counter() + seconds
         while not took or time.perf_counter() < end:
             names = contestant.names.take(self.count)
-            cpu, began = harness.cpu_seconds(), time.perf_counter()
+            cpu, began = cpu_seconds(), time.perf_counter()
             try:
                 good = contestant.batch(names)
             except contestant.errors as error:
                 contestant.blame(error)
                 good = 0
             took.append(time.perf_counter() - began)
-            used += harness.cpu_seconds() - cpu
+            used += cpu_seconds() - cpu
             pairs += good
             failed += self.count - good
-        in_flight, counted = contestant.in_flight(), contestant.counts()
+        in_flight = contestant.in_flight()
         flat = sorted(took)
         return Result(
             pairs=pairs,
             failed=failed,
             pairs_per_s=pairs / sum(took),
-            p50_us=harness.quantile(flat, 0.5) * 1e6,
-            p99_us=harness.quantile(flat, 0.99) * 1e6,
+            p50_us=quantile(flat, 0.5) * 1e6,
+            p99_us=quantile(flat, 0.99) * 1e6,
             max_ms=flat[-1] * 1e3,
             cpu_us=used / (len(took) * self.count) * 1e6,
             in_flight=in_flight,
-            **(counted.since(counts, len(took), self.count) if counts and counted else {}),
         )

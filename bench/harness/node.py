@@ -11,7 +11,9 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from bench.harness.measure import Contestant, Result, floor_address
+from bench.harness.clients import Contestant
+from bench.harness.floor import floor_address
+from bench.harness.measure import Result
 
 PROGRAM = Path(__file__).parents[1] / "node" / "clients.js"
 
@@ -20,6 +22,15 @@ def installed() -> tuple[str, ...]:
     """The clients that can be measured here."""
     there = shutil.which("node") and (PROGRAM.parent / "node_modules").is_dir()
     return tuple(CLIENTS) if there else ()
+
+
+def versions() -> dict[str, str]:
+    """The version of each installed client."""
+    modules = PROGRAM.parent / "node_modules"
+    return {
+        name: json.loads((modules / CLIENTS[name].package / "package.json").read_text())["version"]
+        for name in installed()
+    }
 
 
 def command(what: str, client: str, detail: str, urls: Sequence[str]) -> list[str]:
@@ -53,11 +64,6 @@ class NodeClient(Contestant):
             cpu_us=cpu,
         )
 
-    def version(self) -> str:
-        """As it is installed."""
-        package = PROGRAM.parent / "node_modules" / self.package / "package.json"
-        return str(json.loads(package.read_text())["version"])
-
     def close(self) -> None:
         """Its processes have ended."""
 
@@ -68,7 +74,6 @@ class NodeRedlock(NodeClient):
     name = "node-redlock"
     package = "redlock"
     tag = "nr"
-    built = "new Redlock([new Redis(port), ...], { retryCount: 0 })"
 
 
 class RedisSemaphore(NodeClient):
@@ -76,7 +81,6 @@ class RedisSemaphore(NodeClient):
 
     name = package = "redis-semaphore"
     tag = "rs"
-    built = "new RedlockMutex([new Redis(port), ...], name, ...) for each lock"
 
 
 CLIENTS: Mapping[str, type[NodeClient]] = {c.name: c for c in (NodeRedlock, RedisSemaphore)}

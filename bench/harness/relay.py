@@ -1,86 +1,70 @@
-"""A slow network in front of one master: a process that carries bytes and delays the answers.
-
-    with Relay(url, delay_ms=5) as relay:
-        client = Redlock([relay.url, ...])
-
-It is a process of its own, so what it costs is neither the client's GIL nor its processor time.
-"""
+"""Simulate network latency with a process that forwards bytes and delays the replies."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
+import select
+import socket
 import subprocess
 import sys
-from typing import Self
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from urllib.parse import urlsplit
 
-CHUNK = 64 * 1024
 
-
-class Relay:
-    """Stands between clients and the master at `url`, while the `with` lasts."""
-
-    def __init__(self, url: str, delay_ms: float) -> None:
-        port = urlsplit(url).port
-        if port is None:
-            raise ValueError(f"can only stand before a TCP port, not {url}")
-        self.process = subprocess.Popen(
-            [sys.executable, __file__, str(port), str(delay_ms)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        assert self.process.stdout
-        self.url = f"redis://127.0.0.1:{int(self.process.stdout.readline())}/0"
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        assert self.process.stdin and self.process.stdout  # noqa: PT018
-        self.process.stdin.close()  # it ends with its stdin, so also when we are killed
+@contextmanager
+def delayed(urls: Sequence[str], delay_ms: float) -> Iterator[list[str]]:
+    """URLs that reach the same loopback servers with `delay_ms` more per round trip."""
+    ports = [str(urlsplit(url).port) for url in urls]
+    command = [sys.executable, "-I", __file__, str(delay_ms), *ports]
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as relay:
+        assert relay.stdout
         try:
-            self.process.wait(5)
+            yield [f"redis://127.0.0.1:{int(relay.stdout.readline())}/0" for _ in urls]
         finally:
-            self.process.kill()
-            self.process.wait()
-            self.process.stdout.close()
+            relay.kill()
 
 
-async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, delay: float) -> None:
-    """Bytes of one direction, each so much later, in order."""
-    loop = asyncio.get_running_loop()
-    last = None
-    with contextlib.suppress(OSError):
-        while data := await reader.read(CHUNK):
-            if delay:
-                last = loop.call_later(delay, writer.write, data)
-            else:
-                writer.write(data)
-        if last is not None:
-            await asyncio.sleep(max(0.0, last.when() - loop.time()))
-    writer.close()
-
-
-async def serve(port: int, delay: float) -> None:
-    """Listen on a free port of loopback, tell it, carry until stdin ends."""
-
-    async def host(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
-        except OSError:
-            writer.close()
-            return
-        await asyncio.gather(
-            carry(reader, far_writer, 0), carry(far_reader, writer, delay), return_exceptions=True
-        )
-
-    server = await asyncio.start_server(host, "127.0.0.1", 0)
-    print(server.sockets[0].getsockname()[1], flush=True)
-    await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
-    server.close()
+def serve(delay: float, ports: Sequence[int]) -> None:
+    """Print a listening port for each server, then forward until stdin is closed."""
+    listeners = {socket.create_server(("127.0.0.1", 0)): port for port in ports}
+    for listener in listeners:
+        print(listener.getsockname()[1], flush=True)
+    routes: dict[socket.socket, tuple[socket.socket, bool]] = {}
+    replies: deque[tuple[float, socket.socket, bytes]] = deque()
+    while True:
+        timeout = max(0, replies[0][0] - time.monotonic()) if replies else None
+        # poll, epoll and asyncio would round the timeout up to a whole millisecond.
+        for source in select.select([sys.stdin, *listeners, *routes], [], [], timeout)[0]:
+            if source is sys.stdin:
+                return
+            if source in listeners:
+                client = source.accept()[0]
+                server = socket.create_connection(("127.0.0.1", listeners[source]))
+                for end in (client, server):
+                    end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                routes |= {client: (server, False), server: (client, True)}
+            elif source in routes:
+                target, is_reply = routes[source]
+                data = b""
+                with suppress(OSError):
+                    data = source.recv(65536)
+                    if is_reply:
+                        replies.append((time.monotonic() + delay, target, data))
+                    else:
+                        target.sendall(data)
+                if not data:
+                    for end in (source, target):
+                        del routes[end]
+                        end.close()
+        while replies and replies[0][0] <= time.monotonic():
+            _, target, data = replies.popleft()
+            with suppress(OSError):
+                target.sendall(data)
 
 
 if __name__ == "__main__":
-    asyncio.run(serve(int(sys.argv[1]), float(sys.argv[2]) / 1000))
+    serve(float(sys.argv[1]) / 1000, [int(port) for port in sys.argv[2:]])

@@ -5,7 +5,7 @@
 //
 // `pairs` takes and releases locks that are free, one after the other, and prints pairs per second,
 // the 50th and 99th percentile and the processor time of a pair in microseconds, and how many failed.
-// `turns` does as `bench/turns.py` asks, line by line.
+// `turns` does as `bench/scenarios/handover.py` asks, line by line.
 
 import { createInterface } from "node:readline";
 import Redis from "ioredis";
@@ -14,7 +14,6 @@ import { RedlockMutex } from "redis-semaphore";
 
 const TTL = 10_000;
 const WAIT = 5_000;
-const WARM_UP = 30;
 
 // Each: masters -> (name, whether to wait) -> what releases the lock.
 const CLIENTS = {
@@ -50,7 +49,8 @@ async function pairs(acquire, seconds, prefix) {
       failed += 1;
     }
   };
-  while (count < WARM_UP) await pair();
+  const warm = now() + 2 * seconds; // lets the JIT compiler work first
+  while (now() < warm) await pair();
   const cpu = process.cpuUsage();
   const start = now();
   let end = start;

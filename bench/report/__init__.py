@@ -1,0 +1,1 @@
+"""Stored results, and the page that is generated from them."""

@@ -6,7 +6,6 @@ has a title and a description for who cannot see it.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
@@ -19,12 +18,11 @@ LINE = 20
 BAR = 14
 GAP = 8
 PLOT = WIDTH - LEFT - RIGHT
-CHART_HEIGHT = 240
 
 LIGHT = {"text": "#1f2328", "line": "#d0d7de", "floor": "#6e7781", "ours": "#1f6feb"}
-LIGHT |= {"py": "#bc4c00", "other": "#8250df", "more": "#1a7f37"}
+LIGHT["peer"] = "#bc4c00"
 DARK = {"text": "#e6edf3", "line": "#3d444d", "floor": "#8b949e", "ours": "#58a6ff"}
-DARK |= {"py": "#f0883e", "other": "#bc8cff", "more": "#3fb950"}
+DARK["peer"] = "#f0883e"
 
 
 def coloured(colours: Mapping[str, str]) -> str:
@@ -37,8 +35,7 @@ def coloured(colours: Mapping[str, str]) -> str:
 
 STYLE = f"""
 svg {{ font: 15px system-ui, sans-serif }} .title {{ font-weight: 600 }}
-.end {{ text-anchor: end }} .middle {{ text-anchor: middle }} path {{ fill: none }}
-.dashed {{ stroke-dasharray: 6 4; stroke-width: 2 }} .curve {{ stroke-width: 2.5 }}
+path {{ fill: none }}
 {coloured(LIGHT)}
 @media (prefers-color-scheme: dark) {{ {coloured(DARK)} }}
 """
@@ -105,61 +102,3 @@ def bars(title: str, rows: Sequence[Bar]) -> str:
         y += BAR + GAP
     told = "; ".join(f"{row.label}: {rounded(row.value)}" for row in rows)
     return frame(y + 4, title, told, body)
-
-
-def curves(
-    title: str,
-    across: str,
-    series: Mapping[str, tuple[str, Sequence[tuple[float, float]]]],
-    level: tuple[str, float] | None = None,
-) -> str:
-    """Lines over a logarithmic axis of powers of two; `level` is a dashed horizontal one.
-
-    `series` maps a name to its colour and its points.
-    """
-    points = [point for _, row in series.values() for point in row]
-    most = max([y for _, y in points] + ([level[1]] if level else []))
-    step = 10 ** math.floor(math.log10(most))
-    while most / step < 4:
-        step /= 2
-    first, last = (math.log2(edge(x for x, _ in points)) for edge in (min, max))
-    names = [(colour, name) for name, (colour, _) in series.items()]
-    names += [("floor", level[0])] if level else []
-    chart = TOP + LINE * len(names) + GAP
-    left, bottom = 60, chart + CHART_HEIGHT
-    room = WIDTH - left - 20
-
-    def at(x: float, y: float) -> tuple[float, float]:
-        share = (math.log2(x) - first) / ((last - first) or 1)
-        return left + room * share, bottom - CHART_HEIGHT * y / (most * 1.05)
-
-    body = []
-    for i, (colour, name) in enumerate(names):
-        top = TOP + LINE * i
-        body.append(f'<path class="curve line-{colour}" d="M{LEFT} {top + 10}h22"/>')
-        body.append(label(LEFT + 30, top + 15, name))
-    tick = 0.0
-    while tick <= most * 1.05:
-        _, y = at(2**first, tick)
-        body.append(f'<path class="line-line" d="M{left} {y:.1f}h{room}"/>')
-        body.append(label(left - 8, y + 4, f"{tick:,.0f}", "end"))
-        tick += step
-    for x in sorted({x for x, _ in points}):
-        place, _ = at(x, 0)
-        body.append(label(place, bottom + 18, f"{x:g}", "middle"))
-    body.append(label(left + room / 2, bottom + 38, across, "middle"))
-    if level:
-        _, y = at(2**first, level[1])
-        body.append(f'<path class="dashed line-floor" d="M{left} {y:.1f}h{room}"/>')
-    for colour, row in series.values():
-        places = [at(x, y) for x, y in row]
-        path = "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in places)
-        body.append(f'<path class="curve line-{colour}" d="{path}"/>')
-        body += [
-            f'<circle cx="{x:.1f}" cy="{y:.1f}" r="4" class="fill-{colour}"/>' for x, y in places
-        ]
-    told = "; ".join(
-        f"{name}: " + ", ".join(f"{x:g} {rounded(y)}" for x, y in row)
-        for name, (_, row) in series.items()
-    )
-    return frame(bottom + 50, title, told, body)

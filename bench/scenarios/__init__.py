@@ -1,0 +1,25 @@
+"""Every module here is one section of `python -m bench` and of the page of results.
+
+A module needs no registration. It has:
+
+- a docstring: the section's heading, a blank line, and its text on the page;
+- `ORDER`, a number that places the section on the page;
+- `run(effort)`, which starts its own servers and yields the tables and figures of
+  `bench.harness.section`. It raises if the client misbehaves.
+
+`run` gets a process of its own. Import optional packages and patch modules only inside it.
+"""
+
+import importlib
+import pkgutil
+from types import ModuleType
+
+
+def names() -> list[str]:
+    """The names of all sections."""
+    return [module.name for module in pkgutil.iter_modules(__path__)]
+
+
+def load(name: str) -> ModuleType:
+    """The module of one section."""
+    return importlib.import_module(f"{__name__}.{name}")

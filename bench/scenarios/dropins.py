@@ -1,100 +1,94 @@
-"""The drop-ins for redis-py's `Lock` beside the originals, on one server, in turns.
+"""Drop-in replacements
 
-    python bench/one_master.py
-
-Prints the medians of both in pairs per second, and the median of the ratios of runs that lie next
-to each other: one thread or task with a lock that is free, and threads that want the same one.
+Pairs per second of the same code on the original library and on its drop-in, with one caller
+unless stated.
 """
 
 from __future__ import annotations
 
-import asyncio
-import statistics
-import threading
-import time
-from collections.abc import Callable
+from collections.abc import Iterator, Sequence
 from typing import Any
 
-import redis
-import redis.asyncio
-import redis.asyncio.lock
-import redis.lock
-
-from redlock_fast.compat import redis_lock, redis_lock_asyncio
+from bench.harness import aio, clients
+from bench.harness.clients import Contestant, Pottery, PythonRedisLock, RedisLock, RedlockPy
+from bench.harness.compare import Row, compare
+from bench.harness.loads import Threads, one_thread
+from bench.harness.section import Effort, Item, Table
+from redlock_fast.compat import python_redis_lock, redis_lock_asyncio
+from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.testing import LocalMasters
 
-ROUNDS = 15
-PAIRS = 500
-THREADS = 8
-SECONDS = 0.5
-"""Of a run of several threads."""
+ORDER = 110
 
 
-def one_thread(server: redis.Redis, kind: Any, timeout: float | None) -> float:
-    """Pairs per second."""
-    start = time.perf_counter()
-    for _ in range(PAIRS):
-        with server.lock("name", timeout=timeout, lock_class=kind):
-            pass
-    return PAIRS / (time.perf_counter() - start)
+class Block(RedisLock):
+    """redis-py's `Lock` as a context manager."""
+
+    lock_class: Any = None
+    timeout: float | None = 10
+    same_name = ""
+
+    def pair(self, name: str) -> bool:
+        with self.client.lock(self.same_name or name, self.timeout, lock_class=self.lock_class):
+            return True
 
 
-def threads(server: redis.Redis, kind: Any) -> float:
-    """Pairs per second of `THREADS` threads with the same lock."""
-    pairs: list[int] = []
-    end = time.perf_counter() + SECONDS
-
-    def work() -> None:
-        count = 0
-        while time.perf_counter() < end:
-            with server.lock("name", timeout=10, lock_class=kind):
-                count += 1
-        pairs.append(count)
-
-    workers = [threading.Thread(target=work) for _ in range(THREADS)]
-    for worker in workers:
-        worker.start()
-    for worker in workers:
-        worker.join()
-    return sum(pairs) / SECONDS
+class NoTimeout(Block):
+    name = "redis-py Lock, no timeout"
+    timeout = None
 
 
-async def one_task(server: Any, kind: Any, timeout: float | None) -> float:
-    """Pairs per second."""
-    start = time.perf_counter()
-    for _ in range(PAIRS):
-        async with server.lock("name", timeout=timeout, lock_class=kind):
-            pass
-    return PAIRS / (time.perf_counter() - start)
+class Contended(Block):
+    name = "redis-py Lock, 8 threads on one name"
+    same_name = "contended"
 
 
-def compare(what: str, run: Callable[[Any], float], original: Any, drop_in: Any) -> None:
-    """Run both in turns, and print what came of it."""
-    rows = [(run(original), run(drop_in)) for _ in range(ROUNDS + 1)][1:]
-    theirs, ours = (statistics.median(column) for column in zip(*rows, strict=True))
-    ratio = statistics.median(ours / theirs for theirs, ours in rows)
-    print(f"{what:32} redis-py {theirs:6.0f}   drop-in {ours:6.0f}   ratio {ratio:.2f}")
+class AsyncBlock(aio.AsyncRedisLock):
+    lock_class: Any = None
+    timeout: float | None = 10
+
+    async def pair(self, name: str) -> bool:
+        async with self.client.lock(name, self.timeout, lock_class=self.lock_class):
+            return True
 
 
-def main() -> None:
-    """All comparisons."""
-    with LocalMasters(1) as masters, redis.Redis(port=masters[0].port) as server:
-        both = redis.lock.Lock, redis_lock.Lock
-        compare("one thread", lambda kind: one_thread(server, kind, 10), *both)
-        compare("... without a timeout", lambda kind: one_thread(server, kind, None), *both)
-        compare(f"{THREADS} threads, one lock", lambda kind: threads(server, kind), *both)
-
-        client = redis.asyncio.Redis(port=masters[0].port)
-        with asyncio.Runner() as runner:
-
-            def run(kind: Any, timeout: float | None) -> float:
-                return runner.run(one_task(client, kind, timeout))
-
-            aio = redis.asyncio.lock.Lock, redis_lock_asyncio.Lock
-            compare("one task", lambda kind: run(kind, 10), *aio)
-            compare("... without a timeout", lambda kind: run(kind, None), *aio)
-            runner.run(client.aclose())
+class AsyncNoTimeout(AsyncBlock):
+    name = "redis.asyncio Lock, no timeout"
+    timeout = None
 
 
-if __name__ == "__main__":
-    main()
+class CompatPythonRedisLock(PythonRedisLock):
+    ours = True
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        self.factory = python_redis_lock.Lock
+
+
+def using(original: type[Contestant], lock_class: type) -> type[Contestant]:
+    """The same client with a drop-in as its `lock_class`."""
+    return type(original.__name__, (original,), {"lock_class": lock_class, "ours": True})
+
+
+CASES = (
+    (RedlockPy, clients.CompatRedlockPy, 5, one_thread),
+    (Pottery, clients.CompatPottery, 5, one_thread),
+    (aio.AsyncPottery, aio.AsyncCompatPottery, 5, aio.Tasks(1)),
+    (PythonRedisLock, CompatPythonRedisLock, 1, one_thread),
+    (Block, using(Block, Lock), 1, one_thread),
+    (NoTimeout, using(NoTimeout, Lock), 1, one_thread),
+    (Contended, using(Contended, Lock), 1, Threads(8)),
+    (AsyncBlock, using(AsyncBlock, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
+    (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
+)
+
+
+def run(effort: Effort) -> Iterator[Item]:
+    rows = []
+    with LocalMasters(5) as servers:
+        for original, drop_in, count, load in CASES:
+            both = [Row(original, load, "original"), Row(drop_in, load, "drop-in")]
+            found = compare(servers, both, effort.brief, floor=None, urls=servers.urls[:count])
+            rates = map(found.median, found.results)
+            rows.append([original.name, count, *rates, found.ratio("drop-in", "original")])
+    yield Table(["Library", "Servers", "Original", "Drop-in", "Ratio"], rows)

@@ -1,24 +1,25 @@
-"""How soon a lock that is released is another process': two processes take strict turns.
+"""From a release to the next holder
 
-    python bench/turns.py [CLIENT ...]
-
-Each process wants the lock while the other one holds it. Starts its own masters. Clients that know
-one master only use the first of five.
+Two processes alternate on one lock; each waits while the other holds it. The time runs from the
+call of `release` in one process to the return of `acquire` in the other.
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
 from bench.harness import node
+from bench.harness.relay import delayed
+from bench.harness.section import Effort, Figure, Item, Table
+from redlock_fast.testing import LocalMasters
 
+ORDER = 50
 HELD_S = 0.02
 """So long that the other process waits already."""
 TTL = 10_000
@@ -122,9 +123,9 @@ def take_turns(acquire: Acquire) -> None:
         release()
 
 
-def measure(client: str, urls: Sequence[str], seconds: float) -> dict[str, Any]:
+def measure(client: str, urls: Sequence[str], seconds: float) -> list[float]:
     """Milliseconds from one process' release to the other's grant."""
-    command = [sys.executable, "-m", __spec__.name, "--process", client, *urls]
+    command = [sys.executable, "-m", __spec__.name, client, *urls]
     if client in node.CLIENTS:
         command = node.command("turns", client, NAME, urls)
     gaps: list[float] = []
@@ -154,7 +155,7 @@ def measure(client: str, urls: Sequence[str], seconds: float) -> dict[str, Any]:
         start(holder)
         time_of(holder)
         end = time.monotonic() + seconds
-        while time.monotonic() < end:
+        while not gaps or time.monotonic() < end:
             start(1 - holder)
             released = time_of(holder)
             holder = 1 - holder
@@ -164,45 +165,22 @@ def measure(client: str, urls: Sequence[str], seconds: float) -> dict[str, Any]:
             pipe.close()  # and the process ends, after its release
         for process in processes:
             process.wait(WAIT / 1000)
-    gaps.sort()
-    return {
-        "name": client,
-        "masters": 1 if client in ONE_MASTER else len(urls),
-        "turns": len(gaps),
-        "p50_ms": statistics.median(gaps),
-        "p99_ms": gaps[int(len(gaps) * 0.99)],
-    }
+    return gaps
 
 
-def text_of(rows: Sequence[Mapping[str, Any]]) -> str:
-    """One line for each client."""
-    return "\n".join(
-        f"{row['name']:18} {row['masters']} master{'s' if row['masters'] > 1 else ' '} "
-        f"p50 {row['p50_ms']:6.1f} ms, p99 {row['p99_ms']:6.1f} ms, {row['turns']} turns"
-        for row in rows
-    )
-
-
-def all_clients(urls: Sequence[str], seconds: float) -> list[dict[str, Any]]:
-    """Each client that is installed."""
-    return [measure(name, urls, seconds) for name in (*CLIENTS, *node.installed())]
-
-
-def main() -> None:
-    """Measure what is asked for, and print; or be one of the processes."""
-    if sys.argv[1:2] == ["--process"]:
-        take_turns(CLIENTS[sys.argv[2]](sys.argv[3:]))
-        return
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("client", nargs="*", default=[*CLIENTS, *node.installed()])
-    from redlock_fast.testing import LocalMasters
-
-    with LocalMasters(5) as masters:
-        for name in parser.parse_args().client:
-            print(text_of([measure(name, masters.urls, 4.0)]), flush=True)
+def run(effort: Effort) -> Iterator[Item]:
+    seconds = 6 * effort.seconds
+    gaps = {}
+    with LocalMasters(5) as servers:
+        names = [*CLIENTS, *node.installed()]
+        for name in (names[0], names[-1]) if effort.smoke else names:
+            gaps[name] = measure(name, servers.urls, seconds)
+        with delayed(servers.urls, 10) as urls:
+            gaps["redlock_fast, 10 ms round trip"] = measure("redlock_fast", urls, seconds)
+    rows = [[name, 1 if name in ONE_MASTER else 5, times] for name, times in gaps.items()]
+    yield Table(["Client", "Servers", "Latency (ms)"], rows)
+    yield Figure("Median latency", statistics.median(gaps["redlock_fast"]), "ms", at_most=3)
 
 
 if __name__ == "__main__":
-    main()
+    take_turns(CLIENTS[sys.argv[1]](sys.argv[2:]))

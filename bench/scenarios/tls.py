@@ -1,37 +1,29 @@
-"""One thread's pairs over TLS and without, on the same masters, in turns.
+"""TLS
 
-    python bench/tls.py --server PATH    # of a redis-server that was built with TLS
-
-Five masters, each with a port of either kind. Prints the medians of both (us), and the median and
-range of the ratios of runs that lie next to each other; and the same of the bare C client, whose
-ratio is what TLS costs here, masters' share included, before any Python. `make bench-tls` fetches a
-server.
+One thread and five servers. The C client shows what encryption alone costs.
 """
 
 from __future__ import annotations
 
-import argparse
 import socket
-import statistics
 import subprocess
+import sys
 import tempfile
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
 import trustme
 
-from bench.harness import measure as harness
-from redlock_fast import Redlock
-from redlock_fast.testing import LocalMasters
+from bench.harness.clients import RedlockFast
+from bench.harness.compare import TEXTBOOK, interleave
+from bench.harness.floor import build_floor, run_floor
+from bench.harness.section import Effort, Figure, Item, Unavailable
+from bench.harness.servers import server_version
+from redlock_fast.testing import LocalMasters, find_server
 
-MASTERS = 5
-ROUNDS = 15
-PAIRS = 400
-TTL = 10_000
-FLOOR_S = 0.15
-"""Of one of the C client's runs."""
+ORDER = 100
 
 
 def certificate(folder: Path) -> tuple[str, str, str]:
@@ -57,79 +49,41 @@ def open_tls_ports(masters: LocalMasters) -> list[int]:
     return ports
 
 
-def pair_us(client: Redlock, serial: int, pairs: int = PAIRS) -> float:
-    """The median of so many pairs, each under a name of its own, in us."""
-    times = []
-    for i in range(pairs):
-        start = time.perf_counter()
-        lock = client.acquire(f"tls:{serial}:{i}", TTL)
-        assert lock is not None
-        assert client.release(lock)
-        times.append(time.perf_counter() - start)
-    return statistics.median(times) * 1e6
-
-
-def floor_us(ports: Sequence[int], over_tls: bool) -> float:
-    """The C client's median, in us."""
-    urls = [f"redis://127.0.0.1:{port}" for port in ports]
-    return harness.run_floor(urls, FLOOR_S, over_tls=over_tls).p50_us
-
-
-def has_floor() -> bool:
-    """Can the C client be built for TLS?"""
+def tls_server() -> str:
+    """The usual server if it was built with TLS, or else the Redis of `make test-servers`."""
+    # Asking would not work: Valkey without TLS lists `tls-port`, and exits when it is set.
+    if b"SSL_CTX_new" in Path(server := find_server()).read_bytes():
+        return server
+    fetch = Path(__file__).parents[2] / "tests/tools/servers/run.py"
     try:
-        harness.build_floor(True)
-    except subprocess.CalledProcessError:
-        print("no C client over TLS: OpenSSL's headers are missing (on Debian: libssl-dev)")
-        return False
-    return True
+        output = subprocess.check_output([sys.executable, fetch, "--path", "redis-7.0"], text=True)
+    except subprocess.CalledProcessError as error:
+        raise Unavailable("no server with TLS was found; name one in `REDLOCK_SERVER`") from error
+    return output.splitlines()[-1]
 
 
-def measure(server: str, rounds: int) -> dict[str, list[float]]:
-    """Medians of each round, by who made the pairs and how; the first two are ours."""
+def run(effort: Effort) -> Iterator[Item]:
+    server = tls_server()
     with tempfile.TemporaryDirectory() as folder:
         ca, cert, key = certificate(Path(folder))
         files = ["--tls-cert-file", cert, "--tls-key-file", key, "--tls-ca-cert-file", ca]
-        args = [*files, "--tls-auth-clients", "no"]
-        with LocalMasters(MASTERS, server=server, args=args) as masters:
-            ports = open_tls_ports(masters)
-            secure = [f"rediss://127.0.0.1:{port}?ssl_ca_certs={ca}" for port in ports]
-            with Redlock(masters.urls) as plain, Redlock(secure, master_timeout=1000) as tls:
-                runs: dict[str, Callable[[int], float]] = {
-                    "plain": partial(pair_us, plain),
-                    "TLS": partial(pair_us, tls),
-                }
-                if has_floor():
-                    bare = [master.port for master in masters]
-                    runs["C, plain"] = lambda _: floor_us(bare, False)
-                    runs["C, TLS"] = lambda _: floor_us(ports, True)
-                rows: dict[str, list[float]] = {name: [] for name in runs}
-                for serial in range(rounds + 1):
-                    for name, run in runs.items():
-                        rows[name].append(run(serial))
-                return {name: row[1:] for name, row in rows.items()}  # the first one warms up
-
-
-def text_of(who: str, plain: Sequence[float], tls: Sequence[float]) -> str:
-    """For people."""
-    ratios = sorted(b / a for a, b in zip(plain, tls, strict=True))
-    times = f"{statistics.median(plain):.0f} us a pair, over TLS {statistics.median(tls):.0f} us"
-    return (
-        f"{who}: {times}; ratio of p50: median {statistics.median(ratios):.2f} "
-        f"of {len(ratios)} rounds, {ratios[0]:.2f} to {ratios[-1]:.2f}"
-    )
-
-
-def main(argv: Sequence[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--server", required=True, help="a redis-server that was built with TLS")
-    parser.add_argument("--rounds", type=int, default=ROUNDS)
-    options = parser.parse_args(argv)
-    rows = list(measure(options.server, options.rounds).values())
-    print(text_of("redlock_fast", *rows[:2]))
-    if rows[2:]:
-        print(text_of("the C client", *rows[2:]))
-
-
-if __name__ == "__main__":
-    main()
+        with LocalMasters(5, server=server, args=[*files, "--tls-auth-clients", "no"]) as servers:
+            version = server_version(servers[0])
+            urls = [
+                f"rediss://127.0.0.1:{port}?ssl_ca_certs={ca}" for port in open_tls_ports(servers)
+            ]
+            with (
+                closing(RedlockFast(servers.urls, **effort.options)) as plain,
+                closing(RedlockFast(urls, **effort.options)) as secure,
+            ):
+                runs = {plain.name: plain.run, f"{plain.name}, TLS": secure.run}
+                with suppress(subprocess.CalledProcessError):  # without OpenSSL's headers
+                    build_floor(True)
+                    runs[TEXTBOOK] = partial(run_floor, servers.urls)
+                    runs[f"{TEXTBOOK}, TLS"] = partial(run_floor, urls, over_tls=True)
+                found = interleave(runs, effort.brief)
+    for name in runs:
+        found.expect_success(name)
+    for name in list(runs)[::2]:
+        ratio = found.ratio(f"{name}, TLS", name, "p50_us")
+        yield Figure(f"{name} on {version}: latency with TLS / without", ratio)

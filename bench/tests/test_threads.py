@@ -11,25 +11,26 @@ from typing import Any
 
 import pytest
 
-from bench.harness.measure import OURS, Pottery, RedlockPy
-from bench.pytest.conftest import USUAL, Make, checked
+from bench.harness.clients import Contestant, Glide, Pottery, RedlockFast, RedlockPy
+from bench.tests.conftest import USUAL, Make, checked, no_key_left
 
 PAIRS = 640
 WAIT = 60.0
 """Seconds after which a thread that is missing fails the bench."""
 ROWS = [
-    *((OURS, count) for count in (1, 2, 4, 8, 16, 64)),
-    *((RedlockPy.name, count) for count in (1, 8, 64)),
-    (Pottery.name, 8),
+    *((RedlockFast, count) for count in (1, 2, 4, 8, 16, 64)),
+    *((RedlockPy, count) for count in (1, 8, 64)),
+    (Pottery, 8),
+    (Glide, 8),
 ]
 
 
-@pytest.mark.parametrize(("name", "count"), ROWS)
+@pytest.mark.parametrize(("library", "count"), ROWS)
 def test_threads(
-    benchmark: Any, contestant: Make, masters: Any, no_key_left: Any, name: str, count: int
+    benchmark: Any, contestant: Make, masters: Any, library: type[Contestant], count: int
 ) -> None:
     """So many threads, each takes its share of the pairs."""
-    client = contestant(name, masters.urls[:USUAL])
+    client = contestant(library, masters.urls[:USUAL])
     pair = checked(benchmark, client)
     share = 1 if benchmark.disabled else PAIRS // count
     barrier = threading.Barrier(count)
@@ -50,6 +51,6 @@ def test_threads(
             for done in [pool.submit(work, part) for part in names]:
                 done.result(WAIT)
 
-        rounds = 20 if name == OURS else 3
+        rounds = 20 if library == RedlockFast else 3
         benchmark.pedantic(round_of, setup=parts, rounds=rounds, warmup_rounds=1)
-    no_key_left(benchmark, client, masters)
+    no_key_left(client, masters)

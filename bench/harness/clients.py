@@ -1,0 +1,282 @@
+"""The synchronous clients behind one interface. Each imports its package when it is created."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from typing import Any
+from urllib.parse import urlsplit
+
+from bench.harness.measure import TTL, WARM_UP, Names, Result, measure
+
+RELEASE = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) end return 0"
+
+
+class Contestant:
+    """A client that makes pairs. Made once, used in every round, closed at the end."""
+
+    name: str
+    tag: str
+    """Two letters that its lock names start with."""
+    ours = False
+    """A failed call or a leftover key of this client fails the benchmark."""
+    native = False
+    """The constructor accepts the options of `redlock_fast.Redlock`."""
+    errors: tuple[type[Exception], ...] = ()
+    """What a call may raise when masters fail; counted as a failed call."""
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        self.urls = list(urls)
+        self.names = Names(self.tag)
+        self.why = ""
+
+    def pair(self, name: str) -> bool:
+        """Acquire and release the lock `name`; True if it was granted and released."""
+        raise NotImplementedError
+
+    def blame(self, error: Exception) -> None:
+        """Keep what the first failed call raised."""
+        self.why = self.why or f"{type(error).__name__}: {error}"
+
+    def in_flight(self) -> int | None:
+        """Replies still to come, where the client says so."""
+        return None
+
+    def replies(self) -> list[int] | None:
+        """Replies so far from each master, where the client says so."""
+        return None
+
+    def close(self) -> None:
+        """Close its connections."""
+        raise NotImplementedError
+
+    def run(self, seconds: float, warm_up: int = WARM_UP, *, rate_too: bool = True) -> Result:
+        """One run of about `seconds`."""
+        return measure(
+            self.pair,
+            seconds,
+            self.names,
+            in_flight=self.in_flight,
+            errors=self.errors,
+            warm_up=warm_up,
+            rate_too=rate_too,
+        )
+
+
+class RedlockFast(Contestant):
+    """This project."""
+
+    name = "redlock_fast"
+    tag = "rf"
+    ours = native = True
+
+    def __init__(self, urls: Sequence[str], **options: Any) -> None:
+        super().__init__(urls)
+        import redlock_fast
+
+        self.errors = (redlock_fast.RedlockError,)
+        self.client = redlock_fast.Redlock(self.urls, **options)
+        self.acquire, self.release = self.client.acquire, self.client.release
+
+    def pair(self, name: str) -> bool:
+        lock = self.acquire(name, TTL)
+        return lock is not None and self.release(lock)
+
+    def batch(self, names: Sequence[str]) -> int:
+        """Acquire and release these locks together; how many were granted and released."""
+        locks = self.client.acquire_many(names, TTL)
+        return sum(self.client.release_many([lock for lock in locks if lock is not None]))
+
+    def in_flight(self) -> int:
+        return sum(master["in_flight"] for master in self.client.stats()["masters"])
+
+    def replies(self) -> list[int]:
+        return [master["replies"] for master in self.client.stats()["masters"]]
+
+    def close(self) -> None:
+        self.client.close()
+
+
+class WithBlock(RedlockFast):
+    """`with client.lock(name):`, which also schedules and cancels the renewal."""
+
+    name = "redlock_fast, with-block"
+    tag = "rw"
+
+    def pair(self, name: str) -> bool:
+        with self.client.lock(name):
+            return True
+
+
+class RedlockPy(Contestant):
+    """The sequential client of PyPI's redlock-py; `unlock` cannot say whether it released."""
+
+    name = "redlock-py"
+    tag = "py"
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        import redis
+        import redlock
+
+        self.errors = (redlock.MultipleRedlockException, redis.RedisError)
+        self.client = redlock.Redlock(self.urls)
+
+    def pair(self, name: str) -> bool:
+        lock = self.client.lock(name, TTL)
+        if not lock:
+            return False
+        self.client.unlock(lock)
+        return True
+
+    def close(self) -> None:
+        for server in self.client.servers:
+            server.close()
+
+
+class CompatRedlockPy(RedlockPy):
+    """This project's drop-in for it; by the original's interface, so it cannot say more either."""
+
+    name = "drop-in for redlock-py"
+    ours = True
+    tag = "cp"
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        Contestant.__init__(self, urls)
+        from redlock_fast.compat import redlock_py
+
+        self.errors = (redlock_py.MultipleRedlockException,)
+        self.client = redlock_py.Redlock(self.urls)
+
+    def close(self) -> None:
+        self.client.close()
+
+
+class Pottery(Contestant):
+    """pottery's client; leaves a key now and then, a SET that arrives after its release."""
+
+    name = "pottery"
+    tag = "po"
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        import pottery
+        import redis
+
+        self.errors = (pottery.PrimitiveError, redis.RedisError)
+        self.factory: Any = pottery.Redlock
+        self.masters = frozenset(redis.Redis.from_url(url) for url in self.urls)
+
+    def pair(self, name: str) -> bool:
+        lock = self.factory(key=name, masters=self.masters, auto_release_time=TTL / 1000)
+        if not lock.acquire(blocking=False):
+            return False
+        lock.release()  # raises unless a majority still had it
+        return True
+
+    def close(self) -> None:
+        for master in self.masters:
+            master.close()
+
+
+class CompatPottery(Pottery):
+    """This project's drop-in for it."""
+
+    name = "drop-in for pottery"
+    ours = True
+    tag = "cq"
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        from redlock_fast.compat import pottery
+
+        self.factory = pottery.Redlock
+
+
+class RedisLock(Contestant):
+    """redis-py's own `Lock`: on one master, with no quorum. It uses the first of the masters."""
+
+    name = "redis-py Lock"
+    tag = "rp"
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        import redis
+        import redis.exceptions
+
+        self.errors = (redis.RedisError,)  # LockError is one
+        self.client = redis.Redis.from_url(self.urls[0])
+
+    def pair(self, name: str) -> bool:
+        lock = self.client.lock(name, timeout=TTL / 1000, blocking=False)
+        if not lock.acquire():
+            return False
+        lock.release()  # raises unless the key was still ours
+        return True
+
+    def close(self) -> None:
+        self.client.close()
+
+
+class PythonRedisLock(Contestant):
+    """python-redis-lock, which knows one master, too."""
+
+    name = "python-redis-lock"
+    tag = "pr"
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        import redis
+        import redis_lock
+
+        self.errors = (redis.RedisError, redis_lock.NotAcquired)
+        self.factory: Any = redis_lock.Lock
+        self.client = redis.Redis.from_url(self.urls[0])
+
+    def pair(self, name: str) -> bool:
+        lock = self.factory(self.client, name, expire=TTL // 1000)
+        if not lock.acquire(blocking=False):
+            return False
+        lock.release()  # raises unless the key was still ours
+        return True
+
+    def close(self) -> None:
+        self.client.close()
+
+
+class Glide(Contestant):
+    """A minimal Redlock on valkey-glide, whose synchronous client asks one server at a time."""
+
+    name = "lock on valkey-glide"
+    tag = "gl"
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        import glide_sync as glide
+
+        self.errors = (glide.GlideError,)
+        self.servers = [glide.GlideClient.create(glide_config(glide, url)) for url in urls]
+        self.script, self.nx_px = glide.Script(RELEASE), glide_nx_px(glide)
+
+    def pair(self, name: str) -> bool:
+        token = secrets.token_hex(20)
+        granted = sum(server.set(name, token, *self.nx_px) == "OK" for server in self.servers)
+        deleted = sum(server.invoke_script(self.script, [name], [token]) for server in self.servers)
+        return 2 * min(granted, deleted) > len(self.servers)
+
+    def close(self) -> None:
+        for server in self.servers:
+            server.close()
+
+
+def glide_config(glide: Any, url: str) -> Any:
+    """The configuration for one server; `glide` is the synchronous or the asyncio package."""
+    parts = urlsplit(url)
+    address = glide.NodeAddress(parts.hostname, parts.port)
+    return glide.GlideClientConfiguration([address], request_timeout=5000)
+
+
+def glide_nx_px(glide: Any) -> tuple[Any, Any]:
+    """The arguments of `set` that mean NX and PX."""
+    expiry = glide.ExpirySet(glide.ExpiryType.MILLSEC, TTL)
+    return glide.ConditionalChange.ONLY_IF_DOES_NOT_EXIST, expiry

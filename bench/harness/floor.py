@@ -1,0 +1,117 @@
+"""Build and run the C clients of floor.c, which the Python clients are compared with."""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from bench.harness.measure import Result
+
+
+@functools.cache
+def build_floor(over_tls: bool = False) -> Path:
+    """Compile floor.c, once per process, into a directory that goes away with it.
+
+    Raises:
+        subprocess.CalledProcessError: with TLS, where OpenSSL's headers are not installed.
+    """
+    directory = Path(tempfile.mkdtemp(prefix="redlock_fast-floor-"))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    binary = directory / "floor"
+    source = Path(__file__).with_name("floor.c")
+    more = ["-DOVER_TLS", "-lssl", "-lcrypto"] if over_tls else []
+    command = [os.environ.get("CC", "cc"), "-O2", "-o", str(binary), str(source), *more]
+    subprocess.run(command, check=True, stderr=subprocess.DEVNULL if over_tls else None)
+    return binary
+
+
+def floor_address(url: str) -> str:
+    """What floor.c dials for this URL: a port of 127.0.0.1 or the path of a unix socket."""
+    parts = urlsplit(url)
+    if parts.scheme == "unix":
+        return unquote(parts.path)
+    if (
+        parts.scheme in ("redis", "rediss")
+        and parts.hostname in ("127.0.0.1", "localhost")
+        and parts.port
+    ):
+        return str(parts.port)
+    raise ValueError(f"the floor can only dial loopback ports and unix sockets, not {url}")
+
+
+def run_floor(
+    urls: Sequence[str],
+    seconds: float,
+    *,
+    mode: str = "textbook",
+    batch: int = 1,
+    over_tls: bool = False,
+) -> Result:
+    """Run the C client as a process of its own; its p50 and p99 are those of a whole batch."""
+    binary = str(build_floor(over_tls))
+    command = [binary, mode, str(seconds), str(batch), *map(floor_address, urls)]
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=seconds + 60, check=False
+    )
+    if done.returncode:
+        raise RuntimeError(f"floor: {done.stderr.strip()}")
+    rate, p50, p99, cpu = map(float, done.stdout.split())
+    return Result(
+        pairs=round(rate * seconds),
+        failed=0,
+        pairs_per_s=rate,
+        p50_us=p50,
+        p99_us=p99,
+        max_ms=None,
+        cpu_us=cpu,
+        in_flight=int(done.stderr.split()[-1]),
+    )
+
+
+class FloorClock:
+    """The C client as something that pytest-benchmark can time: its pairs, by its own clock.
+
+    Give `now` as the timer and `pair` as what is timed: a call moves the clock on by what one batch
+    took in C, so the pipe to the process costs nothing.
+    """
+
+    BLOCK = 500
+    """Batches are made so many at a time: what the pipe costs must not let the masters rest."""
+
+    def __init__(self, urls: Sequence[str], batch: int = 1, mode: str = "textbook") -> None:
+        command = [str(build_floor()), mode, "-", str(batch), *map(floor_address, urls)]
+        self.process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
+        )
+        self.block = max(1, self.BLOCK // batch)
+        self.seconds = 0.0
+        self.took: list[float] = []
+
+    def now(self) -> float:
+        """Seconds that the batches have taken so far."""
+        return self.seconds
+
+    def pair(self) -> None:
+        """One more batch."""
+        if not self.took:
+            assert self.process.stdin and self.process.stdout  # noqa: PT018
+            self.process.stdin.write(f"{self.block}\n")
+            self.took = [float(self.process.stdout.readline()) for _ in range(self.block)]
+        self.seconds += self.took.pop()
+
+    def close(self) -> None:
+        """End the process, which takes up its last replies first."""
+        assert self.process.stdin and self.process.stdout  # noqa: PT018
+        self.process.stdin.close()
+        try:
+            self.process.wait(10)
+        finally:
+            self.process.kill()
+            self.process.stdout.close()

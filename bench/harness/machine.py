@@ -1,0 +1,58 @@
+"""Describe the hardware and software of a run."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import importlib.metadata
+import os
+import platform
+import subprocess
+from pathlib import Path
+
+import redlock_fast
+from bench.harness import node
+from redlock_fast.testing import find_server
+
+PACKAGES = (
+    "redlock_fast", "redis", "hiredis", "redlock-py", "pottery", "python-redis-lock",
+    "valkey-glide", "valkey-glide-sync", "uvloop",
+)  # fmt: skip
+
+
+def cores() -> int:
+    """That this process may use."""
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def processor() -> str:
+    """The processor's name as the kernel knows it."""
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text().splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return platform.processor() or platform.machine()
+
+
+def profile_guided() -> bool:
+    """Whether the imported package is the one that `make optimised` builds."""
+    return Path(redlock_fast.__file__).match("build/optimised/src/redlock_fast/*")
+
+
+def describe() -> dict[str, str]:
+    """The facts that are stored with every result."""
+    versions = node.versions()
+    for name in PACKAGES:
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            versions[name] = importlib.metadata.version(name)
+    server = subprocess.check_output([find_server(), "--version"], text=True)
+    return {
+        "Date": datetime.datetime.now(datetime.UTC).date().isoformat(),
+        "Machine": f"{cores()} cores ({processor()}), {platform.system()} "
+        f"{platform.release().partition('-')[0]}",
+        "Python": f"{platform.python_implementation()} {platform.python_version()}",
+        "Server": server.partition(" sha=")[0].replace("server v=", ""),
+        "Packages": ", ".join(f"{name} {versions[name]}" for name in sorted(versions)),
+    }

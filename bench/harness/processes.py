@@ -1,0 +1,52 @@
+"""Run a function in several processes that start together."""
+
+from __future__ import annotations
+
+import multiprocessing
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from multiprocessing.connection import Connection
+from typing import TypeAlias, TypeVar
+
+T = TypeVar("T")
+Ready: TypeAlias = Callable[[], float]
+"""Waits until all processes have called it, and returns their common `time.monotonic()`."""
+
+FORK = multiprocessing.get_context("fork")  # spawning 48 interpreters takes longer than a run
+
+
+def in_processes(
+    count: int, work: Callable[[Ready], T], at_start: Callable[[], object] = lambda: None
+) -> list[T]:
+    """The results of `work(ready)`, which must call `ready()` once it has connected.
+
+    `at_start` runs in the parent when all are ready. A process that fails causes an EOFError.
+    """
+
+    def child(pipe: Connection) -> None:
+        def ready() -> float:
+            pipe.send(None)
+            if not pipe.poll(60):
+                raise TimeoutError("the other processes did not get ready")
+            return float(pipe.recv())
+
+        pipe.send(work(ready))
+
+    with ExitStack() as stack:
+        pipes = []
+        for _ in range(count):
+            ours, theirs = FORK.Pipe()
+            process = FORK.Process(target=child, args=(theirs,))
+            process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+            theirs.close()
+            pipes.append(stack.enter_context(ours))
+        for pipe in pipes:
+            pipe.recv()
+        at_start()
+        start = time.monotonic()
+        for pipe in pipes:
+            pipe.send(start)
+        return [pipe.recv() for pipe in pipes]

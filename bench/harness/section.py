@@ -1,0 +1,80 @@
+"""What a scenario is given, and what it yields."""
+
+from __future__ import annotations
+
+import statistics
+from dataclasses import dataclass, replace
+from typing import Any, TypeAlias
+
+Value: TypeAlias = float | list[float]
+"""One measurement, or several, which are shown as their median and range."""
+
+
+@dataclass(frozen=True)
+class Effort:
+    """How long and how often to measure."""
+
+    seconds: float
+    rounds: int
+    smoke: bool = False
+    """The run only tests the code, so scenarios use their smallest sizes."""
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """Options for `Redlock`: the defaults, except that a test tolerates a slow machine."""
+        return {"master_timeout": 3000, "connect_timeout": 3000} if self.smoke else {}
+
+    @property
+    def brief(self) -> Effort:
+        """Fewer rounds, for slow or secondary comparisons."""
+        return replace(self, rounds=min(self.rounds, 3))
+
+
+EFFORTS = {"full": Effort(0.2, 7), "quick": Effort(0.1, 3), "smoke": Effort(0.01, 1, smoke=True)}
+
+
+class Unavailable(Exception):
+    """This machine lacks something that the section needs. The page gives the reason."""
+
+
+@dataclass(frozen=True)
+class Figure:
+    """One result, and its target if it has one."""
+
+    name: str
+    value: Value
+    unit: str = ""
+    at_least: float | None = None
+    at_most: float | None = None
+
+    def meets(self, value: float) -> bool:
+        """Whether `value` would meet the target."""
+        too_low = self.at_least is not None and value < self.at_least
+        too_high = self.at_most is not None and value > self.at_most
+        return not (too_low or too_high)
+
+
+@dataclass(frozen=True)
+class Table:
+    """Rows of text and values."""
+
+    head: list[str]
+    rows: list[list[str | Value]]
+    published: bool = True
+    """False for details that are printed, but not put on the page."""
+
+
+@dataclass(frozen=True)
+class Plot:
+    """A bar chart, with each bar's value in every round."""
+
+    title: str
+    bars: dict[str, list[float]]
+
+
+Item: TypeAlias = Figure | Table | Plot
+
+
+def median(value: Value) -> float:
+    """The number that stands for a value."""
+    return statistics.median(value) if isinstance(value, list) else value

@@ -1,0 +1,52 @@
+"""Read counters and leftover keys from the servers."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable
+
+from redlock_fast.testing import LocalMaster
+
+PATIENCE_S = 5.0
+"""How long the last deletes may take. Shorter than the TTL, so that expiry hides no leak."""
+
+
+def info(server: LocalMaster, section: str = "all") -> dict[str, str]:
+    """The fields of INFO."""
+    lines = server.command("INFO", section).decode().splitlines()
+    return dict(line.split(":", 1) for line in lines if ":" in line)
+
+
+def server_version(server: LocalMaster) -> str:
+    """For example `valkey 8.1.8`."""
+    fields = info(server, "server")
+    if "valkey_version" in fields:
+        return f"valkey {fields['valkey_version']}"
+    return f"redis {fields['redis_version']}"
+
+
+def usage(server: LocalMaster) -> Counter[str]:
+    """Totals since the server started, including commands that scripts ran. Subtract two."""
+    fields = info(server)
+    return Counter(
+        sets=int(fields.get("cmdstat_set", "calls=0").split(",")[0].removeprefix("calls=")),
+        commands=int(fields["total_commands_processed"]),
+        reads=int(fields["total_reads_processed"]),
+        cpu_us=round((float(fields["used_cpu_sys"]) + float(fields["used_cpu_user"])) * 1e6),
+    )
+
+
+def expect_no_keys(servers: Iterable[LocalMaster], prefix: str) -> None:
+    """Wait until no lock whose name starts with `prefix` is left, or raise RuntimeError."""
+    deadline = time.monotonic() + PATIENCE_S
+    for server in servers:
+        # Some libraries put a word before the name.
+        while left := [
+            key
+            for word in ("", "redlock:", "lock:")
+            for key in server.command("KEYS", f"{word}{prefix}*")
+        ]:
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"{len(left)} keys were not deleted, such as {left[0]!r}")
+            time.sleep(0.01)

@@ -1,0 +1,108 @@
+"""Competing for the GIL and the CPU
+
+A *computing thread* runs Python code in the caller's process and never blocks. On the *loaded
+machine*, one other process per core does the same. Five servers unless stated.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+
+from bench.harness.clients import Contestant, RedlockFast
+from bench.harness.compare import Row, compare
+from bench.harness.loads import Threads
+from bench.harness.machine import cores
+from bench.harness.measure import Result
+from bench.harness.processes import FORK
+from bench.harness.section import Effort, Figure, Item
+from redlock_fast.testing import LocalMasters
+
+ORDER = 70
+OURS = RedlockFast.name
+
+
+@contextmanager
+def computing_thread(rates: list[float]) -> Iterator[None]:
+    """Compute in another thread, and append its iterations per second to `rates`."""
+    running = True
+
+    def compute() -> None:
+        count, start = 0, time.perf_counter()
+        while running or not count:
+            sum(range(100))
+            count += 1
+        rates.append(count / (time.perf_counter() - start))
+
+    thread = threading.Thread(target=compute)
+    thread.start()
+    try:
+        yield
+    finally:
+        running = False
+        thread.join()
+
+
+@contextmanager
+def loaded_machine() -> Iterator[None]:
+    """Keep every core busy."""
+    parent = os.getpid()
+
+    def compute() -> None:
+        while os.getppid() == parent:
+            sum(range(100_000))
+
+    with ExitStack() as stack:
+        for _ in range(cores()):
+            process = FORK.Process(target=compute)
+            process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+        yield
+
+
+def one_caller(label: str, urls: list[str], effort: Effort) -> Iterator[Item]:
+    latencies, shares = [], []
+    with closing(RedlockFast(urls, **effort.options)) as client:
+        client.client.connect()
+        for _ in range(effort.brief.rounds):
+            rates: list[float] = []
+            with computing_thread(rates):
+                time.sleep(effort.seconds)
+            with computing_thread(rates):
+                result = client.run(5 * effort.seconds, rate_too=False)
+            if result.failed:
+                raise RuntimeError(f"{result.failed} calls failed beside a computing thread")
+            latencies.append(result.p50_us / 1000)
+            shares.append(100 * rates[1] / rates[0])
+    yield Figure(f"{label} beside a computing thread: p50", latencies, "ms", at_most=0.5)
+    yield Figure(f"{label}: speed that the computing thread keeps", shares, "%", at_least=40)
+
+
+def eight_callers(client: Contestant, seconds: float) -> Result:
+    with computing_thread([]):
+        return Threads(8).stretch(client, seconds, timed=True)
+
+
+def run(effort: Effort) -> Iterator[Item]:
+    rows = [Row(RedlockFast, Threads(8))]
+    longer = replace(effort.brief, seconds=2 * effort.seconds)
+    with LocalMasters(5) as servers:
+        yield from one_caller("1 caller with 1 server", servers.urls[:1], effort)
+        yield from one_caller("1 caller", servers.urls, effort)
+        found = compare(servers, [Row(RedlockFast, eight_callers)], longer, floor=None)
+        for what, limit in (("p50", 15), ("p99", 50)):
+            ms = [us / 1000 for us in found.values(OURS, f"{what}_us")]
+            yield Figure(f"8 threads beside a computing thread: {what}", ms, "ms", at_most=limit)
+        idle = compare(servers, rows, longer, floor=None)
+        with loaded_machine():
+            loaded = compare(servers, rows, longer)
+    yield Figure("8 threads, idle machine", idle.values(OURS), "pairs/s")
+    yield Figure("8 threads, loaded machine", loaded.values(OURS), "pairs/s")
+    yield Figure(
+        "8 threads, loaded machine: rate / C under that load", loaded.ratio(OURS), at_least=1.7
+    )

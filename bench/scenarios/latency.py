@@ -1,0 +1,47 @@
+"""One thread
+
+One caller makes one pair after another. valkey-glide has no lock, so its row is a minimal Redlock
+written on its synchronous client. node-redlock and redis-semaphore run on Node.js, if installed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from bench.harness import node
+from bench.harness.clients import (
+    Glide,
+    Pottery,
+    PythonRedisLock,
+    RedisLock,
+    RedlockFast,
+    RedlockPy,
+    WithBlock,
+)
+from bench.harness.compare import TEXTBOOK, Row, compare
+from bench.harness.section import Effort, Figure, Item
+from redlock_fast.testing import LocalMasters
+
+ORDER = 10
+OURS = RedlockFast.name
+
+
+def run(effort: Effort) -> Iterator[Item]:
+    with LocalMasters(5) as servers:
+        five = [RedlockFast, WithBlock, Glide, RedlockPy, Pottery]
+        five += [node.CLIENTS[name] for name in node.installed()]
+        found = compare(servers, [Row(client) for client in five], effort)
+    yield found.plot("one thread, 5 servers")
+    yield found.table("5 servers")
+    yield Figure("5 servers: rate / C", found.ratio(OURS), at_least=0.8)
+    yield Figure("5 servers: rate / redlock-py", found.ratio(OURS, RedlockPy.name), at_least=3.5)
+    yield Figure("5 servers: rate / pottery", found.ratio(OURS, Pottery.name), at_least=20)
+    extra = found.median(OURS, "cpu_us") - found.median(TEXTBOOK, "cpu_us")
+    yield Figure("5 servers: CPU above C", extra, "µs", at_most=20)
+
+    with LocalMasters(1) as servers:
+        one = [WithBlock, RedlockFast, Glide, RedisLock, PythonRedisLock]
+        found = compare(servers, [Row(client) for client in one], effort)
+    yield found.table("1 server")
+    yield Figure("1 server: with-block rate / C", found.ratio(WithBlock.name), at_least=0.87)
+    yield Figure("1 server: rate / redis-py Lock", found.ratio(OURS, RedisLock.name))

@@ -1,0 +1,45 @@
+"""asyncio
+
+Tasks share one client with five servers and lock different names. The C clients send batches of as
+many names as there are tasks. The lock on valkey-glide asks all servers concurrently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from bench.harness import aio
+from bench.harness.compare import Row, compare
+from bench.harness.section import Effort, Figure, Item
+from redlock_fast.testing import LocalMasters
+
+ORDER = 40
+OURS = aio.AsyncRedlockFast.name
+
+
+def run(effort: Effort) -> Iterator[Item]:
+    clients = [aio.AsyncRedlockFast, aio.OnUvloop, aio.AsyncWithBlock, aio.AsyncGlide]
+    with LocalMasters(5) as servers:
+        found = compare(servers, [Row(client, aio.Tasks(1)) for client in clients], effort.brief)
+        yield found.table("1 task", published=False)
+        yield Figure("1 task: rate / C", found.ratio(OURS), at_least=0.5)
+        yield Figure("1 task on uvloop: rate / C", found.ratio(aio.OnUvloop.name), at_least=0.65)
+        yield Figure("1 task: rate / valkey-glide", found.ratio(OURS, aio.AsyncGlide.name))
+
+        load = aio.Tasks(10 if effort.smoke else 100)
+        rows = [Row(client, load) for client in (*clients, aio.AsyncPottery)]
+        rows.append(Row(aio.AsyncRedisLock, load, "redis.asyncio Lock, 1 server"))
+        found = compare(servers, rows, effort, floor=load.count)
+        yield found.plot("100 tasks")
+        yield found.table("100 tasks", published=False)
+        yield Figure("100 tasks: rate / C", found.ratio(OURS), at_least=0.85)
+        yield Figure(
+            "100 tasks: rate / pottery", found.ratio(OURS, aio.AsyncPottery.name), at_least=40
+        )
+        yield Figure("100 tasks: CPU", found.values(OURS, "cpu_us"), "µs", at_most=10)
+
+        longer = replace(effort.brief, seconds=2 * effort.seconds)
+        found = compare(servers, [Row(aio.AsyncRedlockFast, aio.Tasks(1000))], longer, floor=1000)
+        yield found.table("1,000 tasks", published=False)
+        yield Figure("1,000 tasks: rate / C", found.ratio(OURS), at_least=0.6)

@@ -1,0 +1,40 @@
+"""Threads
+
+Threads share one client with five servers and lock different names. The C client has one thread.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from bench.harness.clients import RedlockFast, RedlockPy
+from bench.harness.compare import Row, compare
+from bench.harness.loads import Threads
+from bench.harness.section import Effort, Figure, Item
+from redlock_fast.testing import LocalMasters
+
+ORDER = 20
+
+
+def run(effort: Effort) -> Iterator[Item]:
+    rows = [
+        Row(
+            client,
+            Threads(count // 4 if effort.smoke else count),
+            f"{client.name}, {count} threads",
+        )
+        for client in (RedlockFast, RedlockPy)
+        for count in (8, 64)
+    ]
+    with LocalMasters(5) as servers:
+        found = compare(servers, rows, effort)
+    yield found.plot("threads")
+    yield found.table("Client", published=False)
+    for count, of_floor, of_peer, most_reads in ((8, 1.7, 12, 3), (64, 5, 15, 1)):
+        label = f"{count} threads"
+        ours, peer = f"{RedlockFast.name}, {label}", f"{RedlockPy.name}, {label}"
+        reads = 5 * found.median(ours, "server_reads")
+        yield Figure(f"{label}: rate / C", found.ratio(ours), at_least=of_floor)
+        yield Figure(f"{label}: rate / redlock-py", found.ratio(ours, peer), at_least=of_peer)
+        yield Figure(f"{label}: slowest thread / mean", found.values(ours, "slowest"), at_least=0.5)
+        yield Figure(f"{label}: socket reads by the servers per pair", reads, at_most=most_reads)

@@ -1,0 +1,1 @@
+"""The main comparisons under pytest-benchmark, and tests of the benchmarks."""

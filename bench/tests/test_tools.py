@@ -1,0 +1,146 @@
+"""Tests of `python -m bench`: every scenario in miniature, the harness and the page."""
+
+import time
+
+import pytest
+import redis
+
+from bench import __main__ as command
+from bench import scenarios
+from bench.harness import callgrind, runner
+from bench.harness.clients import RedlockFast
+from bench.harness.compare import Row, compare
+from bench.harness.floor import FloorClock
+from bench.harness.processes import in_processes
+from bench.harness.relay import delayed
+from bench.harness.section import EFFORTS, Figure
+from bench.harness.servers import info
+from bench.report import page
+from bench.report.results import Section
+from redlock_fast.testing import LocalMasters
+
+
+@pytest.mark.parametrize("name", scenarios.names())
+def test_scenario_runs_and_renders(name, tmp_path):
+    section = runner.run_section(name, "smoke", tmp_path)
+    assert not section.error
+    if section.unavailable:
+        pytest.skip(section.unavailable)
+    page.write(tmp_path / "page.md", [section], [], EFFORTS["smoke"])
+    assert "| ---" in (tmp_path / "page.md").read_text()
+
+
+def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeypatch):
+    broken = {"batches"}
+
+    def run_section(name, effort, folder):
+        section = Section(
+            name, items=[Figure(f"figure of {name}", 1)], error="x" * (name in broken)
+        )
+        section.save(folder)
+        return section
+
+    monkeypatch.setattr(command, "run_section", run_section)
+    monkeypatch.setattr(command, "RESULTS", tmp_path)
+    monkeypatch.setattr(page, "PAGE", tmp_path / "docs" / "page.md")
+    assert command.main([]) == 1
+    broken.clear()
+    assert command.main(["--quick"]) == 0
+    assert not page.PAGE.exists()
+    assert command.main(["batches"]) == 0
+    assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.names())
+
+    monkeypatch.setattr(command, "profile_guided", lambda: True)
+    assert command.main(["latency"]) == 0
+    plain, guided = page.PAGE.read_text().split("## Profile-guided build")
+    assert plain.count("figure of latency") == guided.count("figure of") == 1
+
+
+def test_a_section_that_runs_too_long_fails(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "LIMIT_S", 0)
+    assert runner.run_section("renewal", "full", tmp_path).error == "the run did not finish"
+
+
+def test_a_failed_call_of_ours_is_an_error(masters):
+    class Refused(RedlockFast):
+        def pair(self, name):
+            return False
+
+    with pytest.raises(RuntimeError, match="calls failed"):
+        compare(masters, [Row(Refused)], EFFORTS["smoke"], floor=None)
+
+
+def test_a_failed_process_is_an_error():
+    with pytest.raises(EOFError):
+        in_processes(2, lambda ready: ready() / 0)
+
+
+def test_the_coalescing_floor_deletes_every_key_with_one_script_per_chunk():
+    with LocalMasters(1) as servers:
+        FloorClock(servers.urls, 250, "coalescing").close()
+        assert servers[0].keys() == []
+        # One key for its self-check, then three batches to warm up.
+        assert info(servers[0])["cmdstat_set"].startswith("calls=751,")
+        assert info(servers[0])["cmdstat_evalsha"].startswith("calls=10,")
+
+
+def test_the_relay_delays_replies(masters):
+    with delayed(masters.urls[:1], 20) as urls, redis.Redis.from_url(urls[0]) as client:
+        client.ping()
+        start = time.monotonic()
+        assert client.echo("hello") == b"hello"
+        assert time.monotonic() - start >= 0.02
+
+
+@pytest.mark.parametrize(
+    ("value", "target", "verdict"),
+    [
+        (0.8, {"at_least": 0.8}, "≥ 0.8, met"),
+        (0.7999, {"at_least": 0.8}, "≥ 0.8, **missed** before rounding"),
+        ([0.1, 0.9, 1], {"at_least": 0.8}, "≥ 0.8, met"),
+        (41_200, {"at_most": 30_000}, "≤ 30,000, **missed**"),
+        (0, {"at_most": 0}, "≤ 0, met"),
+        ([], {"at_most": 1}, "≤ 1"),
+        (1, {}, ""),
+    ],
+)
+def test_verdicts(value, target, verdict):
+    assert page.figure_row(Figure("", value, **target))[2] == verdict
+
+
+CALLGRIND = """\
+version: 1
+events: Ir
+
+ob=(1) /usr/lib/libpython3.11.so.1.0
+fl=(1) ceval.c
+fn=(1) eval
+10 100
++2 20
+cob=(2) /src/redlock_fast/_io/reactor.cpython-311-x86_64-linux-gnu.so
+cfi=(2) reactor.c
+cfn=(2) run
+calls=3 7
+* 9999
+
+ob=(2)
+fl=(2)
+fn=(2)
+5 30
+cob=(1)
+cfi=(1)
+cfn=(3) PyEval_SaveThread
+calls=4 9
++1 8888
+fe=(3) other.c
+-1 7
+
+totals: 157
+"""
+
+
+def test_callgrind_costs_exclude_callees():
+    profile = callgrind.parse(CALLGRIND)
+    assert profile.modules == {"interpreter": 120, "redlock_fast._io.reactor": 37}
+    assert profile.functions == {"eval": 120, "run": 37}
+    assert profile.calls["PyEval_SaveThread"] == 4
