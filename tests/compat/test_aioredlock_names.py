@@ -11,7 +11,6 @@ from ssl import create_default_context
 from typing import Any
 
 import pytest
-import redis
 
 from redlock_fast import ConfigurationError
 from redlock_fast.compat import aioredlock
@@ -62,7 +61,6 @@ def test_c122_c123_c125_timeouts() -> None:
         [{"host": "127.0.0.1", "password": SECRET, "cat": "hog"}],
         [f"redis://:{SECRET}@127.0.0.1:port"],
         [{"ssl": create_default_context()}],
-        [redis.asyncio.Sentinel([("127.0.0.1", 26379)]).master_for("name")],
         [ONE[0], ONE[0]],
         [None],
     ],

@@ -168,8 +168,7 @@ def test_locks_outlive_a_fail_over(watched: Watched, call: Any, planned: bool) -
     assert waiting == [True]
     call(renewed.release)
     assert sorted(after.keys()) == [b"lasting", b"new"]
-    # (It would be closed with the client, which pytest keeps for some time.)
-    for each in (call.lock._servers.of(client).client, client, *manager.sentinels):
+    for each in (client, *manager.sentinels):
         call.close(each)
 
 
@@ -237,8 +236,6 @@ def cluster(nodes: LocalMasters, call: Any) -> Iterator[Any]:
     """A client of the Cluster."""
     client = call(call.cluster, host="127.0.0.1", port=nodes[0].port)
     yield client
-    # Native clients would end with this one, which pytest keeps for some time.
-    del call.lock._servers._by_cluster[client]
     call.close(client)
     for node in nodes:
         node.flush()

@@ -39,7 +39,7 @@ from support.helpers import (
 
 from redlock_fast import ConfigurationError
 from redlock_fast.compat import pottery
-from redlock_fast.compat._shared import masters as natives
+from redlock_fast.compat._shared import fast, pools, pottery_base
 from redlock_fast.compat.pottery import (
     AIORedlock,
     ExtendUnlockedLock,
@@ -67,15 +67,16 @@ def _patient(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator
     for kind in (Redlock, AIORedlock):
         monkeypatch.setattr(kind, "master_timeout", 1.0)
     yield
-    while natives._clients:
-        natives._clients.popitem()[1].close()
+    pools._cache.clear()
+    for client in list(fast._open):  # one that has deletions to retry outlives its users
+        client.close()
 
 
 @pytest.fixture
 def _hasty(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
     """For tests that kill masters, or each wait for them would take long."""
     monkeypatch.setattr(Redlock, "master_timeout", NT / 1000)
-    monkeypatch.setattr(pottery, "_LOOK_S", 0.2)
+    monkeypatch.setattr(pottery_base, "_LOOK_S", 0.2)
 
 
 @pytest.fixture
@@ -388,7 +389,7 @@ def test_locks_share_connections_until_the_masters_are_dropped(masters: LocalMas
         eventually(lambda: clients_of(masters[0]) == before)
     finally:
         gc.enable()
-    assert not natives._clients
+    assert not pools._cache
 
 
 def test_the_same_master_twice_is_refused(masters: LocalMasters) -> None:
@@ -569,4 +570,4 @@ def test_each_loop_has_its_client(aio_clients: Any, masters: LocalMasters) -> No
     for _ in range(3):
         asyncio.run(use(True))
     assert clients_of(masters[0]) == before + 2
-    assert len(lock._client.by_loop) == 2
+    assert len(lock._route().by_loop) == 2

@@ -49,8 +49,8 @@ def test_an_object(kind: Any) -> None:
     assert repr(lock) == f"<{kind.__name__} key=redlock:printer>"
     assert lock.masters == ONE
     assert not hasattr(lock, "__dict__")
-    with pytest.raises(AttributeError):
-        lock.masters = set()
+    with pytest.raises(ConfigurationError):
+        lock.masters = {None}
     lock.key = 17
     assert lock.key == "redlock:17"
 

@@ -60,8 +60,6 @@ def master(make_local_masters: MakeLocalMasters) -> LocalMaster:
 def server(master: LocalMaster) -> Iterator[redis.Redis]:
     with redis.Redis(port=master.port) as client:
         yield client
-        # It would end with the client, which pytest keeps for some time.
-        redis_lock.Lock._servers.of(client).client.close()
 
 
 def _is_lasting(master: LocalMaster, ms: float) -> bool:
@@ -201,7 +199,6 @@ def test_clients_that_decode_and_those_of_valkey_py(master: LocalMaster) -> None
         with Lock(client, "res", expire=9) as lock:
             assert lock.get_owner_id() == lock.id
         reset_all(client)
-        redis_lock.Lock._servers.of(client).client.close()
     with valkey.Valkey(port=master.port) as client:
         for kind in (original.Lock, Lock):
             with pytest.raises(ValueError, match="strict"):
@@ -211,7 +208,6 @@ def test_clients_that_decode_and_those_of_valkey_py(master: LocalMaster) -> None
             with pytest.raises(NotAcquired):
                 lock.release()
             assert lock.acquire()
-        redis_lock.Lock._servers.of(client).client.close()
 
 
 # -- renewal -----------------------------------------------------------------------------------
@@ -285,7 +281,7 @@ def test_c122_c123_c125_expiries(server: redis.Redis, master: LocalMaster) -> No
     lock = Lock(server, "res", 10)
     assert lock.acquire()
     refresh_stats([master])
-    odds: list[Any] = [-1, "10", True, 2.0**53, 2**63, 10**30, math.inf, math.nan]
+    odds: list[Any] = [-1, "ten", True, 2.0**53, 2**63, 10**30, math.inf, math.nan]
     for odd in odds:
         with pytest.raises((TypeError, ValueError)):
             Lock(server, "other", odd).acquire()
@@ -377,7 +373,6 @@ def test_a_release_while_the_server_hangs(master: LocalMaster) -> None:
         assert watch.ms < 100 + SLACK_MS
         master.resume()
         eventually(lambda: not master.keys())
-        redis_lock.Lock._servers.of(client).client.close()
 
 
 @BOTH

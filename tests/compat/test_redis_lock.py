@@ -60,8 +60,6 @@ def _client(port: int, **keywords: Any) -> Iterator[redis.Redis]:
     """A client of redis-py, with which the native one is closed."""
     with redis.Redis(port=port, **keywords) as client:
         yield client
-        # It would end with the client, which pytest keeps for some time.
-        Lock._servers.of(client).client.close()
 
 
 @pytest.fixture
@@ -77,8 +75,6 @@ def _runs(make_local_masters: MakeLocalMasters, run: Runner, main: Callable[...,
     async def with_client() -> None:
         async with redis.asyncio.Redis(port=master.port) as client:
             await main(client, master)
-            # The original's class keeps the first client that it was used with.
-            await AioLock._servers.of(client).client.aclose()
 
     run(with_client())
 
@@ -559,7 +555,7 @@ def test_a_lock_that_the_original_releases(server: redis.Redis) -> None:
 def test_locks_are_handed_on_unless_the_program_knows_the_token(
     server: redis.Redis, master: LocalMaster, told: bool
 ) -> None:
-    stats = Lock._servers.of(server).client.stats
+    stats = Lock(server, "res")._route().stats
     tokens: list[Any] = []
 
     def work() -> None:

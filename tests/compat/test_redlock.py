@@ -37,7 +37,7 @@ from support.helpers import (
 )
 
 from redlock_fast import ConfigurationError
-from redlock_fast.compat._shared import masters as natives
+from redlock_fast.compat._shared import fast, pools
 from redlock_fast.compat.redlock import RedLock, RedLockError, RedLockFactory, ReentrantRedLock
 from redlock_fast.testing import LocalMasters
 
@@ -52,8 +52,9 @@ def _patient(masters: Any, net: Any, monkeypatch: pytest.MonkeyPatch) -> Iterato
     """
     monkeypatch.setattr(RedLock, "master_timeout", PATIENT)
     yield
-    while natives._clients:
-        natives._clients.popitem()[1].close()
+    pools._cache.clear()
+    for client in list(fast._open):  # one that has deletions to retry outlives its users
+        client.close()
 
 
 def _factory(places: Any) -> RedLockFactory:

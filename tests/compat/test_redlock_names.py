@@ -33,11 +33,7 @@ def test_names_and_defaults() -> None:
     assert (made.factory, made.redis_nodes, made.quorum) == (factory, ONE, 1)
 
 
-def test_what_is_lost_in_translation_is_refused() -> None:
-    for name in ("acquire_node", "release_node"):
-        with pytest.raises(TypeError, match=f"Mine.{name} would never be called"):
-            type("Mine", (RedLock,), {name: print})
-
+def test_a_subclass_with_its_own_constructor() -> None:
     class Named(ReentrantRedLock):
         def __init__(self, name: str) -> None:
             super().__init__(f"app:{name}", ONE)
@@ -77,7 +73,6 @@ def test_c126_tries_and_pauses() -> None:
         [{"cat": "hog"}],
         [{"url": f"redis://:{SECRET}@127.0.0.1:port"}],
         {"password": SECRET, "cat": "hog"},
-        [redis.Sentinel([("127.0.0.1", 26379)]).master_for("name")],
         [None],
     ],
 )

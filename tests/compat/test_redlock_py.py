@@ -46,7 +46,7 @@ from support.helpers import (
 
 from redlock_fast import NoQuorum
 from redlock_fast._protocol import scripts
-from redlock_fast.compat import redlock_py
+from redlock_fast.compat import path_of, redlock_py
 from redlock_fast.compat.redlock_py import Lock, MultipleRedlockException, Redlock
 from redlock_fast.testing import LocalMasters
 
@@ -69,7 +69,8 @@ def make_dlm(masters: LocalMasters, net: Any) -> Iterator[MakeDlm]:
         def make(places: Any, *args: Any, kind: type[Redlock] = Patient, **kwargs: Any) -> Redlock:
             dlm = kind([getattr(p, "url", p) for p in places], *args, **kwargs)
             stack.callback(dlm.close)
-            dlm._client.connect()
+            if path_of(dlm).fast:
+                dlm._client.connect()
             return dlm
 
         yield make

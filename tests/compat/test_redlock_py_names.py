@@ -238,7 +238,6 @@ SECRET = "S3cr3tPassw0rd"
         b"redis://127.0.0.1",
         [ONE[0], ONE[0]],
         [None],
-        [redis.Sentinel([("127.0.0.1", 26379)]).master_for("name")],
         [UserDict({"host": "127.0.0.1"}), 1],
     ],
 )
@@ -373,12 +372,12 @@ LOCKS: list[Any] = [
 @pytest.mark.parametrize(("ours", "theirs", "client"), LOCKS)
 def test_c165_names_and_defaults_of_the_original(ours: Any, theirs: Any, client: Any) -> None:
     lock, original = ours(client(), "name"), theirs(client(), "name")
-    # Scripts of the original, which the drop-in has no use for.
     scripts = {name for name in dir(theirs) if name.lower().startswith("lua_")}
     scripts.add("register_scripts")
     names = {name for name in dir(original) if not name.startswith("_")} - scripts
     assert names <= set(dir(lock))
-    assert not scripts & set(dir(lock))
+    assert scripts <= set(dir(lock))
+    assert isinstance(lock, theirs)
     for name in names | {"__init__"}:
         if callable(getattr(theirs, name, None)):
             found, expected = (inspect.signature(getattr(kind, name)) for kind in (ours, theirs))
@@ -404,13 +403,13 @@ def test_lock_objects_are_plain_python(ours: Any, theirs: Any, client: Any) -> N
 def test_a_master_that_moves_keeps_its_login() -> None:
     sentinel = redis.Sentinel([("127.0.0.1", 26379)])
     plain = sentinel.master_for("name", username="app", password=SECRET, db=3)
-    options = redis_lock.Lock(plain, "name")._server.client._fleet.masters[0].options
+    options = redis_lock.Lock(plain, "name")._route()._fleet.masters[0].options
     assert (options.username, options.password.reveal(), options.db) == ("app", SECRET.encode(), 3)
     assert (options.host, options.places, options.tls) == (None, (), None)
     assert SECRET not in repr(options)
 
     cluster = redis.asyncio.RedisCluster("127.0.0.1", 7001, ssl=True, password=SECRET)
-    options = redis_lock_asyncio.Lock(cluster, "name")._server.client._fleet.masters[0].options
+    options = redis_lock_asyncio.Lock(cluster, "name")._route()._fleet.masters[0].options
     assert options.password.reveal() == SECRET.encode()
     assert options.tls.context.check_hostname
 

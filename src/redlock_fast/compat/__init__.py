@@ -1,7 +1,8 @@
 """Drop-ins: other lock clients' names over this library, so that moving costs one import.
 
-A module here has the names, units, results and errors of the package that it replaces, and none of
-the algorithm's rules: those are `redlock_fast`'s. What differs, and why: docs/migrating.md.
+A module here has the names, units, results and errors of the package that it replaces. Plain
+clients take the fast path, and all others carry the commands themselves: `path_of` tells which. The
+differences are in docs/migrating.md.
 
     redlock_py            redlock-py 1.0.8, `from redlock import Redlock`
     redlock               glasslion's redlock, `from redlock import RedLock`
@@ -20,7 +21,9 @@ from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
 
-__all__ = ["install"]
+from redlock_fast.compat._shared.paths import LockPath, path_of
+
+__all__ = ["LockPath", "install", "path_of"]
 
 # Drop-in: the modules that it replaces.
 _REPLACES = {
@@ -33,7 +36,7 @@ _REPLACES = {
     "python_redis_lock": ["redis_lock"],
 }
 # These have more than locks, which stays.
-_KEPT = {"pottery", "redis"}
+_KEPT = {"pottery", "redis", "redis_lock"}
 
 _installed: dict[str, ModuleType] = {}
 
@@ -47,7 +50,7 @@ def install(name: str) -> ModuleType:
         import redlock  # is redlock_fast.compat.redlock_py
 
     To be called before other code imports what is replaced. Logs what that was; a second call
-    changes nothing. Of redis-py, and of pottery where it is installed, only the locks are replaced.
+    changes nothing. Only the locks are replaced: an installed package keeps its other submodules.
     With "redis_lock" and "redis_lock_asyncio", `lock()` of redis-py's clients makes locks of the
     drop-in.
 
@@ -78,7 +81,14 @@ def _replace_modules(replaced: list[str], ours: str) -> ModuleType:
     for module in replaced:
         if module in sys.modules:
             raise RuntimeError(f"cannot replace {module}: it is imported already")
+    package = find_spec(replaced[0])
     drop_in = import_module(ours)
+    if package is not None and package.submodule_search_locations:
+        drop_in.__path__ = list(package.submodule_search_locations)
+        for name, submodule in list(sys.modules.items()):  # imported for the original's errors
+            parent, _, child = name.rpartition(".")
+            if parent == replaced[0]:
+                vars(drop_in).setdefault(child, submodule)
     for module in replaced:
         sys.modules[module] = drop_in
         if "." in module:

@@ -18,15 +18,22 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from redlock_fast import asyncio as aio
+from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import listed
-from redlock_fast._platform.system import draw_jitter
+from redlock_fast._platform.entropy import draw_jitter
+from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.direct import AsyncDirect, Grant
+from redlock_fast.compat._shared.fast import AsyncFast
+from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.native import shown
+from redlock_fast.compat._shared.plain import check_client, check_connections, is_client
+from redlock_fast.compat._shared.pools import independent
 from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError, LockLost, NoQuorum
 
@@ -68,16 +75,12 @@ log = logging.getLogger("redlock_fast")
 # The original's submodule, whose names are all here: for `import aioredlock.errors`.
 errors = sys.modules[__name__]
 
-# What aioredis takes for its pools.
-_OF_POOLS = {
-    "commands_factory",
-    "connection_cls",
-    "loop",
-    "maxsize",
-    "minsize",
-    "parser",
-    "pool_cls",
-}
+# Options of aioredis' pools: those that have no effect on commands, and those that could have one.
+_OF_POOLS = {"loop", "maxsize", "minsize", "parser"}
+_HOOKS = {"commands_factory", "connection_cls", "pool_cls"}
+
+# A lock that was acquired here, on the fast path or through the user's clients.
+_HOLDS = (aio.Lock, Grant)
 
 
 class Sentinel:
@@ -116,7 +119,7 @@ class Lock:
     @property
     def id(self) -> str:
         """The identifier that signs the lock on the masters."""
-        return self._held.token if isinstance(self._held, aio.Lock) else self._held
+        return self._held.token if isinstance(self._held, _HOLDS) else self._held
 
     @property
     def valid(self) -> bool:
@@ -124,7 +127,7 @@ class Lock:
 
         Of one that `get_lock` has returned: whether it was held then, and not released here since.
         """
-        return self._held.held if isinstance(self._held, aio.Lock) else self._valid
+        return self._held.held if isinstance(self._held, _HOLDS) else self._valid
 
     async def extend(self) -> None:
         """Let the lock last longer; see `Aioredlock.extend`."""
@@ -158,7 +161,8 @@ class Aioredlock:
     """aioredlock's lock manager, on any number of independent masters.
 
     The constructor does no I/O. Tasks may share it, and be cancelled wherever they wait: that
-    leaves no key behind.
+    leaves no key behind. If a client is not plain when the manager is made, all commands go through
+    redis-py clients; see `compat.path_of`.
 
     Args:
         redis_connections: the masters, each as a dict with `host`, `port`, `db` and `password`, a
@@ -198,23 +202,56 @@ class Aioredlock:
                 raise ValueError(f"{name}: expected more than 0 seconds")
         problem = ""
         try:
-            self._client = aio.Redlock(
-                [_master(connection) for connection in listed(redis_connections)],
-                retries=self.retry_count - 1,
-                retry_delay=ms_of("retry_delay_max", self.retry_delay_max),
-                master_timeout=ms_of("master_timeout", self.master_timeout),
-            )
+            self._connect_to([_master(connection) for connection in listed(redis_connections)])
         except ConfigurationError as error:
             problem = str(error)
         if problem:
             del redis_connections  # no frame of ours may hold a password while this passes
             raise ConfigurationError(problem)
-        least = min(self.retry_delay_min / self.retry_delay_max, 1.0)
-        native.settings(self._client).jitter = lambda: least + (1 - least) * draw_jitter()
+        self._apply_retries()
         # By resource: a lock is held though the program forgets it. When there are so many, those
         # that are over are dropped.
         self._locks: dict[str, Lock] = {}
         self._most = 64
+
+    def _connect_to(self, masters: list[Any]) -> None:
+        """Choose the path. Raises ConfigurationError."""
+        clients = [each for each in masters if is_client(each)]
+        if any(type(each).__module__.startswith("aioredis.") for each in clients):
+            raise ConfigurationError("masters: aioredis is not supported; use redis.asyncio.Redis")
+        reasons = (check_client(c) or check_connections(c) or independent([c]) for c in clients)
+        self._reason = next((each for each in reasons if isinstance(each, str)), "")
+        self._made: list[Any] = []
+        self._client: Any
+        if self._reason:
+            problem, clients, self._made = servers(masters, asyncio=True)
+            if problem:
+                raise ConfigurationError(problem)
+            self._client = AsyncDirect(clients, self._reason, pause=self._pause)
+        else:
+            timeout = ms_of("master_timeout", self.master_timeout)
+            self._client = AsyncFast(masters, master_timeout=timeout)
+
+    def _pause(self) -> float:
+        return self.retry_delay_min + (self.retry_delay_max - self.retry_delay_min) * draw_jitter()
+
+    def _apply_retries(self) -> None:
+        """Hand the retry settings to the client; programs assign them at any time."""
+        self._applied = self.retry_count, self.retry_delay_min, self.retry_delay_max
+        retries = arguments.count("retry_count", self.retry_count - 1)
+        if self._reason:
+            self._client.retries = retries
+            return
+        most = self.retry_delay_max
+        least = self.retry_delay_min / most if self.retry_delay_min < most else 1.0
+        settings = native.settings(self._client)
+        settings.retries = retries
+        delay_ms = arguments.milliseconds("retry_delay_max", ms_of("retry_delay_max", most))
+        settings.retry_delay_ns = delay_ms * NS_PER_MS
+        settings.jitter = lambda: least + (1 - least) * draw_jitter()
+
+    def _why_not_fast(self) -> str:
+        return self._reason
 
     async def lock(
         self,
@@ -236,6 +273,8 @@ class Aioredlock:
             TypeError, ValueError: an argument makes no sense.
         """
         ttl = self._ttl(lock_timeout)
+        if self._applied != (self.retry_count, self.retry_delay_min, self.retry_delay_max):
+            self._apply_retries()
         with _failures():
             if lock_identifier:
                 lock = await self._lock_as(resource, lock_identifier, ttl)
@@ -253,10 +292,10 @@ class Aioredlock:
         """The lock with this identifier, which may be held already; None: another one has it."""
         while True:
             lock = self._known(resource, identifier)
-            if lock is not None and await lock._held.extend(ttl):
+            if lock is not None and await self._client.extend(lock._held, ttl):
                 self._client.stop_renewal(lock._held)
                 return lock
-            hold = await native.acquire_as(self._client, resource, identifier.encode(), ttl)
+            hold = await self._client.acquire_as(resource, identifier.encode(), ttl)
             if self._known(resource, identifier) is None:  # no other task was faster
                 return self._keep(resource, hold)
 
@@ -278,20 +317,23 @@ class Aioredlock:
             LockAcquiringError: it was lost.
             LockRuntimeError: too few masters gave a usable answer; it is held until its timeout.
         """
-        if not lock.valid:
-            raise RuntimeError(f"lock {shown(lock.resource)} is not valid")
+        held, valid = lock._held, lock.valid
         ttl = self._ttl(lock.lock_timeout if lock_timeout is None else lock_timeout)
         with _failures():
-            if isinstance(lock._held, aio.Lock):
-                extended = await lock._held.extend(ttl)
-            else:
-                hold = await native.adopt(self._client, lock.resource, lock._held.encode(), ttl)
-                extended = hold is not None
-                if extended:
+            if valid and isinstance(held, _HOLDS):
+                if await self._client_of(held).extend(held, ttl):
+                    return
+            elif valid or getattr(held, "lost", False):  # other code may have extended the key
+                hold = await self._client.extend_as(lock.resource, lock.id.encode(), ttl)
+                if hold is not None:
                     lock._held = hold
                     self._locks[lock.resource] = lock
-        if not extended:
-            raise LockAcquiringError(f"lock {shown(lock.resource)} was lost")
+                    if lock.lock_timeout is None:
+                        self._client.start_renewal(hold, on_lost=_report)
+                    return
+        if not valid:
+            raise RuntimeError(f"lock {shown(lock.resource)} is not valid")
+        raise LockAcquiringError(f"lock {shown(lock.resource)} was lost")
 
     async def unlock(self, lock: Lock) -> None:
         """Release a lock. Silent if it was released before, or lost and not taken since.
@@ -304,11 +346,11 @@ class Aioredlock:
         if self._locks.get(lock.resource) is lock:
             del self._locks[lock.resource]
         with _failures():
-            if isinstance(lock._held, aio.Lock):
-                lost = not await lock._held.release() and lock._held.lost
+            held = lock._held
+            if isinstance(held, _HOLDS) and not held.lost:
+                lost = held.held and not await self._client_of(held).release(held)
             else:
-                token = lock._held.encode()
-                lost = not await native.release_token(self._client, lock.resource, token)
+                lost = not await self._client.release_as(lock.resource, lock.id.encode())
             if lost and await self._client.locked(lock.resource):
                 raise LockAcquiringError(f"lock {shown(lock.resource)} is another client's by now")
 
@@ -320,7 +362,8 @@ class Aioredlock:
         """
         lock = resource_or_lock
         with _failures():
-            return await self._client.locked(lock.resource if isinstance(lock, Lock) else lock)
+            name = lock.resource if isinstance(lock, Lock) else lock
+            return bool(await self._client.locked(name))
 
     async def get_lock(self, resource: str, lock_identifier: str) -> Lock:
         """The lock that is held with this identifier, by whichever process.
@@ -331,13 +374,11 @@ class Aioredlock:
             LockAcquiringError: it is not held with this identifier.
             LockRuntimeError: too few masters gave a usable answer.
         """
-        lock = self._known(resource, lock_identifier)
-        if lock is not None:
-            return lock
         with _failures():
-            if not await native.owned(self._client, resource, lock_identifier.encode()):
+            if not await self._client.owned_as(resource, lock_identifier.encode()):
                 raise LockAcquiringError(f"lock {shown(resource)} is not held with this identifier")
-        return Lock(self, resource, lock_identifier, self.internal_lock_timeout, True)
+        known = self._known(resource, lock_identifier)
+        return known or Lock(self, resource, lock_identifier, self.internal_lock_timeout, True)
 
     async def get_active_locks(self) -> list[Lock]:
         """The locks that were acquired here and are held."""
@@ -347,9 +388,21 @@ class Aioredlock:
 
     async def destroy(self) -> None:
         """Release all locks that were acquired here, and disconnect."""
-        await self._client.release_many([lock._held for lock in self._locks.values() if lock.valid])
+        holds = [lock._held for lock in self._locks.values() if lock.valid]
         self._locks.clear()
-        await self._client.aclose()
+        if self._reason:
+            for hold in holds:
+                with suppress(NoQuorum):
+                    await self._client.release(hold)
+            for client in self._made:
+                await client.connection_pool.disconnect()
+        else:
+            await self._client.release_many(holds)
+            await self._client.aclose()
+
+    def _client_of(self, hold: Any) -> Any:
+        """A native lock may be another manager's."""
+        return self._client if type(hold) is Grant else native.client_of(hold)
 
     def _ttl(self, lock_timeout: float | None) -> Milliseconds:
         seconds = self.internal_lock_timeout if lock_timeout is None else lock_timeout
@@ -389,4 +442,7 @@ def _master(connection: Any) -> Any:
         raise ConfigurationError(
             "an SSLContext cannot be taken over: use ssl=True, ssl_ca_certs, ssl_certfile, ..."
         )
-    return {name: value for name, value in connection.items() if name not in _OF_POOLS}
+    for name in _HOOKS:
+        if connection.get(name) is not None:
+            raise ConfigurationError(f"masters: {name} needs aioredis; pass a redis.asyncio client")
+    return {name: value for name, value in connection.items() if name not in _OF_POOLS | _HOOKS}

@@ -8,8 +8,8 @@
 Same names, seconds, results, errors, and keys on the masters, so both may run side by side. The
 errors are pottery's own classes where it is installed. What differs on purpose: docs/migrating.md.
 
-Locks on the same redis-py clients share one native client. It takes their addresses and
-credentials, has connections of its own, and disconnects when the program drops one of them.
+Locks on the same plain redis-py clients share one native client. Other clients carry the commands
+themselves; see `compat.path_of`.
 
 `strict = True` in this module has `ReleaseUnlockedLock` replace the exception of a with-block whose
 lock was lost, as in the original. Else that exception comes out, with a note on the loss.
@@ -18,52 +18,32 @@ lock was lost, as in the original. Else that exception comes out, with a note on
 from __future__ import annotations
 
 import asyncio
-import logging
-import math
 import os
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from datetime import timedelta
-from importlib.util import find_spec
 from inspect import iscoroutinefunction
 from itertools import pairwise
-from numbers import Real
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, TypeVar
-from weakref import ref
+from typing import Any, Literal, Self, TypeVar
 
 import redis
-from redis import exceptions
 
-import redlock_fast.asyncio as aio
-from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._api.decorator import wrapped, wrapped_coroutine
-from redlock_fast._protocol import rules
-from redlock_fast.compat._shared import native
-from redlock_fast.compat._shared.masters import native_client, shared
-from redlock_fast.compat._shared.redis_errors import redis_errors
-from redlock_fast.compat._shared.taken import Taken
-from redlock_fast.errors import NoQuorum, Report
-
-if TYPE_CHECKING or find_spec("pottery") is None:
-    from redlock_fast.compat.pottery_errors import (
-        ExtendUnlockedLock,
-        PrimitiveError,
-        QuorumIsImpossible,
-        QuorumNotAchieved,
-        ReleaseUnlockedLock,
-        TooManyExtensions,
-    )
-else:
-    from pottery.exceptions import (
-        ExtendUnlockedLock,
-        PrimitiveError,
-        QuorumIsImpossible,
-        QuorumNotAchieved,
-        ReleaseUnlockedLock,
-        TooManyExtensions,
-    )
+from redlock_fast.compat._shared.direct import AsyncDirect, Direct, ThreadedDirect
+from redlock_fast.compat._shared.fast import Fast, FastByLoop
+from redlock_fast.compat._shared.pottery_base import (
+    BaseLock,
+    ExtendUnlockedLock,
+    PrimitiveError,
+    QuorumIsImpossible,
+    QuorumNotAchieved,
+    ReleaseUnlockedLock,
+    TooManyExtensions,
+    log,
+)
+from redlock_fast.compat._shared.taken import is_live, token_of
+from redlock_fast.errors import NoQuorum
 
 __all__ = [
     "AIORedlock",
@@ -82,12 +62,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 strict = False
 """Whether a lost lock replaces the exception of its with-block, as in the original."""
-
-log = logging.getLogger("pottery")
-log.addHandler(logging.NullHandler())  # as in the original: nothing goes to stderr by itself
-
-# Where errors of masters are to be raised, a waiting call looks for them so often, in seconds.
-_LOOK_S = 1.0
 
 
 class ContextTimer:
@@ -127,38 +101,6 @@ class ContextTimer:
         return False
 
 
-# -- native clients ------------------------------------------------------------------------------
-
-
-class _LoopClients:
-    """A native client for each event loop that is open; one whose loop is over serves the next."""
-
-    def __init__(self, masters: list[Any], **settings: Any) -> None:
-        self.masters: list[Any] = [ref(master) for master in masters]
-        self.settings = settings
-        # The first is made at once, for what is wrong with the masters to be raised.
-        self.by_loop: dict[Any, aio.Redlock] = {None: self.make()}
-
-    def make(self) -> aio.Redlock:
-        """Another one."""
-        return aio.Redlock([master() for master in self.masters], **self.settings)
-
-    def of(self, loop: asyncio.AbstractEventLoop) -> aio.Redlock:
-        """The one for this loop."""
-        client = self.by_loop.get(loop)
-        if client is None:
-            over = [each for each in list(self.by_loop) if each is None or each.is_closed()]
-            client = self.by_loop.pop(over[0], None) if over else None
-            client = client or self.make()
-            self.by_loop[loop] = client
-        return client
-
-    def close(self) -> None:
-        """Disconnect all, from whatever thread."""
-        for client in self.by_loop.values():
-            native.abandon(client)
-
-
 _defaults: dict[str, Any] = {}  # by URL
 
 
@@ -173,212 +115,7 @@ def _default_master() -> Any:
 # -- locks ---------------------------------------------------------------------------------------
 
 
-class _BaseLock:
-    """What both locks have in common: settings, what is held, and which errors are raised."""
-
-    __slots__ = (
-        "_client",
-        "_extension_num",
-        "_key",
-        "_masters",
-        "_seconds",
-        "_taken",
-        "_ttl",
-        "context_manager_blocking",
-        "context_manager_timeout",
-        "num_extensions",
-        "raise_on_redis_errors",
-    )
-
-    _KEY_PREFIX: ClassVar[str] = "redlock"
-    _AUTO_RELEASE_TIME: ClassVar[float] = 10
-    _CLOCK_DRIFT_FACTOR: ClassVar[float] = 0.01
-    _RETRY_DELAY: ClassVar[float] = 0.2
-    _NUM_EXTENSIONS: ClassVar[int] = 3
-    master_timeout: ClassVar[float] = 0.05
-
-    _name: ClassVar[str]  # in the log
-
-    def __init__(
-        self,
-        *,
-        key: str,
-        masters: Iterable[Any],
-        raise_on_redis_errors: bool = False,
-        auto_release_time: float = _AUTO_RELEASE_TIME,
-        num_extensions: int | None = _NUM_EXTENSIONS,
-        context_manager_blocking: bool = True,
-        context_manager_timeout: float = -1,
-    ) -> None:
-        if not context_manager_blocking and context_manager_timeout != -1:
-            raise ValueError("context_manager_timeout: a non-blocking lock does not wait")
-        self.key = key
-        self.raise_on_redis_errors = raise_on_redis_errors
-        self.auto_release_time = auto_release_time
-        self.num_extensions = num_extensions
-        self.context_manager_blocking = context_manager_blocking
-        self.context_manager_timeout = context_manager_timeout
-        self._masters = frozenset(masters)
-        self._client = shared(
-            self._masters,
-            self._make,
-            clock_drift_factor=self._CLOCK_DRIFT_FACTOR,
-            retry_delay=int(self._RETRY_DELAY * 1000),
-            master_timeout=int(self.master_timeout * 1000),
-        )
-        self._taken = Taken()
-        self._extension_num = 0
-
-    @property
-    def key(self) -> str:
-        """The key on the masters: what was given, with a prefix."""
-        return self._key
-
-    @key.setter
-    def key(self, value: str) -> None:
-        self._key = f"{self._KEY_PREFIX}:{value}"
-
-    @property
-    def masters(self) -> frozenset[Any]:
-        """The caller's clients. Locks travel on connections of their own."""
-        return self._masters
-
-    @property
-    def auto_release_time(self) -> float:
-        """For how long the lock is acquired and extended, in seconds."""
-        return self._seconds
-
-    @auto_release_time.setter
-    def auto_release_time(self, value: float) -> None:
-        known = type(value) is float or type(value) is int  # else it takes long to tell
-        if not known and (isinstance(value, bool) or not isinstance(value, Real)):
-            raise TypeError(f"auto_release_time: expected seconds, not {type(value).__name__}")
-        if not 0.001 <= value <= rules.MAX_MS / 1000:
-            raise ValueError("auto_release_time: expected seconds, 1 ms up to 2**42 ms")
-        self._seconds = value
-        ms = int(value * 1000)
-        # (The native client takes a short ttl for seconds unless it has a unit.)
-        self._ttl: Milliseconds = ms if ms >= 1000 else timedelta(milliseconds=ms)
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__qualname__} key={self._key}>"
-
-    # -- of each kind of lock --------------------------------------------------------------------
-
-    @staticmethod
-    def _make(masters: list[Any], **settings: Any) -> Any:
-        """A native client."""
-        raise NotImplementedError
-
-    @staticmethod
-    def _caller() -> Any:
-        """The thread or task that calls."""
-        raise NotImplementedError
-
-    # -- acquiring -------------------------------------------------------------------------------
-
-    def _until(self, blocking: bool, timeout: float) -> float:
-        """When to stop waiting, on the monotonic clock."""
-        if timeout == -1:
-            return math.inf if blocking else 0.0
-        if not blocking:
-            raise ValueError("timeout: a non-blocking call does not wait")
-        return time.monotonic() + timeout
-
-    def _is_hopeless(self, until: float) -> bool:
-        """Is the lock over before it can be granted? The original tries, and never gets it."""
-        if type(self._ttl) is int:
-            return False
-        ns = rules.ns_of(int(self._seconds * 1000))
-        if ns > rules.drift_ns(ns, self._CLOCK_DRIFT_FACTOR):
-            return False
-        if until == math.inf:
-            raise ValueError(
-                f"auto_release_time: {self._seconds} s is too short for any lock to be granted, "
-                "and this call would wait for ever"
-            )
-        return True
-
-    def _waits(self, until: float, raising: bool) -> Iterator[float]:
-        """How long the native client is to wait, in ms, call by call.
-
-        One call does, unless errors of masters are to be raised: it would wait for these masters
-        to come back.
-        """
-        while (left := until - time.monotonic()) > 0:
-            if raising:
-                left = min(left, _LOOK_S)
-            ms = left * 1000
-            yield math.ceil(ms) if ms <= rules.MAX_MS else math.inf
-            if not raising:
-                return
-
-    def _took(self, hold: Any, caller: Any) -> None:
-        """The calling thread or task has acquired the lock."""
-        self._taken.take(hold, caller)
-        self._extension_num = 0
-
-    def _log_queued(self, start: float, acquired: bool) -> None:
-        """In the original's words, which programs read."""
-        name = self._key.partition(":")[2]
-        ms = math.ceil((time.monotonic() - start) * 1000)
-        text = "source=pottery sample#%s.enqueued.%s=%dms sample#%s.acquired.%s=%d"
-        log.info(text, self._name, name, ms, self._name, name, acquired)
-
-    # -- what is held ----------------------------------------------------------------------------
-
-    def _held(self) -> Any:
-        """The native lock that the caller may extend and release, or None."""
-        return self._taken.by(self._caller())
-
-    def _extensible(self) -> Any:
-        """The same for `extend`. Raises what it does."""
-        if self.num_extensions is not None and self._extension_num >= self.num_extensions:
-            raise TooManyExtensions(self._key, self._masters)
-        hold = self._held()
-        if hold is None:
-            raise ExtendUnlockedLock(self._key, self._masters, redis_errors=[])
-        return hold
-
-    def _extended(self, result: bool) -> None:
-        if not result:
-            raise ExtendUnlockedLock(self._key, self._masters, redis_errors=[])
-        self._extension_num += 1
-
-    def _released(self, hold: Any, result: bool, raising: bool | None) -> None:
-        if not result:
-            raise ReleaseUnlockedLock(self._key, self._masters, redis_errors=[])
-        if self._raises(raising) and hold.release_pending:
-            states = [
-                Report(row["address"], row["state"], row["cause"], None)
-                for row in native.client_of(hold).stats()["masters"]
-                if row["state"] != "ready"
-            ]
-            errors = redis_errors(NoQuorum("", states), exceptions)
-            raise QuorumIsImpossible(self._key, self._masters, redis_errors=errors)
-
-    def _leave(self, error: Exception, exc: BaseException | None) -> None:
-        """End a with-block whose release has failed."""
-        if exc is None or strict:
-            raise error
-        exc.add_note(f"{type(error).__name__} at the release of lock {self._key}")
-
-    # -- masters that fail -----------------------------------------------------------------------
-
-    def _raises(self, raising: bool | None) -> bool:
-        return self.raise_on_redis_errors if raising is None else raising
-
-    def _failed(self, failure: NoQuorum, raising: bool | None) -> list[Any]:
-        """The errors of the masters. Raises `QuorumIsImpossible` if that is wanted."""
-        errors = redis_errors(failure, exceptions)
-        n = len(self._masters)
-        if self._raises(raising) and n - len(errors) < rules.quorum(n):
-            raise QuorumIsImpossible(self._key, self._masters, redis_errors=errors) from failure
-        log.warning("%r: %s", self, failure)
-        return errors
-
-
-class Redlock(_BaseLock):
+class Redlock(BaseLock):
     """pottery's lock, on any number of independent masters.
 
     The constructor does no I/O. May be subclassed, and used again and again. Threads may share an
@@ -398,13 +135,15 @@ class Redlock(_BaseLock):
             the original).
 
     Raises:
-        ConfigurationError: a master that is not supported, or two that are the same.
+        ConfigurationError: a master that is no client, or two that are the same.
         TypeError, ValueError: another argument of the wrong type or out of range.
     """
 
     __slots__ = ()
 
     _name = "redlock"
+    _native_type = Fast
+    _direct_type = ThreadedDirect
 
     def __init__(
         self,
@@ -412,8 +151,8 @@ class Redlock(_BaseLock):
         key: str,
         masters: Iterable[Any] = frozenset(),
         raise_on_redis_errors: bool = False,
-        auto_release_time: float = _BaseLock._AUTO_RELEASE_TIME,
-        num_extensions: int | None = _BaseLock._NUM_EXTENSIONS,
+        auto_release_time: float = BaseLock._AUTO_RELEASE_TIME,
+        num_extensions: int | None = BaseLock._NUM_EXTENSIONS,
         context_manager_blocking: bool = True,
         context_manager_timeout: float = -1,
     ) -> None:
@@ -426,10 +165,6 @@ class Redlock(_BaseLock):
             context_manager_blocking=context_manager_blocking,
             context_manager_timeout=context_manager_timeout,
         )
-
-    @staticmethod
-    def _make(masters: list[Any], **settings: Any) -> Any:
-        return native_client(masters, **settings)
 
     @staticmethod
     def _caller() -> Any:
@@ -490,13 +225,19 @@ class Redlock(_BaseLock):
             QuorumIsImpossible: too many masters fail, and that is to be raised.
         """
         hold = self._held()
+        token, client = token_of(hold), self._client
+        fast = not isinstance(client, Direct)
         try:
-            if hold is None or not native.client_of(hold).owned(hold):
+            if token is None or (fast and not client.owned_as(self._key, token)):
                 return 0
+            if fast and is_live(hold):
+                ms = hold.remaining()
+            else:
+                ms = self._direct().remaining_as(self._key, token, int(self._seconds * 1000))
         except NoQuorum as error:
             self._failed(error, raise_on_redis_errors)
             return 0
-        return hold.remaining() / 1000  # type: ignore[no-any-return]
+        return float(ms) / 1000
 
     def extend(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Let the lock last `auto_release_time` from now.
@@ -508,11 +249,11 @@ class Redlock(_BaseLock):
         """
         hold = self._extensible()
         try:
-            result = hold.extend(self._ttl)
+            result = self._extension(hold)
         except NoQuorum as error:
             errors = self._failed(error, raise_on_redis_errors)
             raise ExtendUnlockedLock(self._key, self._masters, redis_errors=errors) from error
-        self._extended(result)
+        self._extended(hold, result)
 
     def release(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Release the lock.
@@ -523,7 +264,11 @@ class Redlock(_BaseLock):
                 raised. The client goes on to send it.
         """
         hold = self._held()
-        released = hold is not None and hold.release()
+        try:
+            released = self._deletion(hold)
+        except NoQuorum as error:
+            errors = self._failed(error, raise_on_redis_errors)
+            raise ReleaseUnlockedLock(self._key, self._masters, redis_errors=errors) from error
         self._released(hold, released, raise_on_redis_errors)
 
     def __enter__(self) -> Self:
@@ -541,11 +286,11 @@ class Redlock(_BaseLock):
         try:
             Redlock.release(self)
         except PrimitiveError as error:
-            self._leave(error, exc)
+            _leave(self, error, exc)
         return False
 
 
-class AIORedlock(_BaseLock):
+class AIORedlock(BaseLock):
     """pottery's lock for asyncio: as `Redlock`, with coroutines and `async with`.
 
     Tasks may share an object, and be cancelled wherever they wait: that leaves no key behind.
@@ -555,10 +300,8 @@ class AIORedlock(_BaseLock):
     __slots__ = ()
 
     _name = "aioredlock"
-
-    @staticmethod
-    def _make(masters: list[Any], **settings: Any) -> Any:
-        return _LoopClients(masters, **settings)
+    _native_type = FastByLoop
+    _direct_type = AsyncDirect
 
     @staticmethod
     def _caller() -> Any:
@@ -589,8 +332,7 @@ class AIORedlock(_BaseLock):
     async def _try(self, wait: float, raising: bool | None) -> bool:
         task: Any = asyncio.current_task()
         try:
-            client = self._client.of(task.get_loop())
-            hold = await client.acquire(self._key, self._ttl, wait=wait)
+            hold = await self._client.acquire(self._key, self._ttl, wait=wait)
         except NoQuorum as error:
             self._failed(error, raising)
             return False
@@ -602,28 +344,38 @@ class AIORedlock(_BaseLock):
     async def locked(self, *, raise_on_redis_errors: bool | None = None) -> float:
         """For how many more seconds this object holds the lock; see `Redlock.locked`."""
         hold = self._held()
+        token, client = token_of(hold), self._client
+        fast = not isinstance(client, Direct)
         try:
-            if hold is None or not await native.client_of(hold).owned(hold):
+            if token is None or (fast and not await client.owned_as(self._key, token)):
                 return 0
+            if fast and is_live(hold):
+                ms = hold.remaining()
+            else:
+                ms = await self._direct().remaining_as(self._key, token, int(self._seconds * 1000))
         except NoQuorum as error:
             self._failed(error, raise_on_redis_errors)
             return 0
-        return hold.remaining() / 1000  # type: ignore[no-any-return]
+        return float(ms) / 1000
 
     async def extend(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Let the lock last `auto_release_time` from now; see `Redlock.extend`."""
         hold = self._extensible()
         try:
-            result = await hold.extend(self._ttl)
+            result = await self._extension(hold)
         except NoQuorum as error:
             errors = self._failed(error, raise_on_redis_errors)
             raise ExtendUnlockedLock(self._key, self._masters, redis_errors=errors) from error
-        self._extended(result)
+        self._extended(hold, result)
 
     async def release(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Release the lock; see `Redlock.release`."""
         hold = self._held()
-        released = hold is not None and await hold.release()
+        try:
+            released = await self._deletion(hold)
+        except NoQuorum as error:
+            errors = self._failed(error, raise_on_redis_errors)
+            raise ReleaseUnlockedLock(self._key, self._masters, redis_errors=errors) from error
         self._released(hold, released, raise_on_redis_errors)
 
     async def __aenter__(self) -> Self:
@@ -638,7 +390,14 @@ class AIORedlock(_BaseLock):
         try:
             await AIORedlock.release(self)
         except PrimitiveError as error:
-            self._leave(error, exc)
+            _leave(self, error, exc)
+
+
+def _leave(lock: BaseLock, error: Exception, exc: BaseException | None) -> None:
+    """End a with-block whose release has failed."""
+    if exc is None or strict:
+        raise error
+    exc.add_note(f"{type(error).__name__} at the release of lock {lock.key}")
 
 
 # -- decorator -----------------------------------------------------------------------------------
@@ -717,7 +476,7 @@ async def _logged_aio(lock: AIORedlock, function: Any) -> AsyncIterator[None]:
         _log_call(lock, function, times)
 
 
-def _log_call(lock: _BaseLock, function: Any, times: list[float]) -> None:
+def _log_call(lock: BaseLock, function: Any, times: list[float]) -> None:
     """In the original's words."""
     times.append(time.monotonic())
     waited, *held = [(end - start) * 1000 for start, end in pairwise(times)]

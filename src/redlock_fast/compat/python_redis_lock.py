@@ -17,21 +17,28 @@ differs on purpose (docs/migrating.md):
 
 from __future__ import annotations
 
+import logging
+import math
 from base64 import b64encode
-from contextlib import suppress
 from importlib.util import find_spec
-from threading import current_thread
+from operator import attrgetter
+from threading import Event, Thread, current_thread
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Self
+from weakref import ref
 
 from redis import StrictRedis
 
-import redlock_fast
-from redlock_fast._platform.system import draw_tokens
+from redlock_fast._platform.entropy import draw_tokens
 from redlock_fast._protocol.scripts import CHANNEL
 from redlock_fast.compat import redis_lock
 from redlock_fast.compat._shared import native
-from redlock_fast.compat._shared.redis_lock_base import HeldBy
-from redlock_fast.compat._shared.values import ms_of
+from redlock_fast.compat._shared.paths import log_path
+from redlock_fast.compat._shared.plain import is_overridden
+from redlock_fast.compat._shared.redis_errors import is_server_error
+from redlock_fast.compat._shared.redis_lock_base import HeldBy, secret_of
+from redlock_fast.compat._shared.scripts import LazyScript
+from redlock_fast.compat._shared.values import ms_of, not_awaitable, span
 
 if TYPE_CHECKING or find_spec("redis_lock") is None:
     from redlock_fast.compat.python_redis_lock_errors import (
@@ -70,12 +77,34 @@ _PREFIX = "lock:"
 # How long the original leaves the signal of `reset_all` to its waiting callers.
 _SIGNAL_MS = 1000
 
+# With the original's arguments and results, as programs may assign their own. KEYS: the lock, the
+# signal list. ARGV: the id, a duration. 0: done; 1: the id does not hold it; 2: it has no expiry.
+_IF_HELD = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 1 end "
+_RESET = (
+    "redis.call('DEL', KEYS[1], KEYS[2]) redis.call('RPUSH', KEYS[2], 1) "
+    "redis.call('PEXPIRE', KEYS[2], ARGV[2]) "
+    f"redis.pcall('PUBLISH', KEYS[1] .. '{CHANNEL.decode()}', '') return 0"
+)
+_EXTEND = _IF_HELD + (
+    "if redis.call('PTTL', KEYS[1]) == -1 then return 2 end "
+    "redis.call('PEXPIRE', KEYS[1], math.ceil(ARGV[2] * 1000)) return 0"
+)
+_SCRIPTS = frozenset(("unlock_script", "extend_script", "reset_script"))
+_scripts_of = attrgetter(*_SCRIPTS)
+
+log = logging.getLogger("redlock_fast")
+
 
 class _HeldByThread(HeldBy):
     """The last one, since any thread may release what another one has acquired."""
 
     def _caller(self) -> Any:
         return current_thread()
+
+    @property
+    def last(self) -> Any:
+        """What was acquired last, by any thread."""
+        return self._last.held
 
 
 class _Lock(redis_lock.Lock):
@@ -91,7 +120,8 @@ class _Lock(redis_lock.Lock):
 class Lock:
     """A lock on one server, by a client of redis-py.
 
-    The constructor does no I/O.
+    The constructor does no I/O. With a client that is not plain, or an assigned script, commands go
+    through the client as the original's do; see `compat.path_of`.
 
     Args:
         redis_client: the client; its address, db, credentials and TLS settings are used.
@@ -107,9 +137,15 @@ class Lock:
         blocking: False: entering a with-block does not wait.
 
     Raises:
-        redlock_fast.ConfigurationError: the client is none that locks can be taken with.
+        redlock_fast.ConfigurationError: `redis_client` is not a client.
         TypeError, ValueError: an argument.
     """
+
+    unlock_script: Any = LazyScript(lambda lock: lock._client.register_script(_IF_HELD + _RESET))
+    extend_script: Any = LazyScript(lambda lock: lock._client.register_script(_EXTEND))
+    reset_script: Any = LazyScript(lambda lock: lock._client.register_script(_RESET))
+
+    _stop: Event | None = None  # ends the thread that renews through the user's client
 
     def __init__(
         self,
@@ -126,14 +162,22 @@ class Lock:
             raise ValueError("strict: expected a redis.StrictRedis; strict=False takes others, too")
         if auto_renewal and expire is None:
             raise ValueError("auto_renewal: needs `expire`")
+        expire = _number(expire)
         if expire is not None and ms_of("expire", expire) < 0:
             raise ValueError("expire: expected no negative number")
         self.blocking = blocking
         self._id = None if id is None else _text(id)
         self._signal_expire = signal_expire
-        self._key = _PREFIX + name
-        self._lock = _Lock(redis_client, self._key, expire)
+        self._client = redis_client
+        self._name = _PREFIX + name
+        self._signal = f"lock-signal:{name}"
+        self._lock = _Lock(redis_client, self._name, expire)
         self._lock.auto_renewal = auto_renewal
+        self.register_scripts(redis_client)
+
+    @classmethod
+    def register_scripts(cls, redis_client: Any) -> None:
+        """Called by the constructor, for subclasses. Scripts are registered when they are used."""
 
     @property
     def id(self) -> str:
@@ -163,8 +207,8 @@ class Lock:
             InvalidTimeout, TimeoutNotUsable, TimeoutTooLarge: the timeout is below 0; is given
                 though `blocking` is False; is above `expire`, and there is no `auto_renewal`.
             redis.exceptions.RedisError: the server fails, or does not answer.
-            RuntimeError: it would wait for ever for a lock that this very thread holds.
         """
+        timeout = _number(timeout)
         if timeout is not None:
             if not blocking:
                 raise TimeoutNotUsable("timeout: of no use with blocking=False")
@@ -175,7 +219,27 @@ class Lock:
         lock = self._named()
         if lock.owned():
             raise AlreadyAcquired("this object holds the lock already")
+        if self._goes_through_client():
+            return self._acquire_through_client(timeout if blocking else 0)
         return lock.acquire(blocking=blocking, blocking_timeout=timeout, token=self._id)
+
+    def _acquire_through_client(self, timeout: float | None) -> bool:
+        lock, client = self._lock, self._client
+        end = monotonic() + (math.inf if timeout is None else timeout)
+        token = self._id or str(draw_tokens(1)[0], "ascii")
+        while not not_awaitable(client.set(self._name, token, nx=True, px=lock._expiry_ms(None))):
+            left = end - monotonic()
+            if left <= 0:
+                return False
+            # A second at most, because a key that expires sends no signal. 0 would mean no limit.
+            client.blpop(self._signal, max(min(1, left), 0.01))
+        lock.local.keep(token.encode())
+        if lock.auto_renewal and lock.timeout:
+            self._stop_thread()
+            self._stop = Event()
+            args = ref(self), lock.timeout / 3, self._stop
+            Thread(target=_renew, args=args, name="redlock_fast renewal", daemon=True).start()
+        return True
 
     def extend(self, expire: float | None = None) -> None:
         """Let the lock last for `expire` seconds from now on; None: for those of the constructor.
@@ -186,33 +250,55 @@ class Lock:
             TypeError: neither this call nor the constructor was given an `expire`.
         """
         lock = self._named()
-        seconds = expire or lock.timeout
+        seconds = _number(expire) or lock.timeout
         if not seconds:
             raise TypeError("expire: needed, as the lock was made without")
         if ms_of("expire", seconds) < 0:
             raise ValueError("expire: expected no negative number")
-        if lock.local.held is None:
+        held, ms = lock.local.held, lock._extension_ms(seconds)
+        if held is None:
             raise NotAcquired("cannot extend a lock that is not held here")
-        if not lock.timeout and isinstance(lock.local.held, redlock_fast.Lock):
+        if not lock.timeout and native.is_lock(held):
+            status = 2 if lock.owned() else 1
+        elif not self._why_custom() and (
+            # Renewal must learn of a shorter ttl, or it would come too late.
+            lock._is_live(held) if lock.auto_renewal else lock._extends_natively(held, ms)
+        ):
+            status = not lock._call(held.extend, span(ms))
+        else:
+            # In a Cluster, the signal list is in another slot.
+            keys = (self._name, self._signal) if self._goes_through_client() else (self._name,)
+            args = secret_of(held), seconds
+            status = self.extend_script(client=self._client, keys=keys, args=args)
+        if status == 2:
             raise NotExpirable("cannot extend a lock without an expiry")
-        try:
-            lock.do_extend(seconds, replace_ttl=True)
-        except lock._server.exceptions.LockError as error:
-            raise NotAcquired(str(error)) from None
+        if status:
+            raise NotAcquired("cannot extend a lock that is no longer owned")
 
     def release(self) -> None:
         """Release the lock. NotAcquired: it is not held, or not any more."""
         lock = self._named()
         held = lock.local.held
+        if held is not None and held is lock.local.last:  # not a thread that has lost the lock
+            self._stop_thread()
+        if held is not None and self._goes_through_client():
+            lock._stop_renewal(held)
+            status = self._delete_with(self.unlock_script, secret_of(held))
+            lock._drop(held)
+            if status:
+                raise NotAcquired("cannot release a lock that is no longer owned")
+            return
         try:
             lock.release()
-        except lock._server.exceptions.LockError as error:
+        except lock._errors.LockError as error:
             raise NotAcquired(str(error)) from None
         if self._signal_expire and _is_free(held):
-            errors = lock._server.exceptions
-            # The lock was ours until now, whatever becomes of the signal.
-            with suppress(errors.ConnectionError, errors.TimeoutError, errors.ResponseError):
-                _signal(lock.redis, self._key, self._signal_expire)
+            try:
+                _signal(lock.redis, self._name, self._signal_expire)
+            except Exception as error:
+                # The lock was ours until now, whatever becomes of the signal.
+                if not is_server_error(error):
+                    raise
 
     def __enter__(self) -> Self:
         """Acquire the lock. NotAcquired: it is taken, and `blocking` is False."""
@@ -220,31 +306,87 @@ class Lock:
             raise NotAcquired("the lock is taken")
         return self
 
-    def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
+    def __exit__(
+        self,
+        exc_type: object = None,
+        exc_value: BaseException | None = None,
+        traceback: object = None,
+    ) -> None:
         """Release the lock. NotAcquired: it was lost, and the body raised nothing."""
         try:
             self.release()
         except NotAcquired as error:
-            self._lock._left_unowned(error, exc)
+            self._lock._left_unowned(error, exc_value)
 
     def locked(self) -> bool:
         """Whether the server has the lock's key, with any id."""
-        return self._lock.locked()
+        return self._named().locked()
 
     def get_owner_id(self) -> str | None:
         """The `id` that the lock is signed with on the server; None: it is free."""
-        value = self._lock.redis.get(self._key)
+        value = self._client.get(self._name)
         return value.decode("ascii", "replace") if isinstance(value, bytes) else value
 
     def reset(self) -> None:
         """Delete the lock, also if another client holds it."""
-        _reset(self._lock.redis, self._key, self._signal_expire)
+        if self._goes_through_client():
+            self._delete_with(self.reset_script, self.id)
+        else:
+            _reset(self._client, self._name, self._signal_expire)
+
+    def _delete_with(self, script: Any, token: Any) -> Any:
+        keys = self._name, self._signal
+        return script(client=self._client, keys=keys, args=(token, self._signal_expire))
+
+    def _stop_thread(self) -> None:
+        if self._stop is not None:
+            self._stop.set()
+
+    def _why_custom(self) -> str:
+        if any(_scripts_of(type(self))) or not _SCRIPTS.isdisjoint(self.__dict__):
+            return "a script of the lock is assigned or overridden"
+        if self._lock.auto_renewal and is_overridden(self.extend, _PLAIN_EXTEND):
+            return "auto_renewal has to call an overridden extend"
+        return ""
+
+    def _why_not_fast(self) -> str:
+        return self._why_custom() or self._lock._why_not_fast()
+
+    def _goes_through_client(self) -> bool:
+        reason = self._why_not_fast()
+        log_path(reason)
+        return bool(reason)
 
     def _named(self) -> _Lock:
         """The lock; it is held here, too, if it is signed with the `id` that was chosen."""
+        self._lock.redis, self._lock.name = self._client, self._name  # subclasses assign these
         if self._id is not None and self._lock.local.held is None:
             self._lock.local.token = self._id.encode()
         return self._lock
+
+
+_PLAIN_EXTEND = Lock.extend
+
+
+def _renew(owner: ref[Lock], interval: float, stop: Event) -> None:
+    """Extend a lock through the user's client until it is released, lost or dropped."""
+    while not stop.wait(interval) and (lock := owner()) is not None:
+        try:
+            lock.extend(lock._lock.timeout)
+        except Exception as error:  # noqa: BLE001 - there is no caller to raise it to
+            if not stop.is_set():
+                name = native.shown(lock._name)
+                log.warning("lock %s was not renewed: %s", name, type(error).__name__)
+            if not is_server_error(error):
+                return
+        del lock
+
+
+def _number(seconds: Any) -> Any:
+    """Seconds may be text, as they come from an environment variable."""
+    if isinstance(seconds, (str, bytes)):
+        return int(seconds) if seconds else None
+    return seconds
 
 
 def reset_all(redis_client: Any) -> None:
@@ -270,12 +412,8 @@ def _signal(client: Any, key: str | bytes, ms: int) -> None:
 
 
 def _is_free(held: Any) -> bool:
-    """Does the server know that this is released? Else another thread here has it by now, or the
-    server does not answer.
-    """
-    if not isinstance(held, redlock_fast.Lock):
-        return True
-    return native.is_deleted(held)
+    """Whether the server has confirmed the release, so that a signal will not block."""
+    return not (native.is_lock(held) and held.release_pending)
 
 
 def _bytes(key: str | bytes) -> bytes:

@@ -22,17 +22,19 @@ from collections.abc import Callable
 from threading import local
 from typing import Any, Literal, Self
 
-import redlock_fast
+import redis.lock
+
 from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.fast import Fast
 from redlock_fast.compat._shared.redis_lock_base import (
     PATIENCE_MS,
     BaseLock,
     Held,
-    Servers,
     has_moved,
+    scripts_of,
     secret_of,
 )
-from redlock_fast.compat._shared.values import span
+from redlock_fast.compat._shared.values import not_awaitable, span
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["Lock"]
@@ -42,12 +44,13 @@ class _HeldByThread(Held, local):
     """Each thread sees its own."""
 
 
-class Lock(BaseLock):
+class Lock(BaseLock, redis.lock.Lock):
     """A lock on one server, by a client of redis-py or valkey-py.
 
-    The constructor does no I/O. The lock travels on a connection of its own, which locks of the
-    same redis-py client share. May be subclassed; a subclass may override `do_acquire` (which is
-    then called every `sleep` seconds), `do_release`, `do_extend` and `do_reacquire`.
+    The constructor does no I/O. With a plain client, locks of one connection pool share a native
+    connection. With any other client, or an assigned script, commands go through the client as the
+    original's do, and nothing is renewed; see `compat.path_of`. A subclass may override
+    `do_acquire` (then called every `sleep` seconds), `do_release`, `do_extend` and `do_reacquire`.
 
     Args:
         redis: the client; its address, db, credentials and TLS settings are used. One of a
@@ -56,8 +59,8 @@ class Lock(BaseLock):
         timeout: the lock ends after so many seconds (int or float). None or 0: it is held until it
             is released, or dropped by the program; if the process dies, it ends after
             `default_timeout` seconds.
-        sleep: pause in seconds between two tries where the caller names a token, or `do_acquire` is
-            overridden; else without effect.
+        sleep: pause in seconds between two tries through the user's client. On the fast path a
+            waiter is notified of the release instead.
         blocking: False: `acquire` tries once.
         blocking_timeout: `acquire` waits for so many seconds at most. None: for ever.
         thread_local: False: any thread may release and extend what another one has acquired.
@@ -69,10 +72,11 @@ class Lock(BaseLock):
         default_timeout: see `timeout` (class attribute, not in the original).
 
     Raises:
-        redlock_fast.ConfigurationError: the client is none that locks can be taken with.
+        redlock_fast.ConfigurationError: `redis` is not a client.
     """
 
-    _servers = Servers(redlock_fast.Redlock)
+    _native_type = Fast
+    _plain_scripts = (None, None, None, *scripts_of(redis.lock.Lock)[3:])
     _local_type: type[Any] = _HeldByThread
 
     def __enter__(self) -> Self:
@@ -85,7 +89,7 @@ class Lock(BaseLock):
         """Release the lock. `LockError`: it was not ours any more, and the body raised nothing."""
         try:
             self.release()
-        except self._server.exceptions.LockError as error:
+        except self._errors.LockError as error:
             self._left_unowned(error, exc)
 
     def acquire(
@@ -106,17 +110,17 @@ class Lock(BaseLock):
 
         Raises:
             redis.exceptions.RedisError: the server fails, or does not answer.
-            RuntimeError: it would wait for ever for a lock that this very thread holds.
             TypeError, ValueError: an argument or the timeout, before anything was sent.
         """
         wait_ms = self._wait_ms(blocking, blocking_timeout)
         if token is None and getattr(self.do_acquire, "__func__", None) is _DO_ACQUIRE:
-            return self._acquire(wait_ms)
+            client = self._fast()
+            if client is not None:
+                return self._acquire(client, wait_ms)
         pause = self.sleep if sleep is None else sleep
         return self._poll(self._token(token), pause, wait_ms / 1000)
 
-    def _acquire(self, wait_ms: float) -> bool:
-        client = self._server.client
+    def _acquire(self, client: Any, wait_ms: float) -> bool:
         key, ttl, renew = self._key(), self._ttl(), self._is_renewed()
         first_ms = min(wait_ms, PATIENCE_MS)
         tries = 1 if wait_ms else 2  # a call that waits tries again by itself
@@ -133,31 +137,42 @@ class Lock(BaseLock):
             if not wait_s or mod_time.monotonic() + sleep > end:
                 return False
             mod_time.sleep(sleep)
-        self.local.token = token
+        self._keep_token(token)
         return True
 
-    def do_acquire(self, token: bytes) -> bool:
+    def do_acquire(self, token: Any) -> bool:
         """Try once to acquire the lock with this token.
 
         As it may sign another caller's lock, too, this is the original's way: a single command of
         the redis-py client, and no deletion if that fails. The key ends with its expiry then.
         """
-        ttl_ms = self._ttl_ms()
-        if not self.redis.set(self.name, token, nx=True, px=ttl_ms):
+        client = self._fast()
+        if not not_awaitable(self.redis.set(self.name, token, nx=True, px=self._expiry_ms(client))):
             return False
-        hold = self._ask(native.adopt, token, span(ttl_ms))
+        if client is None:
+            return True
+        hold = self._call(client.extend_as, self._key(), self._encode(token), self._ttl())
         if self._keep(hold) and self._is_renewed():
-            self._server.client.start_renewal(hold)
+            client.start_renewal(hold)
         return hold is not None
 
     def locked(self) -> bool:
         """Whether the server has the lock's key, with any token."""
-        return bool(self._call(self._server.client.locked, self._key()))
+        client = self._fast()
+        if client is None:
+            return self.redis.get(self.name) is not None
+        return bool(self._call(client.locked, self._key()))
 
     def owned(self) -> bool:
         """Whether the server still has the lock's key with our token."""
-        token = secret_of(self.local.held)
-        return token is not None and bool(self._ask(native.owned, token))
+        token = secret_of(self._held())
+        if token is None:
+            return False
+        client = self._fast()
+        if client is None:
+            stored = self.redis.get(self.name)
+            return stored is not None and self._encode(stored) == self._encode(token)
+        return bool(self._call(client.owned_as, self._key(), self._encode(token)))
 
     def release(self) -> None:
         """Release the lock.
@@ -167,32 +182,38 @@ class Lock(BaseLock):
                 (With a client of valkey-py, all errors come from `valkey.exceptions`.)
             redis.exceptions.LockError: this thread has not acquired it.
         """
-        held = self.local.held
+        held = self._held()
         if held is None:
             raise self._error("LockError", "cannot release a lock that this thread does not own")
         try:
             if getattr(self.do_release, "__func__", None) is _DO_RELEASE:
                 self._release(held)
             else:
-                self.do_release(self.local.token)
-        except self._server.exceptions.LockNotOwnedError:
-            self.local.drop(held)
+                self._stop_renewal(held)
+                self.do_release(secret_of(held))
+        except self._errors.LockNotOwnedError:
+            self._drop(held)
             raise
-        self.local.drop(held)
+        self._drop(held)
 
-    def do_release(self, expected_token: bytes) -> None:
+    def do_release(self, expected_token: Any) -> None:
         """Release the lock that this token signs, or raise `LockNotOwnedError`."""
-        held = self.local.held
+        held = self._held()
         self._release(held if secret_of(held) == expected_token else expected_token)
 
     def _release(self, held: Any) -> None:
-        hold = self._native(held)
-        if hold is None:
-            # (Once: it is sent again by itself, and a second one would not find the key.)
-            released = self._ask(native.release_token, secret_of(held), tries=1)
+        if self._is_live(held):
+            released = held.release()
+        elif native.is_local(held) and native.is_released(held):
+            released = True  # by an earlier call, which was interrupted
         else:
-            # (Released: by a call before this one, which was interrupted.)
-            released = self._server.client.release(hold) or native.is_released(hold)
+            self._stop_renewal(held)
+            client, token = self._fast(), secret_of(held)
+            if client is None:
+                released = self._script("lua_release", token)
+            else:
+                # No retry: the deletion is resent anyway, and a second one would not find the key.
+                released = self._call(client.release_as, self._key(), self._encode(token), tries=1)
         if not released:
             raise self._not_owned("release")
 
@@ -212,11 +233,14 @@ class Lock(BaseLock):
 
     def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Extend the lock that is held, or raise `LockNotOwnedError`."""
-        left_ms = 0
-        if not replace_ttl:
-            hold = self._native(self.local.held)
-            left_ms = self.redis.pttl(self.name) if hold is None else self._left_ms(hold)
-        return self._set_ttl(self._extended_ms(additional_time, left_ms), "extend")
+        held, ms = self._held(), self._extension_ms(additional_time)
+        if replace_ttl and self._extends_natively(held, ms):
+            extended = self._call(held.extend, span(ms))
+        else:  # only the server knows how much time is left to add to
+            extended = self._script("lua_extend", secret_of(held), ms, "1" if replace_ttl else "0")
+        if not extended:
+            raise self._not_owned("extend")
+        return True
 
     def reacquire(self) -> Literal[True]:
         """Let the lock last for its timeout from now on. Raises what `extend` does."""
@@ -225,25 +249,14 @@ class Lock(BaseLock):
 
     def do_reacquire(self) -> Literal[True]:
         """Renew the lock that is held, or raise `LockNotOwnedError`."""
-        return self._set_ttl(self._extended_ms(self.timeout or 0, 0), "reacquire")
-
-    def _set_ttl(self, ttl_ms: int, what: str) -> Literal[True]:
-        held = self.local.held
-        hold = self._native(held)
-        if ttl_ms <= 0:
-            extended = self.owned()
-        elif hold is None:
-            hold = self._ask(native.adopt, secret_of(held), span(ttl_ms))
-            extended = self._keep(hold)
+        held, ms = self._held(), self._extension_ms(self.timeout or 0)
+        if self._extends_natively(held, ms):
+            extended = self._call(held.extend, span(ms))
         else:
-            extended = self._call(self._server.client.extend, hold, span(ttl_ms))
+            extended = self._script("lua_reacquire", secret_of(held), ms)
         if not extended:
-            raise self._not_owned(what)
+            raise self._not_owned("reacquire")
         return True
-
-    def _ask(self, verb: Callable[..., Any], *args: Any, tries: int = 2) -> Any:
-        """Call a function of `native` for this lock. Raises what `_call` does."""
-        return self._call(verb, self._server.client, self._key(), *args, tries=tries)
 
     def _call(self, verb: Callable[..., Any], *args: Any, tries: int = 2, **keywords: Any) -> Any:
         """Call the native client. Raises what redis-py would for a server that does not answer.

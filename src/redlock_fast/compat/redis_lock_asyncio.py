@@ -20,27 +20,22 @@ from collections.abc import Awaitable, Callable
 from threading import local
 from typing import Any, Literal, Self
 
-from redlock_fast import asyncio as aio
+import redis.asyncio.lock
+
 from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.fast import AsyncFast
 from redlock_fast.compat._shared.redis_lock_base import (
     PATIENCE_MS,
     BaseLock,
     HeldBy,
-    Servers,
     has_moved,
+    scripts_of,
     secret_of,
 )
 from redlock_fast.compat._shared.values import span
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["Lock"]
-
-
-class _Client(aio.Redlock):
-    """Disconnects when it is dropped, and does not complain: its user cannot close it."""
-
-    def __del__(self) -> None:
-        native.abandon(self)
 
 
 class _HeldByTask(HeldBy, local):
@@ -53,13 +48,14 @@ class _HeldByTask(HeldBy, local):
             return None  # no loop is running
 
 
-class Lock(BaseLock):
+class Lock(BaseLock, redis.asyncio.lock.Lock):
     """A lock on one server, by an asyncio client of redis-py or valkey-py.
 
     Arguments, attributes and errors: see `redlock_fast.compat.redis_lock.Lock`.
     """
 
-    _servers = Servers(_Client)
+    _native_type = AsyncFast
+    _plain_scripts = (None, None, None, *scripts_of(redis.asyncio.lock.Lock)[3:])
     _local_type = _HeldByTask
 
     async def __aenter__(self) -> Self:
@@ -72,7 +68,7 @@ class Lock(BaseLock):
         """Release the lock. `LockError`: it was not ours any more, and the body raised nothing."""
         try:
             await self.release()
-        except self._server.exceptions.LockError as error:
+        except self._errors.LockError as error:
             self._left_unowned(error, exc)
 
     async def acquire(
@@ -86,12 +82,13 @@ class Lock(BaseLock):
         """Acquire the lock; see the sync `Lock.acquire`. A cancelled call leaves no key behind."""
         wait_ms = self._wait_ms(blocking, blocking_timeout)
         if token is None and getattr(self.do_acquire, "__func__", None) is _DO_ACQUIRE:
-            return await self._acquire(wait_ms)
+            client = self._fast()
+            if client is not None:
+                return await self._acquire(client, wait_ms)
         pause = self.sleep if sleep is None else sleep
         return await self._poll(self._token(token), pause, wait_ms / 1000)
 
-    async def _acquire(self, wait_ms: float) -> bool:
-        client = self._server.client
+    async def _acquire(self, client: Any, wait_ms: float) -> bool:
         key, ttl, renew = self._key(), self._ttl(), self._is_renewed()
         first_ms = min(wait_ms, PATIENCE_MS)
         tries = 1 if wait_ms else 2  # a call that waits tries again by itself
@@ -109,60 +106,79 @@ class Lock(BaseLock):
             if not wait_s or time() + sleep > end:
                 return False
             await asyncio.sleep(sleep)
-        self.local.token = token
+        self._keep_token(token)
         return True
 
-    async def do_acquire(self, token: bytes) -> bool:
+    async def do_acquire(self, token: Any) -> bool:
         """Try once to acquire the lock with this token.
 
         As it may sign another caller's lock, too, this is the original's way: a single command of
         the redis-py client, and no deletion if that fails. The key ends with its expiry then.
         """
-        ttl_ms = self._ttl_ms()
-        if not await self.redis.set(self.name, token, nx=True, px=ttl_ms):
+        client = self._fast()
+        if not await self.redis.set(self.name, token, nx=True, px=self._expiry_ms(client)):
             return False
-        hold = await self._ask(native.adopt, token, span(ttl_ms))
+        if client is None:
+            return True
+        hold = await self._call(client.extend_as, self._key(), self._encode(token), self._ttl())
         if self._keep(hold) and self._is_renewed():
-            self._server.client.start_renewal(hold)
+            client.start_renewal(hold)
         return hold is not None
 
     async def locked(self) -> bool:
         """Whether the server has the lock's key, with any token."""
-        return bool(await self._call(self._server.client.locked, self._key()))
+        client = self._fast()
+        if client is None:
+            return await self.redis.get(self.name) is not None
+        return bool(await self._call(client.locked, self._key()))
 
     async def owned(self) -> bool:
         """Whether the server still has the lock's key with our token."""
-        token = secret_of(self.local.held)
-        return token is not None and bool(await self._ask(native.owned, token))
+        token = secret_of(self._held())
+        if token is None:
+            return False
+        client = self._fast()
+        if client is None:
+            stored = await self.redis.get(self.name)
+            return stored is not None and self._encode(stored) == self._encode(token)
+        return bool(await self._call(client.owned_as, self._key(), self._encode(token)))
 
     async def release(self) -> None:
         """Release the lock; see the sync `Lock.release`."""
-        held = self.local.held
+        held = self._held()
         if held is None:
             raise self._error("LockError", "cannot release a lock that is not owned here")
         try:
             if getattr(self.do_release, "__func__", None) is _DO_RELEASE:
                 await self._release(held)
             else:
-                await self.do_release(self.local.token)
-        except self._server.exceptions.LockNotOwnedError:
-            self.local.drop(held)
+                self._stop_renewal(held)
+                await self.do_release(secret_of(held))
+        except self._errors.LockNotOwnedError:
+            self._drop(held)
             raise
-        self.local.drop(held)
+        self._drop(held)
 
-    async def do_release(self, expected_token: bytes) -> None:
+    async def do_release(self, expected_token: Any) -> None:
         """Release the lock that this token signs, or raise `LockNotOwnedError`."""
-        held = self.local.held
+        held = self._held()
         await self._release(held if secret_of(held) == expected_token else expected_token)
 
     async def _release(self, held: Any) -> None:
-        hold = self._native(held)
-        if hold is None:
-            # (Once: it is sent again by itself, and a second one would not find the key.)
-            released = await self._ask(native.release_token, secret_of(held), tries=1)
+        if self._is_live(held):
+            released = await held.release()
+        elif native.is_local(held) and native.is_released(held):
+            released = True  # by an earlier call, which was interrupted
         else:
-            # (Released: by a call before this one, which was cancelled.)
-            released = await self._server.client.release(hold) or native.is_released(hold)
+            self._stop_renewal(held)
+            client, token = self._fast(), secret_of(held)
+            if client is None:
+                released = await self._script("lua_release", token)
+            else:
+                # No retry: the deletion is resent anyway, and a second one would not find the key.
+                released = await self._call(
+                    client.release_as, self._key(), self._encode(token), tries=1
+                )
         if not released:
             raise self._not_owned("release")
 
@@ -176,11 +192,16 @@ class Lock(BaseLock):
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
         """Extend the lock that is held, or raise `LockNotOwnedError`."""
-        left_ms = 0
-        if not replace_ttl:
-            hold = self._native(self.local.held)
-            left_ms = await self.redis.pttl(self.name) if hold is None else self._left_ms(hold)
-        return await self._set_ttl(self._extended_ms(additional_time, left_ms), "extend")
+        held, ms = self._held(), self._extension_ms(additional_time)
+        if replace_ttl and self._extends_natively(held, ms):
+            extended = await self._call(held.extend, span(ms))
+        else:  # only the server knows how much time is left to add to
+            extended = await self._script(
+                "lua_extend", secret_of(held), ms, "1" if replace_ttl else "0"
+            )
+        if not extended:
+            raise self._not_owned("extend")
+        return True
 
     def reacquire(self) -> Awaitable[Literal[True]]:
         """Let the lock last for its timeout from now on. Raises as `extend` does."""
@@ -189,25 +210,14 @@ class Lock(BaseLock):
 
     async def do_reacquire(self) -> Literal[True]:
         """Renew the lock that is held, or raise `LockNotOwnedError`."""
-        return await self._set_ttl(self._extended_ms(self.timeout or 0, 0), "reacquire")
-
-    async def _set_ttl(self, ttl_ms: int, what: str) -> Literal[True]:
-        held = self.local.held
-        hold = self._native(held)
-        if ttl_ms <= 0:
-            extended = await self.owned()
-        elif hold is None:
-            hold = await self._ask(native.adopt, secret_of(held), span(ttl_ms))
-            extended = self._keep(hold)
+        held, ms = self._held(), self._extension_ms(self.timeout or 0)
+        if self._extends_natively(held, ms):
+            extended = await self._call(held.extend, span(ms))
         else:
-            extended = await self._call(self._server.client.extend, hold, span(ttl_ms))
+            extended = await self._script("lua_reacquire", secret_of(held), ms)
         if not extended:
-            raise self._not_owned(what)
+            raise self._not_owned("reacquire")
         return True
-
-    async def _ask(self, verb: Callable[..., Any], *args: Any, tries: int = 2) -> Any:
-        """Call a function of `native` for this lock. Raises what `_call` does."""
-        return await self._call(verb, self._server.client, self._key(), *args, tries=tries)
 
     async def _call(
         self, verb: Callable[..., Any], *args: Any, tries: int = 2, **keywords: Any

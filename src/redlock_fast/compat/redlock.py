@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from contextvars import ContextVar
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from threading import current_thread, local
@@ -26,11 +27,17 @@ from typing import Any
 from redis import exceptions
 
 from redlock_fast._api import arguments
-from redlock_fast._config.masters import listed, parse_masters
+from redlock_fast._config.masters import listed
+from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol import rules
-from redlock_fast.compat._shared.masters import native_client, servers, shared
+from redlock_fast._protocol.scripts import RELEASE
+from redlock_fast.compat._shared.direct import Direct
+from redlock_fast.compat._shared.fast import Fast
+from redlock_fast.compat._shared.masters import servers
+from redlock_fast.compat._shared.plain import check_client, check_connections, is_overridden
+from redlock_fast.compat._shared.pools import independent, shared
 from redlock_fast.compat._shared.redis_errors import redis_error
-from redlock_fast.compat._shared.taken import Taken
+from redlock_fast.compat._shared.taken import Taken, is_live, token_of
 from redlock_fast.compat._shared.values import name_of, span
 from redlock_fast.errors import ConfigurationError, NoQuorum
 
@@ -56,6 +63,10 @@ log = logging.getLogger("redlock_fast")
 lock = sys.modules[__name__]
 
 
+# The lock and the token that `acquire_node` or `release_node` is being called for.
+_in_hook: ContextVar[tuple[Any, Any]] = ContextVar("in_hook", default=(None, None))
+
+
 class RedLockError(Exception):
     """The lock of a with-block was not acquired; the block did not run."""
 
@@ -74,12 +85,12 @@ class RedLockFactory:
             a `url` and more keywords, or URLs.
 
     Attributes:
-        redis_nodes: a `redis.Redis` client for each master, for the caller to use: locks travel on
-            connections of their own.
+        redis_nodes: a `redis.Redis` client for each master, which carries the commands unless all
+            are plain; see `compat.path_of`.
         quorum: how many of them must agree.
 
     Raises:
-        ConfigurationError: a master that makes no sense, is named twice, or is not supported.
+        ConfigurationError: a master that makes no sense, or is named twice.
     """
 
     def __init__(self, connection_details: Any) -> None:
@@ -134,16 +145,6 @@ class RedLock:
         lock._taken = Taken()
         return lock
 
-    def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Refuse what would have no effect."""
-        super().__init_subclass__(**kwargs)
-        for name in ("acquire_node", "release_node"):
-            if hasattr(cls, name):
-                raise TypeError(
-                    f"{cls.__name__}.{name} would never be called: all masters are asked at once; "
-                    "override acquire or release"
-                )
-
     def __init__(
         self,
         resource: Any,
@@ -168,8 +169,23 @@ class RedLock:
     @property
     def lock_key(self) -> str | None:
         """The value that signs the lock on the masters; None: it was never acquired."""
-        hold = self._taken.last
-        return None if hold is None else hold.token
+        owner, hold = _in_hook.get()
+        if owner is not self:
+            hold = self._taken.last
+        return getattr(hold, "token", hold)  # type: ignore[no-any-return]
+
+    @lock_key.setter
+    def lock_key(self, token: str | None) -> None:
+        self._taken.take(token, current_thread())
+
+    def acquire_node(self, node: Any) -> Any:
+        """Acquire on one server. If this is overridden, servers are asked through it."""
+        return node.set(self.resource, self.lock_key, nx=True, px=self.ttl)
+
+    def release_node(self, node: Any) -> Any:
+        """Release on one server. If this is overridden, servers are asked through it."""
+        script = getattr(node, "_release_script", None) or node.register_script(RELEASE.text)
+        return script(keys=[self.resource], args=[self.lock_key])
 
     def acquire(self) -> bool:
         """Acquire the lock, in up to `retry_times` + 1 tries.
@@ -190,7 +206,7 @@ class RedLock:
         try:
             hold = self._client().acquire(name_of(self.resource), span(self.ttl))
         except NoQuorum as error:
-            log.warning("%s", error)
+            log.warning("%s", str(error))
             return False, 0
         if hold is None:
             return False, 0
@@ -200,8 +216,16 @@ class RedLock:
     def release(self) -> Any:
         """Release the lock. Silent if it has expired, was never acquired, or masters fail."""
         hold = self._held()
-        if hold is not None:
-            hold.release()
+        released = False
+        if is_live(hold) and not self._why_custom():
+            released = hold.release()
+        elif token := token_of(hold):
+            try:
+                released = self._client().release_as(name_of(self.resource), token)
+            except NoQuorum as error:
+                log.warning("%s", str(error))
+        if released:
+            self._taken.replace(hold, getattr(hold, "token", hold))
 
     def locked(self) -> bool:
         """Whether anyone holds the lock: whether a majority of masters has its key.
@@ -228,16 +252,76 @@ class RedLock:
         """The native lock that this thread may release, or None."""
         return self._taken.by(current_thread())
 
+    def _why_custom(self) -> str:
+        if is_overridden(self.acquire_node, _ACQUIRE_NODE):
+            return "acquire_node is overridden"
+        if is_overridden(self.release_node, _RELEASE_NODE):
+            return "release_node is overridden"
+        return "" if self.quorum == len(self.redis_nodes) // 2 + 1 else "quorum is assigned"
+
+    def _route(self) -> Any:
+        """The native client for the current servers and settings; or a str, why there is none."""
+        retries = arguments.count("retry_times", self.retry_times)
+        delay = arguments.milliseconds("retry_delay", self.retry_delay)
+        settings = retries, delay, CLOCK_DRIFT_FACTOR, self.master_timeout
+        return self._why_custom() or shared(self.redis_nodes, _make_native, settings)
+
+    def _why_not_fast(self) -> str:
+        found = self._route()
+        return found if isinstance(found, str) else ""
+
     def _client(self) -> Any:
-        """The native client for the masters and settings that this object has now."""
-        return shared(
-            tuple(self.redis_nodes),
-            native_client,
-            retries=arguments.count("retry_times", self.retry_times),
-            retry_delay=arguments.milliseconds("retry_delay", self.retry_delay),
-            clock_drift_factor=CLOCK_DRIFT_FACTOR,
-            master_timeout=self.master_timeout,
+        found = self._route()
+        return _ThroughNodes(self, found) if type(found) is str else found
+
+
+_ACQUIRE_NODE = RedLock.acquire_node
+_RELEASE_NODE = RedLock.release_node
+
+
+class _ThroughNodes(Direct):
+    """Asks the servers through a lock's `acquire_node` and `release_node`."""
+
+    def __init__(self, lock: RedLock, reason: str) -> None:
+        delay_s = arguments.milliseconds("retry_delay", lock.retry_delay) / 1000
+        super().__init__(
+            lock.redis_nodes,
+            reason,
+            pause=lambda: delay_s * draw_jitter(),
+            retries=lock.retry_times,
+            drift_factor=CLOCK_DRIFT_FACTOR,
         )
+        self.quorum = lock.quorum
+        self._lock = lock
+
+    def set_on(self, server: Any, name: Any, token: Any, ms: int) -> Any:
+        return self._call(self._lock.acquire_node, server, token)
+
+    def delete_on(self, server: Any, name: Any, token: Any) -> Any:
+        reply = self._call(self._lock.release_node, server, token)
+        return reply is None or reply  # overrides return nothing
+
+    def _call(self, hook: Any, server: Any, token: Any) -> Any:
+        before = _in_hook.set((self._lock, token.decode() if isinstance(token, bytes) else token))
+        try:
+            return hook(server)
+        finally:
+            _in_hook.reset(before)
+
+
+def _make_native(nodes: list[Any], retries: int, delay: int, drift: float, timeout: int) -> Any:
+    if any(hasattr(node, "_release_script") for node in nodes):
+        return "a node has its own _release_script"
+    masters = independent(nodes)
+    if isinstance(masters, str):
+        return masters
+    return Fast(
+        masters,
+        retries=retries,
+        retry_delay=delay,
+        clock_drift_factor=drift,
+        master_timeout=timeout,
+    )
 
 
 class ReentrantRedLock(RedLock):
@@ -281,7 +365,7 @@ class ReentrantRedLock(RedLock):
         if not self._depth.count:
             return False
         # (There is none where a program's test has replaced `RedLock.acquire`.)
-        return self._taken.last is None or bool(self._held())
+        return self._taken.last is None or getattr(self._held(), "held", False)
 
 
 class _Depth(local):
@@ -294,9 +378,9 @@ def _nodes(connection_details: Any) -> tuple[str, list[Any]]:
     """A redis-py client for each master. Before them what is wrong, as text, or ""."""
     masters = [{}] if connection_details is None else listed(connection_details)
     problem, nodes, _ = servers(masters)
-    if not problem:
+    if not problem and not any(check_client(node) or check_connections(node) for node in nodes):
         try:
-            parse_masters(nodes)
+            independent(nodes)
         except ConfigurationError as error:
             problem = str(error)
     return problem, nodes

@@ -24,20 +24,23 @@ from __future__ import annotations
 import logging
 import math
 import os
-import time
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Literal, NamedTuple, NoReturn, Self
 
 from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
-from redlock_fast._config.masters import listed
-from redlock_fast._platform.system import draw_jitter, now_ns
+from redlock_fast._config.masters import listed, parse_masters
+from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol import rules, scripts
-from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.compat._shared import native
-from redlock_fast.compat._shared.masters import native_client, servers
+from redlock_fast.compat._shared.direct import Direct, Grant
+from redlock_fast.compat._shared.fast import Fast
+from redlock_fast.compat._shared.masters import servers
+from redlock_fast.compat._shared.pools import independent, shared
 from redlock_fast.compat._shared.redis_errors import redis_errors
+from redlock_fast.compat._shared.taken import is_live
 from redlock_fast.compat._shared.values import name_of, span
 from redlock_fast.errors import ConfigurationError, NoQuorum
 
@@ -118,9 +121,9 @@ class Redlock:
     """redlock-py's lock manager, on any number of independent masters.
 
     The constructor does no I/O. Disconnects when it is closed or dropped. May be shared by threads,
-    and subclassed; where a subclass overrides `lock_instance`, `unlock_instance` or
-    `unlock_script`, masters are asked through them, one after the other on the clients in
-    `servers`, as the original does.
+    and subclassed. If a client is not plain, or `lock_instance`, `unlock_instance`,
+    `unlock_script` or `quorum` is overridden, masters are asked one after the other through the
+    clients in `servers`, as the original does; see `compat.path_of`.
 
     Args:
         connection_list: URL texts, dicts of redis-py keywords, or `redis.Redis` clients, whose
@@ -129,8 +132,8 @@ class Redlock:
         retry_delay: pause between two tries in seconds, up to a quarter is added; None: 0.2.
 
     Attributes:
-        servers: a `redis.Redis` client for each master, the caller's where he gave one. For the
-            caller to use: locks travel on connections of their own.
+        servers: a `redis.Redis` client for each master, the caller's own where one was given.
+        quorum: how many masters must agree.
         default_retry_count, default_retry_delay: what None means (class attributes).
         clock_drift_factor: share of a ttl that clocks may be wrong by (class attribute).
         master_timeout: a try waits at most so many ms for answers (class attribute, not in the
@@ -138,7 +141,7 @@ class Redlock:
         unlock_script: what deletes a key that is still ours (class attribute).
 
     Raises:
-        Warning: a master that makes no sense, is named twice, or is not supported (also a
+        Warning: a master that makes no sense, or is named twice (also a
             `redlock_fast.ConfigurationError`).
         CannotObtainLock: no master was named.
         TypeError, ValueError: a retry count or delay of the wrong type or out of range.
@@ -159,34 +162,26 @@ class Redlock:
         connection_list = listed(connection_list)
         if isinstance(connection_list, (list, tuple)) and not connection_list:
             raise CannotObtainLock("no master was named")
+        self.retry_count = self.default_retry_count if retry_count is None else retry_count
+        self.retry_delay = self.default_retry_delay if retry_delay is None else retry_delay
+        self._identity = _Identity()
         try:
-            self._client = native_client(
-                connection_list,
-                clock_drift_factor=self.clock_drift_factor,
-                master_timeout=self.master_timeout,
-            )
+            if all(isinstance(each, str) for each in connection_list):
+                parse_masters(connection_list)  # which says better what is wrong with a URL
             problem, self.servers, self._made = servers(connection_list)
+            if not problem:
+                self.quorum = len(self.servers) // 2 + 1
+                self._route()
         except ConfigurationError as error:
             problem = str(error)
         if problem:
             del connection_list  # no frame of ours may hold a password while this passes
             raise _BadConnection(problem)
-        self._quorum = rules.quorum(len(connection_list))
-        settings = native.settings(self._client)
-        settings.draw = _draw_with(weakref.ref(self))
-        settings.jitter = _jitter
-        self.retry_count = self.default_retry_count if retry_count is None else retry_count
-        self.retry_delay = self.default_retry_delay if retry_delay is None else retry_delay
-
-    @property
-    def quorum(self) -> int:
-        """How many of the configured masters must agree."""
-        return self._quorum
 
     @property
     def retry_count(self) -> int:
         """Number of tries."""
-        return int(native.settings(self._client).retries) + 1
+        return self._retries + 1
 
     @retry_count.setter
     def retry_count(self, value: int) -> None:
@@ -195,7 +190,7 @@ class Redlock:
         count = arguments.count("retry_count", value)
         if strict:
             count = count or self.default_retry_count
-        native.settings(self._client).retries = max(count - 1, 0)
+        self._retries: int = max(count - 1, 0)
 
     @property
     def retry_delay(self) -> float:
@@ -211,7 +206,6 @@ class Redlock:
         if strict:
             value = value or self.default_retry_delay
         self._retry_delay = value
-        native.settings(self._client).retry_delay_ns = int(value * _LONGEST_PAUSE * 1e9)
 
     # -- locks -----------------------------------------------------------------------------------
 
@@ -231,8 +225,6 @@ class Redlock:
             TypeError: the resource is of another type.
         """
         duration = _duration(ttl)
-        if self._hooked():
-            return self._lock_by_hooks(resource, duration)
         try:
             hold = self._client.acquire(name_of(resource), duration)
         except NoQuorum as error:
@@ -250,17 +242,19 @@ class Redlock:
         Args:
             lock: what `lock` returned, here or elsewhere: anything with `resource` and `key`.
         """
-        if self._hooked():
+        client = self._route()
+        if type(client) is str:
             self._unlock_by_hooks(lock)
             return
-        hold = self._known(lock)
+        hold = _live(lock, client)
         try:
-            if hold is not None and (self._client.release(hold) or native.has_ended(hold)):
-                return
-            # Another client's, or a parent process': by its key alone.
-            native.release_token(self._client, name_of(lock.resource), _bytes(lock.key))
+            if hold is None:
+                client.release_as(name_of(lock.resource), _bytes(lock.key))
+            else:
+                client.release(hold)
+                lock._hold = None  # which would keep the client connected
         except NoQuorum as error:
-            log.warning("unlock: %s", error)
+            log.warning("unlock: %s", str(error))
 
     def extend(self, lock: Lock, ttl: int) -> Lock | Literal[False]:
         """Let a lock last `ttl` ms from now. Not in the original.
@@ -278,14 +272,12 @@ class Redlock:
         """
         duration = _duration(ttl)
         client = self._client
-        hold = self._known(lock)
+        hold = _live(lock, client, self.master_timeout)
         try:
             if hold is not None:
-                if client.extend(hold, duration):
-                    return self._granted(hold.remaining(), lock.resource, hold)
-                if native.has_ended(hold):
-                    return False
-            hold = native.adopt(client, name_of(lock.resource), _bytes(lock.key), duration)
+                extended = client.extend(hold, duration)
+                return self._granted(hold.remaining(), lock.resource, hold) if extended else False
+            hold = client.extend_as(name_of(lock.resource), _bytes(lock.key), duration)
         except NoQuorum as error:
             raise _failed(error) from error
         if hold is None:
@@ -294,7 +286,10 @@ class Redlock:
 
     def close(self) -> None:
         """Disconnect; held locks are not released. Idempotent. Not in the original."""
-        self._client.close()
+        client = self._route()
+        if not isinstance(client, str):
+            client.close()
+            self._closed = client
         for server in self._made:
             server.close()
 
@@ -307,13 +302,40 @@ class Redlock:
     def __reduce__(self) -> NoReturn:
         raise TypeError("a Redlock cannot be pickled or copied; make one in each process")
 
-    def _known(self, lock: Lock) -> Any:
-        """The native lock behind this one, if this client took it."""
-        hold = getattr(lock, "_hold", None)
-        return hold if hold is not None and native.client_of(hold) is self._client else None
+    _closed: Any = None  # the closed native client, which refuses further calls
+
+    def _route(self) -> Any:
+        """The native client for the current servers and settings; or a str, why there is none."""
+        if (
+            getattr(self.lock_instance, "__func__", None) is not _LOCK_INSTANCE
+            or getattr(self.unlock_instance, "__func__", None) is not _UNLOCK_INSTANCE
+            or self.unlock_script is not _UNLOCK_SCRIPT
+            or self.quorum != len(self.servers) // 2 + 1
+        ):
+            return "lock_instance, unlock_instance, unlock_script or quorum is overridden"
+        if self._closed is not None:
+            return self._closed
+        natives = shared(self.servers, _Natives.of, (self.clock_drift_factor, self.master_timeout))
+        if type(natives) is str:
+            return natives
+        return natives.by_manager.get(self._identity) or natives.add(self)
+
+    def _why_not_fast(self) -> str:
+        found = self._route()
+        return found if isinstance(found, str) else ""
+
+    @property
+    def _client(self) -> Any:
+        client = self._route()
+        if type(client) is str:
+            return _ThroughHooks(self, client)
+        settings = native.settings(client)
+        settings.retries = self._retries
+        settings.retry_delay_ns = int(self._retry_delay * _LONGEST_PAUSE * 1e9)
+        return client
 
     def _granted(self, validity_ms: float, resource: Any, hold: Any) -> Lock:
-        key = hold.token if self._text_keys else hold.token.encode()
+        key = hold.token if self._text_keys or type(hold) is Grant else hold.token.encode()
         lock = Lock(int(validity_ms), resource, key)
         lock._hold = hold
         return lock
@@ -342,50 +364,6 @@ class Redlock:
             # Not its text: a server's may repeat the lock's key, or a password.
             log.warning("unlock: %s on one server", type(error).__name__)
 
-    def _hooked(self) -> bool:
-        """Whether servers are to be asked by what a subclass (or a patch) has overridden."""
-        return (
-            getattr(self.lock_instance, "__func__", None) is not _LOCK_INSTANCE
-            or getattr(self.unlock_instance, "__func__", None) is not _UNLOCK_INSTANCE
-            or self.unlock_script is not _UNLOCK_SCRIPT
-        )
-
-    def _lock_by_hooks(self, resource: Any, ttl: Milliseconds) -> Lock | Literal[False]:
-        from redis.exceptions import RedisError
-
-        ttl_ms = arguments.ttl_ms(ttl, self.clock_drift_factor)
-        lasting_ns = rules.ns_of(ttl_ms) - rules.drift_ns(
-            rules.ns_of(ttl_ms), self.clock_drift_factor
-        )
-        errors: list[Exception] = []
-        for attempt in range(self.retry_count):
-            if attempt:
-                time.sleep(self.retry_delay * _LONGEST_PAUSE * _jitter())
-            key = self.get_unique_id()
-            votes = left_ns = 0
-            errors.clear()
-            start_ns = now_ns()
-            try:
-                for server in self.servers:
-                    try:
-                        votes += bool(self.lock_instance(server, resource, key, ttl_ms))
-                    except RedisError as error:
-                        errors.append(error)
-                if votes >= self.quorum:
-                    left_ns = start_ns + lasting_ns - now_ns()
-            finally:
-                if left_ns <= 0:
-                    for server in self.servers:
-                        try:
-                            self.unlock_instance(server, resource, key)
-                        except Exception as error:  # noqa: BLE001 - the others come first
-                            log.warning("unlock: %s on one server", type(error).__name__)
-            if left_ns > 0:
-                return Lock(left_ns // NS_PER_MS, resource, key)
-        if len(errors) > len(self.servers) - self.quorum and not strict:
-            raise MultipleRedlockException(errors)
-        return False
-
     def _unlock_by_hooks(self, lock: Lock) -> None:
         from redis.exceptions import RedisError
 
@@ -402,6 +380,66 @@ class Redlock:
 _LOCK_INSTANCE = Redlock.lock_instance
 _UNLOCK_INSTANCE = Redlock.unlock_instance
 _UNLOCK_SCRIPT = Redlock.unlock_script
+
+
+class _Identity:
+    """Stands for a manager as a weak key, whatever equality a subclass defines."""
+
+
+class _Natives:
+    """A native client for each manager on the same servers, as each draws its own tokens."""
+
+    def __init__(self, masters: Any, drift: float, timeout: int) -> None:
+        self._make = partial(Fast, masters, clock_drift_factor=drift, master_timeout=timeout)
+        self.by_manager: weakref.WeakKeyDictionary[_Identity, Fast] = weakref.WeakKeyDictionary()
+
+    @staticmethod
+    def of(clients: list[Any], drift: float, timeout: int) -> _Natives | str:
+        masters = independent(clients)
+        return masters if isinstance(masters, str) else _Natives(masters, drift, timeout)
+
+    def add(self, manager: Redlock) -> Fast:
+        client = self._make()
+        settings = native.settings(client)
+        settings.draw = _draw_with(weakref.ref(manager))
+        settings.jitter = _jitter
+        return self.by_manager.setdefault(manager._identity, client)
+
+
+class _ThroughHooks(Direct):
+    """Asks the servers through a manager's `lock_instance` and `unlock_instance`."""
+
+    def __init__(self, manager: Redlock, reason: str) -> None:
+        super().__init__(
+            manager.servers,
+            reason,
+            pause=lambda: manager.retry_delay * _LONGEST_PAUSE * _jitter(),
+            retries=manager.retry_count - 1,
+            drift_factor=manager.clock_drift_factor,
+            assigned={"extend": _extend_by_eval},
+        )
+        self.quorum = manager.quorum
+        self._manager = manager
+
+    def draw(self) -> Any:
+        return self._manager.get_unique_id()
+
+    def set_on(self, server: Any, name: Any, token: Any, ms: int) -> Any:
+        return self._manager.lock_instance(server, name, token, ms)
+
+    def delete_on(self, server: Any, name: Any, token: Any) -> Any:
+        return self._manager.unlock_instance(server, name, token)
+
+
+def _extend_by_eval(keys: list[Any], args: list[Any], client: Any) -> Any:
+    """With EVAL, which is all that a client made for the original has to support."""
+    return client.eval(scripts.EXTEND.text, 1, *keys, *args)
+
+
+def _live(lock: Lock, client: Any, margin_ms: float = 0) -> Any:
+    """The native lock behind this one, if this client has acquired it and it is still valid."""
+    hold = getattr(lock, "_hold", None)
+    return hold if is_live(hold, margin_ms) and native.client_of(hold) is client else None
 
 
 def _jitter() -> float:

@@ -37,9 +37,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import Protocol
 
+from redlock_fast.testing._cluster import LocalCluster
 from redlock_fast.testing._masters import LocalMaster, LocalMasters, find_server
+from redlock_fast.testing._sentinel import LocalSentinel
 
-__all__ = ["LocalMaster", "LocalMasters", "MakeLocalMasters", "find_server"]
+__all__ = [
+    "LocalCluster",
+    "LocalMaster",
+    "LocalMasters",
+    "LocalSentinel",
+    "MakeLocalMasters",
+    "find_server",
+]
 
 
 class MakeLocalMasters(Protocol):

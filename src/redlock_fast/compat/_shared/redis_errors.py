@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from types import ModuleType
 
 from redlock_fast._protocol.wire import error_kind
 from redlock_fast.errors import NoQuorum
 
-__all__ = ["redis_error", "redis_errors"]
+__all__ = ["ClientErrors", "exceptions_of", "is_server_error", "redis_error", "redis_errors"]
 
 # Outcome words of masters that did not fail.
 _NO_FAILURES = frozenset(
@@ -27,12 +28,35 @@ _NAMES = {
 }
 
 
+class ClientErrors(NoQuorum):
+    """Too many of the user's own clients have raised; `errors` has their exceptions."""
+
+    def __init__(self, errors: list[Exception]) -> None:
+        # Not their messages: a server's error may repeat a token or a password.
+        names = ", ".join(type(error).__name__ for error in errors)
+        super().__init__(f"too few servers replied: {names}")
+        self.errors = errors
+
+
+def is_server_error(error: BaseException) -> bool:
+    """Whether this is an error of redis-py or valkey-py."""
+    return any(base.__name__ in ("RedisError", "ValkeyError") for base in type(error).__mro__)
+
+
+def exceptions_of(client: object) -> ModuleType:
+    """`valkey.exceptions` for a client of valkey-py or a proxy of one, else `redis.exceptions`."""
+    valkey = any(base.__module__.startswith("valkey.") for base in client.__class__.__mro__)
+    return import_module("valkey.exceptions" if valkey else "redis.exceptions")
+
+
 def redis_errors(failure: NoQuorum, exceptions: ModuleType) -> list[Exception]:
     """One exception for each master that failed, with its address.
 
     Args:
         exceptions: `redis.exceptions`, or `valkey.exceptions`.
     """
+    if isinstance(failure, ClientErrors):
+        return failure.errors
     errors: list[Exception] = []
     for report in failure.reports:
         if report.outcome not in _NO_FAILURES:

@@ -1,7 +1,7 @@
 """What the drop-ins for redis-py's `Lock`, sync and asyncio, have in common.
 
-Settings in seconds, tokens as bytes, the original's errors, and a native client for each connection
-pool, or for each name in a Cluster. The facades (`redis_lock`, `redis_lock_asyncio`) add the verbs.
+Settings, what is held, the choice of the path, and errors. `redis_lock` and `redis_lock_asyncio`
+add the methods that do I/O.
 """
 
 from __future__ import annotations
@@ -10,23 +10,27 @@ import logging
 import math
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from importlib import import_module
+from operator import attrgetter
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any
+from uuid import uuid4
 from weakref import WeakKeyDictionary, ref
 
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import MasterOptions
-from redlock_fast._platform.system import draw_tokens
 from redlock_fast._protocol import rules
-from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.moving import login_of, node_of, sentinels_master
-from redlock_fast.compat._shared.redis_errors import redis_error
+from redlock_fast.compat._shared.paths import log_path
+from redlock_fast.compat._shared.plain import check_client, is_client
+from redlock_fast.compat._shared.pools import shared
+from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
+from redlock_fast.compat._shared.scripts import LazyScript
+from redlock_fast.compat._shared.taken import is_live
 from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError, NoQuorum
 
-__all__ = ["PATIENCE_MS", "BaseLock", "Held", "HeldBy", "Servers", "has_moved", "secret_of"]
+__all__ = ["PATIENCE_MS", "BaseLock", "Held", "HeldBy", "has_moved", "scripts_of", "secret_of"]
 
 # A caller that may wait learns so soon that the server does not answer, and waits for a lock that
 # is taken after that.
@@ -35,6 +39,8 @@ PATIENCE_MS = 5_000
 _ANSWER_S = 5.0
 # The original's default for `sleep`: upper bound of the pause between two questions.
 _RETRY_DELAY_MS = 100
+# Closer than this to its expiry, a lock is extended by the original's script.
+_MARGIN_MS = 500
 # In a Cluster each name has a native client of its own, since its slot may move. So many are kept.
 _MOST_NAMES = 64
 # What a server says that does not have the lock any more; the next connection leads elsewhere.
@@ -43,83 +49,32 @@ _MOVED = frozenset(("MOVED", "READONLY"))
 log = logging.getLogger("redlock_fast")
 
 
-class Server(NamedTuple):
-    """What locks need of a redis-py client.
-
-    Attributes:
-        client: the native client that goes to the same server.
-        encode: makes bytes of names and tokens as the redis-py client does.
-        exceptions: `redis.exceptions`, or `valkey.exceptions`.
-    """
-
-    client: Any
-    encode: Callable[[Any], bytes]
-    exceptions: ModuleType
+_SCRIPTS = ("lua_release", "lua_extend", "lua_reacquire")
+_SOURCES = tuple(f"{name.upper()}_SCRIPT" for name in _SCRIPTS)
+_SCRIPT_NAMES = frozenset(_SCRIPTS + _SOURCES)
+scripts_of = attrgetter(*_SCRIPTS, *_SOURCES)
 
 
-class Servers:
-    """A native client for each connection pool, made when it is needed; it ends with the pool.
+def _make_native(clients: list[Any], kind: Callable[..., Any]) -> Any:
+    """For `shared`. In a Cluster the result is a function that returns the client for a key."""
+    (redis,) = clients
+    timeouts = _timeouts(redis.get_connection_kwargs())
 
-    In a Cluster: for each name.
-
-    Args:
-        kind: the native client's class.
-    """
-
-    def __init__(self, kind: Callable[..., Any]) -> None:
-        self._kind = kind
-        self._by_pool: WeakKeyDictionary[Any, Server] = WeakKeyDictionary()
-        self._by_cluster: WeakKeyDictionary[Any, Callable[[bytes], Server]] = WeakKeyDictionary()
-
-    def of(self, redis: Any, name: Any = "") -> Server:
-        """The server that has a key, for a redis-py client.
-
-        Raises:
-            ConfigurationError: that is none, or no client that locks can be taken with.
-        """
-        if hasattr(redis, "get_node_from_key"):
-            of_name = self._by_cluster.get(redis)
-            if of_name is None:
-                of_name = self._by_cluster.setdefault(redis, self._of_cluster(redis))
-            return of_name(redis.get_encoder().encode(name))
-        pool = getattr(redis, "connection_pool", None)
-        if pool is None:
-            raise ConfigurationError(
-                f"expected a client of redis-py or valkey-py, not {type(redis).__name__}"
-            )
-        found = self._by_pool.get(pool)
-        if found is None:
-            # Two threads may do this at once: one of the clients is dropped, and never connected.
-            master = sentinels_master(pool) if hasattr(pool, "get_master_address") else redis
-            timeouts = _timeouts(pool.connection_kwargs)
-            made = self._make(redis, master, timeouts, pool.get_encoder())
-            found = self._by_pool.setdefault(pool, made)
-        return found
-
-    def _of_cluster(self, redis: Any) -> Callable[[bytes], Server]:
-        """What returns the server of a name; it does not keep the Cluster's client."""
-        login, encoder = login_of(redis), redis.get_encoder()
-        timeouts = _timeouts(redis.get_connection_kwargs())
-        cluster = ref(redis)
-
-        @lru_cache(_MOST_NAMES)
-        def of_name(name: bytes) -> Server:
-            redis = cluster()
-            return self._make(redis, node_of(redis, login, name), timeouts, encoder)
-
-        return of_name
-
-    def _make(self, redis: Any, master: Any, timeouts: dict[str, int], encoder: Any) -> Server:
-        client = self._kind([master], retry_delay=_RETRY_DELAY_MS, **timeouts)
+    def make(master: Any) -> Any:
+        client = kind([master], retry_delay=_RETRY_DELAY_MS, **timeouts)
         if isinstance(master, MasterOptions):
             locate: Any = master.locate
             locate.native = ref(client)
-        library = next(
-            root
-            for root in (base.__module__.partition(".")[0] for base in type(redis).__mro__)
-            if root in ("redis", "valkey")
-        )
-        return Server(client, encoder.encode, import_module(f"{library}.exceptions"))
+        return client
+
+    try:
+        if hasattr(redis, "get_node_from_key"):
+            login, cluster = login_of(redis), ref(redis)
+            return lru_cache(_MOST_NAMES)(lambda key: make(node_of(cluster(), login, key)))
+        pool = redis.connection_pool
+        return make(sentinels_master(pool) if hasattr(pool, "get_master_address") else redis)
+    except ConfigurationError as error:
+        return str(error).removeprefix("masters[0]: ")
 
 
 def _timeouts(keywords: Mapping[str, Any]) -> dict[str, int]:
@@ -206,7 +161,7 @@ class HeldBy:
 
 
 def secret_of(held: Any) -> Any:
-    """The token of what is held, not to be told to the program."""
+    """The token of what is held."""
     return native.secret(held) if native.is_lock(held) else held
 
 
@@ -216,9 +171,16 @@ class BaseLock:
     default_timeout: float = 10
     """Seconds after which a lock without a timeout ends if its process has died."""
 
-    # The facade's own.
-    _servers: Servers
+    lua_release: Any = LazyScript(lambda lock: lock.redis.register_script(lock.LUA_RELEASE_SCRIPT))
+    lua_extend: Any = LazyScript(lambda lock: lock.redis.register_script(lock.LUA_EXTEND_SCRIPT))
+    lua_reacquire: Any = LazyScript(
+        lambda lock: lock.redis.register_script(lock.LUA_REACQUIRE_SCRIPT)
+    )
+
+    # Set by the sync and the asyncio class.
+    _native_type: type[Any]
     _local_type: type[Any]
+    _plain_scripts: tuple[Any, ...]
 
     def __init__(
         self,
@@ -231,7 +193,10 @@ class BaseLock:
         thread_local: bool = True,
         raise_on_release_error: bool = True,
     ) -> None:
-        self._server = self._servers.of(redis, name)
+        if not is_client(redis):
+            raise ConfigurationError(
+                f"expected a client of redis-py or valkey-py, not {type(redis).__name__}"
+            )
         self.redis = redis
         self.name = name
         self.timeout = timeout
@@ -240,24 +205,71 @@ class BaseLock:
         self.blocking_timeout = blocking_timeout
         self.thread_local = bool(thread_local)
         self.raise_on_release_error = raise_on_release_error
-        self.local = self._local_type() if self.thread_local else Held()
+        self.local: Any = self._local_type() if self.thread_local else Held()
+        self._own_local = self.local
+        self.register_scripts()
+
+    def register_scripts(self) -> None:
+        """Called by the constructor, for subclasses. Scripts are registered when they are used."""
+
+    # -- the path --------------------------------------------------------------------------------
+
+    def _why_custom(self) -> str:
+        """What the program has changed on this lock that the fast path would ignore, or ""."""
+        if scripts_of(type(self)) != self._plain_scripts or not _SCRIPT_NAMES.isdisjoint(
+            self.__dict__
+        ):
+            return "a script of the lock is assigned or overridden"
+        return "" if self.local is self._own_local else "the lock's `local` is replaced"
+
+    def _route(self) -> Any:
+        """The native client; or a str, the reason why the user's client does the work."""
+        found = self._why_custom() or shared((self.redis,), _make_native, (self._native_type,))
+        return found(self._key()) if callable(found) else found
+
+    def _why_not_fast(self) -> str:
+        found = self._route()
+        return found if isinstance(found, str) else ""
+
+    def _fast(self) -> Any:
+        """The native client, or None."""
+        found = self._route()
+        if type(found) is not str:
+            return found
+        log_path(found)
+        return None
+
+    def _script(self, name: str, *args: Any) -> Any:
+        """Run a script through the user's client, with the original's arguments."""
+        script = getattr(self, name)
+        if script is None:  # how a subclass asks for its own source to be registered
+            script = self.redis.register_script(getattr(self, f"{name.upper()}_SCRIPT"))
+        return script(keys=[self.name], args=list(args), client=self.redis)
 
     # -- arguments -------------------------------------------------------------------------------
 
     def _key(self) -> bytes:
-        return bytes(self._server.encode(self.name))
+        name = self.name
+        return name.encode() if type(name) is str else bytes(self._encode(name))
+
+    def _encode(self, value: Any) -> Any:
+        return value if isinstance(value, bytes) else self.redis.get_encoder().encode(value)
 
     def _ttl(self) -> Milliseconds:
         """What the key's expiry is set to."""
         return span(ms_of("timeout", self.timeout or self.default_timeout))
 
-    def _ttl_ms(self) -> int:
-        """The same in milliseconds, checked."""
-        return native.ttl_ms(self._server.client, self._ttl())
+    def _expiry_ms(self, client: Any) -> int | None:
+        """The PX of a SET by the user's client. Without a native one, nothing would renew it."""
+        if client is not None:
+            return native.ttl_ms(client, self._ttl())
+        return ms_of("timeout", self.timeout) if self.timeout else None
 
-    def _extended_ms(self, additional_time: float, left_ms: int) -> int:
-        """The ttl after an extension, where `left_ms` of it are left."""
-        return ms_of("additional_time", additional_time) + left_ms
+    def _extension_ms(self, seconds: float) -> int:
+        ms = ms_of("additional_time", seconds)
+        if ms > rules.MAX_MS:
+            raise ValueError("additional_time: expected at most 2**42 ms")
+        return ms
 
     def _is_renewed(self) -> bool:
         """Is it renewed while it is held?"""
@@ -272,8 +284,8 @@ class BaseLock:
             return math.inf
         return max(ms_of("blocking_timeout", limit), 0)
 
-    def _token(self, token: Any) -> bytes:
-        return draw_tokens(1)[0] if token is None else bytes(self._server.encode(token))
+    def _token(self, token: Any) -> Any:
+        return uuid4().hex.encode() if token is None else self._encode(token)
 
     # -- what is held ----------------------------------------------------------------------------
 
@@ -283,22 +295,48 @@ class BaseLock:
             self.local.keep(hold)
         return hold is not None
 
-    def _native(self, held: Any) -> Any:
-        """What is held, if it is a native lock of this process; else None: it goes by its token."""
-        return held if native.is_local(held) else None
+    def _keep_token(self, token: Any) -> None:
+        """`do_acquire` has succeeded with this token."""
+        if self.local is not self._own_local:
+            self.local.token = token
+        elif self.local.token != token:
+            self.local.keep(token)
+
+    def _held(self) -> Any:
+        """The caller's native lock, or only a token, or None."""
+        local = self.local
+        return local.held if local is self._own_local else getattr(local, "token", None)
+
+    def _drop(self, held: Any) -> None:
+        """Forget what was released or lost."""
+        if self.local is self._own_local:
+            self.local.drop(held)
+        elif self.local.token == held:
+            self.local.token = None
+
+    def _stop_renewal(self, held: Any) -> None:
+        if native.is_local(held):
+            native.client_of(held).stop_renewal(held)
+
+    def _is_live(self, held: Any, margin_ms: float = 0) -> bool:
+        """Whether this is a valid native lock, and nothing was changed that it would ignore."""
+        return (
+            is_live(held, margin_ms)
+            and not (self._why_custom() or check_client(self.redis))
+            and held.resource == self._key()
+        )
+
+    def _extends_natively(self, held: Any, ttl_ms: int) -> bool:
+        """Whether the native lock can set this ttl. It would give up if the reply came too late."""
+        return ttl_ms >= _MARGIN_MS and self._is_live(held, _MARGIN_MS)
 
     def _extendable(self, what: str) -> None:
         """Raises LockError if it is not."""
-        if self.local.held is None:
+        held = self._held()
+        if held is None:
             raise self._error("LockError", f"cannot {what} a lock that is not held here")
-        if not self.timeout:
+        if self.timeout is None or (not self.timeout and native.is_lock(held)):
             raise self._error("LockError", f"cannot {what} a lock without a timeout")
-
-    def _left_ms(self, hold: Any) -> int:
-        """How long the key still lasts on the server."""
-        factor = native.settings(self._server.client).drift_factor
-        drift_ns = rules.drift_ns(rules.ns_of(hold.ttl), factor)
-        return int(hold.remaining() + drift_ns / NS_PER_MS)
 
     def _left_unowned(self, error: Exception, exc: BaseException | None) -> None:
         """A with-block whose lock was lost has ended; `exc` is the body's exception."""
@@ -307,12 +345,16 @@ class BaseLock:
         elif self.raise_on_release_error:
             raise error
         else:
-            log.warning("at the end of a with-block: %s", error)
+            log.warning("at the end of a with-block: %s", str(error))
 
     # -- errors ----------------------------------------------------------------------------------
 
+    @property
+    def _errors(self) -> ModuleType:
+        return exceptions_of(self.redis)
+
     def _error(self, kind: str, message: str) -> Exception:
-        error: Exception = getattr(self._server.exceptions, kind)(message)
+        error: Exception = getattr(self._errors, kind)(message)
         error.lock_name = self.name  # type: ignore[attr-defined]
         return error
 
@@ -321,7 +363,7 @@ class BaseLock:
 
     def _failure(self, failure: NoQuorum) -> Exception:
         """What redis-py would have raised for a server that does not answer."""
-        return redis_error(failure, self._server.exceptions)
+        return redis_error(failure, self._errors)
 
 
 def has_moved(failure: NoQuorum) -> bool:

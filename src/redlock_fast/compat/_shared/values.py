@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from inspect import iscoroutine
 from typing import Any
 
 from redlock_fast._api.arguments import Milliseconds
 
-__all__ = ["ms_of", "name_of", "span"]
+__all__ = ["ms_of", "name_of", "not_awaitable", "span"]
 
 
 def span(ms: int) -> Milliseconds:
@@ -34,3 +35,11 @@ def name_of(resource: Any) -> str | bytes:
     if isinstance(resource, (int, float)) and not isinstance(resource, bool):
         return repr(resource) if isinstance(resource, float) else str(int(resource))
     return resource  # type: ignore[no-any-return]
+
+
+def not_awaitable(reply: Any) -> Any:
+    """A client's reply. Raises TypeError for a coroutine, which would count as a granted lock."""
+    if iscoroutine(reply):
+        reply.close()
+        raise TypeError("this lock needs a sync client, not an asyncio client")
+    return reply

@@ -1,0 +1,336 @@
+"""The Redlock algorithm through the user's own clients, for those that are not plain.
+
+`Direct` and `AsyncDirect` have the methods that the drop-ins call on `Fast` and `AsyncFast`. They
+send what the originals send, `SET` and registered scripts, so that a client which rewrites those
+commands rewrites ours too. Each operation is a generator that both classes run: it yields a
+function to call on every server, or seconds to sleep.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import math
+import time
+from collections.abc import Callable, Generator, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor, as_completed, wait
+from contextlib import suppress
+from typing import Any
+
+from redlock_fast._api import arguments
+from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._platform.entropy import draw_tokens
+from redlock_fast._protocol import rules, scripts
+from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast.compat._shared.paths import log_path
+from redlock_fast.compat._shared.redis_errors import ClientErrors, is_server_error
+from redlock_fast.compat._shared.values import not_awaitable
+
+__all__ = ["AsyncDirect", "Direct", "Grant", "ThreadedDirect"]
+
+log = logging.getLogger("redlock_fast")
+
+Steps = Generator[Any, Any, Any]
+Call = Callable[[Any], Any]
+
+_SCRIPTS = {
+    "release": scripts.RELEASE.text,
+    "extend": scripts.EXTEND.text,
+    "owned": scripts.LOOK.text,
+    "ttl": b"return redis.call('get', KEYS[1]) == ARGV[1] and redis.call('pttl', KEYS[1]) or 0",
+}
+# How long slower servers are waited for once a quorum has agreed.
+_GRACE_S = 0.05
+
+
+class Grant:
+    """A lock that `Direct` has acquired, with the attributes of a native lock that need no I/O."""
+
+    def __init__(self, resource: Any, token: Any, ttl: Milliseconds, deadline_ns: int) -> None:
+        self.resource = resource
+        self.token = token
+        self.ttl = ttl
+        self.deadline_ns = deadline_ns
+        self.validity = self.remaining()
+        self.released = False
+        self.renewal: asyncio.Task[None] | None = None
+
+    def remaining(self) -> float:
+        """The validity that is left, in ms."""
+        return max(self.deadline_ns - now_ns(), 0) / NS_PER_MS
+
+    @property
+    def held(self) -> bool:
+        """Whether any validity is left."""
+        return self.remaining() > 0
+
+    @property
+    def lost(self) -> bool:
+        """Whether it has ended without a release."""
+        return not self.held and not self.released
+
+
+class Direct:
+    """Asks one server after the other. Methods raise `ClientErrors` if too many servers fail.
+
+    Args:
+        servers: the user's clients.
+        reason: why they are used, for the log.
+        pause: returns the seconds to sleep before a retry.
+        assigned: the user's scripts, which replace those of the same name in `_SCRIPTS`.
+    """
+
+    def __init__(
+        self,
+        servers: Iterable[Any],
+        reason: str,
+        *,
+        pause: Callable[[], float],
+        retries: int = 0,
+        drift_factor: float = 0.01,
+        assigned: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.servers = list(servers)
+        self.quorum = len(self.servers) // 2 + 1
+        self.retries = retries
+        self._pause = pause
+        self._drift_factor = drift_factor
+        self._assigned = assigned or {}
+        if reason:
+            log_path(reason)
+
+    def draw(self) -> Any:
+        """A fresh token."""
+        return draw_tokens(1)[0].decode()
+
+    def set_on(self, server: Any, name: Any, token: Any, ms: int) -> Any:
+        """Acquire on one server."""
+        return server.set(name, token, nx=True, px=ms)
+
+    def delete_on(self, server: Any, name: Any, token: Any) -> Any:
+        """Release on one server."""
+        return self._script("release", name, token)(server)
+
+    def acquire(self, name: Any, ttl: Milliseconds, *, wait: float | None = None) -> Any:
+        """A `Grant`, or None if the lock is taken. `wait`, in ms, overrides `retries`."""
+        return self._run(self._acquire(name, None, ttl, wait))
+
+    def acquire_as(self, name: Any, token: bytes, ttl: Milliseconds) -> Any:
+        """The same with a chosen token. A lock that has this token is extended."""
+        return self._run(self._acquire(name, token.decode(), ttl, None))
+
+    def extend_as(self, name: Any, token: Any, ttl: Milliseconds) -> Any:
+        """Set the ttl of the lock that has this token. Returns a `Grant`, or None."""
+        return self._run(self._extend(name, token, ttl))
+
+    def release_as(self, name: Any, token: Any) -> Any:
+        """Release the lock that has this token. Returns whether a quorum had it."""
+        return self._run(self._vote(lambda server: self.delete_on(server, name, token)))
+
+    def owned_as(self, name: Any, token: Any) -> Any:
+        """Whether a quorum has this token."""
+        return self._run(self._vote(self._script("owned", name, token)))
+
+    def remaining_as(self, name: Any, token: Any, ttl_ms: int) -> Any:
+        """For how many ms a quorum still has this token, less the drift of this ttl."""
+        return self._run(self._remaining(name, token, ttl_ms))
+
+    def locked(self, name: Any) -> Any:
+        """Whether a quorum has the key, with any token."""
+        return self._run(self._vote(lambda server: server.get(name)))
+
+    # -- the algorithm ---------------------------------------------------------------------------
+
+    def _acquire(self, name: Any, token: Any, ttl: Milliseconds, wait: float | None) -> Steps:
+        retries = self.retries if wait is None else math.inf
+        end = time.monotonic() + (math.inf if wait is None else wait / 1000)
+        while True:
+            last = retries <= 0 or time.monotonic() >= end
+            try:
+                grant = token and (yield from self._extend(name, token, ttl))
+                grant = grant or (yield from self._attempt(name, token or self.draw(), ttl))
+                if grant or last:
+                    return grant
+            except ClientErrors:
+                if last:
+                    raise
+            retries -= 1
+            yield max(min(self._pause(), end - time.monotonic()), 0)
+
+    def _attempt(self, name: Any, token: Any, ttl: Milliseconds) -> Steps:
+        def clean_up(server: Any) -> Any:
+            try:
+                return self.delete_on(server, name, token)
+            except Exception as error:  # noqa: BLE001 - the other servers must still be cleaned up
+                log.warning("unlock: %s on one server", type(error).__name__)
+
+        ms = arguments.ttl_ms(ttl, self._drift_factor)
+        deadline_ns = self._deadline_ns(ms)
+        try:
+            granted = yield from self._vote(lambda server: self.set_on(server, name, token, ms))
+        except GeneratorExit:
+            raise
+        except BaseException:
+            yield clean_up
+            raise
+        grant = Grant(name, token, ttl, deadline_ns)
+        if granted and grant.validity:
+            return grant
+        yield clean_up
+        return None
+
+    def _extend(self, name: Any, token: Any, ttl: Milliseconds) -> Steps:
+        ms = arguments.ttl_ms(ttl, self._drift_factor)
+        deadline_ns = self._deadline_ns(ms)
+        extended = yield from self._vote(self._script("extend", name, token, ms))
+        text = token.decode(errors="replace") if isinstance(token, bytes) else token
+        grant = Grant(name, text, ttl, deadline_ns)
+        return grant if extended and grant.validity else None
+
+    def _remaining(self, name: Any, token: Any, ttl_ms: int) -> Steps:
+        start_ns = self._deadline_ns(ttl_ms) - ttl_ms * NS_PER_MS
+        replies = yield self._script("ttl", name, token)
+        if not self._agree(replies):
+            return 0
+        ms = sorted(filter(_is_yes, replies))[-self.quorum]
+        return max(ms - (now_ns() - start_ns) / NS_PER_MS, 0)
+
+    def _vote(self, call: Call) -> Steps:
+        return self._agree((yield call))
+
+    def _agree(self, replies: list[Any]) -> bool:
+        errors = [reply for reply in replies if isinstance(reply, Exception)]
+        if errors and len(errors) > len(self.servers) - self.quorum:
+            raise ClientErrors(errors)
+        return sum(map(_is_yes, replies)) >= self.quorum
+
+    def _deadline_ns(self, ttl_ms: int) -> int:
+        ttl_ns = rules.ns_of(ttl_ms)
+        return now_ns() + ttl_ns - rules.drift_ns(ttl_ns, self._drift_factor)
+
+    def _script(self, which: str, name: Any, *args: Any) -> Call:
+        def call(server: Any) -> Any:
+            script = self._assigned.get(which) or server.register_script(_SCRIPTS[which])
+            return script(keys=[name], args=list(args), client=server)
+
+        return call
+
+    # -- I/O -------------------------------------------------------------------------------------
+
+    def _run(self, steps: Steps) -> Any:
+        try:
+            step = next(steps)
+            while True:
+                try:
+                    replies = (self._ask if callable(step) else time.sleep)(step)
+                except BaseException as error:  # noqa: BLE001 - raised again after the clean-up
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(replies)
+        except StopIteration as end:
+            return end.value
+
+    def _ask(self, call: Call) -> Any:
+        return [_reply(call, server) for server in self.servers]
+
+
+class ThreadedDirect(Direct):
+    """Asks all servers at once, so that a minority that hangs delays no grant."""
+
+    def _ask(self, call: Call) -> Any:
+        if len(self.servers) == 1:
+            return super()._ask(call)
+        threads = ThreadPoolExecutor(len(self.servers))
+        futures = [threads.submit(_reply, call, server) for server in self.servers]
+        threads.shutdown(wait=False)
+        votes = 0
+        for future in as_completed(futures):
+            votes += _is_yes(future.result())
+            if votes >= self.quorum:
+                break
+        return [future.result() for future in wait(futures, _GRACE_S).done]
+
+
+class AsyncDirect(Direct):
+    """Asks all servers at once, and waits for all. Its methods return awaitables."""
+
+    async def extend(self, grant: Grant, ttl: Milliseconds) -> bool:
+        """Set a grant's ttl. False: it is lost."""
+        ms = arguments.ttl_ms(ttl, self._drift_factor)
+        grant.deadline_ns = min(grant.deadline_ns, self._deadline_ns(ms))
+        grant.ttl = ttl
+        extended = await self.extend_as(grant.resource, grant.token, ttl)
+        if not extended:
+            grant.deadline_ns = 0
+        elif grant.held and grant.ttl == ttl:  # else it was released or changed meanwhile
+            grant.deadline_ns = extended.deadline_ns
+        return grant.held
+
+    async def release(self, grant: Grant) -> bool:
+        """Release a grant. False: it was lost."""
+        self.stop_renewal(grant)
+        grant.deadline_ns = 0
+        grant.released = await self.release_as(grant.resource, grant.token)
+        return grant.released
+
+    def start_renewal(self, grant: Grant, *, on_lost: Callable[[Any, str], object]) -> None:
+        """Extend a grant in a task, until it is released or lost."""
+
+        async def renew() -> None:
+            reason = "expired"
+            while grant.held:
+                await asyncio.sleep(max(grant.remaining() / 3000, 0.001))
+                with suppress(ClientErrors):
+                    if grant.held and not await self.extend(grant, grant.ttl):
+                        reason = "foreign"
+            on_lost(grant, reason)
+
+        self.stop_renewal(grant)
+        grant.renewal = asyncio.create_task(renew())
+
+    def stop_renewal(self, grant: Grant) -> None:
+        """Let a grant end with its ttl."""
+        if grant.renewal is not None:
+            grant.renewal.cancel()
+            grant.renewal = None
+
+    async def _run(self, steps: Steps) -> Any:
+        try:
+            step = next(steps)
+            while True:
+                try:
+                    replies = await (self._ask(step) if callable(step) else asyncio.sleep(step))
+                except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - as above
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(replies)
+        except StopIteration as end:
+            return end.value
+
+    async def _ask(self, call: Call) -> Any:
+        async def ask(server: Any) -> Any:
+            reply = call(server)  # `synchronize` may have sync clients for a coroutine function
+            return await reply if inspect.isawaitable(reply) else reply
+
+        replies = await asyncio.gather(*map(ask, self.servers), return_exceptions=True)
+        for reply in replies:
+            if isinstance(reply, BaseException) and not is_server_error(reply):
+                raise reply
+        return replies
+
+
+def _reply(call: Call, server: Any) -> Any:
+    """A server's reply, or the error that its client has raised."""
+    try:
+        reply = call(server)
+    except Exception as error:
+        if is_server_error(error):
+            return error
+        raise
+    return not_awaitable(reply)
+
+
+def _is_yes(reply: Any) -> bool:
+    return bool(reply) and not isinstance(reply, Exception) and reply != -1

@@ -1,0 +1,74 @@
+"""The fast path: native clients as the drop-ins need them.
+
+Other code may delete, take over or extend a drop-in's key, so these clients never grant or queue
+from local state. Their users cannot close them, so they disconnect when they are dropped.
+"""
+
+from __future__ import annotations
+
+import atexit
+from asyncio import AbstractEventLoop
+from typing import Any
+from weakref import WeakSet
+
+import redlock_fast
+from redlock_fast import asyncio as aio
+from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.paths import log_path
+
+__all__ = ["AsyncFast", "Fast", "FastByLoop"]
+
+_open: WeakSet[Fast] = WeakSet()
+
+
+class Fast(redlock_fast.Redlock):
+    """For threads. The methods ending in `_as` go by a name and a token, as those of `Direct`."""
+
+    owned_as = native.owned
+    extend_as = native.adopt
+    release_as = native.release_token
+
+    def __init__(self, masters: Any, **settings: Any) -> None:
+        super().__init__(masters, **settings)
+        _open.add(self)
+        log_path("")
+
+
+class AsyncFast(aio.Redlock):
+    """The same for asyncio."""
+
+    acquire_as = native.acquire_as
+    owned_as = native.owned
+    extend_as = native.adopt
+    release_as = native.release_token
+    __del__ = native.abandon
+
+    def __init__(self, masters: Any, **settings: Any) -> None:
+        super().__init__(masters, **settings)
+        log_path("")
+
+
+class FastByLoop:
+    """An `AsyncFast` for each open event loop. The client of a closed loop serves the next one."""
+
+    def __init__(self, masters: Any, **settings: Any) -> None:
+        self.masters = masters
+        self.settings = settings
+        # The first is made at once, so that bad settings are raised here.
+        self.by_loop: dict[Any, AsyncFast] = {None: AsyncFast(masters, **settings)}
+
+    def of(self, loop: AbstractEventLoop) -> AsyncFast:
+        """The client for this loop."""
+        client = self.by_loop.get(loop)
+        if client is None:
+            idle = [each for each in list(self.by_loop) if each is None or each.is_closed()]
+            client = self.by_loop.pop(idle[0], None) if idle else None
+            client = self.by_loop[loop] = client or AsyncFast(self.masters, **self.settings)
+        return client
+
+
+@atexit.register
+def _settle_all() -> None:
+    """Let the last releases reach every server. Closes nothing: daemon threads may be in a call."""
+    for client in list(_open):
+        native.settle(client)

@@ -1,0 +1,113 @@
+"""Shares native clients between locks on the same connection pools, until one of these closes.
+
+Closing a pool only takes its native clients out of the cache. Locks that are still held or awaited
+keep theirs, which disconnects with the last of them. As redis-py reconnects after `close()`, the
+next lock gets a new native client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+from weakref import finalize, ref
+
+from redlock_fast._config.masters import parse_masters
+from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.fast import Fast
+from redlock_fast.compat._shared.plain import COMMANDS, check_class, check_client, check_connections
+from redlock_fast.errors import ConfigurationError
+
+__all__ = ["independent", "shared"]
+
+# By (make, settings, id of each pool...): a native client, or the reason why there is none.
+_cache: dict[tuple[Any, ...], Any] = {}
+# By id of a pool, or of a Cluster client: its keys in the cache.
+_keys: dict[int, set[tuple[Any, ...]]] = {}
+
+
+def shared(clients: Iterable[Any], make: Callable[..., Any], settings: tuple[Any, ...] = ()) -> Any:
+    """The native client for these redis-py clients; or a str, the reason why they are not plain.
+
+    Args:
+        make: called with a list of plain clients and `*settings`. Its result is cached, and must
+            not refer to the clients.
+    """
+    ids = []
+    checked = None
+    for client in clients:  # `check_client`, but once for each class: this runs for every lock
+        if type(client) is not checked:
+            checked = type(client)
+            if reason := check_class(checked):
+                return reason
+        attributes = client.__dict__
+        if not COMMANDS.isdisjoint(attributes):
+            return check_client(client)
+        ids.append(id(attributes.get("connection_pool", client)))
+    ids.sort()
+    key = (make, settings, *ids)
+    return _cache.get(key) or _add(key, list(clients))
+
+
+def independent(clients: list[Any]) -> Any:
+    """Native settings for these clients' servers; or a str, why the native client cannot use one.
+
+    Raises:
+        ConfigurationError: there is no server, or one is named twice.
+    """
+    for client in clients:
+        try:
+            parse_masters([client])
+        except ConfigurationError as error:
+            return str(error).removeprefix("masters[0]: ")
+    return parse_masters(clients)
+
+
+def _add(key: tuple[Any, ...], clients: list[Any]) -> Any:
+    make, settings = key[:2]
+    made = next(filter(None, map(check_connections, clients)), "") or make(clients, *settings)
+    for client in clients:
+        pool = client.__dict__.get("connection_pool", client)
+        if id(pool) not in _keys:
+            finalize(pool, _collected, id(pool)).atexit = False
+        _keys.setdefault(id(pool), set()).add(key)
+        if not isinstance(made, str):
+            name = next(name for name in ("disconnect", "aclose", "close") if hasattr(pool, name))
+            if not isinstance(vars(pool).get(name), _CloseHook):
+                setattr(pool, name, _CloseHook(pool, name))
+    return _cache.setdefault(key, made)  # another thread may have been faster
+
+
+class _CloseHook:
+    """Wraps the method that closes one pool's connections: redis-py has no event for that."""
+
+    def __init__(self, pool: Any, name: str) -> None:
+        self._pool = ref(pool)
+        self._name = name
+        self._patched = vars(pool).get(name)
+
+    def __call__(self, *args: Any, **keywords: Any) -> Any:
+        pool = self._pool()
+        if pool is None:
+            return None  # it is garbage, and its connections close themselves
+        # Sentinel's pool closes its idle connections after a failover, and stays in use.
+        if keywords.get("inuse_connections", True):
+            _evict(id(pool))
+        if self._patched is not None:
+            return self._patched(*args, **keywords)
+        return getattr(type(pool), self._name)(pool, *args, **keywords)
+
+
+def _evict(pool_id: int) -> None:
+    for key in list(_keys.get(pool_id, ())):
+        for each in key[2:]:
+            _keys.get(each, set()).discard(key)
+        client = _cache.pop(key, None)
+        if isinstance(client, Fast):
+            with suppress(RuntimeError):  # a finalizer that runs within a call of this client
+                native.settle(client)
+
+
+def _collected(pool_id: int) -> None:
+    _evict(pool_id)
+    _keys.pop(pool_id, None)

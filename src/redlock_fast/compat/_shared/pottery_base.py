@@ -1,0 +1,328 @@
+"""What the drop-ins for pottery's sync and asyncio locks have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
+from importlib.util import find_spec
+from numbers import Real
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from redis import exceptions
+
+from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._platform.entropy import draw_jitter
+from redlock_fast._protocol import rules
+from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.direct import Direct
+from redlock_fast.compat._shared.fast import FastByLoop
+from redlock_fast.compat._shared.plain import is_client
+from redlock_fast.compat._shared.pools import independent, shared
+from redlock_fast.compat._shared.redis_errors import redis_errors
+from redlock_fast.compat._shared.taken import Taken, is_live, token_of
+from redlock_fast.errors import ConfigurationError, NoQuorum, Report
+
+if TYPE_CHECKING or find_spec("pottery") is None:
+    from redlock_fast.compat.pottery_errors import (
+        ExtendUnlockedLock,
+        PrimitiveError,
+        QuorumIsImpossible,
+        QuorumNotAchieved,
+        ReleaseUnlockedLock,
+        TooManyExtensions,
+    )
+else:
+    from pottery.exceptions import (
+        ExtendUnlockedLock,
+        PrimitiveError,
+        QuorumIsImpossible,
+        QuorumNotAchieved,
+        ReleaseUnlockedLock,
+        TooManyExtensions,
+    )
+
+__all__ = [
+    "BaseLock",
+    "ExtendUnlockedLock",
+    "PrimitiveError",
+    "QuorumIsImpossible",
+    "QuorumNotAchieved",
+    "ReleaseUnlockedLock",
+    "TooManyExtensions",
+    "log",
+]
+
+log = logging.getLogger("pottery")
+log.addHandler(logging.NullHandler())  # as in the original: nothing goes to stderr by itself
+
+# Where errors of masters are to be raised, a waiting call looks for them so often, in seconds.
+_LOOK_S = 1.0
+
+
+def _make_native(clients: list[Any], kind: Any, drift: float, delay: float, timeout: float) -> Any:
+    masters = independent(clients)
+    if isinstance(masters, str):
+        return masters
+    return kind(
+        masters,
+        clock_drift_factor=drift,
+        retry_delay=int(delay * 1000),
+        master_timeout=int(timeout * 1000),
+    )
+
+
+class BaseLock:
+    """What both locks have in common: settings, what is held, and which errors are raised."""
+
+    __slots__ = (
+        "_extension_num",
+        "_key",
+        "_masters",
+        "_seconds",
+        "_taken",
+        "_ttl",
+        "context_manager_blocking",
+        "context_manager_timeout",
+        "num_extensions",
+        "raise_on_redis_errors",
+    )
+
+    _KEY_PREFIX: ClassVar[str] = "redlock"
+    _AUTO_RELEASE_TIME: ClassVar[float] = 10
+    _CLOCK_DRIFT_FACTOR: ClassVar[float] = 0.01
+    _RETRY_DELAY: ClassVar[float] = 0.2
+    _NUM_EXTENSIONS: ClassVar[int] = 3
+    master_timeout: ClassVar[float] = 0.05
+
+    # As in the original, a subclass may set these to scripts of its own.
+    _acquired_script: ClassVar[Any] = None
+    _extend_script: ClassVar[Any] = None
+    _release_script: ClassVar[Any] = None
+
+    _name: ClassVar[str]  # in the log
+    _native_type: ClassVar[type[Any]]
+    _direct_type: ClassVar[type[Direct]]
+
+    def __init__(
+        self,
+        *,
+        key: str,
+        masters: Iterable[Any],
+        raise_on_redis_errors: bool = False,
+        auto_release_time: float = _AUTO_RELEASE_TIME,
+        num_extensions: int | None = _NUM_EXTENSIONS,
+        context_manager_blocking: bool = True,
+        context_manager_timeout: float = -1,
+    ) -> None:
+        if not context_manager_blocking and context_manager_timeout != -1:
+            raise ValueError("context_manager_timeout: a non-blocking lock does not wait")
+        self.key = key
+        self.raise_on_redis_errors = raise_on_redis_errors
+        self.auto_release_time = auto_release_time
+        self.num_extensions = num_extensions
+        self.context_manager_blocking = context_manager_blocking
+        self.context_manager_timeout = context_manager_timeout
+        self.masters = masters
+        self._taken = Taken()
+        self._extension_num = 0
+
+    @property
+    def key(self) -> str:
+        """The key on the masters: what was given, with a prefix."""
+        return self._key
+
+    @key.setter
+    def key(self, value: str) -> None:
+        self._key = f"{self._KEY_PREFIX}:{value}"
+
+    @property
+    def masters(self) -> frozenset[Any]:
+        """The caller's clients."""
+        return self._masters
+
+    @masters.setter
+    def masters(self, masters: Iterable[Any]) -> None:
+        self._masters = frozenset(masters)
+        if type(self._route()) is str and not all(map(is_client, self._masters)):
+            raise ConfigurationError("masters: expected clients of redis-py or valkey-py")
+
+    @property
+    def auto_release_time(self) -> float:
+        """For how long the lock is acquired and extended, in seconds."""
+        return self._seconds
+
+    @auto_release_time.setter
+    def auto_release_time(self, value: float) -> None:
+        known = type(value) is float or type(value) is int  # else it takes long to tell
+        if not known and (isinstance(value, bool) or not isinstance(value, Real)):
+            raise TypeError(f"auto_release_time: expected seconds, not {type(value).__name__}")
+        if not 0.001 <= value <= rules.MAX_MS / 1000:
+            raise ValueError("auto_release_time: expected seconds, 1 ms up to 2**42 ms")
+        self._seconds = value
+        ms = int(value * 1000)
+        # (The native client takes a short ttl for seconds unless it has a unit.)
+        self._ttl: Milliseconds = ms if ms >= 1000 else timedelta(milliseconds=ms)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__qualname__} key={self._key}>"
+
+    # -- the path --------------------------------------------------------------------------------
+
+    def _route(self) -> Any:
+        """What `_native_type` makes; or a str, the reason why the user's clients do the work."""
+        if self._acquired_script or self._extend_script or self._release_script:
+            return "a script of the lock is assigned or overridden"
+        settings = (
+            self._native_type,
+            self._CLOCK_DRIFT_FACTOR,
+            self._RETRY_DELAY,
+            self.master_timeout,
+        )
+        return shared(self._masters, _make_native, settings)
+
+    def _why_not_fast(self) -> str:
+        found = self._route()
+        return found if isinstance(found, str) else ""
+
+    @property
+    def _client(self) -> Any:
+        found = self._route()
+        if type(found) is FastByLoop:
+            return found.of(asyncio.get_running_loop())
+        return self._direct(found) if type(found) is str else found
+
+    def _direct(self, reason: str = "") -> Direct:
+        return self._direct_type(
+            self._masters,
+            reason,
+            pause=lambda: self._RETRY_DELAY * draw_jitter(),
+            drift_factor=self._CLOCK_DRIFT_FACTOR,
+            assigned={
+                "ttl": self._acquired_script,
+                "extend": self._extend_script,
+                "release": self._release_script,
+            },
+        )
+
+    @staticmethod
+    def _caller() -> Any:
+        """The thread or task that calls."""
+        raise NotImplementedError
+
+    # -- acquiring -------------------------------------------------------------------------------
+
+    def _until(self, blocking: bool, timeout: float) -> float:
+        """When to stop waiting, on the monotonic clock."""
+        if timeout == -1:
+            return math.inf if blocking else 0.0
+        if not blocking:
+            raise ValueError("timeout: a non-blocking call does not wait")
+        return time.monotonic() + timeout
+
+    def _is_hopeless(self, until: float) -> bool:
+        """Is the lock over before it can be granted? The original tries, and never gets it."""
+        if type(self._ttl) is int:
+            return False
+        ns = rules.ns_of(int(self._seconds * 1000))
+        if ns > rules.drift_ns(ns, self._CLOCK_DRIFT_FACTOR):
+            return False
+        if until == math.inf:
+            raise ValueError(
+                f"auto_release_time: {self._seconds} s is too short for any lock to be granted, "
+                "and this call would wait for ever"
+            )
+        return True
+
+    def _waits(self, until: float, raising: bool) -> Iterator[float]:
+        """How long the native client is to wait, in ms, call by call.
+
+        One call does, unless errors of masters are to be raised: it would wait for these masters
+        to come back.
+        """
+        while (left := until - time.monotonic()) > 0:
+            if raising:
+                left = min(left, _LOOK_S)
+            ms = left * 1000
+            yield math.ceil(ms) if ms <= rules.MAX_MS else math.inf
+            if not raising:
+                return
+
+    def _took(self, hold: Any, caller: Any) -> None:
+        """The calling thread or task has acquired the lock."""
+        self._taken.take(hold, caller)
+        self._extension_num = 0
+
+    def _log_queued(self, start: float, acquired: bool) -> None:
+        """In the original's words, which programs read."""
+        name = self._key.partition(":")[2]
+        ms = math.ceil((time.monotonic() - start) * 1000)
+        text = "source=pottery sample#%s.enqueued.%s=%dms sample#%s.acquired.%s=%d"
+        log.info(text, self._name, name, ms, self._name, name, acquired)
+
+    # -- what is held ----------------------------------------------------------------------------
+
+    def _held(self) -> Any:
+        """The native lock that the caller may extend and release, or None."""
+        return self._taken.by(self._caller())
+
+    def _extensible(self) -> Any:
+        """The same for `extend`. Raises what it does."""
+        if self.num_extensions is not None and self._extension_num >= self.num_extensions:
+            raise TooManyExtensions(self._key, self._masters)
+        hold = self._held()
+        if token_of(hold) is None:
+            raise ExtendUnlockedLock(self._key, self._masters, redis_errors=[])
+        return hold
+
+    def _extension(self, hold: Any) -> Any:
+        """Extend on the servers. The result, awaitable under asyncio, is for `_extended`."""
+        if is_live(hold, self.master_timeout * 1000) and not self._extend_script:
+            return hold.extend(self._ttl)
+        return self._client.extend_as(self._key, token_of(hold), self._ttl)
+
+    def _extended(self, hold: Any, result: Any) -> None:
+        if not result:
+            raise ExtendUnlockedLock(self._key, self._masters, redis_errors=[])
+        if result is not True:
+            self._taken.replace(hold, result)
+        self._extension_num += 1
+
+    def _deletion(self, hold: Any) -> Any:
+        """Release on the servers. The result, awaitable under asyncio, is for `_released`."""
+        if is_live(hold) and not self._release_script:
+            return hold.release()
+        token = token_of(hold)
+        if token is None:
+            raise ReleaseUnlockedLock(self._key, self._masters, redis_errors=[])
+        return self._client.release_as(self._key, token)
+
+    def _released(self, hold: Any, result: bool, raising: bool | None) -> None:
+        if not result:
+            raise ReleaseUnlockedLock(self._key, self._masters, redis_errors=[])
+        self._taken.replace(hold, getattr(hold, "token", hold))
+        if self._raises(raising) and native.is_lock(hold) and hold.release_pending:
+            states = [
+                Report(row["address"], row["state"], row["cause"], None)
+                for row in native.client_of(hold).stats()["masters"]
+                if row["state"] != "ready"
+            ]
+            errors = redis_errors(NoQuorum("", states), exceptions)
+            raise QuorumIsImpossible(self._key, self._masters, redis_errors=errors)
+
+    # -- masters that fail -----------------------------------------------------------------------
+
+    def _raises(self, raising: bool | None) -> bool:
+        return self.raise_on_redis_errors if raising is None else raising
+
+    def _failed(self, failure: NoQuorum, raising: bool | None) -> list[Any]:
+        """The errors of the masters. Raises `QuorumIsImpossible` if that is wanted."""
+        errors = redis_errors(failure, exceptions)
+        n = len(self._masters)
+        if self._raises(raising) and n - len(errors) < rules.quorum(n):
+            raise QuorumIsImpossible(self._key, self._masters, redis_errors=errors) from failure
+        log.warning("%s: %s", repr(self), str(failure))
+        return errors
