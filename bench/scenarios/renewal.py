@@ -1,7 +1,8 @@
 """Renewal
 
-One client renews locks with a TTL of 30 s on five servers. CPU time is measured over one renewal
-interval of 10 s. It includes the 20 other pairs per second that sample the latency.
+One client renews locks with a TTL of 30 s on five servers. The figure is the CPU time to renew
+every lock once, divided by the renewal interval of 10 s. It includes the 20 other pairs per second
+that sample the latency.
 """
 
 from __future__ import annotations
@@ -36,23 +37,23 @@ async def measure(label: str, client: Any, effort: Effort) -> list[Figure]:
         for lock in await result(client.acquire_many(batch, round(3000 * interval))):
             client.start_renewal(lock)
             locks.append(lock)
-    await asyncio.sleep(interval / 5)  # keeps the last renewals away from the end of the window
 
     latencies = []
     before, cpu, start = client.stats()["extended"], time.process_time(), time.monotonic()
-    while (began := time.monotonic()) < start + interval:
+    # Renewals come in bursts, so a window of fixed length could miss most of them.
+    while (renewals := client.stats()["extended"] - before) < count:
+        if (began := time.monotonic()) > start + 60:
+            raise RuntimeError(f"{label}: only {renewals} of {count} locks were renewed")
         lock = await result(client.acquire(next(names), TTL, wait=TTL))
         await result(client.release(lock))
         latencies.append(1000 * (time.monotonic() - began))
         await asyncio.sleep(0.05)
-    share = 100 * (time.process_time() - cpu) / (time.monotonic() - start)
-    renewals = client.stats()["extended"] - before
+    share = 100 * (time.process_time() - cpu) * count / renewals / interval
     if lost := sum(not lock.held for lock in locks):
         raise RuntimeError(f"{label}: {lost} of {count} locks were lost")
     await result(client.release_many(locks))
     return [
         Figure(f"{label}: CPU time for {count:,} locks", share, "% of a core", at_most=10),
-        Figure(f"{label}: renewals per lock in the interval", renewals / count),
         Figure(f"{label}: p99 of other pairs", quantile(sorted(latencies), 0.99), "ms"),
     ]
 
