@@ -26,6 +26,13 @@ from redlock_fast.testing import LocalMasters
 ORDER = 55
 WORK_S = 0.001
 OURS, PEER = "redlock_fast", "python-redis-lock"
+ROWS = {
+    "rate": "Holds/s",
+    "longest_ms": "Longest wait (ms)",
+    "least_share": "Least served / mean",
+    "sets": "SETs per hold",
+    "commands": "Commands per hold",
+}
 
 
 @dataclass(frozen=True)
@@ -84,19 +91,21 @@ def measure(name: str, server_count: int, processes: int, effort: Effort) -> Out
 
 def run(effort: Effort) -> Iterator[Item]:
     few, some, many = sizes = (2, 3, 4) if effort.smoke else (2, 16, 48)
+    setups = ((PEER, 1), (OURS, 1), (OURS, 5))
     found = {
         (name, servers, count): measure(name, servers, count, effort)
         for count in sizes
-        for name, servers in ((PEER, 1), (OURS, 1), (OURS, 5))
+        for name, servers in setups
     }
-    head = ["Client", "Servers", "Processes", "Holds/s", "Longest wait (ms)"]
-    yield Table(
-        [*head, "Least served / mean", "SETs per hold", "Commands per hold"],
-        [
-            [*key, o.rate, o.longest_ms, o.least_share, o.sets, o.commands]
-            for key, o in found.items()
-        ],
-    )
+    for name, servers in setups:
+        runs = [found[name, servers, count] for count in sizes]
+        head = [
+            f"{name}, {servers} server{'s' * (servers > 1)}",
+            *(f"{n} processes" for n in sizes),
+        ]
+        yield Table(
+            head, [[label, *(getattr(o, key) for o in runs)] for key, label in ROWS.items()]
+        )
     crowds = [found[OURS, servers, count] for servers in (1, 5) for count in (some, many)]
     yield Figure("Longest wait, worst", max(o.cycles for o in crowds), "cycles", at_most=4)
     yield Figure("Least served / mean, worst", min(o.least_share for o in crowds), at_least=0.8)
