@@ -225,6 +225,17 @@ INFO = resp("INFO", "server")
 NO_INFO = b"-NOPERM this user has no permissions to run the 'info' command\r\n"
 
 
+def info(run_id: str, **fields: str | None) -> bytes:
+    """The reply to INFO of a standalone server that evicts nothing; None leaves a field out."""
+    fields = {
+        "run_id": run_id,
+        "redis_mode": "standalone",
+        "maxmemory_policy": "noeviction",
+    } | fields
+    text = "".join(f"{name}:{value}\r\n" for name, value in fields.items() if value).encode()
+    return b"$%d\r\n%s\r\n" % (len(text), text)
+
+
 def connect(fleet: Fleet, i: int = 0, now: int = T0) -> None:
     """Open a connection up to READY (masters without password)."""
     begin_dial(fleet, i, now)
@@ -386,7 +397,7 @@ class Master:
             return self.greet(words, now)
         if name.startswith(("guarded", "counted", "counter", "raise", "seed")):
             if self.get(scripts.QUARANTINE_KEY, now) is not None:
-                return b"-QUARANTINED 7 ms\r\n"
+                return b"-QUARANTINED %d ms\r\n" % (self.pttl(scripts.QUARANTINE_KEY, now) // MS)
             if self.get(scripts.RUN_KEY, now) is None:
                 return b"-UNMARKED all keys were lost\r\n"
             name = name.removeprefix("guarded ")
@@ -481,13 +492,19 @@ class Master:
 
     def greet(self, words: list[bytes], now: int) -> bytes:
         """Begin a quarantine, unless this run of the server is known."""
-        run, quarantine, count, run_id, max_ttl, ms, count_from = words
-        if self.get(run, now) == run_id + b" " + max_ttl:
-            return OURS if self.get(quarantine, now) or self.get(count, now) else b":2\r\n"
-        self.keys[run] = (run_id + b" " + max_ttl, 1 << 62)
-        self.keys[quarantine] = (b"1", now + int(ms) * MS)
-        self.keys[count] = (count_from, 1 << 62)
-        return FOREIGN
+        run, quarantine, count, history, run_id, max_ttl, ms, count_from, replid = words
+        known = self.get(run, now) == run_id + b" " + max_ttl
+        if replid:
+            last_run_id, _, last_replid = (self.get(history, now) or b"").partition(b" ")
+            known = known and (last_run_id != run_id or last_replid == replid)
+            self.keys[history] = (run_id + b" " + replid, 1 << 62)
+        if not known:
+            self.keys[run] = (run_id + b" " + max_ttl, 1 << 62)
+            self.keys[quarantine] = (b"1", now + int(ms) * MS)
+            self.keys[count] = (count_from, 1 << 62)
+        if self.get(quarantine, now):
+            return b":%d\r\n" % (-2 - self.pttl(quarantine, now) // MS)
+        return OURS if self.get(count, now) else b":2\r\n"
 
     def count(self, verb: str) -> int:
         """How many commands of this verb it was sent; "script" is EVAL and EVALSHA."""
@@ -561,6 +578,7 @@ class World:
         jitter: what every draw gives, or an iterator of draws.
         now: when it starts, in ns.
         ready: connect before anything happens.
+        quarantine: see `Fleet`.
     """
 
     def __init__(
@@ -575,13 +593,18 @@ class World:
         jitter: float | Iterator[float] = 0.5,
         now: int = T0,
         ready: bool = True,
+        quarantine: tuple[bytes, bytes, bytes] | None = None,
     ) -> None:
         self.masters = [Master() for _ in range(masters)] if isinstance(masters, int) else masters
         self.n = len(self.masters)
         self.now = now
         self.jitter = jitter
         self.fleet = make_fleet(
-            self.n, patience_ms=patience_ms, connect_ms=connect_ms, jitter=self._draw_jitter
+            self.n,
+            patience_ms=patience_ms,
+            connect_ms=connect_ms,
+            jitter=self._draw_jitter,
+            quarantine=quarantine,
         )
         self.settings = Settings(
             retries, retry_delay_ms * MS, drift_factor, self._draw, self._draw_jitter, Hold

@@ -38,6 +38,17 @@ cdef enum Outcome:
     TROUBLE = 7     # see Round.troubles
     WANTED = 8      # ours, and other clients wait for it
 
+# The argument of `scripts.NOTIFY`, and the bits of its refusals.
+cdef enum NotifyMode:
+    PUBLISH_IF_SUBSCRIBED = 0
+    PUBLISH_ALWAYS = 1
+    PUBLISH_NEVER = 2
+
+cdef enum Refusal:
+    NO_NUMSUB = 1
+    PUBLISH_DENIED = 2
+    PUBLISH_FAILED = 4
+
 cdef enum:
     ANSWERS = 6     # +OK, nil, 2, 1, 0, -1
     NO_SCRIPT = 0   # in place of a script's number: the command is SET
@@ -56,6 +67,8 @@ cdef struct Row:        # a `Command`
     bint must_arrive
     bint numeric
     bint advisory
+    bint sets_expiry    # it creates or extends
+    bint notifies       # its script ends with `scripts.NOTIFY`
     Meaning answers[ANSWERS]
 
 cdef Row* row_of(int kind) except NULL

@@ -22,6 +22,7 @@ class Command(NamedTuple):
         guarded: the script for clients with a quarantine, if that is another one.
         counted: the guarded script that also counts, for a fence.
         creates: it may create a key, so it must never be sent after the command that undoes it.
+        extends: it sets the expiry of a key that holds its token.
         undone_by: the kind that removes its token.
         must_arrive: it stays pending until the master has replied, on whatever connection. Others
             fail with their connection.
@@ -35,6 +36,7 @@ class Command(NamedTuple):
     guarded: object = None
     counted: object = None
     creates: bool = False
+    extends: bool = False
     undone_by: int = RELEASE
     must_arrive: bool = False
     numeric: bool = False
@@ -51,7 +53,8 @@ COMMANDS = {
         "ACQUIRE", None, _GRANT, scripts.GUARDED_SET, scripts.COUNTED_SET, creates=True
     ),
     EXTEND: Command(
-        "EXTEND", scripts.EXTEND, _HOLDER, scripts.GUARDED_EXTEND, scripts.COUNTED_EXTEND
+        "EXTEND", scripts.EXTEND, _HOLDER, scripts.GUARDED_EXTEND, scripts.COUNTED_EXTEND,
+        extends=True,
     ),
     RELEASE: Command("RELEASE", scripts.RELEASE, _RELEASED, must_arrive=True),
     OWNED: Command("OWNED", scripts.LOOK, _HOLDER, scripts.GUARDED_LOOK),
@@ -75,7 +78,7 @@ COMMANDS = {
     ),
     SHARE_EXTEND: Command(
         "SHARE_EXTEND", lease_set.SHARE_EXTEND, _HOLDER, lease_set.GUARDED_SHARE_EXTEND,
-        undone_by=SHARE_RELEASE,
+        extends=True, undone_by=SHARE_RELEASE,
     ),
     SHARE_LOOK: Command(
         "SHARE_LOOK", lease_set.SHARE_LOOK, _HOLDER, lease_set.GUARDED_SHARE_LOOK,
@@ -118,6 +121,8 @@ cdef int _fill(Row* row, command) except -1:
     row.must_arrive = command.must_arrive
     row.numeric = command.numeric
     row.advisory = command.advisory
+    row.sets_expiry = command.creates or command.extends
+    row.notifies = command.answers is _RELEASED
     for column, answer in enumerate(("OK", None, 2, 1, 0, -1)):
         if answer in command.answers:
             row.answers[column].vote, row.answers[column].outcome = command.answers[answer]

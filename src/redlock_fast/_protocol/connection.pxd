@@ -5,6 +5,7 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from redlock_fast._protocol.commands cimport SCRIPTS
 from redlock_fast._protocol.dial cimport Dial
+from redlock_fast._protocol.handshake cimport Handshake
 from redlock_fast._protocol.lease cimport Lease
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.tls_stream cimport TlsStream
@@ -23,7 +24,7 @@ cdef enum Booked:
     SERVED = 1      # a usable answer to a command
     REFUSED = 2     # an error, see `refused`
     KILLED = 3      # the oldest of the connections left over is gone,
-    SPARED = 4      # ... or the server would not end it
+    SPARED = 4      # ... or the server did not end it
 
 cdef enum:
     MAX_IN_FLIGHT = 4096        # commands; past it no SET goes there (rule 6 of docs/design.md)
@@ -67,21 +68,24 @@ cdef class Connection:
     cdef int64_t text_sent[SCRIPTS]     # by script: `asked` when its text went out; -1: not yet
     cdef int64_t quiet_ns               # since when no complete reply has come
     cdef int64_t master_timeout_ns
-    cdef tuple quarantine               # see `Fleet`
-    cdef bint guarded                   # there is one
+    cdef int64_t renewed_ns             # when the last native renewal was queued,
+    cdef int renewed_by                 # ... and its script
+    cdef bint guarded                   # the client has a quarantine
     # the attempt to connect
     cdef readonly Dial dial             # until it is ready, or has ended
     cdef readonly object address        # (family, sockaddr), once it is known
     cdef readonly bint try_next         # made for the next address of its dial, not opened yet
     cdef bint greeted                   # the greeting is over, and the master has not seen it yet
     # who is at the other end
-    cdef readonly object client_id      # of this connection, where the server tells
-    cdef readonly str run_id            # of the server, where it tells; "" else
+    cdef readonly Handshake handshake
     cdef public str local               # our address, as the server sees it
-    cdef bint uncounted                 # it had no count for fences when it greeted
+    cdef int notify_mode                # a NotifyMode: how releases notify waiters here
+    cdef bint refuses_publish           # the last PUBLISH was refused
     # for the master
     cdef bint served                    # gave a usable answer,
     cdef bint served_set                # ... the last one to a SET
+    cdef bint passed_guard              # the last one shows that the server is in no quarantine,
+    cdef bint has_counter               # ... and that it has a fence counter
     cdef int64_t took_ns                # the last answer's time since its round began
     cdef bint alone                     # ... which was for one item,
     cdef bint late                      # ... and had ended when it came
@@ -96,7 +100,7 @@ cdef class Connection:
     cpdef int connected(self, int64_t now) except -1
     cdef int ready(self, int64_t now) except -1
     cdef int kill(self, int64_t client_id, str address) except -1
-    cdef int feed(self, const char* p, size_t n) except -1
+    cdef int feed(self, const char* p, size_t n, int64_t now) except -1
     cdef int book(self, Reply reply, int64_t now) except -1
     cdef int heard(self, int64_t now) except -1
     cdef int encrypt(self) except -1
@@ -111,12 +115,15 @@ cdef class Connection:
     cdef Ticket* _new_ticket(self) noexcept nogil
     cdef int _push(self, PyObject* round, int item, int k, int again) except -1
     cdef int _append(self, Round round, int item, int count, Buf* commands) except -1
+    cdef void _notified(self, int refusals, bint heard) noexcept
+    cdef bint _may_resend(self, Round round, int item, int again) except -1
+    cdef bint _is_overtaken(self, Round round, int item) except -1
     cdef int _send_again(self, Round round, int item, int again) except -1
     cdef int _ask(self, int step, tuple words) except -1
-    cdef int _greet(self, int part) except -1
+    cdef int _greet(self) except -1
     cdef int _renewal_answered(self, Reply reply) except -1
     cdef int _step_answered(self, Reply reply) except -1
-    cdef int _take_info(self) except -1
+    cdef int _take_info(self, int64_t now) except -1
     cdef bint _awaits_info(self) noexcept
 
 

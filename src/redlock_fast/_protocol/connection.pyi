@@ -1,23 +1,13 @@
-from collections.abc import Callable, Mapping
-from typing import NamedTuple, final
+from collections.abc import Mapping
+from typing import final
 
 from redlock_fast._config.masters import MasterOptions, Place
 from redlock_fast._protocol.dial import Dial
+from redlock_fast._protocol.handshake import Handshake
 from redlock_fast._protocol.tls_stream import TlsStream
 from redlock_fast._protocol.wire import Replies
 
 FOLLOWS: Mapping[int, tuple[int, ...]]
-PASSING: frozenset[str]
-CONFIG: frozenset[str]
-
-class Step(NamedTuple):
-    name: str
-    part: int
-    words: Callable[[Connection], tuple[bytes, ...] | None]
-    answer: int
-    optional: bool
-
-STEPS: tuple[Step, ...]
 
 @final
 class Connection:
@@ -31,8 +21,7 @@ class Connection:
     dial: Dial | None
     address: Place | None
     try_next: bool
-    client_id: int | None
-    run_id: str
+    handshake: Handshake
     local: str
     last_state: int
     outcome: str
@@ -49,5 +38,9 @@ class Connection:
     ) -> Connection: ...
     def connected(self, now: int) -> int: ...
     def take(self) -> bytes: ...
+    @property
+    def client_id(self) -> int | None: ...
+    @property
+    def run_id(self) -> str: ...
     @property
     def in_flight(self) -> int: ...

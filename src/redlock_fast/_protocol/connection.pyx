@@ -12,49 +12,29 @@ answer to its own command, also when the thread or task that asked has stopped w
 Never: system calls, clocks, Python code of the user. All under the client's lock.
 """
 
-from collections import namedtuple
-
 cimport cython
 from cpython.object cimport PyObject
 from cpython.ref cimport Py_DECREF, Py_INCREF
-from libc.stdint cimport int64_t, uint32_t
+from libc.stdint cimport int64_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memmove, memset
 
-from redlock_fast._protocol.commands cimport NO_SCRIPT, SCRIPTS, YES, Meaning, meaning_of
+from redlock_fast._protocol.commands cimport (
+    NO_NUMSUB, NO_SCRIPT, PUBLISH_ALWAYS, PUBLISH_DENIED, PUBLISH_FAILED, PUBLISH_NEVER, SCRIPTS,
+    YES, Meaning, meaning_of,
+)
 from redlock_fast._protocol.dial cimport Dial
-from redlock_fast._protocol.lease cimport drop_lease, put_renewal
+from redlock_fast._protocol.handshake cimport INFO, KILL
+from redlock_fast._protocol.lease cimport drop_lease, is_lease_of, put_renewal
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.tls_stream cimport TlsStream
 from redlock_fast._protocol.wire cimport (
-    ERROR,
-    INTEGER,
-    ODD,
-    OK,
-    Buf,
-    Replies,
-    Reply,
-    buf_free,
-    buf_put,
-    odd_start,
-    odd_text,
-    put_command,
+    ERROR, INTEGER, ODD, Buf, Replies, Reply, buf_free, buf_put, odd_start, odd_text, put_command,
 )
 
-from redlock_fast._protocol import scripts
-
-cdef extern from "string.h":
-    void* memrchr(const void* s, int c, size_t n) noexcept nogil
-
 cdef enum:
-    MAX_PART = 64 * 1024        # bytes of an unfinished line, and of the answer to INFO
-    INFO_HEAD = 8               # bytes of "$65536\r\n"
+    MAX_PART = 64 * 1024        # bytes of an unfinished line
     MAX_AGAIN = 3               # a command is sent again after NOSCRIPT at most so often
-    TEXT = 100                  # answer of a step, beside those of `Reply`
-    QUARANTINE_PART = 3         # of STEPS
-    KILL_PART = 4               # ... before which the greeting is over
-
-# -- the tables ------------------------------------------------------------------------------------
 
 # What each state may be followed by.
 FOLLOWS = {
@@ -63,77 +43,6 @@ FOLLOWS = {
     READY: (ENDED,),
     ENDED: (),
 }
-
-# The server works, but not now; nothing needs to be changed, and the command may be repeated.
-PASSING = frozenset((
-    "LOADING", "BUSY", "TRYAGAIN", "MASTERDOWN", "CLUSTERDOWN", "QUARANTINED",
-))
-# The settings, or the server's, have to be changed.
-CONFIG = frozenset(("NOAUTH", "WRONGPASS", "DENIED", "NOPERM"))
-
-
-def _auth(Connection connection):
-    # (Not `reveal()`: signal handlers run in Python functions; this is under the client's lock.)
-    cdef Dial dial = connection.dial
-    cdef bytes password = b"" if dial.password is None else dial.password._value
-    if dial.username:
-        return b"AUTH", dial.username.encode(), password
-    return (b"AUTH", password) if password else None
-
-
-def _select(Connection connection):
-    db = connection.options.db
-    return (b"SELECT", b"%d" % db) if db else None
-
-
-def _set_name(Connection connection):
-    name = connection.options.client_name
-    return (b"CLIENT", b"SETNAME", name.encode()) if name else None
-
-
-def _info(Connection connection):
-    # Where there is a quarantine, also what it says of memory.
-    return (b"INFO",) if connection.guarded else (b"INFO", b"server")
-
-
-def _quarantine(Connection connection):
-    """Begin a quarantine if the server's run is a new one."""
-    if not connection.guarded:
-        return None
-    return (
-        b"EVAL", scripts.GREET.text, b"3",
-        scripts.RUN_KEY, scripts.QUARANTINE_KEY, scripts.COUNT_KEY,
-        connection.run_id.encode(), *connection.quarantine,
-    )
-
-
-# part:     the steps of one part are sent together, when all those before have been answered. So
-#           nothing goes out before AUTH was answered; and INFO is alone, as its answer is the only
-#           one that is not a line.
-# words:    makes the command; None: it is not needed.
-# answer:   the only one that is accepted, but for errors. TEXT: a bulk string, see `_take_info`.
-# optional: the server may refuse it. Any other refusal ends the connection; so does, at any step,
-#           an error that says that the server does not work now, or that settings must be changed.
-Step = namedtuple("Step", ("name", "part", "words", "answer", "optional"))
-
-STEPS = (
-    Step("AUTH", 0, _auth, OK, False),
-    Step("SELECT", 1, _select, OK, False),
-    Step("CLIENT SETNAME", 1, _set_name, OK, True),
-    # The proof of life: any answer of a server that works proves it, an error too.
-    Step("CLIENT ID", 1, lambda connection: (b"CLIENT", b"ID"), INTEGER, True),
-    # The server's run id. With the connection's id it tells connections and servers apart.
-    Step("INFO", 2, _info, TEXT, True),
-    # Begins a quarantine if the server's run is a new one, where clients want that.
-    Step("EVAL", QUARANTINE_PART, _quarantine, INTEGER, False),
-    # No greeting: it is the first command of a connection whose predecessor left SETs unanswered.
-    Step("CLIENT KILL", KILL_PART, None, INTEGER, True),
-)
-cdef enum:
-    CLIENT_ID = 3   # indexes of STEPS
-    INFO = 4
-    QUARANTINE = 5
-    KILL = 6
 
 
 @cython.final
@@ -159,11 +68,11 @@ cdef class Connection:
         self.replies = replies
         self.dial = dial
         self.master_timeout_ns = master_timeout_ns
-        self.quarantine = quarantine
+        self.handshake = Handshake(options, dial, quarantine)
         self.guarded = quarantine is not None
         self.state = CONNECTING
         self.asked = self.answered = life << LIFE
-        self.run_id = self.local = self.outcome = self.cause = ""
+        self.local = self.outcome = self.cause = ""
         for i in range(<int> SCRIPTS):
             self.text_sent[i] = -1
 
@@ -178,6 +87,16 @@ cdef class Connection:
     def in_flight(self):
         """Commands that were not answered yet."""
         return self.asked - self.answered
+
+    @property
+    def client_id(self):
+        """The server's id of this connection; None if it does not tell."""
+        return self.handshake.client_id
+
+    @property
+    def run_id(self):
+        """The server's run id; "" if it does not tell."""
+        return self.handshake.run_id
 
     cdef int _become(self, int state) except -1:
         if state not in FOLLOWS[self.state]:
@@ -250,13 +169,18 @@ cdef class Connection:
         """Queue the commands of `count` items from `item`, whose bytes are in `commands`."""
         cdef Buf own = Buf(NULL, 0, 0)
         cdef int j
-        if round.script != NO_SCRIPT and self.text_sent[round.script] < 0:
-            # The first use of a script on a connection brings its text along: asking by hash first
-            # could let later commands overtake what has to be asked again after NOSCRIPT.
+        # The first use of a script on a connection brings its text along: asking by hash first
+        # could let later commands overtake what has to be asked again after NOSCRIPT. So does a
+        # key repair, which has ended as it begins, and so would not be sent again.
+        cdef bint full = round.script != NO_SCRIPT and (
+            self.text_sent[round.script] < 0 or round.creates and round.ended
+        )
+        if full:
             self.text_sent[round.script] = self.asked
+        if full or self.notify_mode and round.row.notifies:
             try:
                 for j in range(item, item + count):
-                    round.put(&own, j, j == item)
+                    round.put(&own, j, full and j == item, self.notify_mode)
                 self._append(round, item, count, &own)
             finally:
                 buf_free(&own)
@@ -286,9 +210,9 @@ cdef class Connection:
         """Queue a renewal for which no round waits. False: not here, or not now."""
         cdef Ticket* t
         cdef int script = lease.row.guarded if self.guarded else lease.row.script
-        cdef int64_t sent = self.text_sent[script]
-        # Python may be away, and not read NOSCRIPT: the second one in a row brings the text along.
-        cdef bint full = sent < 0 or self.renewing > 0 and sent < self.answered
+        # Python may be away, and not read NOSCRIPT, while the server evicts scripts at any time:
+        # the first renewal of each pass brings the text along.
+        cdef bint full = now != self.renewed_ns or script != self.renewed_by
         # (A suspect master may have answered since Python went away.)
         cdef int64_t most = MAX_IN_FLIGHT if self.suspect else MAX_RENEWING
         # (TLS needs the interpreter.)
@@ -302,6 +226,8 @@ cdef class Connection:
             return False
         if full:
             self.text_sent[script] = self.asked
+        self.renewed_ns = now
+        self.renewed_by = script
         t.lease = lease
         t.until_ns = lease.last_ns
         lease.refs += 1
@@ -320,23 +246,18 @@ cdef class Connection:
         self._become(GREETING)
         self.quiet_ns = now
         if self.options.tls is None:
-            return self._greet(0)
+            return self._greet()
         self.stream = TlsStream(self.options.tls, self.dial.host)
         return 0
 
-    cdef int _greet(self, int part) except -1:
-        """Send the next steps that are needed, from this part on; if none is, it is `greeted`."""
-        cdef int number
-        if part == QUARANTINE_PART and self.guarded and not self.run_id:
-            return self.end("CONFIG", "INFO does not tell the server's run: quarantine needs it")
-        while part < KILL_PART and self.head == self.tail:
-            for number, step in enumerate(STEPS):
-                if step.part == part:
-                    words = step.words(self)
-                    if words is not None:
-                        self._ask(number, words)
-            part += 1
-        self.greeted = self.head == self.tail
+    cdef int _greet(self) except -1:
+        """Go on with the handshake once all was answered; after its last step it is `greeted`."""
+        if self.handshake.failure is None and self.state == GREETING and self.head == self.tail:
+            for step, words in self.handshake.next_commands():
+                self._ask(step, words)
+            self.greeted = self.head == self.tail
+        if self.handshake.failure is not None:
+            self.end(self.handshake.failure[0], self.handshake.failure[1])
         return 0
 
     cdef int _ask(self, int step, tuple words) except -1:
@@ -346,59 +267,24 @@ cdef class Connection:
         return 0
 
     cdef int _step_answered(self, Reply reply) except -1:
-        cdef int number = self.ring[self.head & self.mask].item
-        cdef str kind = self.replies.kind
-        step = STEPS[number]
+        cdef int step = self.ring[self.head & self.mask].item
         self.head += 1
         self.answered += 1
-        if reply == ERROR:
-            if kind in PASSING or kind == "MAXCLIENTS":
-                return self.end(kind, self.replies.text)
-            if not step.optional or kind in CONFIG and kind != "NOPERM":
-                return self.end("CONFIG", self.replies.text)
-        elif reply != step.answer:
-            return self.end("PROTO", f"unexpected answer to {step.name}")
-        elif number == CLIENT_ID:
-            self.client_id = self.replies.integer
-        elif number == QUARANTINE:
-            self.uncounted = self.replies.integer == 2
-        if number == KILL:
-            return KILLED if reply == INTEGER else SPARED
-        if self.head == self.tail:
-            self._greet(step.part + 1)
-        return NOTHING
+        self.handshake.replied(step, reply, self.replies)
+        self._greet()
+        if step != KILL or self.state == ENDED:
+            return NOTHING
+        # 0 proves nothing: behind a proxy or NAT the server knows us by another address.
+        return KILLED if reply == INTEGER and self.replies.integer > 0 else SPARED
 
-    cdef int _take_info(self) except -1:
-        """Take the answer to INFO, the one bulk string that is expected, as soon as it is whole."""
-        cdef size_t n = self.part.n
-        cdef bytes head = self.part.p[:min(n, <size_t> INFO_HEAD)]
-        cdef bytes digits = head[1:].partition(b"\r\n")[0]
-        cdef size_t start = len(digits) + 3
-        cdef size_t size = MAX_PART + 1
-        cdef size_t end
-        if n < <size_t> INFO_HEAD and b"\n" not in head:
+    cdef int _take_info(self, int64_t now) except -1:
+        if not self.handshake.read_info(&self.part):
             return 0
-        if digits.isdigit():
-            size = int(digits)
-        end = start + size
-        if size > MAX_PART or n > end + 2 or n == end + 2 and self.part.p[end:n] != b"\r\n":
-            return self.end("PROTO", "an answer to INFO that is malformed or too long")
-        if n < end + 2:
-            return 0
-        said = dict([
-            line.partition(b":")[::2] for line in self.part.p[start:end].split(b"\r\n")
-        ])
-        self.run_id = said.get(b"run_id", b"").decode("ascii", "replace")
-        evicts = (
-            said.get(b"maxmemory", b"0") != b"0"
-            and said.get(b"maxmemory_policy", b"noeviction") != b"noeviction"
-        )
         self.part.n = 0
         self.head += 1
         self.answered += 1
-        if self.guarded and evicts:
-            return self.end("CONFIG", "the server may evict keys: set maxmemory-policy noeviction")
-        return self._greet(STEPS[INFO].part + 1)
+        self.quiet_ns = now
+        return self._greet()
 
     cdef int ready(self, int64_t now) except -1:
         """The greeting is over, and the master has seen it."""
@@ -406,7 +292,8 @@ cdef class Connection:
         self.quiet_ns = now
         self.greeted = False
         self.changed = True
-        self.dial = None        # and with it the password: the next connection asks for its own
+        # And with it the password: the next connection asks for its own.
+        self.dial = self.handshake.dial = None
         return 0
 
     cdef int kill(self, int64_t client_id, str address) except -1:
@@ -458,9 +345,9 @@ cdef class Connection:
         if self.state != ENDED and not was_open:
             self.quiet_ns = now
             if stream.open:
-                self._greet(0)
+                self._greet()
         if stream.plain.n:
-            self.feed(stream.plain.p, stream.plain.n)
+            self.feed(stream.plain.p, stream.plain.n, now)
             stream.plain.n = 0
         return 0
 
@@ -472,9 +359,8 @@ cdef class Connection:
 
     # -- replies -----------------------------------------------------------------------------------
 
-    cdef int feed(self, const char* p, size_t n) except -1:
+    cdef int feed(self, const char* p, size_t n, int64_t now) except -1:
         """Bytes that came, cut anywhere: whole lines go to the parser, to be booked after."""
-        cdef const char* nl
         cdef size_t whole
         cdef bint joined = self.part.n > 0
         if self.state < GREETING or n == 0:
@@ -491,9 +377,10 @@ cdef class Connection:
         if self.state == GREETING and p[0] == c'$' and self._awaits_info():
             if not joined and buf_put(&self.part, p, n) != 0:
                 raise MemoryError("no memory for a reply")
-            return self._take_info()
-        nl = <const char*> memrchr(p, c'\n', n)
-        whole = 0 if nl == NULL else nl + 1 - p
+            return self._take_info(now)
+        whole = n
+        while whole and p[whole - 1] != c'\n':
+            whole -= 1
         if n - whole > MAX_PART:
             return self.end("PROTO", "a line longer than 64 KiB")
         if whole == 0 and self.asked == self.answered:
@@ -538,6 +425,10 @@ cdef class Connection:
         if reply != ERROR:
             if reply == INTEGER and self.replies.integer > 0 and round.counts is not None:
                 meaning = round.counted(i, t.item + t.done, self.replies.integer)
+            elif reply == INTEGER and round.row.notifies and 0 < self.replies.integer < 32:
+                self._notified(self.replies.integer >> 2, self.replies.integer & 2)
+                if self.replies.integer & 3:
+                    meaning = meaning_of(round.row, reply, self.replies.integer & 3)
             else:
                 meaning = meaning_of(round.row, reply, self.replies.integer)
             if meaning == NULL:
@@ -559,13 +450,7 @@ cdef class Connection:
             # A batch's time runs from its last complete reply.
             round.limit_ns = min(now + self.master_timeout_ns, round.until_ns)
         if reply == ERROR:
-            # (What has begun to come is no answer to what is sent only now.)
-            if (
-                self.replies.kind == "NOSCRIPT" and round.script != NO_SCRIPT and again < MAX_AGAIN
-                and not (self.part.n and self.asked == self.answered)
-                # (What sets a key must not follow its own deletion.)
-                and (not round.creates or round.ends != NULL and not round.ended)
-            ):
+            if self.replies.kind == "NOSCRIPT" and self._may_resend(round, item, again):
                 return self._send_again(round, item, again + 1)
             if self.replies.kind == "NOSCRIPT":
                 self.text_sent[round.script] = -1   # the next one brings it along
@@ -574,12 +459,26 @@ cdef class Connection:
             return REFUSED
         if round.must_arrive:
             round.gone[item] += 1
+        elif self.guarded and not round.row.advisory:
+            self.passed_guard = True
+            self.has_counter = round.counts is not None
         self.served = True
         self.served_set = round.creates and not round.row.advisory
         if not round.closed >> i & 1:
             round.say(i, meaning.outcome)
             round.vote(i, item, meaning.vote, now)
         return SERVED
+
+    cdef void _notified(self, int refusals, bint heard) noexcept:
+        """Learn from a release what the server refuses: each further try would go into ACL LOG."""
+        if refusals & (PUBLISH_DENIED | PUBLISH_FAILED):
+            self.refuses_publish = True
+        elif heard or self.notify_mode == PUBLISH_ALWAYS:
+            self.refuses_publish = False
+        if refusals & PUBLISH_FAILED:
+            self.notify_mode = PUBLISH_NEVER
+        elif refusals & NO_NUMSUB and not self.notify_mode:
+            self.notify_mode = PUBLISH_ALWAYS
 
     cdef int _renewal_answered(self, Reply reply) except -1:
         """The oldest command is a renewal by the standby."""
@@ -598,17 +497,52 @@ cdef class Connection:
         self.drop_oldest()
         return NOTHING
 
+    cdef bint _may_resend(self, Round round, int item, int again) except -1:
+        """May the command that was answered last, and not carried out, be sent again?"""
+        if round.script == NO_SCRIPT or again >= MAX_AGAIN:
+            return False
+        if self.part.n and self.asked == self.answered:
+            return False        # what has begun to come is no answer to what is sent only now
+        if not round.row.sets_expiry:
+            return True
+        # It must neither follow its own deletion, nor cut a later, longer extension short.
+        return round.ends != NULL and not round.ended and not self._is_overtaken(round, item)
+
+    cdef bint _is_overtaken(self, Round round, int item) except -1:
+        """May another command in flight change this item's lock? All that were sent after the one
+        that was answered last are still in flight.
+        """
+        cdef bytes key = round.key_of(item), token = round.token_of(item)
+        cdef Ticket* t
+        cdef Round other
+        cdef uint64_t at
+        cdef int j
+        if self.renewing > MAX_IN_FLIGHT:
+            return True         # too many to search for each item of a batch
+        for at in range(self.head, self.tail):
+            t = &self.ring[at & self.mask]
+            if t.lease != NULL and is_lease_of(t.lease, token):
+                return True
+            if t.round == NULL or t.round == <PyObject*> round:
+                continue
+            other = <Round> t.round
+            if other.must_arrive or other.row.sets_expiry:
+                for j in range(t.item + t.done, t.item + t.k):
+                    if other.token_of(j) == token and other.key_of(j) == key:
+                        return True
+        return False
+
     cdef int _send_again(self, Round round, int item, int again) except -1:
         """The server does not know the script of the command that was answered last.
 
         The text goes out once; what was in flight meanwhile is sent again by hash behind it.
         """
         cdef Buf b = Buf(NULL, 0, 0)
-        cdef bint full = self.text_sent[round.script] < self.answered
+        cdef bint full = self.text_sent[round.script] < self.answered or again == MAX_AGAIN
         if full:
             self.text_sent[round.script] = self.asked
         try:
-            round.put(&b, item, full)
+            round.put(&b, item, full, self.notify_mode)
             if buf_put(&self.out, b.p, b.n) != 0:
                 raise MemoryError("no memory for a command")
         finally:

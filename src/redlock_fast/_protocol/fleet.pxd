@@ -13,12 +13,14 @@ cdef enum:
 
 cdef class Fleet:
     cdef readonly int n
+    cdef uint32_t everyone          # bits of all masters
     cdef readonly list masters
     cdef void* at[MAX_MASTERS]      # the same, borrowed
     cdef readonly bint encrypted    # some master is reached over TLS
     cdef bint guarded               # masters that may have lost keys have no vote
     cdef public object ask          # (options) -> dial.Answer
     cdef bint connected             # connections are wanted all the time, not for rounds alone
+    cdef bint redials               # ... or until the next tick, see `_redial`
     cdef readonly list events       # (address, word, cause), for the log; the driver empties it
     cdef public object traces       # a `traces.Traces`, or None
     cdef readonly int64_t master_timeout_ns
@@ -66,10 +68,14 @@ cdef class Fleet:
     cpdef uint32_t ready(self, int64_t now) noexcept
     cpdef uint32_t adrift(self, int64_t since_ns) noexcept
     cpdef uint32_t uncounted(self, int64_t by_ns) noexcept
+    cpdef int64_t quarantine_ends_ns(self) except -1
+    cpdef bint may_publish(self) noexcept
     cpdef bint has_deletes(self) noexcept
     cpdef int count(self, int what) except -1
     cpdef int time(self, int what, int64_t ns) except -1
     # inside
+    cdef void _redial(self, uint32_t unasked, int64_t now) noexcept
+    cdef void _forget_quarantines(self, int64_t now) noexcept
     cdef void _await(self, Round round) noexcept
     cdef bint _connects(self, Round round, int64_t now) noexcept
     cdef int _begin(self, Round round, int64_t now) except -1

@@ -20,6 +20,7 @@ from collections import deque
 
 cimport cython
 
+from redlock_fast._protocol.commands cimport COUNTER
 from redlock_fast._protocol.connection cimport (
     ENDED, GREETING, MAX_IN_FLIGHT, READY, Connection, is_silent, load_of,
 )
@@ -29,9 +30,11 @@ from redlock_fast._protocol.round cimport (
     CHUNK, CHUNK_BYTES, MAX_MASTERS, Node, Round, deletes_of, ring_empty, ring_init,
     ring_leave, ring_put,
 )
-from redlock_fast._protocol.rules cimport quorum
-from redlock_fast._platform.system cimport process_now
+from redlock_fast._protocol.rules cimport is_quorum, quorum
+from redlock_fast._platform.forks cimport process_now
 from redlock_fast._protocol.wire cimport Replies, buf_free
+
+from redlock_fast._protocol.rules import FOREVER
 
 cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
 
@@ -73,6 +76,7 @@ cdef class Fleet:
         if not 0 < len(masters) <= MAX_MASTERS:
             raise ValueError(f"expected 1 to {MAX_MASTERS} masters, not {len(masters)}")
         self.n = len(masters)
+        self.everyone = (<uint64_t> 1 << self.n) - 1
         self.master_timeout_ns = master_timeout_ns
         self.connect_timeout_ns = connect_timeout_ns
         self.guarded = quarantine is not None
@@ -110,6 +114,10 @@ cdef class Fleet:
         round.node.round = <void*> round
         round.process = process_now()
         self.batches += round.k > 1
+        if round.asked != self.everyone:
+            self._redial(~round.asked, now)
+        if round.kind == COUNTER:
+            self._forget_quarantines(now)
         if not round.must_arrive and self._connects(round, now):
             round.start_ns = round.asked_ns = now
             round.limit_ns = min(
@@ -122,6 +130,25 @@ cdef class Fleet:
             self._await(round)
             return 0
         return self._begin(round, now)
+
+    cdef void _redial(self, uint32_t unasked, int64_t now) noexcept:
+        """Want connections also to masters that a round does not ask, once their back-off is over.
+
+        A renewal asks only those that have the key: the others would never come back.
+        """
+        cdef Master master
+        cdef int i
+        for i in range(self.n):
+            master = <Master> self.at[i]
+            if unasked >> i & 1 and master.due_ns(is_ready(master)) <= now:
+                self.redials = True
+
+    cdef void _forget_quarantines(self, int64_t now) noexcept:
+        """Forget the ends of quarantines that have passed. A master still in one says so."""
+        cdef int i
+        for i in range(self.n):
+            if (<Master> self.at[i]).quarantine_ends_ns <= now:
+                (<Master> self.at[i]).quarantine_ends_ns = 0
 
     cdef void _await(self, Round round) noexcept:
         """Put a round among those under way, which are in the order of their limits."""
@@ -276,6 +303,8 @@ cdef class Fleet:
         round.start_ns = round.limit_ns = now
         round.process = process_now()
         round.refuse(cause)
+        if round.kind == COUNTER:
+            self._forget_quarantines(now)
         if round.must_arrive:
             self.clean_up(round)       # later, then
         return 0
@@ -391,6 +420,7 @@ cdef class Fleet:
         cdef Master master
         cdef int i
         self.now_ns = self.ticked_ns = now
+        self.redials = False        # the reactor has asked `wants` before
         if self.dirty:
             self.do_deferred()
         if self._is_idle(now):
@@ -563,7 +593,7 @@ cdef class Fleet:
 
     cdef bint wants(self) noexcept:
         """Are connections needed: for a round under way, or a pending delete?"""
-        return self.connected or self.awaited != 0 or self.has_deletes()
+        return self.connected or self.redials or self.awaited != 0 or self.has_deletes()
 
     cdef Connection to_open(self, int i, bint spare, bint wanted, int64_t now):
         """A master's connection, or its spare one, if it needs a socket now; else None.
@@ -641,7 +671,7 @@ cdef class Fleet:
         connection.lines = 0
         try:
             if connection.stream is None:
-                connection.feed(p, n)
+                connection.feed(p, n, now)
             else:
                 connection.decrypt(p[:n], now)
         except BaseException:
@@ -724,6 +754,28 @@ cdef class Fleet:
             if since_ns and since_ns <= by_ns:
                 bits |= <uint32_t> 1 << i
         return bits
+
+    cpdef int64_t quarantine_ends_ns(self) except -1:
+        """The earliest known end of a master's quarantine; `rules.FOREVER` if there is none.
+
+        It is forgotten when a COUNTER begins after it, or when that master votes.
+        """
+        cdef int64_t at = FOREVER
+        cdef int i
+        for i in range(self.n):
+            at = min(at, (<Master> self.at[i]).quarantine_ends_ns or at)
+        return at
+
+    cpdef bint may_publish(self) noexcept:
+        """False while a quorum of masters is known, from releases, to refuse PUBLISH."""
+        cdef Connection connection
+        cdef uint32_t bits = 0
+        cdef int i
+        for i in range(self.n):
+            connection = (<Master> self.at[i]).connection
+            if connection is not None and connection.refuses_publish:
+                bits |= <uint32_t> 1 << i
+        return not is_quorum(bits, self.n)
 
     def counted(self, uint32_t bits):
         """These were given a count. (One that was not refuses the next fence, and is noted.)"""

@@ -26,6 +26,7 @@ cdef extern from *:
     void end_lease(Lease*) noexcept nogil
 
 cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms, int kind=*) except NULL
+cdef bint is_lease_of(Lease* lease, bytes token) noexcept
 cdef void drop_lease(Lease* lease) noexcept nogil
 cdef bint put_renewal(
     Buf* out, Lease* lease, int64_t ttl_ms, int script, bint full

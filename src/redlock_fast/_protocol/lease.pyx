@@ -8,6 +8,7 @@ All under the client's lock, but for what `standby.Cover` says. Never: system ca
 
 cimport cython
 from libc.stdlib cimport calloc, free
+from libc.string cimport memcmp
 
 from redlock_fast._protocol.commands cimport EXTEND, call_of, row_of
 from redlock_fast._protocol.wire cimport buf_free, buf_put, put_bulk, put_number
@@ -30,6 +31,12 @@ cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms, int kind=EX
         drop_lease(lease)
         raise MemoryError("no memory for a lease")
     return lease
+
+
+cdef bint is_lease_of(Lease* lease, bytes token) noexcept:
+    """Does the lease's token end with this one?"""
+    cdef size_t n = len(token), end = lease.key_and_token.n - 2
+    return n <= end and memcmp(lease.key_and_token.p + end - n, <char*> token, n) == 0
 
 
 @cython.linetrace(False)

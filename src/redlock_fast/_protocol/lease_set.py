@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from redlock_fast._protocol.scripts import CHANNEL, GUARD, NOTIFY, script
+from redlock_fast._protocol.scripts import CHANNEL, GUARD, NOTIFY, PUBLISH, script
 
 _NOW = """\
 local time = redis.call('time')
@@ -72,12 +72,13 @@ if eligible ~= '' then
 elseif value then
   redis.call('del', key)
 end
+{PUBLISH}
 local woken = front(old, 0)
 for at = 1, #eligible, 55 do
   local entry = eligible:sub(at, at + 39)
   if entry ~= me and not woken:find(entry, 1, true) then
     local channel = key .. ':' .. entry:sub(16, 39) .. '{CHANNEL.decode()}'
-    redis.pcall('publish', channel, entry)
+    publish(channel, entry)
   end
 end"""
 

@@ -44,6 +44,8 @@ cdef class Master:
     cdef bint reported                  # its trouble is among them, and its recovery is not yet
     cdef str run_id                     # of the server that votes for it, where that tells
     cdef bint same_server               # its being another master's server was reported
+    cdef bint was_quarantined           # seen in a quarantine, and not since in none
+    cdef int64_t quarantine_ends_ns     # 0: not known, or a COUNTER was begun since
     # for stats()
     cdef int64_t past_answers           # of connections that have ended
     cdef readonly int64_t reconnects    # attempts to connect
@@ -76,6 +78,8 @@ cdef class Master:
     cdef bint lost(self, Connection connection, int64_t now) except -1
     cdef int book(self, Connection connection, int64_t now) except -1
     # inside
+    cdef int _quarantined(self, int64_t left_ms, int64_t now) except -1
+    cdef int _passed_guard(self, Connection connection, int64_t now) except -1
     cdef void _time(self, Connection connection) noexcept
     cdef Connection _new_connection(self, Dial dial)
     cdef int _begin(self, int64_t now) except -1

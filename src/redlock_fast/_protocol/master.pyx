@@ -37,8 +37,8 @@ from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.wire cimport Buf, Replies, buf_free
 
 from redlock_fast._protocol import rules
-from redlock_fast._protocol.connection import CONFIG as _CONFIG
-from redlock_fast._protocol.connection import PASSING as _PASSING
+from redlock_fast._protocol.handshake import CONFIG as _CONFIG
+from redlock_fast._protocol.handshake import PASSING as _PASSING
 
 cdef enum:
     MAX_LEFTOVERS = 8           # broken connections still to be killed on the server
@@ -146,7 +146,7 @@ cdef class Master:
                     self.has_deletes = True
                 b.n = 0
                 for j in range(item, item + most):
-                    round.put(&b, j, False)
+                    round.put(&b, j, False, 0)
                 connection.queue(round, item, most, &b, now)
         finally:
             buf_free(&b)
@@ -167,6 +167,8 @@ cdef class Master:
             booked = connection.book(self.replies.next(), now)
             if booked == SERVED:
                 self._time(connection)
+                if connection.passed_guard:
+                    self._passed_guard(connection, now)
                 if self.failures and (connection.served_set or not self.refuses_sets):
                     self.failures = 0
                     self.refuses_sets = False
@@ -182,6 +184,26 @@ cdef class Master:
             self.replies.skip(left)
             return 0
         return connection.heard(now)
+
+    cdef int _quarantined(self, int64_t left_ms, int64_t now) except -1:
+        """The server is in a quarantine, which has deleted its fence counter."""
+        self.was_quarantined = True
+        self.uncounted_ns = 0
+        self.quarantine_ends_ns = now + min(left_ms, <int64_t> rules.MAX_MS) * 1_000_000
+        return 0
+
+    cdef int _passed_guard(self, Connection connection, int64_t now) except -1:
+        """The server has run a guarded script, so it is in no quarantine.
+
+        After one its counter is taken for lost. If it was restored meanwhile, SEED does nothing.
+        """
+        if connection.has_counter:
+            self.uncounted_ns = 0
+        elif self.was_quarantined and not self.quarantine[2]:
+            self.uncounted_ns = now
+        connection.passed_guard = self.was_quarantined = False
+        self.quarantine_ends_ns = 0
+        return 0
 
     cdef void _time(self, Connection connection) noexcept:
         """Time the last answer. If no thread waited for it, it may have been there for long."""
@@ -211,6 +233,12 @@ cdef class Master:
         self.cause = text
         if kind == "UNCOUNTED":
             self.uncounted_ns = self.uncounted_ns or now
+            self.was_quarantined = False
+            self.quarantine_ends_ns = 0
+        elif kind == "MASTERDOWN":
+            self.adrift_ns = now    # if a proxy says so, it may have passed the command on
+        elif kind == "QUARANTINED" and self.replies.integer:
+            self._quarantined(self.replies.integer, now)
         round.explain(self.index, kind, text)
         if round.must_arrive and kind in _LATER:
             self.add_delete(round, connection.refused_item, 1)
@@ -323,7 +351,11 @@ cdef class Master:
     cdef int greeted(self, Connection connection, int64_t now) except -1:
         """The greeting of one of its connections is over."""
         self.last_good = connection.address
-        self.uncounted_ns = now if connection.uncounted else 0
+        self.uncounted_ns = now if connection.handshake.uncounted else 0
+        self.was_quarantined = False
+        self.quarantine_ends_ns = 0
+        if connection.handshake.quarantine_ms:
+            self._quarantined(connection.handshake.quarantine_ms, now)
         connection.ready(now)
         return self._begin(now) if connection is self.connection else 0
 

@@ -83,9 +83,10 @@ cdef class Round:
     cdef int _hold_many(self, list keys, list tokens) except -1
     cpdef bytes key_of(self, int item)
     cpdef bytes token_of(self, int item)
+    cdef int64_t ttl_of(self, int item) except? -2
     cdef int guard(self) except -1
     cdef Meaning* counted(self, int master, int item, int64_t count) except? NULL
-    cdef int put(self, Buf* b, int item, bint full) except -1
+    cdef int put(self, Buf* b, int item, bint full, int notify_mode) except -1
     cdef int put_chunk(self, Buf* b, int first) except -1
     cdef int _judge(self, int item, int still_open) noexcept
     cdef void say(self, int master, Outcome outcome) noexcept

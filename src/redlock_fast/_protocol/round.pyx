@@ -154,6 +154,10 @@ cdef class Round:
         """Token of one item."""
         return self.token if self.many_tokens is None else <bytes> self.many_tokens[item]
 
+    cdef int64_t ttl_of(self, int item) except? -2:
+        """`ttl_ms` of one item."""
+        return self.ttl_ms if self.ttls is None else <int64_t> self.ttls[item]
+
     cdef int guard(self) except -1:
         """Have masters answer only if they are in no quarantine. Deletions go everywhere."""
         self.script = self.row.guarded
@@ -161,14 +165,18 @@ cdef class Round:
             self.script = self.row.counted
             self.counts = [{} for _ in range(self.k)]
 
-    cdef int put(self, Buf* b, int item, bint full) except -1:
-        """Append the command of one item; `full`: with the script's text instead of its hash."""
+    cdef int put(self, Buf* b, int item, bint full, int notify_mode) except -1:
+        """Append the command of one item.
+
+        Args:
+            full: with the script's text instead of its hash.
+            notify_mode: a `NotifyMode`, for releases.
+        """
+        cdef int64_t number = (notify_mode or -1) if self.row.notifies else self.ttl_of(item)
         if self.script == NO_SCRIPT:
             return put_set(b, self.key_of(item), self.token_of(item), self.ttl_ms)
         return put_script(
-            b, call_of(self.script, full), self.key_of(item), self.token_of(item),
-            self.ttl_ms if self.ttls is None else <int64_t> self.ttls[item],
-            self.hint,
+            b, call_of(self.script, full), self.key_of(item), self.token_of(item), number, self.hint
         )
 
     cdef Meaning* counted(self, int master, int item, int64_t count) except? NULL:
@@ -182,7 +190,7 @@ cdef class Round:
         cdef int last = min(self.k, first + CHUNK)
         b.n = 0
         while item < last and (item == first or b.n < CHUNK_BYTES):
-            self.put(b, item, False)
+            self.put(b, item, False, 0)
             item += 1
         return item - first
 

@@ -9,7 +9,7 @@ touches KEYS[1] alone, but for what a quarantine needs. RELEASE also publishes o
 named after the key; where that is not permitted, no client is told. All answer with an integer:
 
     1   the key held our token (and was deleted, extended, or just looked at)
-    2   RELEASE: the same, and other clients wait for the lock
+    2   RELEASE: the same, and other clients wait for the lock (for larger ones see NOTIFY)
     0   the key holds something else (also a key of another type: `pcall` and WRONGTYPE)
    -1   there is no such key
 """
@@ -50,11 +50,33 @@ def _compared(action: str) -> tuple[str, ...]:
 
 # What a name's channel is called, behind the name.
 CHANNEL: Final = b":released"
-# How a script ends that has freed a lock.
+# Defines `publish`, which returns whether a client got the message. If it is refused, `refused` is
+# 2 where the server could be asked beforehand, which leaves nothing in ACL LOG (Redis 7 and later);
+# else it is 4, and nothing more is published.
+PUBLISH: Final = """\
+local refused = 0
+local function publish(channel, message)
+  if refused == 4 then return false end
+  local checked, allowed = pcall(redis.acl_check_cmd, 'publish', channel, message)
+  if checked and not allowed then refused = 2 return false end
+  local heard = redis.pcall('publish', channel, message)
+  if type(heard) ~= 'number' then refused = 4 return false end
+  return heard > 0
+end"""
+# The end of a script that has freed a lock. Without ARGV[2] it publishes if the channel has a
+# subscriber: unlike PUBLISH, NUMSUB counts no pattern subscribers, and sends nothing to replicas or
+# across a cluster. ARGV[2] is 1 to publish without asking, 2 never to publish. Replies 1, or 2 if a
+# client got the message, plus 4 times the refusals: `refused`, and 1 for NUMSUB.
 NOTIFY: Final = (
-    f"local told = redis.pcall('publish', KEYS[1] .. '{CHANNEL.decode()}', '')",
-    "if type(told) == 'number' and told > 0 then return 2 end",
-    "return 1",
+    f"local channel, blind = KEYS[1] .. '{CHANNEL.decode()}', 0",
+    "if not ARGV[2] then",
+    "  local subscribers = redis.pcall('pubsub', 'numsub', channel)[2]",
+    "  if subscribers == 0 then return 1 end",
+    "  if not subscribers then blind = 1 end",
+    "elseif ARGV[2] == '2' then return 1 end",
+    PUBLISH,
+    "local reply = publish(channel, '') and 2 or 1",
+    "return reply + 4 * (refused + blind)",
 )
 # KEYS[1] resource, ARGV[1] token
 RELEASE: Final = script(*_compared("\n".join(("redis.call('del', KEYS[1])", *NOTIFY))))
@@ -74,16 +96,25 @@ RUN_KEY: Final = b"redlock_fast:run"
 QUARANTINE_KEY: Final = b"redlock_fast:quarantine"
 # What the master has counted to, for fences.
 COUNT_KEY: Final = b"redlock_fast:fence"
+# "<run id> <replication id>". A server that was a replica for a while keeps its run, and may get
+# its own RUN_KEY back without the latest locks; but its replication id changes. This is a separate
+# key because older clients compare all of RUN_KEY. Where one of them has marked the run, the
+# replication id is recorded without a quarantine.
+HISTORY_KEY: Final = b"redlock_fast:history"
 
-# KEYS these three, ARGV[1] the server's run, ARGV[2] the longest ttl of all clients, ARGV[3] how
-# long the quarantine is to last, both in ms, ARGV[4] what it is to count from then, or nothing.
-# Answers 0 if the quarantine begins now; 2 if there is none any more, and no count either; else 1.
+# KEYS these four, ARGV[1] the server's run, ARGV[2] the longest ttl of all clients, ARGV[3] how
+# long the quarantine is to last, both in ms, ARGV[4] what it is to count from then, or nothing,
+# ARGV[5] the replication id, or nothing. In a quarantine it replies -2 minus the ms that are left;
+# else 1, or 2 if there is no count.
 GREET: Final = script(
-    "local run = redis.call('get', KEYS[1])",
-    "local mine = ARGV[1] .. ' ' .. ARGV[2]",
-    "if run == mine then",
-    "  local found = redis.call('mget', KEYS[2], KEYS[3])",
-    "  return (found[1] or found[2]) and 1 or 2",
+    "local run, quarantine, count, history = unpack(redis.call('mget', unpack(KEYS)))",
+    "local mine, present = ARGV[1] .. ' ' .. ARGV[2], ARGV[1] .. ' ' .. ARGV[5]",
+    "local changed = ARGV[5] ~= '' and history ~= present",
+    "local recorded = history and history:find(ARGV[1] .. ' ', 1, true) == 1",
+    "if run == mine and not (changed and recorded) then",
+    "  if changed then redis.call('set', KEYS[4], present) end",
+    "  if quarantine then return -2 - redis.call('pttl', KEYS[2]) end",
+    "  return count and 1 or 2",
     "end",
     "if run and string.match(run, '%d+$') ~= ARGV[2] then",
     "  return redis.error_reply('MAXTTL other clients have another max_ttl')",
@@ -92,7 +123,8 @@ GREET: Final = script(
     "redis.call('del', KEYS[3])",
     "if ARGV[4] ~= '' then redis.call('set', KEYS[3], ARGV[4]) end",
     "redis.call('set', KEYS[1], mine)",
-    "return 0",
+    "if changed then redis.call('set', KEYS[4], present) end",
+    "return -2 - ARGV[3]",
 )
 GUARD = (
     f"local found = redis.call('mget', '{RUN_KEY.decode()}', '{QUARANTINE_KEY.decode()}', "

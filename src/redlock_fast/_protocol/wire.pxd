@@ -46,7 +46,7 @@ cdef class Replies:
     cdef int _count             # lines in _chunk
     cdef int _taken             # of them, handed out
     cdef list _values           # what hiredis made of them; None: one at a time
-    cdef readonly int64_t integer   # value of the last INTEGER
+    cdef readonly int64_t integer   # value of the last INTEGER; QUARANTINED: ms until it is over
     cdef readonly str kind          # kind of the last ERROR
     cdef readonly str text          # what to tell of the last ERROR or ODD
     cdef int begin(self) except -1

@@ -191,7 +191,11 @@ _KINDS = frozenset((
     # of our own scripts
     "QUARANTINED", "UNMARKED", "MAXTTL", "UNCOUNTED",
 ))
-
+# What Envoy and twemproxy say while they cannot reach the server.
+_PROXY_ERRORS = (
+    "no upstream host", "upstream failure",
+    "ERR Connection refused", "ERR Connection reset by peer", "ERR Connection timed out",
+)
 
 # What servers say, by its kind, as far as a report repeats it.
 _PHRASES = {
@@ -203,7 +207,7 @@ _PHRASES = {
         "invalid DB index", "without any password configured",
     ),
     "LOADING": ("is loading the dataset in memory",),
-    "MASTERDOWN": ("Link with MASTER is down",),
+    "MASTERDOWN": ("Link with MASTER is down", *_PROXY_ERRORS),
     "MAXCLIENTS": ("max number of clients",),
     "MAXTTL": ("other clients have another max_ttl",),
     "MISCONF": ("unable to persist to disk", "Errors writing to the AOF file"),
@@ -227,18 +231,21 @@ _PHRASES = {
 }
 
 
+cdef int64_t _ms_left(str text) except -2:
+    """The time in "QUARANTINED 7 ms"; -1 if there is none."""
+    cdef str left = text.partition(" ")[2].partition(" ")[0]
+    return int(left) if left.isdecimal() and len(left) < 10 else -1
+
+
 cpdef str error_text(str kind, str text):
     """What to tell of a server's error: its kind, and the phrase that is known of it.
 
     Never a text of the server's own. A peer may send back what it got, whole or in pieces, and so
     put a password or a token into reports and logs; what is not looked for cannot be missed.
     """
-    cdef str left
-    if kind == "QUARANTINED":   # our own script's words: the time that is left
-        left = text.split()[1] if " " in text else ""
-        if left.isdigit() and len(left) < 10:
-            left = str(int(left) // 1000 + 1)
-            return f"the server may have lost keys, and has a vote again in {left} s"
+    cdef int64_t left = _ms_left(text) if kind == "QUARANTINED" else -1
+    if left >= 0:       # our own script's words
+        return f"the server may have lost keys, and has a vote again in {left // 1000 + 1} s"
     for phrase in _PHRASES.get(kind, ()):
         if phrase in text:
             return f"{kind} {phrase}"
@@ -258,6 +265,8 @@ cpdef str error_kind(str text):
         return "MAXCLIENTS"
     if "The user executing the script" in text or "ACL failure in script" in text:
         return "NOPERM"
+    if text in _PROXY_ERRORS:
+        return "MASTERDOWN"
     if "running script" in text:
         for word in text.split():
             if word.lstrip("-") in _KINDS:
@@ -398,6 +407,7 @@ cdef class Replies:
             text = (text if type(text) is str else str(value))[:MAX_TEXT]
             self.kind = error_kind(text)
             self.text = error_text(self.kind, text)
+            self.integer = _ms_left(text) + 1 if self.kind == "QUARANTINED" else 0
             return ERROR
         self.text = "malformed reply"
         return ODD

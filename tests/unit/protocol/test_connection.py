@@ -40,6 +40,7 @@ from support.world import (
     due,
     forms,
     greet,
+    info,
     lose,
     make_fleet,
     many,
@@ -56,8 +57,9 @@ from support.world import (
 )
 
 from redlock_fast._protocol import scripts
-from redlock_fast._protocol.connection import FOLLOWS, STEPS
+from redlock_fast._protocol.connection import FOLLOWS
 from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._protocol.handshake import STEPS
 from redlock_fast._protocol.round import Round
 
 PASSWORD = "S3cr3t!"
@@ -403,7 +405,7 @@ def test_a_new_connection_counts_as_alive_only_after_one_answer() -> None:
 # -- the tables -----------------------------------------------------------------------------------
 
 # An answer of each type that the table names: OK, INTEGER, TEXT.
-ANSWER = {1: OK, 4: b":7\r\n", 100: b"$13\r\nrun_id:0123ab\r\n"}
+ANSWER = {1: OK, 4: b":7\r\n", 100: info("0123ab")}
 
 
 def in_state(state: int) -> tuple[Fleet, Any]:
@@ -448,7 +450,9 @@ def greet_until(part: int) -> Fleet:
     for before in range(part + 1):
         steps = [step for step in STEPS if step.part == before]
         connection = connection_of(fleet, 0)
-        assert commands(take(fleet, 0)) == [list(step.words(connection) or ()) for step in steps]
+        assert commands(take(fleet, 0)) == [
+            list(step.words(connection.handshake) or ()) for step in steps
+        ]
         if before < part:
             receive(fleet, 0, b"".join(ANSWER[step.answer] for step in steps), T0)
     return fleet
@@ -1113,7 +1117,7 @@ def test_c60_batch_of_500() -> None:
 
 def test_texts_of_two_scripts_are_sent_once_each() -> None:
     fleet = warm(ready_fleet())
-    rounds = [one_round(RELEASE), one_round(EXTEND), one_round(RELEASE), one_round(EXTEND)]
+    rounds = [one_round(kind, b"%d" % i) for i, kind in enumerate([RELEASE, EXTEND] * 2)]
     for round in rounds:
         fleet.start(round, T0)
     assert forms(take(fleet, 0)) == ["release", "extend"] * 2

@@ -27,10 +27,10 @@ def test_the_hash_is_the_sha1_of_the_text(script: scripts.Script) -> None:
 def test_c157_texts_are_constants() -> None:
     """Pinned, so that a change is meant: every text stays in the masters' caches for ever."""
     assert {name: script.sha.decode() for name, script in ALL.items()} == {
-        "release": "3ca6c73d77340bc0f7b6d1ac1332aac6065314a5",
+        "release": "b62440e76aebae528b17532de43792e528ae29c0",
         "extend": "82d3eb59e55c7cce63c5badbe8ac3d0e7ba6a15a",
         "look": "126feaa2e3f8c4ce3aef26f107d0efd86612c398",
-        "greet": "46dce3a2af83b5baf0fa5b661095610638ab9546",
+        "greet": "a159bbcd9803a574ec08029d55a01e1bca6bbf4d",
         "guarded set": "a20daecb3d88e223f602f862203af30725a8c816",
         "guarded extend": "b57284ac78326489b15fe6d43536649a7b3db519",
         "guarded look": "c4fb717b4aea14b1e454d019a9b332ed62ce892d",
@@ -40,12 +40,12 @@ def test_c157_texts_are_constants() -> None:
         "seed": "c5c9b9c026d2ca6c8abbdf0bb2703282c1ce754c",
         "counter": "3b5b1ea8e8e38d596db82eb93872e7e2eb80753d",
         "number": "9a8f9467632909ff064725b73126b32c17731ea0",
-        "join": "c557d6932ddfa763584f0a4654ebb7c5e8696d14",
-        "leave": "92939300f7d366acf5a5b258c6ed20a3ae131e75",
+        "join": "bab6abdfda0ebe83cbcf487de3a6cd79a389faa4",
+        "leave": "29a4e393a1706deb09ff94a4e8779fd6a66c5a3f",
         "share": "a1fbaff5acf6a01946486b1f9b559c9376d732bc",
         "share extend": "ae1a7d8b85db9c86dd6c798b8733037ef6684d3b",
         "share look": "b66478278f839b969ca8938ac0366b1512ae4d83",
-        "share release": "7873d89c0628963f865ebd2cb589ed851729c309",
+        "share release": "f5f644142aab1d40e45bb04c5c2ba86dbfaa9eb8",
         "guarded share": "9a1f84893d00fa80ca4abed6ba3821ef5ce4742b",
         "guarded share extend": "a172d8d79959e0869eca58a67b88aa10a6fd351f",
         "guarded share look": "74eeb6b3b986da008909b02435613cbc524d3a96",
@@ -60,14 +60,14 @@ def test_c58_only_keys_1_is_touched(script: scripts.Script) -> None:
     assert calls
     for call in calls:
         # (A channel is no key.)
-        assert call.split(", ")[1] == "KEYS[1]" or call.startswith("'publish', KEYS[1] .. ")
+        assert call.split(", ")[1] == "KEYS[1]" or call.startswith(("'publish', ", "'pubsub', "))
     assert set(re.findall(r"KEYS\[.\]", text)) == {"KEYS[1]"}
 
 
 @pytest.mark.case("C81")
 @each_plain
 def test_c81_the_comparison_is_done_on_the_server(script: scripts.Script) -> None:
-    lines = script.text.decode("ascii").split("\n")
+    lines = script.text.decode("ascii").replace(scripts.PUBLISH, "").split("\n")
     returned = {
         line.rpartition("return ")[2].removesuffix(" end") for line in lines if "return" in line
     }
@@ -76,7 +76,7 @@ def test_c81_the_comparison_is_done_on_the_server(script: scripts.Script) -> Non
         "-1",
         "0",
         "1",
-        "2",
+        "reply + 4 * (refused + blind)",
         "held",  # an error, checked to be a table
         "redis.call('pexpire', KEYS[1], ARGV[2])",
     }
@@ -86,8 +86,8 @@ def test_c81_the_comparison_is_done_on_the_server(script: scripts.Script) -> Non
 def test_least_permission(script: scripts.Script) -> None:
     """Rule 10: +get +del +pexpire. All else is optional, so it is called by `pcall`."""
     commands = set(re.findall(r"redis\.p?call\('(\w+)'", script.text.decode()))
-    assert commands - {"publish"} <= {"get", "del", "pexpire"}
-    assert "redis.call('publish'" not in script.text.decode()
+    assert commands - {"publish", "pubsub"} <= {"get", "del", "pexpire"}
+    assert "redis.call('pub" not in script.text.decode()
     if script is scripts.LOOK:
         assert commands == {"get"}
 

@@ -1,0 +1,30 @@
+# The handshake of a connection. See handshake.pyx for the contract.
+
+from libc.stdint cimport int64_t
+
+from redlock_fast._protocol.dial cimport Dial
+from redlock_fast._protocol.wire cimport Buf, Replies, Reply
+
+cdef enum:          # indexes of STEPS
+    CLIENT_ID = 3
+    INFO = 4
+    QUARANTINE = 5
+    KILL = 6
+
+cdef class Handshake:
+    cdef object options
+    cdef Dial dial                  # has the credentials; None once the connection is ready
+    cdef tuple quarantine
+    cdef int part                   # of STEPS, the next to be sent
+    cdef tuple failure              # (outcome, cause) if the connection has to end; else None
+    # what the server has told
+    cdef object client_id           # of this connection, or None
+    cdef str run_id                 # or ""
+    cdef dict info                  # those of `FIELDS` that INFO has shown
+    cdef bint uncounted             # it is past its quarantine, and has no fence counter
+    cdef int64_t quarantine_ms      # left of its quarantine; 0: it is in none
+
+    cdef list next_commands(self)
+    cdef int replied(self, int number, Reply reply, Replies replies) except -1
+    cdef bint read_info(self, Buf* reply) except -1
+    cdef str _unfit_for_quarantine(self)

@@ -1,0 +1,174 @@
+"""The handshake of a connection: its commands, and what their replies tell about the server.
+
+A `Handshake` gives its connection the commands to send, part by part, and is told their replies.
+If it sets `failure`, the connection has to end.
+
+Never: system calls, clocks, Python code of the user. All under the client's lock.
+"""
+
+from collections import namedtuple
+
+cimport cython
+
+from redlock_fast._protocol.wire cimport ERROR, INTEGER, OK
+
+from redlock_fast._protocol import scripts
+
+cdef enum:
+    MAX_INFO = 64 * 1024        # bytes of the reply to INFO
+    INFO_HEAD = 8               # bytes of "$65536\r\n"
+    TEXT = 100                  # answer of a step, beside those of `Reply`
+    QUARANTINE_PART = 3         # of STEPS
+    KILL_PART = 4               # ... before which the handshake is over
+
+# What is kept of INFO.
+FIELDS = frozenset((
+    b"run_id", b"master_replid", b"maxmemory_policy", b"redis_mode", b"server_mode",
+))
+# The server works, but not now; nothing needs to be changed, and the command may be repeated.
+PASSING = frozenset((
+    "LOADING", "BUSY", "TRYAGAIN", "MASTERDOWN", "CLUSTERDOWN", "QUARANTINED", "NOREPLICAS",
+    "NOMASTERLINK",
+))
+# The settings, or the server's, have to be changed.
+CONFIG = frozenset(("NOAUTH", "WRONGPASS", "DENIED", "NOPERM"))
+
+
+def _auth(Handshake handshake):
+    # (Not `reveal()`: signal handlers run in Python functions; this is under the client's lock.)
+    cdef Dial dial = handshake.dial
+    cdef bytes password = b"" if dial.password is None else dial.password._value
+    if dial.username:
+        return b"AUTH", dial.username.encode(), password
+    return (b"AUTH", password) if password else None
+
+
+def _select(Handshake handshake):
+    db = handshake.options.db
+    return (b"SELECT", b"%d" % db) if db else None
+
+
+def _set_name(Handshake handshake):
+    name = handshake.options.client_name
+    return (b"CLIENT", b"SETNAME", name.encode()) if name else None
+
+
+def _info(Handshake handshake):
+    # Where there is a quarantine, also what it says of memory and replication.
+    return (b"INFO",) if handshake.quarantine else (b"INFO", b"server")
+
+
+def _quarantine(Handshake handshake):
+    """Begin a quarantine if the server's run is a new one."""
+    if handshake.quarantine is None:
+        return None
+    return (
+        b"EVAL", scripts.GREET.text, b"4",
+        scripts.RUN_KEY, scripts.QUARANTINE_KEY, scripts.COUNT_KEY, scripts.HISTORY_KEY,
+        handshake.run_id.encode(), *handshake.quarantine, handshake.info.get(b"master_replid", b""),
+    )
+
+
+# part:     the steps of one part are sent together, when all those before have been answered. So
+#           nothing goes out before AUTH was answered; and INFO is alone, as its answer is the only
+#           one that is not a line.
+# words:    makes the command; None: it is not needed.
+# answer:   the only one that is accepted, but for errors. TEXT: a bulk string, see `read_info`.
+# optional: the server may refuse it. Any other refusal ends the connection; so does, at any step,
+#           an error that says that the server does not work now, or that settings must be changed.
+Step = namedtuple("Step", ("name", "part", "words", "answer", "optional"))
+
+STEPS = (
+    Step("AUTH", 0, _auth, OK, False),
+    Step("SELECT", 1, _select, OK, False),
+    Step("CLIENT SETNAME", 1, _set_name, OK, True),
+    # The proof of life: any answer of a server that works proves it, an error too.
+    Step("CLIENT ID", 1, lambda handshake: (b"CLIENT", b"ID"), INTEGER, True),
+    # The server's run id. With the connection's id it tells connections and servers apart.
+    Step("INFO", 2, _info, TEXT, True),
+    # Begins a quarantine if the server's run is a new one, where clients want that.
+    Step("EVAL", QUARANTINE_PART, _quarantine, INTEGER, False),
+    # No greeting: it is the first command of a connection whose predecessor left SETs unanswered.
+    Step("CLIENT KILL", KILL_PART, None, INTEGER, True),
+)
+
+
+@cython.final
+cdef class Handshake:
+    """The handshake of one connection. Arguments are those of `Connection`."""
+
+    def __cinit__(self, options, Dial dial, tuple quarantine):
+        self.options = options
+        self.dial = dial
+        self.quarantine = quarantine
+        self.run_id = ""
+        self.info = {}
+
+    cdef list next_commands(self):
+        """The next part, as (index of the step, words); empty if it is over, or has failed."""
+        cdef list commands = []
+        while self.part < KILL_PART and not commands:
+            if self.part == QUARANTINE_PART and self.quarantine is not None:
+                cause = self._unfit_for_quarantine()
+                if cause:
+                    self.failure = ("CONFIG", cause)
+                    break
+            for number, step in enumerate(STEPS):
+                if step.part == self.part:
+                    words = step.words(self)
+                    if words is not None:
+                        commands.append((number, words))
+            self.part += 1
+        return commands
+
+    cdef str _unfit_for_quarantine(self):
+        """Why this server could lose keys without a quarantine noticing; "" if it cannot."""
+        policy = self.info.get(b"maxmemory_policy")
+        if not self.run_id:
+            return "INFO does not tell the server's run: quarantine needs it"
+        if policy is None:
+            return "the server may evict keys: quarantine needs INFO to show its maxmemory_policy"
+        # Whatever `maxmemory` says: it can be set at any time, and hosted services hide it.
+        if policy != b"noeviction":
+            return "the server may evict keys: set maxmemory-policy noeviction"
+        return ""
+
+    cdef int replied(self, int number, Reply reply, Replies replies) except -1:
+        """Take the one-line reply to the step with this index."""
+        cdef str kind = replies.kind
+        step = STEPS[number]
+        if reply == ERROR:
+            if kind in PASSING or kind == "MAXCLIENTS":
+                self.failure = (kind, replies.text)
+            elif not step.optional or kind in CONFIG and kind != "NOPERM":
+                self.failure = ("CONFIG", replies.text)
+        elif reply != step.answer:
+            self.failure = ("PROTO", f"unexpected answer to {step.name}")
+        elif number == CLIENT_ID:
+            self.client_id = replies.integer
+        elif number == QUARANTINE:
+            self.uncounted = replies.integer == 2
+            self.quarantine_ms = -(replies.integer + 1) if replies.integer < 0 else 0
+        return 0
+
+    cdef bint read_info(self, Buf* reply) except -1:
+        """Take the reply to INFO, the only bulk string. False: more of it is to come."""
+        cdef size_t n = reply.n
+        cdef bytes head = reply.p[:min(n, <size_t> INFO_HEAD)]
+        cdef bytes digits = head[1:].partition(b"\r\n")[0]
+        cdef size_t start = len(digits) + 3
+        cdef size_t size = int(digits) if digits.isdigit() else MAX_INFO + 1
+        cdef size_t end = start + size
+        if n < <size_t> INFO_HEAD and b"\n" not in head:
+            return False
+        if size > MAX_INFO or n > end + 2 or n == end + 2 and reply.p[end:n] != b"\r\n":
+            self.failure = ("PROTO", "an answer to INFO that is malformed or too long")
+            return True
+        if n < end + 2:
+            return False
+        for line in reply.p[start:end].split(b"\r\n"):
+            name, _, value = line.partition(b":")
+            if name in FIELDS:
+                self.info[name] = value
+        self.run_id = self.info.get(b"run_id", b"").decode("ascii", "replace")
+        return True

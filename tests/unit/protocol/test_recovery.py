@@ -1,0 +1,205 @@
+"""What the engine does after lost scripts, refused deletes, lost connections and quarantines."""
+
+import pytest
+from support.world import (
+    MS,
+    OURS,
+    READY,
+    T0,
+    Master,
+    World,
+    begin_dial,
+    connect,
+    connection_of,
+    forms,
+    greet,
+    info,
+    lose,
+    make_fleet,
+    one_round,
+    opened,
+    outcome,
+    ready_fleet,
+    receive,
+    take,
+)
+
+from redlock_fast._protocol.commands import (
+    ACQUIRE,
+    COUNTER,
+    EXTEND,
+    JOIN,
+    LEAVE,
+    OWNED,
+    RELEASE,
+    SEED,
+    SHARE_EXTEND,
+)
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.scripts import COUNT_KEY
+
+NOSCRIPT = b"-NOSCRIPT No matching script.\r\n"
+QUARANTINE = (b"1000", b"1100", b"")
+
+
+@pytest.mark.parametrize(
+    ("kind", "later", "token", "resent"),
+    [
+        (EXTEND, EXTEND, b"t", False),
+        (EXTEND, RELEASE, b"t", False),
+        (SHARE_EXTEND, SHARE_EXTEND, b"t", False),
+        (JOIN, LEAVE, b"t", False),
+        (EXTEND, EXTEND, b"other", True),
+        (EXTEND, OWNED, b"t", True),
+    ],
+)
+def test_a_command_that_was_overtaken_is_not_resent(kind, later, token, resent):
+    fleet = ready_fleet()
+    rounds = one_round(kind, b"t"), one_round(later, token)
+    for round in rounds:
+        fleet.start(round, T0)
+    take(fleet, 0)
+    receive(fleet, 0, NOSCRIPT, T0)
+    assert bool(take(fleet, 0)) == resent
+
+
+def test_an_abandoned_extension_is_not_resent():
+    fleet = ready_fleet()
+    round = one_round(EXTEND)
+    fleet.start(round, T0)
+    fleet.abandon(round)
+    take(fleet, 0)
+    receive(fleet, 0, NOSCRIPT, T0)
+    assert take(fleet, 0) == b""
+    fleet.start(one_round(EXTEND), T0)
+    assert forms(take(fleet, 0)) == ["extend!"]
+
+
+@pytest.mark.parametrize(("reply", "adrift"), [(b":1", 0), (b":0", 1), (b"-NOPERM no", 1)])
+def test_only_a_kill_that_found_the_connection_proves_it_gone(reply, adrift):
+    fleet = make_fleet()
+
+    def reconnect():
+        begin_dial(fleet, 0, T0)
+        connection_of(fleet, 0).local = "127.0.0.1:50000"
+        opened(fleet, 0, T0)
+        receive(fleet, 0, b":7\r\n", T0)
+        receive(fleet, 0, info("run"), T0)
+
+    reconnect()
+    fleet.start(one_round(EXTEND), T0)
+    lose(fleet, 0, "closed", "reset", T0)
+    reconnect()
+    assert b"KILL" in take(fleet, 0)
+    receive(fleet, 0, reply + b"\r\n", T0)
+    assert fleet.adrift(0) == adrift
+
+
+def test_a_command_that_a_proxy_gave_up_on_may_still_run():
+    fleet = ready_fleet()
+    fleet.start(one_round(EXTEND), T0)
+    receive(fleet, 0, b"-ERR Connection timed out\r\n", T0)
+    assert fleet.adrift(0) == 1
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "NOREPLICAS Not enough good replicas to write.",
+        "ERR Error running script (call to f_1): @user_script:2: -NOREPLICAS Not enough",
+        "no upstream host",
+        "ERR Connection refused",
+    ],
+)
+def test_a_release_refused_for_a_passing_reason_is_retried(error):
+    world = World(1)
+    world.plant(0, value=b"t")
+    world.masters[0].answers["script"] = f"-{error}\r\n".encode()
+    world.run_round(one_round(RELEASE, b"t"))
+    world.masters[0].answers.clear()
+    world.settle(1000)
+    assert world.values() == [None]
+
+
+@pytest.mark.parametrize("policy", [None, "volatile-lru", "a-future-policy"])
+def test_a_quarantine_needs_to_see_noeviction(policy):
+    fleet = greet(QUARANTINE)
+    receive(fleet, 0, b":7\r\n", T0)
+    receive(fleet, 0, info("run", maxmemory="0", maxmemory_policy=policy), T0)
+    assert fleet.masters[0].outcome == "CONFIG"
+    assert "may evict" in fleet.masters[0].cause
+
+
+def test_a_handshake_completes_though_its_replies_are_read_seconds_apart():
+    fleet = greet(QUARANTINE)
+    for step, reply in enumerate([b":7\r\n", info("run"), OURS], 1):
+        receive(fleet, 0, reply, T0 + step * 5000 * MS)
+    assert fleet.masters[0].state == READY
+
+
+def test_a_round_redials_a_master_that_it_does_not_ask():
+    fleet = make_fleet(3)
+    connect(fleet, 1)
+    connect(fleet, 2)
+    lose(fleet, 0, "refused", "refused", T0)
+    for now, due in (T0, False), (T0 + 20 * MS, True):
+        fleet.start(Round(EXTEND, 3, [b"k"], [b"t"], 1000, 0b110), now)
+        assert (fleet.next_ns() <= now) == due
+
+
+def quarantined(n):
+    masters = [Master() for _ in range(n)]
+    for i, master in enumerate(masters):
+        master.answers["INFO"] = info(f"run{i}")
+    return World(masters, quarantine=QUARANTINE)
+
+
+@pytest.mark.parametrize("kind", [ACQUIRE, EXTEND, COUNTER])
+def test_any_vote_after_a_quarantine_shows_the_lost_counter(kind):
+    world = quarantined(1)
+    fleet = world.fleet
+    assert fleet.quarantine_ends_ns() == T0 + 1101 * MS
+    world.run_round(early := one_round(kind))
+    assert (outcome(early), fleet.quarantine_ends_ns()) == ("QUARANTINED", T0 + 1101 * MS)
+    world.settle(1101)
+    assert fleet.uncounted(world.now) == 0  # our clock proves nothing about the server's
+    world.run_round(one_round(kind))
+    assert (fleet.uncounted(world.now), fleet.quarantine_ends_ns()) == (1, FOREVER)
+    world.run_round(Round(SEED, 1, [COUNT_KEY], [b""], 41))
+    world.run_round(counter := one_round(COUNTER))
+    assert (counter.counts, fleet.uncounted(world.now)) == ([{0: 42}], 0)
+
+
+def test_the_end_of_a_dead_masters_quarantine_is_due_once():
+    world = quarantined(1)
+    world.masters[0].up = False
+    world.cut(0)
+    world.settle(2000)
+    world.run_round(one_round(COUNTER))
+    assert world.fleet.quarantine_ends_ns() == FOREVER
+
+
+def test_a_guarded_key_repair_survives_a_script_flush():
+    world = quarantined(3)
+    world.settle(2000)
+    world.run_round(Round(ACQUIRE, 3, [b"other"], [b"t"], 1000))
+    world.masters[0].known.clear()
+    world.run_round(Round(ACQUIRE, 3, [b"k"], [b"t"], 1000, 0b001))
+    world.settle()
+    assert world.values() == [b"t", None, None]
+
+
+def test_what_a_server_refuses_to_a_release_is_not_tried_again():
+    fleet = ready_fleet()
+    for ending, reply, may in (
+        (b"t", 5, True),
+        (b"1", 9, False),
+        (b"1", 2, True),
+        (b"1", 17, False),
+        (b"2", 1, False),
+    ):
+        fleet.start(round := one_round(RELEASE, b"t"), T0)
+        assert take(fleet, 0).split()[-1] == ending
+        receive(fleet, 0, b":%d\r\n" % reply, T0)
+        assert (outcome(round), round.wanted, fleet.may_publish()) == ("ours", reply == 2, may)
