@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import pty
 import random
 import select
 import signal
@@ -144,7 +143,7 @@ def test_a_terminal_hangs_up(environment: dict[str, str], tmp_path: Path) -> Non
     """The kernel tells the first process of the session alone, which is ours under `tmux new`."""
     told = tmp_path / "told"
     script = f"trap 'echo gone >{told}; exit' HUP; echo up; while :; do sleep .01; done"
-    pid, terminal = pty.fork()
+    pid, terminal = os.forkpty()
     if not pid:
         os.execvpe(PROGRAM[0], [*PROGRAM, "run", "job", "--", "sh", "-c", script], environment)
     seen = ""
@@ -283,12 +282,12 @@ def test_a_holder_that_is_killed(start: Start) -> None:
     assert not any(map(runs, pids))
 
 
-@pytest.mark.parametrize("kill", [os.kill, os.killpg])
+@pytest.mark.parametrize("kill", ["kill", "killpg"])
 def test_a_guard_that_is_killed(start: Start, masters: LocalMasters, kill: Any) -> None:
     """All that it runs ends at once, whether its process group was killed, too, or not."""
     process = start("run", "job", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
-    kill(process.pid, signal.SIGKILL)
+    getattr(os, kill)(process.pid, signal.SIGKILL)
     eventually(lambda: are_clean(masters))
     assert not any(map(runs, pids))
 
@@ -373,7 +372,7 @@ class Terminal:
     """A shell with job control, at a terminal of its own."""
 
     def __init__(self, environment: dict[str, str]) -> None:
-        self._fd, shell_fd = pty.openpty()
+        self._fd, shell_fd = os.openpty()
         shell = "env --default-signal setsid --ctty bash --norc --noediting -i"
         self._shell = subprocess.Popen(
             shell.split(),

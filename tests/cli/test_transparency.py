@@ -38,6 +38,13 @@ def test_the_environment_is_unchanged(environment, locale):
     assert changed == [b"REDLOCK_DEADLINE", b"REDLOCK_FENCE", b"REDLOCK_NAME", b"REDLOCK_TOKEN_FD"]
 
 
+def test_a_python_without_memfd_create(environment):
+    code = "import os, runpy; vars(os).pop('memfd_create', 0)"
+    code += "; runpy.run_module('redlock_fast', {}, '__main__')"
+    words = ["run", "job", "--", "sh", "-c", "cat /dev/fd/$REDLOCK_TOKEN_FD"]
+    assert len(subprocess.check_output([sys.executable, "-c", code, *words], env=environment)) == 40
+
+
 def test_every_signal_is_passed_on_once(start):
     process = start("run", "job", "--", sys.executable, "-c", PRINT_SIGNALS)
     line_of(process)

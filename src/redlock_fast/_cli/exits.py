@@ -35,7 +35,7 @@ def prepare_streams() -> None:
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
-    # Not descriptors 1 and 2: an import may have opened a file of its own there.
+    # Not descriptors 1 and 2: an import may have opened a file there, as libffi does.
     sys.stdout = sys.stdout or _null_stream()
     sys.stderr = sys.stderr or _null_stream()
     if isinstance(sys.stdout, io.TextIOWrapper):

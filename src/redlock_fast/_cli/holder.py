@@ -26,6 +26,7 @@ from redlock_fast._cli.processes import (
     descendants,
     hear_of_parent,
     initial_environment,
+    memory_file,
     reap,
     tell,
 )
@@ -203,7 +204,7 @@ def _become(name: str, command: list[str], grant: int, mask: Iterable[int]) -> N
 
 
 def _environment(name: str, token: str, deadline: str, fence: str) -> dict[str, Any]:
-    file = os.memfd_create("token", 0)  # inherited, unlike other descriptors of ours
+    file = memory_file("token", inheritable=True)
     os.write(file, token.encode())
     os.lseek(file, 0, os.SEEK_SET)
     return {

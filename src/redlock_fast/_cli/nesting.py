@@ -13,7 +13,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from redlock_fast._cli.processes import status_of
+from redlock_fast._cli.processes import memory_file, status_of
 from redlock_fast._cli.settings import servers_of
 
 
@@ -25,7 +25,7 @@ def label_of(name: str, masters: Any) -> str:
 
 def mark(label: str) -> None:
     """Mark this process as the lock's holder until it exits."""
-    os.memfd_create(label)
+    memory_file(label, inheritable=False)
 
 
 def marked_ancestor(label: str) -> int | None:

@@ -13,8 +13,18 @@ from pathlib import Path
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
-# (ctypes, as it is one call without any structure. An extension module would be more to build.)
-_prctl = ctypes.CDLL(None).prctl
+# (ctypes, as these are calls without any structure. An extension module would be more to build.)
+_libc = ctypes.CDLL(None, use_errno=True)
+_prctl = _libc.prctl
+
+
+def memory_file(name: str, *, inheritable: bool) -> int:
+    """Open an anonymous file. Portable builds of Python, such as conda's, lack os.memfd_create."""
+    descriptor: int = _libc.memfd_create(name.encode(), 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    os.set_inheritable(descriptor, inheritable)
+    return descriptor
 
 
 def adopt_orphans() -> None:
