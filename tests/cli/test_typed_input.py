@@ -112,7 +112,12 @@ def test_passwords_in_a_file_are_unchanged(settings, url):
 
 @pytest.mark.parametrize(
     ("text", "cause"),
-    [(f'"{A}', "quotes"), (f"{A}?password=blue horse", "space"), (f"{A},{A}", "one vote")],
+    [
+        (f'"{A}', "quotes"),
+        (f"{A}?password=blue horse", "space"),
+        ("redis://:blue horse@127.0.0.1:1", "space"),
+        (f"{A},{A}", "one vote"),
+    ],
 )
 def test_errors_name_the_variable(settings, text, cause):
     with pytest.raises(ValueError, match=f"^REDLOCK_MASTERS: .*{cause}") as error:
@@ -153,6 +158,7 @@ def test_files(settings, file):
         (FILE.replace('"', "”"), "typographic quotes"),
         (FILE.replace("masters", "master"), "did you mean masters"),
         (FILE.replace(B, ""), "URL is empty"),
+        (f"```toml\n{FILE}```", "Markdown"),
         (FILE + "RETRIES = 1", "set twice"),
         ("[redlock]\n" + FILE, "table header"),
         (FILE.encode() + b"# caf\xe9", "line 5.*UTF-8"),

@@ -56,7 +56,8 @@ def client_settings(options: argparse.Namespace) -> dict[str, Any]:
             parse_masters(override)
     in_file = settings.get("masters")
     if not override and not in_file:
-        raise ValueError("no servers: set --master, REDLOCK_MASTERS, or masters in a --config file")
+        place = file if path else "a --config file"
+        raise ValueError(f"no servers: set --master, REDLOCK_MASTERS, or masters in {place}")
     with reading(file):
         settings["masters"] = override or _masters_of_file(in_file)
         Redlock(**settings).close()  # validates the rest
@@ -133,6 +134,8 @@ def _urls(text: str) -> list[str]:
                 f"item {len(urls) + 1} is neither a URL such as redis://10.0.0.1 nor host:port; "
                 "separate items with spaces or commas, and write a space inside a URL as %20"
             )
+        elif re.search(r"\s", item):
+            raise Refused("a space in a list of URLs is ambiguous: inside a password, write %20")
         elif re.search(rf"\?.*[,;]{_ADDRESS}$", item):
             raise Refused("host:port follows the options of a URL: start each item with redis://")
         else:

@@ -28,6 +28,7 @@ _UNUSUAL_SPACE = re.compile(
 )
 # What a line with a syntax error may contain, and the advice for it.
 _HINTS = {
+    "^```": "remove the Markdown fence",
     "[“”‘’„]": 'replace the typographic quotes with "',
     r"=\s*(?i:true|false|yes|no|on|off)\b(?<!true)(?<!false)": "write true or false, in lower case",
     r"=\s*[0-9.]+\s*[A-Za-z]": 'put a duration in quotes, as in "100ms"',
