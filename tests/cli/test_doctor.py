@@ -160,7 +160,7 @@ def test_an_argument_is_found(
     ("check", "denied", "found"),
     [
         ("permissions", "pexpire", "its user lacks +pexpire"),
-        ("optional-permissions", "publish", "its user lacks +publish"),
+        ("optional-permissions", "client", "its user lacks +client|id +client|kill"),
         ("not-checked", "config", "not checked: fsync policy, protected mode, idle timeout"),
     ],
 )
@@ -185,11 +185,36 @@ def test_a_user_with_few_rights_names_a_prefix(doctor: Doctor, good: LocalMaster
         master.command("ACL", "SETUSER", "app", *rules.split(), *optional.split())
     urls = [url.replace("redis://", "redis://app:S3cr3t!@") for url in good.urls]
     status, findings = doctor(urls, "--prefix", "lock:")
-    assert (status, set(findings)) == (0, {"not-checked"})
-    assert doctor(urls, "--prefix", "lock:", "--ignore", "not-checked") == (0, {})
+    assert (status, set(findings)) == (0, {"not-checked", "wait-queue", "combined-releases"})
+    assert findings["wait-queue"]["remedy"] == "ACL SETUSER NAME +time"
+    assert findings["combined-releases"]["remedy"] == "ACL SETUSER NAME +mget +pubsub|numsub"
+    assert doctor(urls, "--prefix", "lock:", "--ignore", ",".join(findings)) == (0, {})
     status, findings = doctor(urls)
     assert status == 1
     assert "permissions" in findings
+
+
+@pytest.mark.parametrize(
+    ("check", "rules", "lacks"),
+    [
+        ("optional-permissions", "~* &* +@all -publish", "+publish"),
+        ("optional-permissions", "~* &* +@all -unsubscribe", "+unsubscribe"),
+        ("wait-queue", "~* +@all -time", r"&a\[1\]?* +time +publish +subscribe"),
+        ("combined-releases", "~* +@all -mget -info", "+info +mget"),
+        ("permissions", "~a* +@all", "~redlock_fast:* +mget +pttl"),
+        ("permissions", "~* +@all -mget", "+mget"),
+        ("permissions", "", "+set +get +del +pexpire +eval +evalsha +mget +pttl +info"),
+        ("not-checked", "~a* +@string +@keyspace +@scripting", "clock"),
+    ],
+)
+def test_each_acl_remedy_is_complete(doctor, make_local_masters, check, rules, lacks):
+    (master,) = make_local_masters(1)
+    master.command("ACL", "SETUSER", "app", "on", ">pw", "resetchannels", *rules.split())
+    words = [master.url.replace("//", "//app:pw@")], "--prefix", "a[1] "
+    finding = doctor(*words, quarantine=True)[1][check]
+    assert finding["found"].endswith(lacks)
+    master.command(*finding["remedy"].replace("NAME", "app").split())
+    assert check not in doctor(*words, quarantine=True)[1]
 
 
 def test_a_wrong_password_is_found_and_not_shown(
@@ -269,6 +294,15 @@ def test_the_state_of_a_quarantine_is_found(doctor: Doctor, good: LocalMasters) 
     status, findings = doctor(good.urls, quarantine=True)
     assert (status, set(findings)) == (1, {"quarantine"})
     assert findings["quarantine"]["masters"] == [good[1].address]
+
+
+def test_a_quarantine_after_a_failover_and_back_is_found(doctor, good):
+    with Redlock(good.urls, quarantine=True, master_timeout=PATIENT) as client:
+        client.enroll()
+    _promote(good[1])
+    finding = doctor(good.urls, quarantine=True)[1]["quarantine"]
+    assert finding["masters"] == [good[1].address]
+    assert "replication id" in finding["found"]
 
 
 # -- on the way ------------------------------------------------------------------------------------

@@ -9,96 +9,20 @@ from __future__ import annotations
 import ipaddress
 import re
 import ssl
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from statistics import median_low
-from typing import Any, Final, NamedTuple, TypeVar
 
-from redlock_fast._cli.facts import Master
+from redlock_fast._cli.acl_checks import permissions, renamed_commands
+from redlock_fast._cli.facts import MARKERS
+from redlock_fast._cli.registry import CHECKS, DANGER, NOTE, WARNING, Case, findings, register
 
-DANGER: Final = "danger"  # two clients may get one lock, or a server grants none
-WARNING: Final = "warning"
-NOTE: Final = "note"
-SEVERITIES: Final = (DANGER, WARNING, NOTE)
-
-
-class Finding(NamedTuple):
-    """One thing that was found, on one master or several; without any it is about all together."""
-
-    check: str
-    severity: str
-    masters: list[str]
-    found: str
-    why: str
-    remedy: str
-
-
-@dataclass(frozen=True)
-class Case:
-    """What a check looks at: one master, all of them, and all settings of the client."""
-
-    master: Master
-    masters: Sequence[Master]
-    settings: Mapping[str, Any]
-
-    @property
-    def info(self) -> Mapping[str, Any]:
-        """What the master said to INFO; empty if that was refused."""
-        return self.master.info
-
-    @property
-    def mode(self) -> object:
-        """`standalone`, `sentinel` or `cluster`."""
-        return self.info.get("redis_mode", self.info.get("server_mode"))
-
-
-class Check(NamedTuple):
-    """A check: `look` says in a few words what it found, or returns ""."""
-
-    name: str
-    severity: str
-    why: str
-    remedy: str
-    look: Callable[[Case], str]
-    together: bool  # about all masters, so it is made once
-
-
-CHECKS: list[Check] = []
-Look = TypeVar("Look", bound=Callable[[Case], str])
-
-
-def _check(
-    severity: str, why: str, remedy: str, *, together: bool = False
-) -> Callable[[Look], Look]:
-    """Put a function into `CHECKS`, under its name."""
-
-    def add(look: Look) -> Look:
-        name = look.__name__.strip("_").replace("_", "-")
-        CHECKS.append(Check(name, severity, why, remedy, look, together))
-        return look
-
-    return add
-
-
-def findings(masters: Sequence[Master], settings: Mapping[str, Any]) -> list[Finding]:
-    """All that is found; `settings` are all keywords of the client."""
-    found: dict[tuple[str, str], Finding] = {}
-    for check in CHECKS:
-        for master in masters[:1] if check.together else masters:
-            if text := check.look(Case(master, masters, settings)):
-                row = Finding(check.name, check.severity, [], text, check.why, check.remedy)
-                row = found.setdefault((check.name, text), row)
-                if not check.together:
-                    row.masters.append(master.address)
-    return sorted(found.values(), key=lambda row: SEVERITIES.index(row.severity))
-
+__all__ = ["CHECKS", "NOTE", "findings"]
 
 # -- what kind of server it is ---------------------------------------------------------------------
 
 _INDEPENDENT = "use independent servers, without replicas that take over"
 
 
-@_check(
+@register(
     DANGER,
     "Two names of one server, or two databases, fail together: a majority may be one machine.",
     "leave one of them out",
@@ -113,7 +37,7 @@ def _same_server(case: Case) -> str:
     return ""
 
 
-@_check(
+@register(
     DANGER,
     "After a failover the new master lacks the latest locks, and grants them again.",
     f"SENTINEL REMOVE, on the Sentinels; {_INDEPENDENT}",
@@ -125,7 +49,7 @@ def _sentinel(case: Case) -> str:
     return "it is watched by Sentinels" if watching[0][1] else ""
 
 
-@_check(
+@register(
     DANGER,
     "A Cluster replaces servers by replicas that lack the latest locks, and the client refuses it.",
     _INDEPENDENT,
@@ -134,12 +58,12 @@ def _cluster(case: Case) -> str:
     return "it is part of a Cluster" if case.mode == "cluster" else ""
 
 
-@_check(DANGER, "It takes no writes, so it grants no locks.", _INDEPENDENT)
+@register(DANGER, "It takes no writes, so it grants no locks.", _INDEPENDENT)
 def _replica(case: Case) -> str:
     return "it is a replica" if case.info.get("role") == "slave" else ""
 
 
-@_check(
+@register(
     WARNING,
     "Hosted services promote replicas automatically, and a replica may lack the latest locks.",
     f"{_INDEPENDENT}; or pass --ignore replicas if they are never promoted",
@@ -149,7 +73,7 @@ def _replicas(case: Case) -> str:
     return f"it has {count} replica{'s' * (count > 1)}" if count else ""
 
 
-@_check(
+@register(
     NOTE,
     "Locks that a replica had not received when it became a master are granted again.",
     _INDEPENDENT,
@@ -160,7 +84,7 @@ def _promoted(case: Case) -> str:
     return "it was a replica, or has restarted and had replicas" if maybe else ""
 
 
-@_check(WARNING, "The library is tested from Redis 6.2 on.", "install a newer version")
+@register(WARNING, "The library is tested from Redis 6.2 on.", "install a newer version")
 def _version(case: Case) -> str:
     version = str(case.info.get("redis_version"))  # Valkey has one, too: 7.2.4
     known = re.fullmatch(r"\d{1,3}(\.\d{1,3}){1,3}", version)
@@ -171,74 +95,6 @@ def _parts(version: str) -> list[int]:
     return [int(part) for part in version.split(".")]
 
 
-# -- what its user may do --------------------------------------------------------------------------
-
-_NEEDED = ("set", "get", "del", "pexpire", "eval", "evalsha")
-_FOR_QUARANTINE = ("mget", "pttl", "info")
-_OPTIONAL = ("client|id", "client|kill", "client|setname", "publish", "subscribe")
-# What cannot be checked without these.
-_TELLING = {
-    "info": "role, version, memory, persistence, connections",
-    "config|get": "fsync policy, protected mode, idle timeout",
-    "mget": "the quarantine of other clients",
-    "pubsub|numsub": "Sentinels",
-    "slowlog|get": "slow commands",
-    "time": "clock",
-}
-
-
-def _needed(case: Case) -> tuple[str, ...]:
-    return _NEEDED + _FOR_QUARANTINE if case.settings["quarantine"] else _NEEDED
-
-
-def _among(refused: frozenset[str], names: Sequence[str]) -> str:
-    return " ".join(f"+{name}" for name in names if name in refused)
-
-
-@_check(
-    DANGER,
-    "Without them locks are not granted, or not released.",
-    "ACL SETUSER NAME ~lock:* +set +get +del +pexpire +eval +evalsha; "
-    "or give --prefix, if the user may touch only names that begin so",
-)
-def _permissions(case: Case) -> str:
-    lacking = _among(case.master.forbidden, _needed(case))
-    return f"its user lacks {lacking}" if lacking else ""
-
-
-@_check(
-    DANGER,
-    "Without them locks are not granted, or not released.",
-    "remove rename-command from the server's configuration, and use ACLs instead",
-)
-def _renamed_commands(case: Case) -> str:
-    unknown = _among(case.master.unknown, _needed(case)) if case.mode != "sentinel" else ""
-    return f"it does not know {unknown.replace('+', '').upper()}" if unknown else ""
-
-
-@_check(
-    NOTE,
-    "The client does without: it is told less, and cleans up less after broken connections.",
-    "ACL SETUSER NAME &lock:* +client|id +client|kill +client|setname +publish +subscribe",
-)
-def _optional_permissions(case: Case) -> str:
-    lacking = _among(case.master.forbidden, _OPTIONAL)
-    return f"its user lacks {lacking}" if lacking else ""
-
-
-@_check(
-    NOTE,
-    "The user may not ask for it, or the server does not answer that.",
-    "ACL SETUSER NAME ~redlock_fast:* +mget +info +config|get +pubsub|numsub +slowlog|get +time",
-)
-def _not_checked(case: Case) -> str:
-    if not case.master.answers:
-        return "" if case.master.refusal else "not checked: all but a lock"
-    refused = case.master.forbidden | case.master.unknown
-    untold = [what for name, what in _TELLING.items() if name in refused]
-    return f"not checked: {', '.join(untold)}" if untold and case.mode != "sentinel" else ""
-
-
 # -- what it keeps ---------------------------------------------------------------------------------
 
 _KNOWN_POLICIES = {
@@ -247,7 +103,7 @@ _KNOWN_POLICIES = {
 }
 
 
-@_check(
+@register(
     DANGER,
     "When memory is short, it drops held locks, and other clients get them.",
     "CONFIG SET maxmemory-policy noeviction",
@@ -259,15 +115,18 @@ def _eviction(case: Case) -> str:
     return f"maxmemory-policy is {policy if policy in _KNOWN_POLICIES else 'not noeviction'}"
 
 
-@_check(
+@register(
     WARNING,
     "It may evict held locks: most hosted services evict keys by default.",
     "set noeviction in the provider's console, then pass --ignore eviction-unknown; "
     "or ACL SETUSER NAME +info",
 )
 def _eviction_unknown(case: Case) -> str:
-    hidden = _eviction_policy(case) is None and not case.master.refusal
-    return "it does not show its maxmemory-policy" if hidden else ""
+    if case.master.refusal or "maxmemory_policy" in case.info:
+        return ""
+    if case.settings["quarantine"] and case.info:
+        return "INFO hides its maxmemory-policy, so it has no vote with quarantine=True"
+    return "" if _eviction_policy(case) else "it does not show its maxmemory-policy"
 
 
 def _eviction_policy(case: Case) -> str | None:
@@ -275,7 +134,7 @@ def _eviction_policy(case: Case) -> str | None:
     return str(policy) if policy else None
 
 
-@_check(
+@register(
     WARNING,
     "When the machine has no memory left, its kernel may kill the server.",
     "CONFIG SET maxmemory 256mb",
@@ -284,7 +143,7 @@ def _maxmemory(case: Case) -> str:
     return "maxmemory is 0" if case.info.get("maxmemory") == 0 else ""
 
 
-@_check(
+@register(
     WARNING,
     "A full server grants no locks.",
     "raise maxmemory with CONFIG SET, or delete other data",
@@ -293,7 +152,7 @@ def _memory_full(case: Case) -> str:
     return _share(case.info.get("used_memory"), case.info.get("maxmemory"), "maxmemory")
 
 
-@_check(
+@register(
     DANGER,
     "After a restart it has forgotten who holds what, and grants held locks again.",
     "quarantine=True for all clients; or CONFIG SET appendonly yes, and appendfsync always",
@@ -303,7 +162,7 @@ def _persistence(case: Case) -> str:
     return "appendonly is no" if off else ""
 
 
-@_check(
+@register(
     WARNING,
     "After a power cut it has forgotten the latest locks, and grants them again.",
     "quarantine=True for all clients; or CONFIG SET appendfsync always, "
@@ -324,11 +183,11 @@ def _fsync(case: Case) -> str:
 
 def _known_run(case: Case) -> tuple[str, int] | None:
     """The run of the server that clients with a quarantine know, and their `max_ttl`."""
-    run, _, max_ttl = str((case.master.answers.get("mget") or [""])[0]).partition(" ")
+    run, _, max_ttl = str((case.master.answers.get(MARKERS) or [""])[0]).partition(" ")
     return (run, _number(max_ttl)) if max_ttl else None
 
 
-@_check(
+@register(
     DANGER,
     "A client without the quarantine of the others gets locks that they hold; one with another "
     "max_ttl gets none.",
@@ -344,19 +203,23 @@ def _other_settings(case: Case) -> str:
     return f"other clients have max_ttl={theirs}, this one {ours}" if ours != theirs else ""
 
 
-@_check(
+@register(
     WARNING,
     "It has no vote: if that is so for too many servers, there are no locks.",
     "wait; or redlock-fast enroll, if no client has ever held a lock on any of the servers",
 )
 def _quarantine(case: Case) -> str:
-    if not case.settings["quarantine"] or "mget" not in case.master.answers:
+    if not case.settings["quarantine"] or MARKERS not in case.master.answers:
         return ""
     if left := _number(case.master.answers.get("pttl")):
         return f"its quarantine lasts for another {left / 1000:.0f} s"
     known = _known_run(case)
     if known is None:
         return "its quarantine begins with the first client: it is new, or has lost its keys"
+    run, _, replication = str(case.master.answers[MARKERS][1]).partition(" ")
+    current = str(case.info.get("master_replid", replication))
+    if run == case.info.get("run_id") and not replication.startswith(current):
+        return "its quarantine begins with the next client: its replication id has changed"
     restarted = case.info.get("run_id") not in (None, known[0])
     return "its quarantine begins with the next client: it has restarted" if restarted else ""
 
@@ -381,7 +244,7 @@ def _off(ahead_s: float, error_s: float) -> str:
     return f"{abs(ahead_s):.1f} s {side} most others (within {error_s * 1000:.1f} ms)"
 
 
-@_check(
+@register(
     WARNING,
     "When a clock is set forward, all locks of that server end at once.",
     "chronyc tracking, on that server; have NTP correct it in small steps",
@@ -391,7 +254,7 @@ def _clock(case: Case) -> str:
     return f"its clock is {off}" if off and "time" in case.master.answers else ""
 
 
-@_check(
+@register(
     WARNING,
     "Fences may come from it, and certificates are checked by it.",
     "chronyc tracking",
@@ -402,7 +265,7 @@ def _own_clock(case: Case) -> str:
     return f"the clock of this machine is {off}" if off else ""
 
 
-@_check(
+@register(
     WARNING,
     "A server that does not answer within master_timeout has no vote.",
     "raise master_timeout, to several round trips",
@@ -412,7 +275,7 @@ def _latency(case: Case) -> str:
     return f"a round trip takes {ms:.1f} ms, master_timeout is {limit}" if 2 * ms > limit else ""
 
 
-@_check(
+@register(
     WARNING,
     "While it runs one, it answers no client: locks are late, or fail.",
     "SLOWLOG GET shows them; SLOWLOG RESET when that is settled",
@@ -423,7 +286,7 @@ def _slow_commands(case: Case) -> str:
     return f"{len(slow)} took longer than master_timeout, up to {max(slow):.0f} ms" if slow else ""
 
 
-@_check(WARNING, "Clients cannot connect after that.", "renew the certificate")
+@register(WARNING, "Clients cannot connect after that.", "renew the certificate")
 def _certificate(case: Case) -> str:
     days = (case.master.certificate_s or 1e9) / 86_400
     return f"its certificate ends in {days:.0f} days" if days < _CERTIFICATE_DAYS else ""
@@ -444,7 +307,7 @@ def _is_remote(case: Case) -> bool:
     return port.isdigit() and not _is_local(host)
 
 
-@_check(
+@register(
     WARNING,
     "Any program that reaches it can delete locks.",
     "ACL SETUSER default off, and a user for the locks; or CONFIG SET protected-mode yes",
@@ -458,7 +321,7 @@ def _no_password(case: Case) -> str:
     return "other machines are let in without a password" if open_ else ""
 
 
-@_check(
+@register(
     NOTE,
     "Passwords and the tokens of locks can be read on the way.",
     "use rediss://, and have certificates checked, unless you trust the network",
@@ -471,7 +334,7 @@ def _plain_text(case: Case) -> str:
     return "" if checked else "its certificate is not checked, so it may be another server"
 
 
-@_check(
+@register(
     WARNING,
     "When it has too many, new clients get no locks.",
     "raise maxclients with CONFIG SET, or close connections: CLIENT LIST shows them",
@@ -481,7 +344,7 @@ def _connections(case: Case) -> str:
     return _share(case.info.get("connected_clients"), most, "maxclients")
 
 
-@_check(
+@register(
     NOTE,
     "It closes connections that are idle for so long: the next lock has to wait for a new one.",
     "CONFIG SET timeout 0",
@@ -494,7 +357,7 @@ def _idle_timeout(case: Case) -> str:
 # -- how many --------------------------------------------------------------------------------------
 
 
-@_check(
+@register(
     WARNING,
     "The last one can fail too, and each lock waits for one more, without a gain.",
     "add a server, or leave one out",
@@ -505,7 +368,7 @@ def _even_number(case: Case) -> str:
     return "" if n % 2 else f"of {n} servers {n // 2 - 1} may fail, as of {n - 1}"
 
 
-@_check(NOTE, "While it is down, there are no locks.", "name three servers", together=True)
+@register(NOTE, "While it is down, there are no locks.", "name three servers", together=True)
 def _one_server(case: Case) -> str:
     return "there is one server" if len(case.masters) == 1 else ""
 
@@ -513,7 +376,7 @@ def _one_server(case: Case) -> str:
 # -- what remains ----------------------------------------------------------------------------------
 
 
-@_check(
+@register(
     DANGER,
     "A lock was tried, and this server has not granted it.",
     "start it, or correct its URL, user, password or certificate; a database other than 0 needs "
@@ -521,7 +384,7 @@ def _one_server(case: Case) -> str:
 )
 def _no_locks(case: Case) -> str:
     refusal = case.master.refusal
-    causes = _sentinel, _cluster, _replica, _permissions, _renamed_commands
+    causes = _sentinel, _cluster, _replica, permissions, renamed_commands
     if refusal is None or any(look(case) for look in causes):
         return ""
     return f"{refusal.outcome}: {refusal.cause}" if refusal.cause else refusal.outcome

@@ -22,7 +22,7 @@ from redlock_fast._cli.text import name_prefix, printable
 from redlock_fast._protocol.rules import quorum
 
 if TYPE_CHECKING:
-    from redlock_fast._cli.checks import Finding
+    from redlock_fast._cli.registry import Finding
 
 _COLOURS = {"danger": "1;31", "warning": "33", "note": "36"}
 
@@ -35,8 +35,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--prefix",
         type=name_prefix,
-        default="redlock-fast-doctor:",
-        help="what the name of its lock begins with",
+        default="",
+        help="the prefix of your lock names, if an ACL restricts them",
     )
     parser.add_argument("--json", action="store_true", help="a list of findings, for scripts")
 

@@ -21,9 +21,19 @@ import redis
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast._cli.asking import LIMIT_S, each, keywords_of, peer_certificate
 from redlock_fast._config.masters import MasterOptions, MasterSpec
-from redlock_fast._protocol.scripts import CHANNEL, COUNT_KEY, LOOK, QUARANTINE_KEY, RUN_KEY
+from redlock_fast._protocol.scripts import (
+    CHANNEL,
+    COUNT_KEY,
+    HISTORY_KEY,
+    LOOK,
+    QUARANTINE_KEY,
+    RUN_KEY,
+)
 from redlock_fast.errors import Report
 
+# Probes that are not named after a command: they read the keys of a quarantine.
+MARKERS = "markers"
+MARKER_ACCESS = "marker access"
 _KEY_MS = 1_000
 _ROUND_TRIPS = 5
 _CONFIG = (
@@ -39,6 +49,7 @@ class Master:
     Attributes:
         options: how it is reached.
         refusal: why it grants no lock; None: it does.
+        prefix: of the lock names that the user asked about; empty for all names.
         answers: what it said to each command, under the name that ACLs have for it. Those that it
             refused are missing. Empty: it could not be asked.
         config: what it said to CONFIG GET.
@@ -51,6 +62,7 @@ class Master:
 
     options: MasterOptions
     refusal: Report | None
+    prefix: str = ""
     answers: Mapping[str, Any] = field(default_factory=dict)
     config: Mapping[str, str] = field(default_factory=dict)
     forbidden: frozenset[str] = frozenset()
@@ -88,7 +100,7 @@ def ask_all(settings: Mapping[str, Any], prefix: str) -> list[Master]:
 def _ask(
     settings: Mapping[str, Any], prefix: str, spec: MasterSpec, options: MasterOptions
 ) -> Master:
-    key = prefix + token_hex(8)
+    key = (prefix or "redlock-fast-doctor:") + token_hex(8)
     refused = refusal({**settings, "masters": [spec]}, key)
     keywords = keywords_of(spec, options)
     try:
@@ -119,6 +131,7 @@ def _ask(
     return Master(
         options,
         refused,
+        prefix=prefix,
         answers=answers,
         config=config,
         forbidden=frozenset(forbidden),
@@ -157,7 +170,9 @@ def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
         ("eval", "EVAL", LOOK.text, 1, key, ""),
         ("evalsha", "EVALSHA", LOOK.sha, 1, key, ""),
         ("del", "DEL", key),
-        ("mget", "MGET", RUN_KEY, QUARANTINE_KEY, COUNT_KEY),
+        ("mget", "MGET", key),
+        (MARKERS, "MGET", RUN_KEY, HISTORY_KEY, QUARANTINE_KEY, COUNT_KEY),
+        (MARKER_ACCESS, "GET", HISTORY_KEY),
         ("pttl", "PTTL", QUARANTINE_KEY),
         ("info", "INFO"),
         ("time", "TIME"),
@@ -168,6 +183,7 @@ def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
         *(("config|get", "CONFIG GET", name) for name in _CONFIG),
         ("pubsub|numsub", "PUBSUB NUMSUB", "__sentinel__:hello"),
         ("slowlog|get", "SLOWLOG", "GET", 128),  # in two words, or redis-py takes it for bytes
+        ("unsubscribe", "UNSUBSCRIBE", key.encode() + CHANNEL),
         ("subscribe", "SUBSCRIBE", key.encode() + CHANNEL),  # last: it changes the connection
     ]
 

@@ -1,0 +1,135 @@
+"""`doctor`'s checks of what the user may run. Each remedy grants all that its feature lacks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from functools import partial
+
+from redlock_fast._cli.facts import MARKER_ACCESS, MARKERS
+from redlock_fast._cli.registry import DANGER, NOTE, Case, register
+
+_LOCKS = ("set", "get", "del", "pexpire", "eval", "evalsha")
+_QUARANTINE = (MARKERS, "pttl", "info")
+_NOTIFICATIONS = ("publish", "subscribe", "unsubscribe")
+_OPTIONAL = ("info", "client|id", "client|kill", "client|setname", *_NOTIFICATIONS)
+_WAIT_QUEUE = ("time", *_NOTIFICATIONS)
+_COMBINED_RELEASES = ("info", "mget", "pubsub|numsub")
+# What cannot be checked without each probe.
+_DIAGNOSTICS = {
+    "info": "role, version, memory, persistence, connections",
+    "config|get": "fsync policy, protected mode, idle timeout",
+    MARKERS: "the quarantine of other clients",
+    "pubsub|numsub": "Sentinels",
+    "slowlog|get": "slow commands",
+    "time": "clock",
+}
+
+
+def _required(case: Case) -> tuple[str, ...]:
+    return _LOCKS + _QUARANTINE if case.settings["quarantine"] else _LOCKS
+
+
+def _commands(probes: Collection[str], refused: frozenset[str]) -> list[str]:
+    return ["mget" if name == MARKERS else name for name in probes if name in refused]
+
+
+def _missing_rules(probes: Collection[str], case: Case) -> str:
+    """Return the ACL rules that permit these probes.
+
+    A pattern is left out if any command shows that it is there: after `~*` or `&*`, a server
+    rejects further patterns.
+    """
+    forbidden = case.master.forbidden
+    missing = forbidden.intersection(probes)
+    pattern = re.sub(r"[][*?\\]", r"\\\g<0>", case.master.prefix) + "*"
+    rules = []
+    if MARKERS in missing and MARKER_ACCESS in forbidden:
+        rules.append("~redlock_fast:*")
+    if "set" in missing and forbidden.issuperset(_LOCKS):
+        rules.append(f"~{pattern}")
+    if missing >= {"publish", "subscribe"}:
+        rules.append(f"&{pattern}")
+    rules += [f"+{name}" for name in _commands(probes, forbidden)]
+    # An ACL pattern cannot hold white space, and redis-cli interprets quotes.
+    return " ".join("".join(map(_in_pattern, rule)) for rule in rules)
+
+
+def _in_pattern(character: str) -> str:
+    plain = character.isprintable() and character not in " \"'"
+    return character if plain else "?" * len(character.encode())
+
+
+def _lacks(probes: Collection[str], case: Case) -> str:
+    rules = _missing_rules(probes, case)
+    return rules and f"its user lacks {rules}"
+
+
+def _grant(probes: Collection[str], case: Case) -> str:
+    rules = _missing_rules(probes, case)
+    if not rules:
+        return "check these by hand, or in the provider's console"
+    if "~*" in rules.split():
+        return f"pass --prefix if the user may use only some names; or ACL SETUSER NAME {rules}"
+    return f"ACL SETUSER NAME {rules}"
+
+
+@register(
+    DANGER,
+    "Without them locks are not granted, or not released.",
+    lambda case: _grant(_required(case), case),
+)
+def permissions(case: Case) -> str:
+    """Describe the required ACL rules that are missing."""
+    return _lacks(_required(case), case)
+
+
+@register(
+    DANGER,
+    "Without them locks are not granted, or not released.",
+    "remove rename-command from the server's configuration, and use ACLs instead",
+)
+def renamed_commands(case: Case) -> str:
+    """Describe the required commands that the server does not know."""
+    unknown = " ".join(_commands(_required(case), case.master.unknown)).upper()
+    return f"it does not know {unknown}" if unknown and case.mode != "sentinel" else ""
+
+
+@register(
+    NOTE,
+    "Waiting clients have to poll, or less is cleaned up after a broken connection.",
+    partial(_grant, _OPTIONAL),
+)
+def _optional_permissions(case: Case) -> str:
+    return _lacks(_OPTIONAL, case)
+
+
+@register(
+    NOTE,
+    "Waiting clients cannot use the queue, so they do not get a lock in order of arrival.",
+    partial(_grant, _WAIT_QUEUE),
+)
+def _wait_queue(case: Case) -> str:
+    return _lacks(_WAIT_QUEUE, case)
+
+
+@register(
+    NOTE,
+    "Releases and renewals cost the server more CPU time than they need to.",
+    partial(_grant, _COMBINED_RELEASES),
+)
+def _combined_releases(case: Case) -> str:
+    return _lacks(_COMBINED_RELEASES, case)
+
+
+@register(
+    NOTE,
+    "The user may not ask for this, or the server does not reply.",
+    partial(_grant, _DIAGNOSTICS),
+)
+def _not_checked(case: Case) -> str:
+    if not case.master.answers:
+        return "" if case.master.refusal else "not checked: all but a lock"
+    refused = case.master.forbidden | case.master.unknown
+    skipped = [what for name, what in _DIAGNOSTICS.items() if name in refused]
+    return f"not checked: {', '.join(skipped)}" if skipped and case.mode != "sentinel" else ""

@@ -1,0 +1,87 @@
+"""The registry of `doctor`'s checks, and how they are run to produce findings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, TypeVar
+
+from redlock_fast._cli.facts import Master
+
+DANGER: Final = "danger"  # two clients may get one lock, or a server grants none
+WARNING: Final = "warning"
+NOTE: Final = "note"
+SEVERITIES: Final = (DANGER, WARNING, NOTE)
+
+
+class Finding(NamedTuple):
+    """One thing that was found, on one master or several; without any it is about all together."""
+
+    check: str
+    severity: str
+    masters: list[str]
+    found: str
+    why: str
+    remedy: str
+
+
+@dataclass(frozen=True)
+class Case:
+    """What a check looks at: one master, all of them, and all settings of the client."""
+
+    master: Master
+    masters: Sequence[Master]
+    settings: Mapping[str, Any]
+
+    @property
+    def info(self) -> Mapping[str, Any]:
+        """What the master said to INFO; empty if that was refused."""
+        return self.master.info
+
+    @property
+    def mode(self) -> object:
+        """`standalone`, `sentinel` or `cluster`."""
+        return self.info.get("redis_mode", self.info.get("server_mode"))
+
+
+class Check(NamedTuple):
+    """A check: `look` says in a few words what it found, or returns ""."""
+
+    name: str
+    severity: str
+    why: str
+    remedy: str | Callable[[Case], str]
+    look: Callable[[Case], str]
+    together: bool  # about all masters, so it is made once
+
+
+CHECKS: list[Check] = []
+Look = TypeVar("Look", bound=Callable[[Case], str])
+
+
+def register(
+    severity: str, why: str, remedy: str | Callable[[Case], str], *, together: bool = False
+) -> Callable[[Look], Look]:
+    """Put a function into `CHECKS`, under its name."""
+
+    def add(look: Look) -> Look:
+        name = look.__name__.strip("_").replace("_", "-")
+        CHECKS.append(Check(name, severity, why, remedy, look, together))
+        return look
+
+    return add
+
+
+def findings(masters: Sequence[Master], settings: Mapping[str, Any]) -> list[Finding]:
+    """All that is found; `settings` are all keywords of the client."""
+    found: dict[tuple[str, str, str], Finding] = {}
+    for check in CHECKS:
+        for master in masters[:1] if check.together else masters:
+            case = Case(master, masters, settings)
+            if text := check.look(case):
+                remedy = check.remedy(case) if callable(check.remedy) else check.remedy
+                row = Finding(check.name, check.severity, [], text, check.why, remedy)
+                row = found.setdefault((check.name, text, remedy), row)
+                if not check.together:
+                    row.masters.append(master.address)
+    return sorted(found.values(), key=lambda row: SEVERITIES.index(row.severity))
