@@ -22,6 +22,7 @@ from redlock_fast.errors import (
     NotAcquired,
     RedlockError,
     Report,
+    ShortTTLWarning,
 )
 
 __version__ = "0.1.0"
@@ -36,6 +37,7 @@ __all__ = [
     "Redlock",
     "RedlockError",
     "Report",
+    "ShortTTLWarning",
     "__version__",
 ]
 

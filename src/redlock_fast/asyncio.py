@@ -2,7 +2,7 @@
 
 One client belongs to one event loop and is shared by all its tasks; it has one connection per
 master. Verbs, arguments, results and errors are those of `redlock_fast.Redlock`; no rule of the
-lock is decided here: see `rules` and `plan`.
+lock is decided here: see `_locking`.
 
     from redlock_fast.asyncio import Redlock
 
@@ -14,24 +14,28 @@ lock is decided here: see `rules` and `plan`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import closing
+from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar
 
-from redlock_fast._api.arguments import Milliseconds, milliseconds
-from redlock_fast._api.client import BaseClient, tell_mocks
+from redlock_fast._api.arguments import Milliseconds, resource_key, several
+from redlock_fast._api.block import BaseContext, Name
+from redlock_fast._api.client import BaseClient
 from redlock_fast._api.decorator import namer, wrapped_coroutine
-from redlock_fast._api.lock import BaseContext, BaseLock, Name, OnLost
-from redlock_fast._drivers.on_lost import Body, in_task
-from redlock_fast._drivers.tasks import Driver
-from redlock_fast._io.wait_asyncio import RoundFuture
-from redlock_fast._locking import plan
-from redlock_fast._locking.plan import deleted, deletion, granted
-from redlock_fast._platform.clock import now_ns
-from redlock_fast._platform.forks import generation
-from redlock_fast._protocol.rules import NS_PER_MS
-from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
+from redlock_fast._api.lock import BaseLock, OnLost
+from redlock_fast._api.signatures import tell_mocks
+from redlock_fast._drivers.on_lost import Cancellation, has_failed, start_callback, wait_in_any_loop
+from redlock_fast._drivers.tasks import TaskDriver
+from redlock_fast._locking.by_token import detach
+from redlock_fast._locking.hold import Hold
+from redlock_fast._locking.request import Request
+from redlock_fast._locking.session import Session
+from redlock_fast._locking.telemetry import log_lock
+from redlock_fast._locking.upkeep import enroll, need_enrolling, standing
+from redlock_fast._platform.clock import now_ns, wall_us
+from redlock_fast._protocol.fleet import Fleet
 from redlock_fast.errors import (
     ClosedError,
     ConfigurationError,
@@ -40,6 +44,7 @@ from redlock_fast.errors import (
     NotAcquired,
     RedlockError,
     Report,
+    ShortTTLWarning,
 )
 
 __all__ = [
@@ -53,6 +58,7 @@ __all__ = [
     "Redlock",
     "RedlockError",
     "Report",
+    "ShortTTLWarning",
 ]
 
 P = ParamSpec("P")
@@ -66,13 +72,18 @@ class Lock(BaseLock):
     that is dropped is not released; its ttl ends it.
     """
 
+    _in_block: bool
+    _cancel: bool
+    _cancels_at_entry: int
+    _cancellation: Cancellation | None
+
     async def release(self, *, confirm: bool | None = None) -> bool:
         """Release the lock; see `Redlock.release`."""
-        return await self.owner.release(self, confirm=confirm)  # type: ignore[no-any-return]
+        return await _redlock(self._client).release(self, confirm=confirm)
 
     async def extend(self, ttl: Milliseconds | None = None) -> bool:
         """Extend the lock in one round; see `Redlock.extend`."""
-        return await self.owner.extend(self, ttl)  # type: ignore[no-any-return]
+        return await _redlock(self._client).extend(self, ttl)
 
     async def __aenter__(self) -> Self:
         """Raises `LockLost` or `ValueError` if the lock is not held any more."""
@@ -83,49 +94,62 @@ class Lock(BaseLock):
         """Release. `LockLost` is raised if the lock was lost meanwhile; when the body raised, its
         exception comes out, and a note on it tells of the loss. Nothing else is raised.
         """
-        if not self._to_leave():
-            return
-        if kind is GeneratorExit:
-            # The coroutine is thrown away: it may not wait any more.
-            self.owner._release_unseen(self)
+        self._in_block = False
+        cancellation, self._cancellation = self._cancellation, None
+        if cancellation is not None and cancellation.withdraw(exc, self._cancels_at_entry):
+            raise self._loss(self._hold.reason) from exc
+        if kind is GeneratorExit:  # a coroutine that is thrown away may not wait any more
+            if self._is_open():
+                _redlock(self._client)._driver.send_release(self._session, self._hold)
             return
         try:  # noqa: SIM105 - as in the sync facade
-            await self.release()
+            await _redlock(self._client).release(self)
         except ClosedError:
             pass
         self._leave(exc)
 
     async def detach(self) -> str:
         """Give the lock away by its token; see `redlock_fast.Lock.detach`."""
-        self.owner._check_held(self)
-        async with self._serial():
-            token: str = self.owner._give_away(self)
-            return token
+        self._check_held()
+        return self._detached(
+            await _redlock(self._client)._driver.drive(detach(self._session, self._hold))
+        )
 
     async def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
         """Wait until the lock is lost, released, or `timeout` ms are over; see the sync `Lock`."""
-        until = plan.FOREVER
-        if timeout is not None:
-            until = now_ns() + milliseconds("timeout", timeout) * NS_PER_MS
-        over = asyncio.Event()
-        self.watch(over.set)
-        try:
-            while self.held and now_ns() < until:
-                left = min(self.deadline_ns, until) - now_ns()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(max(left / 1e9, 0)):
-                        await over.wait()
-            return self.lost
-        finally:
-            self.unwatch(over.set)
+        with closing(self._while_held(timeout)) as waits:
+            for wait in waits:
+                await wait_in_any_loop(wait)
+        return self.lost
 
-    def _serial(self) -> asyncio.Lock:
-        """Extends of one lock are serialised by this."""
-        loop = asyncio.get_running_loop()
-        if self.guard is None or self.guard[0] is not loop:
-            self.guard = (loop, asyncio.Lock())
-        guard: asyncio.Lock = self.guard[1]
-        return guard
+    def _task(self) -> asyncio.Task[object] | None:
+        """The task that has entered the lock's block, while that runs."""
+        return self._caller() if self._in_block and callable(self._caller) else None
+
+    def _begin_block(self, cancel: bool) -> None:
+        self._in_block = True
+        self._cancel = cancel
+        task = self._task()
+        self._cancels_at_entry = 0 if task is None else task.cancelling()
+
+    def _is_abandoned(self) -> bool:
+        task = self._task()
+        return task is not None and has_failed(task, self.resource)
+
+    def _tell_lost(self, reason: str) -> None:
+        loop = _redlock(self._client)._driver.loop
+        if loop is not None and not loop.is_closed():
+            loop.call_soon_threadsafe(self._on_loss, reason)
+        elif self._on_lost is not None:
+            log_lock(self.resource, "gets no call of on_lost: its event loop is closed")
+
+    def _on_loss(self, reason: str) -> None:
+        on_lost, self._on_lost = self._on_lost, None
+        if on_lost is not None:
+            start_callback(partial(on_lost, self, reason))
+        task = self._task()
+        if task is not None and self._cancel:
+            self._cancellation = Cancellation(task, self.resource)
 
 
 class Redlock(BaseClient):
@@ -140,10 +164,13 @@ class Redlock(BaseClient):
     background, on the same connections.
     """
 
-    _lock_type = Lock
-
-    def _make_driver(self) -> None:
-        self._driver = Driver(self._fleet, self._settings, self._renewals, self._lines)
+    def _make_session(self, fleet: Fleet, closed: bool) -> Session:
+        self._lock_type = Lock
+        self._driver = TaskDriver(fleet)
+        session = Session(fleet, self._settings, self._driver, wall_us)
+        session.closed = closed
+        self._driver.serve(session)
+        return session
 
     # -- one lock --------------------------------------------------------------------------------
 
@@ -155,33 +182,24 @@ class Redlock(BaseClient):
         wait: Milliseconds | float | None = None,
         renew: bool = False,
         fence: bool = False,
+        fair: bool = False,
     ) -> Lock | None:
-        """Acquire the lock of a resource; None when it is taken.
+        """Acquire the lock of a resource; None if another caller holds it.
 
         Arguments and errors: see `redlock_fast.Redlock.acquire`.
         """
-        lock = None
-        future = self._begin_try(resource, ttl, wait, fence)
-        if future is not None:
-            await future
-            lock = self._granted(future, fence)
-        if lock is None or (fence and not lock.number):
-            lock, _ = await self._again(resource, ttl, wait, future, fence, lock)
-        self._claimed(lock, resource)
-        if renew and lock is not None:
-            self._renew(lock, None, plan.FOREVER)
-        return lock  # type: ignore[no-any-return]
+        key = resource_key(resource)
+        request = self._request(ttl, wait, renew, None, fence, fair)
+        lock: Lock | None = self._lock_of(await self._acquire(request, resource, key))
+        return lock
 
     async def extend(self, lock: Lock, ttl: Milliseconds | None = None) -> bool:
         """Extend a lock to `ttl` ms from now, in one round; False: it is lost.
 
         Arguments and errors: see `redlock_fast.Redlock.extend`.
         """
-        ms = self._extension_ms(lock, ttl)
-        if ms < 0:
-            return False
-        results, round = await self._driver.extend([lock], [ms])
-        return self._extended(results[0], round)
+        steps = self._plan_extend([lock], ttl, False)
+        return steps is not None and (await self._driver.drive(steps))[0]
 
     async def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
         """Release a lock on every master; True: it was ours until now.
@@ -190,75 +208,27 @@ class Redlock(BaseClient):
         `confirm=False` it leaves at the end of this turn of the loop.
         Results and errors: see `redlock_fast.Redlock.release`.
         """
-        if not self._releasable(lock):
+        own = self._own(lock)
+        if not own._is_open():
             return False
-        self._driver.enter()  # while the lock is as it was
-        if self._hand_on(lock):
-            return True
+        session, hold = own._session, own._hold
+        self._driver.enter()
         if not (self._confirm if confirm is None else confirm):
-            return (await self.release_many([lock], confirm=False))[0]
-        future = self._driver.run(deletion(self._fleet, lock, now_ns()), True)
+            return self._driver.send_release(session, hold)
+        round = session.release(hold)
+        if round is None:
+            return not hold.reason
+        future = self._driver.io.run(round)
         try:
             await future
-        finally:  # if the task is cancelled, the release goes on all the same
-            released: bool = deleted(self._fleet, self._settings, lock, now_ns())
-            self._let_go(lock, future.cancelled())
-        return released
-
-    def _release_unseen(self, lock: Lock) -> None:
-        """Release a lock, and do not wait for the answers."""
-        if self._releasable(lock):
-            self._driver.send_off(deletion(self._fleet, lock, now_ns()))
-            self._let_go(lock, True)
-
-    # One round without a plan, which most calls are: how it begins, and what it comes to.
-
-    def _begin_try(
-        self,
-        resource: str | bytes,
-        ttl: Milliseconds,
-        wait: Milliseconds | float | None,
-        fence: bool,
-    ) -> RoundFuture | None:
-        """The first try of an acquire; None: there is to be none, see `_first_try`."""
-        round = self._first_try(resource, ttl, wait, fence)
-        return None if round is None else self._driver.run(round, True)
-
-    def _granted(self, future: RoundFuture, fence: bool) -> Any:
-        try:
-            lock = granted(self._fleet, self._settings, future.round, future.now_ns)
-            if fence and lock is not None:
-                self._fences.give(self._fleet, lock, future.round)
-            return lock
-        except BaseException:
-            self._driver.given_up(future.round)
-            self._driver.settle()
+        except BaseException:  # the release goes on all the same
+            session.released(hold, round, now_ns(), False)
             raise
+        return session.released(hold, round, future.now_ns, True)
 
-    def _again(
-        self,
-        resource: str | bytes,
-        ttl: Milliseconds,
-        wait: Milliseconds | float | None,
-        future: RoundFuture | None,
-        fence: bool,
-        lock: Any,
-    ) -> Coroutine[Any, Any, tuple[Any, Any]]:
-        """What follows the first try, see `_plan_again`."""
-        me = asyncio.current_task()
-        round, now = (None, now_ns()) if future is None else (future.round, future.now_ns)
-        steps = self._plan_again(resource, ttl, wait, round, now, me, fence, lock)
-        call = self._driver.drive(steps)
-        return call if self._traces is None else self._traced(call)
-
-    async def _traced(self, call: Coroutine[Any, Any, tuple[Any, Any]]) -> tuple[Any, Any]:
-        lock = None
-        try:
-            lock, round = await call
-            return lock, round
-        finally:
-            if lock is None and self._traces is not None:
-                self._traces.tell()
+    def _acquire(self, request: Request, name: str | bytes, key: bytes) -> Awaitable[Hold | None]:
+        session = self._current()
+        return self._driver.acquire(session, request, name, key)
 
     def lock(
         self,
@@ -271,6 +241,7 @@ class Redlock(BaseClient):
         max_hold: Milliseconds | float | None = None,
         cancel: bool = True,
         fence: bool = False,
+        fair: bool = False,
     ) -> LockContext:
         """An async context manager that holds a lock while its block runs; also a decorator.
 
@@ -281,31 +252,10 @@ class Redlock(BaseClient):
             cancel: False: the block goes on, and `LockLost` comes at its end. For work that must
                 not stop half way, a payment, say.
         """
-        return LockContext(self, resource, ttl, wait, renew, on_lost, max_hold, cancel, fence)
-
-    # -- renewal ---------------------------------------------------------------------------------
-
-    def start_renewal(
-        self,
-        lock: Lock,
-        *,
-        on_lost: OnLost | None = None,
-        max_hold: Milliseconds | float | None = None,
-    ) -> None:
-        """Renew a lock until it is released, or dropped by the program. To be called in its loop.
-
-        `on_lost` may be a coroutine function. Else see `redlock_fast.Redlock.start_renewal`.
-        """
-        limit_ns = self._renewable(lock, max_hold)
-        self._driver.enter()
-        tell = lock.tell if on_lost is None else in_task(on_lost)
-        if on_lost is not None and isinstance(lock.tell, Body):  # which is cancelled as before
-            lock.tell.on_lost = on_lost
-            tell = lock.tell
-        self._renew(lock, tell, limit_ns)
-
-    def _renew(self, lock: Lock, tell: OnLost | None, limit_ns: int) -> None:
-        self._driver.due(self._renewing(lock, asyncio.current_task(), tell, limit_ns))
+        request = self._request(ttl, wait, renew, max_hold, fence, fair)
+        context = LockContext.__new__(LockContext)
+        context._set_up(self, resource, request, on_lost, cancel)
+        return context
 
     # -- many locks ------------------------------------------------------------------------------
 
@@ -321,8 +271,8 @@ class Redlock(BaseClient):
 
         Arguments and errors: see `redlock_fast.Redlock.acquire_many`.
         """
-        steps = self._plan_many(resources, ttl, wait, fence)
-        return [] if steps is None else await self._driver.drive(steps)
+        steps = self._plan_acquire(resources, ttl, wait, fence)
+        return [] if steps is None else self._locks_of(await self._driver.drive(steps))
 
     async def extend_many(
         self, locks: Iterable[Lock], ttl: Milliseconds | None = None
@@ -331,9 +281,9 @@ class Redlock(BaseClient):
 
         Results and errors: see `redlock_fast.Redlock.extend_many`.
         """
-        results, places, held, ttls = self._extensions(locks, ttl)
-        answers, round = await self._driver.extend(held, ttls) if held else ([], None)
-        return self._filled(results, places, answers, round)
+        batch: list[BaseLock] = several("locks", locks)
+        steps = self._plan_extend(batch, ttl, True)
+        return [False] * len(batch) if steps is None else await self._driver.drive(steps)
 
     async def release_many(
         self, locks: Iterable[Lock], *, confirm: bool | None = None
@@ -342,8 +292,9 @@ class Redlock(BaseClient):
 
         Results and errors: see `redlock_fast.Redlock.release_many`.
         """
-        results, steps = self._plan_release(locks, confirm)
-        return results if steps is None else await self._driver.drive(steps)
+        batch: list[BaseLock] = several("locks", locks)
+        steps = self._plan_release(batch, confirm)
+        return [False] * len(batch) if steps is None else await self._driver.drive(steps)
 
     # -- asking, handing over ---------------------------------------------------------------------
 
@@ -367,8 +318,8 @@ class Redlock(BaseClient):
     ) -> Lock | None:
         """Take over a lock that was handed over by its token; None: no quorum holds that token."""
         steps = self._plan_adopt(resource, token, ttl, fence)
-        lock = await self._driver.drive(steps)
-        return self._claimed(lock, resource)  # type: ignore[no-any-return]
+        lock: Lock | None = self._lock_of(await self._driver.drive(steps))
+        return lock
 
     async def release_token(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release a lock by its token alone; True: a quorum held that token until now."""
@@ -384,44 +335,33 @@ class Redlock(BaseClient):
         """
         clients = self._alone()
         try:
-            new = self._may_enroll([await client._votes() for client in clients])
-            counting = 0
-            for client in [] if new else clients:
-                counting += await client.locked(COUNT_KEY)
-            if 2 * counting <= len(clients):
-                for client in clients:
-                    await client._driver.drive(client._plan_vote())
+            if need_enrolling(
+                [await each._driver.drive(standing(each._session)) for each in clients]
+            ):
+                for each in clients:
+                    await each._driver.drive(enroll(each._session))
         finally:
-            for client in clients:
-                await client.aclose()
-
-    async def _votes(self) -> bool:
-        """For a client of one master: does it vote?"""
-        try:
-            await self.locked(QUARANTINE_KEY)
-        except NoQuorum as error:
-            self._in_quarantine(error)
-            return False
-        return True
+            for each in clients:
+                await each.aclose()
 
     async def connect(self) -> None:
         """Open the connections ahead of the first lock; optional.
 
         Returns when each is ready or has failed, or after `connect_timeout`; see `stats` for which.
         """
-        generation()  # in a child that C code has forked, the driver is another one now
-        await self._driver.connect(self._connect_timeout_ns)
+        self._current()
+        await self._driver.connect()
 
     async def aclose(self) -> None:
-        """Disconnect; held locks are not released. Idempotent.
+        """Disconnect; held locks are neither released nor renewed on. Idempotent.
 
         Waiting tasks get `ClosedError`. Pending deletes are answered first, so that no clean-up is
         lost: until none has answered anything for `master_timeout`, and at most 5 s.
         """
-        generation()
-        await self._driver.close(self._master_timeout_ns)
-        if self._traces is not None:
-            self._traces.tell()
+        session = self._current()
+        await self._driver.close(session)
+        if session.traces is not None:
+            session.traces.tell()
 
     async def __aenter__(self) -> Self:
         return self
@@ -430,47 +370,28 @@ class Redlock(BaseClient):
         await self.aclose()
 
     def __del__(self) -> None:
-        driver = self._driver
-        if driver is not None and driver.abandon():
+        if self._session is not None and self._driver.abandon(self._session):
             warnings.warn(f"unclosed client {self!r}", ResourceWarning, 2, self)
 
 
 class LockContext(BaseContext):
     """What `Redlock.lock()` returns: an async context manager, and a decorator for `async def`."""
 
-    _body: Body  # (For type checkers; asyncio.pxd makes it a field of a C struct.)
-
     async def __aenter__(self) -> Lock:
-        self._begin()
+        name = self._begin()
         try:
-            client = self._client
-            lock = round = None
-            asked = self._resource, self._ttl, self._wait
-            future = client._begin_try(*asked, self._fence)
-            if future is not None:
-                await future
-                lock, round = client._granted(future, self._fence), future.round
-            if lock is None or (self._fence and not lock.number):
-                lock, round = await client._again(*asked, future, self._fence, lock)
-            client._claimed(lock, self._resource)
-            self._entered(lock, round)
-            self._body = Body(asyncio.current_task() if self._cancel else None, self._on_lost)
-            client._renew(lock, self._body, self._max_hold_ns)
-            return lock  # type: ignore[no-any-return]
+            hold = await _redlock(self._client)._acquire(self._request, name, self._key)
+            lock = _lock(self._entered(name, hold))
+            lock._begin_block(self._cancel)
+            return lock
         except BaseException:
             self._end()
             raise
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
         lock = self._end()
-        if lock is None:
-            return
-        if self._body.leave() and isinstance(exc, asyncio.CancelledError):
-            try:
-                await lock.__aexit__(None, None, None)
-            except LockLost as error:
-                raise error from exc
-        await lock.__aexit__(kind, exc, traceback)
+        if lock is not None:
+            await _lock(lock).__aexit__(kind, exc, traceback)
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         """Decorate: every call acquires the lock anew, and releases it.
@@ -479,9 +400,15 @@ class LockContext(BaseContext):
             TypeError: no coroutine function, or one whose body runs after the call, as a
                 generator's does. A call that returns something of the kind is a `TypeError` too.
         """
-        return wrapped_coroutine(
-            function, namer(self._resource, function), lambda name: self._another(name)
-        )
+        return wrapped_coroutine(function, namer(self._resource, function), self._another)
+
+
+def _redlock(client: object) -> Redlock:
+    return client  # type: ignore[return-value] # checked when compiled
+
+
+def _lock(lock: object) -> Lock:
+    return lock  # type: ignore[return-value] # checked when compiled
 
 
 tell_mocks(Redlock, Lock)

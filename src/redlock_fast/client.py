@@ -1,36 +1,29 @@
 """The sync facade: `Redlock` and `Lock`. Checks arguments, drives plans, raises Python errors.
 
 One client is shared by all threads of a process; it has one connection per master. No rule of the
-lock is decided here: see `rules` and `plan`.
+lock is decided here: see `_locking`.
 """
 
 from __future__ import annotations
 
-from _thread import allocate_lock
 from collections.abc import Callable, Iterable
-from threading import local
-from typing import Any, ParamSpec, Self, TypeVar
+from contextlib import closing
+from typing import ParamSpec, Self, TypeVar
 
-from redlock_fast._api.arguments import Milliseconds, milliseconds
-from redlock_fast._api.client import BaseClient, tell_mocks
+from redlock_fast._api.arguments import Milliseconds, resource_key, several
+from redlock_fast._api.block import BaseContext, Name
+from redlock_fast._api.client import BaseClient
 from redlock_fast._api.decorator import namer, wrapped
-from redlock_fast._api.lock import BaseContext, BaseLock, Name, OnLost
-from redlock_fast._drivers.threads import Driver, Guard
-from redlock_fast._locking import plan
-from redlock_fast._locking.plan import deleted, deletion, granted
-from redlock_fast._platform.clock import now_ns
-from redlock_fast._platform.forks import generation
-from redlock_fast._platform.interrupts import raise_pending
+from redlock_fast._api.lock import BaseLock, OnLost
+from redlock_fast._api.signatures import tell_mocks
+from redlock_fast._drivers.threads import ThreadDriver
+from redlock_fast._locking.by_token import detach
+from redlock_fast._locking.session import Session
+from redlock_fast._locking.upkeep import enroll, need_enrolling, standing
+from redlock_fast._platform.clock import wall_us
 from redlock_fast._platform.pool import in_thread
-from redlock_fast._protocol.rules import NS_PER_MS
-from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
-from redlock_fast.errors import ClosedError, NoQuorum
-
-# A waiting thread looks about so often.
-_TICK_S = 0.1
-
-# Tells threads apart by the dict that each has of its own. (Their numbers are used again.)
-_here = local()
+from redlock_fast._protocol.fleet import Fleet
+from redlock_fast.errors import ClosedError
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -45,11 +38,12 @@ class Lock(BaseLock):
 
     def release(self, *, confirm: bool | None = None) -> bool:
         """Release the lock; see `Redlock.release`."""
-        return self.owner.release(self, confirm=confirm)  # type: ignore[no-any-return]
+        client = _redlock(self._client)
+        return client.release(self) if confirm is None else client.release(self, confirm=confirm)
 
     def extend(self, ttl: Milliseconds | None = None) -> bool:
         """Extend the lock in one round; see `Redlock.extend`."""
-        return self.owner.extend(self, ttl)  # type: ignore[no-any-return]
+        return _redlock(self._client).extend(self, ttl)
 
     def __enter__(self) -> Self:
         """Raises `LockLost` or `ValueError` if the lock is not held any more."""
@@ -60,13 +54,7 @@ class Lock(BaseLock):
         """Release. `LockLost` is raised if the lock was lost meanwhile; when the body raised, its
         exception comes out, and a note on it tells of the loss. Nothing else is raised.
         """
-        if self._to_leave():
-            # (`suppress` is Python code, where a signal handler may raise before the release.)
-            try:  # noqa: SIM105
-                self.release()
-            except ClosedError:
-                pass
-            self._leave(exc)
+        self._exit(exc)
 
     def detach(self) -> str:
         """Give the lock away by its token: this object no longer renews or releases it.
@@ -82,40 +70,30 @@ class Lock(BaseLock):
             NoQuorum: its last extension is unanswered; extend it, and try again.
             ValueError: it was released before.
         """
-        self.owner._check_held(self)
-        self.owner._driver.seize(self._serial())
-        try:
-            token: str = self.owner._give_away(self)
-            return token
-        finally:
-            self._serial().release()
+        self._check_held()
+        return self._detached(
+            _redlock(self._client)._driver.drive(detach(self._session, self._hold))
+        )
 
     def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
         """Wait until the lock is lost or released, or for `timeout` ms; True: it is lost."""
-        until = None if timeout is None else now_ns() + milliseconds("timeout", timeout) * NS_PER_MS
-        bell = allocate_lock()
-        bell.acquire()
-        self.watch(bell.release)
-        try:
-            while self.held:
-                now = now_ns()
-                if until is not None and now >= until:
-                    return False
-                left = min(self.deadline_ns, until or plan.FOREVER) - now
-                # In steps: an exception that another thread sets is raised between two of them.
-                bell.acquire(True, max(min(left / 1e9, _TICK_S), 0))
-                raise_pending()
-            return self.lost
-        finally:
-            self.unwatch(bell.release)
+        with closing(self._while_held(timeout)) as waits:
+            for wait in waits:
+                _redlock(self._client)._driver.wait(wait)
+        return self.lost
 
-    def _serial(self) -> Guard:
-        """Extends of one lock are serialised by this; most locks never need it."""
-        if self.guard is None:
-            guard = Guard()
-            if self.guard is None:  # still: a finalizer may have run meanwhile
-                self.guard = guard
-        return self.guard  # type: ignore[no-any-return]
+    def _exit(self, exc: BaseException | None) -> None:
+        # `suppress` is Python code, where a signal handler may raise before the release.
+        try:  # noqa: SIM105
+            _redlock(self._client).release(self)
+        except ClosedError:
+            pass
+        self._leave(exc)
+
+    def _tell_lost(self, reason: str) -> None:
+        on_lost, self._on_lost = self._on_lost, None
+        if on_lost is not None:
+            in_thread(on_lost)(self, reason)
 
 
 class Redlock(BaseClient):
@@ -148,10 +126,13 @@ class Redlock(BaseClient):
         TypeError, ValueError: another argument of the wrong type or out of range.
     """
 
-    _lock_type = Lock
-
-    def _make_driver(self) -> None:
-        self._driver = Driver(self._fleet, self._settings, self._renewals, self._lines)
+    def _make_session(self, fleet: Fleet, closed: bool) -> Session:
+        self._lock_type = Lock
+        self._driver = ThreadDriver(fleet)
+        session = Session(fleet, self._settings, self._driver, wall_us)
+        session.closed = closed
+        self._driver.serve(session)
+        return session
 
     # -- one lock --------------------------------------------------------------------------------
 
@@ -163,65 +144,36 @@ class Redlock(BaseClient):
         wait: Milliseconds | float | None = None,
         renew: bool = False,
         fence: bool = False,
+        fair: bool = False,
     ) -> Lock | None:
         """Acquire the lock of a resource.
 
         Args:
             resource: name of the lock and Redis key: str (UTF-8) or bytes, 1 byte to 64 KiB.
-            ttl: expiry of the key, in ms; below 1000 only as a timedelta.
+            ttl: expiry of the key, in ms; an int below 1000 gets a `ShortTTLWarning`.
             wait: None: `retries` decides; 0: one try; a number of ms: keep trying that long,
                 whatever `retries`; `math.inf`: for ever (interruptible).
             renew: renew it until it is released, as `start_renewal` does.
             fence: give it a `Lock.fence`, a number that grows from holder to holder. The client
                 needs `quarantine`.
+            fair: look at the servers' queue first, and never pass a client that waits there. That
+                takes one more round trip, and the lock is never handed over locally.
 
         Returns:
-            The lock, or None when it is taken.
+            The lock, or None if another caller holds it.
 
         Raises:
             NoQuorum: too few masters gave a usable answer in the last try, or they came too late.
             ClosedError: the client is closed, or was closed meanwhile.
-            RuntimeError: `wait` is `math.inf`, and this very thread holds and renews the lock.
+            RuntimeError: `wait` is `math.inf`, inside a block of this thread that alone can release
+                the lock.
             TypeError, ValueError: an argument, before anything was sent.
         """
-        lock, _ = self._try(resource, ttl, wait, fence)
-        self._driver.hand_over(lock)
-        if renew and lock is not None:
-            self._renew(lock, None, plan.FOREVER)
+        key = resource_key(resource)
+        request = self._request(ttl, wait, renew, None, fence, fair)
+        session = self._current()
+        lock: Lock | None = self._lock_of(self._driver.acquire(session, request, resource, key))
         return lock
-
-    def _try(
-        self,
-        resource: str | bytes,
-        ttl: Milliseconds,
-        wait: Milliseconds | float | None,
-        fence: bool,
-    ) -> tuple[Lock | None, Any]:
-        round = self._first_try(resource, ttl, wait, fence)
-        lock = None
-        if round is None:
-            now = now_ns()
-        else:
-            try:
-                now = self._driver.run_alone(round)
-                try:
-                    lock = granted(self._fleet, self._settings, round, now)
-                    if fence and lock is not None:
-                        self._fences.give(self._fleet, lock, round)
-                finally:
-                    self._driver.leave(round)
-            except BaseException:
-                self._lines.end(round.key_of(0), round)
-                raise
-        if lock is None or (fence and not lock.number):
-            here = _here.__dict__
-            steps = self._plan_again(resource, ttl, wait, round, now, here, fence, lock)
-            try:
-                lock, round = self._driver.drive(steps)
-            finally:
-                if lock is None and self._traces is not None:
-                    self._traces.tell()
-        return self._claimed(lock, resource), round
 
     def extend(self, lock: Lock, ttl: Milliseconds | None = None) -> bool:
         """Extend a lock to `ttl` ms from now, in one round; a shorter ttl is set too.
@@ -238,11 +190,8 @@ class Redlock(BaseClient):
             ClosedError: the client is closed.
             RuntimeError: called by a signal handler in the middle of an extension of this lock.
         """
-        ms = self._extension_ms(lock, ttl)
-        if ms < 0:
-            return False
-        results, round = self._driver.extend([lock], [ms])
-        return self._extended(results[0], round)
+        steps = self._plan_extend([lock], ttl, False)
+        return steps is not None and (self._driver.drive(steps))[0]
 
     def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
         """Release a lock on every master.
@@ -262,18 +211,9 @@ class Redlock(BaseClient):
             ValueError: the lock is another client's.
             ClosedError: the client was closed before.
         """
-        if not self._releasable(lock):
-            return False
-        self._driver.enter()
-        if self._hand_on(lock):
-            return True
-        if not (self._confirm if confirm is None else confirm):
-            return self.release_many([lock], confirm=False)[0]
-        round = deletion(self._fleet, lock, now_ns())
-        result: bool = deleted(self._fleet, self._settings, lock, self._driver.run_alone(round))
-        self._driver.leave(round)
-        self._let_go(lock)
-        return result
+        own = self._own(lock)
+        waits = self._confirm if confirm is None else confirm
+        return own._is_open() and self._driver.release(own._session, own._hold, waits)
 
     def lock(
         self,
@@ -285,6 +225,7 @@ class Redlock(BaseClient):
         on_lost: OnLost | None = None,
         max_hold: Milliseconds | float | None = None,
         fence: bool = False,
+        fair: bool = False,
     ) -> LockContext:
         """A context manager that holds a lock while its block runs; also a decorator.
 
@@ -299,41 +240,12 @@ class Redlock(BaseClient):
                 of a call: `lambda order: f"order:{order.id}"`. They are matched by name.
             renew: False: the lock ends with its ttl, whether the block has ended or not.
             on_lost, max_hold: as for `start_renewal`; `max_hold` counts from the grant.
-            fence: as for `acquire`.
+            fence, fair: as for `acquire`.
         """
-        return LockContext(self, resource, ttl, wait, renew, on_lost, max_hold, fence=fence)
-
-    # -- renewal ---------------------------------------------------------------------------------
-
-    def start_renewal(
-        self,
-        lock: Lock,
-        *,
-        on_lost: OnLost | None = None,
-        max_hold: Milliseconds | float | None = None,
-    ) -> None:
-        """Renew a lock until it is released, or dropped by the program.
-
-        Its ttl is set anew each time a third of it is over. If masters do not answer that is tried
-        again until the deadline.
-
-        Args:
-            on_lost: called once, with the lock and the reason ("expired" or "foreign"), if the lock
-                is lost: at its deadline at the latest, in another thread. None: as before.
-            max_hold: in ms from now on, at least the ttl: the lock ends then, though its holder may
-                be stuck. None: it is renewed without a limit.
-
-        Raises:
-            LockLost, ValueError: the lock is not held, or it is another client's.
-            ClosedError: the client is closed.
-        """
-        limit_ns = self._renewable(lock, max_hold)
-        self._driver.enter()
-        self._renew(lock, on_lost, limit_ns)
-
-    def _renew(self, lock: Lock, on_lost: OnLost | None, limit_ns: int) -> None:
-        tell = lock.tell if on_lost is None else in_thread(on_lost)
-        self._driver.keeper.wake(self._renewing(lock, _here.__dict__, tell, limit_ns))
+        request = self._request(ttl, wait, renew, max_hold, fence, fair)
+        context = LockContext.__new__(LockContext)
+        context._set_up(self, resource, request, on_lost, False)
+        return context
 
     # -- many locks ------------------------------------------------------------------------------
 
@@ -360,10 +272,8 @@ class Redlock(BaseClient):
             NoQuorum: some item ended without a quorum; what was granted has been released.
             ValueError: a resource is named twice; and as `acquire`.
         """
-        steps = self._plan_many(resources, ttl, wait, fence)
-        locks = [] if steps is None else self._driver.drive(steps)
-        self._driver.hand_over(locks)
-        return locks
+        steps = self._plan_acquire(resources, ttl, wait, fence)
+        return [] if steps is None else self._locks_of(self._driver.drive(steps))
 
     def extend_many(self, locks: Iterable[Lock], ttl: Milliseconds | None = None) -> list[bool]:
         """Extend many locks, pipelined; all are finished before anything is raised.
@@ -375,9 +285,9 @@ class Redlock(BaseClient):
             NoQuorum: some had no quorum of answers; `.results` has None for them.
             ValueError: a lock is another client's.
         """
-        results, places, held, ttls = self._extensions(locks, ttl)
-        answers, round = self._driver.extend(held, ttls) if held else ([], None)
-        return self._filled(results, places, answers, round)
+        batch: list[BaseLock] = several("locks", locks)
+        steps = self._plan_extend(batch, ttl, True)
+        return [False] * len(batch) if steps is None else self._driver.drive(steps)
 
     def release_many(self, locks: Iterable[Lock], *, confirm: bool | None = None) -> list[bool]:
         """Release many locks, pipelined. Per lock, in order, the result is that of `release`.
@@ -386,8 +296,9 @@ class Redlock(BaseClient):
             ValueError: a lock is another client's.
             ClosedError: the client was closed before.
         """
-        results, steps = self._plan_release(locks, confirm)
-        return results if steps is None else self._driver.drive(steps)
+        batch: list[BaseLock] = several("locks", locks)
+        steps = self._plan_release(batch, confirm)
+        return [False] * len(batch) if steps is None else self._driver.drive(steps)
 
     # -- asking, handing over ---------------------------------------------------------------------
 
@@ -431,8 +342,8 @@ class Redlock(BaseClient):
             TypeError, ValueError: an argument.
         """
         steps = self._plan_adopt(resource, token, ttl, fence)
-        lock = self._driver.drive(steps)
-        return self._claimed(lock, resource)  # type: ignore[no-any-return]
+        lock: Lock | None = self._lock_of(self._driver.drive(steps))
+        return lock
 
     def release_token(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release a lock by its token alone.
@@ -464,42 +375,31 @@ class Redlock(BaseClient):
         """
         clients = self._alone()
         try:
-            new = self._may_enroll([client._votes() for client in clients])
-            counting = 0 if new else sum(client.locked(COUNT_KEY) for client in clients)
-            if 2 * counting <= len(clients):
-                for client in clients:
-                    client._driver.drive(client._plan_vote())
+            if need_enrolling([each._driver.drive(standing(each._session)) for each in clients]):
+                for each in clients:
+                    each._driver.drive(enroll(each._session))
         finally:
-            for client in clients:
-                client.close()
-
-    def _votes(self) -> bool:
-        """For a client of one master: does it vote?"""
-        try:
-            self.locked(QUARANTINE_KEY)
-        except NoQuorum as error:
-            self._in_quarantine(error)
-            return False
-        return True
+            for each in clients:
+                each.close()
 
     def connect(self) -> None:
         """Open the connections ahead of the first lock; optional.
 
         Returns when each is ready or has failed, or after `connect_timeout`; see `stats` for which.
         """
-        generation()  # in a child that C code has forked, the driver is another one now
-        self._driver.connect(self._connect_timeout_ns)
+        self._current()
+        self._driver.connect()
 
     def close(self) -> None:
-        """Disconnect; held locks are not released. Idempotent.
+        """Disconnect; held locks are neither released nor renewed on. Idempotent.
 
         Waiting callers get `ClosedError`. Pending deletes are answered first, so that no clean-up
         is lost: until none has answered anything for `master_timeout`, and at most 5 s.
         """
-        generation()
-        self._driver.close(self._master_timeout_ns)
-        if self._traces is not None:
-            self._traces.tell()
+        session = self._current()
+        self._driver.close(session)
+        if session.traces is not None:
+            session.traces.tell()
 
     def __enter__(self) -> Self:
         return self
@@ -512,13 +412,12 @@ class LockContext(BaseContext):
     """What `Redlock.lock()` returns: a context manager, and a decorator for plain functions."""
 
     def __enter__(self) -> Lock:
-        self._begin()
+        name = self._begin()
         try:
-            lock, round = self._client._try(self._resource, self._ttl, self._wait, self._fence)
-            self._entered(lock, round)
-            if self._max_hold_ns or self._on_lost is not None:
-                self._client._renew(lock, self._on_lost, self._max_hold_ns)
-            return lock  # type: ignore[no-any-return]
+            client = _redlock(self._client)
+            session = client._current()
+            hold = client._driver.acquire(session, self._request, name, self._key)
+            return _lock(self._entered(name, hold))
         except BaseException:
             self._end()
             raise
@@ -526,7 +425,7 @@ class LockContext(BaseContext):
     def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
         lock = self._end()
         if lock is not None:
-            lock.__exit__(kind, exc, traceback)
+            _lock(lock)._exit(exc)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate: every call acquires the lock anew, and releases it.
@@ -535,7 +434,15 @@ class LockContext(BaseContext):
             TypeError: a coroutine function, or one whose body runs after the call, as a generator's
                 does. A call that returns something of the kind is a `TypeError` too.
         """
-        return wrapped(function, namer(self._resource, function), lambda name: self._another(name))
+        return wrapped(function, namer(self._resource, function), self._another)
+
+
+def _redlock(client: object) -> Redlock:
+    return client  # type: ignore[return-value] # checked when compiled
+
+
+def _lock(lock: object) -> Lock:
+    return lock  # type: ignore[return-value] # checked when compiled
 
 
 tell_mocks(Redlock, Lock)

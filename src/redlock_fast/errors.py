@@ -24,6 +24,7 @@ __all__ = [
     "NotAcquired",
     "RedlockError",
     "Report",
+    "ShortTTLWarning",
 ]
 
 
@@ -115,3 +116,7 @@ class ClosedError(RedlockError):
 
 class ConfigurationError(RedlockError, ValueError):
     """A setting makes no sense or is not supported; the message names it, never a secret."""
+
+
+class ShortTTLWarning(UserWarning):
+    """A ttl below 1000 was given as a number: it counts as milliseconds, not seconds."""

@@ -13,17 +13,19 @@ from itertools import count, takewhile
 from typing import Any
 
 from hypothesis import settings as hypothesis_settings
+from support.plans import ManualDriver, acquire, release
 
 from redlock_fast._config.masters import parse_masters
-from redlock_fast._locking import plan
-from redlock_fast._locking import wait_queue as waiting
-from redlock_fast._locking.fencing import Fences
-from redlock_fast._locking.hold import Hold, Settings
+from redlock_fast._locking import batch
+from redlock_fast._locking.extend import extend
+from redlock_fast._locking.request import BY_RETRIES, Request, Settings
+from redlock_fast._locking.session import Session
 from redlock_fast._protocol import lease_set, scripts
 from redlock_fast._protocol.dial import Answer
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.wire import error_kind, error_text
+from redlock_fast.errors import NoQuorum
 
 MS = 1_000_000
 T0 = 1_000_000 * MS  # when every clock here starts
@@ -512,61 +514,10 @@ class Master:
         return sum(words[0].decode() in verbs for words in self.seen)
 
 
-class Deaf:
-    """Subscriber for masters that do not tell of releases."""
-
-    def listen(self, line: Any) -> None:
-        pass
-
-    def ignore(self, line: Any) -> None:
-        pass
-
-
-def acquire(
-    fleet: Fleet,
-    settings: Settings,
-    key: bytes,
-    ttl_ms: int,
-    wait_ns: int | None,
-    lines: waiting.Lines | None = None,
-    fences: Fences | None = None,
-) -> plan.Plan[tuple[Any, Round]]:
-    """All of acquiring one lock as a plan: the first try, which drivers run without one, too."""
-    if lines is None:
-        lines = waiting.Lines(fleet.n, settings, Deaf)
-    round = waiting.first_try(fleet, settings, lines, key, ttl_ms, wait_ns)
-    hold = None
-    if round is None:
-        now = yield None
-    else:
-        if fences is not None:
-            fences.ask(round)
-        try:
-            now = yield round
-        except BaseException:
-            fleet.clean_up(round)
-            lines.end(key, round)
-            raise
-        hold = plan.granted(fleet, settings, round, now)
-        if hold is not None and fences is not None:
-            fences.give(fleet, hold, round)
-        if hold is not None and (fences is None or hold.number):
-            return hold, round
-    steps = waiting.again(fleet, settings, lines, key, ttl_ms, round, now, wait_ns, fences, hold)
-    return (yield from steps)
-
-
-def release(fleet: Fleet, settings: Settings, hold: Any, now: int) -> plan.Plan[bool]:
-    """All of releasing one lock as a plan; drivers run its one round without one."""
-    round = plan.deletion(fleet, hold, now)
-    now = yield round
-    return bool(plan.deleted(fleet, settings, hold, now))
-
-
 def interrupt(fleet: Fleet, round: Round) -> None:
     """A round is cut short, begun or not: what the drivers do."""
     fleet.finish(round)
-    if round.kind == plan.RELEASE and round.start_ns == 0:
+    if round.must_arrive and round.start_ns == 0:
         fleet.clean_up(round)
 
 
@@ -607,8 +558,9 @@ class World:
             quarantine=quarantine,
         )
         self.settings = Settings(
-            retries, retry_delay_ms * MS, drift_factor, self._draw, self._draw_jitter, Hold
+            retries, retry_delay_ms * MS, drift_factor, self._draw, self._draw_jitter
         )
+        self.session = Session(self.fleet, self.settings, ManualDriver(lambda: self.now), lambda: 1)
         self.tokens: list[bytes] = []
         self.rounds: list[Round] = []
         self.pauses: list[int] = []
@@ -637,21 +589,24 @@ class World:
 
     def acquire(self, key: bytes = b"k", ttl_ms: int = 1000, wait_ns: int | None = 0) -> Any:
         """Acquire one lock; the lock or None."""
-        return self.run(acquire(self.fleet, self.settings, key, ttl_ms, wait_ns))[0]
+        request = Request(ttl_ms, BY_RETRIES if wait_ns is None else wait_ns)
+        return self.run(acquire(self.session, request, key))
 
     def acquire_many(self, keys: list[bytes], ttl_ms: int = 1000, wait_ns: int | None = 0) -> Any:
-        """Run `plan.acquire_many`."""
-        return self.run(plan.acquire_many(self.fleet, self.settings, keys, ttl_ms, wait_ns))
+        """Run `batch.acquire_many`."""
+        request = Request(ttl_ms, BY_RETRIES if wait_ns is None else wait_ns)
+        return self.run(batch.acquire_many(self.session, request, keys, keys))
 
     def extend(self, hold: Any, ttl_ms: int = 1000) -> bool | None:
-        """Run `plan.extend` for one lock."""
-        results, _ = self.run(plan.extend(self.fleet, self.settings, [hold], [ttl_ms]))
-        (result,) = results
-        return result  # type: ignore[no-any-return]
+        """Extend one lock; None if there was no quorum."""
+        try:
+            return self.run(extend(self.session, [hold], ttl_ms))[0]
+        except NoQuorum:
+            return None
 
     def release(self, hold: Any) -> bool:
         """Release one lock."""
-        result: bool = self.run(release(self.fleet, self.settings, hold, self.now))
+        result: bool = self.run(release(self.session, hold))
         return result
 
     # -- driving
@@ -673,11 +628,11 @@ class World:
             self.flush()
 
     def pause(self, step: Any) -> None:
-        """Sleep as a plan wants to: so many ns, or in line."""
-        if isinstance(step, waiting.Place):
-            step = 0 if step.rung else step.until_ns - self.now
-        self.pauses.append(step)
-        self.sleep(step)
+        """Sleep as a `Wait` says."""
+        pause = 0 if step.notified else max(step.until_ns - self.now, 0)
+        step.notified = False
+        self.pauses.append(pause)
+        self.sleep(pause)
 
     def next_round(self, steps: Any) -> Round:
         """The next round of a plan, after its pauses."""

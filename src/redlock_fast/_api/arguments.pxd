@@ -11,3 +11,5 @@ cpdef bytes resource_key(object resource)
 
 @cython.locals(ms=cython.longlong, ns=cython.longlong)
 cpdef long long ttl_ms(object value, double drift_factor, long long most=*) except -1
+cpdef long long wait_ns(object value) except? -2
+cpdef long long max_hold_ns(object value, long long ttl_ms) except -1

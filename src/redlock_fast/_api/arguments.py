@@ -1,9 +1,9 @@
 """What callers pass, checked before any byte is sent: resources, durations, tokens, counts.
 
-A leaf, shared by both facades. Every duration of the native API is in whole milliseconds: what
+Shared by both facades. Every duration of the native API is in whole milliseconds: what
 `operator.index` takes, but no bool; or a `timedelta` of whole milliseconds; or `math.inf` where
-"for ever" makes sense. Callers who think in seconds are told: a float is refused, and so is a ttl
-given as an int below 1000.
+"for ever" makes sense. Callers who think in seconds are told: a float is refused, and a ttl given
+as an int below 1000 gets a warning.
 """
 
 from __future__ import annotations
@@ -13,8 +13,11 @@ from collections.abc import Iterable
 from datetime import timedelta
 from operator import index
 from typing import Final, SupportsIndex, TypeAlias, TypeVar
+from warnings import warn
 
-from redlock_fast._protocol.rules import MAX_MS, NS_PER_MS, drift_ns, ns_of
+from redlock_fast._locking.request import BY_RETRIES
+from redlock_fast._protocol.rules import FOREVER, MAX_MS, NS_PER_MS, drift_ns, ns_of
+from redlock_fast.errors import ShortTTLWarning
 
 T = TypeVar("T")
 # SupportsIndex: int, IntEnum, numpy integers, ...
@@ -98,39 +101,39 @@ def ttl_ms(value: Milliseconds, drift_factor: float, most: int = MAX_MS) -> int:
         most: `max_ttl`, in ms.
 
     Raises:
-        TypeError, ValueError: as `milliseconds`; ValueError also for an int below 1000 (a
-            timedelta may be shorter), and when nothing is left.
+        TypeError, ValueError: as `milliseconds`; ValueError also when nothing is left.
     """
     if type(value) is int and 1000 <= value <= most:
         ms = value  # what nearly every caller gives, the short way
     else:
         ms = milliseconds("ttl", value, least=1)
-        if ms < 1000 and not isinstance(value, timedelta):
-            raise ValueError(
-                f"ttl={ms} is {ms} ms: write {ms}_000 or timedelta(seconds={ms}) for {ms} s, "
-                f"timedelta(milliseconds={ms}) if you mean so short a ttl"
-            )
         if ms > most:
             raise ValueError(f"ttl: {ms} ms is above this client's max_ttl, {most} ms")
     ns = ns_of(ms)
     if ns <= drift_ns(ns, drift_factor):
         raise ValueError(f"ttl: {ms} ms is not above its own drift, nothing would be left of it")
+    if ms < 1000 and not isinstance(value, timedelta):
+        text = (
+            f"ttl={ms} is {ms} ms: write {ms}_000 or timedelta(seconds={ms}) for {ms} s, "
+            f"timedelta(milliseconds={ms}) if you mean so short a ttl"
+        )
+        warn(text, ShortTTLWarning, stacklevel=1)  # compiled callers have no frames
     return ms
 
 
-def wait_ns(value: Milliseconds | float | None, forever: int) -> int | None:
-    """A wait in nanoseconds; None as it is, `math.inf` as `forever`."""
+def wait_ns(value: Milliseconds | float | None) -> int:
+    """A wait in nanoseconds; None as `BY_RETRIES`, `math.inf` as `FOREVER`."""
     if value is None:
-        return None
+        return BY_RETRIES
     if isinstance(value, float) and value == math.inf:
-        return forever
+        return FOREVER
     return milliseconds("wait", value) * NS_PER_MS  # type: ignore[arg-type]
 
 
-def max_hold_ns(value: Milliseconds | float | None, ttl_ms: int, forever: int) -> int:
-    """How long a lock may be held at most, in nanoseconds; None and `math.inf`: `forever`."""
+def max_hold_ns(value: Milliseconds | float | None, ttl_ms: int) -> int:
+    """How long a lock may be held at most, in nanoseconds; None and `math.inf`: `FOREVER`."""
     if value is None or (isinstance(value, float) and value == math.inf):
-        return forever
+        return FOREVER
     ms = milliseconds("max_hold", value)  # type: ignore[arg-type]
     if ms < ttl_ms:
         raise ValueError(f"max_hold={ms} ms is shorter than the ttl, {ttl_ms} ms: lower the ttl")

@@ -1,85 +1,94 @@
-"""How tasks are told that they have lost a lock: by a callback, and by being cancelled.
-
-A lock is lost in the middle of a plan, where nothing of the user's may run. So the event loop does
-all this a little later.
-"""
+"""How tasks learn that they have lost a lock: by a callback, by waiting, by being cancelled."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import logging
-from typing import Any
+from collections.abc import Callable
+from weakref import ref
 
-from redlock_fast._locking.hold import OnLost
-from redlock_fast._locking.telemetry import shown
+from redlock_fast._locking.plan import Wait
+from redlock_fast._locking.telemetry import log_lock, shown
+from redlock_fast._platform.clock import now_ns
 
 log = logging.getLogger("redlock_fast")
 
+_LONGEST_S = 3600  # of a timer
 # Callbacks that run: a loop holds its tasks weakly.
 _callbacks: set[asyncio.Task[None]] = set()
 
 
-def in_task(on_lost: OnLost) -> OnLost:
-    """Calls `on_lost`, which may be a coroutine function, in a task of its own."""
+def start_callback(callback: Callable[[], object]) -> None:
+    """Call `on_lost`, which may be a coroutine function, in a task of its own."""
 
-    async def call(lock: Any, reason: str) -> None:
+    async def call() -> None:
         try:
-            result = on_lost(lock, reason)
+            result = callback()
             if inspect.isawaitable(result):
                 await result
         except Exception:
             log.exception("on_lost failed")
 
-    def start(loop: asyncio.AbstractEventLoop, lock: Any, reason: str) -> None:
-        task = loop.create_task(call(lock, reason))
-        _callbacks.add(task)
-        task.add_done_callback(_callbacks.discard)
-
-    def tell(lock: Any, reason: str) -> None:
-        try:
-            loop = asyncio.get_running_loop()
-        except RuntimeError:  # a coroutine that is thrown away after its loop
-            name = shown(lock.resource)
-            extra = {"redlock_resource": lock.resource}
-            log.warning("lock %s was lost, and on_lost is not called: no loop", name, extra=extra)
-            return
-        loop.call_soon(start, loop, lock, reason)
-
-    return tell
+    task = asyncio.create_task(call())
+    _callbacks.add(task)
+    task.add_done_callback(_callbacks.discard)
 
 
-class Body:
-    """The task that runs a with-block, to be cancelled if the lock is lost.
+async def wait_in_any_loop(wait: Wait) -> None:
+    """Wait as a `Wait` says, without the client, which may be closed."""
+    loop = asyncio.get_running_loop()
+    event = asyncio.Event()
+    wait.wake = lambda: loop.is_closed() or loop.call_soon_threadsafe(event.set)
+    timer = loop.call_later(min((wait.until_ns - now_ns()) / 1e9, _LONGEST_S), event.set)
+    try:
+        if not wait.notified:
+            await event.wait()
+    finally:
+        timer.cancel()
+        wait.wake = None
+        wait.notified = False
 
-    It counts cancellations, as `asyncio.timeout` does, so as not to take another one for its own.
-    Knows neither lock nor context: a lock that is dropped must go at once, or it would be renewed.
 
-    Args:
-        task: None: it is not cancelled.
-        on_lost: called besides.
+def has_failed(task: asyncio.Task[object], name: str | bytes) -> bool:
+    """Has the task that entered a block failed without leaving it? If so, that is logged.
+
+    Then the block is in an async generator whose reader is gone. A task that ends normally may
+    have entered it for others, as fixtures do.
     """
+    if not task.done():
+        return False
+    error = None if task.cancelled() else task.exception()
+    if error is None and not task.cancelled():
+        return False
+    log_lock(name, "is not renewed any more: its task has failed without leaving the block", error)
+    return True
 
-    __slots__ = ("_before", "_task", "_was_cancelled", "on_lost")
 
-    def __init__(self, task: asyncio.Task[Any] | None, on_lost: OnLost | None) -> None:
-        self._task = task
-        self.on_lost = on_lost
-        self._before = 0 if task is None else task.cancelling()
-        self._was_cancelled = False
+class Cancellation:
+    """Cancels the task of a block whose lock is lost, and tells that from other cancellations."""
 
-    def __call__(self, lock: Any, reason: str) -> None:
-        """The lock is lost."""
-        if self.on_lost is not None:
-            in_task(self.on_lost)(lock, reason)
-        if self._task is not None:
-            asyncio.get_running_loop().call_soon(self._cancel, shown(lock.resource))
+    def __init__(self, task: asyncio.Task[object], name: str | bytes) -> None:
+        self._task = ref(task)
+        self._others = task.cancelling()
+        self._message = f"lock {shown(name)} was lost"
+        task.cancel(self._message)
 
-    def _cancel(self, name: str) -> None:
-        if self._task is not None:
-            self._was_cancelled = self._task.cancel(f"lock {name} was lost")
+    def withdraw(self, exc: BaseException | None, at_entry: int) -> bool:
+        """End it with the block. Returns whether `exc` is due to it alone.
 
-    def leave(self) -> bool:
-        """The block is over. Returns whether it was cancelled by this, and by nothing else."""
-        task, self._task = self._task, None
-        return self._was_cancelled and task is not None and task.uncancel() <= self._before
+        Args:
+            at_entry: the task's count of cancellations when the block began.
+        """
+        task = self._task()
+        if task is None or task != asyncio.current_task(task.get_loop()):
+            return False
+        left = task.uncancel()
+        if not isinstance(exc, (asyncio.CancelledError, GeneratorExit)):
+            return False
+        # A TaskGroup may leave the count raised, so the exception itself is looked at as well.
+        return left <= at_entry or (
+            left <= self._others
+            and exc.args == (self._message,)
+            and not isinstance(exc.__context__, asyncio.CancelledError)
+        )

@@ -1,287 +1,291 @@
-"""Drives plans under an event loop: rounds and pauses; renews locks.
+"""Runs plans in the task that awaits them. All tasks of a client share one driver.
 
-Given a plan, `drive` runs it in the task that awaits it. All tasks of a client share one `Driver`
-and its connections. Renewing has a timer, and a short task when something is due.
+Background work has a timer, and a short task when something is due.
 """
 
 import logging
+from asyncio import current_task, sleep
+from contextvars import Context
+from functools import partial
+from weakref import ref
 
 cimport cython
 from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.fleet cimport Fleet
-from redlock_fast._io.wait_asyncio cimport RoundFuture, Loop
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._io.subscriber cimport Subscriber
+from redlock_fast._io.wait_asyncio cimport Loop, RoundFuture
+from redlock_fast._locking.hold cimport Hold
+from redlock_fast._locking.plan cimport Driver, Wait, advance
+from redlock_fast._locking.request cimport Request
+from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport process_now
-from redlock_fast._locking.hold cimport Settings
-from redlock_fast._locking.plan cimport advance
-from redlock_fast._locking.schedule cimport Renewals
-from redlock_fast._locking.wait_queue cimport Lines, Place
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.round cimport Round
 
-from redlock_fast._locking import plan as plans
-from redlock_fast.errors import ClosedError
+from redlock_fast._drivers.connections import connecting, draining
+from redlock_fast._io.resolver import ask
+from redlock_fast._locking.contend import contend
+from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.telemetry import log_events
+from redlock_fast._locking.upkeep import upkeep
+from redlock_fast._protocol import rules
+from redlock_fast.errors import ClosedError
 
-cdef int64_t FOREVER = plans.FOREVER
+cdef int64_t FOREVER = rules.FOREVER
 # A timer is set no further ahead; it looks again then.
 cdef int64_t TIMER_MOST_NS = 3_600_000_000_000
 
 log = logging.getLogger("redlock_fast")
 
 
-@cython.freelist(1024)
-@cython.final
-cdef class Bell:
-    """Wakes the task that waits for a future; more than once, and even if it was cancelled."""
-
-    def __call__(self):
-        if not self.future.done():
-            self.future.set_result(None)
+def _resolve(future):
+    if not future.done() and not future.get_loop().is_closed():
+        future.set_result(None)
 
 
 @cython.final
-cdef class Driver(Loop):
-    """Runs the plans of one client.
+cdef class TaskDriver(Driver):
+    """The driver of an asyncio client.
 
-    Args:
-        fleet: the client's masters.
-        settings: of its plans.
-        renewals: its locks that are renewed.
-        lines: its callers that wait.
+    Its coroutines raise `ClosedError` if the client is closed before or meanwhile, and
+    `RuntimeError` on another loop than the client's, while that is still open.
     """
 
-    def __cinit__(self, Fleet fleet not None, Settings settings, Renewals renewals, Lines lines):
-        self.settings = settings
-        self.renewals = renewals
-        self.lines = lines
-        self.timer_ns = self.alarm_ns = FOREVER
-        self.standing = set()
+    def __init__(self, Fleet fleet not None):
+        self.fleet = fleet
+        self.io = Loop(fleet, ref(self))
+        self.subscriber = Subscriber(fleet)
+        self.plans = set()
+        self.waits = set()
+        self.timer_ns = FOREVER
+        fleet.ask = partial(ask, wake=ref(self.io))
+
+    def serve(self, Session session not None):
+        """Do the background work of this session, without keeping it alive."""
+        self.session = ref(session)
+        self.io.closed = session.closed
+
+    # -- `Driver`
+
+    cpdef int64_t now(self) except -1:
+        return clock_ns()
+
+    cpdef caller(self):
+        task = current_task(self.loop)
+        return object() if task is None else ref(task)
+
+    cpdef enter(self):
+        self.io.enter()
+
+    cpdef call_at(self, int64_t due_ns):
+        # All waits share this timer: most are notified long before their time, and timers are dear.
+        cdef int64_t left
+        if due_ns >= self.timer_ns or self.loop is None or self.loop.is_closed():
+            return
+        if self.timer is not None:
+            self.timer.cancel()
+        left = min(max(due_ns - clock_ns(), 0), TIMER_MOST_NS)
+        self.timer_ns = due_ns
+        # The caller's context could keep a lock alive that the program has dropped.
+        self.timer = self.loop.call_later(left / 1e9, self._on_timer, context=Context())
+
+    cpdef bint catch_up(self) except -1:
+        return self.io.catch_up()
+
+    cpdef cover(self, bytes key, bytes token, int64_t ttl_ms, int64_t drift_ns, int64_t limit_ns):
+        return self.io.native_renewer.cover(key, token, ttl_ms, drift_ns, limit_ns)
+
+    def leave_behind(self):
+        self.loop = None
+        self.io.leave_behind()
+        self.subscriber.leave_behind()
+
+    # -- what the `Loop` tells
+
+    def on_new_loop(self, loop):
+        """End the calls of the previous loop, whose tasks will never go on."""
+        cdef Session session = self.session()
+        self.loop = self.timer = self.worker = None
+        self.timer_ns = FOREVER
+        self.waits = set()
+        while self.plans:
+            self.plans.pop().close()
+        self.loop = loop
+        self.subscriber.attach(loop)
+        if session is not None:
+            session.abandon_all(session.queues.attempts())
+            self.call_at(min(session.due_ns(), self.subscriber.idle_ns))
+
+    def on_events(self):
+        """Log what has become of masters."""
+        log_events(self.fleet)
+
+    # -- calls
+
+    async def acquire(self, Session session, Request request, name, bytes key):
+        """Acquire one lock. Returns and raises what `contend` does."""
+        cdef RoundFuture future
+        cdef Hold hold
+        self.io.enter()
+        hold = session.first_attempt(request, name, key)
+        try:
+            if hold is not None:
+                future = self.io.run(hold.origin)
+                await future
+                if session.judge(hold, future.now_ns, 0) and not request.fence:
+                    return hold
+            hold = await self.drive(contend(session, request, name, key, hold))
+            return hold
+        except BaseException:
+            if hold is not None:
+                session.abandon(hold)
+            self.io.settle()
+            raise
+        finally:
+            if session.traces is not None and (hold is None or hold.state is not HELD):
+                session.traces.tell()
+
+    cpdef bint send_release(self, Session session, Hold hold) except -1:
+        """Release a held lock without waiting. Returns whether it was ours until now."""
+        cdef Round round = session.release(hold)
+        if round is None:
+            return not hold.reason
+        if not session.closed:
+            self.fleet.clean_up(round)
+        self.io.settle()
+        return session.released(hold, round, clock_ns(), False)
 
     async def drive(self, plan):
-        """Run a plan to its end; its result is ours, and so is what it raises.
-
-        Raises:
-            ClosedError: the client is closed, or was closed meanwhile.
-            RuntimeError: called from another loop than the client's, which is still open.
-        """
+        """Run a plan to its end. Returns its result, and raises what it raises."""
         cdef bint ended = False
         cdef RoundFuture future
-        cdef Place place
-        cdef object step, answer = None
-        self.enter()
+        cdef object step, now = None
+        self.io.enter()
+        self.plans.add(plan)
         try:
             while True:
-                step = advance(plan, answer, &ended)
+                step = advance(plan, now, &ended)
                 if ended:
                     return step
                 if type(step) is Round:
-                    future = self.run(<Round> step, False)
+                    future = self.io.run(<Round> step)
                     await future
-                    answer = future.now_ns
-                elif type(step) is Place:
-                    place = <Place> step
-                    if not place.rung:
-                        try:
-                            await self._begin_to_stand(place)
-                        finally:
-                            self._stop_standing(place)
-                    place.rung = False
-                    answer = clock_ns()
-                    self._check_open()
-                elif step is None:
-                    try:
-                        self._watch()
-                        if self.reactor.wants_turn(clock_ns()):
-                            self.catch_up()
-                    except OSError:
-                        pass        # the round that follows tells of it
-                    answer = clock_ns()
+                    now = future.now_ns
+                    continue
+                if step is None:
+                    self.io.look()
                 else:
-                    self.settle()
-                    answer = await self.pause(step)
-                    self._check_open()
+                    self.io.settle()
+                    await self.wait(step)
+                    if self.io.closed:
+                        raise ClosedError("the client was closed while the call waited")
+                now = clock_ns()
         finally:
-            if not ended:
-                plan.close()        # lets the plan clean up what it has sent
-            self.settle()
-            if self.ears is not None and self.alarm_ns == FOREVER:
-                self._on_alarm()
+            self.plans.discard(plan)
+            plan.close()
+            self.io.settle()
+            self.call_at((<Subscriber> self.subscriber).idle_ns)
 
-    async def extend(self, list held, list ttls, bint renewal=False):
-        """Extend locks in one round. Returns what `plan.extend` does; raises what `drive` does.
-
-        See `drive_sync`.
-        """
-        cdef Renewals renewals = self.renewals
-        cdef int64_t until_ns = FOREVER
-        cdef list taken = []
-        cdef object round, answers = None
+    async def wait(self, Wait wait):
+        """Wait as a `Wait` says, or until the client is being closed. In the client's loop."""
         try:
-            # In one order, so that two batches cannot wait for each other.
-            for lock in sorted(held, key=id):
-                guard = lock._serial()
-                await guard.acquire()
-                taken.append(guard)
-            if renewal:
-                held, ttls = renewals.still(held, ttls)
-                until_ns = renewals.until_ns(clock_ns())
-            try:
-                answers, round = await self.drive(
-                    plans.extend(self.fleet, self.settings, held, ttls, until_ns)
-                )
-            finally:
-                self.due(renewals.again(held, answers, clock_ns()))
-            return answers, round
+            if not wait.notified:
+                future = self.loop.create_future()
+                wait.wake = partial(_resolve, future)
+                self.waits.add(wait)
+                self.call_at(wait.until_ns)
+                await future
         finally:
-            for guard in taken:
-                guard.release()
+            wait.wake = None
+            wait.notified = False
+            self.waits.discard(wait)
 
-    cdef int _check_open(self) except -1:
-        if self.closed:
-            raise ClosedError("the client was closed while the call waited")
-        return 0
-
-    def _wake_all(self):
-        """Let every waiting task see that the client was closed."""
-        cdef Place place
-        Loop._wake_all(self)
-        for place in self.standing:
-            place.wake()
-
-    # -- waiting in line -------------------------------------------------------------------------
-
-    cdef object _begin_to_stand(self, Place place):
-        """A future for when the place is rung, its time has come, or the client is closed."""
-        cdef Bell bell = Bell.__new__(Bell)
-        self.settle()
-        if self.lines.ears is not self.ears:
-            self.ears = self.lines.ears
-            self.loop.add_reader(self.ears.fd, self.ears.look)
-        bell.future = self.loop.create_future()
-        place.wake = bell
-        self.standing.add(place)
-        if place.until_ns < self.alarm_ns:
-            self._set_alarm(place.until_ns)
-        return bell.future
-
-    cdef int _stop_standing(self, Place place) except -1:
-        place.wake = None
-        self.standing.discard(place)
-        return 0
-
-    # All places share one timer: most are rung long before their time, and timers are dear.
-
-    cdef int _set_alarm(self, int64_t at) except -1:
-        if self.alarm is not None:
-            self.alarm.cancel()
-        self.alarm_ns = at
-        self.alarm = self.loop.call_later(
-            min(max(at - clock_ns(), 0), TIMER_MOST_NS) / 1e9, self._on_alarm
-        )
-        return 0
-
-    cdef int64_t _hush(self, int64_t now) except -1:
-        """Disconnect the ears if no task has listened for some time. Returns when to look again."""
-        if self.lines.quiet_ns() <= now:
-            self.loop.remove_reader(self.ears.fd)
-            self.ears = None
-            self.lines.hush()
-        return self.lines.quiet_ns()
-
-    def _on_alarm(self):
-        """Wake those whose time has come."""
-        cdef int64_t now = clock_ns(), first = FOREVER
-        cdef Place place
-        process_now()
-        self.alarm = None
-        self.alarm_ns = FOREVER
-        if self.loop is None or self.loop.is_closed():
-            return      # a coroutine is thrown away after its loop
-        for place in self.standing:
-            if place.until_ns <= now:
-                place.wake()
-            else:
-                first = min(first, place.until_ns)
-        if self.ears is not None:
-            first = min(first, self._hush(now))
-        if first < FOREVER:
-            self._set_alarm(first)
-
-    def _tear_down(self):
-        """Close all connections."""
-        if self.ears is not None and not self.loop.is_closed():
-            self.loop.remove_reader(self.ears.fd)
-        if self.lines.ears is not None:
-            self.lines.ears.close()
-        Loop._tear_down(self)
-
-    cpdef int given_up(self, Round round) except -1:
-        """This try has no caller any more."""
-        self.lines.end(round.key_of(0), round)
-        return 0
-
-    def send_off(self, Round round not None):
-        """Let the round of a release go out, and do not wait for its answers."""
-        if not self.closed:
-            self.fleet.clean_up(round)
-        self.settle()
-
-    cdef int on_events(self) except -1:
-        """The fleet has events for the log."""
-        log_events(self.fleet)
-        return 0
-
-    # -- renewal ---------------------------------------------------------------------------------
-
-    cdef int bound(self) except -1:
-        """This is a new loop. Locks may have been renewed under the last one."""
-        self.timer = self.renewer = self.ears = self.alarm = None
-        self.timer_ns = self.alarm_ns = FOREVER
-        self.standing = set()
-        self.lines.forget()
-        self.renewals.over(clock_ns())
-        return self.due(self.renewals.next_ns())
-
-    cpdef int due(self, int64_t due_ns) except -1:
-        """A renewal is due then."""
-        cdef int64_t left = min(max(due_ns - clock_ns(), 0), TIMER_MOST_NS)
-        if (
-            due_ns >= self.timer_ns or self.renewer is not None
-            or self.loop is None or self.loop.is_closed()
-        ):
-            return 0
-        if self.timer is not None:
-            self.timer.cancel()
-        self.timer_ns = due_ns
-        self.timer = self.loop.call_later(left / 1e9, self._on_timer)
-        return 0
+    # -- in the background
 
     def _on_timer(self):
+        cdef Session session = self.session()
+        cdef int64_t now = clock_ns(), due
+        cdef Wait wait
         process_now()
         self.timer = None
         self.timer_ns = FOREVER
-        if self.loop is None:
+        if self.loop is None or session is None:
             return
-        if self.renewals.next_ns() <= clock_ns():
-            self.renewer = self.loop.create_task(self._renew_due())
-            self.renewer.add_done_callback(self._renewed)
-        else:
-            self.due(self.renewals.next_ns())
+        self.subscriber.disconnect_if_idle()
+        due = self.subscriber.idle_ns
+        for wait in list(self.waits):
+            if wait.until_ns <= now:
+                wait.notify()
+            else:
+                due = min(due, wait.until_ns)
+        if self.worker is None and session.due_ns() <= now:
+            if session.closed:
+                next(upkeep(session), None)
+            else:
+                self.worker = self.loop.create_task(self._work(session))
+                self.worker.add_done_callback(self._worked)
+        self.call_at(due if self.worker is not None else min(due, session.due_ns()))
 
-    async def _renew_due(self):
-        """Extend what is due, in a task that ends with that."""
+    async def _work(self, Session session):
         try:
-            for locks, ttls in self.renewals.due(clock_ns(), process_now()):
-                await self.extend(locks, ttls, True)
+            await self.drive(upkeep(session))
         except ClosedError:
             pass
         except Exception:
             log.exception("renewing locks failed, and is tried again")
 
-    def _renewed(self, task):
+    def _worked(self, task):
         """That task has ended, or was cancelled before it began."""
-        if task is self.renewer:        # not of another loop
-            self.renewer = None
-            self.renewals.over(clock_ns())
-            self.due(self.renewals.next_ns())
+        cdef Session session = self.session()
+        if task is self.worker and session is not None:     # not one of an earlier loop
+            self.worker = None
+            self.call_at(session.due_ns())
+
+    # -- the client
+
+    async def connect(self):
+        """Open the connections."""
+        self.io.warm_up()
+        for pause_ns in connecting(self.fleet):
+            await self.io.idle(pause_ns)
+            self.io.enter()
+
+    async def close(self, Session session not None):
+        """End waiting tasks with `ClosedError`, have pending deletions answered, disconnect."""
+        if session.closed:
+            return
+        self.io.enter()
+        session.close()
+        try:
+            self.io.shut()
+            for wait in list(self.waits):
+                wait.notify()
+            await sleep(0)      # they clean up before anything is cut
+            self.io.flush()
+            for pause_ns in draining(self.fleet, self.plans.__len__):
+                await self.io.idle(pause_ns)
+        finally:
+            self._disconnect()
+            self.call_at(0 if self.waits else session.due_ns())
+
+    def abandon(self, Session session not None):
+        """Close from any thread, without waiting. Returns whether `close` was still possible."""
+        process_now()
+        if session.closed or self.loop is None:
+            return False
+        session.closed = self.io.closed = True
+        try:
+            self.loop.call_soon_threadsafe(self._disconnect)
+        except RuntimeError:    # the loop is closed
+            self._disconnect()
+            return False
+        return True
+
+    def _disconnect(self):
+        if self.timer is not None:
+            self.timer.cancel()
+        self.timer = None
+        self.timer_ns = FOREVER
+        self.subscriber.close()
+        self.io.disconnect()

@@ -1,39 +1,36 @@
-# See threads.pyx for the contract.
-
 from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.round cimport Round
-from redlock_fast._io.wait_threads cimport Threads
 from redlock_fast._drivers.maintenance cimport MaintenanceThread
-from redlock_fast._locking.hold cimport Settings
-from redlock_fast._locking.schedule cimport Renewals
-from redlock_fast._locking.wait_queue cimport Lines, Place
+from redlock_fast._io.wait_threads cimport Threads
+from redlock_fast._locking.hold cimport Hold
+from redlock_fast._locking.plan cimport Driver, Wait
+from redlock_fast._locking.request cimport Request
+from redlock_fast._locking.session cimport Session
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.round cimport Round
 
-cdef class Guard:
-    cdef object lock
-    cdef unsigned long owner        # the thread that has it, or 0
-
-cdef class Driver(Threads):
-    cdef readonly Renewals renewals
-    cdef Settings settings
-    cdef Lines lines
-    cdef Place listener         # of the thread that waits for what masters tell of releases
-    cdef readonly MaintenanceThread keeper
-    cdef int64_t _pause_ns      # of the background thread, between two looks
-    cdef int64_t _quiet_ns      # since when it had nothing to look after
+cdef class ThreadDriver(Driver):
+    cdef readonly Fleet fleet
+    cdef readonly Threads io
+    cdef readonly MaintenanceThread maintenance
+    cdef object session         # a weak reference
+    cdef int64_t process
+    cdef list driving           # the threads that run a plan
+    cdef set waits              # what threads wait for
+    cdef bint leaving           # close() is over; the last caller disconnects
+    # of the maintenance thread
+    cdef int64_t _pause_ns      # between two looks
+    cdef int64_t _quiet_ns      # since when no deletion is pending
     cdef int64_t _turns
     cdef object _answers
-    cdef long long _limit_ns    # of close()
-    cdef object _gate           # a lock that is held until close(): who sleeps waits for it
 
+    cpdef Hold acquire(self, Session session, Request request, object name, bytes key)
+    cpdef bint release(self, Session session, Hold hold, bint confirm) except -1
     cpdef drive(self, object plan)
-    cpdef int64_t run_alone(self, Round round) except -1
-    cpdef leave(self, Round round)
-    cpdef hand_over(self, object locks)
-    cpdef seize(self, Guard guard)
-    cpdef extend(self, list held, list ttls, bint renewal=*)
-    cdef int _end_driving(self, object me) except -1
-    cdef int _callers(self) except -1
+    cpdef wait(self, Wait wait)
+    cdef int64_t _take(self, object step) except -1
+    cdef int64_t _run(self, Round round) except -1
+    cdef int _check_process(self) except -1
+    cdef int _deliver(self) except -1
+    cdef _disown(self, object result)
     cdef int _leave(self) except -1
-    cdef bint _nap(self, double seconds) except -1
-    cdef int64_t _stand(self, Place place) except -1

@@ -1,455 +1,360 @@
-"""Drives plans for threads: rounds through the shared connections, and sleeps.
+"""Runs plans in the calling thread. All threads of a client share one driver and its connections.
 
-Given a plan, runs it to its end in the calling thread. All threads of a client share one `Driver`
-and its connections. What is to be done without a caller, renewing locks and sending deletions
-again, is done by the client's background thread (`keeper`).
+What has no caller, such as renewing locks and sending deletions again, is done by the client's
+maintenance thread.
 """
 
-from _thread import allocate_lock
+import _thread
+from functools import partial
+from weakref import ref
 
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
-from cpython.pythread cimport PyThread_get_thread_ident
 from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.fleet cimport Fleet
-from redlock_fast._protocol.round cimport ACQUIRE, Round
+from redlock_fast._drivers.maintenance cimport MaintenanceThread
+from redlock_fast._io.subscriber cimport Subscriber
+from redlock_fast._io.wait_threads cimport Threads
+from redlock_fast._locking.hold cimport Hold
+from redlock_fast._locking.plan cimport Driver, Wait, advance
+from redlock_fast._locking.request cimport Request
+from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport process_now
-from redlock_fast._platform.threads cimport let_others_run
-from redlock_fast._io.wait_threads cimport Threads
-from redlock_fast._drivers.maintenance cimport MaintenanceThread
-from redlock_fast._locking.hold cimport Settings
-from redlock_fast._locking.plan cimport advance
-from redlock_fast._locking.schedule cimport Renewals
-from redlock_fast._locking.wait_queue cimport Line, Lines, Place
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.round cimport Round
 
-from redlock_fast._locking import plan as plans
-from redlock_fast.errors import ClosedError
+from redlock_fast._drivers.connections import connecting, draining
+from redlock_fast._io.resolver import ask
+from redlock_fast._locking.contend import contend
+from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.telemetry import log_events
+from redlock_fast._locking.upkeep import upkeep
 from redlock_fast._platform.interrupts import raise_pending
+from redlock_fast._protocol.rules import FOREVER
+from redlock_fast.errors import ClosedError
 
-# A thread that waits for an extension of another one wakes so often for signals.
-cdef double _TICK_S = 0.1
-# While deletions are not answered, the background thread looks so often, at first and at least;
+# While deletions are not answered, the maintenance thread looks so often, at first and at least;
 cdef int64_t LOOK_NS = 20_000_000
 cdef int64_t LOOK_MOST_NS = 100_000_000
 # and so long after, or every single release would start a thread.
 cdef int64_t LINGER_NS = 1_000_000_000
+# The end of the interpreter waits no longer for replies to deletions.
+cdef int64_t EXIT_NS = 1_000_000_000
 
-cdef int64_t FOREVER = plans.FOREVER
 
-cdef str _FORKED = "this process was forked in the middle of the call"
-
-# However many answers keep coming, closing takes no longer.
-cdef long long _CLOSE_NS = 5_000_000_000
-# The end of the interpreter waits no longer for answers to deletions.
-cdef int64_t _EXIT_NS = 1_000_000_000
+def _unlock(lock):
+    if lock.locked():
+        lock.release()
 
 
 @cython.final
-cdef class Guard:
-    """Serialises the extensions of one lock. Taken by `Driver.seize`."""
+cdef class ThreadDriver(Driver):
+    """The driver of a sync client.
 
-    def __cinit__(self):
-        self.lock = allocate_lock()
-
-    def release(self):
-        """Let the next one in."""
-        self.owner = 0
-        self.lock.release()
-
-
-@cython.final
-cdef class Driver(Threads):
-    """Runs the plans of one client.
-
-    Args:
-        fleet: the client's masters.
-        settings: of its plans.
-        renewals: its locks that are renewed.
-        lines: its callers that wait.
+    Its methods that wait raise `ClosedError` if the client is closed before or meanwhile, and
+    `RuntimeError` in a child that a signal handler has forked meanwhile.
     """
 
-    def __init__(
-        self, Fleet fleet not None, Settings settings not None, Renewals renewals not None,
-        Lines lines not None
-    ):
-        self.settings = settings
-        self.renewals = renewals
-        self.lines = lines
+    def __init__(self, Fleet fleet not None):
+        self.fleet = fleet
+        self.io = Threads(fleet)
+        self.subscriber = Subscriber(fleet)
+        self.maintenance = MaintenanceThread(self)
+        self.process = process_now()
+        self.driving = []
+        self.waits = set()
         self._pause_ns = LOOK_NS
-        self.keeper = MaintenanceThread(self)
-        # Nothing here is a `threading.Event`: that is Python code, in the middle of which a signal
-        # handler may use the client, and would wait for itself, or another thread may fork.
-        self._gate = allocate_lock()
-        self._gate.acquire()
+        fleet.ask = partial(ask, wake=ref(self.io))
 
     def __dealloc__(self):
-        if self.keeper is not None:
-            self.keeper.gone()
+        if self.maintenance is not None:
+            self.maintenance.gone()
 
-    cpdef drive(self, object plan):
-        """Run a plan to its end; its result is ours, and so is what it raises.
+    def serve(self, Session session not None):
+        """Do the background work of this session, without keeping it alive."""
+        self.session = ref(session)
+        self.io.closed = session.closed
 
-        Raises:
-            ClosedError: the client is closed, or was closed meanwhile.
-            RuntimeError: the process was forked meanwhile, by a signal handler, and this is the
-                child: it owns nothing of what the parent is about to get.
-        """
-        cdef object step, answer = None
-        cdef bint ended = False
-        cdef int64_t process = process_now()
-        cdef object me = PyThread_get_thread_ident()
-        self.enter()
-        self.driving.append(me)
+    # -- `Driver`
+
+    cpdef int64_t now(self) except -1:
+        return clock_ns()
+
+    cpdef caller(self):
+        return _thread.get_ident()
+
+    cpdef enter(self):
+        self.io.enter()
+
+    cpdef call_at(self, int64_t due_ns):
+        if self.process == process_now():
+            self.maintenance.wake(due_ns)
+
+    cpdef bint catch_up(self) except -1:
+        return self.io.catch_up()
+
+    cpdef cover(self, bytes key, bytes token, int64_t ttl_ms, int64_t drift_ns, int64_t limit_ns):
+        return self.io.native_renewer.cover(key, token, ttl_ms, drift_ns, limit_ns)
+
+    def leave_behind(self):
+        self.io.leave_behind()
+        self.subscriber.leave_behind()
+
+    # -- calls
+
+    cpdef Hold acquire(self, Session session, Request request, object name, bytes key):
+        """Acquire one lock. Returns and raises what `contend` does."""
+        cdef Hold hold = session.first_attempt(request, name, key)
+        if hold is not None:
+            try:
+                if session.judge(hold, self._run(hold.origin), 0) and not request.fence:
+                    self._deliver()
+                    return hold
+            except BaseException:
+                session.abandon(hold)
+                self._leave()
+                raise
         try:
-            while True:
-                step = advance(plan, answer, &ended)
-                if ended:
-                    break
-                if type(step) is Round:
-                    answer = self.run(<Round> step)
-                elif type(step) is Place:
-                    answer = self._stand(<Place> step)
-                elif step is None:
-                    answer = self.look()
-                else:
-                    answer = self._sleep(step)
-                if process_now() != process:
-                    raise RuntimeError(_FORKED)
+            hold = self.drive(contend(session, request, name, key, hold))
+            return hold
         except BaseException:
-            if not ended:
-                plan.close()        # lets the plan clean up what it has sent
-            self._end_driving(me)
+            if hold is not None:    # the plan may not have begun
+                session.abandon(hold)
             self._leave()
             raise
-        self._end_driving(me)
+        finally:
+            if session.traces is not None and (hold is None or hold.state is not HELD):
+                session.traces.tell()
+
+    cpdef bint release(self, Session session, Hold hold, bint confirm) except -1:
+        """Release a held lock. Returns whether it was ours until now."""
+        cdef Round round
+        cdef int64_t now = 0
+        cdef bint ours
+        self.io.enter()
+        round = session.release(hold)
+        if round is None:
+            return not hold.reason
         try:
-            self._leave()
-            if self.lines.quiet_ns() != FOREVER and not self.closed:
-                self.keeper.wake(self.lines.quiet_ns())     # which disconnects the ears
-            if process_now() != process:
-                raise RuntimeError(_FORKED)
+            if confirm:
+                now = self._run(round)
+            else:
+                self.fleet.clean_up(round)
+                self.io.settle()
+        finally:
+            try:
+                ours = session.released(hold, round, now or clock_ns(), now != 0)
+            finally:
+                self._leave()
+        return ours
+
+    cpdef drive(self, object plan):
+        """Run a plan to its end. Returns its result, and raises what it raises."""
+        cdef object step = None, now = None
+        cdef bint ended = False
+        cdef object me = self.caller()
+        self.io.enter()
+        self.driving.append(me)
+        try:
+            try:
+                while True:
+                    step = advance(plan, now, &ended)
+                    if ended:
+                        break
+                    now = self._take(step)
+            finally:
+                try:
+                    plan.close()
+                finally:
+                    self.driving.remove(me)
+                if self.subscriber.idle_ns != FOREVER:
+                    self.call_at(self.subscriber.idle_ns)
+            self._deliver()
         except BaseException:
-            plans.disown(self.fleet, step)
-            self.settle()
+            self._disown(step)
+            self._leave()
             raise
         return step
 
-    cpdef int64_t run_alone(self, Round round) except -1:
-        """Run a round without a plan; returns when it ended. Raises what `drive` does.
+    cdef int64_t _take(self, object step) except -1:
+        """Carry out one step of a plan. Returns the time."""
+        if type(step) is Round:
+            return self._run(<Round> step)
+        if step is None:
+            self.io.look()
+        else:
+            self.io.settle()
+            if not self.io.closed:
+                self.wait(step)
+            if self.io.closed:
+                raise ClosedError("the client was closed while the call waited")
+        self._check_process()
+        return clock_ns()
 
-        If it is cut short, what an acquire has sent is cleaned up. Else the caller judges it, and
-        then calls `leave`: not before, as a client that was closed meanwhile disconnects there.
-        """
-        cdef int64_t now
-        cdef int64_t process = process_now()
-        try:
-            now = self.run(round)
-            if process_now() != process:
-                raise RuntimeError(_FORKED)
-        except BaseException:
-            if round.kind == ACQUIRE:
-                self.fleet.clean_up(round)
-            self._leave()
-            raise
+    cdef int64_t _run(self, Round round) except -1:
+        cdef int64_t now = self.io.run(round)
+        self._check_process()
         return now
 
-    cpdef leave(self, Round round):
-        """A round that `run_alone` has run was judged: send what that left to be sent.
-
-        If that fails, the lock that it granted is cleaned up. Raises what `drive` does.
-        """
+    cpdef wait(self, Wait wait):
+        """Wait as a `Wait` says, or until the client is being closed. Signals interrupt it."""
+        cdef double left
+        # Not a `threading.Event`: that is Python code, in the middle of which a signal handler may
+        # use the client, or another thread may fork.
+        lock = _thread.allocate_lock()
+        lock.acquire()
+        wake = partial(_unlock, lock)
+        self.waits.add(wait)
         try:
-            self._leave()
-            if process_now() != round.process:
-                raise RuntimeError(_FORKED)
-        except BaseException:
-            if round.kind == ACQUIRE:
-                self.fleet.clean_up(round)
-            self.settle()
-            raise
+            while not wait.notified and self.process == process_now():
+                left = min(wait.until_ns - clock_ns(), self.io.tick_ns) / 1e9
+                wait.wake = wake
+                if left > 0 and not (wait.listens and self.subscriber.read_for(wait, left)):
+                    lock.acquire(True, left)
+                raise_pending()     # Python code, so other threads also get their turn
+                if left <= 0:
+                    break
+        finally:
+            wait.wake = None
+            wait.notified = False
+            self.waits.discard(wait)
+            if wait.listens:
+                self.subscriber.resign(wait)
 
-    cpdef hand_over(self, object locks):
-        """These are about to be returned to the caller: a lock, or a list of them.
-
-        What a signal handler raises now can still be cleaned up after; between here and
-        the caller's assignment it does not.
-        """
-        try:
-            PyErr_CheckSignals()
-        except BaseException:
-            plans.disown(self.fleet, locks)
-            self.settle()
-            raise
-
-    cdef int _end_driving(self, object me) except -1:
-        if me in self.driving:      # not in a child that was forked meanwhile
-            self.driving.remove(me)
+    cdef int _check_process(self) except -1:
+        if self.process != process_now():
+            raise RuntimeError("this process was forked in the middle of the call")
         return 0
 
-    cdef int _callers(self) except -1:
-        """Threads that have a round, or drive a plan; but for this one: it may be a signal handler
-        that has interrupted a pause.
+    cdef int _deliver(self) except -1:
+        """End a call whose result is about to be returned.
+
+        What a signal handler raises here can still be cleaned up after; between here and the
+        caller's assignment it cannot.
         """
-        cdef object me = PyThread_get_thread_ident()
-        return self.fleet.waited + len([each for each in self.driving if each != me])
+        self._leave()
+        PyErr_CheckSignals()
+        return self._check_process()
+
+    cdef _disown(self, object result):
+        """Delete the locks in a result that the caller will not get."""
+        cdef Session session = self.session()
+        if session is not None:
+            results = result if type(result) is list else [result]
+            session.abandon_all([each for each in results if type(each) is Hold])
+
+    def _callers(self):
+        """Threads in a round or a plan, but for this one, which may be in a signal handler."""
+        return self.fleet.waited + len(self.driving) - self.driving.count(self.caller())
 
     cdef int _leave(self) except -1:
-        """A plan has ended: send what it left to be sent."""
-        if self.settle():
+        """A call has ended: send what it left to be sent."""
+        if self.io.settle():
             self._follow_up()
         if self.leaving and not self._callers():
             # The client was closed meanwhile, and close() could not wait for this call.
+            self.leaving = False
             try:
-                self._settle_all()
+                self._drain()
             finally:
-                self.disconnect()
+                self.io.disconnect()
         return 0
 
-    cdef bint _nap(self, double seconds) except -1:
-        """Sleep, for at most one tick. True: the client was closed."""
-        if not self._gate.acquire(True, min(seconds, self.tick_ns / 1e9)):
-            raise_pending()
-            return False
-        self._gate.release()
-        return True
+    # -- the maintenance thread
 
-    def _sleep(self, pause_ns):
-        """Sleep, interruptible by signals and by `close`. Returns the time."""
-        self.settle()
-        until = clock_ns() + pause_ns
-        left = pause_ns / 1e9
-        while True:
-            if self._nap(left):
-                raise ClosedError("the client was closed while the call waited")
-            now = clock_ns()
-            if now >= until:
-                return now
-            left = (until - now) / 1e9
-
-    cdef int64_t _stand(self, Place place) except -1:
-        """Wait in line, interruptible by signals and by `close`. Returns the time.
-
-        Of the threads that want to hear masters, one reads what they tell, for all.
-        """
-        cdef int64_t now
-        cdef double left
-        cdef object bell = allocate_lock()
-        cdef object ears = None
-        cdef int64_t process = process_now()
-        bell.acquire()
-        self.settle()
-        try:
-            while True:
-                now = clock_ns()
-                if self.closed:
-                    raise ClosedError("the client was closed while the call waited")
-                if place.rung or now >= place.until_ns or process_now() != process:
-                    break
-                left = min(place.until_ns - now, self.tick_ns) / 1e9
-                if place.line.listening and self.listener is None:
-                    ears = self.lines.ears
-                    self.listener = place
-                    place.wake = ears.wake
-                    try:
-                        ears.wait(left)
-                    finally:
-                        self.listener = None
-                else:
-                    place.wake = bell.release
-                    bell.acquire(True, left)
-                raise_pending()
-        finally:
-            place.wake = None
-            if ears is not None and self.listener is None:
-                self._hand_ears_on(place)
-        place.rung = False
-        return now
-
-    def _hand_ears_on(self, Place place):
-        """This thread does not wait any more: another one that wants to hear masters is to read."""
-        cdef Line line
-        for line in list(self.lines.ears.lines.values()):
-            if line.places and line.places[0] is not place:
-                line.places[0].ring()
-                break
-
-    cpdef seize(self, Guard guard):
-        """Acquire a guard that another thread of this client's may have.
-
-        Raises:
-            ClosedError: the client was closed meanwhile.
-            RuntimeError: this very thread has it: a signal handler wants to do what it has
-                interrupted.
-        """
-        cdef unsigned long me = PyThread_get_thread_ident()
-        if guard.owner == me:
-            raise RuntimeError("cannot extend a lock from within an extension of it")
-        while not guard.lock.acquire(True, _TICK_S):
-            raise_pending()
-            if self.closed:
-                raise ClosedError("the client was closed while the call waited")
-        guard.owner = me
-
-    cpdef extend(self, list held, list ttls, bint renewal=False):
-        """Extend locks in one round. Returns what `plan.extend` does; raises what `drive` does.
-
-        Extensions of one lock come one after the other: their answers, or their commands, could
-        overtake each other, and a longer one be believed that a shorter one has undone.
-
-        Args:
-            renewal: not those that their user has extended, or stopped, while this had to wait.
-        """
-        cdef Renewals renewals = self.renewals
-        cdef int64_t due, until_ns = FOREVER
-        cdef list taken = []
-        cdef object round, answers = None
-        try:
-            # In one order, so that two batches cannot wait for each other.
-            for i, lock in enumerate(sorted(held, key=id)):
-                guard = lock._serial()
-                self.seize(guard)
-                taken.append(guard)
-                let_others_run(i)
-            if renewal:
-                held, ttls = renewals.still(held, ttls)
-                until_ns = renewals.until_ns(clock_ns())
-            try:
-                answers, round = self.drive(
-                    plans.extend(self.fleet, self.settings, held, ttls, until_ns)
-                )
-            finally:
-                due = renewals.again(held, answers, clock_ns())
-                if due != FOREVER:
-                    self.keeper.wake(due)
-            return answers, round
-        finally:
-            for guard in taken:
-                guard.release()
-
-    # -- the background thread ---------------------------------------------------------------------
+    @property
+    def deleting(self):
+        """Does the maintenance thread look after pending deletions?"""
+        return self.io.deleting
 
     def _follow_up(self):
-        """There are events for the log, or deletes that no further call may send."""
+        """There are events for the log, or deletions that no further call may send."""
         log_events(self.fleet)
-        if self.fleet.has_deletes() and not self.deleting and not self.closed:
+        if self.fleet.has_deletes() and not self.io.deleting and not self.io.closed:
             self._pause_ns = LOOK_NS
             self._quiet_ns = 0
-            self.keeper.wake(0)
-            self.deleting = self.keeper.running
+            self.call_at(0)
+            self.io.deleting = self.maintenance.running
 
     def tend(self):
-        """What the background thread does when it wakes.
-
-        Returns how long it may sleep, in ns; -1: there is nothing more to do. Raises what `drive`
-        does.
-        """
+        """Do what is due. Returns how long the thread may sleep, in ns; -1: it may end."""
+        cdef Session session = self.session()
         cdef int64_t due
-        self.enter()
-        if self.renewals.next_ns() <= clock_ns():
-            self._renew_due()
-        # (A fork may have come in before `_follow_up` could say so.)
-        self.deleting = self.deleting or self.fleet.has_deletes()
-        if self.deleting:
+        try:
+            if session is not None and session.due_ns() <= clock_ns():
+                if session.closed:
+                    next(upkeep(session), None)
+                else:
+                    self.drive(upkeep(session))
             self._look_after()
-        if self.lines.quiet_ns() <= clock_ns():
-            self.lines.hush()
-        due = min(self.renewals.next_ns(), self.lines.quiet_ns())
-        if self.deleting:
-            return max(min(due - clock_ns(), self._pause_ns), 0)
+        except ClosedError:
+            pass
+        self.subscriber.disconnect_if_idle()
+        due = min(self.subscriber.idle_ns, FOREVER if session is None else session.due_ns())
+        if self.io.deleting or due != FOREVER and self.fleet.connecting and not self.io.closed:
+            due = min(due, clock_ns() + self._pause_ns)
         return -1 if due == FOREVER else max(due - clock_ns(), 0)
 
-    def _renew_due(self):
-        try:
-            for locks, ttls in self.renewals.due(clock_ns(), process_now()):
-                self.extend(locks, ttls, True)
-        finally:
-            self.renewals.over(clock_ns())
-
     def _look_after(self):
-        """Look at the connections while deletions are not answered, and for a while after."""
+        """Turn the reactor while deletions are not answered, or a connection is being made."""
         cdef int64_t now = clock_ns()
-        if not self.fleet.has_deletes():
-            if self._quiet_ns == 0:
-                self._quiet_ns = now
-            elif now - self._quiet_ns >= LINGER_NS:
-                self.deleting = False
-        else:
-            self._quiet_ns = 0
-            if self.reactor.turns == self._turns:   # else callers are at work, and look as they go
-                self.idle(0)
+        cdef bint deletes = self.fleet.has_deletes()
+        self._quiet_ns = 0 if deletes else self._quiet_ns or now
+        self.io.deleting = not self.io.closed and (
+            deletes or self.io.deleting and now - self._quiet_ns < LINGER_NS
+        )
+        # Callers that are at work look as they go.
+        if (deletes or self.fleet.connecting) and self.io.reactor.turns == self._turns:
+            self.io.idle(0)
         # A master that hangs for long is not worth fifty looks a second.
         if self.fleet.answers != self._answers:
             self._pause_ns = LOOK_NS
         else:
             self._pause_ns = min(2 * self._pause_ns, LOOK_MOST_NS)
         self._answers = self.fleet.answers
-        self._turns = self.reactor.turns
+        self._turns = self.io.reactor.turns
 
-    # -- the client --------------------------------------------------------------------------------
+    # -- the client
 
-    def connect(self, limit_ns):
-        """Open the connections; returns when each is ready or has failed, or after `limit_ns`."""
-        until = clock_ns() + limit_ns
-        self.reactor.warm_up = True
-        self.idle(0)
-        while self.fleet.connecting and clock_ns() < until:
-            self.idle(min(until - clock_ns(), 10_000_000))
-        if self.settle():
-            self._follow_up()
+    def connect(self):
+        """Open the connections."""
+        self.io.reactor.warm_up = True
+        self.io.idle(0)
+        for pause_ns in connecting(self.fleet):
+            self.io.idle(pause_ns)
+        self._leave()
 
-    def close(self, limit_ns):
-        """End waiting callers with ClosedError, have pending deletes answered, disconnect.
-
-        Clean-ups are waited for until no master has answered anything for `limit_ns`: cutting a
-        connection while answers are on their way would make a server drop what it has not read.
-        """
-        process_now()
-        if self.closed:
+    def close(self, Session session not None):
+        """End waiting callers with `ClosedError`, have pending deletions answered, disconnect."""
+        if session.closed:
             return
-        self._limit_ns = limit_ns
-        self.shut()
+        session.close()
+        self.io.shut()
         try:
-            self._gate.release()
-            self.lines.ring_all()
-            self.keeper.halt()
-            self._settle_all()
+            for wait in list(self.waits):
+                wait.notify()
+            self.maintenance.end()
+            self._drain()
         finally:        # whatever a signal handler raises
+            self.subscriber.close()
             # A caller that a signal handler closes under has not been able to clean up yet: it
             # does so on its way out.
             self.leaving = True
-            if self.lines.ears is not None:
-                self.lines.ears.close()
             if not self._callers():
-                self.disconnect()
+                self.io.disconnect()
+            if session.due_ns() != FOREVER:
+                self.call_at(0)
 
     def at_exit(self):
-        """The interpreter ends: send deletions, and wait for their answers as `close` does.
+        """The interpreter ends: have deletions answered. The client stays open for exit hooks."""
+        cdef int64_t until = clock_ns() + min(self.fleet.master_timeout_ns, EXIT_NS)
+        self.io.settle()
+        while not self.io.closed and self.fleet.has_deletes() and clock_ns() < until:
+            self.io.idle(until - clock_ns())
 
-        The client stays open, as others may still use it.
-        """
-        cdef int64_t until = clock_ns() + min(self.fleet.master_timeout_ns, _EXIT_NS)
-        self.settle()
-        while self.fleet.has_deletes() and clock_ns() < until:
-            self.idle(until - clock_ns())
-
-    def _settle_all(self):
-        """Wait for callers to leave, and for answers to deletes."""
-        now = clock_ns()
-        end = now + max(self._limit_ns, _CLOSE_NS)
-        until = now + self._limit_ns
-        answers = self.fleet.answers
-        callers = self._callers()
-        while now < min(until, end) and (callers or self.fleet.unsettled):
-            if callers:
-                # Each is on its way out, and leaves a clean-up behind; one that was just about to
-                # wait has not heard of it.
-                self.shut()
-            self.last_call(min(until - now, 5_000_000))
-            now = clock_ns()
-            if self.fleet.answers != answers or self._callers() != callers:
-                answers = self.fleet.answers
-                callers = self._callers()
-                until = now + self._limit_ns
+    def _drain(self):
+        for pause_ns in draining(self.fleet, self._callers):
+            if self._callers():     # one that was just about to wait has not heard of the close
+                self.io.shut()
+            self.io.last_call(pause_ns)

@@ -1,21 +1,33 @@
-# What masters tell of released locks. See subscriber.pyx for the contract.
+from libc.stdint cimport int64_t, uint32_t
 
-from libc.stdint cimport int64_t
-
+from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._protocol.connection cimport Connection
 from redlock_fast._protocol.fleet cimport Fleet
-from redlock_fast._io.reactor cimport Reactor
 
 cdef class Subscriber:
     cdef object __weakref__
-    cdef readonly Fleet fleet
-    cdef Reactor reactor
-    cdef readonly dict lines        # by channel
-    cdef list unsaid                # (verb, channel), for masters that have heard of the others
-    cdef list told                  # by master: the connection that has been told of all channels,
-    cdef list parsers               # ... and what parses what comes there
-    cdef readonly int64_t quiet_ns  # since when there is nothing to listen for; 0: there is
+    cdef Fleet client
+    cdef Reactor reactor            # None while it is disconnected
+    cdef bint closed
+    cdef readonly int64_t idle_ns   # when to disconnect
+    # by channel
+    cdef readonly dict listeners
+    cdef dict confirmed             # all subscriptions: bits of the masters that have confirmed
+    cdef dict lingering             # those without a listener, oldest first
+    cdef list unsent                # commands for the connections that have the earlier ones
+    # by master
+    cdef list parsers
+    cdef uint32_t refusing
+    cdef int64_t refusing_until_ns
+    # who reads
+    cdef object loop
+    cdef object reader              # a thread's identifier
+    cdef dict followers             # the waits of other threads
 
+    cpdef bint is_refused(self) noexcept
     cpdef look(self)
-    cdef int _tell(self) except -1
-    cdef int _hear(self, int i, Connection connection, int64_t now) except -1
+    cdef bint _open(self) except -1
+    cdef Reactor _detach(self)
+    cdef _disconnect(self)
+    cdef _exchange(self, Fleet fleet)
+    cdef _deliver(self, int i, Connection connection)

@@ -1,155 +1,256 @@
-"""What masters tell of released locks: while callers wait, one more connection to each master.
+"""Delivers what masters publish to a client's waiters, over one more connection to each master.
 
-Given lines of callers (see `waiting`), subscribes to the channels of their names, and calls
-`line.hear(master, now)` when a lock was released there, and when a subscription has begun: it may
-have been released just before. `look` does all that there is to do, and returns at once; it is time
-for that when `fd` is readable. Any thread may call anything here.
-
-A message that is lost is not missed: the first in each line asks the masters now and then.
-
-Never: a vote, a lock, a wait but for `wait`.
+It connects with the first listener, and disconnects when it has had none for a while. An event loop
+reads for tasks. Of the threads that wait, one reads for all, so that a message needs no second
+wake-up as a rule. A lost message only costs time: waiters also poll.
 """
 
+import _thread
 import select
+from functools import partial
+from weakref import ref
 
 cimport cython
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint32_t
 
+from redlock_fast._io.reactor cimport Reactor
+from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._protocol.connection cimport READY, Connection
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.master cimport Master
-from redlock_fast._io.reactor cimport Reactor
-from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._protocol.rules cimport is_quorum
 from redlock_fast._protocol.wire cimport put_command
 
 import hiredis
 
-from redlock_fast._protocol import scripts
+from redlock_fast._io.resolver import ask
+from redlock_fast._platform.entropy import draw_jitter
+from redlock_fast._protocol.rules import FOREVER
 
 # Another thread has the lock for a moment only, or until a fork is over.
 cdef int64_t LOCK_NS = 1_000_000_000
+# The connections outlive the last listener by so long, and so many subscriptions outlive theirs.
+cdef int64_t IDLE_NS = 2_000_000_000
+cdef Py_ssize_t MOST_LINGERING = 64
+# A master that has refused a subscription gets none for so long: its ACL LOG records each.
+cdef int64_t REFUSED_NS = 600_000_000_000
 
 
 @cython.final
 cdef class Subscriber:
-    """What one client hears.
+    """The subscriptions of one client; see `plan.Subscriptions`. For any thread.
 
-    Args: as of `fleet.Fleet`.
+    Args:
+        client: the fleet of the client's commands, whose masters and timeouts it takes.
     """
 
-    def __cinit__(self, masters, int64_t master_timeout_ns, int64_t connect_timeout_ns, jitter):
-        self.fleet = Fleet(masters, master_timeout_ns, connect_timeout_ns, jitter)
-        self.fleet.connected = True
-        self.reactor = Reactor(self.fleet)
-        self.reactor.open(True)
-        self.lines = {}
-        self.unsaid = []
-        self.told = [None] * self.fleet.n
-        self.parsers = [None] * self.fleet.n
+    def __cinit__(self, Fleet client not None):
+        self.client = client
+        self.listeners = {}
+        self.confirmed = {}
+        self.lingering = {}
+        self.followers = {}
+        self.idle_ns = FOREVER
 
-    @property
-    def fd(self):
-        """Readable when it is time to `look`; -1: closed."""
-        return self.reactor.poller.fd
+    def listen(self, bytes channel, bytes key, listener):
+        """Have messages delivered. Returns the bits of the masters that have confirmed already."""
+        if self.is_refused() or not self._open():
+            return 0
+        self.listeners[channel] = listener
+        self.lingering.pop(channel, None)
+        self.idle_ns = FOREVER
+        if channel not in self.confirmed:
+            self.confirmed[channel] = 0
+            self.unsent.append((b"SUBSCRIBE", channel))
+            self.look()
+        return self.confirmed.get(channel, 0)
 
-    def listen(self, line):
-        """Have a line told of releases, until `ignore`."""
-        channel = line.key + scripts.CHANNEL
-        self.lines[channel] = line
-        self.unsaid.append((b"SUBSCRIBE", channel))
-        self.quiet_ns = 0
+    def ignore(self, bytes channel, bint linger):
+        """Drop a listener. `linger`: keep the subscription for the next one."""
+        if self.listeners.pop(channel, None) is None:
+            return
+        if not self.listeners:
+            self.idle_ns = clock_ns() + IDLE_NS
+        if linger:
+            self.lingering[channel] = None
+            if len(self.lingering) <= MOST_LINGERING:
+                return
+            channel = next(iter(self.lingering))
+            del self.lingering[channel]
+        del self.confirmed[channel]
+        self.unsent.append((b"UNSUBSCRIBE", channel))
         self.look()
 
-    def ignore(self, line):
-        """Tell this line nothing more."""
-        channel = line.key + scripts.CHANNEL
-        if self.lines.pop(channel, None) is not None:
-            self.unsaid.append((b"UNSUBSCRIBE", channel))
-            if not self.lines:
-                self.quiet_ns = clock_ns()
-            self.look()
+    cpdef bint is_refused(self) noexcept:
+        """Have so many masters lately refused subscriptions that the rest is no quorum?"""
+        cdef int n = self.client.n
+        if self.refusing and clock_ns() >= self.refusing_until_ns:
+            self.refusing = 0
+        return not is_quorum(<uint32_t> 0xFFFFFFFF >> 32 - n & ~self.refusing, n)
+
+    # -- connections
+
+    cdef bint _open(self) except -1:
+        """False: it is closed, or there are no descriptors left."""
+        cdef Fleet fleet
+        cdef Reactor reactor
+        if self.reactor is not None or self.closed:
+            return not self.closed
+        fleet = Fleet(
+            [master.options for master in self.client.masters],
+            self.client.master_timeout_ns, self.client.connect_timeout_ns, draw_jitter,
+        )
+        fleet.connected = True
+        fleet.ask = partial(ask, wake=ref(self))
+        reactor = Reactor(fleet)
+        try:
+            reactor.open(True)
+        except OSError:
+            return False
+        if self.reactor is None:    # another thread may have come in
+            self.unsent = []
+            self.parsers = [None] * fleet.n
+            self.reactor = reactor
+            self.attach(self.loop)
+        return True
+
+    def attach(self, loop):
+        """Have this event loop read from now on."""
+        self.loop = loop
+        if loop is not None and self.reactor is not None:
+            loop.add_reader(self.reactor.poller.fd, self.look)
+
+    def disconnect_if_idle(self):
+        """To be called at `idle_ns`."""
+        if self.idle_ns <= clock_ns():
+            self._disconnect()
+
+    def close(self):
+        """Disconnect for good."""
+        self.closed = True
+        self._disconnect()
+
+    def leave_behind(self):
+        """In a forked child: close what was inherited, and touch no event loop."""
+        cdef Reactor reactor = self._detach()
+        self.closed = True
+        if reactor is not None:
+            reactor.leave_behind()
+
+    cdef Reactor _detach(self):
+        cdef Reactor reactor = self.reactor
+        self.reactor = None
+        self.idle_ns = FOREVER
+        self.confirmed.clear()
+        self.lingering.clear()
+        self.listeners.clear()
+        return reactor
+
+    cdef _disconnect(self):
+        cdef Reactor reactor = self._detach()
+        if reactor is None:
+            return
+        if self.loop is not None and not self.loop.is_closed():
+            self.loop.remove_reader(reactor.poller.fd)
+        # A thread that still reads drops the last reference, which closes the sockets.
+        reactor.alert_all()
+
+    # -- reading
 
     cpdef look(self):
-        """Read, tell, subscribe, see to the connections."""
-        if self.reactor.lock.is_mine() or not self.reactor.lock.take(LOCK_NS):
-            return      # the thread that has it looks, or the next one
+        """Read, deliver, subscribe, and see to the connections, without waiting."""
+        cdef Reactor reactor = self.reactor
+        if reactor is None or reactor.lock.is_mine() or not reactor.lock.take(LOCK_NS):
+            return      # the thread that has the lock looks, or the next one
         try:
-            if self.reactor.poller.fd < 0:
+            reactor.turn(True)
+            if reactor is not self.reactor:
                 return
-            self.reactor.turn(True)
-            self.fleet.events.clear()       # the client's own connections tell of the same
-            self._tell()
-            self.fleet.dirty = True
-            self.reactor.post()
+            reactor.fleet.events.clear()    # the client's own connections report the same
+            self._exchange(reactor.fleet)
+            reactor.fleet.dirty = True
+            reactor.post()
         finally:
-            self.reactor.lock.give()
-        self.reactor.push()
-        self.reactor.poller.alarm(self.reactor.due_ns)
+            reactor.lock.give()
+        reactor.push()
+        reactor.poller.alarm(reactor.due_ns)
 
-    cdef int _tell(self) except -1:
-        """Tell masters of new channels, and lines of what has come."""
+    cdef _exchange(self, Fleet fleet):
         cdef Connection connection
-        cdef int64_t now = clock_ns()
+        cdef list commands, unsent = self.unsent
         cdef int i
-        for i in range(self.fleet.n):
-            connection = (<Master> self.fleet.at[i]).connection
+        self.unsent = []
+        for i in range(fleet.n):
+            connection = (<Master> fleet.at[i]).connection
             if connection is None or connection.state != READY:
                 continue
-            if connection is not self.told[i]:
-                self.told[i] = connection
-                self.parsers[i] = hiredis.Reader()
+            commands = unsent
+            if not connection.listening:
                 connection.listening = True
-                if self.lines:
-                    put_command(&connection.out, (b"SUBSCRIBE", *self.lines))
-                continue
-            if connection.part.n:
-                self._hear(i, connection, now)
-            for words in self.unsaid:
-                put_command(&connection.out, words)
-        self.unsaid.clear()
-        return 0
+                self.parsers[i] = hiredis.Reader()
+                commands = [(b"SUBSCRIBE", channel) for channel in list(self.confirmed)]
+            elif connection.part.n:
+                self._deliver(i, connection)
+            if not self.refusing >> i & 1:
+                for words in commands:
+                    put_command(&connection.out, words)
 
-    cdef int _hear(self, int i, Connection connection, int64_t now) except -1:
-        """Bytes have come from a master."""
+    cdef _deliver(self, int i, Connection connection):
+        cdef uint32_t bit = <uint32_t> 1 << i
+        cdef int64_t now = clock_ns()
         parser = self.parsers[i]
         parser.feed(connection.part.p[:connection.part.n])
         connection.part.n = 0
         try:
-            said = parser.gets()
-            while said is not False:
-                # (An error: subscribing is not permitted, and the line goes without.)
-                if type(said) is list and len(said) == 3 and said[0] != b"unsubscribe":
-                    line = self.lines.get(said[1])
-                    if line is not None:
-                        line.hear(i, now)
-                said = parser.gets()
+            while (reply := parser.gets()) is not False:
+                if isinstance(reply, hiredis.ReplyError):
+                    if not str(reply).startswith(("NOPERM", "ERR")):
+                        return connection.end("closed", "cannot subscribe now")
+                    self.refusing |= bit
+                    self.refusing_until_ns = now + REFUSED_NS
+                elif type(reply) is list and len(reply) == 3 and type(reply[1]) is bytes:
+                    kind, channel, message = reply
+                    if kind == b"subscribe" and channel in self.confirmed:
+                        self.confirmed[channel] |= bit
+                        message = None
+                    listener = self.listeners.get(channel)
+                    if listener is not None and kind != b"unsubscribe":
+                        listener(i, message, now)
         except hiredis.ProtocolError:
             connection.end("PROTO", "malformed message")
-        return 0
 
-    def wait(self, double seconds):
-        """Wait until it is time to look, and do so."""
-        cdef int fd = self.reactor.poller.fd
-        if fd >= 0:
+    def read_for(self, wait, double seconds):
+        """Read until something happens, or `wait.wake()` is called; `resign` is to follow.
+
+        Returns False at once if another thread reads, which calls `wait.wake()` when it stops.
+        """
+        cdef Reactor reactor = self.reactor
+        me = _thread.get_ident()
+        # A signal handler reads in place of the thread that it has interrupted.
+        if reactor is None or self.reader not in (None, me):
+            self.followers[wait] = None
+            return False
+        self.reader = me
+        wait.wake = self.wake
+        if not wait.notified:
             poll = select.poll()
-            poll.register(fd, select.POLLIN)
+            poll.register(reactor.poller.fd, select.POLLIN)
             poll.poll(seconds * 1000)
-            self.look()
+        wait.wake = None
+        self.look()
+        return True
+
+    def resign(self, wait):
+        """This thread has stopped waiting. If it was to read, another one takes over."""
+        self.followers.pop(wait, None)
+        if self.reader in (None, _thread.get_ident()):
+            self.reader = None
+            if self.followers:
+                wake = next(iter(self.followers)).wake
+                if wake is not None:
+                    wake()
 
     def wake(self):
-        """End a `wait`."""
-        self.reactor.alert_all()
-
-    def close(self):
-        """Disconnect."""
-        if self.reactor.lock.is_mine() or not self.reactor.lock.take(LOCK_NS):
-            return
-        try:
-            self.reactor.closing = True
-            self.reactor.post()
-        finally:
-            self.reactor.lock.give()
-
-    def leave_behind(self):
-        """In a forked child: close what it has inherited."""
-        self.reactor.leave_behind()
+        """Have the reader look."""
+        if self.reactor is not None:
+            self.reactor.alert_all()

@@ -21,7 +21,6 @@ cdef class RoundFuture:
     cdef int stage                  # a Stage
     cdef int life                   # the loop's
     cdef int place                  # among its futures, -1: not there
-    cdef bint alone                 # no plan cleans up after it
     cdef public object _asyncio_future_blocking
     # Not methods, which would be made anew each time a task asks for them.
     cdef readonly object get_loop   # () -> the event loop
@@ -56,18 +55,16 @@ cdef class Loop:
     cdef list futures               # under way; by this a task that waits is kept alive
     cdef object tries               # deque: futures that wait for their turn to acquire,
     cdef object others              # and to do anything else
-    cdef set sleepers               # futures of who pauses,
-    cdef set listeners              # and of who also wants to know of any turn
+    cdef set listeners              # futures of tasks that wait for any turn
+    cdef object observer
 
     cpdef int enter(self) except -1
     cdef int _lock(self) except -1
     cdef int _unlock(self) except -1
-    cpdef RoundFuture run(self, Round round, bint alone)
+    cpdef RoundFuture run(self, Round round)
     cpdef int settle(self) except -1
     cpdef bint catch_up(self) except -1
-    cdef int bound(self) except -1
-    cdef int on_events(self) except -1
-    cpdef int given_up(self, Round round) except -1
+    cpdef look(self)
     cdef int _bind(self, object loop) except -1
     cdef int _watch(self) except -1
     cdef int _forget(self) except -1

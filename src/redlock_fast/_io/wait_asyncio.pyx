@@ -17,7 +17,7 @@ it has a new driver, and this one must touch neither the loop nor its selector: 
 first calls `process_now`.
 """
 
-from asyncio import CancelledError, get_running_loop, sleep
+from asyncio import CancelledError, get_running_loop
 from collections import deque
 from contextvars import copy_context
 
@@ -42,8 +42,6 @@ cdef enum:
     MAX_INSIDE = 1024           # acquiring rounds under way; others may be twice as many
     MAX_RESUMED = 256           # tasks that go on in a row
 cdef int64_t MS = 1_000_000
-# However many answers keep coming, closing takes no longer.
-cdef int64_t CLOSE_NS = 5_000 * MS
 # Another thread has the client's lock for as long as a fork takes.
 cdef int64_t LOCK_NS = 5_000 * MS
 
@@ -108,16 +106,10 @@ cdef class RoundFuture:
         self.wake = self.context = self.more = None
         self.result = _no_result
         # (A release is sent even if its round was never begun: the lock is not held any more.)
-        if stage != LEFT and self.alone and self.round.kind == ACQUIRE:
-            self.loop.given_up(self.round)
         if stage == LEFT or stage == FRESH and not self.round.must_arrive:
             return 0
         self.loop._drop(self)
-        if self.alone:
-            if self.round.kind == ACQUIRE:
-                self.loop.fleet.clean_up(self.round)
-            self.loop.settle()
-        return 0
+        return self.loop.settle()
 
     # -- what a task, or whatever else waits, asks of a future -------------------------------------
 
@@ -202,9 +194,11 @@ cdef class Loop:
 
     Args:
         fleet: the masters.
+        observer: a weak reference to what has `on_new_loop(loop)` and `on_events()`.
     """
 
-    def __cinit__(self, Fleet fleet not None, *_):
+    def __cinit__(self, Fleet fleet not None, observer):
+        self.observer = observer
         self.fleet = fleet
         self.reactor = Reactor(fleet)
         self.native_renewer = NativeRenewer(self.reactor)
@@ -249,18 +243,7 @@ cdef class Loop:
         self.resume_callback = self._on_resume
         self.loop_getter = self._get_loop
         self.loop = loop
-        return self.bound()
-
-    cdef int bound(self) except -1:
-        """For subclasses: this is a new loop."""
-        return 0
-
-    cdef int on_events(self) except -1:
-        """For subclasses: the fleet has events for the log."""
-        return 0
-
-    cpdef int given_up(self, Round round) except -1:
-        """For subclasses: this try has no caller any more."""
+        self.observer().on_new_loop(loop)
         return 0
 
     cdef int _watch(self) except -1:
@@ -280,7 +263,6 @@ cdef class Loop:
         self.futures = []
         self.tries = deque()
         self.others = deque()
-        self.sleepers = set()
         self.listeners = set()
         return 0
 
@@ -306,11 +288,8 @@ cdef class Loop:
 
     # -- a round -----------------------------------------------------------------------------------
 
-    cpdef RoundFuture run(self, Round round, bint alone):
+    cpdef RoundFuture run(self, Round round):
         """A round, to be awaited; `now_ns` is when it ended.
-
-        Args:
-            alone: if the wait is cut short, what an acquire has sent is cleaned up.
 
         Raises:
             ClosedError: when it is awaited: the client is closed, or was closed meanwhile.
@@ -320,7 +299,6 @@ cdef class Loop:
         what.loop = self
         what.result = _no_result
         what.round = round
-        what.alone = alone
         what.life = self.life
         what.place = -1
         return what
@@ -447,8 +425,8 @@ cdef class Loop:
         finally:
             self._unlock()
             _resolve(self.listeners)
-            if self.fleet.events:
-                self.on_events()
+            if self.fleet.events and (observer := self.observer()) is not None:
+                observer.on_events()
         return 0
 
     cdef int _turn_in_task(self) except -1:
@@ -569,76 +547,47 @@ cdef class Loop:
         """An answer has come for a dial; called in a thread of the look-up's."""
         self.reactor.alert_all()
 
-    # -- pauses ------------------------------------------------------------------------------------
+    # -- without a round, and the end --------------------------------------------------------------
 
-    async def pause(self, int64_t pause_ns, bint listen=False):
-        """Sleep, until the client is closed at most; `listen`: until anything happens. Returns the
-        time.
-        """
-        cdef object future = self.loop.create_future()
-        cdef object timer = self.loop.call_later(pause_ns / 1e9, _resolve, (future,))
-        cdef set rows = self.listeners if listen else self.sleepers
-        rows.add(future)
+    cpdef look(self):
+        """Read what has arrived, if the connections were idle, or something is due."""
         try:
-            await future
-        finally:
-            rows.discard(future)
-            timer.cancel()
-        return clock_ns()
+            self._watch()
+        except OSError:
+            return      # the round that follows tells of it
+        if self.reactor.wants_turn(clock_ns()):
+            self.catch_up()
 
-    async def connect(self, int64_t limit_ns):
-        """Open the connections; returns when each is ready or has failed, or after `limit_ns`."""
-        cdef int64_t now = clock_ns()
-        cdef int64_t until = now + limit_ns
+    def warm_up(self):
+        """Begin to connect to all masters."""
         self.enter()
         self._watch()
         self.reactor.warm_up = True
-        self._turn_in_task()
-        self._schedule()
-        while self.fleet.connecting and now < until and not self.closed:
-            now = await self.pause(until - now, True)
-        self.enter()
+        self.flush()
 
-    # -- the end -----------------------------------------------------------------------------------
+    def flush(self):
+        """Do and send what is there to be done, now."""
+        if self.watched:
+            self._turn_in_task()
+            self._send()
 
-    async def close(self, int64_t limit_ns):
-        """End waiting tasks with ClosedError, have pending deletes answered, disconnect.
-
-        Clean-ups are waited for until no master has answered anything for `limit_ns`: cutting a
-        connection while answers are on their way would make a server drop what it has not read.
-        """
-        cdef int64_t now, until, end
-        cdef object loop, answers
-        process_now()
-        if self.closed:
-            return
-        loop = get_running_loop()
-        if self.loop is not None and loop is not self.loop:
-            self._bind(loop)
-        self.closed = True
-        if self.loop is None:
-            return
+    async def idle(self, int64_t pause_ns):
+        """Wait until anything happens on the connections, or for so long."""
+        cdef object future = self.loop.create_future()
+        cdef object timer = self.loop.call_later(pause_ns / 1e9, _resolve, (future,))
+        self.listeners.add(future)
         try:
-            self._wake_all()
-            await sleep(0)      # they clean up before anything is cut
-            now = clock_ns()
-            end = now + max(limit_ns, CLOSE_NS)
-            until = now + limit_ns
-            answers = self.fleet.answers
-            while now < min(until, end) and (self.futures or self.fleet.unsettled):
-                self._turn_in_task()
-                self._send()
-                now = await self.pause(min(min(until, end) - now, 5 * MS), True)
-                if self.fleet.answers != answers:
-                    answers = self.fleet.answers
-                    until = now + limit_ns
+            await future
         finally:
-            self._tear_down()
+            self.listeners.discard(future)
+            timer.cancel()
+        self.flush()
 
-    def _wake_all(self):
-        """Let every waiting task see that the client was closed."""
+    def shut(self):
+        """Refuse new rounds, and end the waiting ones with ClosedError."""
         cdef RoundFuture what
         cdef list waiting = [*self.tries, *self.others, *self.futures]
+        self.closed = True
         self.tries.clear()
         self.others.clear()
         for what in waiting:
@@ -646,10 +595,9 @@ cdef class Loop:
                 self._drop(what)
                 what.stage = ENDED
                 what._go_on_soon()
-        _resolve(self.sleepers)
         _resolve(self.listeners)
 
-    def _tear_down(self):
+    def disconnect(self):
         """Close the connections, in good order: what was sent is delivered."""
         if self.watched and not self.loop.is_closed():
             self.loop.remove_reader(self.reactor.poller.fd)
@@ -661,19 +609,6 @@ cdef class Loop:
         finally:
             self.reactor.lock.give()
         self._forget()
-
-    def abandon(self):
-        """The client is thrown away, in whatever thread. Returns whether it was still connected."""
-        process_now()
-        if self.closed or self.loop is None:
-            return False
-        self.closed = True
-        try:
-            self.loop.call_soon_threadsafe(self._tear_down)
-        except RuntimeError:
-            self._tear_down()       # its loop is closed, so `aclose` could not be called
-            return False
-        return True
 
     @property
     def inside(self):

@@ -25,9 +25,7 @@ cdef class Threads:
     cdef Reactor reactor
     cdef readonly NativeRenewer native_renewer
     cdef public bint closed         # refuses rounds
-    cdef public bint leaving        # close() is over; the last caller disconnects
     cdef public bint deleting         # the background thread looks after pending deletes
-    cdef list driving               # the threads that drive a plan, see `drive_sync`
     cdef public int64_t tick_ns     # a waiting thread wakes so often for signals
     # with the mutex
     cdef bint leading               # a thread waits for the sockets

@@ -8,7 +8,6 @@ class Threads:
     fleet: Fleet
     native_renewer: NativeRenewer
     closed: bool
-    leaving: bool
     deleting: bool
     tick_ns: int
     def __new__(cls, fleet: Fleet) -> Self: ...

@@ -75,7 +75,6 @@ cdef class Threads:
         self.reactor = Reactor(fleet)
         self.native_renewer = NativeRenewer(self.reactor)
         self.tick_ns = TICK_NS
-        self.driving = []
 
     def __dealloc__(self):
         cdef Waiter* w

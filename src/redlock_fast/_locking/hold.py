@@ -1,269 +1,152 @@
-"""A lock as the plans see it, and the settings that the plans of one client have in common.
-
-It holds what is known of the lock without asking a master. What it does next stands in `plan`.
-"""
+"""What is known of one lock without asking a master. Only its `Session` changes it."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
-from sys import is_finalizing
-from typing import Any, Final, TypeAlias
+from contextvars import Context
+from enum import Enum
+from typing import Final
 
 import cython
 
-from redlock_fast._locking.key_repair import Healing
-from redlock_fast._platform.forks import generation
-from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._locking.expiry import Expiry
+from redlock_fast._locking.plan import Wait
+from redlock_fast._locking.request import Request
 from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import MAX_MS, drift_ns, ns_of
-
-log = logging.getLogger("redlock_fast")
-
-# Called with the lock and the reason ("expired" or "foreign") when a lock is lost.
-OnLost: TypeAlias = Callable[[Any, str], object]
-
-# States of a hold.
-HELD: Final = 0
-RELEASED: Final = 1
-LOST: Final = 2
 
 
-class Settings:
-    """What the plans of one client have in common.
+class State(Enum):
+    """TRYING leads to HELD or ABANDONED, and HELD to one of the last three.
 
-    Args:
-        retries: tries after the first.
-        retry_delay_ns: upper bound of the random pause between two tries.
-        drift_factor: share of a ttl that the clocks may be wrong by.
-        max_ttl_ms: the longest ttl that callers may ask for.
-        draw: gives so many fresh tokens.
-        jitter: draws from [0, 1).
-        lock_type: the facade's subclass of `Hold`.
+    RELEASED becomes LOST if the replies to the release prove that the key was gone before.
     """
 
-    def __init__(
-        self,
-        retries: int,
-        retry_delay_ns: int,
-        drift_factor: float,
-        draw: Callable[[int], list[bytes]],
-        jitter: Callable[[], float],
-        lock_type: type[Hold],
-        max_ttl_ms: int = MAX_MS,
-    ) -> None:
-        self.retries = retries
-        self.retry_delay_ns = retry_delay_ns
-        self.drift_factor = drift_factor
-        self.draw = draw
-        self.jitter = jitter
-        self.lock_type = lock_type
-        self.max_ttl_ms = max_ttl_ms
-        self.warned: dict[str, int] = {}  # when each warning was logged
-
-    def lasting_ns(self, ttl_ms: int) -> int:
-        """What a ttl leaves after the drift: the validity before any time has passed."""
-        ttl_ns = ns_of(ttl_ms)
-        return ttl_ns - drift_ns(ttl_ns, self.drift_factor)
+    TRYING = "trying"
+    HELD = "held"
+    RELEASED = "released"  # also handed over, or detached
+    LOST = "lost"
+    ABANDONED = "abandoned"  # refused, interrupted, or dropped by the program
 
 
-@cython.freelist(1024)  # or many that are held at a time make the garbage collector run
+TRYING: Final = State.TRYING
+HELD: Final = State.HELD
+RELEASED: Final = State.RELEASED
+LOST: Final = State.LOST
+ABANDONED: Final = State.ABANDONED
+
+
+@cython.freelist(1024)
+@cython.cclass
+class Holder:
+    """The program's side of a watched lock. The facades' `Lock` is one, hence the underscores."""
+
+    def _tell_lost(self, reason: str) -> None:
+        """Have the program told of the loss soon. No code of the user's may run in this call."""
+
+    def _is_abandoned(self) -> bool:
+        """Has the work under the lock ended without releasing it?"""
+        return False
+
+    def _is_of_caller(self) -> bool:
+        """Did the current thread or task acquire it?"""
+        return False
+
+    def _encloses_caller(self) -> bool:
+        """Can only the end of a block that the current call is inside release it?"""
+        return False
+
+
+# The collector need not see holds, which saves it most of a batch: nothing that a hold refers to
+# refers back to it, but for `context`, which goes when the lock ends.
+@cython.no_gc
+@cython.freelist(1024)
 @cython.cclass
 class Hold:
-    """A lock as the plans see it; the facades' `Lock` objects add the verbs.
+    """An attempt to acquire a lock, and then the lock.
 
     Attributes:
-        key: the resource, as bytes.
-        secret: the token, as bytes.
-        ttl_ms: what the key's expiry was last set to.
-        reached: bits of the masters that the SET went to.
-        deadline_ns: until when the lock is ours.
-        validity_ns: what was left until then when the lock was granted.
-        state: HELD, RELEASED or LOST.
+        request: the options that it was asked for with.
+        name, key: the resource as the caller named it, and as bytes.
+        secret: the token. Empty after a local hand-over: it is the next holder's then.
+        exposed: the program knows the token, so other clients may use it.
+        state: see `State`.
         reason: why it is LOST: "expired" once the deadline has passed, "foreign" before that.
-        origin, item: the round and the item that it was granted by; None for an adopted lock.
-        told: the program knows the token, so others may use it.
-        unanswered: an extension was sent that no quorum has answered, and may still be carried out.
-        healing: which masters got the key again; None: no extension was confirmed yet.
-        ending, place: the round and the item that it is released by; None before.
-        least_ms: the shortest ttl that it was extended to, or taken with.
-        process: the generation (see `system`) of the process that took the lock.
-        resource: the resource as the user named it (set by the facade, as the next two).
-        owner: the client.
-        guard: serialises the extensions, made when it is needed.
-        watchers: called when the lock is released or lost; None: there are none.
-        number: its fence, see `fences`; 0: it has none.
-        context, granted_ns: the caller's, and when it was granted, if a tracer is to be told.
-
-    Of a lock that is renewed, for `renewal`:
-        due_ns: when it is to be extended; 0: it is not renewed (any more).
-        end_ns: it is not held for longer than this.
-        holder: the thread or task that holds it.
-        tell: called with the lock and the reason, if it is lost.
-        cover: a `standby.Cover`: it is renewed while Python cannot; None: it has no standby.
+        process: the generation of the process that acquired it.
+        origin, item: the round that acquires or adopts it, and its item there.
+        ending, place: the same for its release.
+        reached: bits of the masters that were sent its key.
+        ttl_ms: its ttl, since the grant or the last extension.
+        deadline_ns: until when the lock is ours.
+        granted_ns, validity_ns: when it was granted, and what was left then.
+        fence: its fencing token, or 0.
+        expiry: made when it is first watched or extended.
+        holder: a weak reference, so that a lock that the program drops is not renewed on.
+        watchers: notified when it ends, or its deadline falls.
+        context: the caller's, if a tracer is to be told.
     """
 
-    # For type checkers; holds.pxd makes them fields of a C struct.
+    request: Request
+    name: str | bytes
     key: bytes
     secret: bytes
-    ttl_ms: int
-    reached: int
-    deadline_ns: int
-    validity_ns: int
-    state: int
+    exposed: bool
+    state: State
     reason: str
-    origin: Round | None
-    item: int
-    told: bool
-    unanswered: bool
-    healing: Healing | None
-    ending: Any
-    place: int
-    least_ms: int
     process: int
-    resource: str | bytes
-    owner: Any
-    guard: Any
-    watchers: list[Callable[[], Any]] | None
-    due_ns: int
-    end_ns: int
-    holder: Any
-    tell: Callable[[Any, str], Any] | None
-    cover: Any
-    number: int
-    context: Any
+    origin: Round
+    item: int
+    ending: Round | None
+    place: int
+    reached: int
+    ttl_ms: int
+    deadline_ns: int
     granted_ns: int
-
-    # (Not `__del__`, which Python calls once for each piece of memory, and this one is recycled.)
-    def __dealloc__(self) -> None:
-        if not self.due_ns and self.context is None:
-            return
-        if self.process != generation() or is_finalizing():
-            return
-        if self.context is not None and self.owner is not None:
-            facts = self.key, self.granted_ns, self.deadline_ns, "expired"
-            self.owner._fleet.traces.add(self.context, "hold", *facts)
-        if self.due_ns:
-            name = ascii(self.resource)[:80]
-            extra = {"redlock_resource": self.resource}
-            log.warning("lock %s was dropped without a release: its ttl ends it", name, extra=extra)
-
-    def claim(self, resource: str | bytes, owner: Any) -> None:
-        """The facade takes the lock over."""
-        self.resource = resource
-        self.owner = owner
+    validity_ns: int
+    fence: int
+    expiry: Expiry | None
+    holder: Callable[[], Holder | None] | None
+    watchers: list[Wait] | None
+    context: Context | None
 
     def voters(self) -> int:
         """Bits of the masters that may hold our key.
 
-        Not those that have last answered "taken": if one of them has our token all the same, it is
-        the same server as another one, and must not count twice.
+        Not those that have refused it: if one of them has our token all the same, it is the same
+        server as another master, and must not count twice.
         """
-        bits = self.reached
-        if self.origin is not None:
-            bits &= ~self.origin.refused(self.item)
-        return bits if self.healing is None else self.healing.voters(bits)
+        bits = self.reached & ~self.origin.refused(self.item)
+        if self.expiry is None or self.expiry.repair is None:
+            return bits
+        return self.expiry.repair.voters(bits)
 
-    def is_sure(self, fleet: Fleet, round: Round, item: int, now: int) -> bool:
-        """Has a quorum of masters extended the lock, none of which can still shorten its ttl?
+    def witnesses(self, by_ns: int, adrift: int) -> int:
+        """Masters whose confirmation counts even if it is read after the deadline (rule 7).
 
-        An earlier, shorter extension may be on its way where a connection broke (rule 7).
-        """
-        since = 0 if self.origin is None else self.origin.start_ns
-        sure = round.granted(item, now) & ~fleet.adrift(since)
-        return 2 * sure.bit_count() > fleet.n
-
-    def cover_by(self, standby: Any, settings: Settings, now: int) -> None:
-        """Have a `NativeRenewer` renew the lock, which is held `now`, while Python cannot."""
-        self.uncover()
-        drift = drift_ns(ns_of(self.ttl_ms), settings.drift_factor)
-        self.cover = standby.cover(self.key, self.secret, self.ttl_ms, drift, self.end_ns)
-        self.put_off(settings, self.ttl_ms, now)
-
-    def uncover(self) -> None:
-        """The standby renews it no more. What was sent may still be carried out."""
-        cover, self.cover = self.cover, None
-        if cover is not None and cover.in_flight:
-            self.unanswered = True
-
-    def put_off(self, settings: Settings, ttl_ms: int, now: int) -> None:
-        """The standby need not renew the lock before half of what is left of it is over.
-
-        Answers to what it has sent count after the deadline, too, but only from masters that had
-        granted the lock by `now`, when it was held, and to which no SET of it is on its way
-        (rule 7): such a master proves that no other client has had the key since.
+        They had the key by `by_ns`, and no SET of it can still reach them. So if they have it
+        later, no other client has had it in between.
 
         Args:
-            ttl_ms: what the standby is to set, the same as the plans: its command may come last.
+            adrift: masters that may still carry out commands of a connection that broke.
         """
-        cover = self.cover
-        if cover is not None and cover.ttl_ms != ttl_ms:
-            self.uncover()
-            cover = cover.anew(ttl_ms, drift_ns(ns_of(ttl_ms), settings.drift_factor))
-            self.cover = cover
-        if cover is None or self.origin is None:
-            return
-        due = now + (self.deadline_ns - now) // 2
-        counted = self.origin.granted(self.item, now)
-        if self.healing is not None:
-            counted &= ~self.healing.unsure()
-        cover.put_off(due, self.voters(), counted)
+        bits = self.origin.granted(self.item, by_ns)
+        if self.expiry is None:
+            return bits
+        repair = self.expiry.repair
+        if repair is not None:
+            bits = (bits & ~repair.repaired | repair.confirmed) & ~(repair.repaired & adrift)
+        return bits & ~(self.expiry.stale & adrift)
 
-    def is_over(self, now: int) -> bool:
-        """Has the deadline passed, for good? All that had arrived by `now` was read.
 
-        Unless renewals by the standby have saved the lock, nothing that comes later does.
-        """
-        if now < self.deadline_ns:
-            return False
-        cover = self.cover
-        if cover is not None:
-            until = cover.until_ns()
-            if until > now:
-                self.deadline_ns = until
-                return False
-            self.cover = None
-        return True
-
-    def end(self, round: Round, place: int, now: int) -> None:
-        """The lock is being released, by this round."""
-        self.ending = round
-        self.place = place
-        if now < self.deadline_ns:
-            self.leave()
-        else:
-            self.lose("expired")
-
-    def leave(self) -> None:
-        """The lock is released, or handed over: it is no longer held, and not lost."""
-        self.state = RELEASED
-        self._over()
-
-    def lose(self, reason: str) -> None:
-        """The lock is lost, for good."""
-        self.state = LOST
-        self.reason = reason
-        tell, self.tell = self.tell, None
-        if tell is not None:
-            tell(self, reason)
-        self._over()
-
-    def watch(self, wake: Callable[[], Any]) -> None:
-        """Have `wake()` called when the lock is released or lost."""
-        if self.watchers is None:
-            self.watchers = []
-        self.watchers.append(wake)
-
-    def unwatch(self, wake: Callable[[], Any]) -> None:
-        """Do not have it called any more."""
-        if self.watchers is not None:
-            self.watchers.remove(wake)
-
-    def _over(self) -> None:
-        self.due_ns = 0
-        self.cover = None
-        self.holder = None
-        if self.watchers is not None:
-            for wake in self.watchers:
-                wake()
-            self.watchers = None
+def new_hold(request: Request, name: str | bytes, round: Round, item: int) -> Hold:
+    """The attempt that one item of a round makes."""
+    hold: Hold = Hold.__new__(Hold)
+    hold.request = request
+    hold.name = name
+    hold.key = round.key_of(item)
+    hold.secret = round.token_of(item)
+    hold.state = TRYING
+    hold.reason = ""
+    hold.origin = round
+    hold.item = item
+    hold.ttl_ms = request.ttl_ms
+    return hold

@@ -1,43 +1,24 @@
-# C types of plan.py, for speed only; what the plans do stands there.
-
-cimport cython
 from cpython.object cimport PyObject
 from cpython.ref cimport Py_DECREF
-from libc.stdint cimport int64_t, uint32_t
+from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.fleet cimport Fleet
-from redlock_fast._protocol.round cimport Round, new_round, single_round
-from redlock_fast._locking.hold cimport Hold, Settings
+cdef class Wait:
+    cdef public int64_t until_ns
+    cdef public bint notified, listens
+    cdef public object wake, caller
 
+    cpdef notify(self)
 
-@cython.locals(hold=Hold)
-cdef Hold _grant(
-    Settings settings, Round round, int item, uint32_t reached, int64_t ttl_ms, int64_t deadline_ns,
-    int64_t now_ns
-)
+cdef class Driver:
+    cdef object __weakref__
+    cdef public object subscriber
 
-
-@cython.locals(round=Round)
-cpdef Round new_try(Fleet fleet, Settings settings, bytes key, int64_t ttl_ms, object wait_ns=*)
-
-
-@cython.locals(deadline=int64_t)
-cpdef Hold granted(Fleet fleet, Settings settings, Round round, int64_t now, int64_t since_ns=*)
-
-
-cpdef int64_t began(Round round) except -1
-
-
-cdef _decided(Fleet fleet, Round round, int item, int64_t since_ns, int64_t now, str outcome)
-
-
-@cython.locals(round=Round)
-cpdef Round deletion(Fleet fleet, Hold hold, int64_t now)
-
-
-@cython.locals(word=int)
-cpdef bint deleted(Fleet fleet, Settings settings, Hold hold, int64_t now) except *
-
+    cpdef int64_t now(self) except -1
+    cpdef caller(self)
+    cpdef enter(self)
+    cpdef call_at(self, int64_t due_ns)
+    cpdef bint catch_up(self) except -1
+    cpdef cover(self, bytes key, bytes token, int64_t ttl_ms, int64_t drift_ns, int64_t limit_ns)
 
 cdef extern from "Python.h":
     ctypedef enum PySendResult:

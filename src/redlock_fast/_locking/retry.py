@@ -1,45 +1,27 @@
-"""How long a lock pauses between two tries: by the client's `retries`, or by a call's `wait`.
-
-Never: clocks, sleeping, randomness of its own.
-"""
+"""Pauses between the attempts of callers that do not queue: batches, and chosen tokens."""
 
 from __future__ import annotations
 
-from typing import Any
-
+from redlock_fast._locking.request import BY_RETRIES, Settings
 from redlock_fast._protocol import rules
 
 
 class Pauses:
-    """How long to pause after each try, from `retries` or from `wait`."""
+    """How long to pause after each attempt, by the client's `retries` or by a call's `wait`."""
 
-    __slots__ = ("give_up_ns", "last", "settings", "tries", "wait_ns")
+    def __init__(self, settings: Settings, wait_ns: int) -> None:
+        self._settings = settings
+        self._wait_ns = wait_ns
+        self._attempts = 0
+        self._last = wait_ns == 0
 
-    def __init__(self, settings: Any, wait_ns: int | None) -> None:
-        self.settings = settings
-        self.wait_ns = wait_ns
-        self.tries = 0
-        self.last = wait_ns == 0
-        self.give_up_ns = -1
-
-    def begin(self, now_ns: int) -> None:
-        """The wait begins now, without a try."""
-        self.give_up_ns = now_ns + self.wait_ns  # type: ignore[operator] # there is a limit of time
-
-    def after(self, start_ns: int, now_ns: int) -> int:
-        """The pause after a try that started at `start_ns`; -1: that was the last one."""
-        settings = self.settings
-        self.tries += 1
-        if self.last:
+    def after(self, since_ns: int, now: int) -> int:
+        """The pause after an attempt of a call that began at `since_ns`; -1 after the last one."""
+        settings = self._settings
+        self._attempts += 1
+        counted = self._wait_ns == BY_RETRIES
+        if self._last or (counted and self._attempts > settings.retries):
             return -1
-        left = -1
-        if self.wait_ns is None:
-            if self.tries > settings.retries:
-                return -1
-        else:
-            if self.give_up_ns < 0:
-                self.give_up_ns = start_ns + self.wait_ns
-            left = max(self.give_up_ns - now_ns, 0)
-        pause: int
-        pause, self.last = rules.pause_ns(left, settings.retry_delay_ns, settings.jitter())
+        left = -1 if counted else max(since_ns + self._wait_ns - now, 0)
+        pause, self._last = rules.pause_ns(left, settings.retry_delay_ns, settings.jitter())
         return pause

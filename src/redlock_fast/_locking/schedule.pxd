@@ -1,26 +1,32 @@
-# C types of schedule.py, for speed only.
-
 cimport cython
 from libc.stdint cimport int64_t
 
+from redlock_fast._locking.expiry cimport Expiry
 from redlock_fast._locking.hold cimport Hold
+from redlock_fast._protocol.rules cimport ns_of
 
-cdef class Renewals:
-    cdef public list young
-    cdef public int64_t young_ns
-    cdef public Py_ssize_t most
-    cdef public list heap
-    cdef public int64_t serial
-    cdef public list taken
-    cdef public list ends
+cdef int64_t FOREVER
 
-    cpdef int64_t add(
-        self, Hold lock, object holder, object tell, int64_t end_ns, int64_t now
-    ) except -1
 
-    cpdef _sift(self)
+@cython.final
+cdef class Schedule:
+    cdef readonly dict young
+    cdef readonly list heap
+    cdef int64_t young_ns, serial
+
+    cpdef int64_t add(self, Hold hold, Expiry expiry, int64_t now) except? -1
 
     @cython.locals(third=int64_t, left=int64_t, pause=int64_t, due=int64_t)
-    cpdef int64_t put(self, Hold lock, int64_t now) except -1
+    cpdef extended(self, Hold hold, int64_t now)
+    cpdef retry(self, Hold hold, int64_t now)
+    cpdef put(self, Hold hold, int64_t due, int64_t early)
+    cpdef int64_t next_ns(self) except? -1
 
-    cpdef int64_t _push(self, Hold lock, int64_t due, int64_t early) except -1
+    @cython.locals(hold=Hold, expiry=Expiry)
+    cpdef list take_due(self, int64_t now)
+
+    @cython.locals(hold=Hold, i=Py_ssize_t)
+    cpdef int64_t first_deadline_ns(self, int64_t now, int64_t until) except? -1
+
+
+cdef bint _is_valid(Hold hold, int64_t due) noexcept

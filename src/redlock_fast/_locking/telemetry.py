@@ -1,18 +1,19 @@
-"""What users are told about masters: a report for each in errors, and lines in the log.
-
-Given a fleet and a round that has ended, reads their state. Never: I/O but for logging, decisions.
-"""
+"""What users are told: counters, a report for each master in errors, and log records."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 
-from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._protocol.fleet import COUNTERS, TIMES, Fleet
 from redlock_fast._protocol.round import Round
-from redlock_fast.errors import Report
+from redlock_fast.errors import NoQuorum, Report
 
 log = logging.getLogger("redlock_fast")
+
+ACQUIRED, CONTENDED, NO_QUORUMS, TOO_LATE, RELEASES, EXTENDED, LOSSES = range(len(COUNTERS))
+ACQUIRE_TIME, WAITED, VALIDITY, MARGIN = range(len(TIMES))
 
 # A warning that many calls may have cause for is logged once in so long.
 _WARN_EVERY_NS = 60_000_000_000
@@ -22,6 +23,32 @@ def shown(resource: str | bytes) -> str:
     """A resource for messages: quoted, escaped, bounded."""
     text = ascii(resource)
     return text if len(text) <= 80 else text[:77] + "..."
+
+
+def log_lock(name: str | bytes, what: str, error: BaseException | None = None) -> None:
+    """Log a warning about one lock."""
+    log.warning("lock %s %s", shown(name), what, extra={"redlock_resource": name}, exc_info=error)
+
+
+def loss_text(reason: str) -> str:
+    """What follows the name of a lost lock in messages."""
+    why = "its validity is over" if reason == "expired" else "the masters do not hold our token"
+    return f"was lost: {why}"
+
+
+def no_quorum(
+    fleet: Fleet, round: Round, what: str, results: Sequence[bool | None] | None = None
+) -> NoQuorum:
+    """Count a round that had no quorum of replies, and return its error."""
+    fleet.count(NO_QUORUMS)
+    return NoQuorum(f"{what}: no quorum of answers", reports_of(fleet, round), results)
+
+
+def too_late(fleet: Fleet, round: Round) -> NoQuorum:
+    """Count an attempt that was granted after its validity, and return its error."""
+    fleet.count(TOO_LATE)
+    text = "cannot acquire: a quorum granted too late, nothing of the validity is left"
+    return NoQuorum(text, reports_of(fleet, round))
 
 
 def reports_of(fleet: Fleet, round: Round) -> list[Report]:
@@ -49,14 +76,21 @@ def log_events(fleet: Fleet) -> None:
                 log.warning("master %s fails: %s%s", address, word, why, extra=extra)
 
 
+def may_warn(warned: dict[str, int], what: str, now: int) -> bool:
+    """Is it time to log this warning again? If so, that is noted in `warned`."""
+    if now - warned.get(what, -_WARN_EVERY_NS) < _WARN_EVERY_NS:
+        return False
+    warned[what] = now
+    return True
+
+
 def warn(fleet: Fleet, warned: dict[str, int], round: Round, now: int, what: str) -> None:
     """Log a warning with what each master did, unless it was logged lately.
 
     Args:
         warned: when each warning of this client was logged.
     """
-    if now - warned.get(what, -_WARN_EVERY_NS) >= _WARN_EVERY_NS:
-        warned[what] = now
+    if may_warn(warned, what, now):
         reports = reports_of(fleet, round)
         extra = {"redlock_outcomes": {report.address: report.outcome for report in reports}}
         log.warning("%s: %s", what, "; ".join(map(str, reports)), extra=extra)

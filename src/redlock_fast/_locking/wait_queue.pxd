@@ -1,90 +1,67 @@
-# C types of wait_queue.py, for speed only; what it does stands there.
-
 cimport cython
-from libc.stdint cimport int64_t, uint32_t
+from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._locking.hold cimport Hold
+from redlock_fast._locking.plan cimport Driver, Wait
+from redlock_fast._locking.request cimport Request
+from redlock_fast._locking.turn cimport ServerQueues, Turn
 from redlock_fast._protocol.round cimport Round
-from redlock_fast._locking.hold cimport Hold, Settings
-from redlock_fast._locking.plan cimport granted, new_try
 
-cdef class Place:
-    cdef readonly Line line
-    cdef readonly bint stands
-    cdef public bint asks
-    cdef readonly int64_t ttl_ms
-    cdef public int64_t until_ns
-    cdef public bint rung
-    cdef public object wake
-    cdef public Round given
-    cdef public int64_t given_ns
-
-    cpdef ring(self)
-
-cdef class Line:
-    cdef Lines lines
-    cdef readonly bytes key
-    cdef readonly object places
-    cdef public Round round
-    cdef public int64_t ask_ns
-    cdef uint32_t free
-    cdef int64_t told_ns
-    cdef public int64_t rivals
-    cdef public bint listening
-    cdef uint32_t telling
-
-    @cython.locals(free=uint32_t)
-    cpdef hear(self, int master, int64_t now)
-
-    @cython.locals(delay=int64_t)
-    cpdef consider(self, int64_t now)
-    cpdef bint will_hear(self)
-    cpdef int64_t begin_try(self) except -1
-    cpdef refused(self, Round round, int64_t now, int64_t ask_ns)
-    cpdef call(self, int64_t ask_ns)
-
-cdef class Lines:
-    cdef int n
-    cdef Settings settings
-    cdef object make_ears
-    cdef public dict names
-    cdef int64_t trip_ns
-    cdef dict unheard
-    cdef readonly Py_ssize_t most
-    cdef readonly int64_t waiting
-    cdef public object ears
-    cdef public int64_t handed
-    cdef public int64_t handed_ns
-    cdef readonly int64_t heard
-    cdef readonly int64_t heard_ns
-
-    cpdef end(self, bytes key, Round round)
-    cpdef sift(self)
-    cpdef Place join(self, bytes key, int64_t ttl_ms, bint first, int64_t now)
-
-    @cython.locals(line=Line)
-    cpdef leave(self, Place place)
-
-    @cython.locals(place=Place)
-    cpdef Line heirs(self, bytes key, int64_t ttl_ms)
-    cpdef close(self, Line line)
-    cpdef bint listen(self, Line line) except *
-    cpdef int64_t quiet_ns(self) except -1
-    cpdef hush(self)
-    cpdef won(self, Line line, Round round, int64_t now, int64_t told_ns)
-
-    @cython.locals(place=Place)
-    cpdef give(self, Line line, Round round, int64_t now)
-
-    @cython.locals(ask_ns=int64_t, last=Round, wanted=bint)
-    cpdef released(self, bytes key, Round round, int64_t now, bint unheard)
+cdef int64_t FOREVER, MIN_PAUSE_NS, NS_PER_MS
 
 
-@cython.locals(round=Round, known=bint)
-cpdef Round first_try(
-    Fleet fleet, Settings settings, Lines lines, bytes key, int64_t ttl_ms, object wait_ns
-)
+@cython.final
+cdef class QueueEntry(Wait):
+    cdef readonly Request request
+    cdef object name
+    cdef WaitQueue queue
+    cdef bint waiting, busy
+    cdef Hold given
+    cdef int64_t given_ns
 
 
-@cython.locals(origin=Round, age_ns=int64_t, place=Place)
-cpdef bint hand_on(Fleet fleet, Lines lines, Hold hold, int64_t now) except *
+@cython.final
+cdef class WaitQueue:
+    cdef bytes key
+    cdef readonly object entries
+    cdef readonly Turn turn, served
+    cdef int64_t poll_ns, review_ns
+
+
+@cython.final
+cdef class WaitQueues:
+    cdef readonly ServerQueues servers
+    cdef Driver driver
+    cdef readonly dict holds, queues, callers, contended, unconfirmed, reviews
+    cdef readonly int64_t review_ns, waiting
+
+    @cython.locals(hold=Hold)
+    cpdef Hold local_hold(self, bytes key, int64_t now)
+
+    @cython.locals(queue=WaitQueue)
+    cpdef bint is_busy(self, bytes key) except -1
+
+    @cython.locals(entry=QueueEntry, queue=WaitQueue)
+    cpdef QueueEntry join(self, Request request, object name, bytes key, bint first, int64_t now)
+    cpdef leave(self, QueueEntry entry)
+    cpdef serve(self, QueueEntry entry, Hold hold, int64_t now)
+
+    @cython.locals(entry=QueueEntry, queue=WaitQueue)
+    cpdef QueueEntry successor(self, Hold hold)
+    cdef int64_t _later(self, int64_t now) noexcept
+    cdef _remove(self, WaitQueue queue, QueueEntry entry)
+    cdef _close_if_idle(self, WaitQueue queue)
+    cpdef bint forget(self, Hold hold) except -1
+    cpdef ended(self, Hold hold)
+
+    @cython.locals(last=Round, wanted=bint)
+    cpdef released(self, bytes key, Round round, int64_t now, bint confirmed)
+
+    @cython.locals(queue=WaitQueue)
+    cpdef may_be_free(self, bytes key, int64_t now)
+    cpdef step_back(self, WaitQueue queue, int64_t now)
+    cdef _note_contended(self, bytes key, int64_t now)
+    cdef _review_at(self, WaitQueue queue, int64_t due_ns)
+
+    @cython.locals(queue=WaitQueue)
+    cpdef review(self, int64_t now, int64_t until_ns)

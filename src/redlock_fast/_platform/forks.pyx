@@ -99,11 +99,11 @@ def _tell_owners():
     for each in list(_owners):
         owner = each()
         if owner is not None:
-            owner.after_fork()
+            owner._after_fork()
 
 
 cpdef tell_of_forks(object owner):
-    """Have `owner.after_fork()` called in each forked child, as long as it lives; as above."""
+    """Have `owner._after_fork()` called in each forked child, as long as it lives; as above."""
     _owners.add(ref(owner, _owners.discard))
 
 

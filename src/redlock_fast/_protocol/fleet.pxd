@@ -17,7 +17,7 @@ cdef class Fleet:
     cdef readonly list masters
     cdef void* at[MAX_MASTERS]      # the same, borrowed
     cdef readonly bint encrypted    # some master is reached over TLS
-    cdef bint guarded               # masters that may have lost keys have no vote
+    cdef readonly bint guarded      # masters that may have lost keys have no vote
     cdef public object ask          # (options) -> dial.Answer
     cdef bint connected             # connections are wanted all the time, not for rounds alone
     cdef bint redials               # ... or until the next tick, see `_redial`

@@ -19,6 +19,7 @@ class Fleet:
     master_timeout_ns: int
     connect_timeout_ns: int
     encrypted: bool
+    guarded: bool
     waited: int
     ask: Callable[[MasterOptions], Answer] | None
     def __new__(

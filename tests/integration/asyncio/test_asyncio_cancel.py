@@ -196,7 +196,7 @@ def test_c107_a_storm_of_cancellations(run: Run, masters: LocalMasters) -> None:
             locks = await asyncio.gather(*[client.acquire(f"new {i}", HOUR) for i in range(10)])
             assert all(locks)
             assert all(await client.release_many([lock for lock in locks if lock]))
-            assert client._driver.inside == 0
+            assert client._driver.io.inside == 0
             assert all(clients_of(master) <= 2 for master in masters)
 
     run(main())
@@ -220,7 +220,7 @@ def test_what_a_hung_master_was_sent_is_cleaned_up_when_it_goes_on(
             await asyncio.sleep(2 * NT / 1000)
             masters[2].resume()
             await soon(lambda: keys_of(masters) == [[], [], []])
-            await soon(lambda: not client._fleet.has_deletes())
+            await soon(lambda: not client._session.fleet.has_deletes())
 
     run(main())
 

@@ -95,7 +95,9 @@ def test_c108_not_from_two_loops_at_once(masters: LocalMasters) -> None:
             thread = threading.Thread(target=elsewhere, args=[client, lock])
             thread.start()
             await asyncio.to_thread(thread.join, 20)
-            assert set(client._lines.names) == {b"res"}  # or callers would wait for the other loop
+            assert set(client._session.queues.holds) == {
+                b"res"
+            }  # or callers would wait for the other loop
             assert await lock.release()
 
     asyncio.run(main())
@@ -281,7 +283,7 @@ def test_calls_thrown_away_after_their_loop(masters: LocalMasters, kind: str) ->
     lock = loop.run_until_complete(client.acquire("res", HOUR))
     assert lock
     assert loop.run_until_complete(lock.release())
-    assert client._driver.inside == 0
+    assert client._driver.io.inside == 0
     eventually(lambda: are_clean(masters))
     loop.run_until_complete(client.aclose())
     loop.close()

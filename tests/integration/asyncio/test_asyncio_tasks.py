@@ -21,7 +21,7 @@ from support.helpers import HOUR, NT, are_clean, black_hole, closed_port, keys_o
 
 from redlock_fast import LockLost, NoQuorum, NotAcquired
 from redlock_fast import asyncio as aio
-from redlock_fast._locking import plan
+from redlock_fast._locking.request import Request
 from redlock_fast._protocol import rules
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
@@ -126,7 +126,7 @@ def test_two_thousand_tasks_at_once(run: Run, masters: LocalMasters) -> None:
             locks = await asyncio.gather(*[client.acquire(f"r{i}", HOUR) for i in range(2500)])
             assert all(locks)
             assert all(await asyncio.gather(*[lock.release() for lock in locks if lock]))
-            assert client._driver.inside == 0
+            assert client._driver.io.inside == 0
             await soon(lambda: all(row["in_flight"] == 0 for row in client.stats()["masters"]))
         assert are_clean(masters)
 
@@ -145,7 +145,7 @@ def test_who_waits_for_a_turn_may_be_cancelled(run: Run, masters: LocalMasters) 
             assert all(isinstance(lock, asyncio.CancelledError) for lock in locks[1::2])
             assert all(await client.release_many(locks[::2]))  # type: ignore[arg-type]
             await soon(lambda: are_clean(masters))
-            assert client._driver.inside == 0
+            assert client._driver.io.inside == 0
 
     run(main())
 
@@ -153,9 +153,9 @@ def test_who_waits_for_a_turn_may_be_cancelled(run: Run, masters: LocalMasters) 
 def test_a_round_knows_since_when_it_waits_for_its_turn(run: Run, masters: LocalMasters) -> None:
     async def main() -> None:
         async with ready(masters, master_timeout=5000) as client:
-            fleet, settings, driver = client._fleet, client._settings, client._driver
+            session, request = client._session, Request(HOUR)
             rounds = [
-                driver.run(plan.new_try(fleet, settings, b"res %d" % i, HOUR), True)
+                client._driver.io.run(session.attempt(request, "", b"res %d" % i, 0).origin)
                 for i in range(1100)
             ]
 
@@ -194,7 +194,7 @@ def test_ten_thousand_tasks(run: Run, masters: LocalMasters, distinct: bool) -> 
             gc.collect()
             tracemalloc.start()
             got = await all_of_them()
-            await soon(lambda: not client._fleet.unsettled, 20)
+            await soon(lambda: not client._session.fleet.unsettled, 20)
             await asyncio.sleep(0.1)
             gc.collect()
             size, _ = tracemalloc.get_traced_memory()
@@ -202,7 +202,7 @@ def test_ten_thousand_tasks(run: Run, masters: LocalMasters, distinct: bool) -> 
             assert got[True] == 10_000 if distinct else got[True] > 0
             # Two MB are the table of all tasks, which asyncio keeps; a round of each would be ten.
             assert size < 4_000_000
-            assert client._driver.inside == 0
+            assert client._driver.io.inside == 0
 
     run(main())
 

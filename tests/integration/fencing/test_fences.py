@@ -229,9 +229,9 @@ def test_a_lock_that_got_old_while_it_was_taken_over_is_no_grant(make: Any) -> N
     """It is extended anew, and numbered anew."""
     client = make()
     token = client.acquire("res", TTL).detach().encode()
-    steps = client._fences.adopt(client._fleet, client._settings, b"res", token, TTL)
+    steps = client._plan_adopt("res", token, TTL, True)
     first = next(steps)
-    now = client._driver.run(first)
+    now = client._driver.io.run(first)
     assert steps.send(now) is None
     second = steps.send(now + TTL * 1_000_000)
     assert second.kind == first.kind

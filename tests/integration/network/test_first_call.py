@@ -137,7 +137,7 @@ def test_masters_that_failed_are_not_waited_for(
 def test_no_call_waits_for_a_tick(masters: LocalMasters, make_client: MakeClient) -> None:
     """What opens the first connections is due at once, and not when signals are looked for."""
     client = make_client(masters, warm=False)
-    client._driver.tick_ns = 10**12
+    client._driver.io.tick_ns = 10**12
     lock = client.acquire("res", HOUR)
     assert lock
     assert client.release(lock)

@@ -143,7 +143,7 @@ def test_while_other_threads_wait(masters: LocalMasters, make_client: MakeClient
     Both sleep soundly: a thread of Python's that wants the GIL at a fork in C hangs the child.
     """
     client = make_client(masters, master_timeout=60_000, retry_delay=60_000)
-    client._driver.tick_ns = 10**12
+    client._driver.io.tick_ns = 10**12
     client._settings.jitter = lambda: 0.5
     occupy(masters, "taken")
     lock = client.acquire("res", HOUR)

@@ -258,7 +258,7 @@ def test_no_wake_up_is_lost_while_connections_open(
     # lost wake-up after 100 ms, a thread would wait for its whole timeout.
     for life in range(12):
         client = make_client(masters, retries=0, master_timeout=5000)
-        client._driver.tick_ns = 10**12
+        client._driver.io.tick_ns = 10**12
         slowest = 0.0
 
         def pairs(i: int, client: Redlock = client, life: int = life) -> None:

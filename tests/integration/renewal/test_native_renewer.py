@@ -232,8 +232,8 @@ def test_a_short_time_before_the_limit(client: Redlock) -> None:
 def test_its_thread_ends_with_the_last_lock(client: Redlock) -> None:
     """However long the ttl is."""
     with client.lock("res", HOUR):
-        assert client._driver.native_renewer.running
-    eventually(lambda: not client._driver.native_renewer.running)
+        assert client._driver.io.native_renewer.running
+    eventually(lambda: not client._driver.io.native_renewer.running)
 
 
 def test_it_sleeps_when_there_is_nothing_to_do(client: Redlock) -> None:

@@ -143,7 +143,7 @@ def test_c92_the_rest_of_a_reply_in_a_later_record(
     fake = make_fake(answer)
     with Redlock([make_tls_front(fake).url], master_timeout=5000, retries=0) as client:
         client.connect()
-        client._driver.tick_ns = 10**12
+        client._driver.io.tick_ns = 10**12
         with Stopwatch() as watch:
             pair(client)
         assert watch.ms < 4 * SLACK_MS

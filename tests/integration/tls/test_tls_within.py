@@ -31,7 +31,7 @@ from support.helpers import (
 from support.tls_front import MakeTlsFront, TlsFront
 
 from redlock_fast import ClosedError, NoQuorum, Redlock
-from redlock_fast._locking import plan
+from redlock_fast._locking.request import Request
 from redlock_fast.testing import LocalMasters
 
 
@@ -330,12 +330,12 @@ def test_a_clean_up_during_another_threads_encryption(
 
     thread = threading.Thread(target=work)
     thread.start()
-    round = plan.new_try(client._fleet, client._settings, b"res", HOUR, 0)
-    now = client._driver.run_alone(round)
+    hold = client._session.first_attempt(Request(HOUR, 0), "res", b"res")
+    now = client._driver.io.run(hold.origin)
     ready.set()
     assert inside.wait(20)
-    assert plan.granted(client._fleet, client._settings, round, now) is None
+    assert not client._session.judge(hold, now, 0)
     done.set()
-    client._driver.leave(round)
+    client._driver.io.settle()
     thread.join(20)
     eventually(lambda: keys_of(masters)[2] == [], 1.0)  # long before anything falls due

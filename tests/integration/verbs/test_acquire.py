@@ -32,12 +32,16 @@ from support.helpers import (
     vacate,
     values_of,
 )
-from support.world import acquire, begin_dial, opened, receive, take
+from support.plans import ManualDriver, acquire
+from support.world import begin_dial, opened, receive, take
 
 from redlock_fast import NoQuorum, NotAcquired, Redlock
 from redlock_fast._config.masters import parse_masters
 from redlock_fast._locking import plan
-from redlock_fast._locking.hold import Settings
+from redlock_fast._locking.extend import extend
+from redlock_fast._locking.hold import LOST
+from redlock_fast._locking.request import Request, Settings
+from redlock_fast._locking.session import Session
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._platform.entropy import draw_tokens
 from redlock_fast._protocol.fleet import Fleet
@@ -280,7 +284,7 @@ def test_c05_is_tried_again_inside_the_wait_only(
     assert client.acquire("res", HOUR, wait=2000)
 
 
-def _driven_by_hand(n: int = 3) -> tuple[Fleet, Settings]:
+def _driven_by_hand(n: int = 3) -> tuple[Fleet, Session]:
     """A fleet whose clock and masters are the test's, with connections that are ready."""
     ports = range(1, n + 1)
     options = parse_masters([f"redis://127.0.0.1:{port}" for port in ports])
@@ -291,7 +295,6 @@ def _driven_by_hand(n: int = 3) -> tuple[Fleet, Settings]:
         drift_factor=0.01,
         draw=draw_tokens,
         jitter=lambda: 0.5,
-        lock_type=Lock,
     )
     for i in range(n):
         begin_dial(fleet, i, 1)
@@ -300,7 +303,7 @@ def _driven_by_hand(n: int = 3) -> tuple[Fleet, Settings]:
             # Any answer proves life.
             receive(fleet, i, b"-ERR unknown command\r\n" * greeting.count(b"*"), 1)
     assert [row["state"] for row in fleet.stats()["masters"]] == ["ready"] * n
-    return fleet, settings
+    return fleet, Session(fleet, settings, ManualDriver(now_ns), lambda: 1)
 
 
 def _round(step: object) -> Round:
@@ -318,18 +321,18 @@ def _finish(steps: plan.Plan[plan.T], now: int) -> plan.T:
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
 def test_c06_a_validity_of_zero_is_no_lock(left_ms: int) -> None:
-    fleet, settings = _driven_by_hand()
+    fleet, session = _driven_by_hand()
     start = now_ns()
-    steps = acquire(fleet, settings, b"res", 1000, 0)
+    steps = acquire(session, Request(1000, 0), b"res")
     fleet.start(_round(next(steps)), start)
     decided = start + (1000 - 12 - left_ms) * NS_PER_MS
     for i in range(3):
         receive(fleet, i, b"+OK\r\n", decided)
 
     if left_ms > 0:
-        lock, _ = _finish(steps, decided)
+        lock = _finish(steps, decided)
         assert lock is not None
-        assert lock.validity == left_ms
+        assert lock.validity_ns == left_ms * NS_PER_MS
         assert fleet.stats()["acquired"] == 1
     else:
         with pytest.raises(NoQuorum, match="too late"):
@@ -342,32 +345,30 @@ def test_c06_a_validity_of_zero_is_no_lock(left_ms: int) -> None:
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
 @pytest.mark.parametrize("new_ttl", [1000, 500])
 def test_c06_an_extension_with_nothing_left_is_a_loss(left_ms: int, new_ttl: int) -> None:
-    fleet, settings = _driven_by_hand()
+    fleet, session = _driven_by_hand()
     start = now_ns()
-    steps = acquire(fleet, settings, b"res", 1000, 0)
+    steps = acquire(session, Request(1000, 0), b"res")
     fleet.start(_round(next(steps)), start)
     for i in range(3):
         receive(fleet, i, b"+OK\r\n", start)
-    lock, _ = _finish(steps, start)
-    assert isinstance(lock, Lock)
-    lock.claim("res", None)
+    lock = _finish(steps, start)
 
-    extending = plan.extend(fleet, settings, [lock], [new_ttl])
+    extending = extend(session, [lock], new_ttl)
     assert next(extending) is None
     fleet.start(_round(extending.send(start)), start)
     assert lock.deadline_ns == start + (new_ttl - new_ttl // 100 - 2) * NS_PER_MS
     decided = lock.deadline_ns - left_ms * NS_PER_MS
     for i in range(3):
         receive(fleet, i, b":1\r\n", decided)
-    results, _ = _finish(extending, decided)
+    session.driver.clock = lambda: decided
+    results = _finish(extending, decided)
 
     if left_ms > 0:
         assert results == [True]
         assert lock.deadline_ns == decided + left_ms * NS_PER_MS
     else:
         assert results == [False]
-        assert lock.remaining() == 0.0
-        assert not lock.held
+        assert lock.state is LOST
 
 
 @pytest.mark.case("C35")
@@ -494,7 +495,7 @@ def test_no_memory_for_a_lock_that_was_granted(
             raise MemoryError("no room for a lock")
 
     client = make_client(masters)
-    client._settings.lock_type = Unmade
+    client._lock_type = Unmade
     with pytest.raises(MemoryError, match="no room"):
         client.acquire("res", HOUR)
     assert client.stats()["acquired"] == 1

@@ -358,14 +358,9 @@ def test_locks_that_are_never_released_are_forgotten(
     held = client.acquire("res", HOUR)
     assert held
     waiter = Caller(client)
-    origin: Any = held.origin
-    known = 0
-    for i in range(25_000):
-        client._lines.names[b"%d" % i] = origin
-        if len(client._lines.names) >= client._lines.most:
-            client._lines.sift()
-        known = max(known, len(client._lines.names))
-    assert known < 21_000
+    for i in range(200):
+        assert client.acquire(f"user:{i}", HOUR)
+    assert len(client._session.queues.holds) <= 2  # the bridge may still have the last one
     assert client.release(held)
     assert waiter.end()
 

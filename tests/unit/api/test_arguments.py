@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from support.world import MS, QUICK
 
 from redlock_fast._api import arguments
-from redlock_fast._locking.plan import FOREVER
+from redlock_fast._protocol.rules import FOREVER
 
 NAN = math.nan
 MAX_MS = 2**42
@@ -269,7 +269,7 @@ def test_c125_too_long(value: Any) -> None:
     with pytest.raises(ValueError):
         arguments.milliseconds("wait", value)
     with pytest.raises(ValueError):
-        arguments.wait_ns(value, FOREVER)
+        arguments.wait_ns(value)
 
 
 @pytest.mark.case("C125")
@@ -340,14 +340,14 @@ def test_a_duration_is_whole_milliseconds_or_refused(value: Any) -> None:
         (1, MS),
         (2000, 2000 * MS),
         (MAX_MS, MAX_MS * MS),
-        (math.inf, FOREVER),
-        (float("inf"), FOREVER),
+        (math.inf),
+        (float("inf")),
         (timedelta(seconds=2), 2000 * MS),
         (Index(5), 5 * MS),
     ],
 )
 def test_c127_waits(value: Any, ns: int | None) -> None:
-    assert arguments.wait_ns(value, FOREVER) == ns
+    assert arguments.wait_ns(value) == ns
 
 
 @pytest.mark.case("C127")
@@ -368,7 +368,7 @@ def test_c127_waits(value: Any, ns: int | None) -> None:
 )
 def test_c127_no_waits(value: Any, error: type[Exception]) -> None:
     with pytest.raises(error, match="^wait: expected "):
-        arguments.wait_ns(value, FOREVER)
+        arguments.wait_ns(value)
 
 
 def test_for_ever_is_longer_than_any_wait() -> None:

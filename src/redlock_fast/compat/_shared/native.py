@@ -13,10 +13,15 @@ from typing import Any
 from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds, resource_key
 from redlock_fast._api.lock import BaseLock
-from redlock_fast._locking import by_token, plan
+from redlock_fast._locking import by_token
 from redlock_fast._locking.hold import HELD, RELEASED
+from redlock_fast._locking.plan import ALL_MASTERS
+from redlock_fast._locking.request import Request
+from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import shown as shown
-from redlock_fast._platform.system import generation, now_ns
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._platform.forks import generation
+from redlock_fast._protocol.commands import OWNED
 from redlock_fast._protocol.rules import NS_PER_MS
 
 # -- clients -------------------------------------------------------------------------------------
@@ -39,13 +44,13 @@ def loop_of(client: Any) -> AbstractEventLoop:
 
 def abandon(client: Any) -> None:
     """Disconnect an asyncio client from any thread, also one whose constructor has raised."""
-    if client._driver is not None:
-        client._driver.abandon()
+    if client._session is not None:
+        client._driver.abandon(client._session)
 
 
 def settle(client: Any) -> None:
     """Wait for the replies to a sync client's deletions, for its `master_timeout` at most."""
-    driver = client._driver
+    driver = client._driver.io
     end_ns = now_ns() + driver.fleet.master_timeout_ns
     while not driver.closed and driver.fleet.unsettled and now_ns() < end_ns:
         driver.last_call(5 * NS_PER_MS)
@@ -56,19 +61,19 @@ def settle(client: Any) -> None:
 
 def owned(client: Any, name: str | bytes, token: bytes) -> Any:
     """Whether a quorum has the key with this token."""
-    steps = plan.look(_fleet(client), plan.OWNED, resource_key(name), token, plan.ALL_MASTERS)
+    steps = by_token.look(_session(client), OWNED, resource_key(name), token, ALL_MASTERS)
     return client._driver.drive(steps)
 
 
 def release_token(client: Any, name: str | bytes, token: bytes) -> Any:
     """As `Redlock.release_token`."""
-    steps = plan.release_token(_fleet(client), resource_key(name), token)
+    steps = by_token.release_token(_session(client), resource_key(name), token)
     return client._driver.drive(steps)
 
 
 def adopt(client: Any, name: str | bytes, token: bytes, ttl: Milliseconds) -> Any:
     """As `Redlock.adopt`."""
-    return _lock_from(plan.adopt, client, name, token, ttl)
+    return _lock_from(by_token.adopt, client, name, token, ttl)
 
 
 def acquire_as(client: Any, name: str | bytes, token: bytes, ttl: Milliseconds) -> Any:
@@ -79,17 +84,17 @@ def acquire_as(client: Any, name: str | bytes, token: bytes, ttl: Milliseconds) 
 def _lock_from(
     plan_of: Callable[..., Any], client: Any, name: str | bytes, token: bytes, ttl: Milliseconds
 ) -> Any:
-    args = _fleet(client), settings(client), resource_key(name), token, ttl_ms(client, ttl)
+    args = _session(client), Request(ttl_ms(client, ttl)), name, resource_key(name), token
 
     def steps() -> Any:
-        return client._claimed((yield from plan_of(*args)), name)
+        return client._locks_of([(yield from plan_of(*args))])[0]
 
     return client._driver.drive(steps())
 
 
-def _fleet(client: Any) -> Any:
-    generation()  # notices a fork made by C code, after which the client has a new fleet
-    return client._fleet
+def _session(client: Any) -> Session:
+    generation()  # notices a fork made by C code, after which the client has a new session
+    return client._session  # type: ignore[no-any-return]
 
 
 # -- native locks --------------------------------------------------------------------------------
@@ -102,35 +107,35 @@ def is_lock(value: object) -> bool:
 
 def is_local(value: object) -> bool:
     """Whether this is a native lock that this process acquired, and not its parent."""
-    return isinstance(value, BaseLock) and value.process == generation()
+    return isinstance(value, BaseLock) and value._hold.process == generation()
 
 
 def client_of(lock: Any) -> Any:
     """The client that acquired the lock."""
-    return lock.owner
+    return lock._client
 
 
 def secret(lock: Any) -> bytes:
     """The lock's token, for use within the drop-in."""
-    return lock.secret  # type: ignore[no-any-return]
+    return lock._hold.secret  # type: ignore[no-any-return]
 
 
 def reveal(lock: Any) -> bytes | None:
     """The lock's token for the program, which rules out a local handover. None: it is released."""
-    lock.told = True
+    lock._session.expose(lock._hold)
     return None if is_released(lock) else secret(lock)
 
 
 def is_released(lock: Any) -> bool:
     """Whether the lock was released or detached while it was still held."""
-    return bool(lock.state == RELEASED)
+    return bool(lock._hold.state == RELEASED)
 
 
 def has_ended(lock: Any) -> bool:
     """Whether the lock was released, or found to be lost."""
-    return bool(lock.state != HELD)
+    return bool(lock._hold.state != HELD)
 
 
 def is_deleted(lock: Any) -> bool:
     """Whether a quorum has confirmed the deletion of the lock's key."""
-    return lock.ending is not None and not lock.release_pending
+    return lock._hold.ending is not None and not lock.release_pending

@@ -1,0 +1,92 @@
+"""What `Redlock.lock()` returns in both facades, without its verbs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from inspect import Parameter, Signature
+from typing import Self, TypeAlias
+
+from redlock_fast._api.arguments import resource_key
+from redlock_fast._api.client import BaseClient
+from redlock_fast._api.decorator import check_name
+from redlock_fast._api.lock import BaseLock, OnLost
+from redlock_fast._locking.hold import HELD, Hold
+from redlock_fast._locking.request import Request
+from redlock_fast._locking.telemetry import reports_of, shown
+from redlock_fast._platform.frames import call_site
+from redlock_fast.errors import NotAcquired
+
+# What `lock()` takes: a resource; for a decorator also a function that makes it for each call.
+Name: TypeAlias = str | bytes | Callable[..., str | bytes]
+
+
+class BaseContext:
+    """The checked arguments of a block, and its lock while it runs."""
+
+    __signature__ = Signature([Parameter("function", Parameter.POSITIONAL_ONLY)])  # of its objects
+
+    _client: BaseClient
+    _resource: Name
+    _key: bytes
+    _request: Request
+    _on_lost: OnLost | None
+    _cancel: bool  # asyncio: a loss cancels the block
+    _used: bool
+    _lock: BaseLock | None
+
+    def __init__(self, *args: object, **kwargs: object) -> None:
+        raise TypeError("a LockContext is made by Redlock.lock(), not by hand")
+
+    def _set_up(
+        self,
+        client: BaseClient,
+        resource: Name,
+        request: Request,
+        on_lost: OnLost | None,
+        cancel: bool,
+    ) -> None:
+        if callable(resource):
+            check_name(resource)
+        else:
+            self._key = resource_key(resource)
+        self._client = client
+        self._resource = resource
+        self._request = request
+        self._on_lost = on_lost
+        self._cancel = cancel
+
+    def _another(self, resource: str | bytes) -> Self:
+        """A context like this one, for a call of a decorated function."""
+        other = type(self).__new__(type(self))
+        other._set_up(self._client, resource, self._request, self._on_lost, self._cancel)
+        return other
+
+    def _begin(self) -> str | bytes:
+        """Mark the context as entered. Returns the name of its lock."""
+        if callable(self._resource):
+            raise TypeError(
+                "cannot enter: this lock is named after the arguments of a call, so it is good "
+                "as a decorator only; in a with-block, give lock() the name itself"
+            )
+        if self._used:
+            raise RuntimeError("cannot enter: this context is in use; make another with lock()")
+        self._used = True
+        return self._resource
+
+    def _entered(self, name: str | bytes, hold: Hold | None) -> BaseLock:
+        """The watched lock of an acquisition. Raises `NotAcquired` if it gave none."""
+        if hold is None or hold.state is not HELD:
+            reports = [] if hold is None else reports_of(self._client._session.fleet, hold.origin)
+            raise NotAcquired(f"lock {shown(name)} is already held", reports)
+        lock = self._client._wrap(hold)
+        lock._on_lost = self._on_lost
+        lock._site = call_site()
+        lock._watch(self._request.renew, self._request.max_hold_ns)
+        self._lock = lock
+        return lock
+
+    def _end(self) -> BaseLock | None:
+        """The lock that was entered, if any; the context may be entered again."""
+        lock, self._lock = self._lock, None
+        self._used = False
+        return lock

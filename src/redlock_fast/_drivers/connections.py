@@ -1,0 +1,40 @@
+"""How long a client waits for its connections when it opens and when it closes.
+
+Each generator yields how long the driver is to wait for the sockets next, at most, in ns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._protocol.rules import NS_PER_MS
+
+_STEP_NS: Final = 5 * NS_PER_MS
+# However many replies keep coming, closing takes no longer.
+_CLOSE_NS: Final = 5_000 * NS_PER_MS
+
+
+def connecting(fleet: Fleet) -> Iterator[int]:
+    """Until each connection is ready or has failed, or for `connect_timeout`."""
+    until = now_ns() + fleet.connect_timeout_ns
+    while fleet.connecting and (left := until - now_ns()) > 0:
+        yield min(left, _STEP_NS)
+
+
+def draining(fleet: Fleet, callers: Callable[[], int]) -> Iterator[int]:
+    """Until callers have left and deletions are answered, or nothing moves for `master_timeout`.
+
+    Cutting a connection while replies are on their way makes a server drop what it has not read.
+    """
+    end = until = now_ns() + max(fleet.master_timeout_ns, _CLOSE_NS)
+    progress = None
+    while callers() or fleet.unsettled:
+        now = now_ns()
+        if progress != (progress := (fleet.answers, callers())):
+            until = min(now + fleet.master_timeout_ns, end)
+        if now >= until:
+            return
+        yield min(until - now, _STEP_NS)

@@ -1,0 +1,146 @@
+# cython: annotation_typing=True
+"""Plans that acquire or release many locks in one round, each lock on its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import cython
+
+from redlock_fast._locking import fencing
+from redlock_fast._locking.hold import HELD, Hold, new_hold
+from redlock_fast._locking.plan import ALL_MASTERS, SLICE, Plan, Wait
+from redlock_fast._locking.request import Request
+from redlock_fast._locking.retry import Pauses
+from redlock_fast._locking.session import Session, longest_ms
+from redlock_fast._locking.telemetry import CONTENDED, no_quorum, too_late
+from redlock_fast._protocol.commands import ACQUIRE, RELEASE
+from redlock_fast._protocol.round import Round, new_round
+from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM
+
+
+def acquire_many(
+    session: Session, request: Request, names: list[str | bytes], keys: list[bytes]
+) -> Plan[list[Hold | None]]:
+    """Acquire one lock or more; None for each that another client holds.
+
+    The rest is retried as the request says, while what was granted keeps half its validity.
+
+    Raises:
+        NoQuorum: some lock ended without a quorum of usable replies. None is held then.
+    """
+    fleet = session.fleet
+    pauses = Pauses(session.settings, request.wait_ns)
+    holds: list[Hold | None] = [None] * len(keys)
+    left = list(range(len(keys)))
+    round: Round | None = None
+    hold: Hold | None
+    item: cython.int
+    now: cython.longlong
+    since_ns: cython.longlong = 0
+    deadline_ns: cython.longlong = FOREVER
+    try:
+        while True:
+            tokens = session.settings.draw(len(left))
+            wanted = [keys[j] for j in left]
+            round = new_round(ACQUIRE, fleet.n, wanted, tokens, request.ttl_ms, ALL_MASTERS)
+            session.prepare(round, request, request.wait_ns)
+            now = yield round
+            since_ns = since_ns or round.asked_ns or round.start_ns
+            rest: list[int] = []
+            for item, j in enumerate(left):
+                hold = new_hold(request, names[j], round, item)
+                if session.grant(hold, now):
+                    holds[j] = hold
+                    deadline_ns = min(deadline_ns, hold.deadline_ns)
+                else:
+                    rest.append(item)
+                if item % SLICE == SLICE - 1:
+                    now = yield Wait(0)
+            last, round = round, None
+            if not rest:
+                break
+            fleet.clean_up(last, rest)
+            left = [left[item] for item in rest]
+            pause = pauses.after(since_ns, now)
+            spare_ns = deadline_ns - now - session.settings.lasting_ns(request.ttl_ms) // 2
+            if not 0 <= pause <= spare_ns:
+                break
+            yield Wait(now + pause)
+        verdicts = {last.verdict(item) for item in rest}
+        if NO_QUORUM in verdicts:
+            session.decided(keys[0], since_ns, now, "no_quorum")
+            raise no_quorum(fleet, last, "cannot acquire")
+        if verdicts - {NO} or now >= deadline_ns:
+            session.decided(keys[0], since_ns, now, "too_late")
+            raise too_late(fleet, last)
+        if request.fence and any(holds):
+            failed = yield from fencing.settle(session, [each for each in holds if each])
+            if failed is not None:
+                raise no_quorum(fleet, failed, "cannot acquire with fences")
+    except BaseException:
+        if round is not None:
+            fleet.clean_up(round)
+        session.abandon_all(holds)
+        raise
+    for item, hold in enumerate(holds):
+        if hold is None:
+            fleet.count(CONTENDED)
+            session.decided(keys[item], since_ns, now, "taken")
+        else:
+            session.count_grant(hold, since_ns, now)
+    return holds
+
+
+def release_many(
+    session: Session, holds: Sequence[Hold | None], confirm: object
+) -> Plan[list[bool]]:
+    """Release locks. Returns for each what `Session.released` does, or False if it was not held.
+
+    They are not held from here on, also if the plan is interrupted.
+
+    Args:
+        confirm: if false, the deletions leave when the plan ends, and are not waited for.
+    """
+    hold: Hold | None
+    item: cython.int
+    asked: cython.uint = 0
+    lasts_ms: cython.longlong = 0
+    now: cython.longlong = session.driver.now()
+    keys, tokens = [], []
+    held: list[Hold] = []
+    for hold in holds:
+        if hold is not None and hold.state is HELD:
+            if now >= hold.deadline_ns:
+                session.look(hold)
+            held.append(hold)
+            keys.append(hold.key)
+            tokens.append(hold.secret)
+            asked |= hold.reached
+            lasts_ms = max(lasts_ms, longest_ms(hold))
+    if not held:
+        return [False] * len(holds)
+    round = new_round(RELEASE, session.fleet.n, keys, tokens, -1, asked)
+    round.lasts_ms = lasts_ms
+    for hold in held:
+        if hold.state is not HELD:  # another thread came in, and may have handed its token over
+            return (yield from release_many(session, holds, confirm))
+    for item, hold in enumerate(held):
+        session.releasing(hold, round, item, now)
+    confirmed = False
+    results = []
+    try:
+        if confirm:
+            now = yield round
+            confirmed = True
+        else:
+            session.fleet.clean_up(round)
+            yield None
+    finally:
+        for hold in holds:
+            results.append(  # noqa: PERF401 - a comprehension would lose the C type of `hold`
+                hold is not None
+                and hold.ending is round
+                and session.released(hold, round, now, confirmed)
+            )
+    return results

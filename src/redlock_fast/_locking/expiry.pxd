@@ -1,0 +1,45 @@
+cimport cython
+from libc.stdint cimport int64_t, uint32_t
+
+from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.rules cimport drift_ns, is_quorum, ns_of
+
+cdef int64_t FOREVER
+
+
+@cython.final
+cdef class KeyRepair:
+    cdef Round extension, round
+    cdef int item
+    cdef readonly uint32_t stored, refused, repaired, confirmed
+
+    @cython.locals(granted=uint32_t, refused=uint32_t)
+    cpdef uint32_t voters(self, uint32_t bits) except? 0xFFFFFFFF
+
+    @cython.locals(bits=uint32_t, since=uint32_t)
+    cpdef uint32_t missing(self, Round round, int item, int64_t now) except? 0xFFFFFFFF
+    cpdef begin(self, Round round)
+
+
+@cython.final
+cdef class Expiry:
+    cdef readonly int64_t ttl_ms, drift_ns, limit_ns, next_limit_ns, due_ns
+    cdef int64_t stale_lasting_ns, stale_until_ns
+    cdef uint32_t stale
+    cdef readonly bint sent, covered, unanswered, renewed, watched
+    cdef readonly list turns
+    cdef readonly object cover
+    cdef readonly KeyRepair repair
+
+    cpdef set_terms(self, int64_t ttl_ms, int64_t limit_ns, double drift_factor)
+    cpdef int64_t command_ms(self, int64_t now) except -1
+    cpdef int64_t latest_ns(self) noexcept
+    cpdef int64_t bound_ns(self, int64_t start_ns) noexcept
+
+    @cython.locals(until=int64_t, doubtful=uint32_t)
+    cpdef int64_t confirmed_ns(self, Round round, uint32_t granted, uint32_t adrift) except? -1
+    cpdef uncover(self)
+
+
+@cython.locals(expiry=Expiry)
+cpdef Expiry new_expiry(int64_t ttl_ms, double drift_factor)

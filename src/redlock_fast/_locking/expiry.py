@@ -1,0 +1,163 @@
+"""How long the keys of a lock last once it is extended or renewed (rule 7 of docs/design.md).
+
+One rule holds for manual extensions, scheduled renewals and the native renewer: no command may end
+a key before the deadline that its holder sees. All of them take their ttl from one `Expiry`.
+"""
+
+from __future__ import annotations
+
+from redlock_fast._locking.plan import ALL_MASTERS, Cover, Wait
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.rules import FOREVER, drift_ns, is_quorum, ns_of
+
+
+class KeyRepair:
+    """Which masters get the key of a held lock again, and from when on their replies count.
+
+    A master lacks the key if it was restarted, was away at the grant, or had another client's key.
+    Sets of masters are bit masks.
+
+    Attributes:
+        extension, item: the last extension that a quorum confirmed, and the lock's item in it.
+        round: the last round that repaired the key.
+        stored, refused: masters whose last reply to such a round was a grant, or a refusal.
+        repaired: masters that were ever sent one.
+        confirmed: masters that have confirmed the lock in time, and were sent no repair since.
+    """
+
+    extension: Round | None
+    item: int
+    round: Round | None
+    stored: int
+    refused: int
+    repaired: int
+    confirmed: int
+
+    def voters(self, bits: int) -> int:
+        """Masters that may hold the key, given those that may by the round of the grant."""
+        if self.round is not None:
+            granted = self.round.granted(0, FOREVER)
+            refused = self.round.refused(0) & self.round.asked
+            self.stored = (self.stored | granted) & ~refused
+            self.refused = (self.refused | refused) & ~granted
+        return (bits | self.stored) & ~self.refused
+
+    def missing(self, round: Round, item: int, now: int) -> int:
+        """Note an extension that was confirmed `now`. Returns the masters that lack the key.
+
+        A round ends with a quorum, so the other replies to the previous one count here too.
+        """
+        bits = round.refused(item)  # which includes masters that were not asked
+        if self.extension is not None:
+            since = 0
+            if self.round is not None and self.round.start_ns >= self.extension.start_ns:
+                since = self.round.asked
+            bits |= self.extension.refused(self.item) & ~since
+            self.confirmed |= self.extension.granted(self.item, now) & ~since
+        self.confirmed |= round.granted(item, now)
+        self.extension = round
+        self.item = item
+        return bits
+
+    def begin(self, round: Round) -> None:
+        """Note a round that gives masters the key."""
+        self.voters(0)  # the replies to the previous one
+        self.round = round
+        self.repaired |= round.asked
+        self.confirmed &= ~round.asked
+
+
+class Expiry:
+    """The terms under which commands may set the expiry of one lock's keys.
+
+    A command sets `ttl_ms`, or what is left until `limit_ns`. However late it is carried out, the
+    key then lasts until `bound_ns` of any earlier time. Before the terms are shortened, the
+    deadline falls to the new bound. After they were lengthened, a command of the old terms may
+    still be on its way on a connection that broke, so such a master counts for the old terms only.
+
+    Attributes:
+        ttl_ms, drift_ns, limit_ns: the terms.
+        next_limit_ns: the limit that the holder wants. It replaces `limit_ns` between extensions.
+        stale: masters that may still carry out a command of shorter terms, as bits,
+        stale_lasting_ns, stale_until_ns: and the least that such a command leaves.
+        sent: a plan has sent an extension.
+        covered: the native renewer may have sent one.
+        unanswered: no quorum has replied to the last one.
+        turns: extensions in the order of their calls. The first one is under way.
+        cover: renews the lock while Python cannot.
+        repair: made with the first confirmed extension.
+        renewed: the lock is extended automatically.
+        watched: its loss is to be reported by the deadline.
+        due_ns: when the `Schedule` is to look at it.
+    """
+
+    ttl_ms: int
+    drift_ns: int
+    limit_ns: int
+    next_limit_ns: int
+    stale: int
+    stale_lasting_ns: int
+    stale_until_ns: int
+    sent: bool
+    covered: bool
+    unanswered: bool
+    turns: list[Wait] | None
+    cover: Cover | None
+    repair: KeyRepair | None
+    renewed: bool
+    watched: bool
+    due_ns: int
+
+    def set_terms(self, ttl_ms: int, limit_ns: int, drift_factor: float) -> None:
+        """Change the terms. The caller then lowers the deadline to `bound_ns`."""
+        if ttl_ms == self.ttl_ms and limit_ns == self.limit_ns:
+            return
+        self.uncover()
+        if (self.sent or self.covered) and (ttl_ms > self.ttl_ms or limit_ns > self.limit_ns):
+            self.stale = ALL_MASTERS
+            self.stale_lasting_ns = min(self.stale_lasting_ns, ns_of(self.ttl_ms) - self.drift_ns)
+            self.stale_until_ns = min(self.stale_until_ns, self.latest_ns())
+        self.ttl_ms = ttl_ms
+        self.drift_ns = drift_ns(ns_of(ttl_ms), drift_factor)
+        self.limit_ns = limit_ns
+
+    def command_ms(self, now: int) -> int:
+        """The ttl of a command that leaves now."""
+        return min(self.ttl_ms, max((self.limit_ns - now) // 1_000_000, 1))
+
+    def latest_ns(self) -> int:
+        """The latest deadline that the limit allows. A command's ttl is rounded down to 1 ms."""
+        return self.limit_ns - self.drift_ns - 1_000_000
+
+    def bound_ns(self, start_ns: int) -> int:
+        """The deadline that no command of these terms, carried out after `start_ns`, undercuts."""
+        return min(start_ns + ns_of(self.ttl_ms) - self.drift_ns, self.latest_ns())
+
+    def confirmed_ns(self, round: Round, granted: int, adrift: int) -> int:
+        """The deadline that an extension proves, which the masters `granted` have confirmed.
+
+        Args:
+            adrift: masters that may still carry out commands of a connection that broke.
+        """
+        self.unanswered = False
+        self.stale &= ~granted | adrift
+        until = self.bound_ns(round.start_ns)
+        doubtful = self.stale & adrift
+        if not doubtful or is_quorum(granted & ~doubtful, round.n):
+            return until
+        return min(until, round.start_ns + self.stale_lasting_ns, self.stale_until_ns)
+
+    def uncover(self) -> None:
+        """Stop the native renewer. What it has sent may still be carried out."""
+        cover, self.cover = self.cover, None
+        if cover is not None and cover.in_flight:
+            self.unanswered = True
+
+
+def new_expiry(ttl_ms: int, drift_factor: float) -> Expiry:
+    """The expiry of a lock that was granted with this ttl."""
+    expiry: Expiry = Expiry.__new__(Expiry)
+    expiry.next_limit_ns = FOREVER
+    expiry.stale_lasting_ns = expiry.stale_until_ns = expiry.next_limit_ns
+    expiry.set_terms(ttl_ms, expiry.next_limit_ns, drift_factor)
+    return expiry

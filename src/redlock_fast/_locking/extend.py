@@ -1,0 +1,241 @@
+# cython: annotation_typing=True
+"""Plans that extend locks: for their holders, and by the schedule.
+
+Extensions of one lock are made one after the other. Else their commands could overtake each other,
+and a longer one be believed that a shorter one has undone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import cython
+
+from redlock_fast._locking.expiry import Expiry
+from redlock_fast._locking.hold import HELD, Hold
+from redlock_fast._locking.plan import SLICE, Plan, Wait
+from redlock_fast._locking.session import Session
+from redlock_fast._locking.telemetry import no_quorum
+from redlock_fast._protocol.commands import EXTEND
+from redlock_fast._protocol.round import Round, new_round
+from redlock_fast._protocol.rules import FOREVER, NO, YES, ns_of
+
+# Locks that are renewed in one round: no other caller waits for long behind them.
+MOST: Final = 128
+# Near `max_hold`, a renewal must gain this share of the ttl.
+_GAIN: Final = 16
+
+
+def extend(
+    session: Session, holds: Sequence[Hold | None], ttl_ms: int | None, many: object = True
+) -> Plan[list[bool]]:
+    """Extend locks to `ttl_ms` from now on, or each to its own ttl. False for each that is lost.
+
+    Raises:
+        NoQuorum: some had no quorum of replies, and are held until their deadlines. If `many`, it
+            has the result of each.
+        RuntimeError: see `take_turn`.
+    """
+    held = [hold for hold in holds if hold is not None]
+    outcomes: dict[Hold | None, bool | None] = {}
+    turn = Wait(FOREVER)
+    try:
+        yield from take_turn(session, held, turn)
+        failed = yield from _extend(session, held, ttl_ms, True, FOREVER, outcomes)
+    finally:
+        end_turn(held, turn)
+        _retry_rest(session, held, outcomes)
+        if session.due_ns() != FOREVER:
+            session.driver.call_at(session.due_ns())
+    results = [outcomes.get(hold, False) for hold in holds]
+    if failed is not None:
+        raise no_quorum(session.fleet, failed, "cannot extend", results if many else None)
+    return [result is True for result in results]
+
+
+def renew_due(session: Session) -> Plan[None]:
+    """Renew the watched locks that are due, and report those whose deadline has passed."""
+    now = session.driver.now()
+    due = session.schedule.take_due(now)
+    groups = [due[i : i + MOST] for i in range(0, len(due), MOST)]
+    # No round may wait beyond a deadline, or that loss would be reported late.
+    deadlines = [min([hold.deadline_ns for hold in group]) for group in groups]
+    horizon_ns = now + max(session.fleet.master_timeout_ns, session.fleet.connect_timeout_ns)
+    others_ns = session.schedule.first_deadline_ns(now, horizon_ns) if due else horizon_ns
+    deadlines.append(others_ns if others_ns < horizon_ns else FOREVER)
+    done = 0
+    try:
+        for group in groups:
+            now = session.driver.now()
+            until_ns = min([end for end in deadlines[done:] if end > now], default=FOREVER)
+            held = [hold for hold in group if _is_to_renew(session, hold, now)]
+            outcomes: dict[Hold | None, bool | None] = {}
+            turn = Wait(FOREVER)
+            try:
+                if held:
+                    yield from take_turn(session, held, turn)
+                    yield from _extend(session, held, None, False, until_ns, outcomes)
+            finally:
+                end_turn(held, turn)
+            _retry_rest(session, held, outcomes)
+            done += 1
+    finally:
+        _retry_rest(session, due[done * MOST :], {})
+
+
+def _is_to_renew(session: Session, hold: Hold, now: cython.longlong) -> bool:
+    """Is a lock that is due to be extended? If not, it is lost or scheduled again here."""
+    expiry: Expiry | None = hold.expiry
+    if expiry is None or not expiry.watched:
+        return False
+    if now >= hold.deadline_ns and session.look(hold) >= hold.deadline_ns:
+        if expiry.cover is None:
+            session.lose(hold, "expired")
+        else:  # the replies to the native renewer could not be read yet
+            session.schedule.retry(hold, now)
+        return False
+    holder = None if hold.holder is None else hold.holder()
+    if expiry.renewed and holder is not None and holder._is_abandoned():
+        session.unwatch(hold)
+        session.watch(hold, holder, False, 0)
+    gain_ns = expiry.next_limit_ns - expiry.drift_ns - hold.deadline_ns
+    if session.closed or not expiry.renewed or gain_ns < ns_of(hold.ttl_ms) // _GAIN:
+        session.schedule.put(hold, hold.deadline_ns, hold.deadline_ns)
+        return False
+    if expiry.turns:  # its holder extends it, which the other locks must not wait for
+        session.schedule.retry(hold, now)
+        return False
+    return True
+
+
+def _retry_rest(
+    session: Session, holds: list[Hold], outcomes: dict[Hold | None, bool | None]
+) -> None:
+    now = session.driver.now()
+    for hold in holds:
+        if not outcomes.get(hold):
+            session.schedule.retry(hold, now)
+
+
+def take_turn(session: Session, holds: list[Hold], turn: Wait) -> Plan[None]:
+    """Wait until earlier extensions of these locks are over. `end_turn` must follow in any case.
+
+    Raises:
+        RuntimeError: a signal handler has interrupted one of them, in this very thread.
+    """
+    expiry: Expiry
+    turn.caller = session.driver.caller()
+    queues: list[list[Wait]] = []
+    for hold in holds:
+        expiry = session.expiry_of(hold)
+        if expiry.turns is None:
+            empty: list[Wait] = []
+            expiry.turns = empty if expiry.turns is None else expiry.turns
+        for other in expiry.turns:
+            if other.caller == turn.caller:
+                raise RuntimeError("cannot extend a lock from within an extension of it")
+        queues.append(expiry.turns)
+    for turns in queues:  # all at once, so that two batches cannot wait for each other
+        turns.append(turn)
+    for turns in queues:
+        while turns[0] is not turn:
+            yield turn
+
+
+def end_turn(holds: list[Hold], turn: Wait) -> None:
+    """Let the next extension of each lock go on."""
+    hold: Hold
+    for hold in holds:
+        turns = None if hold.expiry is None else hold.expiry.turns
+        if turns and turn in turns:
+            turns.remove(turn)
+            if turns:
+                turns[0].notify()
+
+
+def _extend(
+    session: Session,
+    holds: list[Hold],
+    ttl_ms: int | None,
+    manual: cython.bint,
+    until_ns: int,
+    outcomes: dict[Hold | None, bool | None],
+) -> Plan[Round | None]:
+    """Extend locks whose turn it is, and repair their keys. Returns a round without a quorum.
+
+    Args:
+        outcomes: gets True for each lock that is extended, and None where that is not known.
+    """
+    hold: Hold
+    round: Round
+    item: cython.int
+    fleet = session.fleet
+    now: cython.longlong = yield None
+    # By who may vote: a master that refused one lock of a batch may well hold another.
+    groups: dict[int, tuple[list[Hold], list[int]]] = {}
+    expired: list[Hold] = []
+    for item, hold in enumerate(holds):
+        if hold.state is not HELD or not (manual or session.expiry_of(hold).renewed):
+            continue
+        if session.is_over(hold, now):
+            expired.append(hold)
+            continue
+        ms = session.begin_extension(hold, ttl_ms or hold.ttl_ms, manual, now)
+        voters = hold.voters()
+        group, ttls = groups.get(voters) or groups.setdefault(voters, ([], []))
+        group.append(hold)
+        ttls.append(ms)
+        if item % SLICE == SLICE - 1:
+            now = yield Wait(0)
+    failed = None
+    foreign: list[Hold] = []
+    repairs: list[tuple[Hold, int]] = []
+    try:
+        for voters, (group, ttls) in groups.items():
+            keys, tokens = [hold.key for hold in group], [hold.secret for hold in group]
+            round = new_round(EXTEND, fleet.n, keys, tokens, max(ttls), voters)
+            round.ttls = ttls
+            round.until_ns = until_ns
+            now = yield round
+            for item, hold in enumerate(group):
+                if item % SLICE == SLICE - 1:
+                    now = yield Wait(0)
+                if hold.state is not HELD:
+                    continue
+                if session.is_over(hold, session.driver.now()):
+                    expired.append(hold)
+                elif round.verdict(item) == NO:
+                    foreign.append(hold)
+                elif round.verdict(item) == YES:
+                    outcomes[hold] = True
+                    missing = session.extended(hold, round, item, now)
+                    if missing:
+                        repairs.append((hold, missing))
+                else:
+                    outcomes[hold] = None
+                    failed = round
+    finally:
+        session.lose_all(foreign, "foreign")
+        session.lose_all(expired, "expired")
+    for hold, missing in repairs:
+        if missing & fleet.ready(now):
+            now = yield from _repair(session, hold, missing & fleet.ready(now), now)
+    if fleet.guarded:
+        session.check_counters(now)
+    return failed
+
+
+def _repair(session: Session, hold: Hold, missing: int, now: int) -> Plan[int]:
+    """Give masters the key where there is none. They vote from the next round on.
+
+    No reply is waited for: so few masters are asked that the round is over when it begins.
+    """
+    round = session.begin_repair(hold, missing, now)
+    if round is None:
+        return now
+    try:
+        return (yield round)
+    finally:
+        if hold.state is not HELD:  # released meanwhile, and perhaps before the key was set
+            session.fleet.clean_up(round)

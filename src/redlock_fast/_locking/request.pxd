@@ -1,0 +1,27 @@
+cimport cython
+from libc.stdint cimport int64_t
+
+from redlock_fast._protocol.rules cimport drift_ns, ns_of
+
+
+@cython.final
+cdef class Settings:
+    cdef public int64_t retries, retry_delay_ns, max_ttl_ms
+    cdef public double drift_factor
+    cdef public object draw, jitter
+    cdef public bint local_state
+
+    @cython.locals(ttl_ns=int64_t)
+    cpdef int64_t lasting_ns(self, int64_t ttl_ms) except? -1
+
+
+@cython.final
+cdef class Request:
+    cdef readonly int64_t ttl_ms, wait_ns, max_hold_ns
+    cdef readonly bint renew, fence, fair
+
+    cpdef bint matches(
+        self, int64_t ttl_ms, int64_t wait_ns, bint renew, int64_t max_hold_ns, bint fence,
+        bint fair
+    ) noexcept
+    cpdef int64_t longest_wait_ns(self, Settings settings) except -1

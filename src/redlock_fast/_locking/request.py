@@ -1,0 +1,100 @@
+"""What is asked for: the settings of a client, and the options of one acquisition."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from redlock_fast._protocol.rules import FOREVER, MAX_MS, drift_ns, ns_of
+
+# `Request.wait_ns` of a call without `wait`: the client's `retries` decide.
+BY_RETRIES: Final = -1
+
+
+class Settings:
+    """What all locks of one client have in common.
+
+    Args:
+        retries: attempts after the first.
+        retry_delay_ns: upper bound of the random pause between two attempts.
+        drift_factor: share of a ttl that the clocks may be wrong by.
+        draw: gives so many fresh tokens.
+        jitter: draws from [0, 1).
+        max_ttl_ms: the longest ttl that callers may ask for.
+
+    Attributes:
+        local_state: False: other code may change keys, so a lock that this client holds is never
+            handed over locally, and does not keep another caller from asking the masters.
+    """
+
+    def __init__(
+        self,
+        retries: int,
+        retry_delay_ns: int,
+        drift_factor: float,
+        draw: Callable[[int], list[bytes]],
+        jitter: Callable[[], float],
+        max_ttl_ms: int = MAX_MS,
+    ) -> None:
+        self.retries = retries
+        self.retry_delay_ns = retry_delay_ns
+        self.drift_factor = drift_factor
+        self.draw = draw
+        self.jitter = jitter
+        self.max_ttl_ms = max_ttl_ms
+        self.local_state = True
+
+    def lasting_ns(self, ttl_ms: int) -> int:
+        """What a ttl leaves after the drift: the validity before any time has passed."""
+        ttl_ns = ns_of(ttl_ms)
+        return ttl_ns - drift_ns(ttl_ns, self.drift_factor)
+
+
+class Request:
+    """The checked options of an acquisition. Never changed, so many names can share one.
+
+    Args:
+        ttl_ms: the expiry of the key.
+        wait_ns: how long to keep trying; 0 for one attempt, `FOREVER`, or `BY_RETRIES`.
+        renew: renew the lock while it is held,
+        max_hold_ns: but for no longer than this from the grant.
+        fence: give the lock a fencing token.
+        fair: never pass a client that waits in the servers' queue.
+    """
+
+    def __init__(
+        self,
+        ttl_ms: int,
+        wait_ns: int = BY_RETRIES,
+        renew: bool = False,
+        max_hold_ns: int = FOREVER,
+        fence: bool = False,
+        fair: bool = False,
+    ) -> None:
+        self.ttl_ms = ttl_ms
+        self.wait_ns = wait_ns
+        self.renew = renew
+        self.max_hold_ns = max_hold_ns
+        self.fence = fence
+        self.fair = fair
+
+    def matches(
+        self, ttl_ms: int, wait_ns: int, renew: bool, max_hold_ns: int, fence: bool, fair: bool
+    ) -> bool:
+        """Was it made with these arguments?"""
+        return (
+            self.ttl_ms == ttl_ms
+            and self.wait_ns == wait_ns
+            and self.renew == renew
+            and self.max_hold_ns == max_hold_ns
+            and self.fence == fence
+            and self.fair == fair
+        )
+
+    def longest_wait_ns(self, settings: Settings) -> int:
+        """How long the caller may be kept waiting."""
+        if self.wait_ns != BY_RETRIES:
+            return self.wait_ns
+        if settings.retries and settings.retry_delay_ns > FOREVER // settings.retries:
+            return FOREVER
+        return settings.retries * settings.retry_delay_ns

@@ -1,0 +1,90 @@
+cimport cython
+from libc.stdint cimport int64_t, uint32_t
+
+from redlock_fast._locking.expiry cimport Expiry, KeyRepair, new_expiry
+from redlock_fast._locking.hold cimport Hold, Holder, new_hold
+from redlock_fast._locking.plan cimport Driver
+from redlock_fast._locking.request cimport Request, Settings
+from redlock_fast._locking.schedule cimport Schedule
+from redlock_fast._locking.wait_queue cimport QueueEntry, WaitQueues
+from redlock_fast._protocol.fleet cimport Fleet
+from redlock_fast._protocol.round cimport Round, new_round, single_round
+from redlock_fast._protocol.rules cimport ns_of
+
+# Imported constants, as C values.
+cdef int64_t FOREVER, NS_PER_MS
+cdef uint32_t ALL_MASTERS
+cdef int ACQUIRE, EXTEND, RELEASE, YES, NO, NO_QUORUM
+cdef int ACQUIRED, RELEASES, EXTENDED, ACQUIRE_TIME, VALIDITY, MARGIN
+cdef object TRYING, HELD, RELEASED, LOST
+
+
+@cython.final
+cdef class Session:
+    cdef object __weakref__
+    cdef readonly Fleet fleet
+    cdef readonly Settings settings
+    cdef readonly Driver driver
+    cdef readonly WaitQueues queues
+    cdef readonly Schedule schedule
+    cdef readonly dict warned
+    cdef public bint closed
+    cdef public object traces, wall_us
+    cdef public int64_t highest_fence, restore_ns
+    cdef readonly int64_t handed, handed_ns, told, told_ns
+
+    cpdef Hold first_attempt(self, Request request, object name, bytes key)
+    cpdef Hold attempt(self, Request request, object name, bytes key, int64_t connect_ns)
+    cpdef prepare(self, Round round, Request request, int64_t connect_ns)
+    cpdef bint judge(self, Hold hold, int64_t now, int64_t since_ns) except -1
+
+    @cython.locals(deadline=int64_t)
+    cpdef bint grant(self, Hold hold, int64_t now) except -1
+    cpdef count_grant(self, Hold hold, int64_t since_ns, int64_t now)
+    cpdef decided(self, bytes key, int64_t since_ns, int64_t now, str outcome)
+    cpdef abandon(self, Hold hold)
+
+    @cython.locals(hold=Hold)
+    cpdef abandon_all(self, object holds)
+    cpdef bytes expose(self, Hold hold)
+
+    @cython.locals(now=int64_t)
+    cpdef int64_t look(self, Hold hold) except -1
+    cpdef bint is_over(self, Hold hold, int64_t now) except -1
+
+    @cython.locals(now=int64_t, limit=int64_t)
+    cpdef watch(self, Hold hold, Holder holder, bint renew, int64_t max_hold_ns)
+    cpdef unwatch(self, Hold hold)
+    cpdef bint is_unanswered(self, Hold hold) except -1
+    cdef _stop_watching(self, Hold hold)
+    cpdef Expiry expiry_of(self, Hold hold)
+    cpdef int64_t begin_extension(
+        self, Hold hold, int64_t ttl_ms, bint manual, int64_t now
+    ) except -1
+
+    @cython.locals(adrift=uint32_t, missing=uint32_t, until=int64_t)
+    cpdef int64_t extended(self, Hold hold, Round round, int item, int64_t now) except -1
+    cpdef Round begin_repair(self, Hold hold, uint32_t missing, int64_t now)
+    cdef _set_terms(self, Hold hold, Expiry expiry, int64_t ttl_ms, int64_t limit_ns, int64_t now)
+    cdef _put_off(self, Hold hold, Expiry expiry, int64_t now)
+
+    @cython.locals(entry=QueueEntry, age_ns=int64_t)
+    cpdef bint hand_over(self, Hold hold, int64_t now) except -1
+
+    @cython.locals(now=int64_t)
+    cpdef Round release(self, Hold hold)
+    cpdef releasing(self, Hold hold, Round round, int place, int64_t now)
+    cpdef bint released(self, Hold hold, Round round, int64_t now, bint confirmed) except -1
+
+    @cython.locals(hold=Hold)
+    cpdef lose_all(self, object holds, str reason, bint delete=*)
+    cpdef detach(self, Hold hold)
+    cpdef dropped(self, Hold hold)
+    cdef _end(self, Hold hold, object state)
+    cdef _report(self, Hold hold, object reference)
+    cdef _trace(self, Hold hold)
+    cpdef check_counters(self, int64_t now)
+    cpdef int64_t due_ns(self) except? -1
+
+
+cpdef int64_t longest_ms(Hold hold) noexcept

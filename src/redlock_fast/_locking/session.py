@@ -1,0 +1,527 @@
+"""The owner of a client's locks in one process: every change of a lock's state is made here.
+
+Plans, facades, drop-ins and the simulator all call these methods. None of them waits. They are
+compiled, so neither another thread nor a signal handler comes in half way; what may let one in,
+such as logging, comes last.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextvars import copy_context
+from sys import is_finalizing
+from typing import Final
+from weakref import ref
+
+import cython
+
+from redlock_fast._locking.expiry import Expiry, KeyRepair, new_expiry
+from redlock_fast._locking.hold import (
+    ABANDONED,
+    HELD,
+    LOST,
+    RELEASED,
+    TRYING,
+    Hold,
+    Holder,
+    State,
+    new_hold,
+)
+from redlock_fast._locking.plan import ALL_MASTERS, Driver
+from redlock_fast._locking.request import Request, Settings
+from redlock_fast._locking.schedule import Schedule
+from redlock_fast._locking.telemetry import (
+    ACQUIRE_TIME,
+    ACQUIRED,
+    EXTENDED,
+    LOSSES,
+    MARGIN,
+    RELEASES,
+    VALIDITY,
+    log_lock,
+    loss_text,
+    warn,
+)
+from redlock_fast._locking.traces import Traces
+from redlock_fast._locking.turn import ServerQueues
+from redlock_fast._locking.wait_queue import WaitQueues
+from redlock_fast._protocol.commands import ACQUIRE, EXTEND, RELEASE
+from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._protocol.round import Round, new_round, single_round
+from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, NS_PER_MS, YES, ns_of
+
+# Callers of one client hand a lock over for so long; then other clients have their turn.
+HAND_OVER_NS: Final = 50 * NS_PER_MS
+# They do so before this share of its ttl is over, so that each holder has nearly all of it.
+HAND_OVER_SHARE: Final = 10
+
+
+@cython.no_gc_clear  # a lock that is collected together with it still calls it
+@cython.cclass
+class Session:
+    """The locks, waiters and counters of one client. A fork replaces it.
+
+    Args:
+        wall_us: the time of day in microseconds, as a hint for fencing tokens.
+
+    Attributes:
+        closed: locks are not renewed any more, only watched.
+        traces: set if there is a tracer.
+        warned: when each repeated warning was last logged.
+        highest_fence: the largest fencing token or hint so far.
+        restore_ns: when to restore the masters' fence counters; `FOREVER` if none needs it.
+        handed, handed_ns: local hand-overs, and their total latency.
+        told, told_ns: grants that followed a notification, and their total latency.
+    """
+
+    closed: bool
+    traces: Traces | None
+    highest_fence: int
+    handed: int
+    handed_ns: int
+    told: int
+    told_ns: int
+
+    def __init__(
+        self, fleet: Fleet, settings: Settings, driver: Driver, wall_us: Callable[[], int]
+    ) -> None:
+        self.fleet = fleet
+        self.settings = settings
+        self.driver = driver
+        self.wall_us = wall_us
+        self.queues = WaitQueues(ServerQueues(fleet, settings, driver.subscriber), driver)
+        self.schedule = Schedule()
+        self.warned: dict[str, int] = {}
+        self.restore_ns = FOREVER
+
+    # -- acquiring
+
+    def first_attempt(self, request: Request, name: str | bytes, key: bytes) -> Hold | None:
+        """Begin an acquisition. Most are granted at once, so this needs no plan.
+
+        The caller runs the round `origin`, and then calls `judge`, or `abandon` if it was
+        interrupted. If there is no lock after that, or it needs a fence, `contend` follows.
+
+        Returns:
+            None if the caller is to wait behind others.
+        """
+        if self.traces is not None:
+            self.traces.tell()
+        busy = self.queues.is_busy(key)
+        if request.fair or (busy and request.longest_wait_ns(self.settings)):
+            return None
+        hold = self.attempt(request, name, key, request.wait_ns)
+        if not busy:
+            self.queues.holds.setdefault(key, hold)
+        return hold
+
+    def attempt(self, request: Request, name: str | bytes, key: bytes, connect_ns: int) -> Hold:
+        """An attempt with a fresh token. If `connect_ns` is positive, it bounds connecting."""
+        token = self.settings.draw(1)[0]
+        round = single_round(ACQUIRE, self.fleet.n, key, token, request.ttl_ms, ALL_MASTERS)
+        self.prepare(round, request, connect_ns)
+        return new_hold(request, name, round, 0)
+
+    def prepare(self, round: Round, request: Request, connect_ns: int) -> None:
+        """Apply a request to a round that acquires or adopts."""
+        if connect_ns > 0:
+            round.connect_ns = connect_ns
+        if request.fence:
+            self.highest_fence = round.hint = max(self.wall_us(), self.highest_fence + 1)
+
+    def judge(self, hold: Hold, now: int, since_ns: int) -> bool:
+        """Grant or abandon an attempt whose round ended `now`. Returns whether it is held.
+
+        Args:
+            since_ns: when the call began; 0 if with this round.
+        """
+        if not self.grant(hold, now):
+            self.abandon(hold)
+            return False
+        self.queues.holds[hold.key] = hold
+        self.count_grant(hold, since_ns or hold.origin.asked_ns or hold.origin.start_ns, now)
+        return True
+
+    def grant(self, hold: Hold, now: int) -> bool:
+        """Make an attempt a lock, if a quorum has granted it and validity is left `now`."""
+        round = hold.origin
+        deadline = round.start_ns + self.settings.lasting_ns(hold.ttl_ms)
+        if hold.state is not TRYING or round.verdict(hold.item) != YES or now >= deadline:
+            return False
+        hold.state = HELD
+        hold.process = round.process
+        hold.reached = ALL_MASTERS if round.kind == EXTEND else round.reached(hold.item)
+        hold.deadline_ns = deadline
+        hold.granted_ns = now
+        hold.validity_ns = deadline - now
+        if self.traces is not None:
+            hold.context = copy_context()
+        if self.fleet.guarded:
+            self.check_counters(now)
+        return True
+
+    def count_grant(self, hold: Hold, since_ns: int, now: int) -> None:
+        """Count a lock that its caller is about to get."""
+        self.fleet.count(ACQUIRED)
+        self.fleet.time(VALIDITY, hold.validity_ns)
+        self.decided(hold.key, since_ns, now, "granted")
+
+    def decided(self, key: bytes, since_ns: int, now: int, outcome: str) -> None:
+        """Time and trace an acquisition."""
+        self.fleet.time(ACQUIRE_TIME, now - since_ns)
+        if self.traces is not None:
+            self.traces.add(copy_context(), "acquire", key, since_ns, now, outcome)
+
+    def abandon(self, hold: Hold) -> None:
+        """Delete the keys of an attempt, or of a lock that its caller will not get."""
+        self.abandon_all([hold])
+
+    def abandon_all(self, holds: Iterable[Hold | None]) -> None:
+        """The same for a batch. An adopted lock stays, so that it can be adopted again."""
+        rows: dict[Round, list[int]] = {}
+        for hold in holds:
+            if hold is not None and (hold.state is TRYING or hold.state is HELD):
+                if hold.origin.kind != EXTEND:
+                    rows.setdefault(hold.origin, []).append(hold.item)
+                hold.context = None
+                self._end(hold, ABANDONED)
+        for round, items in rows.items():
+            self.fleet.clean_up(round, items)
+
+    # -- holding
+
+    def expose(self, hold: Hold) -> bytes:
+        """The token, for the program. That of a lock that was handed over is on no master."""
+        if not hold.secret:
+            hold.secret = self.settings.draw(1)[0]
+        elif hold.state is HELD:
+            self.queues.holds.setdefault(hold.key, hold)  # for `release_token`
+        hold.exposed = True
+        return hold.secret
+
+    def look(self, hold: Hold) -> int:
+        """Bring the deadline of a held lock up to date, without waiting. Returns the time.
+
+        Python may have been late, and the native renewer has kept the lock meanwhile.
+        """
+        now = self.driver.now()
+        if now < hold.deadline_ns or hold.expiry is None or hold.expiry.cover is None:
+            return now
+        if self.closed or self.driver.catch_up():
+            now = self.driver.now()
+            self.is_over(hold, now)
+        return now
+
+    def is_over(self, hold: Hold, now: int) -> bool:
+        """Has the deadline passed, for good? All that had arrived by `now` must have been read."""
+        if now < hold.deadline_ns:
+            return False
+        expiry = hold.expiry
+        if expiry is None or expiry.cover is None:
+            return True
+        cover = expiry.cover
+        witnesses = hold.witnesses(hold.deadline_ns, self.fleet.adrift(hold.origin.start_ns))
+        cover.put_off(now, hold.voters(), witnesses)
+        until = min(cover.until_ns(), expiry.latest_ns())
+        if until > now:
+            hold.deadline_ns = until
+            return False
+        expiry.cover = None
+        return True
+
+    def watch(self, hold: Hold, holder: Holder, renew: bool, max_hold_ns: int) -> None:
+        """Report the loss of a lock by its deadline; and if `renew`, renew it for so long."""
+        if hold.state is not HELD:
+            return
+        now = self.driver.now()
+        expiry = self.expiry_of(hold)
+        hold.holder = ref(holder)
+        expiry.watched = True
+        expiry.renewed = renew
+        if renew:
+            limit = expiry.next_limit_ns = now + min(max_hold_ns, FOREVER - now)
+            if expiry.turns:  # an extension of the old terms may not have left yet
+                limit = min(limit, expiry.limit_ns)
+            self._set_terms(hold, expiry, expiry.ttl_ms, limit, now)
+        self.driver.call_at(self.schedule.add(hold, expiry, now))
+
+    def unwatch(self, hold: Hold) -> None:
+        """Let a lock end with its ttl, unreported."""
+        expiry = hold.expiry
+        if expiry is not None:
+            self.is_unanswered(hold)
+            expiry.uncover()
+            expiry.next_limit_ns = FOREVER
+        self._stop_watching(hold)
+
+    def is_unanswered(self, hold: Hold) -> bool:
+        """May an extension that no quorum has confirmed still be carried out?"""
+        expiry = hold.expiry
+        if expiry is None:
+            return False
+        if expiry.cover is not None and expiry.cover.in_flight:
+            self.driver.catch_up()
+        return expiry.unanswered or (expiry.cover is not None and expiry.cover.in_flight)
+
+    def _stop_watching(self, hold: Hold) -> None:
+        hold.holder = None
+        if hold.expiry is not None:
+            hold.expiry.watched = hold.expiry.renewed = False
+            hold.expiry.cover = None
+            self.schedule.young.pop(hold, None)
+
+    # -- extending
+
+    def expiry_of(self, hold: Hold) -> Expiry:
+        """The lock's `Expiry`, which most locks never need."""
+        if hold.expiry is None:
+            expiry = new_expiry(hold.ttl_ms, self.settings.drift_factor)
+            expiry.sent = hold.origin.kind == EXTEND
+            hold.expiry = hold.expiry or expiry  # a finalizer may have let another thread in
+        return hold.expiry
+
+    def begin_extension(self, hold: Hold, ttl_ms: int, manual: bool, now: int) -> int:
+        """Note that an extension is about to leave. Returns the ttl of its command.
+
+        Args:
+            manual: it is the holder's own, and may pass `max_hold`.
+        """
+        expiry = self.expiry_of(hold)
+        least_ns = now + ns_of(ttl_ms) if manual else 0
+        self._set_terms(hold, expiry, ttl_ms, max(expiry.next_limit_ns, least_ns), now)
+        expiry.sent = expiry.unanswered = True
+        return expiry.command_ms(now)
+
+    def extended(self, hold: Hold, round: Round, item: int, now: int) -> int:
+        """Note that a quorum has confirmed it in time. Returns the masters that lack the key."""
+        expiry = self.expiry_of(hold)
+        adrift = self.fleet.adrift(hold.origin.start_ns)
+        until = expiry.confirmed_ns(round, round.granted(item, now), adrift)
+        self.fleet.count(EXTENDED)
+        self.fleet.time(MARGIN, hold.deadline_ns - now)
+        hold.deadline_ns = max(hold.deadline_ns, until)
+        hold.ttl_ms = expiry.ttl_ms
+        if expiry.repair is None:
+            expiry.repair = KeyRepair.__new__(KeyRepair)
+        missing = expiry.repair.missing(round, item, now)
+        self.schedule.extended(hold, now)
+        self._put_off(hold, expiry, now)
+        return missing
+
+    def begin_repair(self, hold: Hold, missing: int, now: int) -> Round | None:
+        """The round that gives masters the key of a held lock again, for what is left of it."""
+        expiry = self.expiry_of(hold)
+        if hold.state is not HELD or now >= hold.deadline_ns or expiry.repair is None:
+            return None
+        ttl_ms = (hold.deadline_ns + expiry.drift_ns - now) // NS_PER_MS
+        round = single_round(ACQUIRE, self.fleet.n, hold.key, hold.secret, ttl_ms, missing)
+        expiry.repair.begin(round)
+        hold.reached |= missing
+        return round
+
+    def _set_terms(self, hold: Hold, expiry: Expiry, ttl_ms: int, limit_ns: int, now: int) -> None:
+        expiry.set_terms(ttl_ms, limit_ns, self.settings.drift_factor)
+        if expiry.bound_ns(now) < hold.deadline_ns:
+            hold.deadline_ns = expiry.bound_ns(now)
+            for wait in hold.watchers or ():
+                wait.notify()
+            if expiry.watched:
+                self.driver.call_at(self.schedule.add(hold, expiry, now))
+        if expiry.renewed and expiry.cover is None and now < hold.deadline_ns:
+            expiry.covered = True
+            expiry.cover = self.driver.cover(
+                hold.key, hold.secret, ttl_ms, expiry.drift_ns, limit_ns
+            )
+            self._put_off(hold, expiry, now)
+
+    def _put_off(self, hold: Hold, expiry: Expiry, now: int) -> None:
+        """The native renewer steps in when half of what is left of the lock is over."""
+        if expiry.cover is not None:
+            expiry.cover.put_off(now + (hold.deadline_ns - now) // 2, hold.voters(), 0)
+
+    # -- ending
+
+    def hand_over(self, hold: Hold, now: int) -> bool:
+        """Give a lock to the next local waiter. False: it is to be released on the masters.
+
+        The next holder is granted by the same round, with the same token. So nothing else may know
+        the token or still change the key, and the old lock forgets it (rule 3).
+        """
+        if not self.queues.waiting or not self.settings.local_state:
+            return False
+        entry = self.queues.successor(hold)
+        age_ns = now - hold.origin.start_ns
+        if (
+            entry is None
+            or age_ns > min(HAND_OVER_NS, ns_of(hold.ttl_ms) // HAND_OVER_SHARE)
+            or hold.exposed
+            or hold.request.fair
+            or self.queues.holds.get(hold.key) is not hold
+            or (hold.expiry is not None and hold.expiry.sent)
+        ):
+            return False
+        if hold.state is HELD:
+            self.fleet.count(RELEASES)
+        given = entry.given = new_hold(entry.request, entry.name, hold.origin, hold.item)
+        entry.given_ns = now
+        hold.secret = b""
+        self.queues.holds[hold.key] = given
+        self._end(hold, RELEASED)
+        entry.notify()
+        self.queues.serve(entry, given, now)
+        self._trace(hold)
+        return True
+
+    def release(self, hold: Hold) -> Round | None:
+        """Begin to release a lock. The caller runs the round, and then calls `released`.
+
+        Returns:
+            None if nothing is to be sent: it was handed over, or has just been lost.
+        """
+        now = self.look(hold)
+        if hold.state is not HELD or self.hand_over(hold, now):
+            return None
+        round = single_round(RELEASE, self.fleet.n, hold.key, hold.secret, -1, hold.reached)
+        round.lasts_ms = longest_ms(hold)
+        self.releasing(hold, round, 0, now)
+        return round
+
+    def releasing(self, hold: Hold, round: Round, place: int, now: int) -> None:
+        """End a lock that this round is to delete. It is judged by the time of the call."""
+        hold.ending = round
+        hold.place = place
+        holder = hold.holder
+        self._end(hold, RELEASED)
+        hold.holder = holder  # until the replies are in
+        if now >= hold.deadline_ns:
+            hold.state = LOST
+            hold.reason = "expired"
+
+    def released(self, hold: Hold, round: Round, now: int, confirmed: bool) -> bool:
+        """Finish a release. Returns whether the lock was ours until it began.
+
+        Only a majority that does not have our token, before the deadline, proves otherwise.
+
+        Args:
+            confirmed: the replies were waited for.
+        """
+        verdict = round.verdict(hold.place)
+        self.queues.released(hold.key, round, now, confirmed)
+        if verdict == NO and hold.state is RELEASED and now < hold.deadline_ns:
+            hold.state = LOST
+            hold.reason = "foreign"
+        holder, hold.holder = hold.holder, None
+        if hold.state is LOST:
+            self._report(hold, holder)
+        else:
+            self.fleet.count(RELEASES)
+            self._trace(hold)
+        if verdict == NO_QUORUM:
+            warn(self.fleet, self.warned, round, now, "released, but not confirmed by a quorum yet")
+        if self.traces is not None:
+            self.traces.tell()
+        return hold.state is RELEASED
+
+    def detach(self, hold: Hold) -> bytes | None:
+        """End a lock without deleting its keys. Returns its token; None if it has ended before."""
+        if hold.state is not HELD:
+            return None
+        token = self.expose(hold)
+        self._end(hold, RELEASED)
+        self._trace(hold)
+        return token
+
+    def lose(self, hold: Hold, reason: str) -> None:
+        """End a held lock as lost, for good: report it, and delete what is left of it."""
+        self.lose_all([hold], reason)
+
+    def lose_all(self, holds: Sequence[Hold], reason: str, delete: bool = True) -> None:
+        """The same for several. Those that have ended meanwhile are skipped."""
+        lost = []
+        keys, tokens = [], []
+        reached = lasts_ms = 0
+        for hold in holds:
+            if hold.state is HELD:
+                holder = hold.holder
+                hold.reason = reason
+                self._end(hold, LOST)
+                lost.append((hold, holder))
+                keys.append(hold.key)
+                tokens.append(hold.secret)
+                reached |= hold.reached
+                lasts_ms = max(lasts_ms, longest_ms(hold))
+        if lost and delete and not self.closed:
+            round = new_round(RELEASE, self.fleet.n, keys, tokens, -1, reached)
+            round.lasts_ms = lasts_ms
+            self.fleet.clean_up(round)
+        for hold, holder in lost:
+            self._report(hold, holder)
+
+    def dropped(self, hold: Hold) -> None:
+        """Let a held lock that the program has dropped end with its ttl.
+
+        A finalizer calls this, in any thread, so it wakes no waiter: the first one polls.
+        """
+        renewed = hold.expiry is not None and hold.expiry.renewed
+        hold.state = ABANDONED
+        self._stop_watching(hold)
+        self.queues.forget(hold)
+        if (hold.context is None and not renewed) or is_finalizing():
+            return
+        if hold.context is not None and self.traces is not None:
+            span = hold.key, hold.granted_ns, hold.deadline_ns, "expired"
+            self.traces.add(hold.context, "hold", *span)
+        if renewed:
+            log_lock(hold.name, "was dropped without a release: its ttl ends it")
+
+    def _end(self, hold: Hold, state: State) -> None:
+        hold.state = state
+        self._stop_watching(hold)
+        self.queues.ended(hold)
+        watchers, hold.watchers = hold.watchers, None
+        if watchers is not None:
+            for wait in watchers:
+                wait.notify()
+
+    def _report(self, hold: Hold, reference: Callable[[], Holder | None] | None) -> None:
+        self.fleet.count(LOSSES)
+        holder = None if reference is None else reference()
+        try:
+            self._trace(hold)
+            log_lock(hold.name, loss_text(hold.reason))
+        finally:
+            if holder is not None:
+                holder._tell_lost(hold.reason)
+
+    def _trace(self, hold: Hold) -> None:
+        context, hold.context = hold.context, None
+        if context is not None and self.traces is not None:
+            span = hold.key, hold.granted_ns, self.driver.now(), hold.state.value
+            self.traces.add(context, "hold", *span)
+
+    # -- the client
+
+    def check_counters(self, now: int) -> None:
+        """Have `upkeep` restore fence counters when a master is, or will be, without one."""
+        if self.restore_ns == FOREVER:
+            self.restore_ns = now if self.fleet.uncounted(now) else self.fleet.quarantine_ends_ns()
+            if self.restore_ns != FOREVER:
+                self.driver.call_at(self.restore_ns)
+
+    def due_ns(self) -> int:
+        """When `upkeep` has something to do."""
+        return min(self.schedule.next_ns(), self.queues.review_ns, self.restore_ns)
+
+    def close(self) -> None:
+        """Stop renewing, and leave the masters' queues. Losses are still reported."""
+        self.closed = True
+        self.restore_ns = FOREVER
+        now = self.driver.now()
+        self.queues.review(now, FOREVER)
+        for hold in self.schedule.take_due(FOREVER):
+            self.schedule.put(hold, hold.deadline_ns, hold.deadline_ns)
+
+
+def longest_ms(hold: Hold) -> int:
+    """How long the keys of a lock may last: an extension that failed may have reached some."""
+    return hold.ttl_ms if hold.expiry is None else max(hold.ttl_ms, hold.expiry.ttl_ms)

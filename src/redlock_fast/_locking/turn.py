@@ -1,0 +1,241 @@
+"""When a client that waits for a lock is to try again (rule 15 of docs/design.md).
+
+Clients that wait have an entry in a queue on the masters. The first keeps its entry while it holds
+the lock, for a moment, and removes it together with the key. That notifies the second, and no other
+client. A client that is first and is refused, or that may not use the queue, listens for releases
+and polls. All this only says when to try: the lock's own key grants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from redlock_fast._locking.plan import ALL_MASTERS, Plan, Subscriptions
+from redlock_fast._locking.request import Settings
+from redlock_fast._protocol.commands import JOIN, LEAVE, NUMBER
+from redlock_fast._protocol.fleet import Fleet
+from redlock_fast._protocol.lease_set import QUEUE
+from redlock_fast._protocol.round import Round, single_round
+from redlock_fast._protocol.rules import (
+    FOREVER,
+    MIN_PAUSE_NS,
+    NO,
+    NO_QUORUM,
+    NS_PER_MS,
+    YES,
+    is_quorum,
+)
+from redlock_fast._protocol.scripts import CHANNEL
+
+# An entry expires unless it is refreshed. Dead waiters delay the others by the sum of these two.
+ENTRY_MS: Final = 2_000
+REFRESH_NS: Final = 600 * NS_PER_MS
+# After masters have refused the queue's commands, each of which their ACL LOG records.
+_DENIED_NS: Final = 600_000 * NS_PER_MS
+_DENIALS: Final = frozenset(("NOPERM", "ERR"))
+
+
+class ServerQueues:
+    """What one client knows of the masters' queues, whatever the name."""
+
+    def __init__(self, fleet: Fleet, settings: Settings, subscriber: Subscriptions) -> None:
+        self.fleet = fleet
+        self.settings = settings
+        self.subscriber = subscriber
+        self.client_id = b""
+        self.denied_until_ns = 0
+
+    def are_usable(self, now: int) -> bool:
+        """May this client queue, and be notified? Without both it would keep a free lock idle."""
+        return (
+            now >= self.denied_until_ns
+            and self.fleet.may_publish()
+            and not self.subscriber.is_refused()
+        )
+
+
+class Turn:
+    """One client's wait for one name, until it gets the lock or gives up.
+
+    Args:
+        notify: wakes the caller that acts for the client.
+
+    Attributes:
+        contended: other clients hold or want the lock, so the queue is to be asked.
+        refused: an attempt was refused.
+        entry: ours in the queue, or empty.
+        reached: masters that were sent it, as bits.
+        refresh_ns: when to ask the queue again.
+        behind: other clients are ahead in the queue.
+        round: the last one that asked the queue.
+        first: masters on which our entry is first.
+        free: masters on which the name may have become free since the last attempt began.
+        split: some masters granted that attempt, so other clients made one at the same time.
+        told_ns: when masters told that it is time to try; 0 if they have not.
+        due_ns: when to try because of that.
+        waking, announcing: masters that will notify us of our turn, and of releases.
+        listening: we have subscribed to releases.
+    """
+
+    contended: bool
+    refused: bool
+    reached: int
+    refresh_ns: int
+    behind: bool
+    round: Round | None
+    first: int
+    free: int
+    split: bool
+    told_ns: int
+    waking: int
+    announcing: int
+    listening: bool
+
+    def __init__(self, queues: ServerQueues, key: bytes, notify: Callable[[], object]) -> None:
+        self.queues = queues
+        self.key = key
+        self.notify = notify
+        self.entry = b""
+        self.due_ns = FOREVER
+
+    # -- the queue
+
+    def ask(self, now: int, until_ns: int, held: bool) -> Plan[int]:
+        """Join the queue, unless it is empty and the lock may be free; or refresh our entry.
+
+        Args:
+            until_ns: when the caller's wait ends.
+            held: another caller of this client has the lock.
+
+        Returns:
+            The time.
+        """
+        queues = self.queues
+        n = queues.fleet.n
+        key = self.key + QUEUE
+        if not self.entry:
+            round = single_round(NUMBER, n, key, b"", -1, ALL_MASTERS)
+            if now < until_ns:
+                round.connect_ns = until_ns - now
+            now = yield round
+            number = max(round.counts[0].values()) if round.verdict(0) == YES else 0
+            if number == 0 or (number == 1 and not self.refused and not held):
+                self._replied(round, now)
+                return now
+            queues.client_id = queues.client_id or queues.settings.draw(1)[0][-24:]
+            self.entry = b"%015d%s1" % (number, queues.client_id)
+            self.waking = queues.subscriber.listen(self._channel(), key, self._on_turn)
+        round = single_round(JOIN, n, key, self.entry, ENTRY_MS, ALL_MASTERS)
+        self.first = 0
+        subscribed = is_quorum(self.waking, n)
+        try:
+            now = yield round
+        finally:
+            self.reached |= round.reached(0)
+        self.first |= round.granted(0, FOREVER)
+        self._replied(round, now)
+        if self.behind and not subscribed:  # a notification may have been missed
+            pause = max(min(queues.settings.retry_delay_ns // 2, REFRESH_NS), MIN_PAUSE_NS)
+            self.refresh_ns = now if is_quorum(self.waking, n) else now + pause
+        return now
+
+    def _replied(self, round: Round, now: int) -> None:
+        self.round = round
+        self.refresh_ns = now + REFRESH_NS
+        behind = round.verdict(0) == NO and not is_quorum(self.first, round.n)
+        if self.behind and not behind:
+            self.due_ns = now
+        self.behind = behind
+        if behind:
+            self._ignore_releases()
+        elif self.is_denied():
+            self.queues.denied_until_ns = now + _DENIED_NS
+
+    def has_failed(self) -> bool:
+        """Did the last question to the queue get no quorum of replies?"""
+        return self.round is not None and self.round.verdict(0) == NO_QUORUM
+
+    def is_denied(self) -> bool:
+        """Did it fail because masters do not permit the queue?"""
+        if self.round is None or not self.has_failed():
+            return False
+        return not _DENIALS.isdisjoint([row[0] for row in self.round.outcomes()])
+
+    def _channel(self) -> bytes:
+        return b"".join((self.key, QUEUE, b":", self.queues.client_id, CHANNEL))
+
+    def _on_turn(self, master: int, message: bytes | None, now: int) -> None:
+        n = self.queues.fleet.n
+        if message is None:
+            before = is_quorum(self.waking, n)
+            self.waking |= 1 << master
+            if self.behind and not before and is_quorum(self.waking, n):
+                self.refresh_ns = now
+                self.notify()
+        elif message == self.entry:
+            self.first |= 1 << master
+            if self.behind and is_quorum(self.first, n):
+                self.behind = False
+                self.told_ns = self.due_ns = now
+                self.notify()
+
+    def leave(self) -> None:
+        """Remove our entry, which notifies the next client. No reply is waited for."""
+        fleet = self.queues.fleet
+        if self.reached:
+            round = single_round(LEAVE, fleet.n, self.key + QUEUE, self.entry, -1, self.reached)
+            round.lasts_ms = ENTRY_MS
+            fleet.clean_up(round)
+        self.entry = b""
+        self.reached = 0
+        self.behind = False
+
+    # -- attempts, and releases by other clients
+
+    def begin_attempt(self) -> int:
+        """Forget what was heard before an attempt. Returns `told_ns`."""
+        told, self.told_ns = self.told_ns, 0
+        self.due_ns = FOREVER
+        self.free = 0
+        return told
+
+    def was_refused(self, round: Round, now: int) -> None:
+        """Note that another client had the key."""
+        self.contended = self.refused = True
+        if not self.entry:
+            self.refresh_ns = now
+        granted = round.granted(0, FOREVER)  # and is being deleted
+        self.split = granted != 0
+        self._may_be_free(granted, now)
+
+    def listen(self) -> None:
+        """Have masters tell when the lock is released."""
+        if not self.listening:
+            self.listening = True
+            self.queues.subscriber.listen(self.key + CHANNEL, self.key, self._on_release)
+
+    def _on_release(self, master: int, message: bytes | None, now: int) -> None:
+        # A new subscription counts too: the lock may have been released just before.
+        self.announcing |= 1 << master
+        self._may_be_free(1 << master, now)
+
+    def _may_be_free(self, masters: int, now: int) -> None:
+        self.free |= masters
+        if not self.told_ns and is_quorum(self.free, self.queues.fleet.n):
+            self.told_ns = self.due_ns = now
+            if self.split:  # clients that retried together would split the votes again
+                self.due_ns += int(self.queues.settings.jitter() * MIN_PAUSE_NS)
+            self.notify()
+
+    def _ignore_releases(self) -> None:
+        if self.listening:
+            self.listening = False
+            self.announcing = 0
+            self.queues.subscriber.ignore(self.key + CHANNEL, False)
+
+    def stop_listening(self) -> None:
+        """End both subscriptions."""
+        if self.entry:
+            self.queues.subscriber.ignore(self._channel(), True)
+        self._ignore_releases()

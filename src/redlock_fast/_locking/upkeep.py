@@ -1,0 +1,82 @@
+"""Plans about a client as a whole: its background work, and enrolling new masters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from redlock_fast._locking import by_token, fencing
+from redlock_fast._locking.extend import renew_due
+from redlock_fast._locking.plan import ALL_MASTERS, Plan
+from redlock_fast._locking.session import Session
+from redlock_fast._locking.telemetry import no_quorum
+from redlock_fast._protocol.commands import LOCKED, SEED
+from redlock_fast._protocol.round import single_round
+from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, YES, quorum
+from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
+from redlock_fast.errors import NoQuorum
+
+# A master may say after the quorum that it has no fence counter, so that is looked at again.
+_RESTORE_AGAIN_NS: Final = 250 * NS_PER_MS
+
+
+def upkeep(session: Session) -> Plan[None]:
+    """Do what is due by `Session.due_ns`. For a closed session it yields nothing."""
+    now = session.driver.now()
+    if session.queues.review_ns <= now:
+        session.queues.review(now, now)
+    if session.schedule.next_ns() <= now:
+        yield from renew_due(session)
+    if session.restore_ns <= now:
+        session.restore_ns = now + _RESTORE_AGAIN_NS
+        now = yield None
+        ends_ns = session.fleet.quarantine_ends_ns()
+        if ends_ns > now and not session.fleet.uncounted(now):
+            session.restore_ns = ends_ns
+        elif not (yield from fencing.restore(session, now + _RESTORE_AGAIN_NS)):
+            session.restore_ns = now + 4 * _RESTORE_AGAIN_NS
+        if session.closed:
+            session.restore_ns = FOREVER
+
+
+class Standing(NamedTuple):
+    """Whether a master is out of quarantine, and has a fence counter."""
+
+    address: str
+    votes: bool
+    counts: bool
+
+
+def standing(session: Session) -> Plan[Standing]:
+    """Ask the only master of a session for its standing."""
+    address = session.fleet.masters[0].address
+    try:
+        counts = yield from by_token.look(session, LOCKED, COUNT_KEY, b"", ALL_MASTERS)
+    except NoQuorum as error:
+        if error.reports[0].outcome != "QUARANTINED":
+            raise
+        return Standing(address, False, False)
+    return Standing(address, True, counts)
+
+
+def need_enrolling(masters: Sequence[Standing]) -> bool:
+    """Are all masters new, or has no quorum a fence counter?
+
+    Raises:
+        RuntimeError: only some are in quarantine, so they are not new.
+    """
+    silent = [master.address for master in masters if not master.votes]
+    if 0 < len(silent) < len(masters):
+        raise RuntimeError(
+            f"cannot enroll: {', '.join(silent)} may have lost keys, as others vote already"
+        )
+    return sum(master.counts for master in masters) < quorum(len(masters))
+
+
+def enroll(session: Session) -> Plan[None]:
+    """End the quarantine of a session's only master, and start its counter if it has none."""
+    yield from by_token.release_token(session, QUARANTINE_KEY, b"1")
+    round = single_round(SEED, 1, COUNT_KEY, b"", 0, ALL_MASTERS)
+    yield round
+    if round.verdict(0) != YES:
+        raise no_quorum(session.fleet, round, "cannot enroll")

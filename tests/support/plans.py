@@ -1,0 +1,68 @@
+"""A session without threads or an event loop, for tests that run its plans themselves."""
+
+from redlock_fast._locking.contend import contend
+from redlock_fast._locking.hold import HELD
+from redlock_fast._locking.plan import Driver
+
+
+class Deaf:
+    """A subscriber that masters refuse, so that waiters poll."""
+
+    def listen(self, channel, key, listener):
+        return 0
+
+    def ignore(self, channel, linger):
+        pass
+
+    def is_refused(self):
+        return True
+
+
+class ManualDriver(Driver):
+    """Has the test's clock, and does nothing in the background."""
+
+    def __init__(self, clock):
+        self.clock = clock
+        self.subscriber = Deaf()
+
+    def now(self):
+        return self.clock()
+
+    def caller(self):
+        return object()
+
+    def call_at(self, due_ns):
+        pass
+
+    def catch_up(self):
+        return True
+
+    def cover(self, key, token, ttl_ms, drift_ns, limit_ns):
+        return None
+
+
+def acquire(session, request, key):
+    """What the drivers do to acquire one lock, as a plan. Returns its hold, or None."""
+    hold = session.first_attempt(request, key, key)
+    if hold is not None:
+        try:
+            if session.judge(hold, (yield hold.origin), 0) and not request.fence:
+                return hold
+        except BaseException:
+            session.abandon(hold)
+            raise
+    hold = yield from contend(session, request, key, key, hold)
+    return hold if hold is not None and hold.state is HELD else None
+
+
+def release(session, hold):
+    """What the drivers do to release one lock, as a plan."""
+    round = session.release(hold)
+    if round is None:
+        return not hold.reason
+    try:
+        now = yield round
+    except BaseException:
+        session.released(hold, round, session.driver.now(), False)
+        raise
+    return session.released(hold, round, now, True)
