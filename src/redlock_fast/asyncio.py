@@ -141,7 +141,7 @@ class Lock(BaseLock):
         if loop is not None and not loop.is_closed():
             loop.call_soon_threadsafe(self._on_loss, reason)
         elif self._on_lost is not None:
-            log_lock(self.resource, "gets no call of on_lost: its event loop is closed")
+            log_lock(self.resource, "was lost, and on_lost is not called: no loop")
 
     def _on_loss(self, reason: str) -> None:
         on_lost, self._on_lost = self._on_lost, None
@@ -214,6 +214,7 @@ class Redlock(BaseClient):
         session, hold = own._session, own._hold
         self._driver.enter()
         if not (self._confirm if confirm is None else confirm):
+            self._driver.io.look()
             return self._driver.send_release(session, hold)
         round = session.release(hold)
         if round is None:

@@ -93,7 +93,6 @@ def contend(
             elif may_try:
                 told_ns = _turn(session, queue).begin_attempt()
                 hold = session.attempt(request, name, key, max(limit_ns - now, 1) if polls else 0)
-                entry.busy = True
                 now = yield hold.origin
             else:
                 turn: Turn = _turn(session, queue)
@@ -119,7 +118,7 @@ def _wait(session: Session, entry: QueueEntry, limit_ns: int) -> Plan[bool]:
     turn: Turn
     now = session.driver.now()
     while entry.waiting:
-        entry.busy = entry.listens = False
+        entry.listens = False
         due_ns = limit_ns
         if now >= limit_ns and not fair:
             return True
@@ -128,7 +127,6 @@ def _wait(session: Session, entry: QueueEntry, limit_ns: int) -> Plan[bool]:
             local: Hold | None = queues.local_hold(turn.key, now)
             queued = _uses_queue(session, queue, turn, fair, local is None, now)
             if queued and now >= turn.refresh_ns:
-                entry.busy = True
                 now = yield from turn.ask(now, limit_ns, local is not None)
                 if now < limit_ns:
                     continue
@@ -149,7 +147,9 @@ def _wait(session: Session, entry: QueueEntry, limit_ns: int) -> Plan[bool]:
         if now >= limit_ns:
             return not fair
         entry.until_ns = due_ns
+        entry.busy = False
         now = yield entry
+        entry.busy = True
     return True
 
 
@@ -172,8 +172,7 @@ def _uses_queue(
     if fair or (turn.contended and queues.servers.are_usable(now)):
         return True
     if turn.entry:
-        turn.stop_listening()
-        turn.leave()
+        turn.withdraw()
     if awaited:  # without a pause, the client that has released would always win again
         queue.poll_ns = now + NS_PER_MS + int(session.settings.jitter() * 2 * NS_PER_MS)
     return False

@@ -24,7 +24,7 @@ cdef class Turn:
     cdef readonly bytes key, entry
     cdef object notify
     cdef Round round
-    cdef readonly bint contended, refused, behind, split, listening
+    cdef readonly bint contended, refused, behind, split, listening, over
     cdef uint32_t reached, first, free, waking, announcing
     cdef int64_t refresh_ns, told_ns, due_ns
 

@@ -76,6 +76,7 @@ class Turn:
         due_ns: when to try because of that.
         waking, announcing: masters that will notify us of our turn, and of releases.
         listening: we have subscribed to releases.
+        over: no caller waits with it any more.
     """
 
     contended: bool
@@ -91,6 +92,7 @@ class Turn:
     waking: int
     announcing: int
     listening: bool
+    over: bool
 
     def __init__(self, queues: ServerQueues, key: bytes, notify: Callable[[], object]) -> None:
         self.queues = queues
@@ -120,12 +122,16 @@ class Turn:
                 round.connect_ns = until_ns - now
             now = yield round
             number = max(round.counts[0].values()) if round.verdict(0) == YES else 0
+            if self.over or self.entry:  # another caller of this client came in between
+                return now
             if number == 0 or (number == 1 and not self.refused and not held):
                 self._replied(round, now)
                 return now
             queues.client_id = queues.client_id or queues.settings.draw(1)[0][-24:]
             self.entry = b"%015d%s1" % (number, queues.client_id)
             self.waking = queues.subscriber.listen(self._channel(), key, self._on_turn)
+        if self.over or not self.entry:
+            return now
         round = single_round(JOIN, n, key, self.entry, ENTRY_MS, ALL_MASTERS)
         self.first = 0
         subscribed = is_quorum(self.waking, n)
@@ -133,6 +139,8 @@ class Turn:
             now = yield round
         finally:
             self.reached |= round.reached(0)
+            if not self.entry:  # it was left meanwhile
+                queues.fleet.clean_up(round)
         self.first |= round.granted(0, FOREVER)
         self._replied(round, now)
         if self.behind and not subscribed:  # a notification may have been missed
@@ -180,10 +188,15 @@ class Turn:
                 self.told_ns = self.due_ns = now
                 self.notify()
 
+    def withdraw(self) -> None:
+        """Go on waiting outside the queue."""
+        self.leave()
+        self.queues.subscriber.ignore(self._channel(), True)
+
     def leave(self) -> None:
         """Remove our entry, which notifies the next client. No reply is waited for."""
         fleet = self.queues.fleet
-        if self.reached:
+        if self.entry and self.reached:
             round = single_round(LEAVE, fleet.n, self.key + QUEUE, self.entry, -1, self.reached)
             round.lasts_ms = ENTRY_MS
             fleet.clean_up(round)
@@ -211,7 +224,7 @@ class Turn:
 
     def listen(self) -> None:
         """Have masters tell when the lock is released."""
-        if not self.listening:
+        if not self.listening and not self.over:
             self.listening = True
             self.queues.subscriber.listen(self.key + CHANNEL, self.key, self._on_release)
 
@@ -234,8 +247,9 @@ class Turn:
             self.announcing = 0
             self.queues.subscriber.ignore(self.key + CHANNEL, False)
 
-    def stop_listening(self) -> None:
-        """End both subscriptions."""
+    def end(self) -> None:
+        """Stop waiting and listening. The entry stays until `leave`."""
+        self.over = True
         if self.entry:
             self.queues.subscriber.ignore(self._channel(), True)
         self._ignore_releases()

@@ -31,7 +31,7 @@ class QueueEntry(Wait):
 
     Attributes:
         waiting: it is still in its queue.
-        busy: it is in the middle of a round, and cannot take a lock over.
+        busy: it is not asleep, so it cannot take a lock over.
         given, given_ns: the lock that was handed over to it, and when.
     """
 
@@ -131,7 +131,7 @@ class WaitQueues:
             queue = WaitQueue(key, now if self.local_hold(key, now) is None else self._later(now))
             queue = self.queues.setdefault(key, queue)
         entry.queue = queue
-        entry.waiting = True
+        entry.waiting = entry.busy = True
         # A caller that waits already is a signal handler, which must not wait for its own thread.
         if self.callers.setdefault(entry.caller, entry) is not entry or first:
             queue.entries.appendleft(entry)
@@ -168,7 +168,7 @@ class WaitQueues:
             queue.notify()  # to take its place in the masters' queue
         self._close_if_idle(queue)
         if turn is not None:
-            turn.stop_listening()
+            turn.end()
 
     def successor(self, hold: Hold) -> QueueEntry | None:
         """The first waiter, if this lock is what it has asked for."""
@@ -200,7 +200,7 @@ class WaitQueues:
         turn, queue.turn = queue.turn, None
         if turn is not None:
             try:
-                turn.stop_listening()
+                turn.end()
             finally:
                 turn.leave()
 

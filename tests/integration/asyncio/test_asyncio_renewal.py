@@ -14,6 +14,7 @@ import pytest
 from support.helpers import HOUR, Monitor, are_clean, eventually, ms, vacate
 
 from redlock_fast import asyncio as redlock_asyncio
+from redlock_fast._locking.plan import Wait
 from redlock_fast.asyncio import ClosedError, LockLost, NotAcquired, Redlock
 from redlock_fast.testing import LocalMasters
 
@@ -199,7 +200,9 @@ def test_cancelled_from_outside_at_the_same_moment(run: Any, masters: LocalMaste
             async def work() -> None:
                 async with client.lock("res", ms(300), wait=5000) as lock:
                     vacate(masters, "res")
-                    lock.watch(lambda: asyncio.get_running_loop().call_soon(task.cancel))
+                    wait = Wait(0)
+                    wait.wake = lambda: asyncio.get_running_loop().call_soon(task.cancel)
+                    lock._hold.watchers = [wait]
                     await asyncio.sleep(10)
 
             task = asyncio.create_task(work())

@@ -697,8 +697,9 @@ def test_a_process_that_can_start_no_thread(masters: LocalMasters) -> None:
     """The loss is final all the same, and the log tells of it."""
     done = run_script(_NO_THREADS, *masters.urls)
     assert done.stdout == "True False\n"
-    assert done.stderr.startswith("lock 'res' was lost, and on_lost is not called: ")
-    assert done.stderr.count("\n") == 1
+    loss, callback = done.stderr.splitlines()
+    assert loss.startswith("lock 'res' was lost: ")
+    assert callback.startswith("lock 'res' was lost, and on_lost is not called: ")
 
 
 def test_without_renewal(client: Redlock, masters: LocalMasters) -> None:

@@ -29,7 +29,7 @@ from support.helpers import (
     taught,
 )
 
-from redlock_fast import ConfigurationError, Lock, NoQuorum, Redlock
+from redlock_fast import ConfigurationError, Lock, NoQuorum, Redlock, ShortTTLWarning
 from redlock_fast.testing import LocalMasters
 
 
@@ -264,7 +264,6 @@ _BAD_TTLS: list[tuple[Any, type[Exception]]] = [
     (timedelta(0), ValueError),
     (timedelta(seconds=-1), ValueError),
     (1, ValueError),
-    (999, ValueError),
     (timedelta(milliseconds=2), ValueError),  # nothing left after the drift
     (123.45, TypeError),
     (1000.0, TypeError),
@@ -347,8 +346,8 @@ def test_c123_accepted_ttls(client: Redlock, masters: LocalMasters, ttl: Any, co
 
 
 @pytest.mark.case("C180")
-@pytest.mark.parametrize("ttl", [1, 10, 30, 60, 100, 999])
-def test_c180_an_int_that_may_be_seconds_is_refused(
+@pytest.mark.parametrize("ttl", [10, 30, 60, 100, 999])
+def test_c180_an_int_that_may_be_seconds_is_warned_of(
     client: Redlock, masters: LocalMasters, ttl: int
 ) -> None:
     lock = _held(client, masters)
@@ -364,7 +363,7 @@ def test_c180_an_int_that_may_be_seconds_is_refused(
     ]
     told = f"ttl={ttl} is {ttl} ms: write {ttl}_000 or timedelta(seconds={ttl})"
     for call in calls:
-        with pytest.raises(ValueError, match=re.escape(told)):
+        with pytest.raises(ShortTTLWarning, match=re.escape(told)):  # warnings are errors here
             call()
     assert _sent(masters) == before
     assert lock.held

@@ -364,6 +364,8 @@ def test_the_shape_of_stats(client: Redlock, masters: LocalMasters) -> None:
             "reconnects",
             "replies",
             "late",
+            "owed",
+            "debts",
             "errors",
             "cause",
             "ms",
@@ -595,7 +597,7 @@ def test_a_lock_keeps_its_client(masters: LocalMasters) -> None:
     assert lock
     assert lock.extend()
     assert lock.release()
-    lock.owner.close()
+    lock._client.close()
 
 
 def test_a_dropped_client_closes_its_connections(masters: LocalMasters) -> None:

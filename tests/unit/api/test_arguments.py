@@ -20,6 +20,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.world import MS, QUICK
 
+from redlock_fast import ShortTTLWarning
 from redlock_fast._api import arguments
 from redlock_fast._protocol.rules import FOREVER
 
@@ -232,6 +233,7 @@ def test_c123_numpy_integers_are_integers() -> None:
     # Apart, since numpy brings threads, which tests that fork would be warned of.
     code = """
 import numpy
+from redlock_fast import ShortTTLWarning
 from redlock_fast._api import arguments
 
 for kind in (numpy.int64, numpy.uint16, numpy.intp):
@@ -301,10 +303,10 @@ def test_c122_a_ttl_is_above_its_own_drift(factor: float, least: int) -> None:
 
 
 @pytest.mark.case("C180")
-@pytest.mark.parametrize("value", [1, 10, 999, Index(10)])
-def test_c180_a_short_int_is_taken_for_seconds(value: Any) -> None:
-    with pytest.raises(ValueError, match=r"^ttl=(\d+) is \1 ms: write \1_000 or timedelta"):
-        arguments.ttl_ms(value, 0.01)
+@pytest.mark.parametrize("value", [10, 999, Index(10)])
+def test_c180_a_short_int_is_warned_of(value: Any) -> None:
+    with pytest.warns(ShortTTLWarning, match=r"^ttl=(\d+) is \1 ms: write \1_000 or timedelta"):
+        assert arguments.ttl_ms(value, 0.01) == int(value)
 
 
 @pytest.mark.case("C35")
