@@ -6,18 +6,18 @@ PY := $(VENV)/bin/python
 # Most tests wait most of the time. More than two processes make those fail that bound a time.
 SIDE_BY_SIDE := -n 2 --dist loadfile
 PIP_INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --no-build-isolation --no-compile
-SWITCHES := $(REDLOCK_DEBUG),$(REDLOCK_TRACE),$(REDLOCK_SANITIZE),$(REDLOCK_PROFILE)
+SWITCHES := $(REDLOCK_DEBUG),$(REDLOCK_TRACE),$(REDLOCK_SANITIZE),$(REDLOCK_PROFILE),$(REDLOCK_PORTABLE)
 C_TYPES := $(shell find src -name '*.pxd')
-CYTHON_SOURCES := $(C_TYPES) $(wildcard $(C_TYPES:.pxd=.pyx) $(C_TYPES:.pxd=.py))
+CYTHON_SOURCES := $(C_TYPES) $(wildcard $(C_TYPES:.pxd=.pyx) $(C_TYPES:.pxd=.py) src/*/*/include/*.h)
 # Each has a group in pyproject.toml, and versions of all that it needs in requirements/.
-PURPOSES := build demo test peers slow recipes fuzz bench lint docs wheels pins
+PURPOSES := build demo test peers slow recipes fuzz bench lint docs wheels platforms pins
 has = $(addprefix $(VENV)/has-,$(1)) $(VENV)/installed
 
 .DELETE_ON_ERROR:
 .NOTPARALLEL: # two pips in one .venv would disturb each other
-.PHONY: help setup demo demo-full demo-picture test test-all recipes cases spec simulate mutants \
+.PHONY: help setup demo demo-picture test test-all recipes cases spec simulate mutants \
     peer-suites coverage sanitize fuzz lint docs site-check optimised bench bench-quick bench-test \
-    bench-instructions bench-tls smoke soak \
+    bench-instructions bench-optimised smoke soak test-lowest \
     test-servers pins canary clean FORCE
 
 help: ## this list
@@ -27,9 +27,6 @@ setup: $(call has,test) ## make .venv with what tests need, build the extension 
 
 demo: $(call has,demo) ## what the library does, on one screen; on servers of its own
 	@$(PY) demo/demo.py
-
-demo-full: $(call has,demo) ## the same at length: each call, and what happens when servers fail
-	@$(PY) demo/full.py
 
 demo-picture: $(call has,demo) ## docs/demo.svg, a picture of what make demo prints
 	@$(PY) demo/picture.py
@@ -41,6 +38,7 @@ test: setup ## the quick tests
 test-all: $(call has,test slow recipes) ## all tests, and the quick ones with sanitizers
 	$(PY) -m pytest $(SIDE_BY_SIDE) -m '' -rs
 	$(MAKE) peer-suites
+	$(MAKE) test-lowest
 	$(MAKE) sanitize
 
 recipes: $(call has,test recipes) ## what docs/recipes.md shows, with FastAPI, Flask, Celery and Django
@@ -61,6 +59,7 @@ peer-suites: $(call has,test peers) ## the test suites of the packages that drop
 	$(PY) tests/compat/peers/run.py redis_lock
 	$(PY) tests/compat/peers/run.py redis_lock_asyncio
 	$(PY) -m pytest -q tests/compat/peers/mixed.py
+	$(PY) tests/compat/peers/applications.py
 
 # PYTHONS='python3.11 python3.15' chooses interpreters, PYTHONS=--all takes every CPython found;
 # DIST=dist keeps what is built.
@@ -74,6 +73,16 @@ soak: setup ## many clients for TIME=300 seconds while servers and clients fail;
 test-servers: setup ## the integration tests on Valkey 8.1, Redis 6.2, 7.0 and 8.2, one after the other
 	$(PY) tests/tools/servers/run.py $(SERVERS)
 
+LOWEST := build/lowest
+LOWEST_VERSIONS := import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
+    print("\n".join(project["dependencies"]).replace(">=", "=="))
+test-lowest: setup ## the tests that use redis-py or hiredis directly, with their lowest declared versions
+	rm -rf $(LOWEST) && mkdir -p $(LOWEST)
+	$(PY) -c '$(LOWEST_VERSIONS)' >$(LOWEST)/requirements.txt
+	$(PIP_INSTALL) --no-warn-conflicts --target $(LOWEST) -r $(LOWEST)/requirements.txt
+	PYTHONPATH='$(CURDIR)/$(LOWEST)' $(PY) -m pytest $(SIDE_BY_SIDE) -m 'not slow and not twin' \
+	    tests/cli tests/unit/config tests/unit/protocol tests/integration/verbs tests/compat/test_redis_lock.py
+
 # Benchmarks import what lies there.
 OPTIMISED := build/optimised
 AS_SHIPPED := PYTHONPATH='$(CURDIR)/$(OPTIMISED)/src' $(PY)
@@ -86,21 +95,20 @@ bench/node/node_modules: bench/node/package-lock.json
 	npm ci --silent --prefix bench/node
 	@touch $@
 
-bench: $(call has,bench) optimised $(NODE_CLIENTS) ## the benchmarks; writes their two pages in docs (some ten minutes)
-	$(AS_SHIPPED) bench/suite.py
+bench: $(call has,bench) $(NODE_CLIENTS) ## the benchmarks (at most 8 minutes); SECTIONS=... chooses; writes the page of results
+	$(PY) -m bench $(SECTIONS)
 
-bench-quick: $(call has,bench) ## the same, short and coarse, without `optimised`; writes build/bench
-	$(PY) bench/suite.py --quick
+bench-quick: $(call has,bench) ## the same, short and coarse; writes build/bench
+	$(PY) -m bench --quick $(SECTIONS)
 
-bench-test: $(call has,bench) ## each benchmark of pytest-benchmark's side once, as a test
-	$(PY) -m pytest bench --benchmark-disable -q
+bench-test: $(call has,bench) ## every benchmark briefly, as a test
+	$(PY) -m pytest bench -n 2 --benchmark-disable -q -rs
 
-bench-instructions: $(call has,bench) optimised ## instructions of one pair, by callgrind
-	$(AS_SHIPPED) bench/instructions.py
+bench-instructions: $(call has,bench) ## instructions of one pair, by callgrind
+	$(PY) -m bench --quick instructions
 
-# On a server that was built with TLS, which is fetched as those of test-servers are.
-bench-tls: $(call has,bench) optimised ## pairs over TLS beside pairs without
-	$(AS_SHIPPED) bench/tls.py --server "$$($(PY) tests/tools/servers/run.py --path redis-7.0)"
+bench-optimised: $(call has,bench) optimised ## the main benchmarks on the profile-guided build
+	$(AS_SHIPPED) -m bench latency instructions
 
 # What type checkers read has the names and signatures of what is compiled.
 STUBTEST := --mypy-config-file pyproject.toml --concise --allowlist tests/no_stubs.txt \
