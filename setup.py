@@ -5,11 +5,13 @@ Switches are read from the environment (make rebuilds everything when one of the
 REDLOCK_DEBUG=1        no optimisation, debug symbols, C assertions, and the C macro REDLOCK_DEBUG
 REDLOCK_TRACE=1        line tracing for coverage. A traced line takes the GIL, in nogil code too, so
                        code that holds a C mutex must be marked @cython.linetrace(False)
+REDLOCK_PORTABLE=1     on Linux, the poller and waits of macOS and Windows, to test them
 REDLOCK_SANITIZE=LIST  what gcc's -fsanitize takes, such as address,undefined
 REDLOCK_PROFILE=generate  counts how often each line runs, until
 REDLOCK_PROFILE=use       lays the code out by those counts: see bench/train.py and `make optimised`
 """
 
+import multiprocessing
 import os
 import sys
 from pathlib import Path
@@ -21,6 +23,7 @@ from setuptools.command.build_ext import build_ext
 
 DEBUG = os.environ.get("REDLOCK_DEBUG", "0") == "1"
 TRACE = os.environ.get("REDLOCK_TRACE", "0") == "1"
+PORTABLE = os.environ.get("REDLOCK_PORTABLE", "0") == "1"
 SANITIZE = os.environ.get("REDLOCK_SANITIZE", "")
 PROFILE = os.environ.get("REDLOCK_PROFILE", "")
 
@@ -31,6 +34,9 @@ SOURCES = [
     for source in (types.with_suffix(".pyx"), types.with_suffix(".py"))
     if source.exists()
 ]
+# The largest first, so that a parallel build does not end with one core at work.
+SOURCES.sort(key=lambda source: -Path("src", source).stat().st_size)
+INCLUDE = Path("src/redlock_fast/_platform/include")
 
 Options.closure_freelist_size = 1024  # as many coroutines of one kind may well be under way
 
@@ -42,9 +48,12 @@ DIRECTIVES = {
 }  # bounds, wrap-around and initialisation checks stay at Cython's defaults: on
 
 # These come after the interpreter's own flags and so override them.
-compile_args = ["-pthread", "-O2", "-g0"]
-link_args = ["-pthread"]
-macros = []
+compile_args = ["-O2", "-g0"]
+link_args = []
+macros = [("REDLOCK_PORTABLE", "1")] if PORTABLE else []
+if sys.platform == "linux":
+    compile_args += ["-pthread", "-fno-plt"]
+    link_args += ["-pthread"]
 if DEBUG:
     compile_args += ["-O0", "-g", "-UNDEBUG"]
     macros += [("REDLOCK_DEBUG", "1")]
@@ -79,16 +88,30 @@ class BuildExt(build_ext):
         build_dir = None if TRACE else "build/cython"
         # Counts are good for the very C files that were counted.
         force = self.force and PROFILE != "use"
+        # Only forked workers inherit `Options`, and forking is safe on Linux only.
+        workers = min(os.cpu_count() or 1, 8) if sys.platform == "linux" else 0
+        if workers:
+            multiprocessing.set_start_method("fork", force=True)
         generated = cythonize(
             self.extensions,
             build_dir=build_dir,
             force=force,
+            nthreads=workers,
             quiet=True,
             compiler_directives=DIRECTIVES,
         )
         for extension, result in zip(self.extensions, generated, strict=True):
             extension.sources = result.sources
         super().run()
+
+    def build_extensions(self):
+        """The flags above are for gcc and clang; MSVC optimises by default."""
+        if self.compiler.compiler_type == "msvc":
+            self.parallel = None  # its lazy initialisation is not thread-safe
+            for extension in self.extensions:
+                extension.extra_compile_args = ["/std:c11", "/utf-8"]
+                extension.extra_link_args = []
+        super().build_extensions()
 
 
 setup(
@@ -98,6 +121,9 @@ setup(
         Extension(
             ".".join(Path(source).with_suffix("").parts),
             [f"src/{source}"],
+            include_dirs=[INCLUDE.as_posix()],
+            depends=sorted(header.as_posix() for header in INCLUDE.glob("*.h")),
+            libraries=["ws2_32", "bcrypt"] if sys.platform == "win32" else [],
             define_macros=macros,
             extra_compile_args=compile_args,
             extra_link_args=link_args,

@@ -11,7 +11,6 @@ raised.
 """
 
 import sys
-import warnings
 
 from redlock_fast.client import Lock, Redlock
 from redlock_fast.errors import (
@@ -41,23 +40,8 @@ __all__ = [
     "__version__",
 ]
 
-
-def _is_patched() -> bool:
-    """Has gevent or eventlet replaced this process's sockets or threads? Neither is imported."""
-    for module, question in (
-        ("gevent.monkey", "is_module_patched"),
-        ("eventlet.patcher", "is_monkey_patched"),
-    ):
-        replaces = getattr(sys.modules.get(module), question, None)
-        if replaces and any(map(replaces, ("socket", "thread", "_thread", "threading"))):
-            return True
-    return False
-
-
-if _is_patched():
-    warnings.warn(
-        "redlock_fast waits in C, where gevent and eventlet cannot switch: "
-        "a call stops all greenlets of its thread until it returns",
-        RuntimeWarning,
-        stacklevel=2,
+# Checked after the imports, which turn the GIL of a free-threaded build on unless it is forced off.
+if not getattr(sys, "_is_gil_enabled", lambda: True)():
+    raise ImportError(
+        "redlock_fast and hiredis need the GIL: run Python without PYTHON_GIL=0 and -X gil=0"
     )

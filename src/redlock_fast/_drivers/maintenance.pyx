@@ -4,34 +4,26 @@ It is there while there is something of the kind to do, and a second after: a cl
 or whose blocks end before their first renewal, has none, or one that sleeps. It ends before a fork
 and is back after (see `background`); it ends with the client, and with the interpreter.
 
-It sleeps while C code forks, see `system.stay_awake`.
+It sleeps while C code forks, see `forks.stay_awake`. Under gevent it is a greenlet, which a fork
+need not wait for.
 """
 
 import logging
 import sys
-from _thread import get_native_id, start_new_thread
 from weakref import ref
 
 from libc.stdint cimport int64_t
 
-from redlock_fast._platform.background cimport has_ended, may_start
+from redlock_fast._platform.background cimport Daemon, has_ended, may_start
 from redlock_fast._platform.clock cimport clock_ns
-from redlock_fast._platform.forks cimport may_sleep, stay_awake
-from redlock_fast._platform.threads cimport (
-    nap,
-    park,
-    sem_destroy,
-    sem_init,
-    sem_post,
-    thread_exists,
-)
+from redlock_fast._platform.forks cimport may_sleep, process_now, stay_awake
+from redlock_fast._platform.parking cimport Parker, current_hub
+from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
 
 from redlock_fast.errors import ClosedError
 
 log = logging.getLogger("redlock_fast")
 
-# A fork, a close, or the end of the interpreter waits for it at most so long.
-cdef int64_t HALT_NS = 1_000_000_000
 # What it rests after an unexpected error.
 cdef int64_t REST_NS = 100_000_000
 
@@ -47,10 +39,8 @@ cdef class MaintenanceThread:
         self.driver = ref(driver)
 
     def __cinit__(self, driver):
-        sem_init(&self.bell, 0, 0)
-
-    def __dealloc__(self):
-        sem_destroy(&self.bell)
+        self.daemon = Daemon()
+        semaphore_init(&self.bell, 0)
 
     cpdef start(self):
         """See that the thread is there."""
@@ -60,9 +50,8 @@ cdef class MaintenanceThread:
             return
         self.running = True
         try:
-            # Not a `threading.Thread`, whose start waits in Python code: a signal handler may come
-            # in there, and another thread may fork.
-            start_new_thread(_keep, (self,))
+            self.process = process_now()
+            self.daemon.start(self._run)
         except RuntimeError as exc:     # no more threads
             self.running = False
             has_ended(self)
@@ -79,7 +68,10 @@ cdef class MaintenanceThread:
     cdef _ring(self):
         if self.wake_ns:
             self.wake_ns = 0
-            sem_post(&self.bell)
+            if self.parker is None:
+                semaphore_post(&self.bell)
+            else:
+                self.parker.unpark()
 
     cpdef halt(self):
         """End the thread, for good, and wait until the system does not know it any more."""
@@ -88,21 +80,17 @@ cdef class MaintenanceThread:
 
     cpdef end(self):
         """End the thread for now, and wait until the system does not know it any more."""
-        cdef int64_t until = clock_ns() + HALT_NS
-        if not self.running or self.tid == get_native_id():
-            return
-        self.ending = True
-        self._ring()
-        while (self.running or thread_exists(self.tid)) \
-                and clock_ns() < until:
-            with nogil:
-                nap(50_000)
+        if self.running and (self.halting or not self.daemon.green):
+            self.ending = True
+            self._ring()
+            self.daemon.join()
 
     def forget(self):
         """In a forked child: there is no thread."""
         self.running = self.ending = False
         self.wake_ns = 0
-        sem_init(&self.bell, 0, 0)
+        self.daemon = Daemon()
+        semaphore_init(&self.bell, 0)
 
     def at_exit(self):
         """The interpreter ends: so does the thread, and what is still to be sent is."""
@@ -119,25 +107,37 @@ cdef class MaintenanceThread:
     cdef int _sleep(self, int64_t pause_ns) except -1:
         cdef int64_t until = clock_ns() + pause_ns
         self.wake_ns = until
-        with nogil:
-            may_sleep()
-            park(&self.bell, until)
-            stay_awake()
+        if self.parker is None:
+            with nogil:
+                may_sleep()
+                semaphore_wait(&self.bell, until)
+                stay_awake()
+        else:
+            self.parker.park(pause_ns)
         self.wake_ns = 0
         return 0
 
+    def _run(self):
+        cdef bint native = not self.daemon.green
+        self.parker = None if native else Parker(current_hub())
+        if native:
+            with nogil:
+                stay_awake()
+        try:
+            self._work()
+        finally:
+            # Before anything else: the next `wake` starts another thread.
+            self.running = False
+            has_ended(self)
+            if native:
+                may_sleep()
 
-def _keep(MaintenanceThread keeper not None):
-    """What the thread does."""
-    cdef int64_t pause
-    cdef object driver
-    keeper.tid = get_native_id()
-    with nogil:
-        stay_awake()
-    try:
-        # (At least once: a program that forks all the time has its locks renewed in between.)
-        while True:
-            driver = keeper.driver()
+    def _work(self):
+        cdef int64_t pause
+        # At least once, so that a program that forks all the time has its locks renewed in between.
+        # A greenlet survives a fork, and ends in the child.
+        while self.process == process_now():
+            driver = self.driver()
             if driver is None:
                 break
             try:
@@ -145,16 +145,13 @@ def _keep(MaintenanceThread keeper not None):
             except ClosedError:
                 break
             except Exception:
+                if self.process != process_now():
+                    break
                 log.exception("the background thread of a client failed, and goes on")
                 pause = REST_NS
             if not driver.deleting or not driver.fleet.has_deletes():
                 driver = None   # or the client could not go as long as this sleeps
             # (The bell is not rung for a thread that is awake.)
-            if pause < 0 or keeper.halting or keeper.ending:
+            if pause < 0 or self.halting or self.ending:
                 break
-            keeper._sleep(pause)
-    finally:
-        # Before anything else: the next `wake` starts another thread.
-        keeper.running = False
-        has_ended(keeper)
-        may_sleep()
+            self._sleep(pause)

@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint32_t
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.lease cimport Lease
 from redlock_fast._io.reactor cimport Reactor
-from redlock_fast._platform.threads cimport pthread_t, sem_t
+from redlock_fast._platform.threads cimport NativeThread, Semaphore
 
 cdef struct Entry:
     int64_t at                  # when to look at it: no later than it is due
@@ -16,7 +16,7 @@ cdef class Cover:
     cdef bytes key
     cdef bytes token
     cdef Lease* lease
-    cdef bint listed            # by the standby
+    cdef bint listed            # by the renewer
     cdef uint32_t counted       # bits of the masters whose answers count after the deadline
 
     cpdef Cover anew(self, int64_t ttl_ms, int64_t drift_ns)
@@ -27,13 +27,13 @@ cdef class NativeRenewer:
     cdef object __weakref__
     cdef Reactor reactor
     cdef Fleet fleet
-    cdef pthread_t thread
+    cdef NativeThread thread
     cdef int tid
     cdef bint started           # `thread` is to be joined
     cdef bint ending            # it is to end,
     cdef bint halted            # ... and no other one to start
     cdef int covers             # locks that are there
-    cdef sem_t bell             # posted when it is to wake earlier than it meant to
+    cdef Semaphore bell         # posted when it is to wake earlier than it meant to
     # with the client's lock
     cdef public bint running    # the thread will look again
     cdef int64_t wake_ns        # when

@@ -6,7 +6,7 @@ renews it, and again after each third of the ttl, for as long as Python stays aw
 GIL nor event loop, only the client's lock for a moment. It judges nothing: answers are read and
 judged when Python is back (rule 7 of docs/design.md).
 
-Encryption needs the GIL, so clients that use TLS have no standby.
+Encryption needs the GIL, so it renews on plain connections only, and only if they make a quorum.
 """
 
 import sys
@@ -19,16 +19,16 @@ from redlock_fast._platform.background cimport has_ended, may_start
 from redlock_fast._protocol.lease cimport drop_lease, end_lease, new_lease
 from redlock_fast._protocol.master cimport Master
 from redlock_fast._io.reactor cimport Reactor
-from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.clock cimport clock_ns, nap
 from redlock_fast._platform.forks cimport may_sleep, process_now, stay_awake
 from redlock_fast._platform.threads cimport (
-    join_thread,
-    park,
-    sem_destroy,
-    sem_init,
-    sem_post,
-    start_thread,
-    this_tid,
+    semaphore_init,
+    semaphore_post,
+    semaphore_wait,
+    thread_exists,
+    thread_id,
+    thread_join,
+    thread_start,
 )
 
 # The thread sleeps at least so long: many locks are due one shortly after the other.
@@ -46,23 +46,24 @@ cdef int64_t LOCK_NS = 10_000_000
 # would clear what the thread uses.)
 @cython.no_gc
 @cython.final
+@cython.freelist(64)
 cdef class Cover:
-    """What stands by for one lock, for as long as this object is there."""
+    """Keeps one lock registered with the native renewer for as long as this object lives."""
 
     def __dealloc__(self):
         if self.listed:
             self.native_renewer.covers -= 1
-            end_lease(self.lease)       # and from now on it is the standby's alone
+            end_lease(self.lease)       # and from now on it is the renewer's alone
         elif self.lease != NULL:
             drop_lease(self.lease)
 
     @property
     def ttl_ms(self):
-        """What the standby sets the key's expiry to."""
+        """What the renewer sets the key's expiry to."""
         return self.lease.ttl_ms
 
     cpdef Cover anew(self, int64_t ttl_ms, int64_t drift_ns):
-        """The same for another ttl; None: the standby has ended."""
+        """The same for another ttl; None: the renewer has ended."""
         return self.native_renewer.cover(self.key, self.token, ttl_ms, drift_ns, self.lease.end_ns)
 
     cpdef int put_off(self, int64_t due_ns, uint32_t asked, uint32_t counted) except -1:
@@ -104,9 +105,8 @@ cdef class Cover:
 
 
 @cython.linetrace(False)
-cdef void* _work(void* standby) noexcept nogil:
-    (<NativeRenewer> standby).work()
-    return NULL
+cdef void _work(void* renewer) noexcept nogil:
+    (<NativeRenewer> renewer).work()
 
 
 @cython.no_gc
@@ -121,7 +121,9 @@ cdef class NativeRenewer:
     def __cinit__(self, Reactor reactor not None):
         self.reactor = reactor
         self.fleet = reactor.fleet
-        sem_init(&self.bell, 0, 0)
+        plain = sum([(<Master> self.fleet.at[i]).options.tls is None for i in range(self.fleet.n)])
+        self.halted = plain <= self.fleet.n // 2
+        semaphore_init(&self.bell, 0)
 
     def __del__(self):
         self.halt()
@@ -131,19 +133,18 @@ cdef class NativeRenewer:
         for i in range(self.count):
             drop_lease(self.heap[i].lease)
         free(self.heap)
-        sem_destroy(&self.bell)
 
     cpdef Cover cover(
         self, bytes key, bytes token, int64_t ttl_ms, int64_t drift_ns, int64_t end_ns
     ):
-        """Stand by for a lock, from the first `Cover.put_off` on. None: not for this client.
+        """Cover a lock, from the first `Cover.put_off` on. None: not for this client.
 
         Args:
             drift_ns: what is taken off its ttl for errors of the clocks.
             end_ns: it is not held for longer than this.
         """
         cdef Cover cover
-        if self.halted or self.fleet.encrypted:
+        if self.halted:
             return None
         cover = Cover.__new__(Cover)
         cover.native_renewer = self
@@ -162,7 +163,8 @@ cdef class NativeRenewer:
                 self._sift()
             added = self._push(lease, lease.due_ns)
             if self.running and lease.due_ns < self.wake_ns:
-                sem_post(&self.bell)
+                self.wake_ns = lease.due_ns
+                semaphore_post(&self.bell)
             self.reactor.lock.give()
         if added and not self.running:
             self.start()
@@ -178,20 +180,22 @@ cdef class NativeRenewer:
             return
         self._join()
         self.running = self.started = True
-        if start_thread(&self.thread, _work, <void*> self) != 0:
+        if not thread_start(&self.thread, _work, <void*> self):
             self.running = self.started = False     # the plans renew all the same
             has_ended(self)
 
     def _join(self):
         if self.started:
-            join_thread(self.thread, self.tid)
+            thread_join(&self.thread)
+            while thread_exists(self.tid):
+                nap(50_000)
             self.started = False
 
     cpdef end(self):
         """End the thread for now. It never wants the GIL, so this takes a moment only."""
         if self.started:
             self.ending = True
-            sem_post(&self.bell)
+            semaphore_post(&self.bell)
             self._join()
             self.ending = self.running = False
             has_ended(self)
@@ -283,7 +287,7 @@ cdef class NativeRenewer:
         """What the thread does, until there is no lock to look after."""
         cdef int64_t now, wake
         cdef bint last
-        self.tid = this_tid()
+        self.tid = thread_id()
         while not self.ending:
             stay_awake()        # or C code may fork half way
             if not self.reactor.lock.take_natively(LOCK_NS):
@@ -306,7 +310,7 @@ cdef class NativeRenewer:
             may_sleep()
             if last:
                 return
-            park(&self.bell, wake)
+            semaphore_wait(&self.bell, wake)
 
     @cython.linetrace(False)
     cdef void _look(self, int64_t now) noexcept nogil:

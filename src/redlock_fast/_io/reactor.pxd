@@ -6,12 +6,8 @@ from redlock_fast._protocol.connection cimport Connection
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport MAX_MASTERS
 from redlock_fast._platform.sockets cimport Poller, Ready
-from redlock_fast._platform.threads cimport ClientLock, pthread_mutex_t
+from redlock_fast._platform.threads cimport ClientLock, Mutex
 from redlock_fast._protocol.wire cimport Buf
-
-cdef extern from "<pthread.h>" nogil:
-    int pthread_mutex_lock(pthread_mutex_t*)
-    int pthread_mutex_unlock(pthread_mutex_t*)
 
 cdef enum:
     MAX_SOCKETS = 2 * MAX_MASTERS
@@ -30,7 +26,7 @@ cdef struct Socket:
     bint encrypted      # TLS
     bint blocked        # it took no more; the poller tells when it does
     bint event          # a turn has to look
-    int err             # errno of a failed call, or END_OF_FILE
+    int err             # error code of a failed call, or END_OF_FILE
     int users           # flushes under way that have it; the last one frees a closed one
     bint closed         # ... which is no longer the reactor's
     Buf queued          # bytes to send, behind `sending`
@@ -44,7 +40,7 @@ cdef struct Socket:
 cdef class Reactor:
     cdef readonly Fleet fleet
     cdef ClientLock lock
-    cdef pthread_mutex_t mutex
+    cdef Mutex mutex
     cdef Socket* sockets[MAX_SOCKETS]
     cdef list connections       # of each socket
     cdef int top                # sockets are below it
@@ -58,8 +54,10 @@ cdef class Reactor:
     cdef bint flushing          # a thread sends
     cdef bint alert             # a turn is due: an event, or what `alert_all` tells
     cdef bint unread            # the last sweep left something unread
-    cdef bint polling           # a thread waits for the poller,
-    cdef bint shut              # ... and closes it when it is back
+    cdef int polling            # callers that wait for the poller;
+    cdef bint shut              # ... the last one closes it
+    cdef int64_t posts          # calls of `hand_over`
+    cdef int64_t yield_from_ns  # see `_gather`
     cdef readonly int64_t sends     # system calls that sent something
     # with the lock
     cdef int64_t due_ns         # when a turn is due even if nothing comes in
@@ -78,8 +76,12 @@ cdef class Reactor:
     cdef void push(self) noexcept nogil
     cdef bint push_all(self) noexcept nogil
     cdef void alert_all(self) noexcept nogil
+    cpdef bint peek(self, int64_t timeout_ns) noexcept
+    cpdef wait_ready(self, int64_t timeout_ns)
     # with the mutex
-    cdef void flush(self) noexcept nogil
+    cdef void end_poll(self) noexcept nogil
+    cdef void _gather(self) noexcept nogil
+    cdef void flush(self, bint gather) noexcept nogil
     cdef void take_in(self, Ready* ready, int count) noexcept nogil
     # in a forked child
     cdef void leave_behind(self) noexcept
@@ -94,4 +96,4 @@ cdef class Reactor:
     cdef object _encrypt(self)
     cdef void _close(self, int i, bint abort) noexcept
     cdef void _disconnect(self) noexcept
-    cdef void _keep(self, Socket* s, ssize_t got, int64_t now) noexcept nogil
+    cdef void _keep(self, Socket* s, Py_ssize_t got, int64_t now) noexcept nogil

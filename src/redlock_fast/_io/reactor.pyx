@@ -1,10 +1,10 @@
 # cython: linetrace=False
-"""The sockets of one client, behind one descriptor: reading, sending, opening and closing.
+"""The sockets of one client, behind one poller: reading, sending, opening and closing.
 
 `turn` does all that there is to do: it deals with what has arrived, tells the fleet the time, and
 has as many connections as the fleet wants. `post` hands over what rounds have queued, and `push`
-sends it. When `poller.fd` is readable it is time for a turn. To wait for that is to wait for all
-masters: a thread does so in `Poller.wait`, an event loop with its own selector.
+sends it. When the poller has events it is time for a turn. To wait for that is to wait for all
+masters: a thread does so in `Poller.wait`, an event loop through a `Watcher`.
 
 Two locks. `lock`, one for each client, guards the fleet and all that belongs to it; turns and
 `post` run under it. `mutex` guards the bytes between sockets and fleet: sending and reading
@@ -17,24 +17,28 @@ call that blocks; with it held, nothing of Python is allocated or freed. Sockets
 closed by turns alone. (Lines are not traced here: a trace function needs the GIL.)
 """
 
-import os
-
-from libc.errno cimport EAGAIN, EINTR, errno
+cimport cython
+from cpython.exc cimport PyErr_CheckSignals
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
-from libc.string cimport memchr, memset
-from posix.unistd cimport close
+from libc.string cimport memchr
 
 from redlock_fast._protocol.connection cimport ENDED, READY, Connection, wire_out
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.master cimport Master
 from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.parking cimport current_hub, gevent_support
 from redlock_fast._platform.sockets cimport (
+    INTERRUPTED,
+    WOULD_BLOCK,
     Poller,
     Ready,
+    close_socket,
     connect_error,
+    error_text,
     is_readable,
     is_writable,
+    last_error,
     local_address,
     name_of,
     open_socket,
@@ -42,12 +46,16 @@ from redlock_fast._platform.sockets cimport (
     reset_on_close,
     send_now,
 )
-from redlock_fast._platform.threads cimport ClientLock, sched_yield
+from redlock_fast._platform.threads cimport (
+    ClientLock,
+    mutex_init,
+    mutex_lock,
+    mutex_unlock,
+    yield_cpu,
+)
 from redlock_fast._protocol.wire cimport Buf, buf_free, buf_put
 
-cdef extern from "<pthread.h>" nogil:
-    int pthread_mutex_init(pthread_mutex_t*, void*)
-    int pthread_mutex_destroy(pthread_mutex_t*)
+from redlock_fast._platform.sockets import SELECTABLE
 
 cdef enum:
     CHUNK = 64 * 1024           # bytes that one recv may bring
@@ -57,10 +65,16 @@ cdef enum:
 cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
 # A connection that was idle so long is looked at before anything is sent (docs/design.md, rule 11).
 cdef int64_t IDLE_NS = 5_000_000
+# A yield is slow if it takes longer than this, plus the second for each caller that queued in it.
+cdef int64_t SLOW_YIELD_NS = 500_000
+cdef int64_t CALLER_NS = 50_000
+# Slow yields may take one part in so many of the time, averaged over this window.
+cdef int64_t YIELD_PARTS = 20
+cdef int64_t YIELD_WINDOW_NS = 200_000_000
 
 
 cdef void _free_socket(Socket* s) noexcept nogil:
-    close(s.fd)
+    close_socket(s.fd)
     buf_free(&s.queued)
     buf_free(&s.sending)
     buf_free(&s.received)
@@ -68,6 +82,7 @@ cdef void _free_socket(Socket* s) noexcept nogil:
     free(s)
 
 
+@cython.final
 cdef class Reactor:
     """The sockets of one client.
 
@@ -84,7 +99,7 @@ cdef class Reactor:
         self.chunk = <char*> malloc(CHUNK)
         if self.chunk == NULL:
             raise MemoryError("no memory for a client")
-        pthread_mutex_init(&self.mutex, NULL)
+        mutex_init(&self.mutex)
 
     def __dealloc__(self):
         cdef int i
@@ -94,7 +109,6 @@ cdef class Reactor:
             if self.sockets[i] != NULL:
                 _free_socket(self.sockets[i])
         free(self.chunk)
-        pthread_mutex_destroy(&self.mutex)
 
     cdef int open(self, bint timed) except -1:
         """Open the poller, unless it is; `timed`: for an event loop."""
@@ -143,22 +157,22 @@ cdef class Reactor:
         """Read all that has arrived."""
         cdef Ready ready[MAX_EVENTS]
         cdef int count, _
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         for _ in range(MAX_READS):
             self.unread = False
-            count = self.poller.wait(ready, MAX_EVENTS, 0)
+            count = self.poller.wait(ready, MAX_EVENTS, 0, not self.polling)
             if count > 0:
                 self.take_in(ready, count)
             if not self.unread:
                 break
-        pthread_mutex_unlock(&self.mutex)
+        mutex_unlock(&self.mutex)
 
     cdef uint64_t _collect(self) noexcept:
         """Take what was read: bits of the sockets with bytes to parse, or an event."""
         cdef Socket* s
         cdef uint64_t bits = 0
         cdef int i
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         self.alert = False
         for i in range(self.top):
             s = self.sockets[i]
@@ -172,7 +186,7 @@ cdef class Reactor:
                 s.event = False
                 if s.encrypted and s.serving:
                     self.heard[s.master] = 0
-        pthread_mutex_unlock(&self.mutex)
+        mutex_unlock(&self.mutex)
         return bits
 
     cdef object _parse(self, int64_t now):
@@ -206,7 +220,7 @@ cdef class Reactor:
             if s != NULL and s.err and (<Connection> self.connections[i]).state != ENDED:
                 text = "connection closed by the server"
                 if s.err != END_OF_FILE:
-                    text = os.strerror(s.err)
+                    text = error_text(s.err)
                 self.fleet.broke(self.connections[i], "closed", text, now)
         return raised
 
@@ -214,12 +228,12 @@ cdef class Reactor:
         """The connect has come to an end."""
         cdef int err = connect_error(s.fd)
         if err:
-            return self.fleet.broke(connection, "refused", os.strerror(err), now)
+            return self.fleet.broke(connection, "refused", error_text(err), now)
         connection.connected(now)
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         s.opening = False
         self.poller.change(s.fd, s.serial, False)
-        pthread_mutex_unlock(&self.mutex)
+        mutex_unlock(&self.mutex)
         return 0
 
     # -- connections -----------------------------------------------------------------------------
@@ -244,12 +258,12 @@ cdef class Reactor:
                 s != NULL and not s.serving and connection.state == READY
                 and connection is (<Master> self.fleet.at[connection.index]).connection
             ):
-                pthread_mutex_lock(&self.mutex)
+                mutex_lock(&self.mutex)
                 s.serving = True
                 self.heard[s.master] = connection.answered
                 if s.received.n:
                     self.alert = s.event = True     # its lines were not counted
-                pthread_mutex_unlock(&self.mutex)
+                mutex_unlock(&self.mutex)
         if self.poller.fd < 0 or self.closing:
             return 0        # (No descriptor: a signal handler has forked, and this is the child.)
         for i in range(2 * self.fleet.n):
@@ -279,7 +293,7 @@ cdef class Reactor:
         cdef Socket* s = <Socket*> calloc(1, sizeof(Socket))
         cdef int i = 0
         if s == NULL:
-            close(fd)
+            close_socket(fd)
             raise MemoryError("no memory for a connection")
         while self.sockets[i] != NULL:
             i += 1
@@ -289,13 +303,13 @@ cdef class Reactor:
         s.encrypted = connection.options.tls is not None
         s.opening = True
         self.connections[i] = connection
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         self.serial += 1
         s.serial = self.serial * MAX_SOCKETS + i
         self.sockets[i] = s
         self.top = max(self.top, i + 1)
         self.poller.add(s.fd, s.serial)
-        pthread_mutex_unlock(&self.mutex)
+        mutex_unlock(&self.mutex)
         return 0
 
     cdef void _close(self, int i, bint abort) noexcept:
@@ -306,7 +320,7 @@ cdef class Reactor:
         cdef Socket* s = self.sockets[i]
         self.connections[i] = None
         self.fleet.changed = True
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         self.sockets[i] = NULL
         self.poller.remove(s.fd)
         if abort:
@@ -314,7 +328,7 @@ cdef class Reactor:
         s.closed = True
         if s.users == 0:
             _free_socket(s)
-        pthread_mutex_unlock(&self.mutex)
+        mutex_unlock(&self.mutex)
 
     cdef void _disconnect(self) noexcept:
         """Close all connections for good, and in good order: what was sent is delivered."""
@@ -322,30 +336,30 @@ cdef class Reactor:
         for i in range(self.top):
             if self.sockets[i] != NULL:
                 self._close(i, False)
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         self.shut = True
         if self.polling:
             self.poller.wake()
         else:
             self.poller.close()
-        pthread_mutex_unlock(&self.mutex)
+        mutex_unlock(&self.mutex)
 
     cdef void leave_behind(self) noexcept:
         """In a forked child, which has a new reactor: all of this is the parent's. Close the
-        descriptors; never shut them down, and never change the parent's epoll.
+        descriptors; never shut them down, and never change the parent's poller.
 
         Another thread of the parent may have been in the middle of anything that the mutex guards,
         so nothing of that is freed: a few buffers are lost per fork.
         """
         cdef int i
-        memset(&self.mutex, 0, sizeof(self.mutex))
-        pthread_mutex_init(&self.mutex, NULL)
+        self.lock.forget_waiters()
+        mutex_init(&self.mutex)
         for i in range(self.top):
             if self.sockets[i] != NULL:
-                close(self.sockets[i].fd)
+                close_socket(self.sockets[i].fd)
                 self.sockets[i] = NULL
         self.top = 0
-        self.poller.close()
+        self.poller.close_in_child()
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -402,7 +416,7 @@ cdef class Reactor:
         cdef Buf* out
         cdef bint some = False
         cdef int i
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         for i in range(self.top):
             s = self.sockets[i]
             if s == NULL:
@@ -419,14 +433,15 @@ cdef class Reactor:
         if due < self.due_ns and self.polling:
             self.poller.wake()
         self.due_ns = due
-        pthread_mutex_unlock(&self.mutex)
+        self.posts += 1
+        mutex_unlock(&self.mutex)
         return some
 
     cdef void push(self) noexcept nogil:
         """Send what is there to be sent, and wait for nothing."""
-        pthread_mutex_lock(&self.mutex)
-        self.flush()
-        pthread_mutex_unlock(&self.mutex)
+        mutex_lock(&self.mutex)
+        self.flush(False)
+        mutex_unlock(&self.mutex)
 
     cdef bint push_all(self) noexcept nogil:
         """The same, also to sockets that took no more: Python may not hear when they do.
@@ -436,36 +451,37 @@ cdef class Reactor:
         cdef Socket* s
         cdef int i
         cdef bint blocked = False
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         for i in range(self.top):
             s = self.sockets[i]
             if s != NULL and s.blocked:
                 s.blocked = False
                 self.poller.change(s.fd, s.serial, False)
                 self.pending = True
-        self.flush()
+        self.flush(False)
         for i in range(self.top):
             blocked = blocked or self.sockets[i] != NULL and self.sockets[i].blocked
-        pthread_mutex_unlock(&self.mutex)
+        mutex_unlock(&self.mutex)
         return blocked
 
-    cdef void flush(self) noexcept nogil:
-        """Group commit: send for all threads, unless another one does already."""
+    cdef void flush(self, bint gather) noexcept nogil:
+        """Group commit: send for all threads, unless another one does already.
+
+        Args:
+            gather: first let other threads queue their commands. Useless with the GIL held.
+        """
         cdef Socket* live[MAX_SOCKETS]
         cdef int errs[MAX_SOCKETS]
         cdef Socket* s
-        cdef ssize_t sent
+        cdef Py_ssize_t sent
         cdef int i, count
         if self.flushing:
             return
         self.flushing = True
         self.unblocked = False
         while self.pending:
-            if self.fleet.waited > 1:
-                # Others are about to queue: one system call can take theirs along.
-                pthread_mutex_unlock(&self.mutex)
-                sched_yield()
-                pthread_mutex_lock(&self.mutex)
+            if gather and self.fleet.waited > 1:
+                self._gather()
             self.pending = False
             count = 0
             for i in range(self.top):
@@ -480,7 +496,7 @@ cdef class Reactor:
                     s.users += 1
                     live[count] = s
                     count += 1
-            pthread_mutex_unlock(&self.mutex)
+            mutex_unlock(&self.mutex)
             for i in range(count):
                 s = live[i]
                 errs[i] = 0
@@ -489,17 +505,17 @@ cdef class Reactor:
                     self.sends += 1
                     if sent >= 0:
                         s.sent += sent
-                    elif errno != EINTR:
-                        errs[i] = errno
+                    elif last_error() != INTERRUPTED:
+                        errs[i] = last_error()
                         break
-            pthread_mutex_lock(&self.mutex)
+            mutex_lock(&self.mutex)
             for i in range(count):
                 s = live[i]
                 s.users -= 1
                 if s.closed:
                     if s.users == 0:
                         _free_socket(s)
-                elif errs[i] == EAGAIN:
+                elif errs[i] == WOULD_BLOCK:
                     s.blocked = True
                     self.poller.change(s.fd, s.serial, True)
                 elif errs[i]:
@@ -510,12 +526,82 @@ cdef class Reactor:
                     self.pending = True
         self.flushing = False
 
+    cdef void _gather(self) noexcept nogil:
+        """Yield the CPU to threads that are about to queue commands, so that one send takes all.
+
+        On a busy machine a yield gives a whole time slice to another process instead, so the time
+        that is lost in this way is rationed.
+        """
+        cdef int64_t took, posts = self.posts, start = clock_ns()
+        if start < self.yield_from_ns:
+            return
+        mutex_unlock(&self.mutex)
+        yield_cpu()
+        mutex_lock(&self.mutex)
+        took = min(clock_ns() - start, YIELD_WINDOW_NS)
+        if took > SLOW_YIELD_NS + (self.posts - posts) * CALLER_NS:
+            self.yield_from_ns = max(self.yield_from_ns, start - YIELD_WINDOW_NS)
+            self.yield_from_ns += YIELD_PARTS * took
+
+    # -- waiting without reading -----------------------------------------------------------------
+
+    @property
+    def fd(self):
+        """The poller's descriptor; -1: closed."""
+        return self.poller.fd
+
+    cpdef bint peek(self, int64_t timeout_ns) noexcept:
+        """Block the thread until the poller has events. False: it has none yet, or is closed."""
+        cdef bint ready = False
+        with nogil:
+            mutex_lock(&self.mutex)
+            if self.poller.fd >= 0:
+                self.polling += 1
+                mutex_unlock(&self.mutex)
+                ready = self.poller.peek((max(timeout_ns, 0) + 999_999) // 1_000_000)
+                mutex_lock(&self.mutex)
+                self.end_poll()
+            mutex_unlock(&self.mutex)
+        return ready
+
+    cpdef wait_ready(self, int64_t timeout_ns):
+        """Wait until the poller has events, or a signal arrives. Under gevent, yield meanwhile."""
+        hub = current_hub()
+        if hub is None:
+            self.peek(timeout_ns)
+            PyErr_CheckSignals()
+            return
+        mutex_lock(&self.mutex)
+        self.polling += 1
+        mutex_unlock(&self.mutex)
+        try:
+            if self.poller.fd < 0:
+                gevent_support().sleep(0)
+            elif SELECTABLE:
+                gevent_support().wait_readable(hub, self.poller.fd, max(timeout_ns, 0) / 1e9)
+            else:
+                gevent_support().call_in_thread(hub, self.peek, timeout_ns)
+        finally:
+            mutex_lock(&self.mutex)
+            self.end_poll()
+            mutex_unlock(&self.mutex)
+
+    cdef void end_poll(self) noexcept nogil:
+        """A caller no longer waits for the poller."""
+        self.polling -= 1
+        if self.shut and not self.polling:
+            self.poller.close()
+
+    def wake(self):
+        """End a `peek` or a `wait_ready`."""
+        self.alert_all()
+
     # -- reading ---------------------------------------------------------------------------------
 
     cdef void take_in(self, Ready* ready, int count) noexcept nogil:
         """Read what the poller has told of; at most a chunk of each, it tells again of the rest."""
         cdef Socket* s
-        cdef ssize_t got
+        cdef Py_ssize_t got
         cdef uint64_t serial
         cdef int64_t now = clock_ns()
         cdef int i
@@ -537,12 +623,12 @@ cdef class Reactor:
             if got > 0:
                 self._keep(s, got, now)
                 self.unread = self.unread or got == CHUNK
-            elif got == 0 or errno != EAGAIN and errno != EINTR:
-                s.err = errno if got else END_OF_FILE
+            elif got == 0 or last_error() not in (WOULD_BLOCK, INTERRUPTED):
+                s.err = last_error() if got else END_OF_FILE
                 s.event = self.alert = True
                 self.poller.remove(s.fd)
 
-    cdef void _keep(self, Socket* s, ssize_t got, int64_t now) noexcept nogil:
+    cdef void _keep(self, Socket* s, Py_ssize_t got, int64_t now) noexcept nogil:
         """Keep what was read, and count its lines."""
         cdef const char* at = self.chunk
         cdef const char* end = at + got
@@ -578,7 +664,7 @@ cdef class Reactor:
 
     cdef void alert_all(self) noexcept nogil:
         """There is something to look at that no socket tells of."""
-        pthread_mutex_lock(&self.mutex)
+        mutex_lock(&self.mutex)
         self.alert = True
         self.poller.wake()
-        pthread_mutex_unlock(&self.mutex)
+        mutex_unlock(&self.mutex)

@@ -6,11 +6,11 @@ from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport MAX_MASTERS, Round
 from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._io.native_renewer cimport NativeRenewer
-from redlock_fast._platform.threads cimport sem_t
+from redlock_fast._platform.threads cimport Semaphore
 
 # One waiting thread. Guarded by the reactor's mutex.
 cdef struct Waiter:
-    sem_t sem
+    Semaphore sem
     int want            # masters that must have reached their mark
     int64_t mark[MAX_MASTERS]   # replies of a master; -1: nothing is awaited there
     bint linked         # it is among the followers
@@ -27,6 +27,14 @@ cdef class Threads:
     cdef public bint closed         # refuses rounds
     cdef public bint deleting         # the background thread looks after pending deletes
     cdef public int64_t tick_ns     # a waiting thread wakes so often for signals
+    cdef public bint keep_gil       # see `_wait_in_thread`
+    # with the GIL
+    cdef int64_t gil_delay_ns       # moving average of the time to get the GIL back
+    cdef int gil_credit             # waits that may keep it before that is measured again
+    cdef int gil_misses             # consecutive waits that kept it in vain
+    cdef dict parked                # greenlets that follow: address of the waiter -> Parker
+    cdef Waiter* green_leader       # the greenlet that waits for the sockets
+    cdef bint green_sending         # a greenlet is about to send what all have queued
     # with the mutex
     cdef bint leading               # a thread waits for the sockets
     cdef Waiter* leader             # ... this one, while it does
@@ -45,9 +53,16 @@ cdef class Threads:
     cdef bint _take_lock(self) noexcept
     cdef object _open(self)
     cdef int _unlock(self, bint waits) except -1
+    cdef int _unlock_round(self, Round round, bint green) except -1
+    cdef int _send(self) except -1
+    cdef void _push(self) noexcept
+    cdef void _wait_in_thread(self, Waiter* w, int64_t now, bint brief) noexcept
+    cdef int _wait_in_greenlet(self, Waiter* w, int64_t until, object hub) except -1
+    cdef void _unpark_notified(self) noexcept
+    cdef void _pass_green_lead(self) noexcept
     cdef bint _gather(self) noexcept
-    cdef int64_t _begin(self, Round round) except -1
-    cdef int _go_on(self, Round round) except -1
+    cdef int64_t _begin(self, Round round, bint green) except -1
+    cdef int _go_on(self, Round round, bint green) except -1
     cdef int _idle(self, int64_t timeout_ns) except -1
     # with the client's lock
     cdef int _turn(self, bint sweep) except -1

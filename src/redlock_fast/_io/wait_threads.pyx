@@ -9,29 +9,33 @@ One waiting thread is the leader: it waits for the sockets, reads, and wakes the
 enough replies have come, as far as can be told from line feeds. When enough have come for itself,
 it hands the role on. No thread leaves `_wait` as the leader.
 
+Under gevent, the greenlets of the main thread have a leader of their own, which waits in the hub.
+Threads never depend on it: the hub may be blocked.
+
 Signal handlers run between waits, when a thread has neither lock nor role; and inside `ssl`, with
 the lock: what they ask of the client then is refused.
 """
 
 from cpython.exc cimport PyErr_CheckSignals
-from libc.errno cimport EINTR, errno
 from libc.stdint cimport int64_t
 from libc.stdlib cimport calloc, free
 
 from redlock_fast._protocol.fleet cimport Fleet, is_overdue
 from redlock_fast._protocol.master cimport Master, next_answer
 from redlock_fast._protocol.round cimport CHUNK, Node, Round
-from redlock_fast._io.reactor cimport (
-    MAX_EVENTS,
-    Reactor,
-    pthread_mutex_lock,
-    pthread_mutex_unlock,
-)
+from redlock_fast._io.reactor cimport MAX_EVENTS, Reactor
 from redlock_fast._io.native_renewer cimport NativeRenewer
-from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.clock cimport clock_ns, nap
 from redlock_fast._platform.forks cimport process_now
+from redlock_fast._platform.parking cimport Parker, gevent_support, main_hub
 from redlock_fast._platform.sockets cimport Ready
-from redlock_fast._platform.threads cimport nap, park, sem_destroy, sem_init, sem_post, sem_wait
+from redlock_fast._platform.threads cimport (
+    mutex_lock,
+    mutex_unlock,
+    semaphore_init,
+    semaphore_post,
+    semaphore_wait,
+)
 
 from redlock_fast.errors import ClosedError
 from redlock_fast._platform.interrupts import raise_pending
@@ -47,6 +51,15 @@ cdef int64_t LOCK_NS = 10_000_000
 cdef int64_t ROUND_LOCK_NS = 500_000_000
 # How long others may queue before a thread encrypts.
 cdef int64_t GATHER_NS = 10_000
+# A lone caller keeps the GIL while getting it back takes longer than this on average,
+cdef int64_t SLOW_GIL_NS = 1_500_000
+# ... for a wait of so long,
+cdef int64_t KEEP_GIL_NS = 1_000_000
+# ... and for so many waits in a row.
+cdef int KEEP_GIL_WAITS = 64
+
+# Waits of all clients that have kept the GIL.
+cdef int64_t _kept_gil = 0
 
 
 cdef void _wake(Waiter* chain) noexcept nogil:
@@ -54,13 +67,8 @@ cdef void _wake(Waiter* chain) noexcept nogil:
     cdef Waiter* after
     while chain != NULL:
         after = chain.after     # after the post it is its thread's again
-        sem_post(&chain.sem)
+        semaphore_post(&chain.sem)
         chain = after
-
-
-cdef void _free_waiter(Waiter* w) noexcept:
-    sem_destroy(&w.sem)
-    free(w)
 
 
 cdef class Threads:
@@ -75,13 +83,15 @@ cdef class Threads:
         self.reactor = Reactor(fleet)
         self.native_renewer = NativeRenewer(self.reactor)
         self.tick_ns = TICK_NS
+        self.parked = {}
+        self.keep_gil = True
 
     def __dealloc__(self):
         cdef Waiter* w
         while self.spare != NULL:
             w = self.spare
             self.spare = w.after
-            _free_waiter(w)
+            free(w)
 
     # -- a round -----------------------------------------------------------------------------------
 
@@ -102,18 +112,23 @@ cdef class Threads:
         cdef Waiter* w
         cdef int64_t now, seen
         cdef int64_t process = process_now()
+        cdef object hub = main_hub()
+        cdef bint brief = round.k == 1
         self.enter()
         try:
-            now = seen = self._begin(round)
+            now = seen = self._begin(round, hub is not None)
             while not round.ended:
                 w = <Waiter*> round.waiter
-                with nogil:
-                    self._wait(w, now + self.tick_ns)
+                if hub is None:
+                    self._wait_in_thread(w, now, brief)
+                    brief = False
+                else:
+                    self._wait_in_greenlet(w, now + self.tick_ns, hub)
                 if self.closed:
                     if round.must_arrive:
                         break       # close() waits for its answers
                     raise ClosedError("the client was closed while the call waited")
-                self._go_on(round)
+                self._go_on(round, hub is not None)
                 # As late as can be, and always: a signal that came while bytes were sent did not
                 # interrupt the wait, and what its handler raises has to come out here, where the
                 # round can be cleaned up, not when its caller has lost the lock already.
@@ -128,14 +143,16 @@ cdef class Threads:
         finally:
             if (round.waiter != NULL or round.start_ns == 0) and process_now() == process:
                 w = <Waiter*> round.waiter
-                pthread_mutex_lock(&self.reactor.mutex)
+                mutex_lock(&self.reactor.mutex)
                 round.waiter = NULL     # no other thread knows of it from here on
-                pthread_mutex_unlock(&self.reactor.mutex)
+                mutex_unlock(&self.reactor.mutex)
                 if w != NULL:
-                    _free_waiter(w)
+                    free(w)
                 self.fleet.abandon(round)
+            if hub is not None:
+                self._pass_green_lead()
 
-    cdef int64_t _begin(self, Round round) except -1:
+    cdef int64_t _begin(self, Round round, bint green) except -1:
         """Queue a round's commands. Returns when."""
         cdef int64_t now = clock_ns()
         if not self._take_lock():
@@ -156,10 +173,10 @@ cdef class Threads:
         finally:
             if round.ended:
                 self._end(round)
-            self._unlock(not round.ended)
+            self._unlock_round(round, green)
         return now
 
-    cdef int _go_on(self, Round round) except -1:
+    cdef int _go_on(self, Round round, bint green) except -1:
         """Something has arrived, or time has passed: does that end the round?"""
         if not self._take_lock():
             round.give_up()        # and stays in the fleet's rings until `run` abandons it
@@ -171,7 +188,7 @@ cdef class Threads:
             else:
                 self._aim(round, False)
         finally:
-            self._unlock(not round.ended)
+            self._unlock_round(round, green)
         return 0
 
     cdef void _end(self, Round round) noexcept:
@@ -216,16 +233,40 @@ cdef class Threads:
         """Release the lock. What was queued under it is sent, here or by the wait that follows."""
         cdef bint posted = False
         if self.fleet.encrypted and self.fleet.dirty and self.fleet.waited > 1:
-            if not self._gather():
+            if gevent_support() is None and not self._gather():
                 return 0
         try:
             posted = self.reactor.post()
         finally:
             self.reactor.lock.give()
         if posted and not waits:
-            with nogil:
-                self.reactor.push()
+            self._push()
         return 0
+
+    cdef int _unlock_round(self, Round round, bint green) except -1:
+        """Release the lock. Greenlets leave their commands to the next one that waits."""
+        if green and (self.green_sending or not round.ended):
+            self.reactor.lock.give()
+            return 0
+        return self._unlock(not round.ended)
+
+    cdef int _send(self) except -1:
+        """Send what is queued, unless another thread has the lock and will."""
+        if not self.reactor.lock.is_mine() and self.reactor.lock.take(LOCK_NS):
+            try:
+                self._unlock(True)
+            finally:
+                self._push()        # also what a wait was to send that did not come
+        return 0
+
+    cdef void _push(self) noexcept:
+        if self.gil_credit:
+            self.reactor.push()
+        else:
+            with nogil:
+                mutex_lock(&self.reactor.mutex)
+                self.reactor.flush(self.green_leader == NULL)
+                mutex_unlock(&self.reactor.mutex)
 
     cdef bint _gather(self) noexcept:
         """Group commit over TLS: one thread encrypts what all have queued.
@@ -263,12 +304,8 @@ cdef class Threads:
 
         Returns whether the driver has something to see to: events, or pending deletes.
         """
-        if self.fleet.dirty and not self.reactor.lock.is_mine() and self.reactor.lock.take(LOCK_NS):
-            try:
-                self._unlock(True)
-            finally:
-                with nogil:
-                    self.reactor.push()     # also what a wait was to send that did not come
+        if self.fleet.dirty and not (self.green_sending and main_hub() is not None):
+            self._send()
         return len(self.fleet.events) > 0 or not self.deleting and self.fleet.has_deletes()
 
     cdef int _turn(self, bint sweep) except -1:
@@ -296,6 +333,7 @@ cdef class Threads:
         cdef Waiter* w = NULL
         cdef int i
         cdef int64_t limit_ns = LOCK_NS if self.fleet.encrypted else ROUND_LOCK_NS
+        cdef object hub = main_hub() if timeout_ns > 0 else None
         if self.reactor.lock.is_mine() or not self.reactor.lock.take(limit_ns):
             return 0
         try:
@@ -309,12 +347,17 @@ cdef class Threads:
                     w.mark[i] = next_answer(<Master> self.fleet.at[i])
         finally:
             self._unlock(True)
-        with nogil:
-            self.reactor.push()     # also what a socket has taken only now
-            if w != NULL:
-                self._wait(w, clock_ns() + timeout_ns)
+        self._push()        # also what a socket has taken only now
         if w != NULL:
-            _free_waiter(w)
+            try:
+                if hub is None:
+                    with nogil:
+                        self._wait(w, clock_ns() + timeout_ns)
+                else:
+                    self._wait_in_greenlet(w, clock_ns() + timeout_ns, hub)
+            finally:
+                free(w)
+                self._pass_green_lead()
             raise_pending()
             self._idle(0)
         return 1
@@ -363,7 +406,7 @@ cdef class Threads:
             w = <Waiter*> calloc(1, sizeof(Waiter))
             if w == NULL:
                 raise MemoryError("no memory for a waiting thread")
-            sem_init(&w.sem, 0, 0)
+            semaphore_init(&w.sem, 0)
         w.notified = False
         return w
 
@@ -400,34 +443,121 @@ cdef class Threads:
             self._notify_all()
         if round is None:
             return
-        pthread_mutex_lock(&self.reactor.mutex)
+        mutex_lock(&self.reactor.mutex)
         while round is not None:
             if round.waiter != NULL:
                 self._notify(<Waiter*> round.waiter, &woken)
             round = self.fleet.next_ended()
-        pthread_mutex_unlock(&self.reactor.mutex)
+        mutex_unlock(&self.reactor.mutex)
         _wake(woken)
+        if self.parked or self.green_leader != NULL:
+            self._unpark_notified()
 
     cdef void _notify_all(self) noexcept:
         """Let every thread with a round look."""
         cdef Node* node = self.fleet.open.after
         cdef Waiter* woken = NULL
-        pthread_mutex_lock(&self.reactor.mutex)
+        mutex_lock(&self.reactor.mutex)
         while node != &self.fleet.open:
             if (<Round> node.round).waiter != NULL:
                 self._notify(<Waiter*> (<Round> node.round).waiter, &woken)
             node = node.after
-        pthread_mutex_unlock(&self.reactor.mutex)
+        mutex_unlock(&self.reactor.mutex)
         _wake(woken)
+        if self.parked or self.green_leader != NULL:
+            self._unpark_notified()
+
+    # -- waiting, entered with the GIL -------------------------------------------------------------
+
+    cdef void _wait_in_thread(self, Waiter* w, int64_t now, bint brief) noexcept:
+        """`_wait` for one tick, normally without the GIL.
+
+        Beside a computing thread, getting the GIL back takes a switch interval of 5 ms, many times
+        a round trip. While that is so, a lone caller keeps the GIL for a short wait.
+
+        Args:
+            brief: the replies are expected within one round trip.
+        """
+        global _kept_gil
+        cdef int64_t woke, delay, kept = _kept_gil
+        # (OpenSSL releases the GIL anyway.)
+        if not (self.keep_gil and brief) or self.fleet.waited > 1 or self.fleet.encrypted:
+            self.gil_credit = 0
+            with nogil:
+                self._wait(w, now + self.tick_ns)
+        elif self.gil_credit:
+            self.gil_credit -= 1
+            _kept_gil += 1
+            self._wait(w, now + KEEP_GIL_NS)
+            self.gil_misses = self.gil_misses + 1 if clock_ns() - now >= KEEP_GIL_NS else 0
+            if self.gil_misses >= 3:
+                # The servers are too far away. From here the average takes 40 waits to recover.
+                self.gil_credit = 0
+                self.gil_delay_ns = -1_000_000_000
+        else:
+            with nogil:
+                self._wait(w, now + self.tick_ns)
+                woke = clock_ns()
+            # One long pause is no evidence, nor is a delay caused by other callers of ours.
+            delay = min(clock_ns() - woke, 4 * SLOW_GIL_NS)
+            if kept != _kept_gil or self.fleet.waited > 1:
+                delay = 0
+            self.gil_delay_ns += (delay - self.gil_delay_ns) >> 3
+            if self.gil_delay_ns > SLOW_GIL_NS:
+                self.gil_credit = KEEP_GIL_WAITS
+
+    cdef int _wait_in_greenlet(self, Waiter* w, int64_t until, object hub) except -1:
+        """Send, then yield until a turn is worth while, or `until`.
+
+        A caller that does not wait again must call `_pass_green_lead`.
+        """
+        cdef Parker parker
+        if not self.green_sending and (self.fleet.dirty or self.reactor.pending):
+            self.green_sending = True
+            try:
+                if self.fleet.waited > 1:
+                    gevent_support().sleep(0)       # runnable greenlets queue their commands
+            finally:
+                self.green_sending = False
+                self._send()
+        if w.notified or self.reactor.alert:
+            return 0
+        if self.green_leader != NULL:
+            parker = self.parked[<size_t> w] = Parker(hub)
+            try:
+                parker.park(until - clock_ns())
+            finally:
+                self.parked.pop(<size_t> w, None)
+            return 0
+        self.green_leader = w
+        try:
+            self.reactor.wait_ready(min(until, self.reactor.due_ns) - clock_ns())
+        finally:
+            self.green_leader = NULL
+        self.reactor._read()
+        return 0
+
+    cdef void _unpark_notified(self) noexcept:
+        if self.green_leader != NULL and self.green_leader.notified:
+            self.reactor.alert_all()
+        for key in [key for key in self.parked if (<Waiter*> <size_t> key).notified]:
+            parker = self.parked.pop(key, None)
+            if parker is not None:
+                (<Parker> parker).unpark()
+
+    cdef void _pass_green_lead(self) noexcept:
+        """Wake a greenlet to wait for the sockets, unless one does or is about to."""
+        if self.parked and self.green_leader == NULL and not self.green_sending:
+            (<Parker> self.parked.popitem()[1]).unpark()
 
     # -- waiting, without the GIL ------------------------------------------------------------------
 
     cdef void _wait(self, Waiter* w, int64_t until) noexcept nogil:
         """Send, then wait until enough has arrived for `w`, or a turn is due, or `until`."""
         cdef bint lead = False
-        cdef int err
-        pthread_mutex_lock(&self.reactor.mutex)
-        self.reactor.flush()
+        cdef bint posted
+        mutex_lock(&self.reactor.mutex)
+        self.reactor.flush(True)
         while not self._satisfied(w):
             if self.reactor.alert:
                 self.reactor.alert = False       # taken
@@ -440,27 +570,27 @@ cdef class Threads:
             # Deciding to follow and being linked happen under one hold of the mutex, so no wake-up
             # can be lost; and the semaphore remembers one that comes before the wait.
             self._follow(w)
-            pthread_mutex_unlock(&self.reactor.mutex)
-            err = park(&w.sem, until)
-            if err == 0 and not w.promoted:
+            mutex_unlock(&self.reactor.mutex)
+            posted = semaphore_wait(&w.sem, until)
+            if posted and not w.promoted:
                 return          # and out of reach of all others
-            pthread_mutex_lock(&self.reactor.mutex)
-            if err != 0:
+            mutex_lock(&self.reactor.mutex)
+            if not posted:
                 if w.linked:
                     self._unlink(w)
                     break
                 # It was unlinked in between, so the post is certain: take it, the semaphore must be
                 # back at zero.
-                pthread_mutex_unlock(&self.reactor.mutex)
-                while sem_wait(&w.sem) != 0:
+                mutex_unlock(&self.reactor.mutex)
+                while not semaphore_wait(&w.sem, clock_ns() + TICK_NS):
                     pass
-                pthread_mutex_lock(&self.reactor.mutex)
+                mutex_lock(&self.reactor.mutex)
             if w.promoted:
                 w.promoted = False
                 lead = True
         if lead:
             self._step_down()
-        pthread_mutex_unlock(&self.reactor.mutex)
+        mutex_unlock(&self.reactor.mutex)
 
     # Every method from here on is entered and left with the mutex held.
 
@@ -475,19 +605,17 @@ cdef class Threads:
         cdef Waiter* woken = NULL
         cdef int64_t due = NEVER if self.reactor.due_ns == self.taken_ns else self.reactor.due_ns
         cdef int64_t left = min(until, due) - clock_ns()
-        cdef int ready, err, ms = 0
+        cdef int ready, ms = 0
         if left > 0:
             ms = (left + 999_999) // 1_000_000
-        self.reactor.polling = True
+        self.reactor.polling += 1
         self.leader = w
-        pthread_mutex_unlock(&self.reactor.mutex)
-        ready = self.reactor.poller.wait(sockets, MAX_EVENTS, ms)
-        err = errno if ready < 0 else 0
-        pthread_mutex_lock(&self.reactor.mutex)
-        self.reactor.polling = False
+        mutex_unlock(&self.reactor.mutex)
+        ready = self.reactor.poller.wait(sockets, MAX_EVENTS, ms, True)
+        mutex_lock(&self.reactor.mutex)
+        self.reactor.end_poll()
         self.leader = NULL
         if self.reactor.shut:
-            self.reactor.poller.close()
             return False
         if ready > 0:
             self.reactor.take_in(sockets, ready)
@@ -498,13 +626,13 @@ cdef class Threads:
                     self._notify(follower, &woken)
                 follower = after
             if woken != NULL:
-                pthread_mutex_unlock(&self.reactor.mutex)
+                mutex_unlock(&self.reactor.mutex)
                 _wake(woken)
-                pthread_mutex_lock(&self.reactor.mutex)
+                mutex_lock(&self.reactor.mutex)
             if self.reactor.unblocked:
-                self.reactor.flush()
+                self.reactor.flush(True)
             return True
-        if err != EINTR and clock_ns() >= due:
+        if ready == 0 and clock_ns() >= due:
             self.taken_ns = due
         return False
 
@@ -538,7 +666,7 @@ cdef class Threads:
             return
         self._unlink(following)
         following.promoted = True
-        sem_post(&following.sem)
+        semaphore_post(&following.sem)
 
     cdef void _follow(self, Waiter* w) noexcept nogil:
         w.linked = True

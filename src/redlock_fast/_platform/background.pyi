@@ -1,4 +1,12 @@
-from typing import Any
+from collections.abc import Callable
+from typing import Any, final
 
 def may_start(owner: Any) -> bool: ...
 def has_ended(owner: Any) -> None: ...
+
+@final
+class Daemon:
+    running: int
+    green: bool
+    def start(self, work: Callable[[], object], native: bool = False) -> None: ...
+    def join(self) -> None: ...

@@ -6,21 +6,37 @@ thread asks `may_start` before, and has
     start()     start it, if it is still needed
     end()       end it; returns when the system does not know it any more
     forget()    called in a forked child: there is no thread
-    at_exit()   end it for good
+    at_exit()   end it for good; called after all exit hooks, which may hold locks
 
 It is held weakly, but while a fork is under way.
 """
 
+import _thread
 import atexit
-import os
-from _thread import get_ident
+from functools import partial
+from sys import is_finalizing
 from threading import main_thread
 from weakref import ref
 
+cimport cython
+from cpython.pythread cimport PyThread_get_thread_ident
+from cpython.ref cimport Py_DECREF, Py_INCREF
+from libc.stdint cimport int64_t
+
+from redlock_fast._platform.clock cimport clock_ns, nap
 from redlock_fast._platform.forks cimport after_fork_in_child
+from redlock_fast._platform.parking cimport gevent_support
+from redlock_fast._platform.threads cimport thread_exists, thread_id
+
+from redlock_fast._platform.forks import register_at_fork
 
 cdef extern from "Python.h":
     int Py_AddPendingCall(int (*)(void*) noexcept, void*)
+    unsigned long PyThread_start_new_thread(void (*)(void*) noexcept nogil, void*)
+    const unsigned long PYTHREAD_INVALID_THREAD_ID
+
+# A fork, a close or the end of the interpreter waits at most so long for a thread.
+cdef int64_t JOIN_NS = 1_000_000_000
 
 # Weak references to those that have a thread.
 cdef set _owners = set()
@@ -28,6 +44,87 @@ cdef set _owners = set()
 cdef int _forks = 0
 # Those whose threads start when there is none.
 cdef set _later = set()
+# Threads started during shutdown that have no interpreter state yet.
+cdef int _starting = 0
+# All exit hooks have run.
+cdef bint _exited = False
+
+
+@cython.final
+cdef class Daemon:
+    """Runs a function in a daemon thread or, under gevent, in a greenlet. Can be started again.
+
+    Not a `threading.Thread`, whose start waits in Python code: a signal handler may run there, and
+    another thread may fork.
+    """
+
+    cpdef start(self, object work, bint native=False):
+        """Call `work()` in the background; `native`: never in a greenlet.
+
+        Raises:
+            RuntimeError: no thread can be started.
+        """
+        cdef object green, run = partial(self._run, work)
+        self.running += 1
+        try:
+            green = gevent_support()
+            self.green = green is not None and not native and green.threads_are_greenlets()
+            if self.green:
+                green.spawn(run)
+            elif green is not None:
+                green.start_thread(run)
+            else:
+                _thread.start_new_thread(run, ())
+        except BaseException as error:
+            if not _start_during_shutdown(run, error):
+                self.running -= 1
+                raise
+
+    def _run(self, work):
+        self.ident = PyThread_get_thread_ident()
+        self.id = thread_id()
+        try:
+            work()
+        finally:
+            self.running -= 1
+            self.ident = 0
+
+    cpdef join(self):
+        """Wait up to a second until the system no longer lists the thread, if it is another one."""
+        cdef int64_t until = clock_ns() + JOIN_NS
+        if self.green or self.ident == <unsigned long> PyThread_get_thread_ident():
+            return
+        while (self.running or thread_exists(self.id)) and clock_ns() < until:
+            if self.id == thread_id() != 0 or is_finalizing():
+                break
+            with nogil:
+                nap(50_000)
+
+
+cdef bint _start_during_shutdown(object run, object error) except -1:
+    """Start a thread through the C API if `error` is CPython's refusal at shutdown.
+
+    Some versions refuse as soon as the main thread has ended, while other threads and exit hooks
+    still hold locks. The thread must not outlast the interpreter unstarted, see `_AfterExitHooks`.
+    """
+    global _starting
+    if not isinstance(error, RuntimeError) or "shutdown" not in str(error):
+        return False
+    if _exited or is_finalizing():
+        return False
+    if PyThread_start_new_thread(_attach_and_run, <void*> run) == PYTHREAD_INVALID_THREAD_ID:
+        return False
+    Py_INCREF(run)
+    _starting += 1
+    return True
+
+
+cdef void _attach_and_run(void* reference) noexcept with gil:
+    global _starting
+    cdef object run = <object> reference
+    Py_DECREF(run)
+    _starting -= 1
+    run()
 
 
 cpdef bint may_start(object owner) except -1:
@@ -61,7 +158,7 @@ def _after_fork_in_parent():
     _forks -= 1
     # Some CPythons (3.12, 3.13.0) count threads only after this, and would warn of ours. What is
     # pending is done by the main thread, between two instructions: at once, if it is this one.
-    if get_ident() != main_thread().ident or Py_AddPendingCall(_start_later, NULL) != 0:
+    if _thread.get_ident() != main_thread().ident or Py_AddPendingCall(_start_later, NULL) != 0:
         _start_later(NULL)
 
 
@@ -72,19 +169,40 @@ cdef int _start_later(void* unused) noexcept:
 
 
 def _after_fork_in_child():
-    global _forks
-    _forks = 0
+    global _forks, _starting
+    _forks = _starting = 0
     for owner in [*_those_there(), *_later]:
         owner.forget()
     _owners.clear()
     _later.clear()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
+register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
 after_fork_in_child(_after_fork_in_child)
 
 
-@atexit.register
-def _at_exit():
-    for owner in _those_there():
-        owner.at_exit()
+class _AfterExitHooks:
+    """An exit hook that acts after all others, even those that were registered before the import.
+
+    `atexit` drops its hooks once it has called them all, while the interpreter is still intact.
+    """
+
+    called = False      # `multiprocessing` drops the hooks of a forked child without calling them
+
+    def __call__(self):
+        self.called = True
+
+    def __del__(self):
+        global _exited
+        try:
+            if self.called:
+                for owner in _those_there():
+                    owner.at_exit()
+        finally:
+            _exited = self.called
+            while _starting:
+                with nogil:
+                    nap(50_000)
+
+
+atexit.register(_AfterExitHooks())

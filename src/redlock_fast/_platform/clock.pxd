@@ -1,6 +1,9 @@
 from libc.stdint cimport int64_t
-from posix.time cimport timespec
 
-cdef int64_t clock_ns() noexcept nogil
+cdef extern from "system.h" nogil:
+    # Nanoseconds of a monotonic clock that counts through a suspend.
+    int64_t clock_ns "rl_clock_ns"()
+    # Sleep for a moment. Does not release the GIL.
+    void nap "rl_nap"(int64_t ns)
+
 cpdef int64_t now_ns() noexcept
-cdef timespec monotonic(int64_t after_ns) noexcept nogil

@@ -1,1 +1,2 @@
-# Marks entropy.pyx as compiled.
+cpdef bytes draw_token()
+cpdef list draw_tokens(Py_ssize_t count)

@@ -4,18 +4,17 @@
 lock, a round, a connection) keeps the number it was made under, and compares.
 
 Python's own hooks do not run when C code forks: uWSGI, a program that embeds Python, `ctypes`. So
-the number stands in a page that the kernel wipes in the child (`MADV_WIPEONFORK`), and each call
-into the client reads it, which costs a nanosecond or two. The first read after a fork runs the
-hooks; after `os.fork` that is at once.
+the number is zeroed in the child by `pthread_atfork`, and on Linux also by the kernel, which sees a
+bare `clone` too. Each call into the client reads it. The first read after a fork runs the hooks;
+after `os.fork` that is at once.
 """
 
 import os
 from weakref import ref
 
 cimport cython
-from posix.time cimport CLOCK_MONOTONIC, timespec
 
-from redlock_fast._platform.clock cimport monotonic
+from redlock_fast._platform.clock cimport clock_ns, nap
 
 cdef extern from *:
     """
@@ -31,44 +30,29 @@ cdef extern from *:
     void* PyEval_SaveThread() noexcept nogil
     void PyEval_RestoreThread(void*) noexcept nogil
 
-cdef extern from "<pthread.h>" nogil:
-    ctypedef struct pthread_rwlock_t:
+cdef extern from "system.h" nogil:
+    ctypedef struct rl_rwlock:
         pass
-    int pthread_rwlock_init(pthread_rwlock_t*, void*)
-    int pthread_rwlock_rdlock(pthread_rwlock_t*)
-    int pthread_rwlock_trywrlock(pthread_rwlock_t*)
-    int pthread_rwlock_clockwrlock(pthread_rwlock_t*, int, const timespec*)
-    int pthread_rwlock_unlock(pthread_rwlock_t*)
-    int pthread_atfork(
+    void rl_rwlock_init(rl_rwlock*)
+    void rl_rwlock_read(rl_rwlock*)
+    void rl_rwlock_end_read(rl_rwlock*)
+    bint rl_rwlock_try_write(rl_rwlock*)
+    void rl_rwlock_end_write(rl_rwlock*)
+    void rl_at_fork(
         void (*)() noexcept nogil, void (*)() noexcept nogil, void (*)() noexcept nogil
     )
-
-cdef extern from "<sys/mman.h>" nogil:
-    int PROT_READ, PROT_WRITE, MAP_PRIVATE, MAP_ANONYMOUS, MADV_WIPEONFORK
-    void* MAP_FAILED
-    void* mmap(void*, size_t, int, int, int, long)
-    int madvise(void*, size_t, int)
+    void* rl_page_wiped_on_fork()       # NULL: the system has none
 
 cdef list _hooks = []
 # Weak references. Not a WeakSet, which is Python code: a signal handler that raises in the middle
 # of it would leave a child with its parent's connections.
 cdef set _owners = set()
 cdef int64_t _latest = 1
-mark = <int64_t*> mmap(
-    NULL, sizeof(int64_t), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0
-)
-if <void*> mark == MAP_FAILED:
-    raise MemoryError("no memory for the mark of a fork")
+cdef int64_t _plain_mark = 0
+mark = <int64_t*> rl_page_wiped_on_fork()
+if mark == NULL:
+    mark = &_plain_mark
 mark[0] = _latest
-
-
-cdef void _wipe() noexcept nogil:
-    mark[0] = 0
-
-
-if madvise(mark, sizeof(int64_t), MADV_WIPEONFORK) != 0:
-    # Linux before 4.14. This sees all forks but those by a bare `clone`.
-    pthread_atfork(NULL, NULL, _wipe)
 
 
 cpdef int64_t generation() noexcept:
@@ -107,7 +91,13 @@ cpdef tell_of_forks(object owner):
     _owners.add(ref(owner, _owners.discard))
 
 
-os.register_at_fork(after_in_child=generation)
+def register_at_fork(**hooks):
+    """`os.register_at_fork`, on systems that can fork."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(**hooks)
+
+
+register_at_fork(after_in_child=generation)
 
 
 # C code forks without a word to Python. If a thread waits for the GIL just then, CPython hangs in
@@ -115,37 +105,39 @@ os.register_at_fork(after_in_child=generation)
 # `may_sleep` after, and a fork waits until all of them sleep.
 # (Lines are not traced where a mutex is held: a trace function needs the GIL.)
 
-cdef pthread_rwlock_t _awake        # threads that are awake read it, a fork writes
+cdef rl_rwlock _awake               # threads that are awake read it, a fork writes
 cdef bint _asleep = False           # ... and has it
-pthread_rwlock_init(&_awake, NULL)
+rl_rwlock_init(&_awake)
 
 
 @cython.linetrace(False)
 cdef void stay_awake() noexcept nogil:
     """This thread is about to need the GIL; not while C code forks."""
-    pthread_rwlock_rdlock(&_awake)
+    rl_rwlock_read(&_awake)
 
 
 @cython.linetrace(False)
 cdef void may_sleep() noexcept nogil:
     """This thread needs the GIL no more for now."""
-    pthread_rwlock_unlock(&_awake)
+    rl_rwlock_end_read(&_awake)
 
 
 @cython.linetrace(False)
 cdef void _prepare() noexcept nogil:
     """Wait until all threads sleep."""
     global _asleep
-    cdef timespec until
+    cdef int64_t until
     cdef void* state = NULL
-    _asleep = pthread_rwlock_trywrlock(&_awake) == 0
+    _asleep = rl_rwlock_try_write(&_awake)
     if _asleep:
         return
     # One may want the GIL, and uWSGI's master never lets go of it.
     if holds_gil():
         state = PyEval_SaveThread()
-    until = monotonic(1_000_000_000)
-    _asleep = pthread_rwlock_clockwrlock(&_awake, CLOCK_MONOTONIC, &until) == 0
+    until = clock_ns() + 1_000_000_000
+    while not _asleep and clock_ns() < until:
+        nap(20_000)
+        _asleep = rl_rwlock_try_write(&_awake)
     if state != NULL:
         PyEval_RestoreThread(state)
 
@@ -153,11 +145,13 @@ cdef void _prepare() noexcept nogil:
 @cython.linetrace(False)
 cdef void _in_parent() noexcept nogil:
     if _asleep:
-        pthread_rwlock_unlock(&_awake)
+        rl_rwlock_end_write(&_awake)
 
 
+@cython.linetrace(False)
 cdef void _in_child() noexcept nogil:
-    pthread_rwlock_init(&_awake, NULL)
+    mark[0] = 0
+    rl_rwlock_init(&_awake)
 
 
-pthread_atfork(_prepare, _in_parent, _in_child)
+rl_at_fork(_prepare, _in_parent, _in_child)

@@ -9,13 +9,13 @@ thread.
 from __future__ import annotations
 
 import logging
-from _thread import start_new_thread
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from redlock_fast._platform.forks import after_fork_in_child
+from redlock_fast._platform.background import Daemon
+from redlock_fast._platform.forks import after_fork_in_child, generation
 
 log = logging.getLogger("redlock_fast")
 
@@ -37,17 +37,17 @@ class Workers:
         """
         self.waiting.append(job)
         if self.running < self.most:
+            self.running += 1
             try:
-                start_new_thread(self._work, ())
+                Daemon().start(partial(self._work, generation()))
             except RuntimeError:
+                self.running -= 1
                 if not self.running:
                     self.waiting.pop()
                     raise
-            else:
-                self.running += 1
 
-    def _work(self) -> None:
-        while True:
+    def _work(self, process: int) -> None:
+        while process == generation():  # a greenlet survives a fork
             if not self.waiting:
                 self.running -= 1
                 return

@@ -1,5 +1,7 @@
 from typing import final
 
+SELECTABLE: bool
+
 @final
 class Poller:
     fd: int

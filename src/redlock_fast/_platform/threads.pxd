@@ -1,24 +1,37 @@
 from libc.stdint cimport int64_t
 
-cdef extern from "<semaphore.h>" nogil:
-    ctypedef struct sem_t:
+# Mutexes and semaphores own nothing but their memory, and are never destroyed: in a forked child,
+# destroying one would wait for threads of the parent.
+cdef extern from "system.h" nogil:
+    ctypedef struct Mutex "rl_mutex":
         pass
-    int sem_init(sem_t*, int, unsigned int)
-    int sem_destroy(sem_t*)
-    int sem_post(sem_t*)
-    int sem_wait(sem_t*)
+    void mutex_init "rl_mutex_init"(Mutex*)
+    void mutex_lock "rl_mutex_lock"(Mutex*)
+    void mutex_unlock "rl_mutex_unlock"(Mutex*)
 
-cdef extern from "<sched.h>" nogil:
-    int sched_yield()
-
-cdef extern from "<pthread.h>" nogil:
-    ctypedef struct pthread_mutex_t:
+    ctypedef struct Semaphore "rl_semaphore":
         pass
-    ctypedef unsigned long pthread_t
+    void semaphore_init "rl_semaphore_init"(Semaphore*, int count)
+    void semaphore_post "rl_semaphore_post"(Semaphore*)
+    bint semaphore_try "rl_semaphore_try"(Semaphore*)
+    # False: `clock_ns` has reached `until`, or (with glibc only) a signal has arrived.
+    bint semaphore_wait "rl_semaphore_wait"(Semaphore*, int64_t until)
+
+    # A thread without an interpreter state. It receives no signals.
+    ctypedef struct NativeThread "rl_thread":
+        pass
+    bint thread_start "rl_thread_start"(NativeThread*, void (*)(void*) noexcept nogil, void*)
+    void thread_join "rl_thread_join"(NativeThread*)
+    # Linux lists a thread for a moment after its end, and `os.fork` would warn of it. On other
+    # systems these two return 0.
+    int thread_id "rl_thread_id"()
+    bint thread_exists "rl_thread_exists"(int id)
+
+    void yield_cpu "rl_yield"()
 
 cdef class ClientLock:
     cdef object __weakref__
-    cdef pthread_mutex_t mutex
+    cdef Semaphore free         # not a mutex, which has no timed wait on most systems
     cdef unsigned long owner    # the thread that has it; 0: none
     cdef bint forks_wait        # ... and may have given up the GIL
 
@@ -26,13 +39,6 @@ cdef class ClientLock:
     cdef bint take(self, int64_t limit_ns) noexcept
     cdef bint take_natively(self, int64_t limit_ns) noexcept nogil
     cdef void give(self) noexcept nogil
+    cdef void forget_waiters(self) noexcept
 
-cdef int park(sem_t* sem, int64_t until) noexcept nogil
 cpdef let_others_run(Py_ssize_t i)
-cdef void nap(int64_t ns) noexcept nogil
-cdef int start_thread(
-    pthread_t* thread, void* (*work)(void*) noexcept nogil, void* argument
-) noexcept
-cdef void join_thread(pthread_t thread, int tid) noexcept
-cdef int this_tid() noexcept nogil
-cpdef bint thread_exists(int tid) noexcept

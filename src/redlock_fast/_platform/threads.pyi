@@ -1,7 +1,6 @@
 from typing import final
 
 def let_others_run(i: int) -> None: ...
-def thread_exists(tid: int) -> bool: ...
 
 @final
 class ClientLock:

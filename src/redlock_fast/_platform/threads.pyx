@@ -1,45 +1,14 @@
-"""Native threads, and the lock of a client."""
+"""The lock of a client. threads.pxd also declares mutexes, semaphores and native threads."""
 
-import os
 from weakref import ref
 
 cimport cython
 from cpython.pythread cimport PyThread_get_thread_ident
-from libc.errno cimport errno
-from posix.time cimport timespec
-from posix.unistd cimport getpid
 
-from redlock_fast._platform.clock cimport clock_ns, monotonic
+from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport after_fork_in_child
 
-cdef extern from "<pthread.h>" nogil:
-    int pthread_create(pthread_t*, void*, void* (*)(void*) noexcept nogil, void*)
-    int pthread_join(pthread_t, void**)
-    int pthread_mutex_init(pthread_mutex_t*, void*)
-    int pthread_mutex_destroy(pthread_mutex_t*)
-    int pthread_mutex_trylock(pthread_mutex_t*)
-    int pthread_mutex_clocklock(pthread_mutex_t*, int, const timespec*)
-    int pthread_mutex_unlock(pthread_mutex_t*)
-
-cdef extern from "<signal.h>" nogil:
-    ctypedef struct sigset_t:
-        pass
-    int SIG_SETMASK
-    int sigfillset(sigset_t*)
-    int pthread_sigmask(int, const sigset_t*, sigset_t*)
-
-cdef extern from "<sys/syscall.h>" nogil:
-    long SYS_gettid, SYS_tgkill
-    long syscall(long, ...)
-
-cdef extern from "<semaphore.h>" nogil:
-    int sem_clockwait(sem_t*, int, const timespec*)
-
-cdef extern from "<time.h>" nogil:
-    int CLOCK_MONOTONIC
-    int CLOCK_BOOTTIME
-    int clock_gettime(int, timespec*)
-    int nanosleep(const timespec*, timespec*)
+from redlock_fast._platform.forks import register_at_fork
 
 cdef list _held_by_forks = []       # weak references to locks that a fork takes
 cdef list _taken = []               # those that it has
@@ -67,44 +36,38 @@ cdef class ClientLock:
     """
 
     def __cinit__(self, bint forks_wait):
-        pthread_mutex_init(&self.mutex, NULL)
+        semaphore_init(&self.free, 1)
         self.forks_wait = forks_wait
         if forks_wait:
             _held_by_forks.append(ref(self, _lock_is_gone))
 
-    def __dealloc__(self):
-        pthread_mutex_destroy(&self.mutex)
-
     cdef bint is_mine(self) noexcept:
         """Has this thread the lock?"""
-        return self.owner == <unsigned long> PyThread_get_thread_ident()
+        return self.owner != 0 and self.owner == <unsigned long> PyThread_get_thread_ident()
 
     cdef bint take(self, int64_t limit_ns) noexcept:
         """Take the lock, which this thread must not have. False: another one has had it so long."""
-        cdef timespec until
-        cdef int err = pthread_mutex_trylock(&self.mutex)
-        if err:
-            until = monotonic(limit_ns)
-        while err:
+        cdef int64_t until = 0
+        cdef bint taken
+        while not semaphore_try(&self.free):
+            until = until or clock_ns() + limit_ns
             with nogil:
-                err = pthread_mutex_clocklock(&self.mutex, CLOCK_MONOTONIC, &until)
-                if err == 0 and not self.forks_wait:
-                    pthread_mutex_unlock(&self.mutex)
-            if err:
-                return False
-            if self.forks_wait:
+                taken = semaphore_wait(&self.free, until)
+                # Do not wait for the GIL with the lock held: C code may keep the GIL for long, and
+                # the native renewer needs the lock.
+                if taken and not self.forks_wait:
+                    semaphore_post(&self.free)
+            if taken and self.forks_wait:
                 break
-            # Never with the lock and without the GIL: C code may keep that for long, and the
-            # standby needs the lock.
-            err = pthread_mutex_trylock(&self.mutex)
+            if not taken and clock_ns() >= until:
+                return False
         self.owner = PyThread_get_thread_ident()
         return True
 
     @cython.linetrace(False)
     cdef bint take_natively(self, int64_t limit_ns) noexcept nogil:
         """The same for a thread that has no interpreter."""
-        cdef timespec until = monotonic(limit_ns)
-        if pthread_mutex_clocklock(&self.mutex, CLOCK_MONOTONIC, &until):
+        if not semaphore_wait(&self.free, clock_ns() + limit_ns):
             return False
         self.owner = NATIVE
         return True
@@ -113,7 +76,11 @@ cdef class ClientLock:
     cdef void give(self) noexcept nogil:
         """Let the next thread have it."""
         self.owner = 0
-        pthread_mutex_unlock(&self.mutex)
+        semaphore_post(&self.free)
+
+    cdef void forget_waiters(self) noexcept:
+        """In a forked child: the threads that were waiting for it do not exist here."""
+        semaphore_init(&self.free, self.owner == 0)
 
 
 def _lock_is_gone(each):
@@ -138,60 +105,11 @@ def _after_fork_in_parent():
             lock.give()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
-
-
-cpdef bint thread_exists(int tid) noexcept:
-    """Does the system still know this thread of ours?"""
-    return syscall(SYS_tgkill, getpid(), tid, 0) == 0
-
-
-cdef int start_thread(
-    pthread_t* thread, void* (*work)(void*) noexcept nogil, void* argument
-) noexcept:
-    """Start a thread that has no interpreter, and gets no signals. Returns 0, or why not (errno).
-
-    (A signal that it got would interrupt no wait of the main thread, which runs Python's handlers.)
-    """
-    cdef sigset_t every, before
-    cdef int err
-    sigfillset(&every)
-    pthread_sigmask(SIG_SETMASK, &every, &before)
-    err = pthread_create(thread, NULL, work, argument)
-    pthread_sigmask(SIG_SETMASK, &before, NULL)
-    return err
-
-
-cdef void join_thread(pthread_t thread, int tid) noexcept:
-    """Wait for the end of such a thread, until the system does not know it any more."""
-    pthread_join(thread, NULL)
-    while thread_exists(tid):
-        nap(50_000)
-
-
-cdef int this_tid() noexcept nogil:
-    """The system's number of this thread."""
-    return syscall(SYS_gettid)
+register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
 
 
 cpdef let_others_run(Py_ssize_t i):
     """Called for each item of a batch: compiled loops keep the GIL, and a batch may be long."""
     if i % 4096 == 4095:
         with nogil:
-            sched_yield()
-
-
-cdef int park(sem_t* sem, int64_t until) noexcept nogil:
-    """Wait for a post, also for one that came before. Returns 0, or errno: ETIMEDOUT at `until` on
-    our clock, or EINTR.
-    """
-    cdef timespec ts = monotonic(until - clock_ns())
-    if sem_clockwait(sem, CLOCK_MONOTONIC, &ts) == 0:
-        return 0
-    return errno
-
-
-cdef void nap(int64_t ns) noexcept nogil:
-    """Sleep for less than a second."""
-    cdef timespec pause = timespec(0, ns)
-    nanosleep(&pause, NULL)
+            yield_cpu()

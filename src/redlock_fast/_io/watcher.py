@@ -1,0 +1,112 @@
+"""Makes an asyncio event loop call back whenever a reactor needs a turn.
+
+The loop watches an epoll descriptor by itself. The portable poller has no such descriptor, and the
+Proactor loop no `add_reader`, so there a thread waits for the poller and schedules the callback.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from redlock_fast._platform.background import Daemon, has_ended, may_start
+from redlock_fast._platform.forks import generation
+from redlock_fast._platform.parking import Parker
+from redlock_fast._platform.sockets import SELECTABLE
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+    from redlock_fast._io.reactor import Reactor
+
+# How soon the thread notices that the loop was closed, or that the machine was suspended.
+_TICK_NS = 100_000_000
+
+
+class Watcher:
+    """Calls `callback` in `loop` while the open `reactor` has events, until `stop`.
+
+    Raises:
+        OSError: the thread cannot be started.
+    """
+
+    def __init__(
+        self, reactor: Reactor, loop: AbstractEventLoop, callback: Callable[[], object]
+    ) -> None:
+        self._loop = loop
+        self._fd = reactor.fd
+        self._process = generation()
+        self._thread = None if SELECTABLE else _WatcherThread(reactor, loop, callback)
+        if self._thread is None:
+            loop.add_reader(self._fd, callback)
+        else:
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Stop watching. Call it once, before the reactor is closed."""
+        if self._process != generation():
+            return  # the selector is the parent's
+        if self._thread is not None:
+            self._thread.halt()
+        elif not self._loop.is_closed():
+            self._loop.remove_reader(self._fd)
+
+
+class _WatcherThread:
+    """The thread of a `Watcher`, with the methods that `background` asks for."""
+
+    def __init__(
+        self, reactor: Reactor, loop: AbstractEventLoop, callback: Callable[[], object]
+    ) -> None:
+        self._reactor = reactor
+        self._loop = loop
+        self._callback = callback
+        self._parker = Parker(None)
+        self._daemon = Daemon()
+        self._scheduled = self._ending = self._halted = False
+
+    def start(self) -> None:
+        self._ending = self._halted
+        if self._halted or self._daemon.running or not may_start(self):
+            return
+        try:
+            self._daemon.start(self._run, native=True)
+        except RuntimeError as error:
+            raise OSError(0, str(error)) from None
+
+    def end(self) -> None:
+        self._ending = True
+        self._parker.unpark()
+        self._reactor.wake()
+        self._daemon.join()
+
+    def halt(self) -> None:
+        self._halted = True
+        self.end()
+        has_ended(self)
+
+    at_exit = halt
+
+    def forget(self) -> None:
+        self._halted = True
+
+    def _run(self) -> None:
+        while not self._ending and not self._loop.is_closed():
+            if self._scheduled:
+                self._parker.park(_TICK_NS)
+            elif self._reactor.peek(_TICK_NS) and not self._ending:
+                self._scheduled = True
+                with suppress(RuntimeError):  # the loop was closed just now
+                    self._loop.call_soon_threadsafe(self._dispatch)
+            elif self._reactor.fd < 0:
+                return
+
+    def _dispatch(self) -> None:
+        try:
+            if not self._halted:
+                self._callback()
+        finally:
+            self._scheduled = False
+            if not self._halted:
+                self._parker.unpark()

@@ -1,0 +1,25 @@
+from libc.stdint cimport int64_t
+
+from redlock_fast._platform.threads cimport Semaphore
+
+cpdef object gevent_support()
+cpdef object current_hub()
+cdef object main_hub()
+cpdef object caller_id()
+
+cdef class Parker:
+    cdef object hub
+    cdef Semaphore semaphore
+    cdef object waiter          # gevent's, while a greenlet is parked
+    cdef unsigned long thread   # of that greenlet
+    cdef bint permit
+
+    cpdef park(self, int64_t timeout_ns)
+    cpdef unpark(self)
+
+cdef class Latch:
+    cdef bint held
+    cdef list parked
+
+    cpdef bint acquire(self, bint blocking=*, double timeout=*) except -1
+    cpdef release(self)

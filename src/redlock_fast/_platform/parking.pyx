@@ -1,0 +1,167 @@
+"""Suspends the caller: a thread, or a greenlet if gevent has patched the process.
+
+That is decided at each wait. With `gunicorn --preload`, the import and the clients come before the
+patch, so nothing that gevent replaces may be bound earlier.
+"""
+
+import sys
+from sys import is_finalizing
+
+cimport cython
+from cpython.exc cimport PyErr_CheckSignals
+from cpython.pythread cimport PyThread_get_thread_ident
+
+from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
+
+from redlock_fast.errors import ConfigurationError
+
+# Signals do not interrupt a wait on every system, so a long one is cut into pieces.
+cdef int64_t TICK_NS = 100_000_000
+
+cdef dict _modules = sys.modules
+cdef object _green = None
+
+
+cdef bint _is_patched(str patcher, str question, str threads) except -1:
+    is_patched = getattr(_modules.get(patcher), question, None)
+    return is_patched is not None and (is_patched("socket") or is_patched(threads))
+
+
+cpdef object gevent_support():
+    """The module `green` if gevent has patched sockets or threads, else None."""
+    global _green
+    if _green is None:
+        if "gevent.monkey" not in _modules:
+            return None
+        if not _is_patched("gevent.monkey", "is_module_patched", "threading") or is_finalizing():
+            return None
+        from redlock_fast._platform import green
+        _green = green
+    return None if is_finalizing() else _green
+
+
+cpdef object current_hub():
+    """The gevent hub that the caller must yield to when it waits; None: block the thread.
+
+    Raises:
+        ConfigurationError: eventlet has patched the process.
+    """
+    if "greenlet" not in _modules:
+        return None
+    green = gevent_support()
+    if green is not None:
+        hub = green.get_hub()
+        # Signal handlers and finalizers may run in the hub, which cannot yield.
+        return None if green.getcurrent() is hub else hub
+    if _is_patched("eventlet.patcher", "is_monkey_patched", "thread"):
+        raise ConfigurationError(
+            "eventlet's monkey patching is not supported, because waiting for a lock would stop "
+            "every green thread; use gevent, threads or asyncio"
+        )
+    return None
+
+
+cdef object main_hub():
+    """`current_hub()` in the main thread, None in any other."""
+    hub = current_hub()
+    return hub if hub is not None and hub.main_hub else None
+
+
+cpdef object caller_id():
+    """A number that identifies the running thread or, under gevent, greenlet."""
+    green = gevent_support()
+    if green is not None:
+        current = green.getcurrent()
+        if current.parent is not None:      # a thread keeps its number across the patch
+            return id(current)
+    return PyThread_get_thread_ident()
+
+
+@cython.final
+cdef class Parker:
+    """Lets one caller sleep until any thread or greenlet wakes it.
+
+    Args:
+        hub: the sleeper's `current_hub()`.
+    """
+
+    def __cinit__(self, hub):
+        self.hub = hub
+        semaphore_init(&self.semaphore, 0)
+
+    cpdef park(self, int64_t timeout_ns):
+        """Sleep, unless `unpark` was called since the last time. May return early."""
+        if self.hub is None:
+            with nogil:
+                semaphore_wait(&self.semaphore, clock_ns() + timeout_ns)
+            self.permit = False
+            PyErr_CheckSignals()
+            return
+        timer = self.hub.loop.timer(max(timeout_ns, 0) / 1e9)
+        try:
+            self.thread = PyThread_get_thread_ident()
+            self.waiter = _green.Waiter(self.hub)
+            if not self.permit:
+                timer.start(self.waiter.switch, None, update=True)
+                self.waiter.get()
+        finally:
+            self.waiter = None
+            self.permit = False
+            timer.close()
+
+    cpdef unpark(self):
+        """End the current or the next `park`. Never switches greenlets."""
+        if self.permit:
+            return
+        self.permit = True
+        if self.hub is None:
+            semaphore_post(&self.semaphore)
+        elif self.waiter is not None:
+            if self.thread == <unsigned long> PyThread_get_thread_ident():
+                self.hub.loop.run_callback(self.waiter.switch, None)
+            else:
+                self.hub.loop.run_callback_threadsafe(self.waiter.switch, None)
+
+
+@cython.final
+cdef class Latch:
+    """A `threading.Lock` for threads and greenlets alike, whenever it was made."""
+
+    def __cinit__(self):
+        self.parked = []
+
+    cpdef bint acquire(self, bint blocking=True, double timeout=-1) except -1:
+        """Take it. False: it was held for `timeout` seconds; a negative timeout is none."""
+        cdef Parker parker
+        cdef int64_t start
+        cdef double left = TICK_NS
+        if self.held and blocking:
+            start = clock_ns()
+            parker = Parker(current_hub())
+            self.parked.append(parker)
+            try:
+                while self.held:
+                    if timeout >= 0:
+                        left = min(timeout * 1e9 - (clock_ns() - start), TICK_NS)
+                    if left <= 0:
+                        break
+                    parker.park(<int64_t> left)
+            finally:
+                self.parked.remove(parker)
+        if self.held:
+            return False
+        self.held = True
+        return True
+
+    cpdef release(self):
+        """Free it; any caller may."""
+        if not self.held:
+            raise RuntimeError("release unlocked lock")
+        self.held = False
+        if self.parked:
+            (<Parker> self.parked[0]).unpark()
+
+    def locked(self):
+        """Is it held?"""
+        return self.held

@@ -1,0 +1,92 @@
+"""The sync client under gevent. Each test is a script, since patching cannot be undone."""
+
+import textwrap
+
+import pytest
+from support.helpers import are_clean, eventually, run_script
+
+pytestmark = pytest.mark.case("C112")
+
+PATCH = "from gevent import monkey; monkey.patch_all()\n"
+CLIENTS = """
+import sys
+from redlock_fast import ClosedError, Redlock
+urls = sys.argv[1:]
+client, other = (Redlock(urls, master_timeout=10_000) for _ in range(2))
+"""
+HELPERS = """
+import gevent, os, redis, signal, threading, time
+from gevent.event import Event
+servers = [redis.Redis.from_url(url) for url in urls]
+pids = [server.info()["process_id"] for server in servers]
+
+def together(count, work):
+    gevent.joinall([gevent.spawn(work, i) for i in range(count)], raise_error=True)
+
+def signal_servers(number):
+    for pid in pids:
+        os.kill(pid, number)
+
+def pairs(name, count=20):
+    for _ in range(count):
+        assert client.acquire(f"pair:{name}", 60_000, wait=10_000).release()
+"""
+USED = "with client.lock('earlier'): pass\n"
+ORDERS = {
+    "patch first": PATCH + CLIENTS,
+    "client first": CLIENTS + PATCH,
+    "used first": CLIENTS + USED + PATCH,
+    "real threads": PATCH.replace("()", "(thread=False)") + CLIENTS,
+}
+
+
+def check(masters, body, order="client first"):
+    done = run_script(ORDERS[order] + HELPERS + textwrap.dedent(body), *masters.urls)
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    eventually(lambda: are_clean(masters))
+
+
+def test_greenlets_share_writes(masters):
+    body = """
+    together(100, pairs)
+    assert servers[0].info()["total_reads_processed"] < 100 * 20 / 2
+    """
+    check(masters, body)
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_the_hub_runs_while_servers_are_silent(masters, order):
+    body = """
+    signal_servers(signal.SIGSTOP)
+    gevent.spawn_later(0.05, signal_servers, signal.SIGCONT)
+    together(3, lambda i: client.acquire(f"job:{i}", 60_000, wait=0).release())
+    """
+    check(masters, body, order)
+
+
+@pytest.mark.extra
+def test_a_timeout_or_kill_leaves_no_key_and_others_go_on(masters):
+    body = """
+    client.connect()
+    signal_servers(signal.SIGSTOP)
+    callers = [gevent.spawn(pairs, i) for i in range(6)]
+    with gevent.Timeout(0.05, False):
+        client.acquire("job", 60_000)
+        raise AssertionError("not interrupted")
+    gevent.killall(callers[::2])
+    signal_servers(signal.SIGCONT)
+    gevent.joinall(callers, raise_error=True)
+    """
+    check(masters, body)
+
+
+@pytest.mark.extra
+def test_a_renewed_lock_outlasts_a_sleeping_and_a_blocking_greenlet(masters):
+    body = """
+    named = Redlock([url.replace("127.0.0.1", "localhost") for url in urls], master_timeout=5000)
+    with named.lock("job", 1000, wait=10_000):
+        for sleep in gevent.sleep, monkey.get_original("time", "sleep"):
+            sleep(1.2)
+            assert not other.acquire("job", wait=0)
+    """
+    check(masters, body)
