@@ -4,7 +4,6 @@ What has no caller, such as renewing locks and sending deletions again, is done 
 maintenance thread.
 """
 
-import _thread
 from functools import partial
 from weakref import ref
 
@@ -21,6 +20,7 @@ from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport process_now
+from redlock_fast._platform.parking cimport Parker, caller_id, current_hub
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport Round
 
@@ -41,11 +41,6 @@ cdef int64_t LOOK_MOST_NS = 100_000_000
 cdef int64_t LINGER_NS = 1_000_000_000
 # The end of the interpreter waits no longer for replies to deletions.
 cdef int64_t EXIT_NS = 1_000_000_000
-
-
-def _unlock(lock):
-    if lock.locked():
-        lock.release()
 
 
 @cython.final
@@ -82,7 +77,7 @@ cdef class ThreadDriver(Driver):
         return clock_ns()
 
     cpdef caller(self):
-        return _thread.get_ident()
+        return caller_id()
 
     cpdef enter(self):
         self.io.enter()
@@ -199,19 +194,18 @@ cdef class ThreadDriver(Driver):
 
     cpdef wait(self, Wait wait):
         """Wait as a `Wait` says, or until the client is being closed. Signals interrupt it."""
-        cdef double left
+        cdef int64_t left
         # Not a `threading.Event`: that is Python code, in the middle of which a signal handler may
         # use the client, or another thread may fork.
-        lock = _thread.allocate_lock()
-        lock.acquire()
-        wake = partial(_unlock, lock)
+        cdef Parker parker = Parker(current_hub())
+        wake = (<object> parker).unpark     # the Python method: Cython wraps the C one wrongly
         self.waits.add(wait)
         try:
             while not wait.notified and self.process == process_now():
-                left = min(wait.until_ns - clock_ns(), self.io.tick_ns) / 1e9
+                left = min(wait.until_ns - clock_ns(), self.io.tick_ns)
                 wait.wake = wake
                 if left > 0 and not (wait.listens and self.subscriber.read_for(wait, left)):
-                    lock.acquire(True, left)
+                    parker.park(left)
                 raise_pending()     # Python code, so other threads also get their turn
                 if left <= 0:
                     break
@@ -347,7 +341,7 @@ cdef class ThreadDriver(Driver):
                 self.call_at(0)
 
     def at_exit(self):
-        """The interpreter ends: have deletions answered. The client stays open for exit hooks."""
+        """The interpreter ends: have deletions answered. The client stays open for finalizers."""
         cdef int64_t until = clock_ns() + min(self.fleet.master_timeout_ns, EXIT_NS)
         self.io.settle()
         while not self.io.closed and self.fleet.has_deletes() and clock_ns() < until:

@@ -21,6 +21,7 @@ cdef class Subscriber:
     cdef int64_t refusing_until_ns
     # who reads
     cdef object loop
+    cdef object watcher
     cdef object reader              # a thread's identifier
     cdef dict followers             # the waits of other threads
 

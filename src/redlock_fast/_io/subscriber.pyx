@@ -5,8 +5,7 @@ reads for tasks. Of the threads that wait, one reads for all, so that a message 
 wake-up as a rule. A lost message only costs time: waiters also poll.
 """
 
-import _thread
-import select
+from contextlib import suppress
 from functools import partial
 from weakref import ref
 
@@ -15,6 +14,7 @@ from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.parking cimport caller_id
 from redlock_fast._protocol.connection cimport READY, Connection
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.master cimport Master
@@ -24,6 +24,7 @@ from redlock_fast._protocol.wire cimport put_command
 import hiredis
 
 from redlock_fast._io.resolver import ask
+from redlock_fast._io.watcher import Watcher
 from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol.rules import FOREVER
 
@@ -117,8 +118,12 @@ cdef class Subscriber:
     def attach(self, loop):
         """Have this event loop read from now on."""
         self.loop = loop
+        watcher, self.watcher = self.watcher, None
+        if watcher is not None:
+            watcher.stop()
         if loop is not None and self.reactor is not None:
-            loop.add_reader(self.reactor.poller.fd, self.look)
+            with suppress(OSError):     # no thread can be started; waiters also poll
+                self.watcher = Watcher(self.reactor, loop, self.look)
 
     def disconnect_if_idle(self):
         """To be called at `idle_ns`."""
@@ -150,8 +155,7 @@ cdef class Subscriber:
         cdef Reactor reactor = self._detach()
         if reactor is None:
             return
-        if self.loop is not None and not self.loop.is_closed():
-            self.loop.remove_reader(reactor.poller.fd)
+        self.attach(self.loop)      # without a reactor, this only stops the watcher
         # A thread that still reads drops the last reference, which closes the sockets.
         reactor.alert_all()
 
@@ -219,13 +223,13 @@ cdef class Subscriber:
         except hiredis.ProtocolError:
             connection.end("PROTO", "malformed message")
 
-    def read_for(self, wait, double seconds):
+    def read_for(self, wait, int64_t timeout_ns):
         """Read until something happens, or `wait.wake()` is called; `resign` is to follow.
 
         Returns False at once if another thread reads, which calls `wait.wake()` when it stops.
         """
         cdef Reactor reactor = self.reactor
-        me = _thread.get_ident()
+        me = caller_id()
         # A signal handler reads in place of the thread that it has interrupted.
         if reactor is None or self.reader not in (None, me):
             self.followers[wait] = None
@@ -233,9 +237,7 @@ cdef class Subscriber:
         self.reader = me
         wait.wake = self.wake
         if not wait.notified:
-            poll = select.poll()
-            poll.register(reactor.poller.fd, select.POLLIN)
-            poll.poll(seconds * 1000)
+            reactor.wait_ready(timeout_ns)
         wait.wake = None
         self.look()
         return True
@@ -243,7 +245,7 @@ cdef class Subscriber:
     def resign(self, wait):
         """This thread has stopped waiting. If it was to read, another one takes over."""
         self.followers.pop(wait, None)
-        if self.reader in (None, _thread.get_ident()):
+        if self.reader in (None, caller_id()):
             self.reader = None
             if self.followers:
                 wake = next(iter(self.followers)).wake

@@ -44,7 +44,7 @@ cdef class Loop:
     cdef public bint closed         # refuses rounds
     cdef readonly int life          # how often it was bound, or forgotten
     cdef object call_soon
-    cdef bint watched               # by the event loop
+    cdef object watcher             # None: the event loop does not watch the reactor
     cdef object flush_callback
     cdef object resume_callback
     cdef bint scheduled             # a flush is

@@ -1,7 +1,7 @@
 """How tasks wait: runs rounds for any number of them under one event loop.
 
 A task awaits a `RoundFuture`, which is future-like, as `asyncio.isfuture` describes it. The event
-loop watches the reactor's one descriptor; what was queued in one turn of the loop leaves in one
+loop watches the reactor through a `Watcher`; what was queued in one turn of the loop leaves in one
 flush at its end.
 
 * The tasks whose rounds have ended go on together, in a callback of ours; what they ask next leaves
@@ -32,6 +32,7 @@ from redlock_fast._io.native_renewer cimport NativeRenewer
 from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport process_now
 
+from redlock_fast._io.watcher import Watcher
 from redlock_fast.errors import ClosedError
 
 cdef extern from "Python.h":
@@ -232,6 +233,7 @@ cdef class Loop:
                 raise RuntimeError(
                     "the client is in use by another event loop; make one client for each loop"
                 )
+            self._unwatch()
             self._forget()
             for what in left:       # whose tasks may be thrown away much later
                 what.round.waiter = NULL
@@ -248,18 +250,22 @@ cdef class Loop:
 
     cdef int _watch(self) except -1:
         """Have the loop watch the reactor, unless it does."""
-        if not self.watched:
+        if self.watcher is None:
             self.reactor.open(True)
-            self.loop.add_reader(self.reactor.poller.fd, self._on_readable)
-            self.watched = True
+            self.watcher = Watcher(self.reactor, self.loop, self._on_readable)
         return 0
+
+    def _unwatch(self):
+        watcher, self.watcher = self.watcher, None
+        if watcher is not None:
+            watcher.stop()
 
     cdef int _forget(self) except -1:
         """No task waits, no event loop calls: as new."""
         self.life += 1
-        self.loop = self.call_soon = None
+        self.loop = self.call_soon = self.watcher = None
         self.flush_callback = self.resume_callback = self.loop_getter = None  # which refer to this
-        self.watched = self.scheduled = self.resuming = self.resume_scheduled = False
+        self.scheduled = self.resuming = self.resume_scheduled = False
         self.futures = []
         self.tries = deque()
         self.others = deque()
@@ -567,7 +573,7 @@ cdef class Loop:
 
     def flush(self):
         """Do and send what is there to be done, now."""
-        if self.watched:
+        if self.watcher is not None:
             self._turn_in_task()
             self._send()
 
@@ -599,8 +605,7 @@ cdef class Loop:
 
     def disconnect(self):
         """Close the connections, in good order: what was sent is delivered."""
-        if self.watched and not self.loop.is_closed():
-            self.loop.remove_reader(self.reactor.poller.fd)
+        self._unwatch()
         self.native_renewer.halt()
         self._lock()
         try:

@@ -16,10 +16,3 @@ cdef class Parker:
 
     cpdef park(self, int64_t timeout_ns)
     cpdef unpark(self)
-
-cdef class Latch:
-    cdef bint held
-    cdef list parked
-
-    cpdef bint acquire(self, bint blocking=*, double timeout=*) except -1
-    cpdef release(self)

@@ -16,9 +16,6 @@ from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, sema
 
 from redlock_fast.errors import ConfigurationError
 
-# Signals do not interrupt a wait on every system, so a long one is cut into pieces.
-cdef int64_t TICK_NS = 100_000_000
-
 cdef dict _modules = sys.modules
 cdef object _green = None
 
@@ -122,46 +119,3 @@ cdef class Parker:
                 self.hub.loop.run_callback(self.waiter.switch, None)
             else:
                 self.hub.loop.run_callback_threadsafe(self.waiter.switch, None)
-
-
-@cython.final
-cdef class Latch:
-    """A `threading.Lock` for threads and greenlets alike, whenever it was made."""
-
-    def __cinit__(self):
-        self.parked = []
-
-    cpdef bint acquire(self, bint blocking=True, double timeout=-1) except -1:
-        """Take it. False: it was held for `timeout` seconds; a negative timeout is none."""
-        cdef Parker parker
-        cdef int64_t start
-        cdef double left = TICK_NS
-        if self.held and blocking:
-            start = clock_ns()
-            parker = Parker(current_hub())
-            self.parked.append(parker)
-            try:
-                while self.held:
-                    if timeout >= 0:
-                        left = min(timeout * 1e9 - (clock_ns() - start), TICK_NS)
-                    if left <= 0:
-                        break
-                    parker.park(<int64_t> left)
-            finally:
-                self.parked.remove(parker)
-        if self.held:
-            return False
-        self.held = True
-        return True
-
-    cpdef release(self):
-        """Free it; any caller may."""
-        if not self.held:
-            raise RuntimeError("release unlocked lock")
-        self.held = False
-        if self.parked:
-            (<Parker> self.parked[0]).unpark()
-
-    def locked(self):
-        """Is it held?"""
-        return self.held

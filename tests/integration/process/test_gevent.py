@@ -87,6 +87,28 @@ def test_a_renewed_lock_outlasts_a_sleeping_and_a_blocking_greenlet(masters):
     with named.lock("job", 1000, wait=10_000):
         for sleep in gevent.sleep, monkey.get_original("time", "sleep"):
             sleep(1.2)
-            assert not other.acquire("job", wait=0)
+            assert not other.acquire("job", 1000, wait=0)
     """
     check(masters, body)
+
+
+@pytest.mark.parametrize(
+    "order",
+    [
+        "client first",
+        *(pytest.param(o, marks=pytest.mark.extra) for o in ("patch first", "real threads")),
+    ],
+)
+def test_greenlets_of_two_clients_exclude_each_other(masters, order):
+    body = """
+    count = 0
+    def work(i):
+        global count
+        with (client, other)[i % 2].lock("job", wait=20_000):
+            seen = count
+            gevent.sleep(0.001)
+            count = seen + 1
+    together(30, work)
+    assert count == 30
+    """
+    check(masters, body, order)

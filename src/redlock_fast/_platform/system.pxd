@@ -1,1 +1,0 @@
-from redlock_fast._platform.forks cimport process_now
