@@ -10,10 +10,8 @@ import sys
 from pathlib import Path
 
 import pytest
-import redis
 
-from redlock_fast import ConfigurationError, compat
-from redlock_fast.compat import pottery, redlock_py
+from redlock_fast import compat
 from redlock_fast.compat._check import check
 from redlock_fast.compat._check.differences import DIFFERENCES, REPLACED
 
@@ -34,9 +32,9 @@ ONE = redis.StrictRedis("10.0.0.1")
 
 
 class Patient(Manager):
-    unlock_script = "return 1"  #: unlock_script
+    unlock_script = "return 1"
 
-    def lock_instance(self, server, resource, val, ttl):  #: lock_instance
+    def lock_instance(self, server, resource, val, ttl):
         return super().lock_instance(server, resource, val, ttl)
 
     def get_unique_id(self):
@@ -63,7 +61,7 @@ class Billing:
 
 def run():
     sentinel = Sentinel([("10.0.0.1", 26379)])
-    r.Redlock([sentinel.master_for("a")], None, 0)  #: connection_list #: retry_delay=0
+    r.Redlock([sentinel.master_for("a")], None, 0)  #: retry_delay=0
     with mock.patch("redlock.Redlock.lock"):  #: 'redlock.Redlock.lock'
         cli.main()  #: cli
 """
@@ -94,7 +92,7 @@ def rows():  #: rows
 
 def once():
     lock = Redlock(key="once", masters=masters, auto_release_time=0.001)  #: auto_release_time=0.001
-    lock.masters = {Redis(port=7000)}  #: masters
+    lock.masters = {Redis(port=7000)}
     if lock.acquire(timeout=0):  #: timeout=0
         print(lock._AUTO_RELEASE_TIME, lock._extension_num)  #: _extension_num
     try:
@@ -104,7 +102,7 @@ def once():
 
 
 async def main():
-    async with AIORedlock(key="a", masters=[RedisCluster(host="10.0.0.1")]) as lock:  #: masters
+    async with AIORedlock(key="a", masters=[RedisCluster(host="10.0.0.1")]) as lock:
         await lock.extend()
     AIORedlock(key="a", masters=[Redis(), Redis()])  #: masters
     AIORedlock(key="a", masters=masters, context_manager_timeout=0)  #: context_manager_timeout=0
@@ -123,7 +121,7 @@ client = redis.Redis.from_url(settings.URL)
 
 
 class Scripted(redis.lock.Lock):
-    LUA_RELEASE_SCRIPT: str = "return 1"  #: LUA_RELEASE_SCRIPT
+    LUA_RELEASE_SCRIPT: str = "return 1"
 
 
 def work(name, options, other: redis.Redis):
@@ -139,11 +137,11 @@ def work(name, options, other: redis.Redis):
     try:
         lock.release()
     except LockNotOwnedError:  #: except LockNotOwnedError
-        lock.lua_release = None  #: lua_release
+        lock.lua_release = None
     except LockError:
         pass
     redis.RedisCluster(host="10.0.0.1").lock(name, timeout=10)
-    redis.lock.Lock(fakeredis.FakeRedis(), name, 10)  #: redis
+    redis.lock.Lock(fakeredis.FakeRedis(), name, 10)
 
 
 async def work_async(name):
@@ -167,7 +165,7 @@ with redlock.RedLock("invoices", SERVERS, ttl=10000):
 with factory.create_lock("invoices", retry_times=5):  #: retry_times=5
     pass
 ReentrantRedLock("invoices", [SERVERS[0], redis_client], 0).acquire()  #: retry_times=0
-RedLockFactory([redis.RedisCluster(host="10.0.0.1")])  #: connection_details
+RedLockFactory([redis.RedisCluster(host="10.0.0.1")])
 """
 
 AIOREDLOCK = """
@@ -201,9 +199,10 @@ with redis_lock.Lock(client, "invoices", expire=60):
     pass
 with Lock(client, "invoices"):  #: no expire
     pass
-lock = Lock(client, "invoices", "60", id="me")  #: expire #: id
+lock = Lock(client, "invoices", "60", id="me")  #: id
+Lock(client, "invoices", True)  #: expire=True
 lock.acquire(timeout=0)  #: timeout=0
-cache = redis_lock.django_cache.RedisCache("127.0.0.1", {})  #: django_cache
+cache = redis_lock.django_cache.RedisCache("127.0.0.1", {})
 """
 
 SAMPLES = {
@@ -276,17 +275,6 @@ def test_drop_ins_have_the_names_that_new_imports_take(drop_in: str) -> None:
     module = importlib.import_module(f"redlock_fast.compat.{drop_in}")
     for name in REPLACED[drop_in].split():
         assert hasattr(module, name.rpartition(".")[2]), name
-
-
-def test_clients_that_are_said_to_be_refused_are() -> None:
-    """If a drop-in learns to take them, its rows in `differences` have to go."""
-    client = redis.Sentinel([("127.0.0.1", 26379)]).master_for("name")
-    for make in (
-        lambda: redlock_py.Redlock([client]),
-        lambda: pottery.Redlock(key="x", masters=[client]),
-    ):
-        with pytest.raises(ConfigurationError):
-            make()
 
 
 @pytest.mark.parametrize(

@@ -76,6 +76,7 @@ def _patient(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator
 def _hasty(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
     """For tests that kill masters, or each wait for them would take long."""
     monkeypatch.setattr(Redlock, "master_timeout", NT / 1000)
+    monkeypatch.setattr(fast, "_open", set())  # keeps the clients, to be closed after the test
     monkeypatch.setattr(pottery_base, "_LOOK_S", 0.2)
 
 

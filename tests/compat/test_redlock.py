@@ -277,6 +277,7 @@ def test_one_master_refuses(masters: LocalMasters) -> None:
 
 
 def test_one_master_hangs(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fast, "_open", set())  # keeps the clients, to be closed after the test
     monkeypatch.setattr(RedLock, "master_timeout", NT)
     factory = _factory(masters)
     masters.pause(0)
@@ -303,6 +304,7 @@ def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
 def test_too_few_masters(
     masters: LocalMasters, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    monkeypatch.setattr(fast, "_open", set())  # keeps the clients, to be closed after the test
     monkeypatch.setattr(RedLock, "master_timeout", NT)
     factory = _factory(masters)
     lock, held = _lock(factory), factory.create_lock("held", retry_times=0)

@@ -6,6 +6,7 @@ Reads Python files, runs nothing of them, and prints a line for each use that be
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import re
 import signal
@@ -24,7 +25,7 @@ and why. It reads files, and all *.py in folders, but for hidden ones and virtua
 runs nothing of them.
 
 It finds what a source shows, but not names that are made at run time, clients that come from
-another file, and what a program does when servers fail. The page "Migrating" has all differences.
+another file, and what a program does when servers fail. The page "Migrating" lists the differences.
 """
 _STATUS = "exit status: 0: no difference found, 1: some, or a file could not be read, 2: wrong use"
 
@@ -85,7 +86,9 @@ def main() -> int:
         if not path.exists():
             parser.error(f"there is no {path}")
 
-    signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `| head`
+    if hasattr(signal, "SIGPIPE"):
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `| head`
+    sys.stdout = sys.stdout or io.TextIOWrapper(io.BytesIO())  # None if it is closed
     sys.stdout.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
     warnings.simplefilter("ignore", SyntaxWarning)  # about the code that is read
 

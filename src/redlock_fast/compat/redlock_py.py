@@ -252,9 +252,10 @@ class Redlock:
                 client.release_as(name_of(lock.resource), _bytes(lock.key))
             else:
                 client.release(hold)
-                lock._hold = None  # which would keep the client connected
         except NoQuorum as error:
             log.warning("unlock: %s", str(error))
+        if isinstance(lock, Lock):
+            lock._hold = None  # which would keep the client connected
 
     def extend(self, lock: Lock, ttl: int) -> Lock | Literal[False]:
         """Let a lock last `ttl` ms from now. Not in the original.

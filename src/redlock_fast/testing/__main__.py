@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
+import time
 from contextlib import suppress
 
 from redlock_fast.testing._masters import LocalMasters
@@ -27,11 +28,10 @@ def _main() -> None:
         except (FileNotFoundError, RuntimeError, ValueError) as error:
             sys.exit(str(error))
         with masters:
-            sys.stdout.write("".join(f"{url}\n" for url in masters.urls))
-            sys.stdout.flush()
+            print(*masters.urls, sep="\n", flush=True)  # noqa: T201 - stdout may be closed
             sys.stderr.write("Ctrl-C stops them.\n")
             while True:
-                signal.pause()
+                time.sleep(3600)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Which uses of other packages behave differently with the drop-ins, as far as a source shows it.
 
-Data for `python -m redlock_fast.compat check`; all differences are in docs/migrating.md. To add a
+Data for `python -m redlock_fast.compat check`; the differences are in docs/migrating.md. To add a
 package, name what its drop-in replaces (`REPLACED`), the arguments to look at (`SIGNATURES`), and
 what differs (`DIFFERENCES`).
 
@@ -49,7 +49,7 @@ REPLACED = {
 }
 """By drop-in: the names that it replaces."""
 
-PACKAGES = {"redlock", "aioredlock", "pottery", "redis", "redis_lock", "aioredis", "fakeredis"}
+PACKAGES = {"redlock", "aioredlock", "pottery", "redis", "redis_lock", "aioredis"}
 """Whose names are looked at."""
 
 WHOLE = {"redlock", "aioredlock", "redis_lock"}
@@ -80,7 +80,6 @@ SIGNATURES = {
     "redlock.Redlock": "connection_list retry_count retry_delay",
     "redlock.Redlock.lock": "resource ttl",
     "redlock.RedLock": "resource connection_details retry_times",
-    "redlock.RedLockFactory": "connection_details",
     "redlock.RedLockFactory.create_lock": "resource connection_details retry_times",
     "aioredlock.Aioredlock": "redis_connections",
     "pottery.Redlock": "masters auto_release_time context_manager_timeout",  # all are keywords
@@ -123,16 +122,6 @@ def _each(masters: Any) -> list[Any]:
 def _twice(masters: Any) -> bool:
     """Is a server named twice?"""
     return any(master in _each(masters)[:i] for i, master in enumerate(_each(masters)))
-
-
-def _fake(client: object) -> bool:
-    return isinstance(client, Made) and client.name.startswith("fakeredis.")
-
-
-def _of_no_server(masters: Any) -> bool:
-    """Is there a client that is not for a single server?"""
-    names = [master.name for master in _each(masters) if isinstance(master, Made)]
-    return any(name.startswith(("redis.Cluster", "redis.Sentinel", "fakeredis.")) for name in names)
 
 
 def _of_aioredis(masters: Any) -> bool:
@@ -206,14 +195,7 @@ _REDLOCK_PY = [
         "the drop-in raises it if too few servers answer, where redlock-py returns False, and not "
         "if a majority granted the lock; check what the handler does",
     ),
-    Difference(
-        "redlock.Redlock.lock_instance redlock.Redlock.unlock_instance "
-        "redlock.Redlock.unlock_script",
-        _is("overridden"),
-        "the drop-in then asks one server after the other without a time limit, as redlock-py "
-        "does; drop it if you can",
-    ),
-    Difference("redlock.cli", _any, "the drop-in has no command line; call lock and unlock"),
+    Difference("redlock.cli", _any, "the drop-in has no command line; compat.install keeps it"),
 ]
 
 _REDLOCK = [
@@ -274,11 +256,6 @@ _POTTERY = [
         "exception of the with-block; check what the handler does",
     ),
     Difference(
-        "pottery.Redlock.masters",
-        _is("written"),
-        "the drop-in's is read only; make another lock",
-    ),
-    Difference(
         "pottery.Redlock._",
         lambda name: (
             name
@@ -288,6 +265,9 @@ _POTTERY = [
                 "_CLOCK_DRIFT_FACTOR",
                 "_RETRY_DELAY",
                 "_NUM_EXTENSIONS",
+                "_acquired_script",
+                "_extend_script",
+                "_release_script",
             )
         ),
         "private, and not the same in the drop-in; use public names",
@@ -296,13 +276,6 @@ _POTTERY = [
 
 _MASTERS = "redlock.Redlock(connection_list) pottery.Redlock(masters) pottery.synchronize(masters)"
 _SEVERAL_SERVERS = [
-    Difference(
-        f"{_MASTERS} redlock.RedLock(connection_details) "
-        "redlock.RedLockFactory(connection_details)",
-        _of_no_server,
-        "the drop-in refuses clients for Sentinel or Cluster, and fake ones, as servers must be "
-        "independent; name single servers",
-    ),
     Difference(
         _MASTERS,
         _twice,
@@ -341,18 +314,6 @@ _REDIS_PY = [
         "the drop-in raises ValueError for an empty name; write one",
     ),
     Difference(
-        "redis.lock.Lock(redis) redis_lock.Lock(redis_client)",
-        _fake,
-        "the drop-in needs a server; start one with redlock_fast.testing",
-    ),
-    Difference(
-        "redis.lock.Lock.register_scripts redis.lock.Lock.lua_release redis.lock.Lock.lua_extend "
-        "redis.lock.Lock.lua_reacquire redis.lock.Lock.LUA_RELEASE_SCRIPT "
-        "redis.lock.Lock.LUA_EXTEND_SCRIPT redis.lock.Lock.LUA_REACQUIRE_SCRIPT",
-        _any,
-        "the drop-in has none; override do_release, do_extend or do_reacquire",
-    ),
-    Difference(
         "redis.LockNotOwnedError",
         _is("caught"),
         "the drop-in does not raise it in place of an exception of the with-block; check what the "
@@ -369,7 +330,7 @@ _PYTHON_REDIS_LOCK = [
     ),
     Difference(
         "redis_lock.Lock(expire)",
-        _no_number,
+        lambda value: isinstance(value, bool),
         "the drop-in raises TypeError; write seconds",
     ),
     Difference(
@@ -381,9 +342,6 @@ _PYTHON_REDIS_LOCK = [
         "redis_lock.Lock.acquire(timeout)",
         _is(0),
         "python-redis-lock waits without a limit, the drop-in tries once; write how long to wait",
-    ),
-    Difference(
-        "redis_lock.django_cache", _any, "it is not replaced; keep the original beside the drop-in"
     ),
 ]
 

@@ -1,0 +1,352 @@
+"""Which path the drop-ins take, that the server decides on both, and when connections close."""
+
+import asyncio
+import functools
+import logging
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+from unittest import mock
+
+import fakeredis
+import pytest
+from support import dropins
+from support.dropins import PREFIX, SEVERAL, SINGLE, Prefixing, scene_of
+from support.helpers import calls_of, clients_of, eventually, refresh_stats
+
+from redlock_fast.compat import path_of, pottery, python_redis_lock, redis_lock, redlock
+from redlock_fast.compat._shared.paths import log_path
+from redlock_fast.testing import LocalMasters
+
+
+@pytest.fixture(scope="module")
+def _server():
+    with LocalMasters(1) as masters:
+        masters.flush_all()
+        yield masters[0]
+
+
+@pytest.fixture
+def master(_server):
+    _server.flush()
+    return _server
+
+
+@pytest.fixture(params=SINGLE + SEVERAL)
+def scene(request):
+    with scene_of(request.param) as scene:
+        yield scene
+
+
+def only(*kinds):
+    return pytest.mark.parametrize("scene", kinds, indirect=True)
+
+
+class Proxy:
+    def __init__(self, client):
+        self._client = client
+
+    def __getattr__(self, name):
+        return getattr(self._client, name)
+
+
+def check_exclusion(scene, client, reason):
+    first, second = scene.subject(client), scene.subject(client)
+    path = path_of(first.lock)
+    assert (path.fast, reason in path.reason) == (not reason, True)
+    assert first.acquire()
+    assert not second.acquire()
+    first.release()
+    assert second.acquire()
+    second.release()
+
+
+# -- clients -----------------------------------------------------------------------------------
+
+
+def test_a_prefixing_client_meets_the_prefixed_key(scene, master):
+    client, key = scene.client(master, Prefixing), PREFIX + scene.kind.key.encode()
+    check_exclusion(scene, client, "overrides execute_command")
+    master.command("SET", key, "an old process")
+    assert not scene.subject(client).acquire()
+    assert all(each.startswith(PREFIX) for each in master.command("KEYS", "*"))
+
+
+def test_plain_clients_take_the_fast_path(scene, master):
+    class Helpers:
+        def get_json(self):
+            raise NotImplementedError
+
+    check_exclusion(scene, scene.client(master), "")
+    check_exclusion(scene, scene.client(master, Helpers, decode_responses=True), "")
+
+
+@pytest.mark.extra
+def test_other_clients_do_the_work_themselves(scene, master):
+    watched = type("Watched", (scene.kind.library.Connection,), {"__module__": __name__})
+
+    async def greet(connection):
+        await connection.on_connect()
+
+    hook = greet if scene.bridge else lambda connection: connection.on_connect()
+    fake = fakeredis.FakeAsyncRedis if scene.bridge else fakeredis.FakeRedis
+    scene.clients.append(fake(server=fakeredis.FakeServer()))
+    for reason, client in {
+        "fakeredis": scene.clients[-1],
+        "custom connection class": scene.client(master, connection_class=watched),
+        "redis_connect_func": scene.client(master, redis_connect_func=hook),
+        "encoding": scene.client(master, encoding="latin-1"),
+        "Proxy": Proxy(scene.client(master)),
+    }.items():
+        check_exclusion(scene, client, reason)
+
+
+@pytest.mark.extra
+def test_patches_count_while_they_last(scene, master):
+    client, seen = scene.client(master), []
+    check_exclusion(scene, client, "")
+    execute = type(client).execute_command
+
+    @functools.wraps(execute)
+    def traced(self, *words, **options):
+        seen.append(words[0])
+        return execute(self, *words, **options)
+
+    with mock.patch.object(type(client), "execute_command", traced):
+        check_exclusion(scene, client, "execute_command is patched")
+    with mock.patch.object(client, "set", mock.Mock(wraps=client.set)) as spy:
+        check_exclusion(scene, client, "set is patched")
+    assert seen.count("SET") == spy.call_count == 3
+    check_exclusion(scene, client, "")
+
+
+@only(
+    dropins.RedisPy, dropins.PythonRedisLock, dropins.Pottery, dropins.RedlockPy, dropins.Glasslion
+)
+def test_mocks_decide_but_a_coroutine_is_no_grant(scene):
+    client = mock.MagicMock()
+    assert scene.subject(client).acquire()
+    client.set.return_value = None
+    assert not scene.subject(client).acquire()
+    client.set = mock.AsyncMock()
+    with pytest.raises(TypeError, match="sync client"):
+        scene.subject(client).acquire()
+
+
+@only(dropins.RedisPy)
+def test_each_path_is_logged_once(scene, master, caplog):
+    caplog.set_level(logging.INFO, "redlock_fast")
+    log_path.cache_clear()
+    for _ in range(2):
+        check_exclusion(scene, scene.client(master), "")
+        check_exclusion(scene, scene.client(master, Prefixing), "overrides")
+    assert caplog.text.count("fast path") == caplog.text.count("overrides execute_command") == 1
+    with pytest.raises(TypeError, match="of a drop-in"):
+        path_of(threading.Lock())
+
+
+# -- scripts and hooks -------------------------------------------------------------------------
+
+_SET_TO_77 = "redis.call('EXPIRE', KEYS[1], 77) return {}"
+
+
+@only(dropins.RedisPy, dropins.RedisPyAsyncio)
+@pytest.mark.parametrize("how", ["before", "while held", "source", "reset source"])
+def test_scripts_of_redis_py_are_used(scene, master, how):
+    client = scene.client(master)
+    subject, source = scene.subject(client), _SET_TO_77.format(1)
+    if how == "before":
+        subject.lock.lua_extend = client.register_script(source)
+    elif "source" in how:
+        names = {"LUA_EXTEND_SCRIPT": source} | ({"lua_extend": None} if "reset" in how else {})
+        subject.lock = type("Mine", (type(subject.lock),), names)(client, "res", 100)
+    assert subject.acquire()
+    if how == "while held":
+        subject.lock.lua_extend = client.register_script(source)
+    subject.replace()
+    assert 0 < master.command("TTL", "res") <= 77
+    subject.release()
+    assert master.keys() == []
+
+
+@only(dropins.RedisPy)
+def test_scripts_of_other_locks_are_used(scene, master):
+    client = scene.client(master)
+
+    class Single(python_redis_lock.Lock):
+        extend_script = client.register_script(_SET_TO_77.format(0))
+
+    class Several(pottery.Redlock):
+        _extend_script = client.register_script(_SET_TO_77.format(1))
+
+    with (
+        Single(client, "a", 500) as a,
+        Several(key="b", masters=[client], auto_release_time=500) as b,
+    ):
+        a.extend()
+        b.extend()
+        assert all(0 < master.command("TTL", key) <= 77 for key in ("lock:a", "redlock:b"))
+
+
+@only(dropins.RedisPy)
+def test_a_replaced_local_gets_the_token(scene, master):
+    lock = redis_lock.Lock(scene.client(master), "res")
+    lock.local = SimpleNamespace(token=None)
+    with lock:
+        assert master.command("GET", "res") == lock.local.token
+        assert master.command("TTL", "res") == -1  # nothing would renew it
+    assert (master.keys(), lock.local.token) == ([], None)
+
+
+@only(dropins.Glasslion)
+def test_node_hooks_and_an_assigned_lock_key(scene, master):
+    class Noting(redlock.RedLock):
+        def acquire_node(self, node):
+            node.set("seen", self.lock_key)
+            return super().acquire_node(node)
+
+    client = scene.client(master)
+    lock, other = Noting("res", [client]), scene.subject(client).lock
+    assert lock.acquire()
+    assert master.command("MGET", "res", "seen") == [lock.lock_key.encode()] * 2
+    other.lock_key = lock.lock_key
+    other.release()
+    assert master.keys() == [b"seen"]
+
+
+@only(dropins.RedlockPy)
+def test_assigned_servers_and_quorum_are_used(scene, master):
+    subject = scene.subject(scene.client(master))
+    subject.lock.quorum = 2
+    assert not subject.acquire()
+    subject.lock.quorum, subject.lock.servers = 1, [scene.client(master, Prefixing)]
+    assert subject.acquire()
+    assert master.keys() == [PREFIX + b"res"]
+
+
+# -- through the user's clients ----------------------------------------------------------------
+
+
+@pytest.mark.extra
+@only(*SEVERAL)
+def test_a_quorum_of_the_users_clients_decides(scene, masters):
+    subject = scene.subject(*[scene.client(each, Prefixing) for each in masters])
+    masters.kill(0)
+    assert subject.acquire()
+    subject.release()
+    masters[1].command("SET", PREFIX + scene.kind.key.encode(), "rival")
+    assert not subject.acquire()
+    assert masters[2].keys() == []
+
+
+@pytest.mark.extra
+@only(dropins.Pottery)
+def test_pottery_does_not_wait_for_a_hung_minority(scene, masters):
+    subject = scene.subject(
+        *[scene.client(each, Prefixing, socket_timeout=None) for each in masters]
+    )
+    before = threading.active_count()
+    masters.pause(0)
+    assert subject.acquire()
+    masters.resume(0)
+    eventually(lambda: threading.active_count() <= before)
+
+
+@only(dropins.PotteryAsyncio)
+def test_a_cancelled_attempt_leaves_no_key(scene, master):
+    class Stuck:
+        async def set(self, *args, **keywords):
+            await super().set(*args, **keywords)
+            await asyncio.Event().wait()
+
+    lock = scene.subject(scene.client(master, Stuck)).lock
+    attempt = asyncio.run_coroutine_threadsafe(lock.acquire(), scene.bridge.loop)
+    eventually(master.keys)
+    attempt.cancel()
+    eventually(lambda: not master.keys())
+
+
+@pytest.mark.extra
+@only(dropins.PythonRedisLock, dropins.Aioredlock)
+def test_renewal_through_the_users_client(scene, master):
+    client, key = scene.client(master, Prefixing), PREFIX + scene.kind.key.encode()
+    subject = scene.subject(client, seconds=None)
+    if scene.bridge:
+        subject.lock.internal_lock_timeout = 2
+    else:
+        subject.lock = python_redis_lock.Lock(client, "res", "2", auto_renewal=True)
+    assert subject.acquire()
+    master.command("EXPIRE", key, 500)
+    eventually(lambda: 0 < master.command("TTL", key) <= 2)
+    subject.release()
+    assert not master.command("EXISTS", key)
+
+
+@pytest.mark.extra
+@only(dropins.RedisPy, dropins.PythonRedisLock, dropins.Pottery)
+def test_waiting_through_the_users_client(scene, master):
+    client = scene.client(master, Prefixing)
+    first, second = scene.subject(client), scene.subject(client)
+    assert first.acquire()
+    limit = "blocking_timeout" if scene.kind is dropins.RedisPy else "timeout"
+    assert not second.lock.acquire(**{limit: 0.02})
+    refresh_stats([master])
+    with ThreadPoolExecutor(1) as threads:
+        waiter = threads.submit(second.lock.acquire, **{limit: 30})
+        eventually(lambda: calls_of(master).get("set"))
+        first.release()
+        assert waiter.result()
+
+
+# -- the server decides ------------------------------------------------------------------------
+
+
+@pytest.mark.extra
+def test_a_lock_that_was_extended_elsewhere_outlives_its_deadline(scene, make_local_masters):
+    masters = make_local_masters(2)
+    key, subjects = scene.kind.key, [scene.subject(scene.client(m), seconds=1) for m in masters]
+    for master, subject in zip(masters, subjects, strict=True):
+        assert subject.acquire()
+        assert master.command("EXPIRE", key, 500)
+    time.sleep(1)
+    released, extended = subjects
+    if "locked" in scene.kind.verbs:
+        assert released.locked()
+    released.release()
+    assert not masters[0].command("EXISTS", key)
+    if hasattr(extended, "extend"):
+        extended.extend()
+        assert 0 < masters[1].command("PTTL", key) <= 1000
+
+
+# -- connections and imports -------------------------------------------------------------------
+
+
+@only(*SINGLE, *SEVERAL[:-1])  # aioredlock's manager has `destroy`
+def test_connections_close_with_the_client(scene, master):
+    client = scene.client(master)
+    subject = scene.subject(client)
+    for held in (False, True):  # as the client, the lock works again after a close
+        assert subject.acquire()
+        if held:
+            scene.close(client)
+        subject.release()
+        assert not master.command("EXISTS", scene.kind.key)
+        scene.close(client)
+        eventually(lambda: clients_of(master) == 0)
+
+
+@pytest.mark.extra
+def test_install_keeps_other_submodules():
+    code = """
+from importlib.util import find_spec
+from redlock_fast import compat
+ours = compat.install("python_redis_lock"), compat.install("redlock_py")
+import redis_lock, redlock.cli
+assert find_spec("redis_lock.django_cache") and redis_lock.__version__
+assert (redis_lock.Lock, redlock.cli.redlock) == (ours[0].Lock, ours[1])
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
