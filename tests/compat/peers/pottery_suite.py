@@ -13,19 +13,16 @@ from typing import Any
 
 import pytest
 
-_MOCKED = "replaces a method of redis-py's by one that fails; locks do not travel through it"
+_MOCKED = "patches redis-py's Script class while a lock is held on the fast path"
 _THREADS = "tests/test_redlock.py::TestRedlock::"
 _TASKS = "tests/test_aioredlock.py::"
 LEFT_OUT = {
-    _THREADS + "test_acquire_rediserror": _MOCKED,
-    _THREADS + "test_acquire_quorumisimpossible": _MOCKED,
     _THREADS + "test_locked_rediserror": _MOCKED,
     _THREADS + "test_locked_quorumisimpossible": _MOCKED,
     _THREADS + "test_extend_rediserror": _MOCKED,
     _THREADS + "test_extend_quorumisimpossible": _MOCKED,
     _THREADS + "test_release_rediserror": _MOCKED,
     _THREADS + "test_release_quorumisimpossible": _MOCKED,
-    _TASKS + "test_acquire_rediserror": _MOCKED,
     _TASKS + "test_locked_rediserror": _MOCKED,
     _TASKS + "test_extend_rediserror": _MOCKED,
     _TASKS + "test_release_rediserror": _MOCKED,

@@ -28,17 +28,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import pottery_suite
 import pytest
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-
-from peers import pottery_suite
 
 from redlock_fast import compat
 from redlock_fast.testing import LocalMasters
 
 PORT = 6379
-LIMIT_S = 120
+LIMIT_S = 300
 
 
 @dataclass(frozen=True)
@@ -106,7 +103,7 @@ SUITES = {
         version="3.0.1",
         sha256="c0e223ccfa72d620e4ba16e7e381ab6498745f875e6c939c6b396525e9aee112",
         module="pottery",
-        passed=56,
+        passed=59,
         tests=("tests/test_redlock.py", "tests/test_aioredlock.py"),
         left_out=pottery_suite.LEFT_OUT,
         plugin=pottery_suite,
@@ -141,7 +138,7 @@ SUITES = {
 }
 
 
-def fetch(suite: Suite, folder: Path) -> None:
+def fetch(suite: Any, folder: Path, tests: str = "tests") -> None:
     """Download the source distribution, and unpack its tests only: nothing of it is imported."""
     wanted = folder / "wanted"
     wanted.write_text(f"{suite.package}=={suite.version} --hash=sha256:{suite.sha256}\n")
@@ -151,9 +148,9 @@ def fetch(suite: Suite, folder: Path) -> None:
     (archive,) = folder.glob("*.tar.gz")
     with tarfile.open(archive) as tar:
         for member in tar:
-            path = Path(member.name)
-            if member.isfile() and path.parts[1:2] == ("tests",) and ".." not in path.parts:
-                target = folder.joinpath(*path.parts[1:])
+            path = Path(*Path(member.name).parts[1:])
+            if member.isfile() and path.is_relative_to(tests) and ".." not in path.parts:
+                target = folder / path.relative_to(Path(tests).parent)
                 target.parent.mkdir(parents=True, exist_ok=True)
                 source = tar.extractfile(member)
                 assert source is not None
@@ -168,6 +165,26 @@ def apart() -> list[str]:
         if probe.returncode == 0:
             return prefix
     return []
+
+
+def run_apart(arguments: list[str]) -> int:
+    """Run Python where PORT is free. A last argument, yes or no, says if that is a namespace."""
+    prefix = apart()
+    if not prefix:
+        with socket.socket() as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                sock.bind(("127.0.0.1", PORT))
+            except OSError as error:
+                print(f"port {PORT} is needed, and no network namespace allowed: {error}")
+                return 1
+    command = [*prefix, sys.executable, *arguments, "yes" if prefix else "no"]
+    return subprocess.run(command, check=False, timeout=LIMIT_S).returncode
+
+
+def server() -> LocalMasters:
+    """A server at PORT. Its unix socket is for LocalMasters, to see when it is ready."""
+    return LocalMasters(1, unix=True, args=["--port", str(PORT), "--bind", "127.0.0.1"])
 
 
 def raise_loopback() -> None:
@@ -224,9 +241,7 @@ def run(name: str, suite: Suite, folder: Path, *, original: bool) -> int:
         setattr(unittest.TestCase, "assertEquals", unittest.TestCase.assertEqual)  # noqa: B010
     sys.modules.setdefault("mock", unittest.mock)  # a package of its own once
     counts = Counts(suite.left_out, original)
-    # The unix socket is for LocalMasters, to see when the server is ready.
-    args = ["--port", str(PORT), "--bind", "127.0.0.1"]
-    with LocalMasters(1, unix=True, args=args):
+    with server():
         os.chdir(folder)
         options = ["-v", "-p", "no:cacheprovider", "-c", "/dev/null", "--rootdir", "."]
         options += ["-o", "asyncio_mode=auto"]
@@ -258,17 +273,7 @@ def main() -> int:
         return run(args.name, suite, Path(folder), original=args.original)
     with tempfile.TemporaryDirectory(prefix="redlock_fast-peers-") as folder:
         fetch(suite, Path(folder))
-        prefix = apart()
-        if not prefix:
-            with socket.socket() as sock:
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                try:
-                    sock.bind(("127.0.0.1", PORT))
-                except OSError as error:
-                    print(f"port {PORT} is needed, and no network namespace allowed: {error}")
-                    return 1
-        again = [sys.executable, *sys.argv, "--inside", folder, "yes" if prefix else "no"]
-        return subprocess.run([*prefix, *again], check=False, timeout=LIMIT_S).returncode
+        return run_apart([*sys.argv, "--inside", folder])
 
 
 if __name__ == "__main__":
