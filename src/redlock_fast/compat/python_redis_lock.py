@@ -89,6 +89,10 @@ _EXTEND = _IF_HELD + (
     "if redis.call('PTTL', KEYS[1]) == -1 then return 2 end "
     "redis.call('PEXPIRE', KEYS[1], math.ceil(ARGV[2] * 1000)) return 0"
 )
+_SIGNAL = (
+    "redis.call('DEL', KEYS[1]) redis.call('RPUSH', KEYS[1], 1) "
+    "redis.call('PEXPIRE', KEYS[1], ARGV[1])"
+)
 _SCRIPTS = frozenset(("unlock_script", "extend_script", "reset_script"))
 _scripts_of = attrgetter(*_SCRIPTS)
 
@@ -404,11 +408,7 @@ def _reset(client: Any, key: str | bytes, signal_ms: int) -> None:
 def _signal(client: Any, key: str | bytes, ms: int) -> None:
     """Wake a waiting caller of the original, which sits in BLPOP; if there is none, it expires."""
     signal = b"lock-signal:" + _bytes(key).removeprefix(_PREFIX.encode())
-    with client.pipeline() as pipe:
-        pipe.delete(signal)
-        pipe.rpush(signal, 1)
-        pipe.pexpire(signal, ms)
-        pipe.execute()
+    client.eval(_SIGNAL, 1, signal, ms)
 
 
 def _is_free(held: Any) -> bool:

@@ -122,12 +122,14 @@ class Lock(BaseLock, redis.lock.Lock):
 
     def _acquire(self, client: Any, wait_ms: float) -> bool:
         key, ttl, renew = self._key(), self._ttl(), self._is_renewed()
-        first_ms = min(wait_ms, PATIENCE_MS)
-        tries = 1 if wait_ms else 2  # a call that waits tries again by itself
-        hold = self._call(client.acquire, key, ttl, wait=first_ms, renew=renew, tries=tries)
-        if hold is None and wait_ms > first_ms:
-            wait_ms -= first_ms
-            hold = self._call(client.acquire, key, ttl, wait=wait_ms, renew=renew, tries=1)
+        if not wait_ms:
+            return self._keep(self._call(client.acquire, key, ttl, wait=0, renew=renew))
+        try:
+            hold = client.acquire(key, ttl, wait=min(wait_ms, PATIENCE_MS), renew=renew)
+            if hold is None and wait_ms > PATIENCE_MS:
+                hold = client.acquire(key, ttl, wait=wait_ms - PATIENCE_MS, renew=renew)
+        except NoQuorum as error:
+            raise self._failure(error) from error
         return self._keep(hold)
 
     def _poll(self, token: bytes, sleep: float, wait_s: float) -> bool:

@@ -217,7 +217,7 @@ class RedLock:
         """Release the lock. Silent if it has expired, was never acquired, or masters fail."""
         hold = self._held()
         released = False
-        if is_live(hold) and not self._why_custom():
+        if is_live(hold) and not is_overridden(self.release_node, _RELEASE_NODE):
             released = hold.release()
         elif token := token_of(hold):
             try:

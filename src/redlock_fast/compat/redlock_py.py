@@ -112,6 +112,7 @@ class Lock(_Fields):
 
     # What the native client knows about it, where it was taken by this one.
     _hold: Any = None
+    _manager: object = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), tuple(self)
@@ -191,6 +192,7 @@ class Redlock:
         if strict:
             count = count or self.default_retry_count
         self._retries: int = max(count - 1, 0)
+        self._last = None, None
 
     @property
     def retry_delay(self) -> float:
@@ -206,6 +208,7 @@ class Redlock:
         if strict:
             value = value or self.default_retry_delay
         self._retry_delay = value
+        self._last = None, None
 
     # -- locks -----------------------------------------------------------------------------------
 
@@ -224,9 +227,10 @@ class Redlock:
             ValueError: the ttl is no int or makes no sense, or the resource is empty or too long.
             TypeError: the resource is of another type.
         """
-        duration = _duration(ttl)
+        duration = ttl if type(ttl) is int and ttl >= 1000 else _duration(ttl)
+        name = resource if type(resource) is str else name_of(resource)
         try:
-            hold = self._client.acquire(name_of(resource), duration)
+            hold = self._client.acquire(name, duration)
         except NoQuorum as error:
             granted = sum(report.outcome == "granted" for report in error.reports)
             if strict or granted >= self.quorum:  # a quorum, but too late for the ttl
@@ -242,20 +246,20 @@ class Redlock:
         Args:
             lock: what `lock` returned, here or elsewhere: anything with `resource` and `key`.
         """
+        hold = getattr(lock, "_hold", None)
+        if hold is not None:
+            lock._hold = None  # which would keep its client connected
+            if hold and lock._manager is self._identity and not self._is_hooked():
+                hold.release()
+                return
         client = self._route()
         if type(client) is str:
             self._unlock_by_hooks(lock)
             return
-        hold = _live(lock, client)
         try:
-            if hold is None:
-                client.release_as(name_of(lock.resource), _bytes(lock.key))
-            else:
-                client.release(hold)
+            client.release_as(name_of(lock.resource), _bytes(lock.key))
         except NoQuorum as error:
             log.warning("unlock: %s", str(error))
-        if isinstance(lock, Lock):
-            lock._hold = None  # which would keep the client connected
 
     def extend(self, lock: Lock, ttl: int) -> Lock | Literal[False]:
         """Let a lock last `ttl` ms from now. Not in the original.
@@ -303,23 +307,30 @@ class Redlock:
     def __reduce__(self) -> NoReturn:
         raise TypeError("a Redlock cannot be pickled or copied; make one in each process")
 
+    # Which `_Natives` has the client that was configured last, and a weak reference to that client.
+    _last: tuple[object, Any]
     _closed: Any = None  # the closed native client, which refuses further calls
 
-    def _route(self) -> Any:
-        """The native client for the current servers and settings; or a str, why there is none."""
-        if (
+    def _is_hooked(self) -> bool:
+        return (
             getattr(self.lock_instance, "__func__", None) is not _LOCK_INSTANCE
             or getattr(self.unlock_instance, "__func__", None) is not _UNLOCK_INSTANCE
             or self.unlock_script is not _UNLOCK_SCRIPT
-            or self.quorum != len(self.servers) // 2 + 1
-        ):
+        )
+
+    def _route(self) -> Any:
+        """The native client for the current servers and settings; or a str, why there is none."""
+        if self._is_hooked() or self.quorum != len(self.servers) // 2 + 1:
             return "lock_instance, unlock_instance, unlock_script or quorum is overridden"
         if self._closed is not None:
             return self._closed
         natives = shared(self.servers, _Natives.of, (self.clock_drift_factor, self.master_timeout))
         if type(natives) is str:
             return natives
-        return natives.by_manager.get(self._identity) or natives.add(self)
+        last = self._last
+        if last[0] is not natives.mark:
+            last = self._last = natives.mark, weakref.ref(natives.configured_for(self))
+        return last[1]()
 
     def _why_not_fast(self) -> str:
         found = self._route()
@@ -328,17 +339,14 @@ class Redlock:
     @property
     def _client(self) -> Any:
         client = self._route()
-        if type(client) is str:
-            return _ThroughHooks(self, client)
-        settings = native.settings(client)
-        settings.retries = self._retries
-        settings.retry_delay_ns = int(self._retry_delay * _LONGEST_PAUSE * 1e9)
-        return client
+        return _ThroughHooks(self, client) if type(client) is str else client
 
     def _granted(self, validity_ms: float, resource: Any, hold: Any) -> Lock:
-        key = hold.token if self._text_keys or type(hold) is Grant else hold.token.encode()
-        lock = Lock(int(validity_ms), resource, key)
-        lock._hold = hold
+        if type(hold) is Grant:
+            return Lock(int(validity_ms), resource, hold.token)
+        key = hold.token if self._text_keys else hold.token.encode()
+        lock = tuple.__new__(Lock, (int(validity_ms), resource, key))
+        lock._hold, lock._manager = hold, self._identity
         return lock
 
     # -- what subclasses may override ----------------------------------------------------------
@@ -392,6 +400,7 @@ class _Natives:
 
     def __init__(self, masters: Any, drift: float, timeout: int) -> None:
         self._make = partial(Fast, masters, clock_drift_factor=drift, master_timeout=timeout)
+        self.mark = object()
         self.by_manager: weakref.WeakKeyDictionary[_Identity, Fast] = weakref.WeakKeyDictionary()
 
     @staticmethod
@@ -399,11 +408,13 @@ class _Natives:
         masters = independent(clients)
         return masters if isinstance(masters, str) else _Natives(masters, drift, timeout)
 
-    def add(self, manager: Redlock) -> Fast:
-        client = self._make()
+    def configured_for(self, manager: Redlock) -> Fast:
+        client = self.by_manager.get(manager._identity) or self._make()
         settings = native.settings(client)
         settings.draw = _draw_with(weakref.ref(manager))
         settings.jitter = _jitter
+        settings.retries = manager.retry_count - 1
+        settings.retry_delay_ns = int(manager.retry_delay * _LONGEST_PAUSE * 1e9)
         return self.by_manager.setdefault(manager._identity, client)
 
 
@@ -455,10 +466,14 @@ def _draw_with(owner: weakref.ref[Redlock]) -> Callable[[int], list[bytes]]:
     def draw(count: int) -> list[bytes]:
         dlm = owner()
         assert dlm is not None  # this is in a call of its
-        keys = [dlm.get_unique_id() for _ in range(count)]
-        if isinstance(keys[0], str):
-            dlm._text_keys = True
-        return [_bytes(key) for key in keys]
+        keys: list[bytes] = []
+        while len(keys) < count:
+            key = dlm.get_unique_id()
+            if type(key) is not bytes:
+                dlm._text_keys = isinstance(key, str)
+                key = _bytes(key)
+            keys.append(key)
+        return keys
 
     return draw
 

@@ -8,20 +8,28 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
-from operator import attrgetter
 from types import FunctionType
 from typing import Any
 
-__all__ = ["check_class", "check_client", "check_connections", "is_client", "is_overridden"]
+__all__ = [
+    "check_attributes",
+    "check_class",
+    "check_client",
+    "check_connections",
+    "is_client",
+    "is_overridden",
+]
 
 _LIBRARIES = ("redis", "valkey")
 _CLIENTS = ("Redis", "RedisCluster", "Valkey", "ValkeyCluster")
 
 # What the commands of the original locks pass through.
-COMMANDS = frozenset(("execute_command", "set", "get", "eval", "evalsha", "register_script"))
+_COMMANDS = ("execute_command", "set", "get", "eval", "evalsha", "register_script")
 _POOL_METHODS = ("get_connection", "make_connection")
 _CONNECTION_METHODS = ("connect", "on_connect", "send_command", "send_packed_command")
-_commands_of = attrgetter(*COMMANDS)
+
+# The class that was checked last, its `_COMMANDS` then, and the result.
+_last: tuple[Any, ...] = (None, (), "")
 
 # What a subclass may define without changing any command.
 _HARMLESS = frozenset(("lock", "close", "aclose", "from_url", "_abc_impl", "_is_protocol"))
@@ -41,19 +49,33 @@ def is_overridden(method: Any, function: Any) -> bool:
 
 def check_client(client: Any) -> str:
     """Check a client's class and its own attributes. Cheap enough for every call."""
-    reason = check_class(type(client))
-    if reason or COMMANDS.isdisjoint(client.__dict__):
-        return reason
-    return f"{min(COMMANDS.intersection(client.__dict__))} is patched on the client"
+    return check_class(type(client)) or check_attributes(client.__dict__)
+
+
+def check_attributes(attributes: dict[str, Any]) -> str:
+    """Check a client's `__dict__`."""
+    for name in _COMMANDS:
+        if name in attributes:
+            return f"{name} is patched on the client"
+    return ""
 
 
 def check_class(kind: Any) -> str:
     """Check a client's class as it is now: tests and tracers patch classes at any time."""
-    try:
-        # The type, because wrapt's wrappers compare equal to the function that they wrap.
-        return _check_class(kind, _commands_of(kind), type(kind.execute_command) is FunctionType)
-    except (AttributeError, TypeError):
-        return f"{_name(kind)} is not a client class of redis-py or valkey-py"
+    global _last
+    last = _last
+    if last[0] is kind:
+        methods = last[1]
+        for i in range(len(methods)):
+            if getattr(kind, _COMMANDS[i], None) is not methods[i]:
+                break
+        else:
+            return last[2]  # type: ignore[no-any-return]
+    methods = tuple([getattr(kind, name, None) for name in _COMMANDS])
+    # Only functions, because wrapt's wrappers compare equal to the function that they wrap.
+    reason = _check_class(kind, *[each for each in methods if type(each) is FunctionType])
+    _last = kind, methods, reason
+    return reason
 
 
 @lru_cache(128)
@@ -61,7 +83,7 @@ def _check_class(kind: type, *cache_key: object) -> str:
     base = next(filter(_is_theirs, kind.__mro__), object)
     if base.__name__ not in _CLIENTS:
         return f"{_name(kind)} is not a client class of redis-py or valkey-py"
-    return _check_overrides(kind) or _check_patches(kind, sorted(COMMANDS))
+    return _check_overrides(kind) or _check_patches(kind, _COMMANDS)
 
 
 def check_connections(client: Any) -> str:

@@ -15,7 +15,7 @@ from weakref import finalize, ref
 from redlock_fast._config.masters import parse_masters
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.fast import Fast
-from redlock_fast.compat._shared.plain import COMMANDS, check_class, check_client, check_connections
+from redlock_fast.compat._shared.plain import check_attributes, check_class, check_connections
 from redlock_fast.errors import ConfigurationError
 
 __all__ = ["independent", "shared"]
@@ -26,7 +26,7 @@ _cache: dict[tuple[Any, ...], Any] = {}
 _keys: dict[int, set[tuple[Any, ...]]] = {}
 
 
-def shared(clients: Iterable[Any], make: Callable[..., Any], settings: tuple[Any, ...] = ()) -> Any:
+def shared(clients: Iterable[Any], make: Callable[..., Any], settings: tuple[Any, ...]) -> Any:
     """The native client for these redis-py clients; or a str, the reason why they are not plain.
 
     Args:
@@ -41,8 +41,8 @@ def shared(clients: Iterable[Any], make: Callable[..., Any], settings: tuple[Any
             if reason := check_class(checked):
                 return reason
         attributes = client.__dict__
-        if not COMMANDS.isdisjoint(attributes):
-            return check_client(client)
+        if reason := check_attributes(attributes):
+            return reason
         ids.append(id(attributes.get("connection_pool", client)))
     ids.sort()
     key = (make, settings, *ids)

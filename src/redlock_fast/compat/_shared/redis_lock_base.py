@@ -22,7 +22,7 @@ from redlock_fast._protocol import rules
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.moving import login_of, node_of, sentinels_master
 from redlock_fast.compat._shared.paths import log_path
-from redlock_fast.compat._shared.plain import check_client, is_client
+from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import shared
 from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
 from redlock_fast.compat._shared.scripts import LazyScript
@@ -207,6 +207,7 @@ class BaseLock:
         self.raise_on_release_error = raise_on_release_error
         self.local: Any = self._local_type() if self.thread_local else Held()
         self._own_local = self.local
+        self._acquired_as = name
         self.register_scripts()
 
     def register_scripts(self) -> None:
@@ -257,7 +258,8 @@ class BaseLock:
 
     def _ttl(self) -> Milliseconds:
         """What the key's expiry is set to."""
-        return span(ms_of("timeout", self.timeout or self.default_timeout))
+        seconds = self.timeout or self.default_timeout
+        return seconds * 1000 if type(seconds) is int else span(ms_of("timeout", seconds))
 
     def _expiry_ms(self, client: Any) -> int | None:
         """The PX of a SET by the user's client. Without a native one, nothing would renew it."""
@@ -293,6 +295,7 @@ class BaseLock:
         """A native lock was granted, or None: what `acquire` returns."""
         if hold is not None:
             self.local.keep(hold)
+            self._acquired_as = self.name
         return hold is not None
 
     def _keep_token(self, token: Any) -> None:
@@ -321,9 +324,7 @@ class BaseLock:
     def _is_live(self, held: Any, margin_ms: float = 0) -> bool:
         """Whether this is a valid native lock, and nothing was changed that it would ignore."""
         return (
-            is_live(held, margin_ms)
-            and not (self._why_custom() or check_client(self.redis))
-            and held.resource == self._key()
+            is_live(held, margin_ms) and self._acquired_as is self.name and not self._why_custom()
         )
 
     def _extends_natively(self, held: Any, ttl_ms: int) -> bool:

@@ -21,5 +21,5 @@ class LazyScript:
     def __init__(self, register: Callable[[Any], Any]) -> None:
         self._register = register
 
-    def __get__(self, lock: Any, owner: object = None) -> Any:
+    def __get__(self, lock: Any, owner: object) -> Any:
         return None if lock is None else self._register(lock)

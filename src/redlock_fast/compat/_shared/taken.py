@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakSet, ref
 
+from redlock_fast._api.lock import BaseLock
 from redlock_fast.compat._shared import native
 
 __all__ = ["Taken", "is_live", "token_of"]
@@ -16,7 +17,7 @@ def is_live(held: Any, margin_ms: float = 0) -> bool:
     Anything else is extended and released by its token: past our own deadline, only the servers
     know whether other code has extended the key.
     """
-    return native.is_lock(held) and held.remaining() > margin_ms
+    return isinstance(held, BaseLock) and held.remaining() > margin_ms
 
 
 def token_of(held: Any) -> bytes | None:
@@ -37,8 +38,6 @@ class Taken:
     Attributes:
         last: what was acquired last: a native lock or a `Grant`; its token after the release.
     """
-
-    __slots__ = ("_losers", "_taker", "last")
 
     def __init__(self) -> None:
         self.last: Any = None

@@ -1,0 +1,4 @@
+cimport cython
+
+@cython.locals(ids=list, attributes=dict)
+cpdef shared(clients, make, tuple settings)

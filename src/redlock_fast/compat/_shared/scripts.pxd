@@ -1,0 +1,2 @@
+cdef class LazyScript:
+    cdef object _register

@@ -1,0 +1,3 @@
+cdef class Taken:
+    cdef readonly object last
+    cdef object _losers, _taker
