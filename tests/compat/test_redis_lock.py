@@ -57,7 +57,7 @@ def master(make_local_masters: MakeLocalMasters) -> LocalMaster:
 
 @contextmanager
 def _client(port: int, **keywords: Any) -> Iterator[redis.Redis]:
-    """A client of redis-py, with which the native one is closed."""
+    """A client of redis-py."""
     with redis.Redis(port=port, **keywords) as client:
         yield client
 
@@ -351,12 +351,12 @@ def test_c31_an_object_that_holds_already(
     assert lock.acquire()
     assert not lock.acquire(blocking=False)
     assert lock.owned()
-    # The original waits for ever.
+    # As the original, it waits: other code may delete the key.
     monkeypatch.setattr(redis_lock, "PATIENCE_MS", 10)
-    with pytest.raises(RuntimeError, match="holds it"):
-        lock.acquire()
-    with pytest.raises(RuntimeError, match="holds it"):
-        Lock(server, "res").acquire()
+    timer = threading.Timer(0.1, server.delete, ["res"])
+    timer.start()
+    assert lock.acquire()
+    timer.join()
     lock.release()
     assert not lock.locked()
 
@@ -551,29 +551,33 @@ def test_a_lock_that_the_original_releases(server: redis.Redis) -> None:
     timer.join()
 
 
-@pytest.mark.parametrize("told", [False, True])
-def test_locks_are_handed_on_unless_the_program_knows_the_token(
-    server: redis.Redis, master: LocalMaster, told: bool
-) -> None:
-    stats = Lock(server, "res")._route().stats
-    tokens: list[Any] = []
+def test_a_key_that_was_taken_over_is_not_handed_to_a_local_waiter(server, master):
+    first, second = Lock(server, "res", 60), Lock(server, "res", 60)
+    stats, tokens = first._route().stats, []
 
-    def work() -> None:
-        with Lock(server, "res", 10) as lock:
-            if told:
-                tokens.append(lock.local.token)
-            time.sleep(0.001)
+    def wait():
+        with second:
+            tokens.append(master.command("GET", "res") == second.local.token)
 
-    threads = [threading.Thread(target=work) for _ in range(8)]
-    with Lock(server, "res", 10):
-        for thread in threads:
-            thread.start()
-        eventually(lambda: stats()["waiting"] == 8)
-    for thread in threads:
-        thread.join(20)
-    assert len(set(tokens)) == len(tokens) == 8 * told
-    assert (stats()["handed_on"] > 1) is not told
-    assert master.keys() == []
+    thread = threading.Thread(target=wait)
+    assert first.acquire()
+    thread.start()
+    eventually(lambda: stats()["waiting"])
+    master.command("SET", "res", "rival")
+    with pytest.raises(LockNotOwnedError):
+        first.release()
+    assert not tokens
+    master.command("DEL", "res")
+    thread.join(20)
+    assert (tokens, stats()["handed_on"]) == ([True], 0)
+
+
+def test_a_deleted_key_is_free_without_a_wait(server, master):
+    locks = [Lock(server, "res", 60) for _ in range(3)]
+    for lock in locks:
+        assert lock.acquire()
+        master.command("DEL", "res")
+    assert locks[0]._route().stats()["waited_ms"]["count"] == 0
 
 
 def test_a_cancelled_acquire_leaves_nothing(
@@ -691,6 +695,7 @@ def test_a_server_that_goes_away_while_a_caller_waits_for_ever(
         timer.start()
         with pytest.raises(redis.exceptions.ConnectionError):
             Lock(server, "res", 10).acquire()
+        Lock(server, "res")._route().close()  # it would retry its deletions
     timer.join()
 
 

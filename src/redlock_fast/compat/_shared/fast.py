@@ -30,6 +30,7 @@ class Fast(redlock_fast.Redlock):
 
     def __init__(self, masters: Any, **settings: Any) -> None:
         super().__init__(masters, **settings)
+        native.settings(self).local_state = False
         _open.add(self)
         log_path("")
 
@@ -45,6 +46,7 @@ class AsyncFast(aio.Redlock):
 
     def __init__(self, masters: Any, **settings: Any) -> None:
         super().__init__(masters, **settings)
+        native.settings(self).local_state = False
         log_path("")
 
 

@@ -14,7 +14,7 @@ from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds, resource_key
 from redlock_fast._api.lock import BaseLock
 from redlock_fast._locking import by_token
-from redlock_fast._locking.hold import HELD, RELEASED
+from redlock_fast._locking.hold import RELEASED
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
@@ -116,26 +116,10 @@ def client_of(lock: Any) -> Any:
 
 
 def secret(lock: Any) -> bytes:
-    """The lock's token, for use within the drop-in."""
+    """The lock's token, which need not be text."""
     return lock._hold.secret  # type: ignore[no-any-return]
-
-
-def reveal(lock: Any) -> bytes | None:
-    """The lock's token for the program, which rules out a local handover. None: it is released."""
-    lock._session.expose(lock._hold)
-    return None if is_released(lock) else secret(lock)
 
 
 def is_released(lock: Any) -> bool:
     """Whether the lock was released or detached while it was still held."""
     return bool(lock._hold.state == RELEASED)
-
-
-def has_ended(lock: Any) -> bool:
-    """Whether the lock was released, or found to be lost."""
-    return bool(lock._hold.state != HELD)
-
-
-def is_deleted(lock: Any) -> bool:
-    """Whether a quorum has confirmed the deletion of the lock's key."""
-    return lock._hold.ending is not None and not lock.release_pending

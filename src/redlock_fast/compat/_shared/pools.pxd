@@ -1,4 +1,5 @@
 cimport cython
 
+
 @cython.locals(ids=list, attributes=dict)
 cpdef shared(clients, make, tuple settings)

@@ -108,8 +108,7 @@ class Held:
     @property
     def token(self) -> Any:
         """The value that signs the lock (bytes), or None."""
-        held = self.held
-        return native.reveal(held) if native.is_lock(held) else held
+        return secret_of(self.held)
 
     @token.setter
     def token(self, value: Any) -> None:
