@@ -102,6 +102,15 @@ class BaseClient:
         if inherited.traces is not None:
             self._session.traces = Traces(inherited.traces.trace)
 
+    def _retarget(
+        self, options: Sequence[MasterOptions], master_timeout_ns: int, closed: bool
+    ) -> tuple[Sequence[MasterOptions], int]:
+        """Start anew on other masters, for `testing.redirect`. Returns the previous arguments."""
+        previous = self._options, self._master_timeout_ns
+        self._options, self._master_timeout_ns = options, master_timeout_ns
+        self._set_up(closed)
+        return previous
+
     def _tell(self, trace: Callable[..., object]) -> None:
         """Have a tracer told of calls that acquire, and of locks that have ended: see `traces`."""
         self._current().traces = Traces(trace)

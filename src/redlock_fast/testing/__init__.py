@@ -12,9 +12,8 @@ dropping the last reference, and so does the end of the interpreter. If this pro
 killed, a small reaper process does it. The servers are this process's: a forked child
 may talk to them, but neither its verbs nor its end touch them.
 
-Driven by tests, from any thread. Never: any I/O at import; other modules of
-redlock_fast; `redis` before `LocalMaster.command` is
-called; any address but loopback.
+`LocalSentinel` and `LocalCluster` start replicated deployments. `redirect` points an
+application's own client at such servers, and `lose` makes a lock be lost at once.
 
     from redlock_fast import Redlock
     from redlock_fast.testing import LocalMasters
@@ -37,6 +36,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import Protocol
 
+from redlock_fast.testing._clients import lose, redirect
 from redlock_fast.testing._cluster import LocalCluster
 from redlock_fast.testing._masters import LocalMaster, LocalMasters, find_server
 from redlock_fast.testing._sentinel import LocalSentinel
@@ -48,6 +48,8 @@ __all__ = [
     "LocalSentinel",
     "MakeLocalMasters",
     "find_server",
+    "lose",
+    "redirect",
 ]
 
 

@@ -1,0 +1,59 @@
+"""`redirect` and `lose`, as an application's tests use them."""
+
+import asyncio
+
+import pytest
+from support.helpers import eventually
+
+from redlock_fast import LockLost, Redlock
+from redlock_fast import asyncio as aio
+from redlock_fast.testing import lose, redirect
+
+
+def test_redirect_reaches_decorated_functions(make_local_masters):
+    own, test = make_local_masters(2)
+    with Redlock(own.url, master_timeout=5000) as client:
+
+        @client.lock("job")
+        def job():
+            return own.keys(), test.keys()
+
+        for _ in range(2):
+            assert job() == ([b"job"], [])
+            with redirect(client, test.url):
+                assert job() == ([], [b"job"])
+                client.close()  # as an application's shutdown hook does
+        with client.lock("job"), pytest.raises(RuntimeError, match="holds lock"):
+            redirect(client, test.url).__enter__()
+
+
+def test_redirect_and_lose_under_asyncio(make_local_masters):
+    own, test = make_local_masters(2)
+    client = aio.Redlock(own.url)
+
+    @client.lock("job")
+    async def job():
+        assert (own.keys(), test.keys()) == ([], [b"job"])
+        lose(client, "job")
+
+    for _ in range(2):
+        with redirect(client, test.url), pytest.raises(LockLost):
+            asyncio.run(job())
+        test.flush()
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_a_lock_is_lost_at_once(make_local_masters, by_name):
+    (master,) = make_local_masters(1)
+    reasons = []
+    with Redlock(master.url, master_timeout=5000) as client:
+        block = client.lock("job", 600_000, on_lost=lambda _, reason: reasons.append(reason))
+        with pytest.raises(LockLost), block as lock:
+            arguments = (client, "job") if by_name else (lock,)
+            lose(*arguments)
+            assert lock.lost
+        eventually(lambda: reasons == ["foreign"] and not master.keys())
+        with pytest.raises(ValueError, match="not held"):
+            lose(*arguments)
+        with pytest.raises(TypeError, match="and a resource"):
+            lose(client)
