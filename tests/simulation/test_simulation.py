@@ -1,90 +1,121 @@
-"""The simulator, for as many steps as `make test` has time for; see `simulator`."""
+"""The first seeds of each scenario, and checks of the simulator. `make simulate` runs many more."""
 
-from __future__ import annotations
-
-import gc
+import functools
+import inspect
 import logging
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections import Counter
 
 import pytest
-from support.world import MS, acquire
+from support.world import MS
 
-from simulation import mutants, run, simulator
+import redlock_fast
+from redlock_fast._locking.request import Request
+from simulation import clock, program, run, verbs
+from simulation.scenarios.mixed import DataLoss, Mixed
+from simulation.world import OPTIONS
 
-STEPS = 10_000
-# Of a hundred seeds each. The last runs in `make test-all`; `make simulate` runs many more.
-RANGES = [*range(12), *(pytest.param(i, marks=pytest.mark.slow) for i in range(12, 40))]
+STEPS = 20_000
+# Public methods that no action stands for.
+NOT_SIMULATED = {
+    "connect": "simulated clients always connect ahead",
+    "enroll": "simulated servers begin enrolled, and it is unsafe later",
+    "stats": "only reads counters",
+    "raise_if_lost": "asks the session what `remaining` does",
+    "wait_lost": "asks the session what `remaining` does",
+}
 
 
 @pytest.fixture(autouse=True)
-def _quiet() -> Iterator[None]:
+def _quiet():
     logging.disable()
     yield
-    gc.collect()  # a lock that is dropped logs a warning
     logging.disable(logging.NOTSET)
+
+
+@functools.cache
+def first_seeds(name):
+    """Run seeds until all that a scenario is for has happened. Returns its counts and options."""
+    scenario = run.SCENARIOS[name]
+    wanted = [*scenario.reaches, *(action.__name__ for action in scenario.actions)]
+    counts, options = Counter(), set()
+    for seed in range(200):
+        try:
+            world = run.play(scenario, seed)
+        except Exception as error:
+            error.add_note(f"python tests/simulation/run.py {name} --seed {seed}")
+            raise
+        counts += world.counts
+        options |= world.options
+        missing = [each for each in wanted if not counts[each]]
+        if counts["steps"] >= STEPS and not missing:
+            return counts, options
+    pytest.fail(f"{name} never reaches {missing}")
 
 
 @pytest.mark.case("C70")
 @pytest.mark.case("C100")
-@pytest.mark.parametrize("number", RANGES)
-def test_whatever_happens(number: int) -> None:
-    steps = 0
-    for seed in range(100 * number, 100 * number + 100):
-        steps += run.play(seed, run.script(seed)).steps
-        if steps >= STEPS:
-            return
-    pytest.fail("these seeds have too few steps")
+@pytest.mark.parametrize("name", run.SCENARIOS)
+def test_whatever_happens(name):
+    counts, _ = first_seeds(name)
+    assert counts["locks"]
 
 
-def test_without_a_quarantine_two_hold_a_lock() -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("name", run.SCENARIOS)
+def test_more_seeds(name):
+    assert [seed for seed in range(200, 250) if run.failure(run.SCENARIOS[name], seed)] == []
+
+
+def test_every_option_and_verb_is_generated():
+    counts, options = zip(*map(first_seeds, run.SCENARIOS), strict=True)
+    values = Counter(name for name, _ in set().union(*options))
+    assert "max_hold_ns" in OPTIONS
+    assert [name for name in OPTIONS if values[name] < 2] == []
+    methods = {
+        name
+        for facade in (redlock_fast.Redlock, redlock_fast.Lock)
+        for name, _ in inspect.getmembers(facade, callable)
+        if not name.startswith("_")
+    }
+    assert methods.difference(*counts) == set(NOT_SIMULATED)
+
+
+def test_a_seed_decides_its_run():
+    first, second = (run.play(Mixed, 1, story=[], verbose=True).story for _ in range(2))
+    assert first == second
+
+
+def test_without_a_quarantine_two_hold_a_lock():
     """Or the simulator would not see what a quarantine is for."""
-    for seed in range(1000):
-        if simulator.World(seed).forgets:
-            try:
-                run.play(seed, run.script(seed), guarded=False)
-            except simulator.Broken as found:
-                if str(found).startswith("two clients hold"):
-                    return
-    pytest.fail("no lock was held twice")
+    failures = (run.failure(DataLoss, seed, guarded=False, n=1) for seed in range(200))
+    assert any(why.startswith("two callers hold") for why in failures)
 
 
-@pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.what)
-def test_each_mutant_has_its_place(mutant: mutants.Mutant) -> None:
-    """`make mutants` takes long, and would stop there."""
-    assert (mutants.SOURCES / mutant.file).read_text().count(mutant.old) == 1
-
-
-@pytest.mark.parametrize("kills", [True, False])
-def test_a_shorter_extension_that_arrives_late(kills: bool) -> None:
+@pytest.mark.parametrize("kill", ["works", "refused", "proxy"])
+def test_a_shorter_extension_that_arrives_late(kill):
     """Its connection is given up. Only a server that ends that one proves that it never comes."""
-    world = simulator.World(0)
-    world.kills = kills
-    assert len(world.servers) == 1
+    world = Mixed(0, n=1, kill=kill, slowest_ns=MS)
     client = world.clients[0]
 
-    def call(steps: Any, done: Callable[[Any], None] = lambda _: None) -> None:
-        client.enter(steps, done)
+    def call(plan):
+        client.start(plan)
         client.turn()
         world.run(120 * MS)
 
-    call(
-        acquire(client.fleet, client.settings, b"a", 5000, None),
-        lambda result: client.grant(result[:1], renew=False),
-    )
-    (hold,) = client.held
+    call(program.acquire(client, Request(5000), b"a"))
+    (lock,) = world.locks
     for link in client.links.values():
         link.slow_ns = 700 * MS
-    call(client.extend([hold], [300]))
-    call(client.extend([hold], [5000]))
-    assert (hold.deadline_ns - client.now() > 300 * MS) == kills
-    world.run(2000 * MS)  # and looks whether the claim holds
+    call(verbs.extend_locks([lock], 300))
+    call(verbs.extend_locks([lock], 5000))
+    assert (lock.hold.deadline_ns - client.now() > 300 * MS) == (kill == "works")
+    world.run(2000 * MS)  # which checks the deadline against the server
 
 
-def test_what_breaks_is_made_short_and_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clocks that are wronger than the drift factor allows break everything."""
-    monkeypatch.setattr(simulator, "PPM", 100_000)
-    seed = next(seed for seed in range(200) if run.breach(seed, run.script(seed)))
-    story = run.told(seed).splitlines()
-    assert "claims more time" in story[0] or "two clients" in story[0]
+def test_a_failure_is_shrunk_and_reported(monkeypatch):
+    """Clocks that drift more than the drift factor allows break the lock."""
+    monkeypatch.setattr(clock, "PPM", 100_000)
+    seed = next(seed for seed in range(200) if run.failure(Mixed, seed))
+    story = run.report(Mixed, seed).splitlines()
+    assert "claims more time" in story[0] or "two callers" in story[0]
     assert len(story) < 20

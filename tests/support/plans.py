@@ -55,11 +55,14 @@ def acquire(session, request, key):
     return hold if hold is not None and hold.state is HELD else None
 
 
-def release(session, hold):
+def release(session, hold, confirm=True):
     """What the drivers do to release one lock, as a plan."""
     round = session.release(hold)
     if round is None:
         return not hold.reason
+    if not confirm:
+        session.fleet.clean_up(round)
+        return session.released(hold, round, session.driver.now(), False)
     try:
         now = yield round
     except BaseException:

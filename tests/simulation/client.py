@@ -1,0 +1,258 @@
+"""The simulator's driver: moves the engine's bytes, and runs plans as threads or tasks would."""
+
+from random import Random
+
+from support.world import DOWN, MS, interrupt
+
+from redlock_fast._io.native_renewer import NativeRenewer
+from redlock_fast._io.reactor import Reactor
+from redlock_fast._locking.plan import Driver
+from redlock_fast._locking.request import Settings
+from redlock_fast._locking.session import Session
+from redlock_fast._locking.upkeep import upkeep
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.rules import FOREVER
+from redlock_fast.errors import NoQuorum
+from simulation.clock import DRIFT_FACTOR, Clock
+from simulation.network import Link
+from simulation.subscriber import Subscriber
+
+# A client that takes more steps without any time passing is in a busy loop.
+MOST_STEPS = 5000
+
+
+class Call:
+    """A thread or task that runs one plan.
+
+    Attributes:
+        step: what the plan has yielded last.
+        then: the method of the client that goes on with it; None while it waits for `step`,
+        then_ns: and when the call is scheduled for that.
+        endless: it may last for as long as others hold locks.
+    """
+
+    def __init__(self, plan):
+        self.plan = plan
+        self.step = self.then = None
+        self.then_ns = 0
+        self.begun = self.endless = False
+
+    def due_ns(self):
+        if self.then is not None:
+            return self.then_ns
+        if type(self.step) is Round:
+            return 0 if self.step.ended else FOREVER
+        return 0 if self.step.notified else self.step.until_ns
+
+
+class Client(Driver):
+    """A process with one client of the library.
+
+    Attributes:
+        locks: the program's locks that any of its callers may use.
+        stopped: the process does not run.
+        away: Python does not, but the native renewer does.
+        resumed_ns: when either of these last ended, by its own clock.
+        connected: False after a crash, and soon after `close`.
+        background: the call that runs `upkeep`.
+    """
+
+    def __init__(self, world, name, random):
+        self.world = world
+        self.name = name
+        self.clock = Clock(random)
+        self.random = Random(random.random())
+        self.subscriber = Subscriber(self)
+        self.fleet = world.make_fleet(self)
+        self.skew_us = random.randrange(world.max_ttl_ms * 1000)
+        settings = Settings(2, world.retry_delay_ns, DRIFT_FACTOR, self._draw, self.random.random)
+        settings.local_state = random.random() < 0.9
+        self.session = Session(self.fleet, settings, self, self._wall_us)
+        self.native_renewer = NativeRenewer(Reactor(self.fleet))
+        self.native_renewer.running = True  # so it starts no thread
+        self.links = {}
+        self.calls = []
+        self.locks = []
+        self.tokens = []
+        self.current = self.background = None
+        self.stopped = self.away = False
+        self.connected = True
+        self.resumed_ns = 0
+        self._upkeep_ns = FOREVER
+        self._alarms = {}
+
+    def _draw(self, count):
+        tokens = [b"%040x" % next(self.world.serials) for _ in range(count)]
+        self.tokens += tokens
+        return tokens
+
+    def _wall_us(self):
+        # Where fences must not depend on the time of day, it stands still.
+        return self.world.now // 1000 + self.skew_us if self.world.fence_from_clock else 1
+
+    @property
+    def running(self):
+        return not self.stopped and not self.away
+
+    # -- `Driver`
+
+    def now(self):
+        return self.clock.read(self.world.now)
+
+    def caller(self):
+        return self.current
+
+    def call_at(self, due_ns):
+        self._upkeep_ns = min(self._upkeep_ns, due_ns)
+
+    def catch_up(self):
+        now = self.now()
+        for connection, link in self.links.items():
+            if link.arrived and connection.state != DOWN:
+                data, link.arrived = link.arrived, b""
+                self.fleet.feed(connection, data, len(data), now)
+        self.fleet.book()
+        for connection, link in self.links.items():
+            if link.ended and connection.state != DOWN:
+                self.fleet.broke(connection, "closed", "connection closed by the server", now)
+        self.fleet.tick(now)
+        return True
+
+    def cover(self, *terms):
+        return self.native_renewer.cover(*terms)
+
+    # -- the reactor
+
+    def turn(self):
+        """Read, let calls go on, send, and set the timers."""
+        if not self.running:
+            return
+        now = self.now()
+        if self.connected:
+            self.catch_up()
+            self._dial(now)
+            self.subscriber.deliver(now)
+        due_ns = self._run_calls(now)
+        if self.connected:
+            self.fleet.do_deferred()
+            self.fleet.sent(now)
+            self._send()
+            due_ns = min(due_ns, self.fleet.next_ns())
+            self._set_alarm(self._renew_natively, self.native_renewer.look(0) or FOREVER, 5 * MS)
+        self._set_alarm(self.turn, due_ns, 1000)
+
+    def _dial(self, now):
+        for connection in [each for each in self.links if each.state == DOWN]:
+            self.links.pop(connection).close_by_client()
+        for connection, server in self.world.connections_due(self, now):
+            self.links[connection] = Link(self, server, connection)
+
+    def _send(self):
+        for connection, link in self.links.items():
+            if connection.state != DOWN and (data := connection.take()):
+                link.send(data)
+
+    def _renew_natively(self):
+        if not self.stopped and not self.session.closed:
+            due_ns = self.native_renewer.look(self.now())
+            self._send()
+            self._set_alarm(self._renew_natively, due_ns or FOREVER, 5 * MS)
+
+    def _set_alarm(self, method, due_ns, least_ns):
+        if due_ns < FOREVER // 2:
+            when = max(self.clock.when(due_ns), self.world.now + least_ns)
+            if when < self._alarms.get(method, FOREVER):
+                self._alarms[method] = when
+                self.world.at(when, self._on_alarm, method)
+
+    def _on_alarm(self, method):
+        if self._alarms.get(method) == self.world.now:
+            del self._alarms[method]
+            method()
+
+    # -- calls
+
+    def start(self, plan):
+        """Have a new thread or task run a plan, from the next `turn` on."""
+        call = Call(plan)
+        call.then = self._advance
+        self.calls.append(call)
+        return call
+
+    def cancel(self, call):
+        """End a call as a cancelled task ends, or a thread whose signal handler raises."""
+        self.calls.remove(call)
+        self.current = call
+        if type(call.step) is Round:
+            interrupt(self.fleet, call.step)
+        call.plan.close()
+
+    def _run_calls(self, now):
+        """Run the calls that can go on, in any order. Returns when the next one can."""
+        for _ in range(MOST_STEPS):
+            upkeep_ns = FOREVER if self.background in self.calls else self._upkeep_ns
+            if upkeep_ns <= now:
+                self.background = self.start(self._upkeep())
+            times = [call.due_ns() for call in self.calls]
+            if (due_ns := min([upkeep_ns, *times])) > now:
+                return due_ns
+            due = [call for call, time in zip(self.calls, times, strict=True) if time <= now]
+            call = self.current = self.random.choice(due)
+            then, call.then = call.then or self._end_step, None
+            then(call)
+        return self.world.fail(f"{self.name} is in a busy loop")
+
+    def _schedule(self, call, then):
+        """Go on at once; or later, as a thread does that was preempted."""
+        if self.random.random() < self.world.preemption:
+            call.then = then
+            call.then_ns = self.now() + self.random.choice([0, MS // 10, 3 * MS])
+        else:
+            then(call)
+
+    def _advance(self, call):
+        try:
+            call.step = call.plan.send(self.now() if call.begun else None)
+            while call.step is None:
+                call.step = call.plan.send(self.now())
+        except (StopIteration, NoQuorum):
+            self.calls.remove(call)
+        else:
+            call.begun = True
+            if type(call.step) is Round:
+                self._schedule(call, self._begin_round)
+
+    def _begin_round(self, call):
+        self.fleet.start(call.step, self.now())
+
+    def _end_step(self, call):
+        if type(call.step) is Round:
+            if sum(call.step.votes()) > self.fleet.n:
+                self.world.fail("a master votes twice")
+            self.fleet.finish(call.step)
+        else:
+            call.step.notified = False
+        self._schedule(call, self._advance)
+
+    def _upkeep(self):
+        if self.session.closed:
+            next(upkeep(self.session), None)
+        else:
+            yield from upkeep(self.session)
+        self._upkeep_ns = self.session.due_ns()
+
+    # -- the end
+
+    def close(self):
+        """Close the session, and end all calls."""
+        self.session.close()
+        while self.calls:
+            self.cancel(self.calls[0])
+        self.call_at(0)
+
+    def disconnect(self):
+        """Close the sockets. Keys that were not deleted by now end with their ttl."""
+        self.connected = False
+        self.world.orphans.update(self.tokens)
+        while self.links:
+            self.links.popitem()[1].close_by_client()

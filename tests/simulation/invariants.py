@@ -1,0 +1,79 @@
+"""What must hold in every scenario: after each event, at each grant, and at the end."""
+
+from support.world import MS
+
+from redlock_fast._locking.hold import HELD
+from redlock_fast._protocol.lease_set import QUEUE
+from simulation.server import tokens_in
+
+# A deadline may fall while `upkeep` waits for a round, which then ends first.
+REPORT_NS = 300 * MS
+
+
+def check_locks(world):
+    """Locks exclude each other, servers keep them until their deadlines, and losses are final."""
+    world.locks = [each for each in world.locks if each.hold.state is HELD and each.protected]
+    held, expired = [], []
+    for lock in world.locks:
+        (held if lock.client.now() < lock.hold.deadline_ns else expired).append(lock)
+    for i, lock in enumerate(held):
+        if any(world.conflict(lock, other) for other in held[:i]):
+            world.fail(f"two callers hold {lock.name}")
+        _check_held(world, lock)
+    for lock in expired:
+        client = lock.client
+        lock.superseded = lock.superseded or any(world.conflict(lock, other) for other in held)
+        due_ns = max(lock.hold.deadline_ns, client.resumed_ns) + REPORT_NS
+        if lock.watched and client.running and client.now() > due_ns:
+            world.fail(f"{client.name} is not told that {lock.name} has expired")
+
+
+def _check_held(world, lock):
+    hold, client = lock.hold, lock.client
+    if lock.over:
+        world.fail(f"{lock.name} was lost, and is held again")
+    if lock.superseded:
+        world.fail(f"{lock.name} is held again, and was another caller's")
+    if hold.deadline_ns > lock.limit_ns and not lock.extending:
+        world.fail(f"{lock.name} is renewed beyond max_hold")
+    until = client.clock.when(hold.deadline_ns)
+    lasting = 0
+    for server in world.servers_of(hold.key):
+        lasting += hold.secret in server.lost or server.expiry_ns(hold.key, hold.secret) >= until
+    if 2 * lasting <= world.n:
+        world.fail(f"{client.name} claims more time for {lock.name} than the servers give it")
+
+
+def check_fence(world, lock, since_ns):
+    """A fence is unique, and above all that were given out before its call began."""
+    fences = world.fences.setdefault(lock.name, {0: -1})
+    fence = lock.hold.fence
+    if fence in fences:
+        world.fail(f"{lock.name} has a fence twice, or none")
+    if any(other > fence and when <= since_ns for other, when in fences.items()):
+        world.fail(f"{lock.name} has a fence below that of an earlier holder")
+    fences[fence] = world.now
+
+
+def check_client_at_rest(world, client):
+    """With all locks released, every waiter was served and nothing is left of it."""
+    if any(call is not client.background for call in client.calls):
+        world.fail(f"{client.name} waits for a lock that is free")
+    if client.fleet.has_deletes():
+        world.fail(f"{client.name} still has deletions to send")
+    for name in ("waiting", "holds", "queues", "callers", "reviews"):
+        if getattr(client.session.queues, name):
+            world.fail(f"{client.name} keeps waiting state: {name}")
+    if client.subscriber.listeners:
+        world.fail(f"{client.name} still listens to a channel")
+
+
+def check_server_at_rest(world, server):
+    """No queue is left; and no lock, unless a late SET could not be prevented."""
+    for key in list(server.keys):
+        value = server.get(key, server.now())
+        if value is None or key.startswith(b"redlock_fast:"):
+            continue
+        deletable = world.kill == "works" and not world.orphans.issuperset(tokens_in(value))
+        if deletable or key.endswith(QUEUE):
+            world.fail(f"master {server.index} still has {key.decode()}")

@@ -1,0 +1,111 @@
+"""Many clients wait for one lock in the servers' queue, and each of them is served."""
+
+from collections import Counter
+
+from support.world import MS
+
+from redlock_fast._locking.turn import ENTRY_MS, REFRESH_NS
+from redlock_fast._protocol.lease_set import QUEUE
+from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.scripts import QUARANTINE_KEY
+from simulation import faults, program, verbs
+from simulation.world import World
+
+KEY = b"a"
+
+
+@verbs.verb
+def work(client, random):
+    """A worker that asks for the lock again as soon as it has released it."""
+    world = client.world
+    wait_ns = random.choice([FOREVER, FOREVER, 30 * MS])
+    request = program.draw_request(world, random, wait_ns=wait_ns, fence=False)
+    work_ns = random.choice([1, 5, 5, 20, 150]) * MS
+    for _ in range(random.choice([1, 2, 8])):
+        if lock := (yield from program.acquire(client, request, KEY)):
+            yield from program.work_under(lock, work_ns)
+
+
+class Crowd(World):
+    """Nothing fails, but waiters time out and are cancelled.
+
+    Attributes:
+        most_idle_ns: how long the lock may be free while a client waits.
+        most_passes: how often servers may grant it to one client while another one is queued.
+        idle_since: since when each client has been waiting for the free lock.
+        passes: for each entry in the queue, the grants to each client since it was added.
+    """
+
+    actions = {work: 10, verbs.cancel: 2}  # noqa: RUF012
+    reaches = ("script join", "script leave", "hand-over")
+    length = 20
+    pauses_ms = (0, 1, 5, 60)
+    keys = (KEY,)
+    ttls_ms = (1000,)
+    most_idle_ns = 50 * MS
+    most_passes = 3
+
+    def configure(self, random):
+        super().configure(random)
+        self.processes = random.randint(2, 6)
+        self.slowest_ns = random.choice([MS // 10, MS])
+        self.retry_delay_ns = 200 * MS
+        self.acl = "all"
+        self.message_loss = 0
+        self.idle_since = {}
+        self.passes = {}
+
+    def check(self):
+        super().check()
+        for client, since_ns in self.idle_since.items():
+            if self.now - since_ns > self.most_idle_ns:
+                self.fail(f"{client.name} waits while the lock is free")
+        waiting = [each for each in self.clients if each.running and each.session.queues.waiting]
+        free = all(self.is_free(server) for server in self.servers)
+        self.idle_since = {each: self.idle_since.get(each, self.now) for each in waiting if free}
+
+    def is_free(self, server):
+        keys = [KEY, QUARANTINE_KEY]
+        return not any(server.get(key, server.now()) for key in keys)
+
+    def granted(self, lock, since_ns):
+        handed_over = self.history and self.history[-1].hold.origin is lock.hold.origin
+        super().granted(lock, since_ns)
+        self.idle_since.clear()
+        queues = [set(server.get(KEY + QUEUE, server.now()) or ()) for server in self.servers]
+        ours = {token[-24:] for token in lock.client.tokens}  # one of them is its id in the queue
+        others = [entry for entry in set.intersection(*queues) if entry[15:39] not in ours]
+        self.passes = {entry: self.passes.get(entry, Counter()) for entry in others}
+        for passes in () if handed_over else self.passes.values():
+            passes[lock.client] += 1
+            if passes[lock.client] > self.most_passes:
+                self.fail(f"{lock.client.name} keeps passing a client in the queue")
+
+
+class FailingCrowd(Crowd):
+    """Messages are lost, waiters die or pause, and servers are flushed: each costs one lease."""
+
+    actions = Crowd.actions | {
+        work: 16,
+        verbs.close: 1,
+        faults.crash: 3,
+        faults.stop: 1,
+        faults.cut: 1,
+        faults.flush_queues: 2,
+        faults.flush_scripts: 1,
+        faults.flush_all: 0.5,
+    }
+    reaches = ("lost message", "dead waiter", "flushed queue")
+    length = 30
+    guarded = True
+    most_idle_ns = ENTRY_MS * MS + REFRESH_NS + 100 * MS
+    most_passes = FOREVER  # the entry of a dead waiter is passed
+
+    def configure(self, random):
+        super().configure(random)
+        self.message_loss = random.choice([0, 0.1, 0.5, 1])
+
+    def count_action(self, name, who):
+        super().count_action(name, who)
+        if name in ("crash", "stop", "close"):  # its lease may have been refreshed just now
+            self.idle_since.clear()

@@ -1,0 +1,20 @@
+"""Every verb with every fault."""
+
+from simulation import faults, verbs
+from simulation.world import World
+
+
+class Mixed(World):
+    """Servers keep their keys."""
+
+    actions = verbs.ALL | faults.PROCESSES | faults.CONNECTIONS | faults.SERVERS
+    reaches = ("hand-over", "reported loss")
+
+
+class DataLoss(World):
+    """Servers lose their keys, and clients have a quarantine and fences."""
+
+    actions = Mixed.actions | faults.DATA_LOSS
+    reaches = ("fences", "script raise", "script seed")
+    ttls_ms = (300, 1000)
+    guarded = True

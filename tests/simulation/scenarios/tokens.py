@@ -1,0 +1,25 @@
+"""A token has power over its own lock, and over no later one."""
+
+from simulation import faults, verbs
+from simulation.world import World
+
+
+class Tokens(World):
+    """Locks are handed over, detached and adopted in quick succession, and old tokens come back."""
+
+    actions = dict.fromkeys(faults.CONNECTIONS, 1) | {
+        verbs.lock: 5,
+        verbs.acquire: 3,
+        verbs.acquire_as: 1,
+        verbs.token: 4,
+        verbs.extend: 4,
+        verbs.detach: 3,
+        verbs.adopt: 6,
+        verbs.release_token: 6,
+        verbs.release: 6,
+        verbs.cancel: 2,
+    }
+    reaches = ("hand-over", "adoption", "detached token", "released token", "held token")
+    pauses_ms = (0, 1, 1, 5, 5, 30)
+    keys = (b"a",)
+    ttls_ms = (300, 5000)

@@ -1,0 +1,306 @@
+"""Actions that call the library. Most have the name of the public method that they stand for."""
+
+from functools import wraps
+
+from support.world import MS
+
+from redlock_fast._locking import batch, by_token
+from redlock_fast._locking import extend as extending
+from redlock_fast._locking.hold import HELD
+from redlock_fast._locking.plan import ALL_MASTERS
+from redlock_fast._protocol.commands import LOCKED, OWNED
+from redlock_fast._protocol.rules import FOREVER
+from simulation import program
+from simulation.program import Lock, draw_request
+
+# The options of verbs that have no `renew` and no `fair`.
+PLAIN = {"renew": False, "fair": False}
+
+
+def verb(function):
+    """Make an action of `function(client, random)`. A new caller runs the plan it returns."""
+
+    @wraps(function)
+    def action(world, random):
+        client = random.choice(world.clients)
+        if client.running:
+            world.count_action(function.__name__, client.name)
+            if plan := function(client, random):
+                _start(client, plan, random)
+            client.turn()
+
+    return action
+
+
+def lock_verb(function):
+    """Make an action of `function(lock, random)`, for a lock that was not released or lost."""
+
+    @wraps(function)
+    def action(world, random):
+        locks = [each for client in world.clients if client.running for each in _open(client)]
+        if locks:
+            lock = random.choice([each for each in locks if each.hold.key in world.keys] or locks)
+            world.count_action(function.__name__, f"{lock.client.name}, {lock.name}")
+            if plan := function(lock, random):
+                _start(lock.client, plan, random)
+            lock.client.turn()
+
+    return action
+
+
+def _open(client):
+    client.locks = [each for each in client.locks if each.hold.state is HELD]
+    return client.locks
+
+
+def _start(client, plan, random):
+    """Start a call. Some are cancelled within their first round trips."""
+    call = client.start(plan)
+    if random.random() < 0.1:
+        client.world.later(random.randrange(4 * client.world.slowest_ns), _cancel, client, call)
+
+
+def _cancel(client, call):
+    if client.running and call in client.calls:
+        client.world.note(f"a call of {client.name} is cancelled")
+        client.cancel(call)
+        client.turn()
+
+
+# -- acquiring
+
+
+@verb
+def acquire(client, random):
+    world = client.world
+    request = draw_request(world, random)
+    if lock := (yield from program.acquire(client, request, random.choice(world.keys))):
+        client.locks.append(lock)
+
+
+@verb
+def lock(client, random):
+    """Several callers enter a short with-block on the same name."""
+    world = client.world
+    key, ttl_ms = random.choice(world.keys), random.choice(world.ttls_ms)
+
+    def block(request):
+        if lock := (yield from program.acquire(client, request, key)):
+            if not request.renew:
+                lock.watch(False, request.max_hold_ns)
+            client.locks.append(lock)
+            work_ns = random.choice([0, MS, 20 * MS])
+            yield from program.work_under(lock, work_ns, random.random() < 0.8)
+
+    for _ in range(random.randint(2, 6)):
+        wait_ns = random.choice([3000 * MS, FOREVER])
+        _start(client, block(draw_request(world, random, ttl_ms=ttl_ms, wait_ns=wait_ns)), random)
+
+
+@verb
+def acquire_many(client, random):
+    world = client.world
+    since_ns = world.now
+    (more,) = random.choices([0, 3, 300], [10, 10, 1])
+    keys = [*world.keys, *(b"%d" % j for j in range(more))]
+    request = draw_request(world, random, wait_ns=random.choice([0, 0, 30 * MS]), **PLAIN)
+    holds = yield from batch.acquire_many(client.session, request, keys, keys)
+    locks = [Lock(client, hold, since_ns) for hold in holds if hold]
+    client.locks += locks
+    for lock in locks[: random.choice([0, 10])]:
+        if lock.is_held():
+            lock.watch(True, FOREVER)
+
+
+@verb
+def cancel(client, random):
+    if calls := [call for call in client.calls if call is not client.background]:
+        client.cancel(random.choice(calls))
+
+
+# -- holding
+
+
+def extend_locks(locks, ttl_ms):
+    """The plan of a manual extension."""
+    client = locks[0].client
+    client.world.note(f"{client.name} extends {locks[0].name} to {ttl_ms} ms")
+    longest_ms = ttl_ms or max(client.world.ttls_ms)
+    for lock in locks:
+        lock.extending += 1
+    try:
+        yield from extending.extend(client.session, [lock.hold for lock in locks], ttl_ms)
+    finally:
+        for lock in locks:
+            lock.extending -= 1
+            lock.limit_ns = max(lock.limit_ns, client.now() + longest_ms * MS)
+
+
+@lock_verb
+def extend(lock, random):
+    """One caller extends a lock, or two at once."""
+    for ttl_ms in random.sample([None, *lock.client.world.ttls_ms], random.randint(1, 2)):
+        _start(lock.client, extend_locks([lock], ttl_ms), random)
+
+
+@lock_verb
+def extend_many(lock, random):
+    client = lock.client
+    locks = random.sample(client.locks, len(client.locks))
+    return extend_locks(locks, random.choice([None, *client.world.ttls_ms]))
+
+
+@lock_verb
+def start_renewal(lock, random):
+    if lock.is_held():
+        lock.watch(True, program.draw_max_hold_ns(random, lock.hold.ttl_ms))
+
+
+@lock_verb
+def stop_renewal(lock, random):
+    lock.watched = False
+    lock.is_held()
+    lock.client.session.unwatch(lock.hold)
+
+
+@lock_verb
+def remaining(lock, random):
+    lock.is_held()
+
+
+@lock_verb
+def owned(lock, random):
+    hold = lock.hold
+    return by_token.look(lock.client.session, OWNED, hold.key, hold.secret, hold.voters())
+
+
+@verb
+def locked(client, random):
+    return by_token.look(client.session, LOCKED, random.choice(client.world.keys), b"", ALL_MASTERS)
+
+
+# -- ending
+
+
+@lock_verb
+def release(lock, random):
+    return program.release(lock, random.random() < 0.8)
+
+
+@lock_verb
+def release_many(lock, random):
+    holds = [each.hold for each in lock.client.locks if random.random() < 0.9]
+    return batch.release_many(lock.client.session, holds, random.random() < 0.8)
+
+
+@lock_verb
+def drop(lock, random):
+    """The program drops its last reference to a lock."""
+    if not lock.extending:
+        lock.client.world.orphans.add(lock.hold.secret)
+        lock.client.session.dropped(lock.hold)
+
+
+@verb
+def close(client, random):
+    """The program goes on with a new client, and still relies on the locks of the old one."""
+    client.close()
+    client.world.later(50 * MS, client.disconnect)
+    client.world.replace(client, random)
+
+
+# -- tokens
+
+
+@lock_verb
+def token(lock, random):
+    lock.token = lock.client.session.expose(lock.hold)
+
+
+@lock_verb
+def detach(lock, random):
+    if lock.is_held() and (secret := (yield from by_token.detach(lock.client.session, lock.hold))):
+        lock.client.world.orphans.add(secret)
+        lock.transferable = True
+
+
+def _pick_token(world, random):
+    """A recent lock and its token: detached as a rule, else stale, or even held."""
+    recent = [each for each in world.history[-4:] if each.client.running or each.token]
+    detached = [each for each in recent if each.transferable]
+    ended = [each for each in recent if each.hold.state is not HELD]
+    choices = recent if random.random() < 0.2 else detached or ended
+    if not choices:
+        return None, b""
+    lock = random.choice(choices)
+    return lock, lock.token or lock.client.session.expose(lock.hold)
+
+
+def _use_token(lock, secret):
+    """Unless it was given away, the locks with that token may suffer. No other lock may."""
+    world = lock.client.world
+    world.orphans.add(secret)
+    world.counts["detached token" if lock.transferable else f"{lock.hold.state.value} token"] += 1
+    if not lock.transferable:
+        for each in lock.lineage:
+            each.protected = False
+    lock.transferable = False
+
+
+@verb
+def adopt(client, random):
+    world = client.world
+    since_ns = world.now
+    giver, secret = _pick_token(world, random)
+    if giver:
+        _use_token(giver, secret)
+        request, key = draw_request(world, random, wait_ns=0, **PLAIN), giver.hold.key
+        if hold := (yield from by_token.adopt(client.session, request, key, key, secret)):
+            client.locks.append(Lock(client, hold, since_ns, giver))
+            world.counts["adoption"] += 1
+
+
+@verb
+def release_token(client, random):
+    lock, secret = _pick_token(client.world, random)
+    if lock:
+        _use_token(lock, secret)
+        yield from by_token.release_token(client.session, lock.hold.key, secret)
+
+
+@verb
+def acquire_as(client, random):
+    """A drop-in acquires and releases a lock twice, with the same token of the program's choice."""
+    world = client.world
+    key, (secret,) = random.choice(world.keys), client.session.settings.draw(1)
+    world.repeatable.add(secret)
+    for _ in range(2):
+        request = draw_request(world, random, wait_ns=30 * MS, fence=False, **PLAIN)
+        if hold := (yield from by_token.acquire_as(client.session, request, key, key, secret)):
+            lock = Lock(client, hold, world.now)
+            world.history.remove(lock)  # a stale copy of this token is the next lock's too
+            yield from program.work_under(lock, random.choice([0, 100 * MS]))
+
+
+ALL = {
+    acquire: 12,
+    lock: 4,
+    acquire_many: 3,
+    cancel: 2,
+    extend: 4,
+    extend_many: 1,
+    start_renewal: 2,
+    stop_renewal: 1,
+    remaining: 3,
+    owned: 0.5,
+    locked: 0.5,
+    release: 7,
+    release_many: 2,
+    drop: 0.5,
+    close: 0.5,
+    token: 1,
+    detach: 1,
+    adopt: 2,
+    release_token: 1,
+    acquire_as: 1,
+}

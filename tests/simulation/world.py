@@ -1,0 +1,207 @@
+"""One run: clients, servers, and their events in the order of time."""
+
+import heapq
+import inspect
+import itertools
+from collections import Counter
+from random import Random
+
+from support.world import MS, make_fleet
+
+from redlock_fast._locking.hold import HELD
+from redlock_fast._locking.request import Request
+from simulation import invariants, program
+from simulation.client import Client
+from simulation.server import Server, tokens_in
+
+OPTIONS = [name for name, _ in inspect.getmembers(Request, inspect.isgetsetdescriptor)]
+
+
+class Broken(AssertionError):
+    """An invariant does not hold."""
+
+
+class World:
+    """The base class of scenarios, which set `actions` and override what they need.
+
+    Args:
+        settings: attributes that replace what `configure` has drawn.
+
+    Attributes:
+        actions: functions of the world and a `Random`, with their weights.
+        reaches: names in `counts` that the first seeds must produce, beside those of the actions.
+        keys: the names that clients compete for. Only their locks are checked after each event.
+        now: the true time, in ns.
+        counts: how often each thing has happened.
+        options: the fields of `Request` that locks were granted with, as (name, value).
+        locks, history: the locks on `keys` that have not ended, and all of them.
+        fences: for each name, when each fence was given out.
+        repeatable: tokens that a server may be sent more than one SET of.
+        orphans: tokens whose keys no client has to delete.
+        story: what has happened, if that is wanted; with each command if `verbose`.
+    """
+
+    actions = None
+    reaches = ()
+    length = 60  # actions in one run
+    pauses_ms = (0, 0, 1, 5, 60, 300)
+    keys = (b"a", b"b")
+    ttls_ms = (300, 1000, 5000, 60_000)
+    guarded = False  # clients have a quarantine
+    story = None
+    verbose = False
+
+    def __init__(self, seed, **settings):
+        random = Random(seed)
+        self.configure(random)
+        vars(self).update(settings)
+        self.max_ttl_ms = max(self.ttls_ms)
+        self.quarantine = None
+        if self.guarded:
+            count_from = b"0" if self.fence_from_clock else b""
+            self.quarantine = b"%d" % self.max_ttl_ms, b"%d" % (self.max_ttl_ms * 1.1), count_from
+        self.random = Random(random.random())
+        self.now = 0
+        self._events = []
+        self._order = itertools.count()
+        self.serials = itertools.count(1)
+        self.counts = Counter()
+        self.options = set()
+        self.locks, self.history = [], []
+        self.fences = {}
+        self.repeatable, self.orphans = set(), set()
+        self.servers = self.make_servers(random)
+        self.clients = [Client(self, name, random) for name in "ABCDEFGH"[: self.processes]]
+        for client in self.clients:
+            client.turn()
+
+    def configure(self, random):
+        """Draw the settings of a run."""
+        self.n = random.choice([1, 3, 3, 3, 5])
+        self.processes = random.choice([2, 2, 3])
+        self.slowest_ns = random.choice([MS // 10, MS, 10 * MS])  # one way
+        self.retry_delay_ns = random.choice([20, 200]) * MS
+        self.kill = random.choice(["works"] * 4 + ["refused", "proxy"])  # CLIENT KILL
+        self.acl = random.choice(["all"] * 8 + ["no queue", "no channels"])
+        self.message_loss = random.choice([0, 0.1, 0.5])
+        self.preemption = random.choice([0, 0.2])  # the share of steps that are taken late
+        self.fence_from_clock = random.random() < 0.5
+
+    # -- the topology
+
+    def make_servers(self, random):
+        return [Server(self, i, random) for i in range(self.n)]
+
+    def make_fleet(self, client):
+        jitter = client.random.random
+        return make_fleet(self.n, connect_ms=200, jitter=jitter, quarantine=self.quarantine)
+
+    def servers_of(self, key):
+        """The server of each master that has this key now."""
+        return self.servers
+
+    def connections_due(self, client, now):
+        """Yield each connection that needs a socket, with the server that it leads to."""
+        for master in client.fleet.masters:
+            for spare in (False, True):
+                while master.due_ns(spare) <= now:
+                    connection = master.spare if spare else master.connection
+                    connection = connection or master.connect(spare, now)
+                    master.next_address(connection, now)
+                    yield connection, self.servers[master.index]
+
+    def latency(self):
+        return int(self.random.uniform(MS // 20, self.slowest_ns))
+
+    def replace(self, client, random):
+        """Start a new client in place of one that has ended."""
+        successor = Client(self, client.name + "'", random)
+        self.clients[self.clients.index(client)] = successor
+        successor.turn()
+
+    # -- time
+
+    def at(self, when, function, *args):
+        heapq.heappush(self._events, (when, next(self._order), function, args))
+
+    def later(self, delay_ns, function, *args):
+        self.at(self.now + delay_ns, function, *args)
+
+    def run(self, ns):
+        """Let time pass. Each event is one step."""
+        until = self.now + ns
+        while self._events and self._events[0][0] <= until:
+            self.now, _, function, args = heapq.heappop(self._events)
+            function(*args)
+            self.counts["steps"] += 1
+            self.check()
+        self.now = until
+        self.check()
+
+    # -- invariants
+
+    def check(self):
+        """Called after every event."""
+        invariants.check_locks(self)
+
+    def conflict(self, lock, other):
+        """Must these two never be held at the same time?"""
+        return lock.name == other.name
+
+    def granted(self, lock, since_ns):
+        """Called with every new lock."""
+        request = lock.hold.request
+        self.counts["locks"] += 1
+        if lock.hold.key in self.keys:
+            self.note(f"{lock.client.name} has {lock.name}", request)
+            self.options.update((name, getattr(request, name)) for name in OPTIONS)
+            self.locks.append(lock)
+            self.history.append(lock)
+        if request.fence and lock.protected:
+            self.counts["fences"] += 1
+            invariants.check_fence(self, lock, since_ns)
+
+    def finish(self):
+        """Let the faults end, release all locks, and check that nothing is left."""
+        self.run(10_000 * MS)
+        self.note("all locks are released")
+        for client in self.clients:
+            if any(not call.endless and call is not client.background for call in client.calls):
+                self.fail(f"a call of {client.name} does not end")
+            for link in client.links.values():  # or it may be too slow for any reply to count
+                link.slow_ns = 0
+            for lock in client.locks:
+                if lock.hold.state is HELD:
+                    client.start(program.release(lock))
+            client.turn()
+        self._serve_waiters()
+        self.run(4000 * MS)
+        for client in self.clients:
+            invariants.check_client_at_rest(self, client)
+        for server in self.servers:
+            invariants.check_server_at_rest(self, server)
+
+    def _serve_waiters(self):
+        """Run for as long as locks are granted. Keys without an owner are not waited for."""
+        self.locks = [lock for lock in self.locks if lock.client.connected]
+        granted = None
+        while granted != (granted := self.counts["locks"]):
+            for server in self.servers:
+                for key, (value, _) in list(server.keys.items()):
+                    if self.orphans.issuperset(tokens_in(value)):
+                        server.lost.update(tokens_in(server.keys.pop(key)[0]))
+            self.run(6000 * MS)
+
+    def fail(self, what):
+        raise Broken(what)
+
+    # -- the story
+
+    def count_action(self, name, who):
+        self.counts[name] += 1
+        self.note(f"{who}: {name}")
+
+    def note(self, what, request=None):
+        if self.story is not None:
+            options = [f"{name}={getattr(request, name)}" for name in OPTIONS if request]
+            self.story.append(" ".join([f"{self.now / MS:10.3f} ms  {what}", *options]))
