@@ -94,6 +94,7 @@ class Lock(BaseLock):
         """Release. `LockLost` is raised if the lock was lost meanwhile; when the body raised, its
         exception comes out, and a note on it tells of the loss. Nothing else is raised.
         """
+        task = self._task() if kind is GeneratorExit else None
         self._in_block = False
         cancellation, self._cancellation = self._cancellation, None
         if cancellation is not None and cancellation.withdraw(exc, self._cancels_at_entry):
@@ -101,6 +102,8 @@ class Lock(BaseLock):
         if kind is GeneratorExit:  # a coroutine that is thrown away may not wait any more
             if self._is_open():
                 _redlock(self._client)._driver.send_release(self._session, self._hold)
+            if task is not None and task is asyncio.current_task(task.get_loop()):
+                self._leave(exc)  # its reader closes the generator, and can be told
             return
         try:  # noqa: SIM105 - as in the sync facade
             await _redlock(self._client).release(self)

@@ -185,7 +185,7 @@ class BaseLock(Holder):
             return
         self._session.lose(hold, "expired")
         failure = self._loss(hold.reason)
-        if exc is None:
+        if exc is None or isinstance(exc, GeneratorExit):  # which `close()` would swallow
             raise failure
         exc.add_note(f"{type(failure).__name__}: {failure}")
 

@@ -70,8 +70,8 @@ def test_c56_a_full_life(
     eventually(lambda: not modest.locked("lock:b") and are_clean(fresh))
     with modest.lock("lock:a", HOUR) as lock:
         assert lock.held
-    # What it may not do degrades silently.
-    assert caplog.records == []
+    # What it may not do degrades silently. The lock that was adopted from its holder is lost.
+    assert set(caplog.messages) == {"lock 'lock:a' was lost: the masters do not hold our token"}
     assert all(row["errors"] == {} for row in modest.stats()["masters"])
 
 
@@ -111,7 +111,7 @@ def _works(client: Redlock, lock: Any) -> bool:
 
 
 @pytest.mark.case("C58")
-def test_c58_only_the_locks_own_key_is_touched(
+def test_c58_only_the_locks_own_keys_are_touched(
     fresh: LocalMasters, make_client: MakeClient
 ) -> None:
     places = _let_in(fresh, *RULES)
@@ -129,10 +129,11 @@ def test_c58_only_the_locks_own_key_is_touched(
 
         inner = monitor.inner()
         assert {command[0] for command in inner} <= {b"GET", b"DEL", b"PEXPIRE"}
-        assert {command[1] for command in inner} == {b"lock:a"}
+        keys = {b"lock:a", b"lock:a:redlock-queue"}
+        assert {command[1] for command in inner} == keys
         scripts = monitor.commands("EVAL", "EVALSHA")
         assert scripts
-        assert {(command[2], command[3]) for command in scripts} == {(b"1", b"lock:a")}
+        assert {(command[2], command[3]) for command in scripts} == {(b"1", key) for key in keys}
         assert {command[1] for command in monitor.commands("SET")} == {b"lock:a"}
         # Of the others, none has a key.
         names = {command[0] for command in monitor.commands()}

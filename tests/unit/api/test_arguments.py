@@ -22,6 +22,7 @@ from support.world import MS, QUICK
 
 from redlock_fast import ShortTTLWarning
 from redlock_fast._api import arguments
+from redlock_fast._locking.request import BY_RETRIES
 from redlock_fast._protocol.rules import FOREVER
 
 NAN = math.nan
@@ -235,6 +236,8 @@ def test_c123_numpy_integers_are_integers() -> None:
 import numpy
 from redlock_fast import ShortTTLWarning
 from redlock_fast._api import arguments
+from redlock_fast._locking.request import BY_RETRIES
+from redlock_fast._protocol.rules import FOREVER
 
 for kind in (numpy.int64, numpy.uint16, numpy.intp):
     ms = arguments.milliseconds("ttl", kind(10_000))
@@ -337,13 +340,13 @@ def test_a_duration_is_whole_milliseconds_or_refused(value: Any) -> None:
 @pytest.mark.parametrize(
     ("value", "ns"),
     [
-        (None, None),
+        (None, BY_RETRIES),
         (0, 0),
         (1, MS),
         (2000, 2000 * MS),
         (MAX_MS, MAX_MS * MS),
-        (math.inf),
-        (float("inf")),
+        (math.inf, FOREVER),
+        (float("inf"), FOREVER),
         (timedelta(seconds=2), 2000 * MS),
         (Index(5), 5 * MS),
     ],
