@@ -162,6 +162,7 @@ sanitize: setup ## the quick tests with AddressSanitizer and UBSan
 STEPS := 10000000
 simulate: setup ## clients and masters in virtual time, with faults; STEPS=10000000
 	$(PY) tests/simulation/run.py --steps $(STEPS)
+	$(PY) -m pytest -q -m slow tests/integration/test_api_property.py
 
 mutants: COPY = build/mutants
 mutants: setup ## plants bugs, and has the simulator find each (some ten minutes)

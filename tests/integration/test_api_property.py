@@ -1,0 +1,589 @@
+"""Two clients use every verb and option in any order, on real servers that fail now and then.
+
+Options are read from the signatures. A new option needs a row in `VALUES`, a new verb needs a rule
+made by `@verb`, and a new kind of lock needs a `Kind` that its rule passes to `request`.
+
+What Hypothesis draws never depends on what happened, and no invariant bounds a duration. So a slow
+machine changes which states are reached, but cannot fail the test.
+"""
+
+import contextlib
+import inspect
+import math
+import os
+import time
+from collections import Counter, defaultdict
+from concurrent.futures import FIRST_COMPLETED, CancelledError, wait
+from dataclasses import dataclass, field
+
+import pytest
+import redis
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    rule,
+    run_state_machine_as_test,
+)
+from support.facades import HANG_S, Tasks, Threads
+from support.helpers import eventually, ms
+
+from redlock_fast import ClosedError, LockLost, NoQuorum, NotAcquired
+
+SERVERS, QUORUM = 3, 2
+
+
+def one_of(*values):
+    return st.sampled_from(values)
+
+
+# A choice among the locks so far: (among those held only, position from the newest).
+PICK = st.tuples(one_of(True, True, False), one_of(0, 0, 0, 1, 1, 2, 3, 5))
+# A new name (0), or a recent one. With a fixed set, nearly all requests would be refused.
+NAME = one_of(0, 0, 0, 1, 1, 2)
+CLIENT = one_of(0, 1)
+SERVER = st.integers(0, SERVERS - 1)
+
+# By parameter name, for all verbs and the constructor.
+VALUES = {
+    "resource": NAME,
+    "resources": st.lists(NAME, unique=True),
+    "lock": PICK,
+    "locks": st.lists(PICK, max_size=3),
+    "token": st.tuples(st.just(False), st.integers(0, 3)),
+    "ttl": one_of(ms(200), ms(300), ms(20_000), ms(200), ms(300), ms(60)),
+    "wait": one_of(0, None, 40, math.inf),
+    "timeout": one_of(0, 20),
+    "renew": one_of(True, True, False),
+    "max_hold": one_of(ms(0), ms(50), None, ms(0), ms(400), None),  # beyond the ttl
+    "on_lost": st.booleans(),
+    "cancel": st.booleans(),
+    "fence": one_of(False, False, True),
+    "fair": one_of(False, False, True),
+    "confirm": one_of(None, True, False),
+    "masters": st.permutations(range(SERVERS)),
+    "retries": one_of(0, 2),
+    "retry_delay": one_of(20, 0),
+    "clock_drift_factor": one_of(0.01, 0.1),
+    "master_timeout": one_of(2000, 50),
+    "connect_timeout": one_of(5000, 10_000),
+    "confirm_release": st.booleans(),
+    "quarantine": st.booleans(),
+    "max_ttl": one_of(600_000, 900_000),  # a quarantine outlasts the example
+    "fence_from_clock": st.booleans(),
+}
+# Settings on which all clients of the same servers must agree.
+COMMON = ("quarantine", "max_ttl", "fence_from_clock")
+# What `Machine.observe` reads from every lock.
+ATTRIBUTES = ("resource", "ttl", "validity", "fence", "release_pending", "lost", "held")
+GENERATED = {f"Lock.{name}" for name in (*ATTRIBUTES, "remaining")}
+
+
+def public_api():
+    """The parameter names of each public member, over both facades."""
+    found = defaultdict(set)
+    for module in Threads.module, Tasks.module:
+        found["Redlock"].update(inspect.signature(module.Redlock).parameters)
+        for cls in module.Redlock, module.Lock:
+            for name, member in inspect.getmembers(cls):
+                if not name.startswith("_"):
+                    names = inspect.signature(member).parameters if callable(member) else ()
+                    found[f"{cls.__name__}.{name}"].update(set(names) - {"self"})
+    return found
+
+
+API = public_api()
+
+
+def options_of(*members):
+    GENERATED.update(members)
+    names = set().union(*(API[member] for member in members))
+    return st.fixed_dictionaries({name: VALUES[name] for name in VALUES if name in names})
+
+
+def verb(*members, **more):
+    """A rule that uses these members. Its `options` have a value for each of their parameters."""
+    return rule(options=options_of(*members), **more)
+
+
+class Kind:
+    """The exclusive lock. Other kinds override who may coexist, and what the servers store."""
+
+    def allows(self, others):
+        """May a lock of this kind be held beside locks of these kinds with the same name?"""
+        return not others
+
+    def stored(self, server, name):
+        """The PTTL of each token that this server has for the name."""
+        token, pttl = server.pipeline().get(name).pttl(name).execute()
+        return {token: pttl} if token else {}
+
+
+EXCLUSIVE = Kind()
+
+
+@dataclass(eq=False)
+class Grant:
+    """A lock and all locks that were adopted from its token."""
+
+    kind: Kind
+    # The token was used without detach(), which takes the lock from its holder unnoticed.
+    taken_away: bool = False
+    # Servers that were emptied since. Their quarantine protects the lock in place of the key.
+    emptied: set = field(default_factory=set)
+
+
+@dataclass(eq=False)
+class Holder:
+    client: object
+    lock: object
+    grant: Grant
+    block: object = None
+    token: str | None = None  # unread until a rule reads it, as that prevents a local hand-over
+    released: bool = False
+    detached: bool = False
+    ended: bool = False
+
+
+@dataclass(eq=False)
+class Request:
+    client: object
+    kind: Kind
+    granted: object  # futures
+    ended: object
+    block: object
+    fences: dict | None  # the largest of each name before the call; None: it wants no fence
+    emptied: set = field(default_factory=set)
+
+
+class Machine(RuleBasedStateMachine):
+    def __init__(self, facade, masters, totals):
+        super().__init__()
+        self.stack = contextlib.ExitStack()
+        self.api = self.stack.enter_context(facade())
+        self.masters, self.totals = masters, totals
+        self.servers = [
+            self.stack.enter_context(redis.Redis.from_url(url, decode_responses=True))
+            for url in masters.urls
+        ]
+        self.clients, self.closed = [], []
+        self.holders, self.requests, self.losses = [], [], []
+        self.names = ["lock:0", b"lock:1"]
+        self.fences = Counter()
+
+    @initialize(first=options_of("Redlock"), second=options_of("Redlock"))
+    def set_up(self, first, second):
+        for server in self.servers:
+            server.client_kill_filter(_type="normal")  # with what the last example left unread
+            server.flushall()
+        self.common = {name: first[name] for name in COMMON}
+        self.clients = [self.new_client(first), self.new_client(second)]
+        if self.common["quarantine"]:
+            self.api.call(self.clients[0].enroll)
+
+    def teardown(self):
+        with self.stack:
+            self.let_time_pass(6)
+            eventually(self.serve_waiters, HANG_S)
+            for client in self.clients:
+                eventually(lambda client=client: not self.stats(client)["waiting"], HANG_S)
+
+    def serve_waiters(self):
+        """Free all names, also those of detached locks. True: every call has returned."""
+        self.collect()
+        while self.holders:
+            holder = self.holders.pop()
+            self.leave(holder)
+            self.call(holder.client, holder.lock.release)
+        for server in self.servers:
+            server.delete(*self.names)
+        return not self.requests
+
+    # -- making calls ----------------------------------------------------------------------------
+
+    def new_client(self, options):
+        masters = [self.masters[i] for i in options["masters"]]
+        return self.api.client(**{**options, **self.common, "masters": masters})
+
+    def stats(self, client):
+        return self.api.call(client.stats)
+
+    @contextlib.contextmanager
+    def allowing(self, client, *errors):
+        try:
+            yield
+        except ClosedError:
+            assert client in self.closed
+        except errors:
+            pass
+
+    def call(self, client, function, *errors, **options):
+        """The result, or None after one of the errors that the verb documents."""
+        with self.allowing(client, *errors):
+            return self.api.call(function, **options)
+        return None
+
+    def pick(self, choice):
+        """A list of one holder, or of none before the first grant."""
+        held_only, position = choice
+        among = [h for h in self.holders if not (held_only and h.ended)] or self.holders
+        return [among[-1 - position % len(among)]] if among else []
+
+    def name(self, age):
+        if not age:
+            self.names.append(f"lock:{len(self.names)}")
+        return self.names[-max(age, 1)]
+
+    def named(self, options):
+        return options | {"resource": self.name(options["resource"])}
+
+    def arguments(self, options, ttl=None):
+        """Turn drawn values into arguments that are valid together."""
+        options = dict(options)
+        if options.get("max_hold") is not None:
+            options["max_hold"] += options.get("ttl", ttl)
+        if "on_lost" in options:
+            options["on_lost"] = self.on_lost if options["on_lost"] else None
+        if not self.common["quarantine"]:
+            options.pop("fence", None)
+        if isinstance(self.api, Threads):
+            options.pop("cancel", None)
+        return options
+
+    def on_lost(self, lock, reason):
+        self.losses.append((lock, reason))
+
+    def request(self, client, function, options, form="call", kind=EXCLUSIVE):
+        """Start to acquire in a new thread or task. It may go on waiting during later steps."""
+        options = self.arguments(options)
+        waiting = self.stats(client)["waiting"]
+        block = None
+        if form == "block":
+            block = self.api.block(function(**options))
+            futures = block.entered, block.ended
+        elif form == "decorator":
+            futures = [self.api.start(self.api.decorated, function(**options), lambda: None)] * 2
+        else:
+            futures = [self.api.start(function, **options)] * 2
+        fences = self.fences.copy() if options.get("fence") else None
+        self.requests.append(Request(client, kind, *futures, block, fences))
+        for _ in range(20):
+            if wait(futures, 0.002, FIRST_COMPLETED).done:
+                break
+            if self.stats(client)["waiting"] > waiting:
+                break
+
+    def collect(self):
+        """Record the locks of the requests that have finished."""
+        for request in [r for r in self.requests if r.granted.done() or r.ended.done()]:
+            self.requests.remove(request)
+            result = None
+            with self.allowing(request.client, NoQuorum, NotAcquired, LockLost, CancelledError):
+                result = (request.granted if request.granted.done() else request.ended).result()
+            for lock in result if isinstance(result, list) else [result]:
+                if lock is not None:
+                    grant = Grant(request.kind, emptied=set(request.emptied))
+                    self.add(Holder(request.client, lock, grant, request.block), request.fences)
+
+    def add(self, holder, fences):
+        self.holders.append(holder)
+        self.totals["grants"] += 1
+        name, fence = holder.lock.resource, holder.lock.fence
+        if fences is None:
+            assert fence is None
+        else:
+            assert fence > fences[name], "a fence did not grow"
+            self.fences[name] = max(self.fences[name], fence)
+
+    def leave(self, holder):
+        if holder.block:
+            with self.allowing(holder.client, LockLost, CancelledError):
+                holder.block.leave()
+
+    def errors_of_stale(self, holder):
+        """What a verb may raise that needs a held lock: ValueError only after it has ended."""
+        return (LockLost, ValueError) if holder.ended or holder.block else (LockLost,)
+
+    def batch(self, choices):
+        holders = list(dict.fromkeys(h for choice in choices for h in self.pick(choice)))
+        client = holders[0].client if holders else self.clients[0]
+        return client, [holder for holder in holders if holder.client is client]
+
+    def use_token(self, source):
+        """The arguments that name a lock by its token."""
+        for holder in self.holders:
+            if holder.grant is source.grant and not holder.detached:
+                pending = self.api.get(holder.lock, "release_pending")
+                source.grant.taken_away |= pending or not holder.released
+        return {"resource": source.lock.resource, "token": self.api.get(source.lock, "token")}
+
+    # -- acquiring -------------------------------------------------------------------------------
+
+    @verb("Redlock.acquire", who=CLIENT)
+    def acquire(self, who, options):
+        self.request(self.clients[who], self.clients[who].acquire, self.named(options))
+
+    @verb("Redlock.acquire", callers=st.lists(CLIENT, min_size=2, max_size=3))
+    def take_turns(self, callers, options):
+        """Several callers want one lock, and whoever gets it first holds it only briefly."""
+        options, known = self.named(options), len(self.holders)
+        for who in callers:
+            self.request(self.clients[who], self.clients[who].acquire, options)
+        self.collect()
+        for holder in self.holders[known:]:
+            holder.released = bool(self.call(holder.client, holder.lock.release))
+
+    @verb("Redlock.lock", who=CLIENT, form=one_of("block", "block", "decorator"))
+    def lock(self, who, form, options):
+        self.request(self.clients[who], self.clients[who].lock, self.named(options), form)
+
+    @verb("Redlock.lock", who=CLIENT, ttls=st.lists(VALUES["ttl"], min_size=1, max_size=2))
+    def work_in_block(self, who, ttls, options):
+        """Several steps on one new lock, which single rules seldom reach before it expires."""
+        self.lock(who, "block", options | {"resource": 0})
+        self.collect()
+        for ttl in ttls:
+            self.let_time_pass(1)
+            self.extend(False, {"lock": (True, 0), "ttl": ttl})
+        self.let_time_pass(5)
+
+    @verb("Redlock.acquire_many", who=CLIENT)
+    def acquire_many(self, who, options):
+        options = options | {"resources": list(dict.fromkeys(map(self.name, options["resources"])))}
+        self.request(self.clients[who], self.clients[who].acquire_many, options)
+
+    @verb("Redlock.acquire", behind=PICK)
+    def wait_locally(self, behind, options):
+        for holder in self.pick(behind):
+            same = {"resource": holder.lock.resource, "ttl": ms(holder.lock.ttl), "wait": math.inf}
+            self.request(holder.client, holder.client.acquire, options | same)
+
+    @rule(position=st.integers(0, 2))
+    def cancel_waiter(self, position):
+        if self.requests:
+            self.requests[position % len(self.requests)].ended.cancel()  # threads ignore it
+
+    # -- holding ---------------------------------------------------------------------------------
+
+    @verb("Redlock.extend", "Lock.extend", same_ttl=one_of(False, False, True))
+    def extend(self, same_ttl, options):
+        options = options | ({"ttl": None} if same_ttl else {})
+        for holder in self.pick(options.pop("lock")):
+            extended = self.call(holder.client, holder.lock.extend, NoQuorum, **options)
+            assert not (extended and holder.ended)
+
+    @verb("Redlock.extend_many")
+    def extend_many(self, options):
+        client, holders = self.batch(options["locks"])
+        locks = [holder.lock for holder in holders]
+        self.call(client, client.extend_many, NoQuorum, **options | {"locks": locks})
+
+    @verb("Redlock.start_renewal")
+    def start_renewal(self, options):
+        for holder in self.pick(options["lock"]):
+            arguments = self.arguments(options | {"lock": holder.lock}, ms(holder.lock.ttl))
+            errors = self.errors_of_stale(holder)
+            self.call(holder.client, holder.client.start_renewal, *errors, **arguments)
+
+    @verb("Redlock.stop_renewal")
+    def stop_renewal(self, options):
+        for holder in self.pick(options["lock"]):
+            self.call(holder.client, holder.client.stop_renewal, **options | {"lock": holder.lock})
+
+    @verb("Redlock.owned", "Redlock.locked", "Lock.wait_lost", "Lock.raise_if_lost", "Lock.token")
+    def inspect_lock(self, options):
+        for holder in self.pick(options["lock"]):
+            client, lock = holder.client, holder.lock
+            holder.token = self.api.get(lock, "token")
+            self.call(client, client.locked, NoQuorum, resource=self.name(options["resource"]))
+            owned = self.call(client, client.owned, NoQuorum, lock=lock)
+            assert not (owned and holder.released)
+            if self.api.call(lock.wait_lost, options["timeout"]):
+                with pytest.raises(LockLost):
+                    self.api.call(lock.raise_if_lost)
+
+    # -- releasing and handing over --------------------------------------------------------------
+
+    @verb("Redlock.release", "Lock.release")
+    def release(self, options):
+        options = dict(options)
+        for holder in self.pick(options.pop("lock")):
+            if self.call(holder.client, holder.lock.release, **options):
+                assert not holder.ended
+                holder.released = True
+
+    @verb("Redlock.release_many")
+    def release_many(self, options):
+        client, holders = self.batch(options["locks"])
+        locks = [holder.lock for holder in holders]
+        if results := self.call(client, client.release_many, **options | {"locks": locks}):
+            for holder, released in zip(holders, results, strict=True):
+                assert not (released and holder.ended)
+                holder.released |= released
+
+    @rule(which=PICK)
+    def leave_block(self, which):
+        for holder in self.pick(which):
+            self.leave(holder)
+            with self.allowing(holder.client, *self.errors_of_stale(holder)):
+                self.api.call(self.api.within, holder.lock, lambda: None)
+
+    @verb("Lock.detach", which=PICK)
+    def detach(self, which, options):
+        for holder in self.pick(which):
+            errors = NoQuorum, *self.errors_of_stale(holder)
+            if self.call(holder.client, holder.lock.detach, *errors, **options):
+                holder.detached = True
+
+    @verb("Redlock.adopt", who=CLIENT)
+    def adopt(self, who, options):
+        client = self.clients[who]
+        for source in self.pick(options["token"]):
+            arguments = self.arguments(options | self.use_token(source))
+            lock = self.call(client, client.adopt, NoQuorum, **arguments)
+            if lock is None:
+                source.grant.taken_away = True  # the extension may still arrive
+            else:
+                fences = self.fences if arguments.get("fence") else None
+                self.add(Holder(client, lock, source.grant), fences)
+
+    @verb("Redlock.release_token", who=CLIENT)
+    def release_token(self, who, options):
+        client = self.clients[who]
+        for source in self.pick(options["token"]):
+            self.call(client, client.release_token, NoQuorum, **options | self.use_token(source))
+            source.grant.taken_away = True
+
+    # -- clients, servers and time ---------------------------------------------------------------
+
+    @verb("Redlock", "Redlock.close", "Redlock.aclose", "Redlock.connect", who=CLIENT)
+    def replace_client(self, who, options):
+        self.closed.append(self.clients[who])
+        self.api.close(self.clients[who])
+        self.clients[who] = self.new_client(options)
+
+    @verb("Redlock.enroll", "Redlock.stats", who=CLIENT)
+    def enroll(self, who, options):
+        errors = (NoQuorum, RuntimeError) if self.common["quarantine"] else (ValueError,)
+        self.call(self.clients[who], self.clients[who].enroll, *errors, **options)
+        assert self.stats(self.clients[who])["waiting"] >= 0
+
+    @rule(i=SERVER, fault=one_of("scripts", "normal", "pubsub", "restart", "empty restart"))
+    def disturb_server(self, i, fault):
+        if fault == "scripts":
+            self.servers[i].script_flush()
+        elif fault in ("normal", "pubsub"):
+            self.servers[i].client_kill_filter(_type=fault)
+        elif not self.common["quarantine"]:
+            self.restart(i, keep_data=True)  # to lose keys is safe only with a quarantine
+        else:
+            self.restart(0, keep_data=fault == "restart")  # the others must remain a quorum
+
+    def restart(self, i, keep_data):
+        self.servers[i].connection_pool.disconnect()
+        self.masters.restart(i, keep_data)
+        if not keep_data:
+            for each in [holder.grant for holder in self.holders] + self.requests:
+                each.emptied.add(i)
+
+    @rule(ticks=one_of(6, 2, 10))
+    def let_time_pass(self, ticks):
+        for _ in range(ticks):
+            if any(not holder.ended and holder.lock.ttl < 1000 for holder in self.holders):
+                time.sleep(0.03)
+                self.locks_are_safe()
+
+    # -- invariants ------------------------------------------------------------------------------
+
+    def observe(self):
+        """For each holder whose lock says `held`, a lower bound of its deadline."""
+        deadlines = {}
+        for holder in self.holders:
+            now = time.monotonic()
+            remaining = holder.lock.remaining()
+            seen = {name: getattr(holder.lock, name) for name in ATTRIBUTES}
+            if seen["held"]:
+                over = holder.ended or holder.released or holder.detached or seen["lost"]
+                assert not over, "a lock that has ended says held"
+                if not holder.grant.taken_away:
+                    deadlines[holder] = now + remaining / 1000
+            else:
+                holder.ended = True
+        return deadlines
+
+    def expiry(self, holder):
+        """An upper bound of when a quorum stops having the lock's key."""
+        grant = holder.grant
+        by_token = defaultdict(lambda: [math.inf] * len(grant.emptied))
+        for i in set(range(SERVERS)) - grant.emptied:
+            for token, pttl in grant.kind.stored(self.servers[i], holder.lock.resource).items():
+                assert pttl >= 0, "a key never expires"
+                if holder.token in (None, token):
+                    by_token[token].append(time.monotonic() + pttl / 1000)
+        ends = [sorted(ends)[-QUORUM] for ends in by_token.values() if len(ends) >= QUORUM]
+        return max(ends, default=-math.inf)
+
+    @invariant()
+    def locks_are_safe(self):
+        self.collect()
+        # All were granted before this look, so any two that say `held` have overlapped.
+        before = self.api.call(self.observe)
+        for holder in before:
+            others = [h for h in before if h != holder and h.lock.resource == holder.lock.resource]
+            assert holder.grant.kind.allows([h.grant.kind for h in others]), "two holders"
+        expiries = {holder: self.expiry(holder) for holder in before}
+        # A renewal may move the deadline while the servers are asked.
+        for holder, deadline in self.api.call(self.observe).items():
+            excess = min(deadline, before[holder]) - expiries[holder]
+            assert excess <= 0, f"remaining() exceeds a quorum's PTTL: {holder}"
+
+    @invariant()
+    def tokens_of_ended_locks_are_not_reused(self):
+        grants = {}
+        for holder in self.holders:
+            if holder.ended and not holder.token:
+                holder.token = self.api.get(holder.lock, "token")
+            if holder.token:
+                first = grants.setdefault(holder.token, holder.grant)
+                assert first is holder.grant, "a released lock shows the next holder's token"
+
+    @invariant()
+    def losses_are_reported_once(self):
+        losses = list(self.losses)
+        assert len({id(lock) for lock, _ in losses}) == len(losses)
+        assert all(lock.lost and reason in ("expired", "foreign") for lock, reason in losses)
+
+
+def test_every_verb_and_option_is_generated():
+    assert set(API) == GENERATED
+    assert set().union(*API.values()) == set(VALUES)
+
+
+@pytest.mark.parametrize("facade", [Threads, Tasks])
+@pytest.mark.parametrize(
+    "examples",
+    [pytest.param(12, marks=pytest.mark.extra), pytest.param(120, marks=pytest.mark.slow)],
+)
+def test_locks_stay_safe_under_any_sequence_of_calls(facade, examples, make_local_masters, caplog):
+    masters, totals = make_local_masters(SERVERS), Counter()
+
+    @seed(int(os.environ.get("PROPERTY_SEED", examples)))
+    def machine():
+        return Machine(facade, masters, totals)
+
+    run_state_machine_as_test(
+        machine,
+        settings=settings(
+            max_examples=examples,
+            stateful_step_count=50,
+            deadline=None,
+            database=None,
+            phases=[Phase.generate],  # shrinking needs runs that repeat exactly
+            report_multiple_bugs=False,
+            suppress_health_check=list(HealthCheck),
+        ),
+    )
+    assert totals["grants"]
+    assert not [record for record in caplog.records if record.exc_info]

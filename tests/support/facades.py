@@ -1,0 +1,181 @@
+"""Drive either facade from a synchronous test, with any number of concurrent callers.
+
+Unlike `support.bridge`, this hands out the real clients and locks, and runs each with-block from
+entry to exit in one thread or task, as programs do. A test module imports `api_fixture` to get the
+fixture `api`.
+"""
+
+import asyncio
+import inspect
+import threading
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+
+import pytest
+from support.bridge import Bridge
+
+import redlock_fast
+import redlock_fast.asyncio
+
+# A call that takes longer than this hangs.
+HANG_S = 30
+
+
+class Block:
+    """A with-block whose body waits for `leave()`. Its attributes are futures."""
+
+    def __init__(self, api, context):
+        self.entered = Future()
+        self.leaving = Future()
+        self.leaving.set_running_or_notify_cancel()  # cancelling the body must not cancel it
+        self.ended = api.start(api.run_block, context, self)
+
+    @property
+    def lock(self):
+        """Wait for the entry and return the lock, or raise what the entry raised."""
+        wait([self.entered, self.ended], HANG_S, FIRST_COMPLETED)
+        return (self.entered if self.entered.done() else self.ended).result(0)
+
+    def finish_body(self):
+        if not self.leaving.done():
+            self.leaving.set_result(None)
+
+    def leave(self):
+        """Wait for the exit, and raise what it raised."""
+        self.finish_body()
+        self.ended.result(HANG_S)
+
+
+class Facade:
+    """Makes clients and callers, and ends them all on exit."""
+
+    def __init__(self):
+        self._clients = []
+        self._blocks = []
+
+    def client(self, masters, **settings):
+        """A connected client that tolerates a slow machine."""
+        urls = [getattr(master, "url", master) for master in masters]
+        settings = {"master_timeout": 5000, "connect_timeout": 5000, **settings}
+        client = self.module.Redlock(urls, **settings)
+        self._clients.append(client)
+        self.call(client.connect)
+        return client
+
+    def block(self, context):
+        """Start a with-block in a new thread or task."""
+        self._blocks.append(Block(self, context))
+        return self._blocks[-1]
+
+    def get(self, target, attribute):
+        return self.call(getattr, target, attribute)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *exc_info):
+        for block in self._blocks:
+            block.finish_body()
+        for client in self._clients:
+            self.close(client)
+        self._join()
+
+
+class Threads(Facade):
+    module = redlock_fast
+
+    def __init__(self):
+        super().__init__()
+        self._threads = []
+
+    def call(self, function, *args, **options):
+        return function(*args, **options)
+
+    def start(self, function, *args, **options):
+        """Call it in a new thread, and return a future."""
+        future = Future()
+        future.set_running_or_notify_cancel()
+
+        def run():
+            try:
+                future.set_result(function(*args, **options))
+            except BaseException as error:  # noqa: BLE001 - the future raises it
+                future.set_exception(error)
+
+        self._threads.append(threading.Thread(target=run, daemon=True))
+        self._threads[-1].start()
+        return future
+
+    def close(self, client):
+        client.close()
+
+    def run_block(self, context, block):
+        with context as lock:
+            block.entered.set_result(lock)
+            block.leaving.result()
+
+    def within(self, context, body):
+        """Call `body` in a with-statement without `as`. For `call` or `start`."""
+        with context:
+            return body()
+
+    def decorated(self, context, body):
+        """Call `body` in a decorated function. For `call` or `start`."""
+        return context(body)()
+
+    def _join(self):
+        for thread in self._threads:
+            thread.join(HANG_S)
+            assert not thread.is_alive(), "a caller hangs after close()"
+
+
+async def _awaited(function, *args, **options):
+    result = function(*args, **options)
+    return await result if inspect.isawaitable(result) else result
+
+
+class Tasks(Facade):
+    module = redlock_fast.asyncio
+
+    def __init__(self):
+        super().__init__()
+        self._bridge = Bridge("asyncio")
+
+    def call(self, function, *args, **options):
+        return self.start(function, *args, **options).result(HANG_S)
+
+    def start(self, function, *args, **options):
+        """Call it in a new task, and return a future that can cancel the task."""
+        coroutine = _awaited(function, *args, **options)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._bridge.loop)
+
+    def close(self, client):
+        self.call(client.aclose)
+
+    async def run_block(self, context, block):
+        async with context as lock:
+            block.entered.set_result(lock)
+            await asyncio.wrap_future(block.leaving)
+
+    async def within(self, context, body):
+        async with context:
+            return await _awaited(body)
+
+    async def decorated(self, context, body):
+        return await context(_awaited)(body)
+
+    def _join(self):
+        async def others():
+            if tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+                await asyncio.wait(tasks)
+
+        try:
+            self.call(others)
+        finally:
+            self._bridge.close()
+
+
+@pytest.fixture(name="api", params=[Threads, pytest.param(Tasks, marks=pytest.mark.twin)])
+def api_fixture(request, make_local_masters, net):
+    """Each facade in turn. Depends on the servers and proxies so that it ends before them."""
+    with request.param() as api:
+        yield api
