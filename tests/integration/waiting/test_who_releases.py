@@ -1,0 +1,184 @@
+"""The caller that acquired a lock need not be the one that releases it."""
+
+import asyncio
+import contextlib
+import gc
+import math
+
+import pytest
+from support.bridge import ready, soon
+from support.facades import HANG_S, Threads, api_fixture  # noqa: F401
+from support.helpers import HOUR, are_clean, eventually, ms
+
+from redlock_fast import LockLost
+
+
+@pytest.fixture
+def no_collector():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.parametrize("outer", ["within", "decorated"])
+def test_a_certain_self_deadlock_is_an_error(api, masters, outer):
+    client = api.client(masters)
+    for inner in (
+        lambda: client.acquire("job", HOUR, wait=math.inf),
+        lambda: client.acquire(b"job", HOUR, wait=math.inf, fair=True),
+        lambda: api.within(client.lock("job", wait=math.inf), pytest.fail),
+        lambda: api.decorated(client.lock("job", wait=math.inf), pytest.fail),
+    ):
+        with pytest.raises(RuntimeError, match="job"):
+            api.start(getattr(api, outer), client.lock("job"), inner).result(HANG_S)
+        assert api.call(client.stats)["waiting"] == 0
+        eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.parametrize("wait", [0, None, 30])
+def test_a_limited_wait_for_ones_own_lock_just_ends(api, masters, wait):
+    client = api.client(masters, retry_delay=10)
+    outer = client.lock("job")
+    assert api.call(api.within, outer, lambda: client.acquire("job", HOUR, wait=wait)) is None
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("options", [{"renew": False}, {"max_hold": 400}], ids=str)
+def test_a_wait_for_ones_own_lock_goes_on_if_that_lock_will_end(api, masters, options):
+    client = api.client(masters, retry_delay=10)
+    keep_going = {} if isinstance(api, Threads) else {"cancel": False}
+    outer = client.lock("job", ms(300), **options, **keep_going)
+    with pytest.raises(LockLost):
+        api.call(api.within, outer, lambda: client.acquire("job", HOUR, wait=math.inf))
+    assert api.call(client.stats)["acquired"] == 2
+
+
+def hold_and_wait(client, how, give):
+    """Hold a lock, `give` away a function that releases it, and wait for the same lock."""
+    context = client.lock("job")
+    if how == "as":
+        with context as lock:
+            give(lock.release)
+            return client.acquire("job", HOUR, wait=math.inf)
+    if how == "acquire":
+        give(client.acquire("job", HOUR, renew=True).release)
+    elif how == "enter":
+        context.__enter__()
+        give(lambda: context.__exit__(None, None, None))
+    else:
+
+        @contextlib.contextmanager
+        def dependency():
+            with context:
+                yield
+
+        stack = contextlib.ExitStack()
+        stack.enter_context(dependency() if how == "generator" else context)
+        give(stack.close)
+    return client.acquire("job", HOUR, wait=math.inf)
+
+
+async def hold_and_wait_in_a_task(client, how, give):
+    context = client.lock("job")
+    if how == "as":
+        async with context as lock:
+            give(lock.release)
+            return await client.acquire("job", HOUR, wait=math.inf)
+    if how == "acquire":
+        give((await client.acquire("job", HOUR, renew=True)).release)
+    elif how == "enter":
+        await context.__aenter__()
+        give(lambda: context.__aexit__(None, None, None))
+    else:
+
+        @contextlib.asynccontextmanager
+        async def dependency():
+            async with context:
+                yield
+
+        stack = contextlib.AsyncExitStack()
+        await stack.enter_async_context(dependency() if how == "generator" else context)
+        give(stack.aclose)
+    return await client.acquire("job", HOUR, wait=math.inf)
+
+
+@pytest.mark.parametrize("how", ["acquire", "as", "enter", "stack", "generator"])
+def test_a_caller_warns_and_waits_if_another_can_release_its_lock(api, masters, caplog, how):
+    client, given = api.client(masters), []
+    caller = hold_and_wait if isinstance(api, Threads) else hold_and_wait_in_a_task
+    waiter = api.start(caller, client, how, given.append)
+    eventually(lambda: waiter.done() or "'job'" in caplog.text)
+    api.call(given[0])
+    assert waiter.result(HANG_S) is not None
+    assert [r.levelname for r in caplog.records if "'job'" in r.getMessage()] == ["WARNING"]
+
+
+def test_another_caller_waits_without_a_warning(api, masters, caplog):
+    client = api.client(masters)
+    block = api.block(client.lock("job"))
+    assert block.lock is not None
+    waiter = api.start(client.acquire, "job", HOUR, wait=math.inf)
+    eventually(lambda: api.call(client.stats)["waiting"])
+    block.leave()
+    assert waiter.result(HANG_S) is not None
+    assert not caplog.records
+
+
+@pytest.mark.usefixtures("no_collector")
+@pytest.mark.extra
+def test_a_dropped_lock_expires_without_a_garbage_collection(api, masters, caplog):
+    client = api.client(masters)
+    api.call(client.acquire, "a", ms(450), renew=True)
+    api.call(client.start_renewal, api.call(client.acquire, "b", ms(450)), on_lost=lambda *_: None)
+    enter = "__enter__" if isinstance(api, Threads) else "__aenter__"
+    api.call(getattr(client.lock("c", ms(450)), enter))
+    eventually(lambda: are_clean(masters))
+    assert all(repr(name) in caplog.text for name in "abc")
+
+
+async def stream(context):
+    async with context as lock:
+        yield lock
+
+
+@pytest.mark.usefixtures("no_collector")
+@pytest.mark.extra
+def test_the_block_of_a_failed_task_is_not_renewed(run, masters):
+    async def respond(context, error):
+        body = stream(context)
+        await anext(body)
+        raise error
+
+    async def main():
+        async with ready(masters) as client:
+            # Their tracebacks keep the generators alive.
+            tasks = [
+                asyncio.create_task(respond(client.lock(name, ms(450), cancel=cancel), error))
+                for error in (ConnectionResetError, asyncio.CancelledError)
+                for cancel in (True, False)
+                for name in [f"{error.__name__}:{cancel}"]
+            ]
+            await asyncio.wait(tasks)
+            assert client.stats()["acquired"] == len(tasks)
+            await soon(lambda: are_clean(masters))
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    run(main())
+
+
+@pytest.mark.extra
+def test_a_block_outlives_the_task_that_entered_it(run, masters):
+    # Async fixtures are set up like this, and `wait_for` makes a task before Python 3.12.
+    async def main():
+        async with ready(masters) as client, contextlib.AsyncExitStack() as stack:
+            source = stream(client.lock("a", 1000))
+            stack.push_async_callback(source.aclose)
+            first = await asyncio.ensure_future(anext(source))
+            second = await asyncio.create_task(stack.enter_async_context(client.lock("b", 1000)))
+            await asyncio.sleep(0)
+            gc.collect()
+            await soon(lambda: client.stats()["extended"] >= 6)
+            assert first.held
+            assert second.held
+
+    run(main())
