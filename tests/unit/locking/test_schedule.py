@@ -2,57 +2,69 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import random
-from collections.abc import Sequence
-from typing import Any
 
 import pytest
+from support.plans import acquire
 from support.world import MS, Master, World
 
-from redlock_fast._locking import plan
-from redlock_fast._locking.hold import HELD, LOST
-from redlock_fast._locking.schedule import MOST, Renewals
+from redlock_fast._locking.extend import MOST
+from redlock_fast._locking.hold import HELD, LOST, Holder
+from redlock_fast._locking.request import Request
+from redlock_fast._locking.upkeep import upkeep
+from redlock_fast._protocol.commands import EXTEND
+from redlock_fast._protocol.rules import FOREVER
 
-FOREVER = plan.FOREVER
+
+class Block(Holder):
+    """The program's side of a lock. `mine`: the current call is inside this block."""
+
+    def __init__(self, keeper, lock, mine):
+        self.keeper = keeper
+        self.lock = lock
+        self.mine = mine
+
+    def _tell_lost(self, reason):
+        self.keeper.told.append((self.lock, reason))
+        self.told_ns = self.keeper.world.now
+
+    def _is_of_caller(self):
+        return self.mine
+
+    _encloses_caller = _is_of_caller
 
 
 class MaintenanceThread:
-    """What the facades' drivers do: extends what is due, when it is due."""
+    """What the facades' drivers do: runs `upkeep` when it is due."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world):
         self.world = world
-        self.renewals = Renewals()
-        self.told: list[tuple[Any, str]] = []
-        self.rounds: list[tuple[int, int, int]] = []  # (when, ttl in ms, locks)
+        self.session = world.session
+        self.blocks = []
+        self.told = []
 
-    def add(self, lock: Any, end_ns: int = FOREVER, holder: object = "me") -> int:
-        return self.renewals.add(
-            lock, holder, lambda *loss: self.told.append(loss), end_ns, self.world.now
-        )
+    @property
+    def rounds(self):
+        """Each round of extensions: when it began, its ttl in ms, and how many locks it had."""
+        extensions = [each for each in self.world.rounds if each.kind == EXTEND]
+        return [(each.start_ns, each.ttl_ms, each.k) for each in extensions]
 
-    def work(self, ms: int) -> None:
+    def add(self, lock, renew=True, max_hold_ns=FOREVER, mine=True):
+        self.blocks.append(Block(self, lock, mine))
+        self.session.watch(lock, self.blocks[-1], renew, max_hold_ns)
+
+    def work(self, ms):
         """Let so much time pass."""
         end = self.world.now + ms * MS
-        while (due := self.renewals.next_ns()) <= end:
+        while (due := self.session.due_ns()) <= end:
             self.world.sleep(max(due - self.world.now, 0))
-            for locks, ttls in self.renewals.due(self.world.now, 0):
-                self.rounds.append((self.world.now, ttls[0], len(locks)))
-                until = self.renewals.until_ns(self.world.now)
-                steps = plan.extend(self.world.fleet, self.world.settings, locks, ttls, until)
-                answers, _ = self.world.run(steps)
-                self.renewals.again(locks, answers, self.world.now)
-            self.renewals.over(self.world.now)
-        self.world.sleep(end - self.world.now)
+            self.world.run(upkeep(self.session))
+        self.world.sleep(max(end - self.world.now, 0))
 
 
-def _taken(world: World, count: int = 1, ttl_ms: int = 3000) -> Sequence[Any]:
-    locks: Sequence[Any] = world.acquire_many([b"%d" % i for i in range(count)], ttl_ms)
-    for lock in locks:
-        lock.claim(lock.key, None)
-        lock.process = 0
-    return locks
+def _taken(world, count=1, ttl_ms=3000):
+    return world.acquire_many([b"%d" % i for i in range(count)], ttl_ms)
 
 
 @pytest.fixture
@@ -115,12 +127,11 @@ def test_c149_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> 
     keeper.add(held)
     for i in range(1000):
         lock = keeper.world.acquire(b"x%d" % i, 600_000)
-        lock.claim(lock.key, None)
         keeper.add(lock)
         assert keeper.world.release(lock)
-        assert len(keeper.renewals.young) <= 66
+        assert len(keeper.session.schedule.young) == 1
     keeper.work(600_000)
-    assert len(keeper.renewals.heap) == 1
+    assert len(keeper.session.schedule.heap) == 1
     assert [count for _, _, count in keeper.rounds] == [1] * len(keeper.rounds)
 
 
@@ -128,7 +139,7 @@ def test_c149_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> 
 def test_c145_the_last_renewal_asks_for_what_is_left(keeper: MaintenanceThread) -> None:
     (lock,) = _taken(keeper.world)
     began = keeper.world.now
-    keeper.add(lock, began + 5000 * MS)
+    keeper.add(lock, max_hold_ns=5000 * MS)
     keeper.work(20_000)
     assert keeper.told == [(lock, "expired")]
     assert (lock.state, lock.reason) == (LOST, "expired")
@@ -141,7 +152,7 @@ def test_c145_the_last_renewal_asks_for_what_is_left(keeper: MaintenanceThread) 
 def test_a_lock_that_is_only_watched(keeper: MaintenanceThread) -> None:
     (lock,) = _taken(keeper.world)
     deadline = lock.deadline_ns
-    keeper.add(lock, 0)
+    keeper.add(lock, renew=False)
     keeper.work(2900)
     assert keeper.rounds == []
     keeper.work(200)
@@ -180,31 +191,28 @@ def test_the_loss_comes_at_the_deadline_though_masters_are_silent(
     """No round is waited for beyond the first deadline of its locks."""
     world = keeper.world
     locks = _taken(world, 20)
-    when: dict[Any, int] = {}
     for lock in locks:
-        keeper.renewals.add(lock, None, lambda lock, _: when.update({lock: world.now}), FOREVER,
-                            world.now)  # fmt: skip
+        keeper.add(lock)
         world.sleep(7 * MS)
     for master in world.masters:
         master.stopped = True
     keeper.work(10_000)
-    assert len(when) == 20
-    assert max(when[lock] - lock.deadline_ns for lock in locks) <= 1 * MS
+    assert len(keeper.told) == 20
+    assert max(each.told_ns - each.lock.deadline_ns for each in keeper.blocks) <= 1 * MS
 
 
 def test_the_end_of_one_lock_leaves_time_for_the_others(keeper: MaintenanceThread) -> None:
-    """They are extended with it, and their answers are waited for."""
+    """One that is due at that very deadline is extended, and its replies are waited for."""
     world = keeper.world
-    lock, ends = _taken(world, 2)
-    keeper.add(ends, 0)
+    lock, ends = world.acquire(b"a", 4000), world.acquire(b"b", 3000)
+    keeper.add(ends, renew=False)
     keeper.add(lock)
-    ends.due_ns = lock.due_ns = ends.deadline_ns
-    lock.deadline_ns += 1000 * MS
+    keeper.session.schedule.put(lock, ends.deadline_ns, ends.deadline_ns)
     for master in world.masters:
         master.delay_ns = 10 * MS
     keeper.work(3500)
     assert keeper.told == [(ends, "expired")]
-    assert [count for _, _, count in keeper.rounds] == [2]
+    assert [count for _, _, count in keeper.rounds] == [1]
     assert lock.state == HELD
 
 
@@ -224,33 +232,36 @@ def test_a_loss_that_masters_tell_of(keeper: MaintenanceThread) -> None:
 def test_c113_a_dropped_lock_is_not_renewed(keeper: MaintenanceThread) -> None:
     (lock,) = _taken(keeper.world)
     keeper.add(lock)
-    del lock
-    gc.collect()
+    keeper.session.dropped(lock)
     keeper.work(10_000)
     assert keeper.rounds == []
-    assert keeper.renewals.young == []
-    assert keeper.renewals.heap == []
+    assert keeper.session.schedule.young == {}
+    assert keeper.session.schedule.heap == []
 
 
 def test_an_extension_of_the_users_moves_the_next_renewal(keeper: MaintenanceThread) -> None:
     (lock,) = _taken(keeper.world, ttl_ms=600_000)
     keeper.add(lock)
     assert keeper.world.extend(lock, 3000)
-    keeper.renewals.again([lock], [True], keeper.world.now)
     keeper.work(10_000)
     assert lock.state == HELD
     assert {ttl for _, ttl, _ in keeper.rounds} == {3000}
 
 
-def test_who_holds_it(keeper: MaintenanceThread) -> None:
-    lock, other, stopped, watched = _taken(keeper.world, 4)
-    keeper.add(lock, holder="me")
-    keeper.add(other, holder="you")
-    keeper.add(stopped, holder="me")
-    keeper.add(watched, 0, holder="me")
-    stopped.due_ns = 0
-    held_by = keeper.renewals.held_by
-    assert [held_by("me", b"%d" % i, 0) for i in range(4)] == [True, False, False, False]
-    assert not held_by("me", b"0", 1)
-    assert keeper.world.release(lock)
-    assert not held_by("me", b"0", 0)
+@pytest.mark.parametrize(
+    "how", ["renewed", "another's", "stopped", "watched", "limited", "released"]
+)
+def test_only_the_callers_own_renewed_lock_is_a_deadlock(keeper, how):
+    lock = keeper.world.acquire(b"k")
+    max_hold_ns = 5000 * MS if how == "limited" else FOREVER
+    keeper.add(lock, how != "watched", max_hold_ns, mine=how != "another's")
+    if how == "stopped":
+        keeper.session.unwatch(lock)
+    elif how == "released":
+        assert keeper.world.release(lock)
+    steps = acquire(keeper.session, Request(1000, FOREVER), b"k")
+    if how == "renewed":
+        with pytest.raises(RuntimeError, match="without a limit"):
+            keeper.world.run(steps)
+    else:
+        assert keeper.world.run(steps)

@@ -1,0 +1,83 @@
+"""Situations of a `World` that tests of plans begin with, and what they read from it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from support.world import (
+    MS,
+    T0,
+    World,
+)
+
+from redlock_fast.errors import NoQuorum
+
+RIVAL = b"rival"
+
+
+def taken(n: int = 3, held: int = 3, **settings: Any) -> World:
+    """A world where a rival holds `k` on the last `held` masters."""
+    world = World(n, **settings)
+    for i in range(n - held, n):
+        world.plant(i)
+    return world
+
+
+def acquired(n: int = 3, ttl_ms: int = 1000, **settings: Any) -> tuple[World, Any]:
+    """A world, and a lock on `k` that it holds everywhere."""
+    world = World(n, **settings)
+    hold = world.acquire(ttl_ms=ttl_ms)
+    world.settle()
+    assert world.values() == [hold.secret] * n
+    return world, hold
+
+
+def away(world: World, *masters: int) -> World:
+    for i in masters:
+        world.masters[i].up = False
+        world.cut(i)
+    return world
+
+
+def forgetful(world: World) -> World:
+    for master in world.masters:
+        master.known.clear()
+    return world
+
+
+def slow(world: World, delay_ns: int) -> None:
+    for master in world.masters:
+        master.delay_ns = delay_ns
+
+
+def slow_tries(world: World, *delays_ns: int) -> None:
+    """Each try has a delay of its own."""
+    draw, left = world.settings.draw, iter(delays_ns)
+
+    def slower(number: int) -> list[bytes]:
+        slow(world, next(left))
+        return draw(number)
+
+    world.settings.draw = slower
+
+
+def heal(world: World) -> None:
+    for master in world.masters:
+        master.up = True
+        master.stopped = master.mute = False
+        master.answers.clear()
+    world.flush()
+    world.settle(1200)
+
+
+def outcomes(error: NoQuorum) -> list[str]:
+    return [report.outcome for report in error.reports]
+
+
+def starts(world: World) -> list[int]:
+    """When each round began, in ms after T0."""
+    return [(round.start_ns - T0) // MS for round in world.rounds]
+
+
+def counted(world: World) -> dict[str, int]:
+    return {name: n for name, n in world.fleet.stats().items() if name != "masters" and n}

@@ -1,0 +1,362 @@
+"""Extending locks: deadlines, losses and the repair of keys."""
+
+from __future__ import annotations
+
+import pytest
+from support.situations import (
+    acquired,
+    away,
+    counted,
+    slow,
+)
+from support.world import (
+    FOREIGN,
+    MS,
+    World,
+)
+
+from redlock_fast._locking.extend import extend
+from redlock_fast._locking.hold import HELD, LOST, RELEASED
+from redlock_fast._protocol.commands import ACQUIRE, EXTEND
+from redlock_fast._protocol.round import Round
+from redlock_fast.errors import NoQuorum
+
+
+@pytest.mark.case("C07")
+@pytest.mark.case("C23")
+def test_c23_a_fast_extend_moves_the_deadline_of_the_same_object() -> None:
+    world, hold = acquired(ttl_ms=1000)
+    for _ in range(3):
+        world.sleep(500 * MS)
+        assert world.extend(hold, 1000) is True
+        assert hold.deadline_ns == world.now + 988 * MS
+        assert hold.validity_ns == 988 * MS  # at the grant
+        assert {master.pttl(b"k", world.now) for master in world.masters} == {1000 * MS}
+    assert world.release(hold) is True
+    assert counted(world) == {"acquired": 1, "extended": 3, "released": 1}
+
+
+@pytest.mark.case("C07")
+def test_c07_a_slow_extend_is_a_lost_lock() -> None:
+    world, hold = acquired(ttl_ms=300, patience_ms=1000)
+    slow(world, 400 * MS)
+    assert world.extend(hold, 300) is False
+    assert (hold.state, hold.reason) == (LOST, "expired")
+    slow(world, 0)
+    world.settle()
+    assert world.clean()  # its late refresh does not stand in anybody's way
+    assert world.extend(hold, 300) is False  # never revived
+
+
+@pytest.mark.case("C06")
+@pytest.mark.parametrize("left_ms", [-1, 0, 1])
+@pytest.mark.parametrize("new_ttl_ms", [60_000, 400])
+def test_c06_extend_answered_at_the_very_end_of_the_old_deadline(
+    left_ms: int, new_ttl_ms: int
+) -> None:
+    world, hold = acquired(ttl_ms=400, patience_ms=1000)
+    slow(world, hold.deadline_ns - left_ms * MS - world.now)
+    began = world.now
+    result = world.extend(hold, new_ttl_ms)
+    if left_ms > 0:
+        assert result is True
+        assert hold.deadline_ns == began + world.settings.lasting_ns(new_ttl_ms)
+    else:
+        assert result is False
+        assert hold.reason == "expired"
+
+
+@pytest.mark.case("C06")
+@pytest.mark.parametrize("left_ms", [-1, 0, 1])
+def test_c06_extend_answered_at_the_very_end_of_the_new_deadline(left_ms: int) -> None:
+    world, hold = acquired(ttl_ms=60_000, patience_ms=1000)
+    slow(world, (300 - 5 - left_ms) * MS)
+    result = world.extend(hold, 300)
+    assert result is (left_ms > 0)
+    assert hold.deadline_ns - world.now == left_ms * MS
+    assert hold.state == (HELD if left_ms > 0 else LOST)
+
+
+@pytest.mark.case("C06")
+@pytest.mark.parametrize("left_ms", [-1, 0, 1])
+def test_c06_extend_begun_at_the_very_end_of_the_deadline(left_ms: int) -> None:
+    world, hold = acquired(ttl_ms=400)
+    world.sleep(hold.deadline_ns - left_ms * MS - world.now)
+    assert world.extend(hold, 400) is (left_ms > 0)
+    asked = [master.count("script") for master in world.masters]
+    assert asked == [1, 1, 1]  # the extend, or the clean-up of what has expired here
+    world.settle(0)
+    if left_ms <= 0:
+        assert hold.reason == "expired"
+        assert world.clean()
+
+
+@pytest.mark.parametrize(
+    ("old_ms", "new_ms", "lowered"), [(60_000, 1000, True), (1000, 60_000, False)]
+)
+@pytest.mark.parametrize("end", ["ours", "no quorum", "lost"])
+def test_before_it_is_sent_the_deadline_is_the_earlier_of_both(
+    old_ms: int, new_ms: int, lowered: bool, end: str
+) -> None:
+    world, hold = acquired(ttl_ms=old_ms)
+    old = hold.deadline_ns
+    new = world.now + world.settings.lasting_ns(new_ms)
+    steps = extend(world.session, [hold], new_ms)
+    assert next(steps) is None
+    round = steps.send(world.now)
+    assert (round.kind, round.ttl_ms, round.keys, round.tokens) == (
+        EXTEND,
+        new_ms,
+        [b"k"],
+        [hold.secret],
+    )
+    assert hold.deadline_ns == min(old, new) == (new if lowered else old)
+    assert hold.state == HELD
+    for master in world.masters:
+        if end == "no quorum":
+            master.answers["script"] = b"-OOM no\r\n"
+        elif end == "lost":
+            master.answers["script"] = FOREIGN
+    world.run_round(round)
+    with pytest.raises(NoQuorum if end == "no quorum" else StopIteration) as stop:
+        steps.send(world.now)
+    results = list(stop.value.results if end == "no quorum" else stop.value.value)
+    if end == "ours":
+        assert results == [True]
+        assert hold.deadline_ns == new
+        assert hold.ttl_ms == new_ms
+    else:
+        assert results == [None if end == "no quorum" else False]
+        assert hold.deadline_ns == min(old, new)
+        assert hold.ttl_ms == old_ms
+        assert hold.state == (HELD if end == "no quorum" else LOST)
+
+
+@pytest.mark.case("C22")
+def test_c22_a_shorter_extension_counts_everywhere() -> None:
+    world, hold = acquired(ttl_ms=5000)
+    assert world.extend(hold, 100) is True
+    assert hold.deadline_ns == world.now + 97 * MS
+    assert {master.pttl(b"k", world.now) for master in world.masters} == {100 * MS}
+
+
+@pytest.mark.case("C19")
+def test_c19_extend_never_makes_a_key() -> None:
+    world, hold = acquired(ttl_ms=5000)
+    for master in world.masters:
+        master.keys.clear()
+    assert world.extend(hold, 5000) is False
+    world.settle()
+    assert world.values() == [None] * 3
+    assert (hold.state, hold.reason) == (LOST, "foreign")
+
+
+@pytest.mark.case("C20")
+def test_c20_a_minority_cannot_be_extended() -> None:
+    world, hold = acquired(5, ttl_ms=5000)
+    for i in (2, 3, 4):
+        world.masters[i].keys.clear()
+    assert world.extend(hold, 5000) is False
+    world.settle()
+    assert world.values() == [None] * 5  # what was left over is cleaned up
+    rival = World(world.masters, now=world.now)
+    assert rival.acquire()
+    assert world.extend(hold, 5000) is False
+    assert counted(world) == {"acquired": 1, "lost": 1}
+
+
+@pytest.mark.case("C20")
+def test_c20_the_clean_up_of_a_lost_extension_lasts_as_long_as_its_key() -> None:
+    world, hold = acquired(ttl_ms=1000)
+    for i in (1, 2):
+        world.masters[i].keys.clear()
+    steps = extend(world.session, [hold], 600_000)
+    next(steps)
+    round = steps.send(world.now)
+    world.run_round(round)
+    world.settle(0)
+    away(world, 0)  # it has extended the key to 600 s
+    with pytest.raises(StopIteration) as stop:
+        steps.send(world.now)
+    assert stop.value.value == [False]
+    world.sleep(12_000 * MS)
+    world.masters[0].up = True
+    world.settle(2000)
+    assert world.clean()
+
+
+@pytest.mark.case("C21")
+def test_c21_masters_that_restart_empty_one_after_the_other() -> None:
+    world, hold = acquired(3, ttl_ms=5000)
+    for i in (2, 1, 0, 2):
+        world.masters[i].keys.clear()
+        assert world.extend(hold, 5000) is True
+        world.sleep(MS)
+        assert world.extend(hold, 5000) is True  # a late answer of the first one counts here
+        world.settle()
+        assert world.values() == [hold.secret] * 3
+        assert world.masters[i].pttl(b"k", world.now) <= 5000 * MS
+    assert world.release(hold) is True
+    world.settle()
+    assert world.clean()
+
+
+@pytest.mark.case("C21")
+def test_c21_without_time_to_heal() -> None:
+    """Two of three have forgotten the key: no quorum confirms, and nothing is set anew."""
+    world, hold = acquired(3, ttl_ms=5000)
+    world.masters[2].keys.clear()
+    world.masters[1].keys.clear()
+    assert world.extend(hold, 5000) is False
+    world.settle()
+    assert world.clean()
+
+
+def test_a_key_that_another_client_has_is_not_healed() -> None:
+    world, hold = acquired(3, ttl_ms=5000)
+    world.masters[2].keys[b"k"] = (b"theirs", world.now + 5000 * MS)
+    assert world.extend(hold, 5000) is True
+    assert world.extend(hold, 5000) is True
+    world.settle()
+    assert world.values() == [hold.secret, hold.secret, b"theirs"]
+
+
+def test_a_lock_that_is_released_while_it_heals_leaves_nothing() -> None:
+    """Another thread releases it just before the key is set again."""
+    world, hold = acquired(3, ttl_ms=5000)
+    world.masters[2].keys.clear()
+    steps = extend(world.session, [hold], 5000)
+    assert next(steps) is None
+    round = steps.send(world.now)
+    assert isinstance(round, Round)
+    world.run_round(round)
+    world.sleep(MS)  # the late answer
+    healing = steps.send(world.now)
+    assert isinstance(healing, Round)
+    assert healing.kind == ACQUIRE
+    assert world.release(hold) is True
+    world.run_round(healing)
+    with pytest.raises(StopIteration):
+        steps.send(world.now)
+    world.settle()
+    assert world.clean()
+
+
+@pytest.mark.case("C24")
+def test_c24_a_quorum_that_changed_under_us_is_noticed() -> None:
+    world = World(3)
+    world.masters[2].up = False
+    world.cut(2)
+    hold = world.acquire(ttl_ms=5000)
+    world.masters[1].keys.clear()
+    world.masters[2].up = True
+    world.settle(600)
+    rival = World(world.masters, now=world.now)
+    theirs = rival.acquire()
+    assert theirs
+    assert world.extend(hold, 5000) is False
+    world.settle()
+    assert world.values() == [None, theirs.secret, theirs.secret]
+
+
+@pytest.mark.case("C28")
+def test_c28_an_alias_is_never_two_votes() -> None:
+    """Masters 0 and 1 are one server; 2 loses the key. One server is no quorum of three."""
+    world = World(3)
+    world.masters[1].keys = world.masters[0].keys
+    hold = world.acquire(ttl_ms=60_000)
+    world.settle()
+    assert hold  # granted by 0 and 2, refused by 1
+    world.masters[2].keys.clear()
+    assert world.extend(hold, 60_000) is not True
+
+
+@pytest.mark.case("C28")
+def test_c28_an_alias_is_never_two_votes_in_a_batch_either() -> None:
+    """Masters 0 and 1 are one server: 0 granted `a`, 1 granted `b`. 2 loses both."""
+    world = World(3, patience_ms=50)
+    world.masters[1].keys = world.masters[0].keys
+    first = world.acquire(b"a", ttl_ms=60_000)
+    world.settle()
+    world.masters[0].stopped = True
+    second = world.acquire(b"b", ttl_ms=60_000)
+    world.masters[0].stopped = False
+    world.settle()
+    assert (first.voters(), second.voters()) == (0b101, 0b110)
+    world.masters[2].keys.clear()
+    results = world.run(extend(world.session, [first, second], 60_000))
+    assert True not in results
+
+
+@pytest.mark.case("C140")
+def test_no_quorum_keeps_the_lock_until_its_deadline() -> None:
+    world, hold = acquired(ttl_ms=1500, patience_ms=50)
+    old = hold.deadline_ns
+    for master in world.masters:
+        master.stopped = True
+    assert world.extend(hold, 1500) is None
+    assert (hold.state, hold.deadline_ns) == (HELD, old)
+    for master in world.masters:
+        master.stopped = False
+    world.settle(0)
+    assert world.extend(hold, 1500) is True
+    assert hold.deadline_ns > old
+
+
+def test_no_quorum_that_lasts_beyond_the_deadline_is_a_loss() -> None:
+    world, hold = acquired(ttl_ms=130, patience_ms=50)
+    for master in world.masters:
+        master.stopped = True
+    world.sleep(hold.deadline_ns - 20 * MS - world.now)
+    assert world.extend(hold, 130) is False
+    assert hold.reason == "expired"
+
+
+def test_extend_of_what_is_not_held_sends_nothing() -> None:
+    world, hold = acquired()
+    world.release(hold)
+    before = [len(master.seen) for master in world.masters]
+    results = world.run(extend(world.session, [hold], 1000))
+    assert results == [False]
+    assert [len(master.seen) for master in world.masters] == before
+    assert hold.state == RELEASED
+
+
+def test_a_lock_that_was_released_during_its_extension_is_not_held_again() -> None:
+    world, hold = acquired()
+    steps = extend(world.session, [hold], 60_000)
+    next(steps)
+    round = steps.send(world.now)
+    world.begin(round)
+    world.flush()
+    assert world.release(hold) is True  # by another thread
+    while not round.ended:
+        world.step(round)
+    with pytest.raises(StopIteration) as stop:
+        steps.send(world.now)
+    assert stop.value.value == [False]
+    assert hold.state == RELEASED
+
+
+def test_extend_of_many() -> None:
+    world = World(3)
+    holds = world.acquire_many([b"0", b"1", b"2", b"4"], ttl_ms=1000)
+    holds.insert(3, world.acquire(b"3", ttl_ms=12))
+    world.settle(10)  # which is past that one's deadline, though its keys are still there
+    world.masters[0].keys.pop(b"1")
+    for master in world.masters[:2]:
+        master.keys.pop(b"2")
+    assert world.release(holds[4])
+    results = world.run(extend(world.session, holds, 2000))
+    world.settle(0)
+    assert results == [True, True, False, False, False]
+    assert [each.keys for each in world.rounds if each.kind == EXTEND] == [[b"0", b"1", b"2"]]
+    assert [(hold.state, hold.reason) for hold in holds] == [
+        (HELD, ""),
+        (HELD, ""),
+        (LOST, "foreign"),
+        (LOST, "expired"),
+        (RELEASED, ""),
+    ]
+    left = {key for master in world.masters for key in master.keys if master.get(key, world.now)}
+    assert left == {b"0", b"1"}

@@ -1,0 +1,209 @@
+"""Plans that are closed at any point leave nothing behind."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import product
+from typing import Any
+
+import pytest
+from support.plans import acquire, release
+from support.situations import (
+    acquired,
+    away,
+    forgetful,
+    heal,
+    taken,
+)
+from support.world import (
+    MS,
+    World,
+    interrupt,
+    lose,
+)
+
+from redlock_fast._locking.batch import acquire_many
+from redlock_fast._locking.extend import extend
+from redlock_fast._locking.hold import HELD, RELEASED
+from redlock_fast._locking.request import Request
+from redlock_fast._protocol.round import Round
+from redlock_fast.errors import NoQuorum
+
+POINTS = ["before the round", "queued", "sent", "one answer", "two answers", "decided", "pause"]
+
+
+def drive_to(world: World, steps: Any, stop_at: int, point: str) -> bool:
+    """Drive a plan up to a point of its round (or pause) number `stop_at`, and close it there.
+
+    False when the plan ends before that.
+    """
+    try:
+        step = next(steps)
+        for _ in range(stop_at):
+            if isinstance(step, Round):
+                world.run_round(step)
+            elif step is not None:
+                world.pause(step)
+            step = steps.send(world.now)
+    except (StopIteration, NoQuorum):
+        return False
+    if isinstance(step, Round):
+        if point == "pause":
+            return False
+        if point != "before the round":
+            world.begin(step)
+        if point not in ("before the round", "queued"):
+            world.flush()
+        answers = {"one answer": 1, "two answers": 2}.get(point, 0)
+        for _ in range(answers):
+            if not step.ended:
+                world.step(step)
+        while point == "decided" and not step.ended:
+            world.step(step)
+        interrupt(world.fleet, step)
+    elif point != "pause":
+        return False
+    steps.close()
+    return True
+
+
+WORLDS: dict[str, Callable[[], World]] = {
+    "free": lambda: World(3, retries=2, retry_delay_ms=20),
+    "taken": lambda: taken(3, 2, retries=2, retry_delay_ms=20),
+    "minority taken": lambda: taken(3, 1, retries=2, retry_delay_ms=20),
+    "one away": lambda: away(World(3, retries=2, retry_delay_ms=20), 2),
+    "two away": lambda: away(World(3, retries=2, retry_delay_ms=20), 1, 2),
+    "nobody connected": lambda: World(3, retries=2, retry_delay_ms=20, ready=False),
+    "slow connects": lambda: connecting(World(3, retries=2, retry_delay_ms=20, ready=False)),
+    "one hung": lambda: hung(World(3, retries=2, retry_delay_ms=20), 0),
+    "two hung": lambda: hung(World(3, retries=2, retry_delay_ms=20), 0, 1),
+    "replies lost": lambda: muted(World(3, retries=2, retry_delay_ms=20), 0, 1),
+    "errors": lambda: failing(World(3, retries=2, retry_delay_ms=20), b"-LOADING wait\r\n"),
+    "no scripts": lambda: forgetful(taken(3, 2, retries=2, retry_delay_ms=20)),
+}
+
+
+def connecting(world: World) -> World:
+    for i, master in enumerate(world.masters):
+        master.connect_ns = 10 * MS * i
+    return world
+
+
+def hung(world: World, *masters: int) -> World:
+    for i in masters:
+        world.masters[i].stopped = True
+    return world
+
+
+def muted(world: World, *masters: int) -> World:
+    for i in masters:
+        world.masters[i].mute = True
+    return world
+
+
+def failing(world: World, reply: bytes) -> World:
+    world.masters[0].answers["SET"] = reply
+    world.plant(1)
+    return world
+
+
+@pytest.mark.case("C101")
+@pytest.mark.case("C104")
+@pytest.mark.parametrize("name", WORLDS)
+def test_c104_acquire_closed_at_every_point_leaves_no_key(name: str) -> None:
+    reached = 0
+    for stop_at, point in product(range(5), POINTS):
+        world = WORLDS[name]()
+        steps = acquire(world.session, Request(600_000), b"k")
+        if not drive_to(world, steps, stop_at, point):
+            continue
+        reached += 1
+        heal(world)
+        assert world.clean(), (stop_at, point, world.values())
+        for master in world.masters:
+            master.keys.pop(b"k", None)  # of the rival
+        assert world.acquire() is not None  # nothing is left misaligned
+        world.settle()
+        assert [master.in_flight for master in world.fleet.masters] == [0, 0, 0]
+    assert reached >= 6  # every point of one round, at least
+
+
+@pytest.mark.case("C104")
+@pytest.mark.parametrize("name", WORLDS)
+def test_c104_acquire_many_closed_at_every_point_leaves_no_key(name: str) -> None:
+    for stop_at, point in product(range(5), POINTS):
+        world = WORLDS[name]()
+        keys = [b"k", b"a", b"b"]
+        steps = acquire_many(world.session, Request(600_000, 100 * MS), keys, keys)
+        if drive_to(world, steps, stop_at, point):
+            heal(world)
+            assert world.clean(), (stop_at, point)
+            assert world.acquire(b"c") is not None
+
+
+@pytest.mark.case("C104")
+def test_c104_the_plan_itself_sees_to_it_that_no_set_goes_out_later() -> None:
+    """`finish` is the driver's courtesy; what closing achieves stands in plan's contract."""
+    world = World(3, ready=False)
+    for master in world.masters:
+        master.connect_ns = 20 * MS
+    steps = acquire(world.session, Request(600_000, 0), b"k")
+    world.begin(next(steps))
+    steps.close()
+    world.settle(100)
+    assert world.clean()
+    assert [master.count("SET") for master in world.masters] == [0, 0, 0]
+
+
+@pytest.mark.case("C101")
+@pytest.mark.case("C15")
+@pytest.mark.parametrize("many", [False, True])
+@pytest.mark.parametrize("point", ["queued", "sent", "one answer", "decided"])
+@pytest.mark.parametrize("name", ["free", "taken", "one hung", "replies lost", "no scripts"])
+def test_connections_that_break_at_the_interruption_keep_their_debts(
+    name: str, point: str, many: bool
+) -> None:
+    world = WORLDS[name]()
+    if many:
+        keys = [b"k", b"a", b"b"]
+        steps = acquire_many(world.session, Request(600_000, 0), keys, keys)
+    else:
+        steps = acquire(world.session, Request(600_000, 0), b"k")
+    assert drive_to(world, steps, 0, point)
+    for i in range(3):
+        lose(world.fleet, i, "closed", "connection reset by peer", world.now)
+    heal(world)
+    assert world.clean()
+    assert not world.fleet.has_deletes()
+    assert all(master.stats()["reconnects"] == 1 for master in world.fleet.masters)
+
+
+@pytest.mark.case("C105")
+@pytest.mark.parametrize("point", POINTS[:-1])
+def test_c105_release_closed_at_any_point_is_sent_all_the_same(point: str) -> None:
+    world, hold = acquired()
+    assert drive_to(world, release(world.session, hold), 0, point)
+    assert hold.state == RELEASED
+    world.settle()
+    assert world.clean()
+    assert not hold.ending.pending()
+
+
+@pytest.mark.parametrize("point", POINTS[:-1])
+def test_extend_closed_at_any_point_leaves_the_earlier_deadline(point: str) -> None:
+    world, hold = acquired(ttl_ms=1000)
+    old = hold.deadline_ns
+    steps = extend(world.session, [hold], 60_000)
+    assert next(steps) is None
+    round = steps.send(world.now)
+    if point != "before the round":
+        world.begin(round)
+    if point not in ("before the round", "queued"):
+        world.flush()
+        world.step(round)
+    world.fleet.finish(round)
+    steps.close()
+    assert hold.deadline_ns == old
+    assert hold.state == HELD
+    world.settle(100)
+    assert world.release(hold)

@@ -1,0 +1,188 @@
+"""Releasing one lock or many, whatever the masters reply."""
+
+from __future__ import annotations
+
+import pytest
+from support.situations import (
+    RIVAL,
+    acquired,
+    counted,
+    forgetful,
+)
+from support.world import (
+    MS,
+    World,
+)
+
+from redlock_fast._locking.batch import release_many
+from redlock_fast._locking.hold import LOST, RELEASED
+from redlock_fast._locking.telemetry import reports_of
+
+
+def test_release() -> None:
+    world, hold = acquired()
+    assert world.release(hold) is True
+    assert hold.state == RELEASED
+    assert world.values() == [None] * 3
+    assert counted(world) == {"acquired": 1, "released": 1}
+
+
+@pytest.mark.case("C16")
+def test_c16_of_a_lock_that_somebody_else_holds_now() -> None:
+    world, hold = acquired(ttl_ms=200)
+    world.sleep(300 * MS)
+    rival = World(world.masters, now=world.now)
+    theirs = rival.acquire(ttl_ms=5000)
+    before = [master.pttl(b"k", world.now) for master in world.masters]
+    assert world.extend(hold, 5000) is False
+    assert world.release(hold) is False
+    world.settle(0)
+    assert world.values() == [theirs.secret] * 3
+    assert [master.pttl(b"k", world.now) for master in world.masters] == before
+
+
+@pytest.mark.case("C17")
+@pytest.mark.case("C25")
+@pytest.mark.parametrize("lost", [1, 2, 3])
+def test_c17_keys_that_are_gone(lost: int) -> None:
+    world, hold = acquired()
+    for i in range(lost):
+        del world.masters[i].keys[b"k"]
+    assert world.release(hold) is (lost == 1)
+    assert hold.state == (RELEASED if lost == 1 else LOST)
+    assert hold.reason == ("" if lost == 1 else "foreign")
+    world.settle()
+    assert world.clean()
+
+
+@pytest.mark.case("C18")
+@pytest.mark.parametrize("how", ["errors", "silence", "away"])
+@pytest.mark.case("C179")
+def test_c18_a_release_that_no_master_confirms(how: str, caplog: pytest.LogCaptureFixture) -> None:
+    world, hold = acquired(ttl_ms=60_000, patience_ms=50)
+    for i, master in enumerate(world.masters):
+        if how == "errors":
+            master.answers["script"] = b"-MISCONF no\r\n"
+        elif how == "silence":
+            master.stopped = True
+        else:
+            master.up = False
+            world.cut(i)
+    began = world.now
+    assert world.release(hold) is True
+    assert world.now - began <= 50 * MS
+    assert hold.state == RELEASED
+    assert hold.ending.pending()
+    words = {report.outcome for report in reports_of(world.fleet, hold.ending)}
+    words.discard("unanswered")  # two were enough to know
+    assert words == {{"errors": "MISCONF", "silence": "timeout", "away": "refused"}[how]}
+    warnings = [record.getMessage() for record in caplog.records if "released" in record.message]
+    assert len(warnings) == 1
+    assert all(master.address in warnings[0] for master in world.fleet.masters)
+    for master in world.masters:
+        master.answers.clear()
+        master.stopped, master.up = False, True
+    world.settle(600)
+    assert world.clean()  # the masters got it, once they could
+    assert not hold.ending.pending()
+
+
+@pytest.mark.case("C29")
+def test_c29_many_locks_of_one_client() -> None:
+    world = World(3)
+    holds = {key: world.acquire(key) for key in (b"r1", b"r2", b"r3")}
+    for key in (b"r2", b"r1", b"r3"):
+        assert world.release(holds[key]) is True
+    world.settle()
+    assert world.clean()
+
+
+def test_release_asks_only_where_the_set_went() -> None:
+    world = World(3, ready=False)
+    world.masters[2].connect_ns = 30 * MS
+    hold = world.acquire()
+    assert hold.reached == 0b011
+    world.settle()
+    assert world.masters[2].get(b"k", world.now) is None
+    assert world.release(hold) is True
+    assert world.masters[2].count("script") == 0
+
+
+def test_release_many() -> None:
+    world = World(3)
+    holds = world.acquire_many([b"%d" % j for j in range(4)])
+    for master in world.masters[:2]:
+        del master.keys[b"1"]
+    world.masters[0].keys[b"2"] = (RIVAL, world.now + 10**10)
+    world.masters[1].keys[b"2"] = (RIVAL, world.now + 10**10)
+    results = world.run(release_many(world.session, holds, True))
+    assert results == [True, False, False, True]
+    assert [hold.state for hold in holds] == [
+        RELEASED,
+        LOST,
+        LOST,
+        RELEASED,
+    ]
+    world.settle()
+    assert world.clean()
+    assert counted(world) == {"acquired": 4, "released": 2, "lost": 2}
+
+
+@pytest.mark.case("C179")
+def test_release_many_without_a_quorum_for_some() -> None:
+    world = World(3)
+    holds = world.acquire_many([b"a", b"b"])
+
+    def odd(words: list[bytes]) -> bytes | None:
+        return b"-OOM no\r\n" if words[3] == b"b" else None
+
+    for master in world.masters[:2]:
+        master.answers["script"] = odd
+    results = world.run(release_many(world.session, holds, True))
+    assert results == [True, True]
+    assert [hold.ending.pending(hold.place) for hold in holds] == [False, True]
+
+
+@pytest.mark.case("C60")
+@pytest.mark.parametrize("k", [500, 3000])
+def test_c60_releases_of_many_after_script_flush_on_one(k: int) -> None:
+    world = World(3)
+    holds = world.acquire_many([b"%d" % j for j in range(k)], ttl_ms=60_000)
+    assert all(holds)
+    world.masters[1].known.clear()
+    results = world.run(release_many(world.session, holds, True))
+    world.settle()
+    assert results == [True] * k
+    assert world.clean()
+    assert [master.count("script") for master in (world.masters[0], world.masters[2])] == [k, k]
+    b = world.masters[1]
+    assert b.count("EVAL") + b.count("EVALSHA") <= 2 * k + 5
+    assert b.count("EVAL") == 1
+
+
+@pytest.mark.case("C59")
+def test_c59_script_flush_everywhere() -> None:
+    world = forgetful(World(3))
+    hold = world.acquire()
+    assert world.extend(hold, 2000) is True
+    forgetful(world)
+    assert world.release(hold) is True
+    assert world.clean()
+    hold = world.acquire()
+    before = [master.count("EVAL") for master in world.masters]
+    assert world.release(hold) is True
+    assert [master.count("EVAL") for master in world.masters] == before
+
+
+@pytest.mark.case("C55")
+def test_c55_without_scripts_extend_has_no_quorum_and_release_leaves_the_keys() -> None:
+    world, hold = acquired(ttl_ms=1000)
+    refusal = b"-NOPERM User lock has no permissions to run the 'evalsha' command\r\n"
+    for master in world.masters:
+        master.answers["script"] = refusal
+    assert world.extend(hold, 1000) is None
+    assert world.release(hold) is True
+    assert hold.ending.pending()
+    assert "NOPERM" in str(reports_of(world.fleet, hold.ending)[0])
+    verbs = {words[0] for master in world.masters for words in master.seen}
+    assert verbs <= {b"SET", b"EVAL", b"EVALSHA", b"CLIENT", b"INFO"}  # never an unconditional DEL

@@ -1,0 +1,325 @@
+"""Several attempts: pauses, limits and tokens."""
+
+from __future__ import annotations
+
+import logging
+from itertools import count
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from support.plans import acquire
+from support.situations import (
+    RIVAL,
+    counted,
+    slow,
+    starts,
+    taken,
+)
+from support.world import (
+    MS,
+    QUICK,
+    T0,
+    World,
+    commands,
+    receive,
+    take,
+)
+
+from redlock_fast._locking.plan import Wait
+from redlock_fast._locking.request import Request
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.rules import FOREVER, NO, YES
+from redlock_fast.errors import NoQuorum
+
+
+@pytest.mark.case("C126")
+@pytest.mark.case("C135")
+@pytest.mark.parametrize("retry_delay_ms", [0, 200, 2000])
+@pytest.mark.parametrize(("retries", "wait_ns"), [(0, None), (0, 0), (3, 0)])
+def test_c126_exactly_one_try_and_no_sleep(
+    retries: int, wait_ns: int | None, retry_delay_ms: int
+) -> None:
+    world = taken(3, retries=retries, retry_delay_ms=retry_delay_ms)
+    assert world.acquire(wait_ns=wait_ns) is None
+    assert len(world.rounds) == 1
+    assert world.pauses == []
+    assert world.now == T0
+    assert [master.count("SET") for master in world.masters] == [1, 1, 1]
+    free = World(3, retries=retries, retry_delay_ms=retry_delay_ms)
+    assert free.acquire(wait_ns=wait_ns)
+
+
+@pytest.mark.case("C126")
+@pytest.mark.case("C130")
+def test_c126_retries_after_the_first_try() -> None:
+    world = taken(3, retries=3, retry_delay_ms=200, jitter=iter([0.5, 0.0, 0.999, 0.1]))
+    assert world.acquire(wait_ns=None) is None
+    assert world.pauses == [100 * MS, int(199.8 * MS)]  # the second draw is none
+    assert len(world.rounds) == 4
+    assert counted(world) == {"contended": 1}
+
+
+@pytest.mark.case("C126")
+def test_c126_retries_without_a_delay() -> None:
+    world = taken(3, retries=5, retry_delay_ms=0)
+    assert world.acquire(wait_ns=None) is None
+    assert len(world.rounds) == 6
+    assert world.pauses == []
+    assert world.now == T0
+
+
+@pytest.mark.case("C128")
+@pytest.mark.parametrize("retries", [0, 1, 1000])
+def test_c128_wait_decides_whatever_retries_says(retries: int) -> None:
+    world = taken(3, retries=retries, retry_delay_ms=100, jitter=0.5)
+    assert world.acquire(wait_ns=200 * MS) is None
+    assert starts(world) == [0, 50, 100, 150, 199]
+    assert world.now - T0 == 199 * MS
+
+
+@given(
+    st.integers(1, 500 * MS),
+    st.integers(0, 300),
+    st.lists(st.floats(0, 1, exclude_max=True), min_size=1),
+    st.integers(0, 40 * MS),
+)
+@QUICK
+def test_a_last_try_is_made_just_before_the_limit(
+    wait_ns: int, retry_delay_ms: int, draws: list[float], delay_ns: int
+) -> None:
+    jitter = (draws[j % len(draws)] for j in count())
+    world = taken(3, retry_delay_ms=retry_delay_ms, jitter=jitter)
+    slow(world, delay_ns)
+    assert world.acquire(wait_ns=wait_ns) is None
+    limit = T0 + wait_ns
+    begun = [round.start_ns for round in world.rounds]
+    assert begun[-1] < limit
+    assert world.now >= limit - MS  # it did not give up early
+    assert world.now <= limit + delay_ns
+    assert len(world.pauses) <= len(world.rounds) - 1  # no sleep after the last try
+    for pause in world.pauses[:-1]:
+        assert pause >= 5 * MS
+    assert all(pause <= max(retry_delay_ms, 5) * MS for pause in world.pauses)
+
+
+@pytest.mark.parametrize(("wait_ns", "attempts"), [(1, 1), (MS, 1), (3 * MS, 2), (5 * MS, 2)])
+def test_a_short_wait_has_one_attempt_in_its_last_millisecond(wait_ns: int, attempts: int) -> None:
+    world = taken(3, retry_delay_ms=200)
+    assert world.acquire(wait_ns=wait_ns) is None
+    assert len(world.rounds) == attempts
+    assert sum(world.pauses) == max(wait_ns - MS, 0)
+
+
+def test_a_try_that_outlasts_the_limit_is_the_last() -> None:
+    world = World(3, patience_ms=50)
+    for master in world.masters:
+        master.stopped = True
+    with pytest.raises(NoQuorum):
+        world.acquire(wait_ns=30 * MS)
+    assert len(world.rounds) == 1
+    assert world.now == T0 + 50 * MS
+
+
+def test_waiting_for_a_turn_counts_as_waiting() -> None:
+    """A driver that lets a try wait for its turn says since when: the limit runs from then."""
+    world = taken(3)
+    steps = acquire(world.session, Request(1000, 30 * MS), b"k")
+    round = next(steps)
+    round.asked_ns = world.now
+    world.sleep(40 * MS)
+    world.run_round(round)
+    with pytest.raises(StopIteration) as stop:
+        steps.send(world.now)
+    assert stop.value.value is None
+
+
+@pytest.mark.case("C37")
+def test_c37_the_last_try_decides() -> None:
+    """Down at first, held by a rival at the end: contention; and the reverse: no quorum."""
+    world = taken(3, retries=1, retry_delay_ms=100, jitter=0.5)
+    for master in world.masters:
+        master.up = False
+    for i in range(3):
+        world.cut(i)
+    for master in world.masters:
+        master.up = True
+    world.masters[0].up = world.masters[1].up = False
+    steps = acquire(world.session, Request(1000), b"k")
+    round = next(steps)
+    world.run_round(round)
+    assert isinstance(steps.send(world.now), Wait)
+    world.masters[0].up = world.masters[1].up = True
+    world.settle(1000)
+    round = world.next_round(steps)
+    world.run_round(round)
+    with pytest.raises(StopIteration) as stop:
+        steps.send(world.now)
+    assert stop.value.value is None
+    assert counted(world) == {"contended": 1}
+    assert world.values() == [RIVAL] * 3
+
+    world = taken(3, retries=1, retry_delay_ms=100)
+    steps = acquire(world.session, Request(1000), b"k")
+    world.run_round(next(steps))
+    place = steps.send(world.now)
+    for i in (0, 1):
+        world.masters[i].up = False
+        world.cut(i)
+    world.pause(place)
+    world.run_round(world.next_round(steps))
+    with pytest.raises(NoQuorum):
+        steps.send(world.now)
+
+
+@pytest.mark.case("C136")
+@pytest.mark.case("C133")
+def test_c136_for_ever_goes_on_until_it_is_granted() -> None:
+    world = World(3, retry_delay_ms=0)
+    for i in range(3):
+        world.plant(i, ms=5_000)
+    hold = world.acquire(wait_ns=FOREVER)
+    assert hold
+    assert world.now - T0 == 5_000 * MS
+    assert set(world.pauses) == {5 * MS}
+    assert len(world.rounds) == 1001
+
+
+@pytest.mark.case("C136")
+def test_c136_for_ever_without_masters_warns_once_a_minute(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    world = World(3, retry_delay_ms=100, ready=False)
+    for master in world.masters:
+        master.up = False
+    steps = acquire(world.session, Request(1000, FOREVER), b"k")
+    with caplog.at_level(logging.WARNING, logger="redlock_fast"):
+        step = next(steps)
+        while world.now < T0 + 150_000 * MS:
+            if isinstance(step, Round):
+                world.run_round(step)
+            else:
+                world.pause(step)
+                assert world.pauses[-1] >= 5 * MS
+            step = steps.send(world.now)
+    steps.close()
+    assert len(caplog.records) == 3
+    message = caplog.records[0].getMessage()
+    assert "no quorum" in message
+    assert "127.0.0.1:7001 refused" in message
+    for token in world.tokens:
+        assert token.decode() not in message
+    for master in world.masters:
+        master.up = True
+    world.settle(1000)
+    assert world.acquire()
+
+
+def test_contention_for_ever_is_no_reason_to_warn(caplog: pytest.LogCaptureFixture) -> None:
+    world = World(3, retry_delay_ms=100)
+    for i in range(3):
+        world.plant(i, ms=70_000)
+    with caplog.at_level(logging.DEBUG, logger="redlock_fast"):
+        assert world.acquire(wait_ns=FOREVER)
+    assert caplog.records == []
+
+
+@pytest.mark.case("C156")
+def test_c156_an_error_carries_the_last_round_only() -> None:
+    world = World(3, retries=50)
+    for master in world.masters:
+        master.answers["SET"] = b"-OOM no\r\n"
+    with pytest.raises(NoQuorum) as info:
+        world.acquire(wait_ns=None)
+    assert len(world.rounds) == 51
+    assert len(info.value.reports) == 3
+
+
+def test_every_try_has_a_token_of_its_own() -> None:
+    world = taken(3, 2, retries=9)
+    world.acquire(wait_ns=None)
+    tokens = [round.tokens[0] for round in world.rounds]
+    assert len(set(tokens)) == 10
+    sent = [words[2] for words in world.masters[0].seen if words[0] == b"SET"]
+    assert sent == tokens  # each SET once
+    released = [words[4] for words in world.masters[0].seen if words[0] in (b"EVAL", b"EVALSHA")]
+    assert released == tokens  # and each try cleaned up
+    assert world.clean()
+
+
+@pytest.mark.case("C14")
+def test_c14_a_lost_reply_of_the_first_try_does_not_block_the_second() -> None:
+    world = World(3, retry_delay_ms=50, jitter=0.9, patience_ms=50)
+    world.plant(2, ms=100)
+    world.masters[1].mute = True
+    steps = acquire(world.session, Request(10_000, 500 * MS), b"k")
+    world.run_round(next(steps))  # A grants, B's reply is lost, C is held
+    place = steps.send(world.now)
+    world.masters[1].mute = False
+    world.pause(place)
+    world.run_round(world.next_round(steps))
+    with pytest.raises(StopIteration) as stop:
+        steps.send(world.now)
+    hold = stop.value.value
+    assert hold is not None
+    assert len(world.rounds) == 2
+    world.settle()
+    assert world.values()[:2] == [hold.secret] * 2
+
+
+@pytest.mark.case("C15")
+def test_c15_connections_that_break_after_the_set_was_executed() -> None:
+    world = World(3, retries=1)
+    steps = acquire(world.session, Request(10_000), b"k")
+    round = next(steps)
+    world.begin(round)
+    for master in world.masters:
+        master.mute = True
+    for i in range(3):
+        world.cut(i)
+    for master in world.masters:
+        assert master.get(b"k", world.now) == round.tokens[0]
+        master.mute = False
+    while not round.ended:
+        world.step(round)
+    assert round.verdict() not in (YES, NO)  # its own key is neither a grant nor contention
+    world.run_round(world.next_round(steps))
+    with pytest.raises(StopIteration) as stop:
+        steps.send(world.now)
+    hold = stop.value.value
+    world.settle()
+    if hold is None:
+        assert world.clean()
+    else:
+        assert world.values() == [hold.secret] * 3
+    assert [master.count("SET") for master in world.masters] == [2, 2, 2]
+
+
+@pytest.mark.case("C131")
+@given(st.lists(st.permutations(range(3)), min_size=2, max_size=6))
+@QUICK
+def test_two_clients_never_both_hold(orders: list[list[int]]) -> None:
+    """Tries of as many clients, whose SETs arrive in any order: at most one is granted."""
+    first = World(3)
+    worlds = [first] + [World(first.masters, now=first.now) for _ in orders[1:]]
+    plans = [acquire(w.session, Request(1000, 0), b"k") for w in worlds]
+    rounds: list[Any] = [next(steps) for steps in plans]
+    for world, round in zip(worlds, rounds, strict=True):
+        world.begin(round)
+    for turn in range(3):
+        for world, order in zip(worlds, orders, strict=True):
+            i = order[turn]
+            for words in commands(take(world.fleet, i)):
+                receive(world.fleet, i, world.masters[i](words, world.now), world.now)
+    holds = []
+    for world, round, steps in zip(worlds, rounds, plans, strict=True):
+        assert round.ended
+        with pytest.raises(StopIteration) as stop:
+            steps.send(world.now)
+        holds.append(stop.value.value)
+        world.flush()
+    granted = [hold for hold in holds if hold is not None]
+    assert len(granted) <= 1
+    values = set(first.values())
+    assert values <= {None, *(hold.secret for hold in granted)}

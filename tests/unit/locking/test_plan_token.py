@@ -1,0 +1,184 @@
+"""Adopting, acquiring, releasing and looking up a lock by its token."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from support.situations import (
+    RIVAL,
+    acquired,
+    away,
+    counted,
+    slow,
+    taken,
+)
+from support.world import (
+    MS,
+    World,
+    interrupt,
+)
+
+from redlock_fast._locking.by_token import acquire_as, adopt, look, release_token
+from redlock_fast._locking.plan import ALL_MASTERS
+from redlock_fast._locking.request import Request
+from redlock_fast._protocol.commands import LOCKED, OWNED
+from redlock_fast.errors import NoQuorum
+
+
+def test_adopt_takes_over_by_token() -> None:
+    world, hold = acquired(ttl_ms=1000)
+    other = World(world.masters, now=world.now + 100 * MS)
+    taken_over = other.run(adopt(other.session, Request(5000), b"k", b"k", hold.secret))
+    assert taken_over.secret == hold.secret
+    assert taken_over.deadline_ns == other.now + 4948 * MS
+    assert taken_over.reached == ALL_MASTERS
+    assert {master.pttl(b"k", other.now) for master in world.masters} == {5000 * MS}
+    assert other.release(taken_over) is True
+    assert other.clean()
+
+
+def test_adopt_of_what_is_gone_or_foreign_is_none() -> None:
+    world = taken(3)
+    steps = adopt(world.session, Request(5000), b"k", b"k", b"0" * 40)
+    assert world.run(steps) is None
+    assert world.values() == [RIVAL] * 3
+    free = World(3)
+    assert free.run(adopt(free.session, Request(5000), b"k", b"k", b"0" * 40)) is None
+    assert free.values() == [None] * 3
+
+
+@pytest.mark.case("C20")
+def test_c20_adopt_of_a_lost_lock_cleans_up_what_is_left_of_it() -> None:
+    world, hold = acquired(5, ttl_ms=1000)
+    for i in (2, 3, 4):
+        world.masters[i].keys.clear()
+    other = World(world.masters, now=world.now)
+    steps = adopt(other.session, Request(600_000), b"k", b"k", hold.secret)
+    assert other.run(steps) is None
+    other.settle()
+    assert other.values() == [None] * 5
+
+
+def test_adopt_without_a_quorum_or_too_late() -> None:
+    world, hold = acquired(ttl_ms=60_000, patience_ms=1000)
+    slow(world, 400 * MS)
+    steps = adopt(world.session, Request(300), b"k", b"k", hold.secret)
+    assert world.run(steps) is None
+    slow(world, 0)
+    away(world, 0, 1)
+    with pytest.raises(NoQuorum, match="cannot adopt"):
+        world.run(adopt(world.session, Request(300), b"k", b"k", hold.secret))
+
+
+def _take_as(world: World, secret: bytes = b"chosen") -> Any:
+    return world.run(acquire_as(world.session, Request(60_000), b"k", b"k", secret))
+
+
+def test_a_chosen_token_acquires_and_adopts() -> None:
+    world = World(3, retries=2, retry_delay_ms=10)
+    hold = _take_as(world)
+    assert hold.secret == b"chosen"
+    assert world.values().count(b"chosen") >= 2
+    assert _take_as(world).secret == b"chosen"
+    before = world.masters[0].count("SET")
+    assert _take_as(world, b"other") is None
+    assert world.masters[0].count("SET") == before + 3
+    world.settle()
+    assert b"other" not in world.values()
+    for _ in range(3):
+        assert world.release(hold)
+        hold = _take_as(world)
+
+
+def test_a_chosen_token_whose_last_lock_ends_just_now() -> None:
+    """Perhaps after we saw it, and before we could extend it: then the lock is free."""
+    missed = 0
+    for left_ns in range(0, 10 * MS, MS // 10):
+        world = World(3, retries=2, retry_delay_ms=10)
+        slow(world, MS)
+        for master in world.masters:
+            master.keys[b"k"] = (b"chosen", world.now + left_ns)
+        assert _take_as(world).secret == b"chosen"
+        missed += counted(world).get("lost", 0)
+    assert missed
+
+
+@pytest.mark.parametrize("how", ["refused", "broken"])
+def test_a_late_deletion_does_not_meet_a_chosen_token_again(how: str) -> None:
+    """Where it may still be carried out, the next lock with this token does not count on a key."""
+    world = World(3)
+
+    def release_late(hold: Any, i: int) -> None:
+        if how == "refused":
+            world.masters[i].answers["script"] = b"-BUSY running a script\r\n"
+            assert world.release(hold)
+            world.masters[i].answers.clear()
+        else:
+            world.masters[i].stopped = True
+            assert world.release(hold)
+            world.cut(i)
+            world.masters[i].stopped = False
+            world.settle(600)
+
+    release_late(_take_as(world), 0)
+    before = world.masters[0].count("SET")
+    hold = _take_as(world)
+    assert hold.deadline_ns > world.now
+    assert world.masters[0].count("SET") == before
+    world.settle()
+    assert world.values()[1:] == [b"chosen"] * 2
+    if how == "broken":
+        release_late(hold, 1)
+        with pytest.raises(NoQuorum):
+            _take_as(world)
+        assert world.values() == [None] * 3
+
+
+def test_an_interrupted_try_with_a_chosen_token_is_cleaned_up() -> None:
+    world = World(3)
+    steps = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
+    world.run_round(next(steps))
+    pause, read, round = (steps.send(world.now) for _ in range(3))
+    assert (pause.until_ns, read) == (world.now, None)
+    world.begin(round)
+    world.flush()
+    steps.close()
+    interrupt(world.fleet, round)
+    world.settle()
+    assert world.values() == [None] * 3
+
+
+@pytest.mark.case("C167")
+@pytest.mark.parametrize(("held", "expected"), [(0, False), (1, False), (2, True), (3, True)])
+def test_c167_locked_whoever_holds_it(held: int, expected: bool) -> None:
+    world = taken(3, held)
+    found = world.run(look(world.session, LOCKED, b"k", b"", ALL_MASTERS))
+    assert found is expected
+    away(world, 0, 1)
+    with pytest.raises(NoQuorum, match="cannot tell who holds the lock"):
+        world.run(look(world.session, LOCKED, b"k", b"", ALL_MASTERS))
+
+
+def test_owned_asks_for_our_token() -> None:
+    world, hold = acquired()
+
+    def owned() -> Any:
+        return world.run(look(world.session, OWNED, b"k", hold.secret, hold.reached))
+
+    assert owned() is True
+    world.plant(0)
+    assert owned() is True
+    world.masters[1].keys.clear()
+    assert owned() is False
+    assert [master.count("SET") for master in world.masters] == [1, 1, 1]
+
+
+def test_release_token() -> None:
+    world, hold = acquired()
+    assert world.run(release_token(world.session, b"k", hold.secret)) is True
+    assert world.clean()
+    assert world.run(release_token(world.session, b"k", hold.secret)) is False
+    away(world, 0, 1)
+    with pytest.raises(NoQuorum, match="cannot release"):
+        world.run(release_token(world.session, b"k", hold.secret))
