@@ -1,0 +1,267 @@
+"""The bugs that `make mutants` plants, one at a time."""
+
+from typing import NamedTuple
+
+
+class Mutant(NamedTuple):
+    """A bug: in this file of the package, `new` replaces `old`.
+
+    Attributes:
+        finder: the scenario that must find it; or a test, where the simulator cannot.
+    """
+
+    what: str
+    file: str
+    old: str
+    new: str
+    finder: str = "Mixed"
+
+
+_RENEWER_TESTS = "integration/renewal/test_native_renewer.py::"
+
+ACQUIRING = [
+    Mutant("quorum off by one", "_protocol/rules.py", "return n // 2 + 1", "return max(n // 2, 1)"),
+    Mutant(
+        "a quorum of those that reply",
+        "_protocol/round.pyx",
+        "acquire_verdict(self.yes[item], self.no[item], still_open, self.n)",
+        "acquire_verdict(self.yes[item], self.no[item], still_open, self.n - self.failed[item])",
+    ),
+    Mutant(
+        "the drift's sign",
+        "_locking/request.py",
+        "return ttl_ns - drift_ns(",
+        "return ttl_ns + drift_ns(",
+    ),
+    Mutant(
+        "drift of one clock only",
+        "_protocol/rules.py",
+        "share = ttl_ns * factor",
+        "share = ttl_ns * factor / 2",
+    ),
+    Mutant(
+        "validity from the end of the round",
+        "_locking/session.py",
+        "deadline = round.start_ns + self",
+        "deadline = now + self",
+    ),
+    Mutant(
+        "a token used again",
+        "_locking/session.py",
+        "token = self.settings.draw(1)[0]",
+        "token = key * 40",
+    ),
+    Mutant(
+        "a reply matched to the wrong lock of a batch",
+        "_protocol/connection.pyx",
+        "round.vote(i, item, meaning.vote, now)",
+        "round.vote(i, (item + 1) % round.k, meaning.vote, now)",
+    ),
+    Mutant(
+        "a master that votes twice after NOSCRIPT",
+        "_protocol/connection.pyx",
+        "return self._send_again(round, item, again + 1)",
+        "round.vote(i, item, YES, now); return self._send_again(round, item, again + 1)",
+        "Expiry",
+    ),
+]
+DELETING = [
+    Mutant(
+        "no clean-up after an attempt that failed",
+        "_locking/session.py",
+        "self.fleet.clean_up(round, items)",
+        "pass",
+    ),
+    Mutant(
+        "clean-up only where the lock was granted",
+        "_protocol/round.pyx",
+        "round.reached(min(items) if items else 0)",
+        "round.granted(min(items) if items else 0, NEVER)",
+    ),
+    Mutant(
+        "a clean-up that overtakes a late SET",
+        "_protocol/master.pyx",
+        "self.connection.kill(client_id, address)",
+        "pass",
+    ),
+    Mutant(
+        "deletions that are lost with their connection",
+        "_protocol/master.pyx",
+        "self.add_delete(round, first, count)",
+        "pass",
+    ),
+    Mutant(
+        "a deletion sent against a held lock",
+        "_locking/session.py",
+        "self.fleet.count(ACQUIRED)",
+        "self.fleet.clean_up(hold.origin)",
+    ),
+]
+EXTENDING = [
+    Mutant(
+        "an extension by less than a quorum",
+        "_protocol/rules.py",
+        "if yes >= q:\n        return 1\n    if no > n - q:",
+        "if yes >= 1:\n        return 1\n    if no > n - q:",
+        "Expiry",
+    ),
+    Mutant(
+        "an extension without a quorum of replies",
+        "_locking/extend.py",
+        "elif round.verdict(item) == YES:",
+        "elif round.verdict(item) != NO:",
+        "Expiry",
+    ),
+    Mutant(
+        "a deadline that stays while a shorter ttl is set",
+        "_locking/session.py",
+        "hold.deadline_ns = expiry.bound_ns(now)",
+        "pass",
+        "Expiry",
+    ),
+    Mutant(
+        "a longer ttl that counts before it is confirmed",
+        "_locking/session.py",
+        "if expiry.bound_ns(now) < hold.deadline_ns:",
+        "if now < hold.deadline_ns:",
+        "Expiry",
+    ),
+    Mutant(
+        "a loss that is not final",
+        "_locking/session.py",
+        "expiry.cover = None\n        return True",
+        "return True",
+        _RENEWER_TESTS + "test_the_first_look_after_the_deadline_is_final",
+    ),
+    Mutant(
+        "late replies count from every master",
+        "_locking/hold.py",
+        "bits = self.origin.granted(self.item, by_ns)",
+        "bits = 0xFFFFFFFF",
+        _RENEWER_TESTS + "test_a_grant_that_comes_late_proves_nothing",
+    ),
+    Mutant(
+        "a native renewer that keeps the old ttl",
+        "_locking/expiry.py",
+        "        self.uncover()\n",
+        "        if limit_ns != self.limit_ns:\n            self.uncover()\n",
+        "Expiry",
+    ),
+    Mutant(
+        "max_hold cuts a manual extension short",
+        "_locking/session.py",
+        "hold.key, hold.secret, ttl_ms, expiry.drift_ns, limit_ns",
+        "hold.key, hold.secret, ttl_ms, expiry.drift_ns, expiry.next_limit_ns",
+        "Expiry",
+    ),
+    Mutant(
+        "a delayed last renewal under max_hold",
+        "_locking/expiry.py",
+        "(ttl_ms > self.ttl_ms or limit_ns > self.limit_ns)",
+        "ttl_ms > self.ttl_ms",
+        "Expiry",
+    ),
+    Mutant(
+        "a resend after NOSCRIPT that undoes a later extension",
+        "_protocol/connection.pyx",
+        "return round.ends != NULL and not round.ended and not self.",
+        "return True or not self.",
+        "Expiry",
+    ),
+    Mutant(
+        "CLIENT KILL that replies 0 is trusted",
+        "_protocol/connection.pyx",
+        "KILLED if reply == INTEGER and self.replies.integer > 0",
+        "KILLED if reply == INTEGER",
+        "Expiry",
+    ),
+]
+WAITING = [
+    Mutant(
+        "a token that keeps its power after a hand-over",
+        "_locking/session.py",
+        'hold.secret = b""',
+        "pass",
+        "Tokens",
+    ),
+    Mutant(
+        "a hand-over of a lock whose token was read",
+        "_locking/session.py",
+        "or hold.exposed",
+        "or False",
+        "Tokens",
+    ),
+    Mutant(
+        "a hand-over of an extended lock",
+        "_locking/session.py",
+        "or (hold.expiry is not None and hold.expiry.sent)",
+        "or False",
+        "Tokens",
+    ),
+    Mutant(
+        "a hand-over until the lock's end",
+        "_locking/session.py",
+        "or age_ns > min(",
+        "or 0 > min(",
+        "Crowd",
+    ),
+    Mutant(
+        "a hand-over to a caller that is gone",
+        "_locking/contend.py",
+        "_pass_on(session, entry.given)",
+        "pass",
+        "Tokens",
+    ),
+    Mutant(
+        "a client that passes the queue after its release",
+        "_locking/wait_queue.py",
+        "self.contended[key] = now + CONTENDED_NS",
+        "pass",
+        "Crowd",
+    ),
+    Mutant(
+        "an entry that stays in the queue",
+        "_locking/turn.py",
+        "if self.entry and self.reached:",
+        "if False:",
+        "Crowd",
+    ),
+    Mutant(
+        "a waiter that relies on its notification",
+        "_locking/contend.py",
+        "due_ns = min(due_ns, turn.refresh_ns)",
+        "pass",
+        "FailingCrowd",
+    ),
+]
+DATA_LOSS = [
+    Mutant(
+        "a fence that is not written back",
+        "_locking/fencing.py",
+        "return counts.count(hold.fence) >= quorum(session.fleet.n)",
+        "return True",
+        "integration/fencing/test_fences.py::test_masters_that_have_counted_differently",
+    ),
+    Mutant(
+        "a fence that is not the largest count",
+        "_locking/fencing.py",
+        "hold.fence = max(counts)",
+        "hold.fence = min(counts)",
+        "DataLoss",
+    ),
+    Mutant(
+        "no quarantine after a failover and back",
+        "_protocol/handshake.pyx",
+        '.get(b"master_replid", b"")',
+        '.get(b"", b"")',
+        "DataLoss",
+    ),
+    Mutant(
+        "a hidden eviction policy is trusted",
+        "_protocol/handshake.pyx",
+        '.get(b"maxmemory_policy")',
+        '.get(b"maxmemory_policy", b"noeviction")',
+        "unit/protocol/test_recovery.py::test_a_quarantine_needs_to_see_noeviction",
+    ),
+]
+MUTANTS = ACQUIRING + DELETING + EXTENDING + WAITING + DATA_LOSS

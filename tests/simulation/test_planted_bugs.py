@@ -1,0 +1,14 @@
+"""`make mutants` takes long, so this tells at once when a change has outdated one of its bugs."""
+
+import pytest
+
+from simulation.mutants import MUTANTS, ROOT, SOURCES
+from simulation.run import SCENARIOS
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.what)
+def test_each_bug_has_its_place_and_its_finder(mutant):
+    assert (SOURCES / mutant.file).read_text().count(mutant.old) == 1
+    if mutant.finder not in SCENARIOS:
+        file, test = mutant.finder.split("::")
+        assert f"def {test}(" in (ROOT / "tests" / file).read_text()
