@@ -141,6 +141,8 @@ class Turn:
             self.reached |= round.reached(0)
             if not self.entry:  # it was left meanwhile
                 queues.fleet.clean_up(round)
+        if not self.entry:  # without an entry, nothing would ever end `behind`
+            return now
         self.first |= round.granted(0, FOREVER)
         self._replied(round, now)
         if self.behind and not subscribed:  # a notification may have been missed
@@ -191,6 +193,7 @@ class Turn:
     def withdraw(self) -> None:
         """Go on waiting outside the queue."""
         self.leave()
+        self.refresh_ns = 0  # a fair caller that comes next has to ask again
         self.queues.subscriber.ignore(self._channel(), True)
 
     def leave(self) -> None:
