@@ -114,6 +114,9 @@ SCRIPTS = {
     "release": scripts.RELEASE,
     "extend": scripts.EXTEND,
     "look": scripts.LOOK,
+    "release many": scripts.RELEASE_MANY,
+    "extend many": scripts.EXTEND_MANY,
+    "guarded extend many": scripts.GUARDED_EXTEND_MANY,
     "greet": scripts.GREET,
     "guarded set": scripts.GUARDED_SET,
     "guarded extend": scripts.GUARDED_EXTEND,
@@ -381,17 +384,32 @@ class Master:
             return self.run("set", [key, token, ttl], now)
         if verb == "EVAL":
             self.known.update(sha for sha, name in BY_SHA.items() if BY_TEXT[words[1]] == name)
-            return self.run(BY_TEXT[words[1]], words[3:], now)
+            return self.call(BY_TEXT[words[1]], words[2:], now)
         if verb == "EVALSHA":
             if words[1] not in self.known:
                 return b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
-            return self.run(BY_SHA[words[1]], words[3:], now)
+            return self.call(BY_SHA[words[1]], words[2:], now)
         if verb == "CLIENT":
             return b":77\r\n" if words[1] == b"ID" else OK
         if verb == "INFO":
             return NO_INFO
         assert verb in ("AUTH", "SELECT")
         return OK
+
+    def call(self, name: str, words: list[bytes], now: int) -> bytes:
+        """A script, from the number of its keys on. A combined one is a `run` for each key."""
+        if not name.endswith(" many"):
+            return self.run(name, words[1:], now)
+        n, width = int(words[0]), 1 if name == "release many" else 2
+        keys, args = words[1 : n + 1], words[n + 2 :]
+        assert len(args) == n * width
+        results = b""
+        for i, key in enumerate(keys):
+            reply = self.run(name.removesuffix(" many"), [key, *args[i * width :][:width]], now)
+            if reply.startswith(b"-"):
+                return reply
+            results += b"-" if isinstance(self.get(key, now), Readers) else reply[1:2]
+        return b"+%s0\r\n" % results
 
     def run(self, name: str, words: list[bytes], now: int) -> bytes:
         """A script: what `scripts` says that it does."""

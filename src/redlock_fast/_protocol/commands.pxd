@@ -62,6 +62,8 @@ cdef struct Row:        # a `Command`
     int script
     int guarded
     int counted
+    int combined
+    int guarded_combined
     bint creates
     int undone_by
     bint must_arrive

@@ -21,6 +21,7 @@ class Command(NamedTuple):
         answers: what each reply means, as (vote, outcome). Any other reply breaks the protocol.
         guarded: the script for clients with a quarantine, if that is another one.
         counted: the guarded script that also counts, for a fence.
+        combined, guarded_combined: `script` and `guarded` for many items; see `coalescing`.
         creates: it may create a key, so it must never be sent after the command that undoes it.
         extends: it sets the expiry of a key that holds its token.
         undone_by: the kind that removes its token.
@@ -35,6 +36,8 @@ class Command(NamedTuple):
     answers: dict
     guarded: object = None
     counted: object = None
+    combined: object = None
+    guarded_combined: object = None
     creates: bool = False
     extends: bool = False
     undone_by: int = RELEASE
@@ -54,9 +57,11 @@ COMMANDS = {
     ),
     EXTEND: Command(
         "EXTEND", scripts.EXTEND, _HOLDER, scripts.GUARDED_EXTEND, scripts.COUNTED_EXTEND,
-        extends=True,
+        scripts.EXTEND_MANY, scripts.GUARDED_EXTEND_MANY, extends=True,
     ),
-    RELEASE: Command("RELEASE", scripts.RELEASE, _RELEASED, must_arrive=True),
+    RELEASE: Command(
+        "RELEASE", scripts.RELEASE, _RELEASED, combined=scripts.RELEASE_MANY, must_arrive=True
+    ),
     OWNED: Command("OWNED", scripts.LOOK, _HOLDER, scripts.GUARDED_LOOK),
     LOCKED: Command("LOCKED", scripts.LOOK, {**_HOLDER, 0: (YES, FOREIGN)}, scripts.GUARDED_LOOK),
     RAISE: Command("RAISE", scripts.RAISE, _HOLDER),
@@ -116,6 +121,8 @@ cdef int _fill(Row* row, command) except -1:
     row.script = _number(command.script)
     row.guarded = _number(command.guarded or command.script)
     row.counted = _number(command.counted)
+    row.combined = _number(command.combined)
+    row.guarded_combined = _number(command.guarded_combined or command.combined)
     row.creates = command.creates
     row.undone_by = command.undone_by
     row.must_arrive = command.must_arrive

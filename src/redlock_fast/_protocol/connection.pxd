@@ -40,6 +40,17 @@ cdef struct Ticket:     # commands in flight
     int k           # commands
     int done        # replies booked
     int again       # how often it was sent again after NOSCRIPT
+    int members     # first ticket of a combined command: the items of all its tickets; else 0
+    bint was_missing    # sent again because a combined command did not find the key
+
+cdef struct Group:      # the last command that more items could join; see `coalescing`
+    int script          # of its combined form; 0: there is none
+    uint64_t first      # its tickets
+    uint64_t last
+    int64_t line        # `answered` once it is answered
+    size_t from_end     # bytes from its start to the end of `out`; more than that has: it was sent
+    size_t sizes[5]     # of its sections
+    Buf words           # scratch space
 
 cdef class Connection:
     cdef readonly int index             # of its master
@@ -63,6 +74,10 @@ cdef class Connection:
     cdef uint64_t tail
     cdef int64_t asked                  # commands ever queued, counted from `life` << LIFE on
     cdef int64_t answered               # ... and answered; asked - answered are in flight
+    cdef int64_t folded                 # items in flight that share the command of another
+    cdef Group group
+    cdef readonly bint combines         # releases and extensions may be combined,
+    cdef bint has_combined              # ... and that has worked
     cdef int64_t deletes_in_flight
     cdef int64_t renewing               # renewals of the standby that are in flight
     cdef int64_t text_sent[SCRIPTS]     # by script: `asked` when its text went out; -1: not yet
@@ -101,7 +116,7 @@ cdef class Connection:
     cdef int ready(self, int64_t now) except -1
     cdef int kill(self, int64_t client_id, str address) except -1
     cdef int feed(self, const char* p, size_t n, int64_t now) except -1
-    cdef int book(self, Reply reply, int64_t now) except -1
+    cdef int book(self, Reply reply, int64_t now, bint resend) except -1
     cdef int heard(self, int64_t now) except -1
     cdef int encrypt(self) except -1
     cdef int decrypt(self, bytes records, int64_t now) except -1
@@ -110,14 +125,16 @@ cdef class Connection:
     cdef void drop_oldest(self)
     cdef int64_t limit_ns(self) noexcept
     cdef str waits_for(self)
+    # for `coalescing`
+    cdef int push(self, PyObject* round, int item, int k, int again) except -1
+    cdef void note_queued(self, Round round, int item, int count, int64_t line) noexcept
+    cdef bint is_overtaken(self, Round round, int item) except -1
     # inside
     cdef int _become(self, int state) except -1
     cdef Ticket* _new_ticket(self) noexcept nogil
-    cdef int _push(self, PyObject* round, int item, int k, int again) except -1
     cdef int _append(self, Round round, int item, int count, Buf* commands) except -1
     cdef void _notified(self, int refusals, bint heard) noexcept
     cdef bint _may_resend(self, Round round, int item, int again) except -1
-    cdef bint _is_overtaken(self, Round round, int item) except -1
     cdef int _send_again(self, Round round, int item, int again) except -1
     cdef int _ask(self, int step, tuple words) except -1
     cdef int _greet(self) except -1
@@ -148,4 +165,4 @@ cdef inline int64_t answers_of(Connection connection) noexcept:
 
 cdef inline int64_t load_of(Connection connection) noexcept:
     """Commands in flight that count where these are bounded."""
-    return connection.asked - connection.answered - connection.renewing
+    return connection.asked - connection.answered + connection.folded - connection.renewing

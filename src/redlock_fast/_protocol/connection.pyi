@@ -14,6 +14,7 @@ class Connection:
     index: int
     options: MasterOptions
     state: int
+    combines: bool
     suspect: bool
     unsent: int
     blocked: bool

@@ -26,7 +26,7 @@ from redlock_fast._protocol.commands cimport (
 from redlock_fast._protocol.dial cimport Dial
 from redlock_fast._protocol.handshake cimport INFO, KILL
 from redlock_fast._protocol.lease cimport drop_lease, is_lease_of, put_renewal
-from redlock_fast._protocol.round cimport Round
+from redlock_fast._protocol.round cimport Part, Round
 from redlock_fast._protocol.tls_stream cimport TlsStream
 from redlock_fast._protocol.wire cimport (
     ERROR, INTEGER, ODD, Buf, Replies, Reply, buf_free, buf_put, odd_start, odd_text, put_command,
@@ -82,11 +82,12 @@ cdef class Connection:
         free(self.ring)
         buf_free(&self.out)
         buf_free(&self.part)
+        buf_free(&self.group.words)
 
     @property
     def in_flight(self):
         """Commands that were not answered yet."""
-        return self.asked - self.answered
+        return self.asked - self.answered + self.folded
 
     @property
     def client_id(self):
@@ -144,7 +145,7 @@ cdef class Connection:
         self.tail += 1
         return t
 
-    cdef int _push(self, PyObject* round, int item, int k, int again) except -1:
+    cdef int push(self, PyObject* round, int item, int k, int again) except -1:
         cdef Ticket* t = self._new_ticket()
         if t == NULL:
             raise MemoryError("no memory for a ticket")
@@ -186,23 +187,29 @@ cdef class Connection:
                 buf_free(&own)
         else:
             self._append(round, item, count, commands)
-        if round.must_arrive:
-            self.deletes_in_flight += count
         if self.asked == self.answered:
             self.quiet_ns = now
         self.asked += count
-        # (Pending deletes are sent in pieces, of a round that counts as queued as a whole.)
-        round.parts[self.index].queued = max(round.parts[self.index].queued, item + count)
-        round.parts[self.index].in_flight += count
-        round.parts[self.index].end = self.asked
+        self.note_queued(round, item, count, self.asked)
         return 0
 
+    cdef void note_queued(self, Round round, int item, int count, int64_t line) noexcept:
+        """These items are in flight until `answered` reaches `line`."""
+        cdef Part* part = &round.parts[self.index]
+        if round.must_arrive:
+            self.deletes_in_flight += count
+        # (Pending deletes are sent in pieces, of a round that counts as queued as a whole.)
+        part.queued = max(part.queued, item + count)
+        part.end = max(part.end, line)
+        part.in_flight += count
+
     cdef int _append(self, Round round, int item, int count, Buf* commands) except -1:
-        self._push(<PyObject*> round, item, count, 0)
+        self.push(<PyObject*> round, item, count, 0)
         if buf_put(&self.out, commands.p, commands.n) != 0:
             self.tail -= 1
             Py_DECREF(round)
             raise MemoryError("no memory for a command")
+        self.group.from_end += commands.n
         return 0
 
     @cython.linetrace(False)
@@ -226,6 +233,7 @@ cdef class Connection:
             return False
         if full:
             self.text_sent[script] = self.asked
+        self.group.script = 0
         self.renewed_ns = now
         self.renewed_by = script
         t.lease = lease
@@ -262,7 +270,8 @@ cdef class Connection:
 
     cdef int _ask(self, int step, tuple words) except -1:
         put_command(&self.out, words)
-        self._push(NULL, step, 1, 0)
+        self.push(NULL, step, 1, 0)
+        self.group.script = 0
         self.asked += 1
         return 0
 
@@ -405,8 +414,10 @@ cdef class Connection:
         cdef Ticket* t = &self.ring[self.head & self.mask]
         return self.head != self.tail and t.round == NULL and t.item == INFO
 
-    cdef int book(self, Reply reply, int64_t now) except -1:
+    cdef int book(self, Reply reply, int64_t now, bint resend) except -1:
         """Take one reply for the answer to the oldest command.
+
+        `resend`: if the command may be sent again, do that instead.
 
         Returns what the master has to know of it, a `Booked`.
         """
@@ -434,6 +445,8 @@ cdef class Connection:
             if meaning == NULL:
                 # The command stays in flight: it fails with the others.
                 return self.end("PROTO", "an answer of the wrong type")
+            if t.was_missing and meaning.vote == YES:
+                self.combines = False       # a proxy spreads the keys over several servers
         item = t.item + t.done
         again = t.again
         self.answered += 1
@@ -449,9 +462,10 @@ cdef class Connection:
         if round.k > 1 and not round.ended and now + self.master_timeout_ns > round.limit_ns:
             # A batch's time runs from its last complete reply.
             round.limit_ns = min(now + self.master_timeout_ns, round.until_ns)
-        if reply == ERROR:
-            if self.replies.kind == "NOSCRIPT" and self._may_resend(round, item, again):
+        if resend or reply == ERROR and self.replies.kind == "NOSCRIPT":
+            if self._may_resend(round, item, again):
                 return self._send_again(round, item, again + 1)
+        if reply == ERROR:
             if self.replies.kind == "NOSCRIPT":
                 self.text_sent[round.script] = -1   # the next one brings it along
             self.refused = round
@@ -506,9 +520,9 @@ cdef class Connection:
         if not round.row.sets_expiry:
             return True
         # It must neither follow its own deletion, nor cut a later, longer extension short.
-        return round.ends != NULL and not round.ended and not self._is_overtaken(round, item)
+        return round.ends != NULL and not round.ended and not self.is_overtaken(round, item)
 
-    cdef bint _is_overtaken(self, Round round, int item) except -1:
+    cdef bint is_overtaken(self, Round round, int item) except -1:
         """May another command in flight change this item's lock? All that were sent after the one
         that was answered last are still in flight.
         """
@@ -533,7 +547,7 @@ cdef class Connection:
         return False
 
     cdef int _send_again(self, Round round, int item, int again) except -1:
-        """The server does not know the script of the command that was answered last.
+        """Send the item that was answered last again; the server may not know its script.
 
         The text goes out once; what was in flight meanwhile is sent again by hash behind it.
         """
@@ -547,12 +561,10 @@ cdef class Connection:
                 raise MemoryError("no memory for a command")
         finally:
             buf_free(&b)
-        self._push(<PyObject*> round, item, 1, again)
+        self.push(<PyObject*> round, item, 1, again)
         self.asked += 1
-        round.parts[self.index].in_flight += 1
-        round.parts[self.index].end = self.asked
-        if round.must_arrive:
-            self.deletes_in_flight += 1
+        self.group.script = 0
+        self.note_queued(round, item, 1, self.asked)
         return NOTHING
 
     cdef int heard(self, int64_t now) except -1:

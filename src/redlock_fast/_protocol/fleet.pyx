@@ -20,6 +20,7 @@ from collections import deque
 
 cimport cython
 
+from redlock_fast._protocol.coalescing cimport enqueue
 from redlock_fast._protocol.commands cimport COUNTER
 from redlock_fast._protocol.connection cimport (
     ENDED, GREETING, MAX_IN_FLIGHT, READY, Connection, is_silent, load_of,
@@ -212,7 +213,7 @@ cdef class Fleet:
             if round.asked & ~round.closed & bit:
                 master = <Master> self.at[i]
                 if master.takes(round, now):
-                    master.connection.queue(round, 0, count, &self.scratch, now)
+                    enqueue(master.connection, round, 0, count, &self.scratch, now)
                 else:
                     rest |= bit
         for i in range(self.n):
@@ -295,7 +296,7 @@ cdef class Fleet:
                 if encoded != first:
                     count = round.put_chunk(&self.scratch, first)
                     encoded = first
-                connection.queue(round, first, count, &self.scratch, now)
+                enqueue(connection, round, first, count, &self.scratch, now)
         return more
 
     cpdef int refuse(self, Round round, str cause, int64_t now) except -1:
@@ -380,7 +381,7 @@ cdef class Fleet:
                 while round.parts[i].queued < round.k:
                     first = round.parts[i].queued
                     count = round.put_chunk(&self.scratch, first)
-                    master.connection.queue(round, first, count, &self.scratch, self.now_ns)
+                    enqueue(master.connection, round, first, count, &self.scratch, self.now_ns)
         return 0
 
     cdef int _delete(self, Round round, object items) except -1:
@@ -500,7 +501,7 @@ cdef class Fleet:
                     self.changed = True
                     if not round.must_arrive:      # whose pending delete was sent just now
                         count = round.put_chunk(&self.scratch, 0)
-                        master.connection.queue(round, 0, count, &self.scratch, now)
+                        enqueue(master.connection, round, 0, count, &self.scratch, now)
             self.awaited |= round.awaiting
         return 0
 

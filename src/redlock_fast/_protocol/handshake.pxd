@@ -27,4 +27,5 @@ cdef class Handshake:
     cdef list next_commands(self)
     cdef int replied(self, int number, Reply reply, Replies replies) except -1
     cdef bint read_info(self, Buf* reply) except -1
+    cdef bint is_standalone(self) except -1
     cdef str _unfit_for_quarantine(self)

@@ -121,6 +121,10 @@ cdef class Handshake:
             self.part += 1
         return commands
 
+    cdef bint is_standalone(self) except -1:
+        """Does the peer say that it is one server, so that a command may have any keys?"""
+        return self.info.get(b"redis_mode", self.info.get(b"server_mode")) == b"standalone"
+
     cdef str _unfit_for_quarantine(self):
         """Why this server could lose keys without a quarantine noticing; "" if it cannot."""
         policy = self.info.get(b"maxmemory_policy")

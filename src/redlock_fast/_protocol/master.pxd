@@ -25,6 +25,7 @@ cdef class Master:
     cdef bint refuses_sets              # the last SET was refused, so other answers mend nothing
     cdef int64_t failed_ns              # when the connection last failed
     cdef bint unused                    # the last connection was greeted, and ended unused
+    cdef bint broke_at_combined         # ... or at its first combined command, as some proxies do
     cdef readonly str outcome           # of the last failure
     cdef readonly str cause
     cdef int64_t spare_retry_ns         # as `retry_ns` and `failures`, for spare connections
@@ -78,6 +79,7 @@ cdef class Master:
     cdef bint lost(self, Connection connection, int64_t now) except -1
     cdef int book(self, Connection connection, int64_t now) except -1
     # inside
+    cdef int _booked(self, Connection connection, int booked, int64_t now) except -1
     cdef int _quarantined(self, int64_t left_ms, int64_t now) except -1
     cdef int _passed_guard(self, Connection connection, int64_t now) except -1
     cdef void _time(self, Connection connection) noexcept

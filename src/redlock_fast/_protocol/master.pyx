@@ -13,6 +13,7 @@ from collections import deque
 
 cimport cython
 
+from redlock_fast._protocol.coalescing cimport book_member, enqueue, oldest_members
 from redlock_fast._protocol.commands cimport FAIL
 from redlock_fast._protocol.connection cimport (
     CONNECTING,
@@ -34,7 +35,7 @@ from redlock_fast._protocol.connection cimport (
 from redlock_fast._protocol.dial cimport Answer, Dial
 from redlock_fast._protocol.histogram cimport add_time, read_times
 from redlock_fast._protocol.round cimport Round
-from redlock_fast._protocol.wire cimport Buf, Replies, buf_free
+from redlock_fast._protocol.wire cimport Buf, Replies, Reply, buf_free
 
 from redlock_fast._protocol import rules
 from redlock_fast._protocol.handshake import CONFIG as _CONFIG
@@ -147,7 +148,7 @@ cdef class Master:
                 b.n = 0
                 for j in range(item, item + most):
                     round.put(&b, j, False, 0)
-                connection.queue(round, item, most, &b, now)
+                enqueue(connection, round, item, most, &b, now)
         finally:
             buf_free(&b)
         return 0
@@ -157,33 +158,45 @@ cdef class Master:
     cdef int book(self, Connection connection, int64_t now) except -1:
         """The parser ran: book the connection's replies; `now` is when they were read."""
         cdef int left = connection.lines
-        cdef int booked
+        cdef int members, j
+        cdef Reply reply
         connection.lines = 0
         if left > connection.asked - connection.answered:
             # Whatever shifted the order, none of these can be trusted to be an answer.
             connection.end("PROTO", "a reply to no command")
         while left and connection.state != ENDED:
             left -= 1
-            booked = connection.book(self.replies.next(), now)
-            if booked == SERVED:
-                self._time(connection)
-                if connection.passed_guard:
-                    self._passed_guard(connection, now)
-                if self.failures and (connection.served_set or not self.refuses_sets):
-                    self.failures = 0
-                    self.refuses_sets = False
-                    self._recovered()
-            elif booked == REFUSED:
-                self._time(connection)
-                self._refused(connection, now)
-            elif booked == KILLED or booked == SPARED:
-                self.leftovers.popleft()
-                if booked == SPARED:
-                    self.adrift_ns = now
+            reply = self.replies.next()
+            members = oldest_members(connection)
+            if members == 0:
+                self._booked(connection, connection.book(reply, now, False), now)
+            else:
+                self.past_answers += members - 1    # stats() count a reply per lock
+            for j in range(members):
+                if connection.state != ENDED:
+                    self._booked(connection, book_member(connection, reply, j, members, now), now)
         if connection.state == ENDED:
             self.replies.skip(left)
             return 0
         return connection.heard(now)
+
+    cdef int _booked(self, Connection connection, int booked, int64_t now) except -1:
+        if booked == SERVED:
+            self._time(connection)
+            if connection.passed_guard:
+                self._passed_guard(connection, now)
+            if self.failures and (connection.served_set or not self.refuses_sets):
+                self.failures = 0
+                self.refuses_sets = False
+                self._recovered()
+        elif booked == REFUSED:
+            self._time(connection)
+            self._refused(connection, now)
+        elif booked == KILLED or booked == SPARED:
+            self.leftovers.popleft()
+            if booked == SPARED:
+                self.adrift_ns = now
+        return 0
 
     cdef int _quarantined(self, int64_t left_ms, int64_t now) except -1:
         """The server is in a quarantine, which has deleted its fence counter."""
@@ -362,6 +375,10 @@ cdef class Master:
     cdef int _begin(self, int64_t now) except -1:
         """Use its connection, which is ready. What a broken one has left comes before all else."""
         self.retry_ns = now
+        self.connection.combines = (
+            self.connection.handshake.is_standalone() and not self.broke_at_combined
+        )
+        self.broke_at_combined = False
         if self.leftovers:
             # Another server has nothing of it; and one that does not say which it is, is not asked.
             same = [
@@ -486,6 +503,8 @@ cdef class Master:
         cdef object left = None
         cdef int i = self.index
         cdef int first, count
+        if oldest_members(connection) and not connection.has_combined:
+            self.broke_at_combined = True
         if connection.refused is not None:
             failed.append(connection.refused)   # by the error that has ended the connection
             connection.refused = None

@@ -43,6 +43,7 @@ cdef class Round:
     cdef public int64_t hint        # masters are to count, to here at least; 0: not to
     cdef readonly list counts       # ... for each item, what masters have answered, by their index
     cdef int script                 # its number; NO_SCRIPT: it is SET
+    cdef int combined               # the script for many items at once; NO_SCRIPT: there is none
     cdef readonly bint creates      # it may create a key
     cdef readonly bint must_arrive  # pending on each master until it has answered
     cdef public int64_t asked_ns    # since when it waited to be started; 0: it did not

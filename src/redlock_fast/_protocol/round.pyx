@@ -115,6 +115,7 @@ cdef class Round:
         self.word = self.yes + 3 * self.k
         self.gone = self.yes + 4 * self.k
         self.script = self.row.script
+        self.combined = self.row.combined
         self.must_arrive = self.row.must_arrive
         self.creates = self.row.creates
         if self.row.numeric:
@@ -161,8 +162,10 @@ cdef class Round:
     cdef int guard(self) except -1:
         """Have masters answer only if they are in no quarantine. Deletions go everywhere."""
         self.script = self.row.guarded
+        self.combined = self.row.guarded_combined
         if self.hint and self.row.counted:
             self.script = self.row.counted
+            self.combined = NO_SCRIPT
             self.counts = [{} for _ in range(self.k)]
 
     cdef int put(self, Buf* b, int item, bint full, int notify_mode) except -1:

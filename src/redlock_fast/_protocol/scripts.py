@@ -5,8 +5,8 @@ real server whether these are right. Texts are constant (names, tokens and times
 ARGV), so the script cache of a master holds one entry per script for ever.
 
 Every script compares the token on the server, so a foreign value of any size never travels, and
-touches KEYS[1] alone, but for what a quarantine needs. RELEASE also publishes on a channel that is
-named after the key; where that is not permitted, no client is told. All answer with an integer:
+touches its KEYS alone, but for what a quarantine needs. RELEASE also publishes on a channel that is
+named after the key; where that is not permitted, no client is told. Scripts for one key reply:
 
     1   the key held our token (and was deleted, extended, or just looked at)
     2   RELEASE: the same, and other clients wait for the lock (for larger ones see NOTIFY)
@@ -50,6 +50,7 @@ def _compared(action: str) -> tuple[str, ...]:
 
 # What a name's channel is called, behind the name.
 CHANNEL: Final = b":released"
+_CHANNEL = CHANNEL.decode()
 # Defines `publish`, which returns whether a client got the message. If it is refused, `refused` is
 # 2 where the server could be asked beforehand, which leaves nothing in ACL LOG (Redis 7 and later);
 # else it is 4, and nothing more is published.
@@ -68,7 +69,7 @@ end"""
 # across a cluster. ARGV[2] is 1 to publish without asking, 2 never to publish. Replies 1, or 2 if a
 # client got the message, plus 4 times the refusals: `refused`, and 1 for NUMSUB.
 NOTIFY: Final = (
-    f"local channel, blind = KEYS[1] .. '{CHANNEL.decode()}', 0",
+    f"local channel, blind = KEYS[1] .. '{_CHANNEL}', 0",
     "if not ARGV[2] then",
     "  local subscribers = redis.pcall('pubsub', 'numsub', channel)[2]",
     "  if subscribers == 0 then return 1 end",
@@ -141,6 +142,54 @@ GUARDED_SET: Final = script(
 )
 GUARDED_EXTEND: Final = script(*GUARD, *_EXTEND)
 GUARDED_LOOK: Final = script(*GUARD, *_LOOK)
+
+# -- many keys at once -----------------------------------------------------------------------------
+# ARGV[1] is the argument of NOTIFY, 0 for none; then follow each key's arguments. The reply is a
+# status with a character per key ("-" for -1, also for a key of another type), and a digit for the
+# refusals of NOTIFY.
+
+RELEASE_MANY: Final = script(
+    "local keys, argv = KEYS, ARGV",
+    "local results = redis.call('mget', unpack(keys))",
+    "local ours, places, channels, n, blind = {}, {}, {}, 0, 0",
+    "for i = 1, #keys do",
+    "  if results[i] == argv[i + 1] then",
+    "    n = n + 1",
+    f"    results[i], ours[n], places[n], channels[n] = '1', keys[i], i, keys[i] .. '{_CHANNEL}'",
+    "  else results[i] = results[i] and '0' or '-' end",
+    "end",
+    # Of two releases of one lock, only the first succeeds.
+    "if n > 0 and redis.call('del', unpack(ours)) < n then",
+    "  local seen = {}",
+    "  for j = 1, n do",
+    "    if seen[ours[j]] then results[places[j]] = '-' end",
+    "    seen[ours[j]] = true",
+    "  end",
+    "end",
+    PUBLISH,
+    "if n > 0 and argv[1] ~= '2' then",
+    "  local counts = argv[1] == '0' and redis.pcall('pubsub', 'numsub', unpack(channels)) or {}",
+    "  if counts.err then blind = 1 end",
+    "  for j = 1, n do",
+    "    if counts[2 * j] ~= 0 and results[places[j]] == '1' and publish(channels[j], '') then",
+    "      results[places[j]] = '2'",
+    "    end",
+    "  end",
+    "end",
+    "return {ok = table.concat(results) .. string.char(48 + refused + blind)}",
+)
+_EXTEND_MANY = (
+    "local keys, argv, call = KEYS, ARGV, redis.call",
+    "local results = call('mget', unpack(keys))",
+    "for i = 1, #keys do",
+    "  if results[i] == argv[2 * i] then",
+    "    results[i] = call('pexpire', keys[i], argv[2 * i + 1]) == 1 and '1' or '-'",
+    "  else results[i] = results[i] and '0' or '-' end",
+    "end",
+    "return {ok = table.concat(results) .. '0'}",
+)
+EXTEND_MANY: Final = script(*_EXTEND_MANY)
+GUARDED_EXTEND_MANY: Final = script(*GUARD, *_EXTEND_MANY)
 
 # -- fences ----------------------------------------------------------------------------------------
 

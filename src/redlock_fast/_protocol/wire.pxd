@@ -11,8 +11,10 @@ cdef struct Buf:
 
 cdef int buf_reserve(Buf* b, size_t more) noexcept nogil
 cdef int buf_put(Buf* b, const char* p, size_t n) noexcept nogil
+cdef int buf_replace(Buf* b, size_t at, size_t n, Buf* other) noexcept nogil
 cdef void buf_free(Buf* b) noexcept nogil
 
+cdef int put_length(Buf* b, int words) noexcept nogil
 cdef int put_bulk(Buf* b, const char* p, size_t n) noexcept nogil
 cdef int put_number(Buf* b, int64_t value) noexcept nogil
 cdef int put_set(Buf* b, bytes key, bytes token, int64_t ttl_ms) except -1
@@ -45,14 +47,17 @@ cdef class Replies:
     cdef size_t _at             # in _chunk: the next reply's line, while they go one at a time
     cdef int _count             # lines in _chunk
     cdef int _taken             # of them, handed out
+    cdef bint _unusual          # some line is none of the constant ones: hiredis is needed
     cdef list _values           # what hiredis made of them; None: one at a time
     cdef readonly int64_t integer   # value of the last INTEGER; QUARANTINED: ms until it is over
+    cdef bytes status               # text of the last STATUS
     cdef readonly str kind          # kind of the last ERROR
     cdef readonly str text          # what to tell of the last ERROR or ODD
     cdef int begin(self) except -1
     cdef int add(self, const char* p, size_t n) except -1
     cdef int parse(self) except -1
-    cdef Reply next(self) except *
+    cdef Reply next(self) except? ODD
     cdef int skip(self, int count) except -1
+    cdef Reply _next_parsed(self) except? ODD
     cdef object _one(self, const char* p, size_t n)
     cdef int _renew(self) except -1

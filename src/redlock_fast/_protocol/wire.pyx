@@ -7,6 +7,8 @@ hiredis parses, but gives equal Python values for different replies (`+OK` and `
 boolean), so the first byte of each line is looked at before anything is fed: the type comes before
 the value. RESP2 only. Every reply a lock client expects is a single line, so a bulk string, an
 array or a push is a breach of protocol here, and nothing larger than a line is ever buffered.
+Nearly all replies are one of a few constant lines. While only those arrive, they are compared
+instead of parsed, which saves a sixth of the instructions of an acquire and release.
 
 Never: system calls, clocks, knowledge of what a command was for.
 """
@@ -14,7 +16,7 @@ Never: system calls, clocks, knowledge of what a command was for.
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdlib cimport free, realloc
-from libc.string cimport memchr, memcmp, memcpy
+from libc.string cimport memchr, memcmp, memcpy, memmove
 
 import hiredis
 
@@ -46,10 +48,22 @@ cdef int buf_reserve(Buf* b, size_t more) noexcept nogil:
 
 @cython.linetrace(False)
 cdef int buf_put(Buf* b, const char* p, size_t n) noexcept nogil:
-    if buf_reserve(b, n) != 0:
+    if b.n + n > b.cap and buf_reserve(b, n) != 0:
         return -1
     memcpy(b.p + b.n, p, n)
     b.n += n
+    return 0
+
+
+@cython.linetrace(False)
+cdef int buf_replace(Buf* b, size_t at, size_t n, Buf* other) noexcept nogil:
+    """Replace `n` bytes from `at` with those of `other`; -1: there is no memory."""
+    if other.n != n:
+        if buf_reserve(b, other.n) != 0:
+            return -1
+        memmove(b.p + at + other.n, b.p + at + n, b.n - at - n)
+        b.n += other.n - n
+    memcpy(b.p + at, other.p, other.n)
     return 0
 
 
@@ -74,6 +88,13 @@ cdef inline char* _lay_number(char* to, int64_t value) noexcept nogil:
     """Decimal digits of a value >= 0."""
     cdef char digits[24]
     cdef int i = 24
+    cdef unsigned int small = <unsigned int> value
+    if 0 <= value < 100:        # most lengths
+        if small >= 10:
+            to[0] = <char> (c'0' + small // 10)
+            to += 1
+        to[0] = <char> (c'0' + small % 10)
+        return to + 1
     while True:
         i -= 1
         digits[i] = <char> (c'0' + value % 10)
@@ -97,6 +118,16 @@ cdef inline char* _lay_number_bulk(char* to, int64_t value) noexcept nogil:
     cdef char digits[24]
     cdef size_t n = _lay_number(digits, value) - digits
     return _lay_bulk(to, digits, n)
+
+
+@cython.linetrace(False)
+cdef int put_length(Buf* b, int words) noexcept nogil:
+    """Append the start of a command of so many words; -1: there is no memory."""
+    if buf_reserve(b, 32) != 0:
+        return -1
+    b.p[b.n] = c'*'
+    b.n = _lay(_lay_number(b.p + b.n + 1, words), b"\r\n", 2) - b.p
+    return 0
 
 
 @cython.linetrace(False)
@@ -280,6 +311,15 @@ cdef enum:
     HEADER = 16     # room for "*4294967295\r\n"
 
 
+cdef inline size_t _constant(const char* p, size_t n) noexcept:
+    """The length of `+OK`, `$-1` or a one-digit integer that these bytes begin with; else 0."""
+    if n >= 4 and p[0] == c':':
+        return 4 if c'0' <= p[1] <= c'9' and memcmp(p + 2, b"\r\n", 2) == 0 else 0
+    if n >= 5 and (memcmp(p, b"+OK\r\n", 5) == 0 or memcmp(p, b"$-1\r\n", 5) == 0):
+        return 5
+    return 0
+
+
 @cython.final
 cdef class Replies:
     """Turns whole lines of any number of connections into replies.
@@ -310,6 +350,7 @@ cdef class Replies:
         self._chunk.n = HEADER
         self._at = HEADER
         self._count = 0
+        self._unusual = False
         self._taken = 0
         self._values = None
         if buf_reserve(&self._chunk, 0) != 0:
@@ -321,7 +362,14 @@ cdef class Replies:
         cdef const char* at = p
         cdef const char* nl
         cdef int lines = 0
+        cdef size_t length
         while at < end:
+            length = _constant(at, end - at)
+            if length:
+                lines += 1
+                at += length
+                continue
+            self._unusual = True
             nl = <const char*> memchr(at, c'\n', end - at)
             if nl == NULL or nl - at >= MAX_LINE:
                 self.text = "a line longer than 64 KiB"
@@ -341,7 +389,7 @@ cdef class Replies:
         cdef char digits[24]
         cdef size_t width
         cdef object values
-        if self._count == 0:
+        if self._count == 0 or not self._unusual:
             return 0
         width = _lay_number(digits, self._count) - digits
         head = self._chunk.p + HEADER - width - 3
@@ -375,7 +423,18 @@ cdef class Replies:
         self._renew()
         return _MORE
 
-    cdef Reply next(self) except *:
+    cdef Reply next(self) except? ODD:
+        cdef const char* at = self._chunk.p + self._at
+        if self._unusual:
+            return self._next_parsed()
+        if at[0] == c':':
+            self._at += 4
+            self.integer = at[1] - c'0'
+            return INTEGER
+        self._at += 5
+        return OK if at[0] == c'+' else NIL
+
+    cdef Reply _next_parsed(self) except? ODD:
         cdef const char* at
         cdef const char* nl
         cdef object value
@@ -399,6 +458,7 @@ cdef class Replies:
             if PyBytes_GET_SIZE(value) == 2 and memcmp(PyBytes_AS_STRING(value), b"OK", 2) == 0:
                 return OK
             self.text = "unexpected status reply"
+            self.status = value
             return STATUS
         if isinstance(value, hiredis.ReplyError):
             # Not str(value), which lets signal handlers run: what one raises here would cost every

@@ -108,3 +108,13 @@ def test_releases_notify_as_permitted_and_spare_the_acl_log(
             if notifies:
                 assert listener.get_message(timeout=30)["channel"] == b"lock:3:released"
     assert denials(server) == 0
+
+
+def test_a_batch_is_released_in_one_call_and_a_bad_key_fails_alone(server, make_client):
+    client = make_client(as_user(server, "~* &* +@all"))
+    assert all(client.release_many(client.acquire_many(["a", "b", "c"], 30_000)))
+    assert calls_of(server)["del"] == 1
+    locks = client.acquire_many(["a", "b", "c"], 30_000)
+    server.command("ACL", "SETUSER", "app", "resetkeys", "~a", "~c")
+    client.release_many(locks)
+    assert server.keys() == [b"b"]

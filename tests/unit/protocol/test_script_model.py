@@ -7,7 +7,6 @@ import redis
 from support.world import (
     MS,
     NIL,
-    OK,
     SCRIPTS,
     T0,
     Master,
@@ -51,7 +50,8 @@ class Twins:
             reply = str(error).split()[0]
             assert expected.startswith(f"-{reply} ".encode())
         else:
-            assert expected == ({None: NIL, b"OK": OK}.get(reply) or b":%d\r\n" % reply)
+            form = b":%d\r\n" if isinstance(reply, int) else b"+%s\r\n"
+            assert expected == (NIL if reply is None else form % reply)
         self.real.publish(b"end", b"")
         heard = []
         while (message := self.listener.get_message(timeout=30))["channel"] != b"end":
@@ -143,6 +143,25 @@ def test_a_foreign_key_is_never_changed(twins, command):
     names = ("number", "join", "leave", "share", "share extend", "share look", "share release")
     assert [twins.run(name, [b"k"], entry(1, 1), 9) for name in names] == [1, 1, 0, None, 0, 0, 0]
     assert (twins.real.dump("k"), twins.real.pttl("k")) == (before, -1)
+
+
+def test_combined_scripts(twins):
+    draw = random.Random(3)
+    names, tokens = [b"a", b"b", b"c", b"readers"], [b"x", b"y"]
+    assert twins.run("guarded extend many", [b"a"], 0, b"x", 1) == "UNMARKED"
+    twins.set(scripts.RUN_KEY, b"run 1")
+    twins.subscribe(b"b:released")
+    twins.run("share", [b"readers"], b"x", HOUR_MS)
+    for _ in range(100):
+        twins.run("guarded set", [draw.choice(names)], draw.choice(tokens), HOUR_MS)
+        name = draw.choice(["release many", "extend many", "guarded extend many"])
+        keys = draw.choices(names, k=draw.randint(1, 6))
+        token = {key: draw.choice(tokens) for key in names}
+        rows = [(token[key], draw.randint(1, 9) * HOUR_MS) for key in keys]
+        twins.run(name, keys, 0, *[word for row in rows for word in row[: 1 + ("extend" in name)]])
+        for key in names:
+            twins.compare(key)
+            assert abs(twins.real.pttl(key) - twins.model.pttl(key, T0) // MS) < HOUR_MS // 2
 
 
 def test_the_counter(twins):

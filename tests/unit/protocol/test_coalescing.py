@@ -1,0 +1,138 @@
+"""Releases and extensions that leave in one write become one command, unnoticed by rounds."""
+
+import random
+
+import pytest
+from support.world import (
+    BY_SHA,
+    BY_TEXT,
+    MS,
+    NO,
+    YES,
+    Master,
+    World,
+    info,
+    many,
+    receive,
+    take,
+    verbs,
+)
+
+from redlock_fast._protocol.commands import ACQUIRE, EXTEND, JOIN, LOCKED, RELEASE
+from redlock_fast._protocol.round import Round
+
+
+def make_world(mode="standalone"):
+    """One master, to which the scripts for single keys have been sent."""
+    master = Master()
+    master.answers["INFO"] = info("run", redis_mode=mode)
+    world = World([master])
+    for kind in RELEASE, EXTEND:
+        world.run_round(many(kind, 1, 1, 1000))
+    master.seen.clear()
+    return world
+
+
+def is_combined(words):
+    return (BY_SHA | BY_TEXT).get(words[1], "").endswith("many")
+
+
+def run(world, kind, count):
+    round = many(kind, 1, count, 60_000)
+    world.run_round(round)
+    return list(round.verdicts())
+
+
+@pytest.mark.parametrize(
+    ("queued", "sent"),
+    [
+        ("Ra", ["release"]),
+        ("Ra Rb Rc", ["release many"]),
+        ("Ra Sa Rb Sb Rc", ["release many", "SET", "SET"]),
+        ("Ra Sb Rb Rc", ["release", "SET", "release many"]),
+        ("Ra Jq Rb", ["release", "join", "release"]),
+        ("Ea Eb Ra Rb", ["extend many", "release many"]),
+    ],
+)
+def test_what_is_combined(queued, sent):
+    world = make_world()
+    kinds = {"R": RELEASE, "S": ACQUIRE, "E": EXTEND, "J": JOIN}
+    for _ in range(2):  # nothing joins what has left
+        for kind, key in queued.split():
+            world.begin(Round(kinds[kind], 1, [key.encode()], [b"t"], 1000))
+        assert verbs(take(world.fleet, 0)) == sent
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_any_mix_ends_as_it_does_with_single_commands(seed):
+    def play(mode):
+        world, draw = make_world(mode), random.Random(seed)
+        for _ in range(400):
+            kind = draw.choice([ACQUIRE, ACQUIRE, RELEASE, RELEASE, EXTEND, LOCKED])
+            picks = draw.sample(range(90), draw.choice([1] * 20 + [2, 9, 70]))
+            keys = [b"k" * (1 + 2 * pick) for pick in picks]
+            round = Round(kind, 1, keys, draw.choices([b"x", b"yy"], k=len(keys)), 60_000)
+            if kind == EXTEND:
+                round.ttls = [draw.randint(5000, 200_000) for _ in keys]
+            world.begin(round)
+            if draw.random() < 0.1:
+                draw.choice([world.flush, lambda: world.settle(1)])()
+        world.settle()
+        assert world.fleet.masters[0].in_flight == 0
+        assert not world.fleet.has_deletes()
+        assert any(map(is_combined, world.masters[0].seen)) == (mode == "standalone")
+        return [round.verdicts() for round in world.rounds], world.masters[0].keys
+
+    assert play("standalone") == play("cluster" if seed % 2 else None)
+
+
+@pytest.mark.parametrize("kind", [RELEASE, EXTEND])
+def test_a_batch_goes_in_bounded_calls(kind):
+    world = make_world()
+    run(world, ACQUIRE, 2000)
+    assert run(world, kind, 2000) == [YES] * 2000
+    calls = world.masters[0].seen[2000:]
+    assert [int(words[2]) for words in calls] == [64] * 31 + [16]
+
+
+@pytest.mark.parametrize("kind", [RELEASE, EXTEND])
+@pytest.mark.parametrize("error", ["NOPERM", "CROSSSLOT", "ERR", "MOVED", "NOSCRIPT"])
+def test_a_refused_call_is_sent_again_key_by_key(kind, error):
+    world = make_world()
+    refusal = f"-{error} no\r\n".encode()
+    world.masters[0].answers["script"] = lambda words: refusal if is_combined(words) else None
+    run(world, ACQUIRE, 99)
+    assert run(world, kind, 100) == [YES] * 99 + [NO]
+    assert world.fleet.masters[0].connection.combines == (error == "NOSCRIPT")
+    assert world.fleet.masters[0].errors == {}
+
+
+@pytest.mark.parametrize("kind", [RELEASE, EXTEND])
+def test_a_proxy_that_routes_a_call_to_one_shard_is_noticed(kind):
+    world = make_world()
+    world.masters[0].answers["script"] = lambda words: b"+---0\r\n" if is_combined(words) else None
+    run(world, ACQUIRE, 3)
+    assert run(world, kind, 3) == [YES] * 3
+    assert not world.fleet.masters[0].connection.combines
+
+
+@pytest.mark.parametrize(
+    "reply", [b"+110", b"+11110", b"+1130", b"+1118", b"+OK", b":1110", b"$-1", b"-READONLY no"]
+)
+def test_a_call_that_ends_its_connection_is_no_vote_and_its_deletes_arrive(reply):
+    world = make_world()
+    answers = world.masters[0].answers
+    answers["script"] = lambda words: reply + b"\r\n" if is_combined(words) else None
+    run(world, ACQUIRE, 3)
+    assert YES not in run(world, RELEASE, 3)
+    world.settle(1000)
+    assert world.masters[0].keys == {}
+
+
+def test_pending_deletes_are_combined():
+    world = make_world()
+    world.begin(many(RELEASE, 1, 5))
+    take(world.fleet, 0)
+    receive(world.fleet, 0, b"-BUSY now\r\n", world.now)
+    world.fleet.tick(world.now + 1000 * MS)
+    assert verbs(take(world.fleet, 0)) == ["release many"]
