@@ -10,12 +10,8 @@ cdef struct Histogram:
     uint64_t counts[BUCKETS]    # of each bucket alone
     int64_t sum_ns
 
-cdef extern from *:
-    """
-    /* How many bits a number has. */
-    #define width_of(x) (63 - __builtin_clzll(2 * (x) + 1))
-    """
-    int width_of(uint64_t x) noexcept nogil
+cdef extern from "compiler.h":
+    int width_of "rl_bit_length"(uint64_t) noexcept nogil
 
 
 cdef inline void add_time(Histogram* h, int64_t ns) noexcept nogil:

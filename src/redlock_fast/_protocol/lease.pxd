@@ -18,10 +18,10 @@ cdef struct Lease:
     Buf key_and_token   # as they stand in the command
     int64_t* until_ns   # by master: until when it has confirmed the lock; 0: it has not
 
-cdef extern from *:
+cdef extern from "compiler.h":
     """
     /* All that was written before is seen by the thread that frees it. */
-    #define end_lease(lease) __atomic_store_n(&(lease)->over, 1, __ATOMIC_RELEASE)
+    #define end_lease(lease) rl_store_release(&(lease)->over, 1)
     """
     void end_lease(Lease*) noexcept nogil
 
