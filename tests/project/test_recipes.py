@@ -39,7 +39,7 @@ PATIENCE_S = 60  # for what takes a second or two on an idle machine
 DESK = """
 import asyncio, os, redis
 
-desk = redis.Redis.from_url(os.environ["DESK"])
+desk = redis.Redis.from_url(os.environ["DESK"], socket_timeout=None)
 
 def work():
     desk.rpush("began", os.getpid())
