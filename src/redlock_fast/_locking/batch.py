@@ -3,7 +3,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import islice
 
 import cython
 
@@ -128,7 +129,8 @@ def release_many(
     for item, hold in enumerate(held):
         session.releasing(hold, round, item, now)
     confirmed = False
-    results = []
+    results: list[bool] = []
+    rest = iter(holds)
     try:
         if confirm:
             now = yield round
@@ -136,11 +138,27 @@ def release_many(
         else:
             session.fleet.clean_up(round)
             yield None
+        for _ in range(len(holds) // SLICE):
+            results += _released(session, islice(rest, SLICE), round, now, confirmed)
+            yield Wait(0)
     finally:
-        for hold in holds:
-            results.append(  # noqa: PERF401 - a comprehension would lose the C type of `hold`
-                hold is not None
-                and hold.ending is round
-                and session.released(hold, round, now, confirmed)
-            )
+        results += _released(session, rest, round, now, confirmed)
+    return results
+
+
+def _released(
+    session: Session,
+    holds: Iterable[Hold | None],
+    round: Round,
+    now: cython.longlong,
+    confirmed: cython.bint,
+) -> list[bool]:
+    hold: Hold | None
+    results = []
+    for hold in holds:
+        results.append(  # noqa: PERF401 - a comprehension would lose the C type of `hold`
+            hold is not None
+            and hold.ending is round
+            and session.released(hold, round, now, confirmed)
+        )
     return results
