@@ -186,7 +186,7 @@ def test_a_user_with_few_rights_names_a_prefix(doctor: Doctor, good: LocalMaster
     urls = [url.replace("redis://", "redis://app:S3cr3t!@") for url in good.urls]
     status, findings = doctor(urls, "--prefix", "lock:")
     assert (status, set(findings)) == (0, {"not-checked", "wait-queue", "combined-releases"})
-    assert findings["wait-queue"]["remedy"] == "ACL SETUSER NAME +time"
+    assert findings["wait-queue"]["remedy"] == "ACL SETUSER NAME +time +psetex"
     assert findings["combined-releases"]["remedy"] == "ACL SETUSER NAME +mget +pubsub|numsub"
     assert doctor(urls, "--prefix", "lock:", "--ignore", ",".join(findings)) == (0, {})
     status, findings = doctor(urls)

@@ -13,7 +13,7 @@ _LOCKS = ("set", "get", "del", "pexpire", "eval", "evalsha")
 _QUARANTINE = (MARKERS, "pttl", "info")
 _NOTIFICATIONS = ("publish", "subscribe", "unsubscribe")
 _OPTIONAL = ("info", "client|id", "client|kill", "client|setname", *_NOTIFICATIONS)
-_WAIT_QUEUE = ("time", *_NOTIFICATIONS)
+_WAIT_QUEUE = ("time", "psetex", *_NOTIFICATIONS)
 _COMBINED_RELEASES = ("info", "mget", "pubsub|numsub")
 # What cannot be checked without each probe.
 _DIAGNOSTICS = {

@@ -165,6 +165,7 @@ def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
     """
     return [
         ("set", "SET", key, "doctor", "NX", "PX", _KEY_MS),
+        ("psetex", "PSETEX", key, _KEY_MS, "doctor"),
         ("get", "GET", key),
         ("pexpire", "PEXPIRE", key, _KEY_MS),
         ("eval", "EVAL", LOOK.text, 1, key, ""),

@@ -51,6 +51,7 @@ local mine = old:find(me .. ' ', 1, true)
 local new = mine and old:sub(1, mine - 1) .. old:sub(mine + 55) or old"""
 
 # Stores `new` without the expired entries at its front, and wakes those that have become eligible.
+# It uses PSETEX, so that SET in a server's command statistics still counts attempts to acquire.
 _WRITE_QUEUE = f"""\
 local function front(lines, since)
   local found, at = '', 1
@@ -68,7 +69,7 @@ end
 local eligible, rest = front(new, now)
 if eligible ~= '' then
   local head = string.format('redlock_fast:queue %013.0f\\n', expiry)
-  redis.call('set', key, head .. eligible .. new:sub(rest), 'px', expiry - now + 1)
+  redis.call('psetex', key, expiry - now + 1, head .. eligible .. new:sub(rest))
 elseif value then
   redis.call('del', key)
 end
