@@ -13,6 +13,8 @@ from unittest import mock
 
 import fakeredis
 import pytest
+import redis
+import valkey
 from support import dropins
 from support.dropins import PREFIX, SEVERAL, SINGLE, Prefixing, scene_of
 from support.helpers import calls_of, clients_of, eventually, refresh_stats
@@ -82,6 +84,21 @@ def test_plain_clients_take_the_fast_path(scene, master):
 
     check_exclusion(scene, scene.client(master), "")
     check_exclusion(scene, scene.client(master, Helpers, decode_responses=True), "")
+
+
+@pytest.mark.parametrize("library", [redis, valkey])
+def test_the_libraries_own_pools_and_connections_are_plain(library, master):
+    blocking = library.BlockingConnectionPool.from_url(master.url)
+    sentinel = library.Sentinel([("127.0.0.1", master.port)])
+    for client in (
+        library.Redis(port=master.port, protocol=3),
+        library.Redis(port=master.port, ssl=True),
+        library.Redis(unix_socket_path="server.sock"),
+        library.Redis(connection_pool=blocking),
+        sentinel.master_for("name"),
+    ):
+        assert path_of(redis_lock.Lock(client, "res")) == (True, "")
+    assert not path_of(redis_lock.Lock(sentinel.slave_for("name"), "res")).fast
 
 
 @pytest.mark.extra
@@ -348,5 +365,23 @@ ours = compat.install("python_redis_lock"), compat.install("redlock_py")
 import redis_lock, redlock.cli
 assert find_spec("redis_lock.django_cache") and redis_lock.__version__
 assert (redis_lock.Lock, redlock.cli.redlock) == (ours[0].Lock, ours[1])
+"""
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+@pytest.mark.extra
+def test_greenlets_do_not_share_a_lock_after_a_late_patch(master):
+    code = f"""
+from redlock_fast.compat import redis_lock, redlock
+import gevent.monkey, redis
+gevent.monkey.patch_all(ssl=False)
+client = redis.Redis(port={master.port})
+redlock.RedLock.master_timeout = 5000
+reentrant = redlock.ReentrantRedLock("a", [client], retry_times=0)
+lock = redis_lock.Lock(client, "b", 60)
+assert reentrant.acquire() and lock.acquire()
+assert gevent.spawn(lambda: (reentrant.acquire(), lock.owned())).get() == (False, False)
+assert reentrant.acquire() and lock.local.token
+lock.release()
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

@@ -60,6 +60,7 @@ def _client(port: int, **keywords: Any) -> Iterator[redis.Redis]:
     """A client of redis-py."""
     with redis.Redis(port=port, **keywords) as client:
         yield client
+    client.connection_pool.disconnect()  # close() of redis-py 5.0.0 leaves the pool open
 
 
 @pytest.fixture
@@ -603,7 +604,7 @@ def test_a_block_whose_lock_was_lost(
     server: redis.Redis, master: LocalMaster, caplog: pytest.LogCaptureFixture, loud: bool
 ) -> None:
     def lose(kind: Any, error: Exception | None = None) -> None:
-        with kind(server, "res", 10, raise_on_release_error=loud):
+        with kind(server, "res", 10, **({} if loud else {"raise_on_release_error": False})):
             master.command("DEL", "res")
             if error is not None:
                 raise error
@@ -673,7 +674,8 @@ def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
         return b"$-1\r\n" if taken else b"+OK\r\n"
 
     fake = make_fake(answer)
-    with _client(fake.port, protocol=2) as server:
+    retries = {"retry_on_error": [redis.ConnectionError]}  # the default from redis-py 6 on
+    with _client(fake.port, protocol=2, **retries) as server:
         assert not Original(server, "res", 10).acquire(blocking=False)
         assert fake.data
 

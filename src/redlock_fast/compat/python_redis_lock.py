@@ -19,10 +19,10 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 from base64 import b64encode
 from importlib.util import find_spec
 from operator import attrgetter
-from threading import Event, Thread, current_thread
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self
 from weakref import ref
@@ -103,7 +103,7 @@ class _HeldByThread(HeldBy):
     """The last one, since any thread may release what another one has acquired."""
 
     def _caller(self) -> Any:
-        return current_thread()
+        return threading.current_thread()
 
     @property
     def last(self) -> Any:
@@ -114,8 +114,10 @@ class _HeldByThread(HeldBy):
 class _Lock(redis_lock.Lock):
     """The lock as redis-py has it, but for who may release it, and which ones are renewed."""
 
-    _local_type = _HeldByThread
     auto_renewal = False
+
+    def _new_local(self) -> Any:
+        return _HeldByThread()
 
     def _is_renewed(self) -> bool:
         return self.auto_renewal or super()._is_renewed()
@@ -149,7 +151,7 @@ class Lock:
     extend_script: Any = LazyScript(lambda lock: lock._client.register_script(_EXTEND))
     reset_script: Any = LazyScript(lambda lock: lock._client.register_script(_RESET))
 
-    _stop: Event | None = None  # ends the thread that renews through the user's client
+    _stop: threading.Event | None = None  # ends the thread that renews through the user's client
 
     def __init__(
         self,
@@ -240,9 +242,11 @@ class Lock:
         lock.local.keep(token.encode())
         if lock.auto_renewal and lock.timeout:
             self._stop_thread()
-            self._stop = Event()
+            self._stop = threading.Event()
             args = ref(self), lock.timeout / 3, self._stop
-            Thread(target=_renew, args=args, name="redlock_fast renewal", daemon=True).start()
+            threading.Thread(
+                target=_renew, args=args, name="redlock_fast renewal", daemon=True
+            ).start()
         return True
 
     def extend(self, expire: float | None = None) -> None:
@@ -372,7 +376,7 @@ class Lock:
 _PLAIN_EXTEND = Lock.extend
 
 
-def _renew(owner: ref[Lock], interval: float, stop: Event) -> None:
+def _renew(owner: ref[Lock], interval: float, stop: threading.Event) -> None:
     """Extend a lock through the user's client until it is released, lost or dropped."""
     while not stop.wait(interval) and (lock := owner()) is not None:
         try:

@@ -17,9 +17,10 @@ valkey-py; their errors are raised. What differs on purpose (docs/migrating.md):
 
 from __future__ import annotations
 
+import threading
 import time as mod_time  # the original's name for it, which tests replace
 from collections.abc import Callable
-from threading import local
+from functools import cache
 from typing import Any, Literal, Self
 
 import redis.lock
@@ -40,8 +41,10 @@ from redlock_fast.errors import NoQuorum
 __all__ = ["Lock"]
 
 
-class _HeldByThread(Held, local):
-    """Each thread sees its own."""
+@cache
+def _held_per(local: type) -> type:
+    """A `Held` of which each thread, or each greenlet, sees its own."""
+    return type("HeldByThread", (Held, local), {})
 
 
 class Lock(BaseLock, redis.lock.Lock):
@@ -77,7 +80,10 @@ class Lock(BaseLock, redis.lock.Lock):
 
     _native_type = Fast
     _plain_scripts = (None, None, None, *scripts_of(redis.lock.Lock)[3:])
-    _local_type: type[Any] = _HeldByThread
+
+    def _new_local(self) -> Any:
+        # Looked up now, because gevent may have replaced it since this module was imported.
+        return _held_per(threading.local)()
 
     def __enter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if that took too long."""
@@ -238,6 +244,8 @@ class Lock(BaseLock, redis.lock.Lock):
         held, ms = self._held(), self._extension_ms(additional_time)
         if replace_ttl and self._extends_natively(held, ms):
             extended = self._call(held.extend, span(ms))
+        elif ms <= 0 and self._fast() and (replace_ttl or self.redis.pttl(self.name) <= -ms):
+            extended = self.owned()  # the script of redis-py before 8.2 would delete the key
         else:  # only the server knows how much time is left to add to
             extended = self._script("lua_extend", secret_of(held), ms, "1" if replace_ttl else "0")
         if not extended:

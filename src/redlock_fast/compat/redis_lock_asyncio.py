@@ -56,7 +56,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
 
     _native_type = AsyncFast
     _plain_scripts = (None, None, None, *scripts_of(redis.asyncio.lock.Lock)[3:])
-    _local_type = _HeldByTask
+    _new_local = _HeldByTask
 
     async def __aenter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if that took too long."""
@@ -197,6 +197,8 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         held, ms = self._held(), self._extension_ms(additional_time)
         if replace_ttl and self._extends_natively(held, ms):
             extended = await self._call(held.extend, span(ms))
+        elif ms <= 0 and self._fast() and (replace_ttl or await self.redis.pttl(self.name) <= -ms):
+            extended = await self.owned()  # the script of redis-py before 8.2 would delete the key
         else:  # only the server knows how much time is left to add to
             extended = await self._script(
                 "lua_extend", secret_of(held), ms, "1" if replace_ttl else "0"

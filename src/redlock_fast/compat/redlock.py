@@ -21,8 +21,9 @@ import sys
 from contextvars import ContextVar
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
-from threading import current_thread, local
+from threading import current_thread
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from redis import exceptions
 
@@ -368,10 +369,22 @@ class ReentrantRedLock(RedLock):
         return self._taken.last is None or getattr(self._held(), "held", False)
 
 
-class _Depth(local):
-    """How often each thread has acquired a lock and not released it."""
+class _Depth:
+    """How often each thread has acquired a lock and not released it.
 
-    count = 0
+    Not a `threading.local`: greenlets share one that was made before gevent's patch.
+    """
+
+    def __init__(self) -> None:
+        self._by_thread: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+
+    @property
+    def count(self) -> int:
+        return self._by_thread.get(current_thread(), 0)
+
+    @count.setter
+    def count(self, count: int) -> None:
+        self._by_thread[current_thread()] = count
 
 
 def _nodes(connection_details: Any) -> tuple[str, list[Any]]:

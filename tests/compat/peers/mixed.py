@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from soak.run import Board, now_ns, result_of
+from tools.soak.run import Board, now_ns, result_of
 
 from redlock_fast import compat
 from redlock_fast.testing import LocalMasters, MakeLocalMasters

@@ -178,7 +178,7 @@ class BaseLock:
 
     # Set by the sync and the asyncio class.
     _native_type: type[Any]
-    _local_type: type[Any]
+    _new_local: Callable[[], Any]
     _plain_scripts: tuple[Any, ...]
 
     def __init__(
@@ -204,7 +204,7 @@ class BaseLock:
         self.blocking_timeout = blocking_timeout
         self.thread_local = bool(thread_local)
         self.raise_on_release_error = raise_on_release_error
-        self.local: Any = self._local_type() if self.thread_local else Held()
+        self.local: Any = self._new_local() if self.thread_local else Held()
         self._own_local = self.local
         self._acquired_as = name
         self.register_scripts()
