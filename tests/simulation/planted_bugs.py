@@ -96,6 +96,20 @@ DELETING = [
         "self.fleet.count(ACQUIRED)",
         "self.fleet.clean_up(hold.origin)",
     ),
+    Mutant(
+        "a coalesced deletion that overtakes its SET",
+        "_protocol/coalescing.pyx",
+        "or (<Round> t.round).key_of(t.item) == round.key_of(item)",
+        "or False",
+        "Bursts",
+    ),
+    Mutant(
+        "one result for all keys of a coalesced command",
+        "_protocol/coalescing.pyx",
+        "    digits = results\n",
+        "    digits = results\n    position = 0\n",
+        "Bursts",
+    ),
 ]
 EXTENDING = [
     Mutant(
@@ -159,7 +173,7 @@ EXTENDING = [
         "_locking/expiry.py",
         "(ttl_ms > self.ttl_ms or limit_ns > self.limit_ns)",
         "ttl_ms > self.ttl_ms",
-        "Expiry",
+        "MaxHold",
     ),
     Mutant(
         "a resend after NOSCRIPT that undoes a later extension",

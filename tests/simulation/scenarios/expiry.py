@@ -1,6 +1,8 @@
 """No command may end a key before the deadline that its holder sees."""
 
-from simulation import faults, verbs
+from support.world import MS
+
+from simulation import faults, program, verbs
 from simulation.world import World
 
 
@@ -29,3 +31,28 @@ class Expiry(World):
         self.n = random.choice([1, 1, 3])
         self.processes = random.choice([1, 1, 2])
         self.kill = random.choice(["works", "refused", "proxy"])
+
+
+@verbs.verb
+def outlast_max_hold(client, random):
+    """Shortly before `max_hold` ends its lock, the holder asks for more time."""
+    world = client.world
+    max_hold_ns = random.randint(1100, 1600) * MS
+    request = program.draw_request(world, random, wait_ns=0, renew=True, max_hold_ns=max_hold_ns)
+    if lock := (yield from program.acquire(client, request, b"a")):
+        client.locks.append(lock)
+        yield from program.sleep(client, max_hold_ns - random.randrange(700 * MS))
+        if random.random() < 0.5:
+            yield from verbs.extend_locks([lock], None)
+        elif lock.is_held():
+            lock.watch(True, max_hold_ns)
+        yield from program.work_under(lock, 700 * MS)
+
+
+class MaxHold(Expiry):
+    """The last renewals before `max_hold` have a shorter ttl, and some of them arrive late."""
+
+    actions = dict.fromkeys([outlast_max_hold, faults.slow_down], 10) | {faults.hold_the_gil: 0.3}
+    reaches = ()
+    pauses_ms = (60, 300)
+    ttls_ms = (1000,)

@@ -8,13 +8,13 @@ class Mixed(World):
     """Servers keep their keys."""
 
     actions = verbs.ALL | faults.PROCESSES | faults.CONNECTIONS | faults.SERVERS
-    reaches = ("hand-over", "reported loss")
+    reaches = ("hand-over", "reported loss", "script release many", "script extend many")
 
 
 class DataLoss(World):
     """Servers lose their keys, and clients have a quarantine and fences."""
 
     actions = Mixed.actions | faults.DATA_LOSS
-    reaches = ("fences", "script raise", "script seed")
+    reaches = ("fences", "script raise", "script seed", "script guarded extend many")
     ttls_ms = (300, 1000)
     guarded = True
