@@ -52,8 +52,14 @@ def pytest_configure(config: pytest.Config) -> None:
     # pyproject.toml says the same; this is for runs with another configuration.
     config.addinivalue_line("markers", "case(number): number of the case in the catalogue")
     config.addinivalue_line("markers", "extra: takes long; in CI and make test-all")
+    config.addinivalue_line("markers", "linux(feature): skipped on other systems")
     config.addinivalue_line("markers", "slow: runs in make test-all only")
     config.addinivalue_line("markers", "twin: on another facade or loop; in CI and make test-all")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if sys.platform != "linux" and (mark := item.get_closest_marker("linux")):
+        pytest.skip(f"needs Linux: {mark.args[0]}")
 
 
 def pytest_report_header() -> list[str]:
@@ -97,10 +103,12 @@ def _nothing_is_left() -> Iterator[None]:
     yield
 
     def left() -> list[str]:
-        # (Python 3.11 keeps the record of a thread in C that has logged something after its end.)
-        alive = os.listdir("/proc/self/task")
+        # Before 3.13, Python keeps a "Dummy" record of an ended low-level thread that has logged.
         names = [
-            t.name for t in threading.enumerate() if t not in threads and str(t.native_id) in alive
+            t.name
+            for t in threading.enumerate()
+            if t not in threads
+            and (not t.name.startswith("Dummy") or os.path.exists(f"/proc/self/task/{t.native_id}"))
         ]
         return names + [
             f"{name} {ends}" for name, ends in descriptors().items() if name not in before

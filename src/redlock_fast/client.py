@@ -120,6 +120,9 @@ class Redlock(BaseClient):
         fence_from_clock: masters that have lost their count for fences take it from the clients'
             clocks, which must not differ by more than `max_ttl` then. False: from other masters, so
             one master alone gives no fences after a restart.
+        keep_gil: beside a thread that computes, a lone caller keeps the GIL while it waits about
+            1 ms for replies, instead of waiting 5 ms to get it back. The other thread pauses
+            meanwhile. False: always release the GIL. No effect with TLS, gevent or asyncio.
 
     Raises:
         ConfigurationError: a master that makes no sense, is named twice, or is not supported.
@@ -129,6 +132,7 @@ class Redlock(BaseClient):
     def _make_session(self, fleet: Fleet, closed: bool) -> Session:
         self._lock_type = Lock
         self._driver = ThreadDriver(fleet)
+        self._driver.io.keep_gil = self._keep_gil
         session = Session(fleet, self._settings, self._driver, wall_us)
         session.closed = closed
         self._driver.serve(session)

@@ -11,6 +11,7 @@ import re
 import select
 import signal
 import socket
+import stat
 import subprocess
 import sys
 import time
@@ -19,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from typing import Any, Self, TypeVar
 
+import psutil
 import pytest
 
 from redlock_fast import Redlock
@@ -333,12 +335,12 @@ def descriptors() -> dict[str, str]:
         of a socket the two addresses.
     """
     found = {}
-    for name in os.listdir("/proc/self/fd"):
+    for name in os.listdir("/dev/fd"):
         with contextlib.suppress(OSError):
-            target = os.readlink(f"/proc/self/fd/{name}")
-            if target.startswith("socket:"):
-                found[target] = _ends(int(name))
-            elif target in ("anon_inode:[eventfd]", "anon_inode:[eventpoll]"):
+            status = os.fstat(int(name))
+            if stat.S_ISSOCK(status.st_mode):
+                found[f"socket:[{status.st_ino or name}]"] = _ends(int(name))  # no inode on macOS
+            elif (target := os.readlink(f"/dev/fd/{name}")).startswith("anon_inode:[event"):
                 found[f"{target} {name}"] = ""
     return found
 
@@ -367,7 +369,7 @@ def run_script(code: str, *args: str, limit_s: float = 30.0) -> subprocess.Compl
 
 def thread_count() -> int:
     """How many threads this process has, native ones too."""
-    return len(os.listdir("/proc/self/task"))
+    return psutil.Process().num_threads()
 
 
 def outcomes(error: Any) -> list[str]:

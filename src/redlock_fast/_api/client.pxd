@@ -22,6 +22,7 @@ cdef class BaseClient:
     cdef list _inherited
     cdef int64_t _master_timeout_ns, _connect_timeout_ns
     cdef bint _confirm
+    cdef bint _keep_gil
     cdef tuple _quarantine
     cdef Request _last_request
 

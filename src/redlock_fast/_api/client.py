@@ -41,6 +41,7 @@ class BaseClient:
     _master_timeout_ns: int
     _connect_timeout_ns: int
     _confirm: bool
+    _keep_gil: bool
     _quarantine: tuple[bytes, bytes, bytes] | None  # see `Fleet`
     _last_request: Request | None
 
@@ -57,6 +58,7 @@ class BaseClient:
         quarantine: bool = False,
         max_ttl: Milliseconds = 60_000,
         fence_from_clock: bool = False,
+        keep_gil: bool = True,
     ) -> None:
         self._options = parse_masters(masters)
         self._master_timeout_ns = (
@@ -79,6 +81,7 @@ class BaseClient:
         )
         self._connect_timeout_ns = connect_ms * NS_PER_MS
         self._confirm = arguments.flag("confirm_release", confirm_release)
+        self._keep_gil = arguments.flag("keep_gil", keep_gil)
         self._inherited = []
         self._set_up(False)
         tell_of_forks(self)

@@ -16,6 +16,7 @@ _DEFAULTS = {
     "quarantine": False,
     "max_ttl": 60_000,
     "fence_from_clock": False,
+    "keep_gil": True,
 }
 CONSTRUCTOR = Signature(
     [

@@ -7,10 +7,11 @@ waits for it with a new lock, which would get old meanwhile.
 from __future__ import annotations
 
 import logging
-from _thread import get_ident
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
+
+from redlock_fast._platform.parking import caller_id
 
 log = logging.getLogger("redlock_fast")
 
@@ -37,7 +38,7 @@ class Traces:
 
     def tell(self) -> None:
         """Call the tracer with all that waits. What it raises is logged."""
-        me = get_ident()
+        me = caller_id()
         if me in self._threads:  # the tracer uses the client itself
             return
         self._threads.add(me)

@@ -14,5 +14,6 @@ def imported() -> list[str]:
 
 
 hiddenimports = isolated.call(imported)  # in a process of its own
-# Named in the sources of compiled modules, for the compiler.
-excludedimports = ["cython"]
+hiddenimports.append("redlock_fast._platform.green")  # imported once gevent has patched
+# Named in the sources of compiled modules, for the compiler; and gevent is the program's choice.
+excludedimports = ["cython", "gevent"]

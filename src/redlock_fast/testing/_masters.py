@@ -622,6 +622,10 @@ class LocalMasters:
         """
         if self._keeper is not None:
             return self
+        if os.name != "posix":
+            raise RuntimeError(
+                "LocalMasters needs Linux or macOS; on Windows, use WSL or running servers"
+            )
         program = find_server(self._server)
         keeper = Keeper()
         try:

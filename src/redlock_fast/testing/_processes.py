@@ -11,6 +11,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import threading
 from collections.abc import Iterator, Sequence
@@ -62,7 +63,8 @@ def _close_pipes_in_child() -> None:
     _pipes.clear()
 
 
-os.register_at_fork(after_in_child=_close_pipes_in_child)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_pipes_in_child)
 
 
 class Keeper:
@@ -160,6 +162,8 @@ class Keeper:
             held.close()
             raise
         self._held[port] = held
+        if sys.platform != "linux":  # elsewhere it would shut out our own server too
+            self.let_port(port)
         return port
 
     def let_port(self, port: int) -> None:

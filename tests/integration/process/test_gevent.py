@@ -1,11 +1,18 @@
 """The sync client under gevent. Each test is a script, since patching cannot be undone."""
 
+import sysconfig
 import textwrap
 
 import pytest
 from support.helpers import are_clean, eventually, run_script
 
-pytestmark = pytest.mark.case("C112")
+pytestmark = [
+    pytest.mark.case("C112"),
+    pytest.mark.skipif(
+        bool(sysconfig.get_config_var("Py_GIL_DISABLED")),
+        reason="gevent has no free-threaded wheels",
+    ),
+]
 
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
 CLIENTS = """
@@ -15,8 +22,7 @@ urls = sys.argv[1:]
 client, other = (Redlock(urls, master_timeout=10_000) for _ in range(2))
 """
 HELPERS = """
-import gevent, os, redis, signal, threading, time
-from gevent.event import Event
+import gevent.event, gevent.util, os, redis, signal, threading, time
 servers = [redis.Redis.from_url(url) for url in urls]
 pids = [server.info()["process_id"] for server in servers]
 
@@ -112,3 +118,96 @@ def test_greenlets_of_two_clients_exclude_each_other(masters, order):
     assert count == 30
     """
     check(masters, body, order)
+
+
+@pytest.mark.extra
+def test_real_threads_beside_greenlets(masters):
+    body = """
+    inside = []
+    def work(i):
+        for _ in range(10):
+            pairs(i, 2)
+            with client.lock("job", wait=20_000):
+                inside.append(i)
+                time.sleep(0.001)
+                assert inside == [i]
+                inside.clear()
+    threads = [gevent.get_hub().threadpool.spawn(work, -i) for i in (1, 2, 3)]
+    together(5, work)
+    for thread in threads:
+        thread.get()
+    """
+    check(masters, body)
+
+
+@pytest.mark.extra
+def test_close_ends_waiting_greenlets(masters):
+    body = """
+    with other.lock("job"):
+        waiters = [gevent.spawn(gevent.util.wrap_errors(ClosedError, client.acquire), "job", 60_000,
+                                wait=float("inf")) for _ in range(5)]
+        while not servers[0].pubsub_channels():
+            gevent.sleep(0.005)
+        client.close()
+        assert {type(waiter.get()) for waiter in waiters} == {ClosedError}
+    for server in servers:
+        server.flushall()  # the queue entry of a closed client only expires
+    """
+    check(masters, body)
+
+
+@pytest.mark.extra
+def test_a_loss_is_reported_in_the_main_thread(masters):
+    body = """
+    import logging; logging.disable()
+    lost = gevent.event.AsyncResult()
+    tell = lambda lock, reason: lost.set(threading.get_native_id())
+    client.connect()
+    lock = (block := client.lock("job", 1000, wait=10_000, on_lost=tell)).__enter__()
+    for server in servers:
+        server.delete("job")
+    assert lock.wait_lost()
+    assert lost.get() == threading.get_native_id()
+    """
+    check(masters, body)
+
+
+@pytest.mark.extra
+def test_greenlets_that_a_child_inherits_get_no_lock(masters):
+    body = """
+    acquire = gevent.util.wrap_errors(RuntimeError, client.acquire)
+    with other.lock("job"):
+        callers = [gevent.spawn(acquire, "job", 60_000, wait=20_000)]
+        while not servers[0].pubsub_channels():
+            gevent.sleep(0.005)
+        signal_servers(signal.SIGSTOP)
+        callers += [gevent.spawn(acquire, f"free:{i}", 60_000) for i in range(3)]
+        gevent.idle()
+        if (pid := os.fork()) == 0:
+            signal_servers(signal.SIGCONT)
+            assert {type(caller.get()) for caller in callers} == {RuntimeError}
+            together(3, pairs)
+            os._exit(0)
+        assert os.waitpid(pid, 0)[1] == 0
+    assert all([caller.get().release() for caller in callers])
+    """
+    check(masters, body)
+
+
+@pytest.mark.extra
+def test_a_call_in_the_hub_blocks_instead_of_failing(masters):
+    """Signal handlers and finalizers may run there."""
+    body = """
+    done = gevent.event.AsyncResult()
+    callers = [gevent.spawn(pairs, i) for i in range(3)]
+    gevent.get_hub().loop.run_callback(lambda: done.set(pairs("hub")))
+    done.get()
+    gevent.joinall(callers, raise_error=True)
+    """
+    check(masters, body)
+
+
+@pytest.mark.extra
+def test_greenlets_over_tls(masters, make_tls_front):
+    urls = [make_tls_front(master).url for master in masters]
+    check(masters, f"client = Redlock({urls}, master_timeout=10_000); together(20, pairs)")

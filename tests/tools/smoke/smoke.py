@@ -22,8 +22,9 @@ from redlock_fast.testing import LocalMasters
 def modules() -> tuple[int, int]:
     """Import every module; how many there are, and how many of them are compiled."""
     names = [found.name for found in pkgutil.walk_packages(redlock_fast.__path__, "redlock_fast.")]
-    # But for those that need packages which are not here: PyInstaller, and extras.
+    # But for those that need packages which are not here: PyInstaller, extras and gevent.
     names = [name for name in names if ".hook-" not in name and ".contrib." not in name]
+    names.remove("redlock_fast._platform.green")
     paths = [importlib.import_module(name).__file__ or "" for name in ["redlock_fast", *names]]
     assert all(path.startswith(sys.prefix) for path in paths), paths
     compiled = [path for path in paths if path.endswith(".so")]

@@ -1,0 +1,49 @@
+"""A caller beside a computing thread. The speed of both is measured in bench/scenarios/busy.py."""
+
+import threading
+
+import pytest
+from support.helpers import HOUR, in_child, pair
+
+from redlock_fast import Redlock
+
+
+def test_the_gil_is_released_when_replies_are_late(masters, make_client):
+    """The replies come only once the other thread has run during the wait."""
+    client = make_client([masters[0]], master_timeout=20_000)
+    paused, over = threading.Event(), threading.Event()
+
+    def compute():
+        while not over.is_set():
+            if paused.is_set() and client._driver.fleet.waited:
+                masters.resume(0)
+                return
+
+    thread = threading.Thread(target=compute)
+    thread.start()
+    try:
+        for _ in range(20):
+            pair(client)
+        masters.pause(0)
+        paused.set()
+        assert client.acquire("late", HOUR, wait=0)
+    finally:
+        over.set()
+        thread.join()
+
+
+@pytest.mark.parametrize("keep_gil", [True, False])
+def test_the_switch_survives_a_fork(masters, make_client, keep_gil):
+    client = make_client(masters, keep_gil=keep_gil)
+
+    def check():
+        pair(client)
+        assert client._driver.io.keep_gil is keep_gil
+
+    check()
+    in_child(check)
+
+
+def test_the_switch_is_a_bool():
+    with pytest.raises(TypeError, match="keep_gil"):
+        Redlock("redis://127.0.0.1", keep_gil="no")

@@ -1,0 +1,49 @@
+"""Renewal goes on while the interpreter shuts down, and on a plain quorum beside a TLS server."""
+
+import ctypes
+
+import pytest
+from support.helpers import are_clean, run_script
+
+pytestmark = pytest.mark.extra
+
+# The first lock of `late` needs new threads, for its look-up and its renewal. TLS keeps the native
+# renewer from doing the work.
+AT_EXIT = """
+import _thread, atexit, sys, threading, time
+
+def work():
+    if sys.argv[1] == "refused":  # as CPython 3.12.0 to 3.12.2 do
+        def refuse(*arguments):
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+        _thread.start_new_thread = refuse
+    with early.lock("early", 1000) as one, late.lock("late", 1000) as two:
+        time.sleep(1.3)
+        print(early.owned(one), late.owned(two))
+
+if sys.argv[1] == "thread":
+    threading.Thread(target=lambda: (threading.main_thread().join(), work())).start()
+else:
+    atexit.register(work)  # before the import, so it runs after the package's own hook
+
+from redlock_fast import Redlock
+early, late = (Redlock(url, master_timeout=5000, connect_timeout=5000) for url in sys.argv[2:])
+with early.lock("before"):
+    pass
+"""
+
+
+@pytest.mark.parametrize("where", ["hook", "thread", "refused"])
+def test_locks_are_renewed_after_the_main_thread_has_ended(masters, make_tls_front, where):
+    named = make_tls_front(masters[1]).url.replace("127.0.0.1", "localhost")
+    done = run_script(AT_EXIT, where, masters[0].url, named)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "True True\n", "")
+    assert are_clean(masters)
+
+
+def test_a_plain_quorum_is_renewed_while_the_gil_is_held(masters, make_tls_front, make_client):
+    client = make_client([masters[0], make_tls_front(masters[1]), masters[2]])
+    with client.lock("job", 1000) as lock:
+        ctypes.PyDLL(None).usleep(1_500_000)
+        assert lock.held
+        assert client.owned(lock)
