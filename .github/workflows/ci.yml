@@ -41,6 +41,21 @@ jobs:
           echo REDLOCK_SERVER=/usr/bin/redis-server >>"$GITHUB_ENV"
       - run: make test PYTHON=python
 
+  portable:
+    name: portable backend
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.13"
+      - run: make test PYTHON=python REDLOCK_PORTABLE=1
+
   servers:
     name: other servers
     runs-on: ubuntu-24.04
@@ -150,7 +165,7 @@ jobs:
   all:
     name: all passed
     if: always()
-    needs: [tests, servers, peers, lint, documentation, benchmarks, package, wheels]
+    needs: [tests, portable, servers, peers, lint, documentation, benchmarks, package, wheels]
     runs-on: ubuntu-24.04
     timeout-minutes: 5
     permissions: {}

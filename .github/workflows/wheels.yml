@@ -1,4 +1,4 @@
-# sdist, and wheels from it, as artifacts. Nothing is published from here.
+# sdist, and wheels from it, as artifacts. release.yml publishes them.
 name: wheels
 
 on:
@@ -34,7 +34,7 @@ jobs:
           if-no-files-found: error
 
   wheels:
-    name: wheels (${{ matrix.arch }})
+    name: wheels (${{ matrix.platform }})
     needs: sdist
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
@@ -44,8 +44,13 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {arch: x86_64, runner: ubuntu-24.04}
-          - {arch: aarch64, runner: ubuntu-24.04-arm}
+          - {platform: manylinux_x86_64, runner: ubuntu-24.04}
+          - {platform: manylinux_aarch64, runner: ubuntu-24.04-arm}
+          - {platform: musllinux_x86_64, runner: ubuntu-24.04}
+          - {platform: musllinux_aarch64, runner: ubuntu-24.04-arm}
+          - {platform: macosx_x86_64, runner: macos-15-intel}
+          - {platform: macosx_arm64, runner: macos-15}
+          - {platform: win_amd64, runner: windows-2025}
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -59,8 +64,11 @@ jobs:
           name: sdist
       # Its settings stand in pyproject.toml.
       - run: python -m cibuildwheel --output-dir wheelhouse ./*.tar.gz
+        shell: bash
+        env:
+          CIBW_BUILD: cp31?-${{ matrix.platform }}
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
-          name: wheels-${{ matrix.arch }}
+          name: wheels-${{ matrix.platform }}
           path: wheelhouse/*.whl
           if-no-files-found: error

@@ -73,6 +73,7 @@ VALUES = {
     "quarantine": st.booleans(),
     "max_ttl": one_of(600_000, 900_000),  # a quarantine outlasts the example
     "fence_from_clock": st.booleans(),
+    "keep_gil": st.booleans(),
 }
 # Settings on which all clients of the same servers must agree.
 COMMON = ("quarantine", "max_ttl", "fence_from_clock")

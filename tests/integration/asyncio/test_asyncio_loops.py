@@ -29,6 +29,7 @@ from support.helpers import (
 
 from redlock_fast import ClosedError, LockLost
 from redlock_fast import asyncio as aio
+from redlock_fast._platform.sockets import SELECTABLE
 from redlock_fast.testing import LocalMasters
 
 
@@ -295,7 +296,7 @@ def test_a_client_that_is_dropped_while_its_loop_goes_on(run: Run, masters: Loca
     async def main() -> None:
         client = aio.Redlock(urls_of(masters))
         await client.connect()
-        before = len(os.listdir("/proc/self/fd"))
+        before = len(os.listdir("/dev/fd"))
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             del client
@@ -303,7 +304,7 @@ def test_a_client_that_is_dropped_while_its_loop_goes_on(run: Run, masters: Loca
         (warning,) = caught
         assert warning.category is ResourceWarning
         assert str(warning.message).startswith("unclosed client <Redlock of 127")
-        await soon(lambda: len(os.listdir("/proc/self/fd")) == before - 6)
+        await soon(lambda: len(os.listdir("/dev/fd")) == before - (6 if SELECTABLE else 5))
         await soon(lambda: not any(map(clients_of, masters)))
 
     run(main())

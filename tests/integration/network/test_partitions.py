@@ -32,6 +32,7 @@ WAYS = {"there": (True, False), "back": (False, True), "both ways": (True, True)
 
 pytestmark = [
     pytest.mark.extra,
+    pytest.mark.linux("network namespaces"),
     pytest.mark.parametrize("facade", ["threads", "asyncio"], indirect=True),
 ]
 

@@ -29,6 +29,8 @@ from support.helpers import (
 
 from redlock_fast.testing import LocalMasters
 
+pytestmark = pytest.mark.linux("LD_PRELOAD and /proc")
+
 SECOND = 1_000_000_000
 HOUR_NS = 3600 * SECOND
 

@@ -31,7 +31,7 @@ def is_open(fd):
 def used():
     before = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     limit(most)
-    found = sorted(map(int, os.listdir("/proc/self/fd")))
+    found = sorted(map(int, os.listdir("/dev/fd")))
     limit(before)
     return [fd for fd in found if is_open(fd)]
 

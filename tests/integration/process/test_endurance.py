@@ -27,6 +27,8 @@ from redlock_fast import NoQuorum, Redlock
 from redlock_fast import asyncio as aio
 from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 
+pytestmark = pytest.mark.linux("/proc and malloc statistics")
+
 MB = 1 << 20
 PAGE = os.sysconf("SC_PAGE_SIZE")
 LIBC = ctypes.CDLL(None)

@@ -251,14 +251,14 @@ def test_c113_a_dropped_client_closes_its_connections(masters: LocalMasters) -> 
     body = """
 import gc, warnings
 warnings.simplefilter("error")
-before = set(os.listdir("/proc/self/fd"))
+before = set(os.listdir("/dev/fd"))
 other = Redlock(urls)
 other.connect()
 lock = other.acquire("res", timedelta(milliseconds=300))
-print(len(os.listdir("/proc/self/fd")) - len(before))
+print(len(os.listdir("/dev/fd")) - len(before))
 del lock, other
 gc.collect()
-print(set(os.listdir("/proc/self/fd")) <= before, threading.active_count())
+print(set(os.listdir("/dev/fd")) <= before, threading.active_count())
 """
     assert _ends(body, *masters.urls) == "5\nTrue 1\n"
     eventually(lambda: are_clean(masters))

@@ -37,7 +37,7 @@ from redlock_fast import ClosedError, Lock, Redlock
 from redlock_fast import asyncio as redlock_asyncio
 from redlock_fast.testing import LocalMasters
 
-pytestmark = pytest.mark.case("C168")
+pytestmark = [pytest.mark.case("C168"), pytest.mark.linux("/proc")]
 
 Fork = Callable[[], int]
 

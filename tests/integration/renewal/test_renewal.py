@@ -400,6 +400,7 @@ with client.lock("res", 3000, wait=5000):
 
 
 @pytest.mark.case("C150")
+@pytest.mark.linux("/proc")
 def test_c150_no_thread_of_ours_is_there_at_a_fork(masters: LocalMasters) -> None:
     done = run_script(_FORKING, *masters.urls)
     assert done.stdout.split() == ["3", "1", "3"]

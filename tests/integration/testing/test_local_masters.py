@@ -277,6 +277,7 @@ def test_kill_resets_connections_of_clients(
 
 
 @pytest.mark.parametrize("unix", [False, True])
+@pytest.mark.linux("/proc")
 def test_pause_and_resume(make_local_masters: MakeLocalMasters, unix: bool) -> None:
     masters = make_local_masters(2, unix=unix)
     master = masters[0]
@@ -465,6 +466,7 @@ def test_unix_sockets(make_local_masters: MakeLocalMasters) -> None:
 
 @pytest.mark.parametrize("unix", [False, True])
 @pytest.mark.parametrize("password", ["secret", "--a b\"'\\é/:@?#%"])
+@pytest.mark.linux("/proc")
 def test_password(make_local_masters: MakeLocalMasters, unix: bool, password: str) -> None:
     masters = make_local_masters(1, unix=unix, password=password)
     master = masters[0]
@@ -738,7 +740,7 @@ def _all_pids(masters: LocalMasters) -> list[int]:
 
 
 def test_cleanup_after_an_exception() -> None:
-    descriptors = len(os.listdir("/proc/self/fd"))
+    descriptors = len(os.listdir("/dev/fd"))
     with pytest.raises(ZeroDivisionError), LocalMasters(3) as masters:
         pids, directory = _all_pids(masters), masters.directory
         assert all(map(_is_alive, pids))
@@ -746,7 +748,7 @@ def test_cleanup_after_an_exception() -> None:
         masters.kill(1)
         _ = 1 / 0
     assert _are_gone(pids, directory)
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert len(os.listdir("/dev/fd")) == descriptors
 
 
 _TESTS = """

@@ -1,0 +1,42 @@
+# Publishes a version tag on PyPI, which must list this file and the environment "pypi" as the
+# project's trusted publisher.
+name: release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+
+permissions: {}
+
+concurrency:
+  group: release-${{ github.ref }}
+
+jobs:
+  wheels:
+    uses: ./.github/workflows/wheels.yml # zizmor: ignore[self-repository]
+    permissions:
+      contents: read
+
+  publish:
+    needs: wheels
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi
+    permissions:
+      contents: read
+      id-token: write # for trusted publishing
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.13"
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          path: dist
+          merge-multiple: true
+      - name: The tag names the version that was built
+        run: test -f "dist/redlock_fast-${GITHUB_REF_NAME#v}.tar.gz"
+      - run: python -m pip install -r requirements/pins.txt
+      - run: uv publish --trusted-publishing always
