@@ -125,7 +125,7 @@ def acquire_as(
         first = single_round(OWNED, fleet.n, key, secret, -1, ALL_MASTERS)
         now = yield first
         if fleet.n > 1:  # as long again: slower masters are to have the key, too
-            yield Wait(2 * now - first.start_ns)
+            yield Wait(now + min(now - first.start_ns, fleet.master_timeout_ns))
         now = yield None  # masters that are ready were sent all deletions that they had refused
         settled = first.granted(0, now) | first.refused(0)  # they have answered all before it
         settled &= fleet.ready(now) & ~fleet.adrift(now - STRAY_NS)

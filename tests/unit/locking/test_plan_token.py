@@ -182,3 +182,11 @@ def test_release_token() -> None:
     away(world, 0, 1)
     with pytest.raises(NoQuorum, match="cannot release"):
         world.run(release_token(world.session, b"k", hold.secret))
+
+
+def test_a_stall_is_not_waited_for_again_with_a_chosen_token():
+    world = World(3, patience_ms=50)
+    steps = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
+    world.run_round(next(steps))
+    world.sleep(9000 * MS)
+    assert steps.send(world.now).until_ns <= world.now + 50 * MS
