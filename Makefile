@@ -41,7 +41,7 @@ test-all: $(call has,test slow recipes) ## all tests, and the quick ones with sa
 	$(MAKE) test-lowest
 	$(MAKE) sanitize
 
-recipes: $(call has,test recipes) ## what docs/recipes.md shows, with FastAPI, Flask, Celery and Django
+recipes: $(call has,test recipes) ## what docs/guides/recipes.md shows, with FastAPI, Flask, Celery and Django
 	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py
 
 cases: setup ## the tests of reported failures (tests/cases.md), and which of them covers what

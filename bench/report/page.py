@@ -11,7 +11,7 @@ from bench.harness.section import Effort, Figure, Item, Plot, Table, Value, medi
 from bench.report import plots
 from bench.report.results import ROOT, Section
 
-PAGE = ROOT / "docs" / "benchmarks.md"
+PAGE = ROOT / "docs" / "reference/benchmarks.md"
 """The published page. Its plots go into a folder of the same name beside it."""
 
 INTRODUCTION = """\

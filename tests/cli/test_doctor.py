@@ -176,7 +176,7 @@ def test_a_missing_permission_is_found(
 
 
 def test_a_user_with_few_rights_names_a_prefix(doctor: Doctor, good: LocalMasters) -> None:
-    """The user of docs/operations.md."""
+    """The user of docs/operations/operations.md."""
     for master in good:
         rules = (
             "on >S3cr3t! ~lock:* resetchannels &lock:* +set +get +del +pexpire +eval +evalsha +info"
@@ -453,11 +453,11 @@ def test_a_terminal_gets_colour(
         f"  on    {good[1].address}\n"
         "  why   When memory is short, it drops held locks, and other clients get them.\n"
         "  do    CONFIG SET maxmemory-policy noeviction\n"
-        "  more  docs/doctor.md#eviction\n\n"
+        "  more  docs/operations/doctor.md#eviction\n\n"
         "servers checked: 3; findings: 1\n"
     )
 
 
 def test_each_check_has_a_section() -> None:
-    page = Path(__file__).resolve().parents[2] / "docs" / "doctor.md"
+    page = Path(__file__).resolve().parents[2] / "docs" / "operations/doctor.md"
     assert re.findall("^### (.*)", page.read_text(), re.MULTILINE) == [c.name for c in CHECKS]

@@ -34,8 +34,8 @@ from support.tls_front import MakeTlsFront
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-PAGES.remove(ROOT / "docs" / "recipes.md")  # has packages, and tests, of its own
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES.remove(ROOT / "docs" / "guides/recipes.md")  # has packages, and tests, of its own
 NOTE = re.compile(r"|commands|server|shell|file: \S+")
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 # Masters are 10.0.0.1 to 10.0.0.5; or 127.0.0.1 with these ports; or redis-1.example.org and so on,
@@ -215,7 +215,7 @@ def test_pages_run(
 @pytest.mark.case("C183")
 def test_c183_a_job_runs_once(make_client: MakeClient, masters: LocalMasters) -> None:
     """The recipe of usage.md: of ten workers one does the job, and one that comes late does not."""
-    recipe = next(b for b in _blocks(ROOT / "docs" / "usage.md") if "def run_once" in b.text)
+    recipe = next(b for b in _blocks(ROOT / "docs" / "guides/usage.md") if "def run_once" in b.text)
     workers = []
     for _ in range(10):
         session: dict[str, Any] = {"client": make_client(masters, retries=3)}

@@ -1,4 +1,4 @@
-"""What docs/fencing.md shows for other stores refuses late writers there: on real servers."""
+"""What docs/guides/fencing.md shows for other stores refuses late writers, on real servers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import redis
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "fencing.md").read_text()
+PAGE = (Path(__file__).resolve().parents[2] / "docs" / "guides/fencing.md").read_text()
 FILES = dict(
     re.findall(r"^<!-- file: (\w+)\.py -->\n```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 )

@@ -1,4 +1,4 @@
-"""What docs/recipes.md shows runs as it stands there, with the packages that it is about.
+"""What docs/guides/recipes.md shows runs as it stands there, with the packages that it is about.
 
 Files and commands are those of the page, but for the server's URL and the reader's work, the lines
 that start with `...`. Most work here tells a second server, the desk, that it has begun, and ends
@@ -29,7 +29,7 @@ from redlock_fast.testing import LocalMaster, MakeLocalMasters
 pytestmark = pytest.mark.slow
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGE = (DOCS / "recipes.md").read_text()
+PAGE = (DOCS / "guides/recipes.md").read_text()
 FILES = dict(
     re.findall(r"^<!-- file: (\S+) -->\n```python\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
 )
@@ -319,7 +319,7 @@ def test_apscheduler_does_not_overlap_a_long_job(recipe):
 
 
 def test_cron_runs_a_short_job_on_one_machine(recipe):
-    page = (DOCS / "command-line.md").read_text()
+    page = (DOCS / "reference/command-line.md").read_text()
     (script,) = re.findall(r"^#!/bin/sh\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
     script = script.replace("/usr/local/bin/backup", "(echo ran >>runs; exit 3)")
     script = script.replace("sleep 60", "until [ -e minute-over ]; do sleep .05; done")

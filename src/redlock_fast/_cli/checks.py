@@ -1,6 +1,6 @@
 """What may be wrong with masters: a function for each, with its severity, reason and remedy.
 
-Given: what `facts` has found out. Returns: findings, the worst first. `docs/doctor.md` has a
+Turns what `facts` found out into findings, the worst first. `docs/operations/doctor.md` has a
 section for each. No text of a server is shown, but for numbers and words that are known here.
 """
 
@@ -380,7 +380,7 @@ def _one_server(case: Case) -> str:
     DANGER,
     "A lock was tried, and this server has not granted it.",
     "start it, or correct its URL, user, password or certificate; a database other than 0 needs "
-    "+select; docs/errors.md has all outcomes",
+    "+select; docs/reference/errors.md has all outcomes",
 )
 def _no_locks(case: Case) -> str:
     refusal = case.master.refusal

@@ -79,6 +79,6 @@ def _show(found: Sequence[Finding], asked: int) -> None:
             + "".join(f"  on    {address}\n" for address in finding.masters)
             + f"  why   {finding.why}\n"
             f"  do    {finding.remedy}\n"
-            f"  more  docs/doctor.md#{finding.check}\n\n"
+            f"  more  docs/operations/doctor.md#{finding.check}\n\n"
         )
     sys.stdout.write(f"servers checked: {asked}; findings: {len(found) or 'none'}\n")

@@ -2,7 +2,7 @@
 
 A module here has the names, units, results and errors of the package that it replaces. Plain
 clients take the fast path, and all others carry the commands themselves: `path_of` tells which. The
-differences are in docs/migrating.md.
+differences are in docs/guides/migrating.md.
 
     redlock_py            redlock-py 1.0.8, `from redlock import Redlock`
     redlock               glasslion's redlock, `from redlock import RedLock`

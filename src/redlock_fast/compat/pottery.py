@@ -6,7 +6,7 @@
         ...
 
 Same names, seconds, results, errors, and keys on the masters, so both may run side by side. The
-errors are pottery's own classes where it is installed. What differs on purpose: docs/migrating.md.
+errors are pottery's own classes where it is installed. Differences: docs/guides/migrating.md.
 
 Locks on the same plain redis-py clients share one native client. Other clients carry the commands
 themselves; see `compat.path_of`.

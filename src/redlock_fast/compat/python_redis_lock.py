@@ -8,7 +8,7 @@
 Same keys on the server, `lock:<name>`, and its waiting callers are told of each release by the list
 `lock-signal:<name>`: so both may run side by side. The errors are the original's own classes where
 it is installed. Locks are those of `redlock_fast.compat.redis_lock`, under these names. What
-differs on purpose (docs/migrating.md):
+differs on purpose (docs/guides/migrating.md):
 
 - A lock without `expire` is renewed while it is held, and ends 10 seconds after its process died.
 - `id` is a fresh one each time that the lock is acquired, unless it was chosen or asked for before.

@@ -219,7 +219,7 @@ def test_databases_of_one_server_have_separate_series(masters):
 
 def test_the_recipe(masters: LocalMasters) -> None:
     """That of metrics.md: an application, and two workers that it forks."""
-    page = (DOCS / "metrics.md").read_text()
+    page = (DOCS / "operations/metrics.md").read_text()
     files = re.findall(r"<!-- file: \S+ -->\n```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
     code = "\n".join(files)
     code = code.replace("start_http_server(9100)", 'main = start_http_server(0, "127.0.0.1")')
@@ -250,9 +250,9 @@ def test_the_dashboard_and_the_alerts_know_their_metrics(served, client, masters
     exported = {metric.key for metric in METRICS}
     assert client.stats().keys() - exported == {"handed_on_ms", "told_ms", "masters"}
     known = {name for name, *_ in scrape(port)}
-    page = (DOCS / "metrics.md").read_text()
+    page = (DOCS / "operations/metrics.md").read_text()
     (alerts,) = re.findall(r"^```yaml\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
-    dashboard = json.loads((DOCS / "grafana.json").read_text())
+    dashboard = json.loads((DOCS / "operations/grafana.json").read_text())
     for text in (alerts, json.dumps(dashboard["panels"])):
         used = set(re.findall(r"redlock_\w+", text))
         assert len(used) > 4

@@ -1,6 +1,6 @@
 """Which uses of other packages behave differently with the drop-ins, as far as a source shows it.
 
-Data for `python -m redlock_fast.compat check`; the differences are in docs/migrating.md. To add a
+Data for `python -m redlock_fast.compat check`; see docs/guides/migrating.md. To add a
 package, name what its drop-in replaces (`REPLACED`), the arguments to look at (`SIGNATURES`), and
 what differs (`DIFFERENCES`).
 
