@@ -11,7 +11,7 @@ cdef class Lock(BaseLock):
     cdef object _cancellation
 
     cdef _task(self)
-    cdef _begin_block(self, bint cancel)
+    cpdef _begin_block(self, bint cancel)
 
 cdef class Redlock(BaseClient):
     cdef readonly TaskDriver _driver

@@ -16,6 +16,7 @@ from libc.stdint cimport int64_t, uint32_t
 from libc.stdlib cimport free, realloc
 
 from redlock_fast._platform.background cimport has_ended, may_start
+from redlock_fast._protocol.commands cimport row_of
 from redlock_fast._protocol.lease cimport drop_lease, end_lease, new_lease
 from redlock_fast._protocol.master cimport Master
 from redlock_fast._io.reactor cimport Reactor
@@ -65,6 +66,10 @@ cdef class Cover:
     cpdef Cover anew(self, int64_t ttl_ms, int64_t drift_ns):
         """The same for another ttl; None: the renewer has ended."""
         return self.native_renewer.cover(self.key, self.token, ttl_ms, drift_ns, self.lease.end_ns)
+
+    def renew_with(self, int kind):
+        """Renew by commands of this kind instead of EXTEND. Call it before `put_off`."""
+        self.lease.row = row_of(kind)
 
     cpdef int put_off(self, int64_t due_ns, uint32_t asked, uint32_t counted) except -1:
         """Renew the lock then, not before.

@@ -15,7 +15,7 @@ from redlock_fast._locking.request import Request
 from redlock_fast._locking.retry import Pauses
 from redlock_fast._locking.session import Session, longest_ms
 from redlock_fast._locking.telemetry import CONTENDED, no_quorum, too_late
-from redlock_fast._protocol.commands import ACQUIRE, RELEASE
+from redlock_fast._protocol.commands import ACQUIRE
 from redlock_fast._protocol.round import Round, new_round
 from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM
 
@@ -105,6 +105,7 @@ def release_many(
     """
     hold: Hold | None
     item: cython.int
+    command: cython.int = 0
     asked: cython.uint = 0
     lasts_ms: cython.longlong = 0
     now: cython.longlong = session.driver.now()
@@ -112,6 +113,9 @@ def release_many(
     held: list[Hold] = []
     for hold in holds:
         if hold is not None and hold.state is HELD:
+            if held and hold.request.kind.release != command:
+                return (yield from _release_mixed(session, holds, confirm))
+            command = hold.request.kind.release
             if now >= hold.deadline_ns:
                 session.look(hold)
             held.append(hold)
@@ -121,7 +125,7 @@ def release_many(
             lasts_ms = max(lasts_ms, longest_ms(hold))
     if not held:
         return [False] * len(holds)
-    round = new_round(RELEASE, session.fleet.n, keys, tokens, -1, asked)
+    round = new_round(command, session.fleet.n, keys, tokens, -1, asked)
     round.lasts_ms = lasts_ms
     for hold in held:
         if hold.state is not HELD:  # another thread came in, and may have handed its token over
@@ -162,3 +166,24 @@ def _released(
             and session.released(hold, round, now, confirmed)
         )
     return results
+
+
+def _release_mixed(
+    session: Session, holds: Sequence[Hold | None], confirm: object
+) -> Plan[list[bool]]:
+    """Release read locks and others, which takes a round for each sort."""
+    readers = [hold if hold and hold.request.kind.shared else None for hold in holds]
+    others = [hold if hold and not hold.request.kind.shared else None for hold in holds]
+    try:
+        first = yield from release_many(session, others, confirm)
+    except BaseException:
+        send_releases(session, readers)
+        raise
+    second = yield from release_many(session, readers, confirm)
+    return [one or other for one, other in zip(first, second, strict=True)]
+
+
+def send_releases(session: Session, holds: Sequence[Hold | None]) -> None:
+    """Release locks where a plan cannot yield. The deletions leave with the driver's next step."""
+    for _ in release_many(session, holds, False):
+        pass

@@ -29,7 +29,7 @@ from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO, NS_PER_MS, Y
 # That is for locks that expire, or that other libraries release.
 POLL_SHARE: Final = 16
 POLL_NS: Final = 1_000 * NS_PER_MS
-_NO_QUORUM: Final = "waiting for a lock without a limit while there is no quorum"
+NO_QUORUM_WARNING: Final = "waiting for a lock without a limit while there is no quorum"
 
 
 def contend(
@@ -85,7 +85,7 @@ def contend(
             if hold is not None:
                 _retry_later(session, queue, hold.origin, since_ns, polls, now)
                 if request.wait_ns == FOREVER and hold.origin.verdict(0) != NO:
-                    warn(session.fleet, session.warned, hold.origin, now, _NO_QUORUM)
+                    warn(session.fleet, session.warned, hold.origin, now, NO_QUORUM_WARNING)
             may_try = yield from _wait(session, entry, limit_ns)
             now = session.driver.now()
             if entry.given is not None:

@@ -17,7 +17,6 @@ from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.plan import SLICE, Plan, Wait
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
-from redlock_fast._protocol.commands import EXTEND
 from redlock_fast._protocol.round import Round, new_round
 from redlock_fast._protocol.rules import FOREVER, NO, YES, ns_of
 
@@ -172,8 +171,8 @@ def _extend(
     item: cython.int
     fleet = session.fleet
     now: cython.longlong = yield None
-    # By who may vote: a master that refused one lock of a batch may well hold another.
-    groups: dict[int, tuple[list[Hold], list[int]]] = {}
+    # By command, and by who may vote: a master that refused one lock may well hold another.
+    groups: dict[tuple[int, int], tuple[list[Hold], list[int]]] = {}
     expired: list[Hold] = []
     for item, hold in enumerate(holds):
         if hold.state is not HELD or not (manual or session.expiry_of(hold).renewed):
@@ -182,8 +181,8 @@ def _extend(
             expired.append(hold)
             continue
         ms = session.begin_extension(hold, ttl_ms or hold.ttl_ms, manual, now)
-        voters = hold.voters()
-        group, ttls = groups.get(voters) or groups.setdefault(voters, ([], []))
+        alike = hold.request.kind.extend, hold.voters()
+        group, ttls = groups.get(alike) or groups.setdefault(alike, ([], []))
         group.append(hold)
         ttls.append(ms)
         if item % SLICE == SLICE - 1:
@@ -192,9 +191,9 @@ def _extend(
     foreign: list[Hold] = []
     repairs: list[tuple[Hold, int]] = []
     try:
-        for voters, (group, ttls) in groups.items():
+        for (command, voters), (group, ttls) in groups.items():
             keys, tokens = [hold.key for hold in group], [hold.secret for hold in group]
-            round = new_round(EXTEND, fleet.n, keys, tokens, max(ttls), voters)
+            round = new_round(command, fleet.n, keys, tokens, max(ttls), voters)
             round.ttls = ttls
             round.until_ns = until_ns
             now = yield round

@@ -76,6 +76,9 @@ class Cover(Protocol):
     def in_flight(self) -> bool:
         """Has no quorum replied to its last renewal?"""
 
+    def renew_with(self, kind: int) -> None:
+        """Renew by commands of this kind instead of EXTEND. Call it before `put_off`."""
+
     def put_off(self, due_ns: int, asked: int, counted: int) -> int:
         """Renew on the masters `asked`, not before `due_ns`; `until_ns` trusts those `counted`."""
 

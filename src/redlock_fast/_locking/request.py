@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from redlock_fast._protocol import commands
 from redlock_fast._protocol.rules import FOREVER, MAX_MS, drift_ns, ns_of
 
 # `Request.wait_ns` of a call without `wait`: the client's `retries` decide.
@@ -50,6 +51,28 @@ class Settings:
         return ttl_ns - drift_ns(ttl_ns, self.drift_factor)
 
 
+class Kind:
+    """The commands that acquire, extend, check and release one kind of lock.
+
+    Attributes:
+        shared: several such locks can have one key at the same time.
+    """
+
+    def __init__(self, acquire: int, extend: int, look: int, release: int) -> None:
+        self.acquire = acquire
+        self.extend = extend
+        self.look = look
+        self.release = release
+        self.shared = acquire == commands.SHARE
+
+
+PLAIN: Final = Kind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
+PERMIT: Final = Kind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
+READER: Final = Kind(
+    commands.SHARE, commands.SHARE_EXTEND, commands.SHARE_LOOK, commands.SHARE_RELEASE
+)
+
+
 class Request:
     """The checked options of an acquisition. Never changed, so many names can share one.
 
@@ -60,6 +83,7 @@ class Request:
         max_hold_ns: but for no longer than this from the grant.
         fence: give the lock a fencing token.
         fair: never pass a client that waits in the servers' queue.
+        kind: a plain lock, a semaphore's permit, or a read lock.
     """
 
     def __init__(
@@ -70,6 +94,7 @@ class Request:
         max_hold_ns: int = FOREVER,
         fence: bool = False,
         fair: bool = False,
+        kind: Kind = PLAIN,
     ) -> None:
         self.ttl_ms = ttl_ms
         self.wait_ns = wait_ns
@@ -77,6 +102,13 @@ class Request:
         self.max_hold_ns = max_hold_ns
         self.fence = fence
         self.fair = fair
+        self.kind = kind
+
+    def of_kind(self, kind: Kind) -> Request:
+        """The same options for another kind of lock."""
+        return Request(
+            self.ttl_ms, self.wait_ns, self.renew, self.max_hold_ns, self.fence, self.fair, kind
+        )
 
     def matches(
         self, ttl_ms: int, wait_ns: int, renew: bool, max_hold_ns: int, fence: bool, fair: bool

@@ -14,7 +14,7 @@ from redlock_fast._protocol.rules cimport ns_of
 # Imported constants, as C values.
 cdef int64_t FOREVER, NS_PER_MS
 cdef uint32_t ALL_MASTERS
-cdef int ACQUIRE, EXTEND, RELEASE, YES, NO, NO_QUORUM
+cdef int EXTEND, YES, NO, NO_QUORUM
 cdef int ACQUIRED, RELEASES, EXTENDED, ACQUIRE_TIME, VALIDITY, MARGIN
 cdef object TRYING, HELD, RELEASED, LOST
 
@@ -27,13 +27,15 @@ cdef class Session:
     cdef readonly Driver driver
     cdef readonly WaitQueues queues
     cdef readonly Schedule schedule
-    cdef readonly dict warned
+    cdef readonly dict warned, gates, owners
     cdef public bint closed
     cdef public object traces, wall_us
     cdef public int64_t highest_fence, restore_ns
     cdef readonly int64_t handed, handed_ns, told, told_ns
 
     cpdef Hold first_attempt(self, Request request, object name, bytes key)
+
+    @cython.locals(command=int)
     cpdef Hold attempt(self, Request request, object name, bytes key, int64_t connect_ns)
     cpdef prepare(self, Round round, Request request, int64_t connect_ns)
     cpdef bint judge(self, Hold hold, int64_t now, int64_t since_ns) except -1
@@ -71,7 +73,7 @@ cdef class Session:
     @cython.locals(entry=QueueEntry, age_ns=int64_t)
     cpdef bint hand_over(self, Hold hold, int64_t now) except -1
 
-    @cython.locals(now=int64_t)
+    @cython.locals(now=int64_t, command=int)
     cpdef Round release(self, Hold hold)
     cpdef releasing(self, Hold hold, Round round, int place, int64_t now)
     cpdef bint released(self, Hold hold, Round round, int64_t now, bint confirmed) except -1

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
 from sys import is_finalizing
-from typing import Final
+from typing import Any, Final
 from weakref import ref
 
 import cython
@@ -45,7 +45,7 @@ from redlock_fast._locking.telemetry import (
 from redlock_fast._locking.traces import Traces
 from redlock_fast._locking.turn import ServerQueues
 from redlock_fast._locking.wait_queue import WaitQueues
-from redlock_fast._protocol.commands import ACQUIRE, EXTEND, RELEASE
+from redlock_fast._protocol.commands import EXTEND
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.round import Round, new_round, single_round
 from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, NS_PER_MS, YES, ns_of
@@ -68,6 +68,7 @@ class Session:
         closed: locks are not renewed any more, only watched.
         traces: set if there is a tracer.
         warned: when each repeated warning was last logged.
+        gates, owners: the tables of the modules `gate` and `ownership`.
         highest_fence: the largest fencing token or hint so far.
         restore_ns: when to restore the masters' fence counters; `FOREVER` if none needs it.
         handed, handed_ns: local hand-overs, and their total latency.
@@ -92,6 +93,8 @@ class Session:
         self.queues = WaitQueues(ServerQueues(fleet, settings, driver.subscriber), driver)
         self.schedule = Schedule()
         self.warned: dict[str, int] = {}
+        self.gates: dict[bytes, Any] = {}
+        self.owners: dict[object, Any] = {}
         self.restore_ns = FOREVER
 
     # -- acquiring
@@ -118,7 +121,8 @@ class Session:
     def attempt(self, request: Request, name: str | bytes, key: bytes, connect_ns: int) -> Hold:
         """An attempt with a fresh token. If `connect_ns` is positive, it bounds connecting."""
         token = self.settings.draw(1)[0]
-        round = single_round(ACQUIRE, self.fleet.n, key, token, request.ttl_ms, ALL_MASTERS)
+        command = request.kind.acquire
+        round = single_round(command, self.fleet.n, key, token, request.ttl_ms, ALL_MASTERS)
         self.prepare(round, request, connect_ns)
         return new_hold(request, name, round, 0)
 
@@ -194,7 +198,7 @@ class Session:
         """The token, for the program. That of a lock that was handed over is on no master."""
         if not hold.secret:
             hold.secret = self.settings.draw(1)[0]
-        elif hold.state is HELD:
+        elif hold.state is HELD and not hold.request.kind.shared:
             self.queues.holds.setdefault(hold.key, hold)  # for `release_token`
         hold.exposed = True
         return hold.secret
@@ -314,7 +318,8 @@ class Session:
         if hold.state is not HELD or now >= hold.deadline_ns or expiry.repair is None:
             return None
         ttl_ms = (hold.deadline_ns + expiry.drift_ns - now) // NS_PER_MS
-        round = single_round(ACQUIRE, self.fleet.n, hold.key, hold.secret, ttl_ms, missing)
+        command = hold.request.kind.acquire
+        round = single_round(command, self.fleet.n, hold.key, hold.secret, ttl_ms, missing)
         expiry.repair.begin(round)
         hold.reached |= missing
         return round
@@ -332,6 +337,8 @@ class Session:
             expiry.cover = self.driver.cover(
                 hold.key, hold.secret, ttl_ms, expiry.drift_ns, limit_ns
             )
+            if hold.request.kind.shared and expiry.cover is not None:
+                expiry.cover.renew_with(hold.request.kind.extend)
             self._put_off(hold, expiry, now)
 
     def _put_off(self, hold: Hold, expiry: Expiry, now: int) -> None:
@@ -381,7 +388,8 @@ class Session:
         now = self.look(hold)
         if hold.state is not HELD or self.hand_over(hold, now):
             return None
-        round = single_round(RELEASE, self.fleet.n, hold.key, hold.secret, -1, hold.reached)
+        command = hold.request.kind.release
+        round = single_round(command, self.fleet.n, hold.key, hold.secret, -1, hold.reached)
         round.lasts_ms = longest_ms(hold)
         self.releasing(hold, round, 0, now)
         return round
@@ -438,7 +446,7 @@ class Session:
     def lose_all(self, holds: Sequence[Hold], reason: str, delete: bool = True) -> None:
         """The same for several. Those that have ended meanwhile are skipped."""
         lost = []
-        keys, tokens = [], []
+        rows: dict[int, tuple[list[bytes], list[bytes]]] = {}  # by the command that releases
         reached = lasts_ms = 0
         for hold in holds:
             if hold.state is HELD:
@@ -446,14 +454,16 @@ class Session:
                 hold.reason = reason
                 self._end(hold, LOST)
                 lost.append((hold, holder))
+                keys, tokens = rows.setdefault(hold.request.kind.release, ([], []))
                 keys.append(hold.key)
                 tokens.append(hold.secret)
                 reached |= hold.reached
                 lasts_ms = max(lasts_ms, longest_ms(hold))
-        if lost and delete and not self.closed:
-            round = new_round(RELEASE, self.fleet.n, keys, tokens, -1, reached)
-            round.lasts_ms = lasts_ms
-            self.fleet.clean_up(round)
+        if delete and not self.closed:
+            for command, (keys, tokens) in rows.items():
+                round = new_round(command, self.fleet.n, keys, tokens, -1, reached)
+                round.lasts_ms = lasts_ms
+                self.fleet.clean_up(round)
         for hold, holder in lost:
             self._report(hold, holder)
 

@@ -23,10 +23,11 @@ cdef class Turn:
     cdef ServerQueues queues
     cdef readonly bytes key, entry
     cdef object notify
-    cdef Round round
+    cdef bint shared
+    cdef readonly Round round
     cdef readonly bint contended, refused, behind, split, listening, over
     cdef uint32_t reached, first, free, waking, announcing
-    cdef int64_t refresh_ns, told_ns, due_ns
+    cdef readonly int64_t refresh_ns, told_ns, due_ns
 
     cpdef _replied(self, Round round, int64_t now)
     cpdef was_refused(self, Round round, int64_t now)

@@ -60,6 +60,7 @@ class Turn:
 
     Args:
         notify: wakes the caller that acts for the client.
+        shared: it waits for read locks, so it need not wait for other readers.
 
     Attributes:
         contended: other clients hold or want the lock, so the queue is to be asked.
@@ -94,10 +95,13 @@ class Turn:
     listening: bool
     over: bool
 
-    def __init__(self, queues: ServerQueues, key: bytes, notify: Callable[[], object]) -> None:
+    def __init__(
+        self, queues: ServerQueues, key: bytes, notify: Callable[[], object], shared: bool = False
+    ) -> None:
         self.queues = queues
         self.key = key
         self.notify = notify
+        self.shared = shared
         self.entry = b""
         self.due_ns = FOREVER
 
@@ -128,7 +132,7 @@ class Turn:
                 self._replied(round, now)
                 return now
             queues.client_id = queues.client_id or queues.settings.draw(1)[0][-24:]
-            self.entry = b"%015d%s1" % (number, queues.client_id)
+            self.entry = b"%015d%s%d" % (number, self._id(), not self.shared)
             self.waking = queues.subscriber.listen(self._channel(), key, self._on_turn)
         if self.over or not self.entry:
             return now
@@ -172,8 +176,12 @@ class Turn:
             return False
         return not _DENIALS.isdisjoint([row[0] for row in self.round.outcomes()])
 
+    def _id(self) -> bytes:
+        """Readers have an id of their own, and so a channel: a local writer may wait too."""
+        return self.queues.client_id[::-1] if self.shared else self.queues.client_id
+
     def _channel(self) -> bytes:
-        return b"".join((self.key, QUEUE, b":", self.queues.client_id, CHANNEL))
+        return b"".join((self.key, QUEUE, b":", self._id(), CHANNEL))
 
     def _on_turn(self, master: int, message: bytes | None, now: int) -> None:
         n = self.queues.fleet.n
