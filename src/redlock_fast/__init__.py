@@ -12,6 +12,7 @@ raised.
 
 import sys
 
+from redlock_fast._api.group import LockGroup
 from redlock_fast.client import Lock, Redlock
 from redlock_fast.errors import (
     ClosedError,
@@ -30,6 +31,7 @@ __all__ = [
     "ClosedError",
     "ConfigurationError",
     "Lock",
+    "LockGroup",
     "LockLost",
     "NoQuorum",
     "NotAcquired",

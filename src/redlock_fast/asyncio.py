@@ -20,10 +20,13 @@ from contextlib import closing
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar
 
+from redlock_fast._api import kinds
 from redlock_fast._api.arguments import Milliseconds, resource_key, several
+from redlock_fast._api.async_group import LockGroup
 from redlock_fast._api.block import BaseContext, Name
 from redlock_fast._api.client import BaseClient
 from redlock_fast._api.decorator import namer, wrapped_coroutine
+from redlock_fast._api.kinds import AsyncContext
 from redlock_fast._api.lock import BaseLock, OnLost
 from redlock_fast._api.signatures import tell_mocks
 from redlock_fast._drivers.on_lost import Cancellation, has_failed, start_callback, wait_in_any_loop
@@ -52,6 +55,7 @@ __all__ = [
     "ConfigurationError",
     "Lock",
     "LockContext",
+    "LockGroup",
     "LockLost",
     "NoQuorum",
     "NotAcquired",
@@ -113,7 +117,7 @@ class Lock(BaseLock):
 
     async def detach(self) -> str:
         """Give the lock away by its token; see `redlock_fast.Lock.detach`."""
-        self._check_held()
+        self._check_detachable()
         return self._detached(
             await _redlock(self._client)._driver.drive(detach(self._session, self._hold))
         )
@@ -212,6 +216,7 @@ class Redlock(BaseClient):
         Results and errors: see `redlock_fast.Redlock.release`.
         """
         own = self._own(lock)
+        own._check_outermost()
         if not own._is_open():
             return False
         session, hold = own._session, own._hold
@@ -246,6 +251,7 @@ class Redlock(BaseClient):
         cancel: bool = True,
         fence: bool = False,
         fair: bool = False,
+        reentrant: bool = False,
     ) -> LockContext:
         """An async context manager that holds a lock while its block runs; also a decorator.
 
@@ -257,9 +263,77 @@ class Redlock(BaseClient):
                 not stop half way, a payment, say.
         """
         request = self._request(ttl, wait, renew, max_hold, fence, fair)
+        if reentrant:
+            block = kinds.Reentrant(self, resource, request, on_lost, cancel)
+            return AsyncContext(block)  # type: ignore[return-value] # it has the same methods
         context = LockContext.__new__(LockContext)
         context._set_up(self, resource, request, on_lost, cancel)
         return context
+
+    # -- other kinds of lock -----------------------------------------------------------------------
+
+    def lock_all(
+        self,
+        resources: kinds.Names,
+        ttl: Milliseconds = 10_000,
+        *,
+        wait: Milliseconds | float | None = None,
+        renew: bool = True,
+        on_lost: OnLost | None = None,
+        max_hold: Milliseconds | float | None = None,
+        cancel: bool = True,
+        fence: bool = False,
+    ) -> AsyncContext[LockGroup]:
+        """Hold the locks of all names, or of none; see `redlock_fast.Redlock.lock_all`."""
+        request = self._request(ttl, wait, renew, max_hold, fence, False)
+        return AsyncContext(kinds.Group(self, resources, request, on_lost, cancel, LockGroup))
+
+    def semaphore(
+        self,
+        resource: Name,
+        limit: int,
+        ttl: Milliseconds = 10_000,
+        *,
+        wait: Milliseconds | float | None = None,
+        renew: bool = True,
+        on_lost: OnLost | None = None,
+        max_hold: Milliseconds | float | None = None,
+        cancel: bool = True,
+    ) -> AsyncContext[Lock]:
+        """Hold one of `limit` permits; see `redlock_fast.Redlock.semaphore`."""
+        request = self._request(ttl, wait, renew, max_hold, False, False)
+        return AsyncContext(kinds.Permit(self, resource, request, on_lost, cancel, limit))
+
+    def read_lock(
+        self,
+        resource: Name,
+        ttl: Milliseconds = 10_000,
+        *,
+        wait: Milliseconds | float | None = None,
+        renew: bool = True,
+        on_lost: OnLost | None = None,
+        max_hold: Milliseconds | float | None = None,
+        cancel: bool = True,
+    ) -> AsyncContext[Lock]:
+        """Hold a lock that only other readers can share; see `redlock_fast.Redlock.read_lock`."""
+        request = self._request(ttl, wait, renew, max_hold, False, True)
+        return AsyncContext(kinds.Reader(self, resource, request, on_lost, cancel))
+
+    def write_lock(
+        self,
+        resource: Name,
+        ttl: Milliseconds = 10_000,
+        *,
+        wait: Milliseconds | float | None = None,
+        renew: bool = True,
+        on_lost: OnLost | None = None,
+        max_hold: Milliseconds | float | None = None,
+        cancel: bool = True,
+        fence: bool = False,
+    ) -> AsyncContext[Lock]:
+        """Hold a fair, exclusive lock; see `redlock_fast.Redlock.write_lock`."""
+        request = self._request(ttl, wait, renew, max_hold, fence, True)
+        return AsyncContext(kinds.Writer(self, resource, request, on_lost, cancel))
 
     # -- many locks ------------------------------------------------------------------------------
 

@@ -10,10 +10,13 @@ from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import ParamSpec, Self, TypeVar
 
+from redlock_fast._api import kinds
 from redlock_fast._api.arguments import Milliseconds, resource_key, several
 from redlock_fast._api.block import BaseContext, Name
 from redlock_fast._api.client import BaseClient
 from redlock_fast._api.decorator import namer, wrapped
+from redlock_fast._api.group import LockGroup
+from redlock_fast._api.kinds import Context
 from redlock_fast._api.lock import BaseLock, OnLost
 from redlock_fast._api.signatures import tell_mocks
 from redlock_fast._drivers.threads import ThreadDriver
@@ -70,7 +73,7 @@ class Lock(BaseLock):
             NoQuorum: its last extension is unanswered; extend it, and try again.
             ValueError: it was released before.
         """
-        self._check_held()
+        self._check_detachable()
         return self._detached(
             _redlock(self._client)._driver.drive(detach(self._session, self._hold))
         )
@@ -216,6 +219,7 @@ class Redlock(BaseClient):
             ClosedError: the client was closed before.
         """
         own = self._own(lock)
+        own._check_outermost()
         waits = self._confirm if confirm is None else confirm
         return own._is_open() and self._driver.release(own._session, own._hold, waits)
 
@@ -230,6 +234,7 @@ class Redlock(BaseClient):
         max_hold: Milliseconds | float | None = None,
         fence: bool = False,
         fair: bool = False,
+        reentrant: bool = False,
     ) -> LockContext:
         """A context manager that holds a lock while its block runs; also a decorator.
 
@@ -245,11 +250,95 @@ class Redlock(BaseClient):
             renew: False: the lock ends with its ttl, whether the block has ended or not.
             on_lost, max_hold: as for `start_renewal`; `max_hold` counts from the grant.
             fence, fair: as for `acquire`.
+            reentrant: inside a reentrant block of the same thread and name, share that block's lock
+                and settings. The last block to end releases it.
         """
         request = self._request(ttl, wait, renew, max_hold, fence, fair)
+        if reentrant:
+            block = kinds.Reentrant(self, resource, request, on_lost, False)
+            return Context(block)  # type: ignore[return-value] # it has the same methods
         context = LockContext.__new__(LockContext)
         context._set_up(self, resource, request, on_lost, False)
         return context
+
+    # -- other kinds of lock -----------------------------------------------------------------------
+
+    def lock_all(
+        self,
+        resources: kinds.Names,
+        ttl: Milliseconds = 10_000,
+        *,
+        wait: Milliseconds | float | None = None,
+        renew: bool = True,
+        on_lost: OnLost | None = None,
+        max_hold: Milliseconds | float | None = None,
+        fence: bool = False,
+    ) -> Context[LockGroup]:
+        """Hold the locks of all names, or of none. Otherwise as `lock`.
+
+        Callers cannot deadlock each other, in whatever order they give the names. If one lock is
+        lost, so is the group: `on_lost` is called once, with the group.
+
+        Raises:
+            TypeError, ValueError: `resources` is a single name, or empty.
+        """
+        request = self._request(ttl, wait, renew, max_hold, fence, False)
+        return Context(kinds.Group(self, resources, request, on_lost, False, LockGroup))
+
+    def semaphore(
+        self,
+        resource: Name,
+        limit: int,
+        ttl: Milliseconds = 10_000,
+        *,
+        wait: Milliseconds | float | None = None,
+        renew: bool = True,
+        on_lost: OnLost | None = None,
+        max_hold: Milliseconds | float | None = None,
+    ) -> Context[Lock]:
+        """Hold one of `limit` permits. Otherwise as `lock`.
+
+        Args:
+            limit: 1 to 1024. It is not stored: where clients differ, the largest applies.
+        """
+        request = self._request(ttl, wait, renew, max_hold, False, False)
+        return Context(kinds.Permit(self, resource, request, on_lost, False, limit))
+
+    def read_lock(
+        self,
+        resource: Name,
+        ttl: Milliseconds = 10_000,
+        *,
+        wait: Milliseconds | float | None = None,
+        renew: bool = True,
+        on_lost: OnLost | None = None,
+        max_hold: Milliseconds | float | None = None,
+    ) -> Context[Lock]:
+        """Hold a lock that only other readers can share. Otherwise as `lock`.
+
+        It waits behind writers that came earlier. Entering it inside the caller's own exclusive
+        block on that name raises `RuntimeError`.
+        """
+        request = self._request(ttl, wait, renew, max_hold, False, True)
+        return Context(kinds.Reader(self, resource, request, on_lost, False))
+
+    def write_lock(
+        self,
+        resource: Name,
+        ttl: Milliseconds = 10_000,
+        *,
+        wait: Milliseconds | float | None = None,
+        renew: bool = True,
+        on_lost: OnLost | None = None,
+        max_hold: Milliseconds | float | None = None,
+        fence: bool = False,
+    ) -> Context[Lock]:
+        """Hold a fair lock that excludes readers and writers. Otherwise as `lock`.
+
+        Entering it inside the caller's own `read_lock` on that name raises `RuntimeError`.
+        """
+        request = self._request(ttl, wait, renew, max_hold, fence, True)
+        return Context(kinds.Writer(self, resource, request, on_lost, False))
 
     # -- many locks ------------------------------------------------------------------------------
 

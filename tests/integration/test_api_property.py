@@ -33,6 +33,7 @@ from support.helpers import eventually, ms
 from redlock_fast import ClosedError, LockLost, NoQuorum, NotAcquired
 
 SERVERS, QUORUM = 3, 2
+LIMIT = 2
 
 
 def one_of(*values):
@@ -44,6 +45,8 @@ PICK = st.tuples(one_of(True, True, False), one_of(0, 0, 0, 1, 1, 2, 3, 5))
 # A new name (0), or a recent one. With a fixed set, nearly all requests would be refused.
 NAME = one_of(0, 0, 0, 1, 1, 2)
 CLIENT = one_of(0, 1)
+CALLERS = st.lists(CLIENT, min_size=1, max_size=3)
+FORM = one_of("block", "block", "decorator")
 SERVER = st.integers(0, SERVERS - 1)
 
 # By parameter name, for all verbs and the constructor.
@@ -62,6 +65,8 @@ VALUES = {
     "cancel": st.booleans(),
     "fence": one_of(False, False, True),
     "fair": one_of(False, False, True),
+    "reentrant": one_of(False, False, True),
+    "limit": one_of(1, LIMIT),
     "confirm": one_of(None, True, False),
     "masters": st.permutations(range(SERVERS)),
     "retries": one_of(0, 2),
@@ -78,7 +83,7 @@ VALUES = {
 # Settings on which all clients of the same servers must agree.
 COMMON = ("quarantine", "max_ttl", "fence_from_clock")
 # What `Machine.observe` reads from every lock.
-ATTRIBUTES = ("resource", "ttl", "validity", "fence", "release_pending", "lost", "held")
+ATTRIBUTES = ("resource", "ttl", "validity", "fence", "permit", "release_pending", "lost", "held")
 GENERATED = {f"Lock.{name}" for name in (*ATTRIBUTES, "remaining")}
 
 
@@ -118,11 +123,27 @@ class Kind:
 
     def stored(self, server, name):
         """The PTTL of each token that this server has for the name."""
-        token, pttl = server.pipeline().get(name).pttl(name).execute()
-        return {token: pttl} if token else {}
+        token, pttl = server.pipeline().get(name).pttl(name).execute(raise_on_error=False)
+        return {token: pttl} if isinstance(token, str) else {}
 
 
-EXCLUSIVE = Kind()
+class Shared(Kind):
+    """The read lock."""
+
+    def allows(self, others):
+        return all(other is self for other in others)
+
+    def stored(self, server, name):
+        asked = server.pipeline().zrange(name, 1, -1, withscores=True).pttl(name).time()
+        readers, pttl, (seconds, micros) = asked.execute(raise_on_error=False)
+        now = seconds * 1000 + micros // 1000
+        if not isinstance(readers, list):
+            return {}
+        return {token: min(end - now, pttl) for token, end in readers if end >= now}
+
+
+# A permit is an exclusive lock with a name of its own.
+EXCLUSIVE, SHARED = Kind(), Shared()
 
 
 @dataclass(eq=False)
@@ -173,6 +194,7 @@ class Machine(RuleBasedStateMachine):
         self.holders, self.requests, self.losses = [], [], []
         self.names = ["lock:0", b"lock:1"]
         self.fences = Counter()
+        self.groups = []
 
     @initialize(first=options_of("Redlock"), second=options_of("Redlock"))
     def set_up(self, first, second):
@@ -199,7 +221,7 @@ class Machine(RuleBasedStateMachine):
             self.leave(holder)
             self.call(holder.client, holder.lock.release)
         for server in self.servers:
-            server.delete(*self.names)
+            server.delete(*self.names, *server.keys("*:permit:?"))
         return not self.requests
 
     # -- making calls ----------------------------------------------------------------------------
@@ -283,6 +305,9 @@ class Machine(RuleBasedStateMachine):
             result = None
             with self.allowing(request.client, NoQuorum, NotAcquired, LockLost, CancelledError):
                 result = (request.granted if request.granted.done() else request.ended).result()
+            if isinstance(result, self.api.module.LockGroup):
+                self.groups.append((request.client, result))
+                result = list(result.locks.values())
             for lock in result if isinstance(result, list) else [result]:
                 if lock is not None:
                     grant = Grant(request.kind, emptied=set(request.emptied))
@@ -291,6 +316,7 @@ class Machine(RuleBasedStateMachine):
     def add(self, holder, fences):
         self.holders.append(holder)
         self.totals["grants"] += 1
+        assert holder.lock.permit in (None, *range(LIMIT))
         name, fence = holder.lock.resource, holder.lock.fence
         if fences is None:
             assert fence is None
@@ -336,7 +362,7 @@ class Machine(RuleBasedStateMachine):
         for holder in self.holders[known:]:
             holder.released = bool(self.call(holder.client, holder.lock.release))
 
-    @verb("Redlock.lock", who=CLIENT, form=one_of("block", "block", "decorator"))
+    @verb("Redlock.lock", who=CLIENT, form=FORM)
     def lock(self, who, form, options):
         self.request(self.clients[who], self.clients[who].lock, self.named(options), form)
 
@@ -354,6 +380,53 @@ class Machine(RuleBasedStateMachine):
     def acquire_many(self, who, options):
         options = options | {"resources": list(dict.fromkeys(map(self.name, options["resources"])))}
         self.request(self.clients[who], self.clients[who].acquire_many, options)
+
+    @verb("Redlock.semaphore", callers=CALLERS, form=FORM)
+    def semaphore(self, callers, form, options):
+        options = self.named(options)
+        for who in callers:
+            self.request(self.clients[who], self.clients[who].semaphore, options, form)
+
+    @verb("Redlock.read_lock", callers=CALLERS, form=FORM)
+    def read_lock(self, callers, form, options):
+        options = self.named(options)
+        for who in callers:
+            self.request(self.clients[who], self.clients[who].read_lock, options, form, SHARED)
+
+    @verb("Redlock.write_lock", who=CLIENT, form=FORM)
+    def write_lock(self, who, form, options):
+        self.request(self.clients[who], self.clients[who].write_lock, self.named(options), form)
+
+    @verb("Redlock.lock_all", who=CLIENT, form=FORM)
+    def lock_all(self, who, form, options):
+        options = options | {"resources": [*map(self.name, options["resources"] or [0])]}
+        self.request(self.clients[who], self.clients[who].lock_all, options, form)
+
+    @rule(ttl=VALUES["ttl"], release=st.booleans())
+    def use_group(self, ttl, release):
+        for client, group in self.groups[-1:]:
+            whole = all(self.api.get(lock, "held") for lock in group.locks.values())
+            assert whole or not self.api.get(group, "held")
+            extended = self.call(client, group.extend, NoQuorum, ttl=ttl)
+            assert whole or not extended
+            if release and self.call(client, group.release) is not None:
+                assert not any(self.api.get(lock, "held") for lock in group.locks.values())
+
+    @verb("Redlock.lock", who=CLIENT)
+    def reenter(self, who, options):
+        """A nested block is never refused."""
+        client, entered = self.clients[who], []
+        options = self.arguments(self.named(options) | {"reentrant": True, "wait": 0})
+
+        def nest():
+            entered.append(True)
+            return self.api.within(client.lock(**options), lambda: None)
+
+        try:
+            with self.allowing(client, LockLost):
+                self.api.call(self.api.within, client.lock(**options), nest)
+        except (NoQuorum, NotAcquired):
+            assert not entered
 
     @verb("Redlock.acquire", behind=PICK)
     def wait_locally(self, behind, options):
@@ -435,7 +508,10 @@ class Machine(RuleBasedStateMachine):
     def detach(self, which, options):
         for holder in self.pick(which):
             errors = NoQuorum, *self.errors_of_stale(holder)
-            if self.call(holder.client, holder.lock.detach, *errors, **options):
+            if holder.grant.kind is SHARED:
+                with pytest.raises(TypeError):
+                    self.api.call(holder.lock.detach)
+            elif self.call(holder.client, holder.lock.detach, *errors, **options):
                 holder.detached = True
 
     @verb("Redlock.adopt", who=CLIENT)

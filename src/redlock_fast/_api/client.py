@@ -23,7 +23,7 @@ from redlock_fast._locking.traces import Traces
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
 from redlock_fast._platform.forks import generation, tell_of_forks
 from redlock_fast._platform.threads import let_others_run
-from redlock_fast._protocol.commands import LOCKED, OWNED
+from redlock_fast._protocol.commands import LOCKED
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.rules import MAX_MS, NS_PER_MS
 
@@ -221,6 +221,9 @@ class BaseClient:
 
     def _plan_release(self, locks: list[BaseLock], confirm: bool | None) -> Plan[list[bool]] | None:
         holds = self._holds(locks)
+        if self._session.owners:
+            for lock in locks:
+                self._own(lock)._check_outermost()
         confirmed = self._confirm if confirm is None else confirm
         return batch.release_many(self._session, holds, confirmed) if any(holds) else None
 
@@ -231,7 +234,8 @@ class BaseClient:
         hold = self._holds([lock])[0]
         if hold is None:
             return None
-        return by_token.look(self._session, OWNED, hold.key, hold.secret, hold.voters())
+        command = hold.request.kind.look
+        return by_token.look(self._session, command, hold.key, hold.secret, hold.voters())
 
     def _plan_adopt(
         self, resource: str | bytes, token: str | bytes, ttl: Milliseconds, fence: bool

@@ -11,6 +11,7 @@ import cython
 from redlock_fast._api.arguments import Milliseconds, milliseconds
 from redlock_fast._locking.hold import HELD, LOST, RELEASED, Hold, Holder
 from redlock_fast._locking.plan import Wait
+from redlock_fast._locking.request import PERMIT
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import log_lock, loss_text, shown
 from redlock_fast._platform.clock import now_ns
@@ -73,6 +74,12 @@ class BaseLock(Holder):
         """A number that grows from holder to holder of a lock; None without `fence=True`."""
         return self._hold.fence or None
 
+    @property
+    def permit(self) -> int | None:
+        """Which permit of a semaphore it is, from 0 to `limit - 1`; None for other locks."""
+        hold = self._hold
+        return int(hold.key.rpartition(b":")[2]) if hold.request.kind is PERMIT else None
+
     def remaining(self) -> float:
         """How long the lock is still ours, in ms; 0.0 when it is not held. Waits for nothing."""
         return self._left_ns() / NS_PER_MS
@@ -127,6 +134,21 @@ class BaseLock(Holder):
         self.raise_if_lost()
         if self._hold.state is not HELD:
             raise ValueError(f"lock {shown(self.resource)} was released before")
+
+    def _check_outermost(self) -> int:
+        """Refuse to end a reentrant lock that an outer block still relies on."""
+        if self._session.owners and self._hold in self._session.owners and self._is_open():
+            raise ValueError(
+                f"cannot release or detach lock {shown(self.resource)} inside a nested block: "
+                "the outer block still needs it"
+            )
+        return 0
+
+    def _check_detachable(self) -> None:
+        if self._hold.request.kind.shared:
+            raise TypeError("a read lock cannot be detached: the other process can acquire its own")
+        self._check_held()
+        self._check_outermost()
 
     def _loss(self, reason: str) -> LockLost:
         return LockLost(f"lock {shown(self.resource)} {loss_text(reason)}", reason)

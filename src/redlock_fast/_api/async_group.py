@@ -1,0 +1,64 @@
+"""What a block of the asyncio facade's `lock_all()` holds."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack, closing, suppress
+from weakref import ref
+
+from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._api.group import BaseGroup
+from redlock_fast._api.lock import BaseLock
+from redlock_fast._drivers.on_lost import Cancellation, wait_in_any_loop
+from redlock_fast.errors import ClosedError
+
+
+class LockGroup(BaseGroup):
+    """The locks of a `lock_all()` block. Made by `Redlock`, never by hand."""
+
+    _task: ref[asyncio.Task[object]] | None = None  # which the first loss cancels
+    _cancels_at_entry = 0
+    _cancellation: Cancellation | None = None
+
+    async def extend(self, ttl: Milliseconds | None = None) -> bool:
+        """Extend all locks; False if one is lost. See `Redlock.extend_many`."""
+        return all(await self._client.extend_many(self._locks, ttl))
+
+    async def release(self, *, confirm: bool | None = None) -> bool:
+        """Release all locks; True if all were ours until now. See `Redlock.release_many`."""
+        return all(await self._client.release_many(self._locks, confirm=confirm))
+
+    async def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
+        """Wait until a lock is lost or released, or for `timeout` ms; True: one is lost."""
+        with closing(self._while_held(timeout)) as waits:
+            for wait in waits:
+                await wait_in_any_loop(wait)
+        return self.lost
+
+    def _begin_block(self, cancel: bool) -> None:
+        for lock in self._locks:
+            lock._begin_block(False)
+        task = asyncio.current_task()
+        if cancel and task is not None:
+            self._task = ref(task)
+            self._cancels_at_entry = task.cancelling()
+
+    def _on_loss(self, lock: BaseLock, reason: str) -> object:
+        task, self._task = None if self._task is None else self._task(), None
+        if task is not None:
+            self._cancellation = Cancellation(task, lock.resource)
+        return super()._on_loss(lock, reason)
+
+    async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
+        self._task = None
+        if self._cancellation and self._cancellation.withdraw(exc, self._cancels_at_entry):
+            exc = None  # `LockLost` takes its place
+        if kind is GeneratorExit:  # nothing may be waited for, and these calls do not
+            async with AsyncExitStack() as stack:
+                for lock in self._locks:
+                    stack.push_async_callback(lock.__aexit__, kind, exc, traceback)
+            if exc is not None:
+                return
+        with suppress(ClosedError):
+            await self.release()
+        self._leave(exc)

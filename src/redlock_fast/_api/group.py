@@ -1,0 +1,139 @@
+"""What a block of `lock_all()` holds. Compiled, so that no signal handler can skip its release."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from contextlib import closing
+from types import MappingProxyType
+from typing import Any, NoReturn
+
+from redlock_fast._api.arguments import Milliseconds, milliseconds
+from redlock_fast._api.lock import BaseLock, OnLost
+from redlock_fast._locking.plan import Wait
+from redlock_fast._locking.request import Request
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._platform.frames import call_site
+from redlock_fast._protocol.rules import FOREVER, NS_PER_MS
+from redlock_fast.errors import ClosedError, LockLost
+
+
+class BaseGroup:
+    """What both facades' groups have in common: all that neither sends nor waits."""
+
+    def __init__(self) -> None:
+        raise TypeError("a LockGroup is made by Redlock.lock_all(), not by hand")
+
+    def _set_up(
+        self, client: Any, locks: dict[str | bytes, Any], request: Request, on_lost: OnLost | None
+    ) -> None:
+        self._client = client
+        self._named = locks
+        self._locks = list(dict.fromkeys(locks.values()))  # "a" and b"a" name the same one
+        self._on_lost = on_lost
+        for lock in self._locks:
+            _on_lost_call(lock, self._on_loss)
+            _mark_site(lock)
+            lock._watch(request.renew, request.max_hold_ns)
+
+    @property
+    def locks(self) -> Mapping[str | bytes, BaseLock]:
+        """The `Lock` of each name, as it was given."""
+        return MappingProxyType(self._named)
+
+    def remaining(self) -> float:
+        """How long all locks are still ours, in ms; 0.0 when one is not held."""
+        return float(min([lock.remaining() for lock in self._locks]))
+
+    @property
+    def held(self) -> bool:
+        """Is every lock held? No server is asked."""
+        return all(self._locks)
+
+    def __bool__(self) -> bool:
+        return self.held
+
+    @property
+    def lost(self) -> bool:
+        """Is any lock lost? The others stay held until the block ends."""
+        return any(lock.lost for lock in self._locks)
+
+    def raise_if_lost(self) -> None:
+        """Raise `LockLost` if any lock is lost."""
+        for lock in self._locks:
+            lock.raise_if_lost()
+
+    def detach(self) -> NoReturn:
+        """Raise `TypeError`: a group has no single token."""
+        raise TypeError("a group of locks cannot be detached: it has no single token")
+
+    def _on_loss(self, lock: BaseLock, reason: str) -> object:
+        on_lost, self._on_lost = self._on_lost, None
+        return None if on_lost is None else on_lost(self, reason)
+
+    def _while_held(self, timeout: Milliseconds | None) -> Generator[Wait, None, None]:
+        """What `wait_lost` waits for, one after the other."""
+        until = FOREVER
+        if timeout is not None:
+            until = now_ns() + milliseconds("timeout", timeout) * NS_PER_MS
+        holds = [lock._hold for lock in self._locks]
+        wait = Wait(0)
+        try:
+            for hold in holds:
+                hold.watchers = [wait, *(hold.watchers or ())]
+            while self.held and now_ns() < until:
+                wait.until_ns = min(until, *[hold.deadline_ns for hold in holds])
+                yield wait
+        finally:
+            for hold in holds:
+                if hold.watchers and wait in hold.watchers:
+                    hold.watchers.remove(wait)
+
+    def _leave(self, exc: BaseException | None) -> None:
+        """End the block after the release: raise a loss, or note it on the body's exception."""
+        loss = None
+        for lock in self._locks:
+            try:
+                lock._leave(loss if exc is None else exc)
+            except LockLost as error:
+                loss = error
+            if not lock.lost:
+                _on_lost_call(lock, None)  # it refers back to the group
+        if loss is not None:
+            raise loss
+
+    def __repr__(self) -> str:
+        return f"<LockGroup of {len(self._locks)}, {self.remaining():.0f} ms left>"
+
+
+class LockGroup(BaseGroup):
+    """The locks of a `lock_all()` block. Made by `Redlock`, never by hand."""
+
+    def extend(self, ttl: Milliseconds | None = None) -> bool:
+        """Extend all locks; False if one is lost. See `Redlock.extend_many`."""
+        return all(self._client.extend_many(self._locks, ttl))
+
+    def release(self, *, confirm: bool | None = None) -> bool:
+        """Release all locks; True if all were ours until now. See `Redlock.release_many`."""
+        return all(self._client.release_many(self._locks, confirm=confirm))
+
+    def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
+        """Wait until a lock is lost or released, or for `timeout` ms; True: one is lost."""
+        with closing(self._while_held(timeout)) as waits:
+            for wait in waits:
+                self._client._driver.wait(wait)
+        return self.lost
+
+    def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
+        try:  # noqa: SIM105 - `suppress` is Python code, where a signal handler may raise
+            self.release()
+        except ClosedError:
+            pass
+        self._leave(exc)
+
+
+def _on_lost_call(lock: BaseLock, callback: OnLost | None) -> None:
+    lock._on_lost = callback
+
+
+def _mark_site(lock: BaseLock) -> None:
+    lock._site = call_site()

@@ -1,0 +1,296 @@
+"""The with-blocks of groups, semaphores, readers, writers and reentrant locks.
+
+Each kind is a `Block`, which never waits. `Context` runs one in a thread, `AsyncContext` in a task.
+Compiled, so that no signal handler can raise between a grant and the block that is to release it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
+
+from redlock_fast._api.arguments import count, resource_key, several
+from redlock_fast._api.block import BaseContext
+from redlock_fast._api.client import BaseClient
+from redlock_fast._api.decorator import namer, wrapped, wrapped_coroutine
+from redlock_fast._api.lock import BaseLock, OnLost
+from redlock_fast._locking.group import acquire_all
+from redlock_fast._locking.hold import RELEASED
+from redlock_fast._locking.ownership import Ownership, find, is_reading
+from redlock_fast._locking.readers import acquire_read
+from redlock_fast._locking.request import Request
+from redlock_fast._locking.semaphore import MAX_LIMIT, acquire_permit
+from redlock_fast._locking.session import Session
+from redlock_fast._locking.telemetry import shown
+from redlock_fast._platform.identity import current_owner
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+# What `lock_all()` takes: resources; for a decorator also a function that makes them for each call.
+Names: TypeAlias = Iterable[str | bytes] | Callable[..., Iterable[str | bytes]]
+
+
+class Block(BaseContext):
+    """The checked arguments of a block, and the steps that enter and leave it.
+
+    Args:
+        extra: what the kind needs besides.
+    """
+
+    _session: Session
+    _owner: object
+    _ownership: Ownership | None
+
+    def __init__(
+        self,
+        client: BaseClient,
+        resource: Any,
+        request: Request,
+        on_lost: OnLost | None,
+        cancel: bool,
+        extra: Any = None,
+    ) -> None:
+        self._extra = extra
+        self._set_up(client, self.check(resource), request, on_lost, cancel)
+
+    def check(self, resource: Any) -> Any:
+        """Check what is special to the kind. Returns the block's name, or what makes it."""
+        return resource
+
+    def resource(self) -> Any:
+        """What the caller gave as the resource."""
+        return self._resource
+
+    def another(self, resource: Any) -> Block:
+        """A block like this one, for a call of a decorated function."""
+        options = self._request, self._on_lost, self._cancel, self._extra
+        return type(self)(self._client, resource, *options)
+
+    def begin(self, in_task: bool) -> str | bytes:
+        """Mark the block as entered. Returns its name. `end` must follow in any case."""
+        session = self._client._current()
+        session.driver.enter()
+        owner = session.driver.caller() if in_task else current_owner()
+        name = self._begin()
+        self._session, self._owner = session, owner
+        return name
+
+    def driver(self) -> Any:
+        """The client's driver. Under asyncio, what its methods return is to be awaited."""
+        return self._session.driver
+
+    def reenter(self) -> Any:
+        """The lock of an outer block, if this one is to share it; else None."""
+        return None
+
+    def acquire(self, name: str | bytes) -> Any:
+        """Have the driver acquire."""
+        raise NotImplementedError
+
+    def entered(self, name: str | bytes, result: Any) -> Any:
+        """What the block holds, given the result of `acquire`. Raises `NotAcquired`."""
+        return self._entered(name, result)
+
+    def cancels(self) -> bool:
+        """Is a loss to cancel the block's task?"""
+        return self._cancel
+
+    def end(self, exc: BaseException | None) -> Any:
+        """Returns what is to be released, or None.
+
+        Raises:
+            LockLost: a nested block has lost its lock, and its body has not raised `exc`.
+        """
+        ownership, self._ownership = self._ownership, None
+        lock = self._end()
+        if lock is None or ownership is None or ownership.leave(lock._hold):
+            return lock
+        if exc is None and lock.lost:
+            lock.raise_if_lost()
+        return None
+
+
+class Writer(Block):
+    """The block of `write_lock()`."""
+
+    def acquire(self, name: str | bytes) -> Any:
+        """Acquire a plain lock."""
+        if is_reading(self._session, self._owner, self._key):
+            raise RuntimeError(
+                f"cannot lock {shown(name)} for writing inside a read lock on it, which it would "
+                "wait for: leave the read block first, or use write_lock() for both"
+            )
+        return self.driver().acquire(self._session, self._request, name, self._key)
+
+
+class Reentrant(Writer):
+    """The block of `lock(reentrant=True)`."""
+
+    def reenter(self) -> Any:
+        """The owner's lock, if it has one. Raises `LockLost` instead of acquiring it anew."""
+        outer = find(self._session, self._owner, self._key, False)
+        if outer is None or outer.holds[0].state is RELEASED:
+            return None
+        lock = outer.lock
+        if self._request.fence and lock.fence is None:
+            raise ValueError(f"fence: the outer block of lock {shown(lock.resource)} has none")
+        outer.enter(lock._hold)
+        self._lock, self._ownership = lock, outer
+        lock.raise_if_lost()
+        return lock
+
+    def entered(self, name: str | bytes, result: Any) -> Any:
+        """The lock, which is the owner's from now on."""
+        lock = self._entered(name, result)
+        self._ownership = Ownership(self._session, self._owner, self._key, False)
+        self._ownership.lock = lock
+        self._ownership.enter(result)
+        return lock
+
+
+class Reader(Block):
+    """The block of `read_lock()`."""
+
+    def acquire(self, name: str | bytes) -> Any:
+        """Acquire a read lock."""
+        session = self._session
+        hold = session.queues.holds.get(self._key)
+        holder = None if hold is None or hold.holder is None else hold.holder()
+        if isinstance(holder, BaseLock) and holder._is_of_caller() and _base(holder)._site:
+            raise RuntimeError(
+                f"cannot lock {shown(name)} for reading inside an exclusive lock on it, which it "
+                "would wait for: the outer lock already covers reading"
+            )
+        nested = is_reading(session, self._owner, self._key)
+        return self.driver().drive(acquire_read(session, self._request, name, self._key, nested))
+
+    def entered(self, name: str | bytes, result: Any) -> Any:
+        """The lock, noted for blocks inside this one."""
+        lock = self._entered(name, result)
+        index = self._session, self._owner, self._key, True
+        self._ownership = find(*index) or Ownership(*index)
+        self._ownership.enter(result)
+        return lock
+
+
+class Permit(Block):
+    """The block of `semaphore()`. `extra` is the limit."""
+
+    def check(self, resource: Any) -> Any:
+        """Check the limit."""
+        try:
+            self._extra = count("limit", self._extra)
+        except ValueError:
+            self._extra = 0
+        if not 1 <= self._extra <= MAX_LIMIT:
+            raise ValueError(f"limit: expected 1 to {MAX_LIMIT} permits")
+        return resource
+
+    def acquire(self, name: str | bytes) -> Any:
+        """Acquire any permit."""
+        plan = acquire_permit(self._session, self._request, name, self._key, self._extra)
+        return self.driver().drive(plan)
+
+
+class Group(Block):
+    """The block of `lock_all()`. `extra` is the facade's `LockGroup`."""
+
+    _names: list[tuple[bytes, str | bytes]]
+    _group: Any
+
+    def check(self, resource: Any) -> Any:
+        """Check the names."""
+        if callable(resource) and not isinstance(resource, Iterable):  # an Enum is both
+            return resource
+        self._names = [(resource_key(name), name) for name in several("names", resource)]
+        if not self._names:
+            raise ValueError("lock_all() needs at least one name")
+        return self._names[0][1]
+
+    def resource(self) -> Any:
+        """The names, or what makes them."""
+        return self._resource if callable(self._resource) else [name for _, name in self._names]
+
+    def acquire(self, name: str | bytes) -> Any:
+        """Acquire all locks."""
+        return self.driver().drive(acquire_all(self._session, self._request, dict(self._names)))
+
+    def entered(self, name: str | bytes, result: Any) -> Any:
+        """The group of watched locks."""
+        locks = {hold.key: self._client._wrap(hold) for hold in result}
+        self._group = self._extra.__new__(self._extra)
+        named = {each: locks[key] for key, each in self._names}
+        self._group._set_up(self._client, named, self._request, self._on_lost)
+        return self._group
+
+    def end(self, exc: BaseException | None) -> Any:
+        """Returns the group, if there is one."""
+        group, self._group = self._group, None
+        self._end()
+        return group
+
+
+class Context(Generic[T]):
+    """A context manager that holds a lock while its block runs, and a decorator."""
+
+    def __init__(self, block: Block) -> None:
+        self._block = block
+
+    def __enter__(self) -> T:
+        block = self._block
+        name = block.begin(False)
+        try:
+            held: T | None = block.reenter()
+            return block.entered(name, block.acquire(name)) if held is None else held
+        except BaseException as error:
+            self.__exit__(type(error), error, None)
+            raise
+
+    def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
+        held = self._block.end(exc)
+        if held is not None:
+            held.__exit__(kind, exc, traceback)
+
+    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+        """Decorate a plain function: every call runs in a block of its own."""
+        return wrapped(function, namer(self._block.resource(), function), self._another)
+
+    def _another(self, resource: Any) -> Context[T]:
+        return Context(self._block.another(resource))
+
+
+class AsyncContext(Generic[T]):
+    """An async context manager that holds a lock while its block runs, and a decorator."""
+
+    def __init__(self, block: Block) -> None:
+        self._block = block
+
+    async def __aenter__(self) -> T:
+        block = self._block
+        name = block.begin(True)
+        try:
+            held = block.reenter()
+            if held is None:
+                held = block.entered(name, await block.acquire(name))
+                held._begin_block(block.cancels())
+            return held  # type: ignore[no-any-return]
+        except BaseException as error:
+            await self.__aexit__(type(error), error, None)
+            raise
+
+    async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
+        held = self._block.end(exc)
+        if held is not None:
+            await held.__aexit__(kind, exc, traceback)
+
+    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        """Decorate a coroutine function: every call runs in a block of its own."""
+        return wrapped_coroutine(function, namer(self._block.resource(), function), self._another)
+
+    def _another(self, resource: Any) -> AsyncContext[T]:
+        return AsyncContext(self._block.another(resource))
+
+
+def _base(lock: BaseLock) -> BaseLock:
+    return lock  # with its C fields, when compiled

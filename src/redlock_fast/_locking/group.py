@@ -1,0 +1,169 @@
+"""Several plain locks, all or none.
+
+A caller waits for a name only while it holds none that sorts after it, so groups cannot deadlock.
+It keeps the earlier ones meanwhile: if it released them, busy single locks would starve it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from redlock_fast._locking import fencing
+from redlock_fast._locking.batch import send_releases
+from redlock_fast._locking.contend import contend, give_up
+from redlock_fast._locking.extend import extend
+from redlock_fast._locking.hold import HELD, Hold, Holder, new_hold
+from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
+from redlock_fast._locking.request import Request
+from redlock_fast._locking.session import HAND_OVER_SHARE, Session
+from redlock_fast._locking.telemetry import no_quorum, reports_of, shown, too_late
+from redlock_fast._protocol.commands import ACQUIRE
+from redlock_fast._protocol.round import Round, new_round
+from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO_QUORUM, YES
+from redlock_fast.errors import NoQuorum, NotAcquired
+
+
+def acquire_all(
+    session: Session, request: Request, names: Mapping[bytes, str | bytes]
+) -> Plan[list[Hold]]:
+    """Acquire a lock on each key of `names`. If this raises, none is held.
+
+    Raises:
+        NotAcquired: another caller held one of them until the wait was over.
+        NoQuorum, RuntimeError: as for `contend`.
+    """
+    if session.traces is not None:
+        session.traces.tell()
+    group = _Acquisition(session, request, names)
+    try:
+        while True:
+            yield from group.collect()
+            lost = yield from group.finish()
+            if lost is None:
+                return group.held
+            group.give_back()
+            if not group.left_ns():
+                raise too_late(session.fleet, lost.origin)
+            yield Wait(session.driver.now() + MIN_PAUSE_NS)
+    except BaseException:
+        group.give_back()
+        raise
+
+
+class _Acquisition:
+    """A group on its way.
+
+    Attributes:
+        held: the locks of the first `keys`.
+        renewed: how many of them are renewed, for `holder`.
+    """
+
+    def __init__(
+        self, session: Session, request: Request, names: Mapping[bytes, str | bytes]
+    ) -> None:
+        self.session = session
+        self.request = request
+        self.names = names
+        self.keys = sorted(names)
+        self.held: list[Hold] = []
+        self.renewed = 0
+        self.holder = Holder()
+        self.since_ns = session.driver.now()
+        self.wait_ns = request.longest_wait_ns(session.settings)
+
+    def left_ns(self) -> int:
+        if self.wait_ns == FOREVER:
+            return FOREVER
+        return max(self.since_ns + self.wait_ns - self.session.driver.now(), 0)
+
+    def collect(self) -> Plan[None]:
+        """Acquire the keys in order, in as few rounds as possible. Stops early if one is lost."""
+        while len(self.held) < len(self.keys) and self._first_lost() is None:
+            keys = self.keys[len(self.held) :]
+            if self.left_ns():  # a batch would pass the callers that wait
+                busy = [self.session.queues.is_busy(key) for key in keys]
+                keys = keys[: busy.index(True)] if True in busy else keys
+            refused = (yield from self._try(keys)) if keys else None
+            if refused is not None and not self.left_ns():
+                raise self._failure(refused)
+            if len(self.held) < len(self.keys):
+                yield from self._wait_for(self.keys[len(self.held)])
+
+    def _try(self, keys: list[bytes]) -> Plan[Hold | None]:
+        """Try keys in one round. Keeps those before the first that fails, and returns that one."""
+        session, request = self.session, self.request
+        tokens = session.settings.draw(len(keys))
+        round = new_round(ACQUIRE, session.fleet.n, keys, tokens, request.ttl_ms, ALL_MASTERS)
+        session.prepare(round, request, max(self.left_ns(), 1) if request.wait_ns > 0 else 0)
+        holds = [new_hold(request, self.names[key], round, item) for item, key in enumerate(keys)]
+        kept = 0
+        try:
+            now = yield round
+            count = 0
+            while count < len(holds) and session.judge(holds[count], now, self.since_ns):
+                count += 1
+            if not (
+                request.fence and count and (yield from fencing.settle(session, holds[:count]))
+            ):
+                self.held += holds[:count]
+                kept = count
+        finally:
+            session.abandon_all(holds[kept:])
+        return holds[kept] if kept < len(holds) else None
+
+    def _wait_for(self, key: bytes) -> Plan[None]:
+        session = self.session
+        for each in self.held[self.renewed :]:
+            session.watch(each, self.holder, True, FOREVER)
+        self.renewed = len(self.held)
+        request = Request(self.request.ttl_ms, self.left_ns(), fence=self.request.fence)
+        hold = yield from contend(session, request, self.names[key], key, None)
+        if hold is None or hold.state is not HELD:
+            raise self._taken(key, None if hold is None else hold.origin)
+        self.held.append(hold)
+
+    def finish(self) -> Plan[Hold | None]:
+        """Give locks that have aged their whole ttl again. Returns one that is lost, if any."""
+        session = self.session
+        lasting_ns = session.settings.lasting_ns(self.request.ttl_ms)
+        fresh_ns = session.driver.now() + lasting_ns - lasting_ns // HAND_OVER_SHARE
+        aged = [hold for hold in self.held[: self.renewed] if hold.deadline_ns < fresh_ns]
+        if aged:
+            with suppress(NoQuorum):  # they are held until their deadlines all the same
+                yield from extend(session, aged, None)
+        for hold in self.held[: self.renewed]:
+            session.look(hold)
+            session.unwatch(hold)
+        return self._first_lost()
+
+    def _first_lost(self) -> Hold | None:
+        session = self.session
+        for hold in self.held:
+            if hold.state is HELD and session.look(hold) >= hold.deadline_ns:
+                session.lose(hold, "expired")
+            if hold.state is not HELD:
+                return hold
+        return None
+
+    def give_back(self) -> None:
+        send_releases(self.session, self.held)
+        self.held = []
+        self.renewed = 0
+
+    def _failure(self, refused: Hold) -> Exception:
+        """Count a last attempt that has failed, and return its error."""
+        session, round = self.session, refused.origin
+        now = session.driver.now()
+        if round.verdict(refused.item) == YES:
+            session.decided(refused.key, self.since_ns, now, "too_late")
+            return too_late(session.fleet, round)
+        if round.verdict(refused.item) == NO_QUORUM:
+            session.decided(refused.key, self.since_ns, now, "no_quorum")
+            return no_quorum(session.fleet, round, "cannot acquire")
+        give_up(session, refused.key, None, self.since_ns, now)
+        return self._taken(refused.key, round if round.k == 1 else None)
+
+    def _taken(self, key: bytes, round: Round | None) -> NotAcquired:
+        reports = [] if round is None else reports_of(self.session.fleet, round)
+        return NotAcquired(f"lock {shown(self.names[key])} is already held", reports)

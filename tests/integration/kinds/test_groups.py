@@ -1,0 +1,108 @@
+"""`lock_all()`: all names or none."""
+
+import asyncio
+import itertools
+import math
+
+import pytest
+from support.bridge import ready, soon
+from support.facades import HANG_S, api_fixture  # noqa: F401
+from support.helpers import HOUR, are_clean, eventually, keys_of, occupy, vacate, values_of
+
+from redlock_fast import LockLost, NotAcquired
+
+
+def test_free_names_are_granted_by_one_round(client):
+    with client.lock_all(iter(["b", "a", b"a", "b"])) as group:
+        assert list(group.locks) == ["b", "a", b"a"]
+        assert group.locks["a"] is group.locks[b"a"]
+        assert group.locks["a"]._hold.origin is group.locks["b"]._hold.origin
+        assert group.locks["a"].extend(HOUR)
+        assert 0 < group.remaining() < 10_000
+        assert not group.wait_lost(0)
+        with pytest.raises(TypeError, match="group"):
+            group.detach()
+        assert group.release()
+        assert not group
+
+
+def test_misuse_is_refused_and_a_decorator_makes_names(client):
+    for names, error in ("ab", TypeError), ([], ValueError), ([1], TypeError), ([""], ValueError):
+        with pytest.raises(error):
+            client.lock_all(names)
+
+    @client.lock_all(lambda source, target: [source, target])
+    def transfer(source, target):
+        return client.locked(source), client.locked(target)
+
+    assert transfer("b", target="a") == (True, True)
+
+
+def test_one_held_name_leaves_none(masters, client):
+    occupy(masters, "b")
+    for wait in 0, 20:
+        with pytest.raises(NotAcquired, match="'b'"), client.lock_all([*"abc"], HOUR, wait=wait):
+            pass
+        eventually(lambda: keys_of(masters) == [[b"b"]] * 3)
+
+
+def test_no_order_of_names_deadlocks(api, masters):
+    clients = itertools.cycle([api.client(masters), api.client(masters)])
+    orders = [*itertools.permutations("abc", 2), *itertools.permutations("abc")]
+    contexts = [next(clients).lock_all(names, HOUR, wait=math.inf) for names in orders]
+    for call in [api.start(api.within, context, bool) for context in contexts]:
+        call.result(HANG_S)
+    eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.extra
+def test_earlier_names_are_renewed_during_the_wait_and_acquired_again_if_lost(api, masters):
+    client = api.client(masters)
+    occupy(masters, "b")
+    block = api.block(client.lock_all([*"abc"], 1500, wait=math.inf, renew=False))
+    eventually(lambda: api.call(client.stats)["extended"])
+    assert values_of(masters, "c") == [None] * 3
+    occupy(masters, "a")
+    eventually(lambda: api.call(client.stats)["lost"])
+    vacate(masters, "a")
+    vacate(masters, "b")
+    assert all(api.call(client.owned, lock) for lock in block.lock.locks.values())
+    block.leave()
+
+
+def test_each_name_gets_a_growing_fence(masters, make_client):
+    client = make_client(masters, quarantine=True)
+    client.enroll()
+    fences = []
+    for _ in range(2):
+        with client.lock_all(["a", "b"], fence=True, wait=10_000) as group:
+            fences.append([lock.fence for lock in group.locks.values()])
+    assert all(0 < first < second for first, second in zip(*fences, strict=True))
+
+
+def test_two_losses_cancel_once_and_the_rest_stays_until_the_end(run, masters):
+    losses = []
+
+    async def on_lost(group, reason):
+        losses.append(reason)
+
+    async def work(client):
+        async with client.lock_all([*"abc"], HOUR, on_lost=on_lost) as group:
+            await soon(lambda: all(values_of(masters, "c")))
+            vacate(masters, "a")
+            vacate(masters, "b")
+            try:
+                await group.extend()
+                await asyncio.Future()
+            finally:
+                assert await client.owned(group.locks["c"])
+                assert asyncio.current_task().cancelling() == 1
+
+    async def main():
+        async with ready(masters) as client:
+            with pytest.raises(LockLost):
+                await work(client)
+            await soon(lambda: are_clean(masters))
+
+    run(main())
+    assert losses == ["foreign"]

@@ -1,0 +1,111 @@
+"""`read_lock()` and `write_lock()`."""
+
+import asyncio
+import math
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.bridge import ready
+from support.facades import api_fixture  # noqa: F401
+from support.helpers import HOUR, are_clean, eventually, values_of
+
+from redlock_fast import NotAcquired
+from redlock_fast._protocol.lease_set import JOIN
+
+
+def is_queued(masters):
+    return all(values_of(masters, "res:redlock-queue"))
+
+
+@pytest.mark.parametrize("apart", [False, True], ids=["one client", "two clients"])
+def test_a_writer_waits_for_earlier_readers_and_goes_before_later_ones(api, masters, apart):
+    client = api.client(masters)
+    other = api.client(masters) if apart else client
+    early = [api.block(each.read_lock("res", HOUR, wait=0)) for each in (client, other)]
+    assert all(block.lock for block in early)
+    writer = api.block(other.write_lock("res", HOUR, wait=math.inf))
+    eventually(lambda: is_queued(masters))
+    with pytest.raises(NotAcquired):
+        api.call(api.within, client.read_lock("res", wait=0), pytest.fail)
+    late = [api.block(client.read_lock("res", HOUR, wait=math.inf)) for _ in range(3)]
+    early[0].leave()
+    assert api.call(other.owned, early[1].lock)
+    assert not writer.entered.done()
+    early[1].leave()
+    assert writer.lock
+    assert not any(block.entered.done() for block in late)
+    writer.leave()
+    assert all(block.lock for block in late)
+
+
+def test_a_read_lock_is_never_handed_to_a_local_plain_waiter(api, masters):
+    client = api.client(masters)
+    readers = [api.block(client.read_lock("res", HOUR)) for _ in range(2)]
+    assert all(block.lock for block in readers)
+    plain = api.block(client.lock("res", HOUR, wait=math.inf))
+    eventually(lambda: is_queued(masters))
+    for block in readers:
+        assert not plain.entered.done()
+        block.leave()
+    assert api.call(client.owned, plain.lock)
+
+
+def test_a_nested_reader_passes_the_writer_that_waits_for_it(masters, client):
+    with ThreadPoolExecutor(1) as pool, client.read_lock("res") as outer:
+        written = pool.submit(client.write_lock("res", wait=math.inf)(lambda: True))
+        eventually(lambda: is_queued(masters))
+        with client.read_lock("res", wait=10_000) as inner:
+            assert inner.token != outer.token
+        assert client.owned(outer)
+    assert written.result()
+
+
+def test_upgrades_and_downgrades_are_refused(api, masters):
+    client = api.client(masters)
+    for outer, inner in (
+        (client.read_lock("a"), client.write_lock("a")),
+        (client.write_lock("b"), client.read_lock("b")),
+        (client.lock("c"), client.read_lock("c")),
+        (client.lock_all(["d"]), client.read_lock("d")),
+    ):
+        with pytest.raises(RuntimeError, match="would wait for"):
+            api.call(api.within, outer, lambda inner=inner: api.within(inner, pytest.fail))
+    with pytest.raises(TypeError, match="read lock"):
+        api.call(api.block(client.read_lock("res")).lock.detach)
+
+
+def test_batches_take_read_locks_beside_others(masters, client):
+    with client.read_lock("a", HOUR) as reader, client.lock("b", HOUR) as plain:
+        assert not client.release_token("a", reader.token)
+        assert client.extend_many([reader, plain]) == [True, True]
+        assert client.release_many([reader, plain]) == [True, True]
+        eventually(lambda: are_clean(masters))
+
+
+def test_readers_without_a_wait_are_not_refused_for_queued_readers(run, masters):
+    async def main():
+        async with ready(masters) as client:
+            read = client.read_lock("res", wait=0)(asyncio.sleep)
+            assert await asyncio.gather(*[read(0, i) for i in range(50)]) == list(range(50))
+
+    for master in masters:
+        master.command("EVAL", JOIN.text, 1, "res:redlock-queue", f"{1:015}{0:025}", HOUR)
+    run(main())
+
+
+def test_no_writer_is_beside_anyone(masters, make_client, hasty):
+    inside = []
+
+    def work(client, kind):
+        for _ in range(10):
+            with getattr(client, kind)("res", HOUR, wait=math.inf):
+                inside.append(kind)
+                time.sleep(0.001)
+                assert set(inside) == {kind} if kind == "read_lock" else inside == [kind]
+                inside.remove(kind)
+
+    kinds = ["read_lock"] * 6 + ["write_lock"] * 2 + ["lock"] * 2
+    with ThreadPoolExecutor(10) as pool:
+        list(pool.map(work, [make_client(masters), make_client(masters)] * 5, kinds))
+    eventually(lambda: are_clean(masters))

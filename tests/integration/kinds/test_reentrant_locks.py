@@ -1,0 +1,101 @@
+"""`lock(reentrant=True)`."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.bridge import ready
+from support.helpers import HOUR, all_have, in_child, vacate
+
+from redlock_fast import LockLost, NotAcquired
+
+
+def reentrant(client, **options):
+    return client.lock("res", reentrant=True, **options)
+
+
+def is_refused(context):
+    with pytest.raises(NotAcquired), context:
+        pass
+
+
+def test_nested_blocks_share_one_lock_that_only_the_outermost_releases(client):
+    @reentrant(client)
+    def depth(n):
+        return n and 1 + depth(n - 1)
+
+    with reentrant(client, ttl=HOUR) as outer:
+        assert depth(5) == 5
+        with reentrant(client) as inner:
+            assert (inner, inner.ttl) == (outer, HOUR)
+            for end in inner.release, inner.detach, lambda: client.release_many([inner]):
+                with pytest.raises(ValueError, match="nested"):
+                    end()
+        assert client.stats()["acquired"] == 1
+        assert outer.release()
+        with reentrant(client) as another:
+            assert another is not outer
+    assert not client.locked("res")
+
+
+def test_both_blocks_must_be_reentrant_and_in_one_process(client):
+    with client.lock("res"):
+        is_refused(reentrant(client))
+    with reentrant(client):
+        is_refused(client.lock("res"))
+        in_child(lambda: is_refused(reentrant(client)))
+
+
+def test_a_new_thread_does_not_inherit_from_one_that_has_ended(client):
+    context = reentrant(client)
+    for step in context.__enter__, *[lambda: is_refused(reentrant(client))] * 5:
+        with ThreadPoolExecutor(1) as pool:  # such threads mostly get the same number
+            pool.submit(step).result()
+    context.__exit__(None, None, None)
+    assert not client.locked("res")
+
+
+def test_the_last_block_to_end_releases(client):
+    first = reentrant(client)
+    first.__enter__()
+    with reentrant(client) as lock:
+        first.__exit__(None, None, None)
+        assert client.owned(lock)
+    assert not client.locked("res")
+
+
+def test_a_lost_lock_is_not_acquired_anew(masters, client):
+    outer, inner = reentrant(client), reentrant(client)
+    outer.__enter__()
+    lock = inner.__enter__()
+    all_have(masters, "res", lock.token)
+    vacate(masters, "res")
+    assert not lock.extend()
+    with pytest.raises(LockLost), reentrant(client):
+        pytest.fail("entered")
+    for context in inner, outer:
+        with pytest.raises(LockLost):
+            context.__exit__(None, None, None)
+    with reentrant(client) as another:
+        assert another.held
+
+
+def test_an_inner_block_cannot_add_a_fence(masters, make_client):
+    client = make_client(masters, quarantine=True)
+    client.enroll()
+    with reentrant(client, wait=10_000) as lock:
+        with pytest.raises(ValueError, match="fence"), reentrant(client, fence=True):
+            pass
+        assert lock.release()
+
+
+def test_a_child_task_does_not_inherit(run, masters):
+    async def main():
+        async with ready(masters) as client, reentrant(client) as lock:
+            nested = reentrant(client)(asyncio.sleep)
+            await nested(0)
+            with pytest.raises(NotAcquired):
+                await asyncio.create_task(nested(0))
+            assert await client.owned(lock)
+
+    run(main())

@@ -1,0 +1,89 @@
+"""`semaphore()`: at most so many holders."""
+
+import math
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+from support.facades import api_fixture  # noqa: F401
+from support.helpers import HOUR, are_clean, eventually, occupy, values_of
+from support.world import queue_entries
+
+from redlock_fast import NotAcquired
+
+
+def test_every_permit_is_found_without_waiting(masters, make_client):
+    clients = [make_client(masters), make_client(masters)]
+    with ExitStack() as stack:
+        locks = [stack.enter_context(clients[i % 2].semaphore("s", 12, wait=0)) for i in range(12)]
+        assert sorted(lock.permit for lock in locks) == list(range(12))
+        assert all(lock.resource == f"s:permit:{lock.permit}" for lock in locks)
+        with pytest.raises(NotAcquired, match="'s'"), clients[0].semaphore("s", 12, wait=0):
+            pass
+        with clients[0].semaphore(b"s", 13, wait=0) as larger, clients[0].lock("s") as plain:
+            assert (larger.resource, plain.permit) == (b"s:permit:12", None)
+
+
+def test_different_free_permits_on_each_master_are_no_quorum(masters, client):
+    occupy([masters[0], masters[1]], "s:permit:0")
+    occupy([masters[1], masters[2]], "s:permit:1")
+    with pytest.raises(NotAcquired), client.semaphore("s", 2, wait=20):
+        pass
+
+
+def test_bad_limits_are_refused(client):
+    for limit in -1, 0, 1025, 2**80:
+        with pytest.raises(ValueError, match="limit: expected 1 to 1024"):
+            client.semaphore("s", limit)
+    for limit in True, 2.0, "2", None:
+        with pytest.raises(TypeError, match="limit"):
+            client.semaphore("s", limit)
+
+
+def test_clients_are_served_in_order(api, masters):
+    def enter():
+        client = api.client(masters, retry_delay=1000 * HOUR)
+        return api.block(client.semaphore("s", 2, HOUR, wait=math.inf))
+
+    def queued():
+        values = values_of(masters, "s:permits:2:redlock-queue")
+        return {len(queue_entries(value)) for value in values}
+
+    blocks = [enter(), enter()]
+    assert {block.lock.permit for block in blocks} == {0, 1}
+    for count in range(3):
+        eventually(lambda count=count: queued() == {count})
+        blocks.append(enter())
+    eventually(lambda: queued() == {3})
+    for block, successor in zip(blocks, blocks[2:], strict=False):
+        block.leave()
+        assert successor.lock.permit == block.lock.permit
+
+
+def test_local_waiters_need_no_notification(api, masters):
+    for master in masters:
+        master.command("ACL", "SETUSER", "default", "-@pubsub", "-time")
+    client = api.client(masters, retry_delay=1000 * HOUR)
+    first = api.block(client.semaphore("s", 1, HOUR))
+    assert first.lock
+    second = api.block(client.semaphore("s", 1, HOUR, wait=math.inf))
+    eventually(lambda: api.call(client.stats)["waiting"])
+    first.leave()
+    assert second.lock
+
+
+def test_threads_of_several_clients_never_exceed_the_limit(masters, make_client, hasty):
+    permits = [threading.Lock() for _ in range(3)]
+
+    def work(client):
+        for _ in range(10):
+            with client.semaphore("s", 3, HOUR, wait=math.inf) as lock:
+                assert permits[lock.permit].acquire(blocking=False)
+                time.sleep(0.001)
+                permits[lock.permit].release()
+
+    with ThreadPoolExecutor(12) as pool:
+        list(pool.map(work, [make_client(masters) for _ in range(3)] * 4))
+    eventually(lambda: are_clean(masters))

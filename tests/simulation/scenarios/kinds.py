@@ -1,0 +1,176 @@
+"""Groups, semaphores, readers, writers and reentrant locks, beside plain locks and with faults."""
+
+from support.world import MS
+
+from redlock_fast._locking import batch, ownership
+from redlock_fast._locking.group import acquire_all
+from redlock_fast._locking.hold import HELD
+from redlock_fast._locking.readers import acquire_read
+from redlock_fast._locking.semaphore import acquire_permit
+from redlock_fast._protocol.rules import FOREVER
+from redlock_fast.errors import NotAcquired
+from simulation import faults, program, verbs
+from simulation.world import World
+
+NAMES = (b"a", b"b", b"c")
+LIMIT = 2
+PERMITS = (b"s:permit:0", b"s:permit:1")
+
+
+def callers(block):
+    """Make an action in which a few callers of one client run `block(client, random)`."""
+
+    def action(client, random):
+        for _ in range(random.randrange(3)):
+            client.start(block(client, random))
+        return block(client, random)
+
+    action.__name__ = block.__name__
+    return verbs.verb(action)
+
+
+def draw(client, random, **fixed):
+    if random.random() < 0.5:
+        fixed.setdefault("wait_ns", FOREVER)
+    return program.draw_request(client.world, random, **fixed)
+
+
+def enter(client, plan, request, *args):
+    """Run a kind's plan. Returns the locks that it gave, watched as those of a block are."""
+    world, since_ns = client.world, client.world.now
+    limit_ns = client.now() + request.longest_wait_ns(client.session.settings)
+    client.current.endless |= request.wait_ns == FOREVER
+    world.note(f"{client.name} calls {plan.__name__}{args}", request)
+    result = yield from plan(client.session, request, *args)
+    if client.now() > max(limit_ns, client.resumed_ns) + program.OVERTIME_NS:
+        world.fail(f"{client.name} waits past its limit")
+    if request.wait_ns == FOREVER and client.now() > limit_ns - FOREVER + world.most_wait_ns:
+        world.fail(f"{client.name} is starved in {plan.__name__}")
+    holds = result if isinstance(result, list) else [result]
+    locks = [program.Lock(client, hold, since_ns) for hold in holds if hold and hold.state is HELD]
+    for lock in locks:
+        lock.watch(request.renew, request.max_hold_ns)
+    client.locks += locks
+    return locks
+
+
+def work(lock, random):
+    work_ns = random.choice(lock.client.world.works_ms) * MS
+    return program.work_under(lock, work_ns, random.random() < 0.8)
+
+
+@callers
+def semaphore(client, random):
+    request = draw(client, random, fence=False, fair=False)
+    for lock in (yield from enter(client, acquire_permit, request, b"s", b"s", LIMIT)):
+        yield from work(lock, random)
+
+
+@callers
+def read_lock(client, random):
+    request, key = draw(client, random, fence=False, fair=True), random.choice(NAMES[:2])
+    nested = request.wait_ns != FOREVER and random.random() < 0.2  # which must be safe at any time
+    for lock in (yield from enter(client, acquire_read, request, key, key, nested)):
+        yield from work(lock, random)
+
+
+@callers
+def write_lock(client, random):
+    request = draw(client, random, fair=True)
+    if lock := (yield from program.acquire(client, request, random.choice(NAMES[:2]))):
+        yield from work(lock, random)
+
+
+@callers
+def lock_all(client, random):
+    names = {key: key for key in random.sample(NAMES, random.randint(2, 3))}
+    try:
+        locks = yield from enter(client, acquire_all, draw(client, random, fair=False), names)
+    except NotAcquired:
+        client.world.counts["refused group"] += 1
+        return
+    if {lock.hold.key for lock in locks if lock.is_held()} != set(names):
+        client.world.fail("a group is held in part")
+    try:
+        yield from program.sleep(client, random.choice(client.world.works_ms) * MS)
+    finally:
+        client.start(batch.release_many(client.session, [lock.hold for lock in locks], True))
+
+
+@callers
+def reenter(client, random):
+    """Nested reentrant blocks: only the owner finds the lock, and only the last exit ends it."""
+    world, session, key = client.world, client.session, random.choice(NAMES)
+    if ownership.find(session, client.caller(), key, False):
+        world.fail("a caller enters the lock of another")
+    if not (lock := (yield from program.acquire(client, draw(client, random), key))):
+        return
+    owned = ownership.Ownership(session, client.caller(), key, False)
+    owned.enter(lock.hold)
+    try:
+        ownership.find(session, client.caller(), key, False).enter(lock.hold)
+        yield from program.sleep(client, 5 * MS)
+        if [owned.leave(lock.hold), owned.leave(lock.hold)] != [False, True]:
+            world.fail("the wrong block releases a reentrant lock")
+    finally:
+        client.start(program.release(lock))
+
+
+BLOCKS = {semaphore: 12, read_lock: 12, write_lock: 4, lock_all: 6, reenter: 1}
+OTHERS = (verbs.lock, verbs.cancel, verbs.extend, verbs.extend_many, verbs.release_many)
+
+
+class Kinds(World):
+    """Only readers share a name, and a semaphore has no more holders than its limit."""
+
+    actions = BLOCKS | dict.fromkeys(OTHERS, 2) | {verbs.token: 1, verbs.drop: 1, verbs.close: 1}
+    actions |= faults.PROCESSES | faults.CONNECTIONS | faults.SERVERS
+    reaches = ("two readers", "full semaphore", "refused group", "reported loss")
+    length = 40
+    keys = NAMES + PERMITS
+    works_ms = (0, 1, 20, 20, 400)
+    most_wait_ns = FOREVER
+
+    def conflict(self, lock, other):
+        shared = lock.hold.request.kind.shared and other.hold.request.kind.shared
+        self.counts["two readers"] += shared and lock.name == other.name
+        return lock.name == other.name and not shared
+
+    def check(self):
+        super().check()
+        permits = [each for each in self.locks if each.hold.key in PERMITS]
+        count = sum(each.client.now() < each.hold.deadline_ns for each in permits)
+        self.counts["full semaphore"] += count == LIMIT
+        if count > LIMIT:
+            self.fail("a semaphore has more holders than its limit")
+
+    def finish(self):
+        super().finish()
+        if any(client.session.gates for client in self.clients):
+            self.fail("a gate outlives its waiters")
+
+
+class KindsWithDataLoss(Kinds):
+    """The same while servers lose their keys, with a quarantine."""
+
+    actions = Kinds.actions | faults.DATA_LOSS
+    reaches = ("fences", "script guarded share extend")
+    ttls_ms = (300, 1000)
+    guarded = True
+
+
+class KindsWithoutPolling(Kinds):
+    """Nothing fails and no client polls, so a missed notification shows as a long wait."""
+
+    actions = {semaphore: 4, read_lock: 4, write_lock: 2, lock_all: 1, verbs.cancel: 1}  # noqa: RUF012
+    reaches = ("script join",)
+    pauses_ms = (0, 1, 5, 60)
+    works_ms = (0, 1, 10)
+    most_wait_ns = 500 * MS
+
+    def configure(self, random):
+        super().configure(random)
+        self.slowest_ns = random.choice([MS // 10, MS])
+        self.retry_delay_ns = 4000 * MS
+        self.acl = "all"
+        self.message_loss = 0

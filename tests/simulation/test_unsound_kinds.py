@@ -1,0 +1,56 @@
+"""The simulator rejects the tempting, unsound designs of semaphores, read locks and groups."""
+
+import logging
+
+import pytest
+from support.world import NIL
+
+from redlock_fast._locking import group, semaphore
+from redlock_fast._locking.request import READER
+from simulation import run
+from simulation.scenarios.kinds import LIMIT, PERMITS, Kinds
+from simulation.server import Server
+
+pytestmark = pytest.mark.extra
+
+
+@pytest.fixture(autouse=True)
+def _quiet(caplog):
+    caplog.set_level(logging.CRITICAL, "redlock_fast")
+
+
+def is_found(*symptoms):
+    failures = (run.failure(Kinds, seed, n=3) for seed in range(200))
+    return any(symptom in why for why in failures for symptom in symptoms)
+
+
+def test_each_master_counts_the_holders_of_a_semaphore(monkeypatch):
+    def counting(server, name, words, now, sound=Server.run_readers):
+        holders = server.get(words[0], now) if name == "share" and words[0] in PERMITS else None
+        full = sum(now < end for end in (holders or {}).values()) >= LIMIT
+        return NIL if full else sound(server, name, words, now)
+
+    monkeypatch.setattr(Server, "run_readers", counting)
+    monkeypatch.setattr(semaphore, "PERMIT", READER)
+    monkeypatch.setattr(semaphore, "permits_of", lambda *_: {PERMITS[0]: PERMITS[0]})
+    assert is_found("more holders than its limit")
+
+
+def test_the_release_of_one_reader_deletes_the_key(monkeypatch):
+    def deleting(server, name, words, now, sound=Server.run_readers):
+        if name == "share release" and server.expiry_ns(*words[:2]):
+            return server.free(words[0])
+        return sound(server, name, words, now)
+
+    monkeypatch.setattr(Server, "run_readers", deleting)
+    assert is_found("claims more time", "two callers")
+
+
+def test_a_refused_group_keeps_what_it_got(monkeypatch):
+    monkeypatch.setattr(group, "send_releases", lambda *_: None)
+    assert is_found("waits for a lock that is free", "keeps waiting state", "still has")
+
+
+def test_a_group_is_granted_though_a_lock_was_lost_during_the_wait(monkeypatch):
+    monkeypatch.setattr(group._Acquisition, "_first_lost", lambda _: None)
+    assert is_found("held in part")
