@@ -14,6 +14,7 @@ from datetime import timedelta
 
 from redlock_fast._cli.durations import duration
 from redlock_fast._cli.settings import client_settings
+from redlock_fast._cli.status import permit_count
 from redlock_fast._cli.text import lock_name
 
 
@@ -59,7 +60,14 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         help="from SIGTERM to the end of a lock that cannot be kept, with SIGKILL half way; at most"
         " half of the ttl (a sixth of it)",
     )
-    parser.add_argument(
+    kind = parser.add_mutually_exclusive_group()
+    kind.add_argument(
+        "--limit",
+        type=permit_count,
+        metavar="N",
+        help="let up to N commands with this name run at a time; all must have --limit",
+    )
+    kind.add_argument(
         "--fence",
         action="store_true",
         help="give the command REDLOCK_FENCE, a number that grows from holder to holder; needs"

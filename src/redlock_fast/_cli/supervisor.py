@@ -33,8 +33,9 @@ _FINAL = {"CONFIG", "NOPERM", "UNCOUNTED"}
 def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: timedelta) -> int:
     """Run the command under the lock. Returns the exit status, in the front and in the holder."""
     adopt_orphans()
-    label = nesting.label_of(options.name, settings["masters"])
-    if outer := nesting.marked_ancestor(label):
+    name = f"{options.name}:permits:{options.limit}" if options.limit else options.name
+    label = nesting.label_of(name, settings["masters"])
+    if options.limit in (None, 1) and (outer := nesting.marked_ancestor(label)):
         say(
             f"lock {shown(options.name)} is held by an enclosing `redlock-fast run` (process "
             f"{outer}) until this command ends: remove one of the two, or use another name"
@@ -92,8 +93,13 @@ def _run(client: Redlock, options: argparse.Namespace, holder: Holder) -> bool:
     waits: list[Any] = [options.wait] if options.wait != math.inf else [_SILENCE, math.inf]
     while True:
         wait = waits.pop(0)
+        context = (
+            client.semaphore(options.name, options.limit, options.ttl, wait=wait)
+            if options.limit
+            else client.lock(options.name, options.ttl, wait=wait, fence=options.fence)
+        )
         try:
-            with client.lock(options.name, options.ttl, wait=wait, fence=options.fence) as lock:
+            with context as lock:
                 try:
                     return holder.run(lock)
                 except Exception:  # noqa: BLE001 - a fault of ours, which must not release the lock
