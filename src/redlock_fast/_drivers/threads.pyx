@@ -44,6 +44,7 @@ cdef int64_t EXIT_NS = 1_000_000_000
 
 
 @cython.final
+@cython.no_gc_clear     # `__dealloc__` needs the maintenance thread
 cdef class ThreadDriver(Driver):
     """The driver of a sync client.
 
