@@ -71,6 +71,7 @@ cdef class Reactor:
     cdef bint wants_turn(self, int64_t now) noexcept
     cdef int turn(self, bint sweep) except -1
     cdef bint post(self) except -1
+    cdef void take_back(self) noexcept
     cdef bint hand_over(self, int64_t due) noexcept nogil
     # without lock and mutex
     cdef void push(self) noexcept nogil

@@ -437,6 +437,22 @@ cdef class Reactor:
         mutex_unlock(&self.mutex)
         return some
 
+    cdef void take_back(self) noexcept:
+        """Return the bytes that no flush has taken yet to their connections, so that another
+        thread's release or extension can join a command there. `post` has to follow.
+        """
+        cdef Socket* s
+        cdef Buf* out
+        cdef int i
+        mutex_lock(&self.mutex)
+        for i in range(self.top):
+            s = self.sockets[i]
+            if s != NULL and not s.encrypted and not s.blocked:
+                out = wire_out(<Connection> s.connection)
+                if out.n == 0:
+                    s.queued, out[0] = out[0], s.queued
+        mutex_unlock(&self.mutex)
+
     cdef void push(self) noexcept nogil:
         """Send what is there to be sent, and wait for nothing."""
         mutex_lock(&self.mutex)

@@ -168,6 +168,8 @@ cdef class Threads:
             if self.reactor.wants_turn(now):
                 self._turn(True)
                 now = clock_ns()
+            if round.combined and self.fleet.waited:
+                self.reactor.take_back()
             self.fleet.start(round, now)
             self._aim(round, True)
         finally:
