@@ -61,6 +61,8 @@ class Server(Master):
         """The reply to one command."""
         if words[0] == b"INFO":
             return info(self.run_id, master_replid=self.replid)
+        if words[0] == b"PING":
+            return b"+PONG\r\n"
         if words[0] == b"CLIENT":
             return b":%d\r\n" % link.number if words[1] == b"ID" else self._kill(words)
         reply = self(words, self.now())

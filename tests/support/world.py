@@ -391,7 +391,9 @@ class Master:
             return self.call(BY_SHA[words[1]], words[2:], now)
         if verb == "CLIENT":
             return b":77\r\n" if words[1] == b"ID" else OK
-        if verb == "INFO":
+        if verb == "PING":
+            return b"+PONG\r\n"
+        if verb in ("INFO", "CLUSTER"):
             return NO_INFO
         assert verb in ("AUTH", "SELECT")
         return OK

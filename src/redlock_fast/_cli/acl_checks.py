@@ -27,6 +27,8 @@ _DIAGNOSTICS = {
 
 
 def _required(case: Case) -> tuple[str, ...]:
+    if case.master.configured.sharded:
+        return (*_LOCKS, "asking")
     return _LOCKS + _QUARANTINE if case.settings["quarantine"] else _LOCKS
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from inspect import signature
+from secrets import token_hex
 from typing import Any, Final, NamedTuple, TypeVar
 
 import redis
@@ -15,7 +17,10 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from redlock_fast._config.masters import MasterOptions, MasterSpec, listed, parse_masters
-from redlock_fast._config.urls import keywords_of_url
+from redlock_fast._config.urls import group_of_url, keywords_of_url
+from redlock_fast._io.discovery import find_primary, find_slots
+from redlock_fast._io.endpoints import LookupFailed, server_at
+from redlock_fast._protocol.slots import slot_of
 
 T = TypeVar("T")
 
@@ -36,6 +41,35 @@ class Answer(NamedTuple):
     error: str
 
 
+class Server(NamedTuple):
+    """A data server of a master. `slots` are those that it owns; None outside a Cluster."""
+
+    options: MasterOptions
+    slots: set[int] | None = None
+
+    def owns(self, name: str) -> bool:
+        """Whether the lock of this name is kept here."""
+        return self.slots is None or slot_of(name.encode()) in self.slots
+
+    def unused_name(self, prefix: str) -> str:
+        """A random name that it owns, unless a hash tag in the prefix rules that out."""
+        start = prefix + token_hex(8)
+        return next(filter(self.owns, (f"{start}{i or ''}" for i in range(200_000))), start)
+
+
+def primaries(master: MasterOptions, *, majority: bool = False) -> list[Server]:
+    """The servers that hold a master's locks now. Raises LookupFailed; see `find_primary`."""
+    if master.service is not None:
+        primary = find_primary(master, LIMIT_S, majority=majority)
+        return [Server(server_at(master, primary.endpoint))]
+    if not master.sharded:
+        return [Server(master)]
+    owned: dict[tuple[str, int], set[int]] = {}
+    for first, last, endpoint in find_slots(master, LIMIT_S):
+        owned.setdefault(endpoint, set()).update(range(first, last + 1))
+    return [Server(server_at(master, endpoint), slots) for endpoint, slots in owned.items()]
+
+
 def each(masters: Any, question: Callable[[MasterSpec, MasterOptions], T]) -> list[T]:
     """Call this with each master of a client's settings, at the same time. Results in order."""
     specs = listed(masters)
@@ -44,22 +78,52 @@ def each(masters: Any, question: Callable[[MasterSpec, MasterOptions], T]) -> li
         return list(pool.map(question, specs, options))
 
 
-def ask(settings: Mapping[str, Any], question: Callable[[redis.Redis], Any]) -> list[Answer]:
+def ask(
+    settings: Mapping[str, Any], question: Callable[[redis.Redis], Any], name: str = ""
+) -> list[Answer]:
     """Ask all masters at the same time; in the order of the configuration.
 
     Args:
         settings: of a client.
         question: called with a client of redis-py for each master.
+        name: in a Cluster, the primary of this lock is asked.
     """
 
     def one(spec: MasterSpec, options: MasterOptions) -> Answer:
         try:
-            with redis.Redis(**keywords_of(spec, options)) as client:
-                return Answer(options.address, question(client), "")
+            for server in primaries(options):
+                if server.owns(name):
+                    return Answer(options.address, _ask_owner(spec, server.options, question), "")
+            return Answer(options.address, None, "no node serves the slot of this name")
+        except LookupFailed as failure:
+            return Answer(options.address, None, failure.cause)
         except redis.RedisError as error:
             return Answer(options.address, None, type(error).__name__)  # its text may be a secret
 
     return each(settings["masters"], one)
+
+
+def _ask_owner(spec: MasterSpec, owner: MasterOptions, question: Callable[[redis.Redis], T]) -> T:
+    try:
+        with redis.Redis(**keywords_of(spec, owner)) as client:
+            return question(client)
+    except redis.ResponseError as error:
+        # Newer versions of redis-py take the first word off.
+        redirect = re.fullmatch(r"(?:ASK |MOVED )?\d+ (\S*):(\d+)", str(error))
+        if redirect is None or not (isinstance(spec, str) and group_of_url(spec)):
+            raise
+    target = server_at(owner, (redirect[1] or inet(owner)[0], int(redirect[2])))
+    with _Importing(**keywords_of(spec, target)) as client:
+        return question(client)
+
+
+class _Importing(redis.Redis):
+    """A client of the node to which a slot is migrating. Its pool has one connection."""
+
+    def execute_command(self, *words: Any, **options: Any) -> Any:
+        execute: Any = super().execute_command
+        execute("ASKING")
+        return execute(*words, **options)
 
 
 def keywords_of(spec: MasterSpec, options: MasterOptions) -> dict[str, Any]:
@@ -79,7 +143,9 @@ def keywords_of(spec: MasterSpec, options: MasterOptions) -> dict[str, Any]:
         return keywords | {"unix_socket_path": os.fsdecode(options.places[0][1])}  # type: ignore[arg-type]
     keywords["host"], keywords["port"] = inet(options)
     if options.tls is not None:
-        given: Any = keywords_of_url(spec) if isinstance(spec, str) else spec
+        given: Any = spec
+        if isinstance(spec, str):
+            given = group.login if (group := group_of_url(spec)) else keywords_of_url(spec)
         context = options.tls.context
         parsed = {  # which are texts in a URL
             "ssl_min_version": context.minimum_version,

@@ -39,23 +39,54 @@ def _same_server(case: Case) -> str:
 
 @register(
     DANGER,
-    "After a failover the new master lacks the latest locks, and grants them again.",
-    f"SENTINEL REMOVE, on the Sentinels; {_INDEPENDENT}",
+    "With this URL the client does not follow a failover, and two servers can grant one lock.",
+    "use redis+sentinel://SENTINEL,SENTINEL,SENTINEL/SERVICE",
 )
 def _sentinel(case: Case) -> str:
     if case.mode == "sentinel":
         return "it is a Sentinel"
     watching = case.master.answers.get("pubsub|numsub") or [("", 0)]
-    return "it is watched by Sentinels" if watching[0][1] else ""
+    unaware = watching[0][1] and not case.master.configured.service
+    return "it is watched by Sentinels" if unaware else ""
 
 
 @register(
     DANGER,
-    "A Cluster replaces servers by replicas that lack the latest locks, and the client refuses it.",
-    _INDEPENDENT,
+    "With these settings it grants no locks.",
+    "use redis+cluster://NODE,NODE,NODE, without a quarantine",
 )
 def _cluster(case: Case) -> str:
-    return "it is part of a Cluster" if case.mode == "cluster" else ""
+    if case.mode != "cluster":
+        return ""
+    if case.settings["quarantine"]:
+        return "it is in cluster mode, where a quarantine does not work"
+    unaware = case.master.refusal and not case.master.configured.sharded
+    return "it is part of a Cluster" if unaware else ""
+
+
+@register(
+    WARNING,
+    "A promoted replica may lack the latest locks, and grants them again.",
+    "quarantine=True with Sentinel, or three independent masters; "
+    "or pass --ignore failover if a rare second holder does no harm",
+)
+def _failover(case: Case) -> str:
+    master = case.master.configured
+    if master.service and not case.settings["quarantine"]:
+        return "Sentinels can replace it, and there is no quarantine"
+    replicas = _number(case.info.get("connected_slaves"))
+    return "the Cluster can replace it by a replica" if master.sharded and replicas else ""
+
+
+@register(
+    WARNING,
+    "While one shard is down or fails over, the others grant and renew no locks either.",
+    "CONFIG SET cluster-require-full-coverage no",
+)
+def _full_coverage(case: Case) -> str:
+    required = case.master.config.get("cluster-require-full-coverage") == "yes"
+    sharded = case.master.configured.sharded
+    return "cluster-require-full-coverage is yes" if required and sharded else ""
 
 
 @register(DANGER, "It takes no writes, so it grants no locks.", _INDEPENDENT)
@@ -69,7 +100,7 @@ def _replica(case: Case) -> str:
     f"{_INDEPENDENT}; or pass --ignore replicas if they are never promoted",
 )
 def _replicas(case: Case) -> str:
-    count = _number(case.info.get("connected_slaves"))
+    count = 0 if case.master.configured.seeds else _number(case.info.get("connected_slaves"))
     return f"it has {count} replica{'s' * (count > 1)}" if count else ""
 
 
@@ -80,7 +111,7 @@ def _replicas(case: Case) -> str:
 )
 def _promoted(case: Case) -> str:
     # A restart from a snapshot looks the same if there were replicas.
-    maybe = _number(case.info.get("second_repl_offset")) > 0
+    maybe = _number(case.info.get("second_repl_offset")) > 0 and not case.master.configured.seeds
     return "it was a replica, or has restarted and had replicas" if maybe else ""
 
 
@@ -304,7 +335,7 @@ def _is_local(host: str) -> bool:
 
 def _is_remote(case: Case) -> bool:
     host, _, port = case.master.address.rpartition(":")
-    return port.isdigit() and not _is_local(host)
+    return port.isdigit() and not case.master.options.seeds and not _is_local(host)
 
 
 @register(
@@ -364,13 +395,13 @@ def _idle_timeout(case: Case) -> str:
     together=True,
 )
 def _even_number(case: Case) -> str:
-    n = len(case.masters)
+    n = case.votes
     return "" if n % 2 else f"of {n} servers {n // 2 - 1} may fail, as of {n - 1}"
 
 
 @register(NOTE, "While it is down, there are no locks.", "name three servers", together=True)
 def _one_server(case: Case) -> str:
-    return "there is one server" if len(case.masters) == 1 else ""
+    return "there is one server" if case.votes == 1 and not case.master.configured.seeds else ""
 
 
 # -- what remains ----------------------------------------------------------------------------------

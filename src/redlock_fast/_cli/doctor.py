@@ -62,8 +62,8 @@ def main(options: argparse.Namespace) -> int:
         sys.stdout.write("\n")
     else:
         _show(found, len(masters))
-    reached = [bool(m.answers or m.forbidden or not m.refusal) for m in masters]
-    if sum(reached) < quorum(len(masters)):
+    reached = {m.configured for m in masters if m.answers or m.forbidden or not m.refusal}
+    if len(reached) < quorum(len({m.configured for m in masters})):
         return NO_QUORUM
     return NO if any(finding.severity != checks.NOTE for finding in found) else DONE
 

@@ -10,17 +10,18 @@ from __future__ import annotations
 import ssl
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from secrets import token_hex
 from typing import Any
 
 import redis
 
 from redlock_fast import NoQuorum, Redlock
-from redlock_fast._cli.asking import LIMIT_S, each, keywords_of, peer_certificate
+from redlock_fast._cli.asking import LIMIT_S, Server, each, keywords_of, peer_certificate, primaries
 from redlock_fast._config.masters import MasterOptions, MasterSpec
+from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._protocol.scripts import (
     CHANNEL,
     COUNT_KEY,
@@ -38,16 +39,17 @@ _KEY_MS = 1_000
 _ROUND_TRIPS = 5
 _CONFIG = (
     *("appendfsync", "no-appendfsync-on-rewrite", "maxclients", "maxmemory-policy"),
-    *("bind", "port", "protected-mode", "timeout"),
+    *("bind", "port", "protected-mode", "timeout", "cluster-require-full-coverage"),
 )
 
 
 @dataclass(frozen=True)
 class Master:
-    """What is known of one master.
+    """What is known of one server: a master, or a primary of a Sentinel set or a Cluster.
 
     Attributes:
         options: how it is reached.
+        configured: the master whose vote it has, or shares.
         refusal: why it grants no lock; None: it does.
         prefix: of the lock names that the user asked about; empty for all names.
         answers: what it said to each command, under the name that ACLs have for it. Those that it
@@ -61,7 +63,8 @@ class Master:
     """
 
     options: MasterOptions
-    refusal: Report | None
+    configured: MasterOptions
+    refusal: Report | LookupFailed | None
     prefix: str = ""
     answers: Mapping[str, Any] = field(default_factory=dict)
     config: Mapping[str, str] = field(default_factory=dict)
@@ -94,13 +97,30 @@ def ask_all(settings: Mapping[str, Any], prefix: str) -> list[Master]:
     Raises:
         ConfigurationError, TypeError, ValueError: the settings make no sense.
     """
-    return each(settings["masters"], partial(_ask, settings, prefix))
+    found = each(settings["masters"], partial(_ask_primaries, settings, prefix))
+    return [server for servers in found for server in servers]
+
+
+def _ask_primaries(
+    settings: Mapping[str, Any], prefix: str, spec: MasterSpec, configured: MasterOptions
+) -> list[Master]:
+    try:
+        servers = primaries(configured, majority=settings["quarantine"])
+    except LookupFailed as failure:
+        return [Master(configured, configured, failure)]
+    with ThreadPoolExecutor() as pool:
+        return list(pool.map(partial(_ask, settings, prefix, spec, configured), servers))
 
 
 def _ask(
-    settings: Mapping[str, Any], prefix: str, spec: MasterSpec, options: MasterOptions
+    settings: Mapping[str, Any],
+    prefix: str,
+    spec: MasterSpec,
+    configured: MasterOptions,
+    server: Server,
 ) -> Master:
-    key = (prefix or "redlock-fast-doctor:") + token_hex(8)
+    options = server.options
+    key = server.unused_name(prefix or "redlock-fast-doctor:")
     refused = refusal({**settings, "masters": [spec]}, key)
     keywords = keywords_of(spec, options)
     try:
@@ -108,11 +128,13 @@ def _ask(
             times = [_time(client) for _ in range(_ROUND_TRIPS)]
             pipeline: Any = client.pipeline(transaction=False)
             commands = _commands(key, options.client_name)
+            if configured.sharded:
+                commands.insert(0, ("asking", "ASKING"))
             for _, *words in commands:
                 pipeline.execute_command(*words)
             replies = pipeline.execute(raise_on_error=False)
     except (redis.RedisError, OSError):
-        return Master(options, refused)
+        return Master(options, configured, refused)
     answers: dict[str, Any] = {}
     config: dict[str, str] = {}
     forbidden: set[str] = set()
@@ -130,6 +152,7 @@ def _ask(
     round_trip_s, ahead_s = min(times)
     return Master(
         options,
+        configured,
         refused,
         prefix=prefix,
         answers=answers,
@@ -144,17 +167,17 @@ def _ask(
     )
 
 
-def refusal(settings: dict[str, Any], key: str) -> Report | None:
-    """Why the only master of these settings does not grant a lock; None: it does."""
+def refusal(settings: dict[str, Any], *keys: str) -> Report | None:
+    """Why the only master of these settings does not grant these locks; None: it does."""
     # Without the quarantine, which a client would begin on a master that has none.
     settings |= {"quarantine": False, "retries": 0, "master_timeout": int(LIMIT_S * 1000)}
     with Redlock(**settings) as client:
         try:
-            lock = client.acquire(key, _KEY_MS)
+            for key in keys:
+                if lock := client.acquire(key, _KEY_MS):
+                    lock.release()
         except NoQuorum as error:
             return error.reports[0]
-        if lock:
-            lock.release()
     return None
 
 

@@ -11,12 +11,12 @@ import re
 import sys
 import time
 from collections.abc import Callable
-from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
 from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.statuses import DONE, NO_QUORUM
 from redlock_fast._cli.text import name_prefix
+from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._protocol.rules import quorum
 from redlock_fast._protocol.scripts import QUARANTINE_KEY, RUN_KEY
 
@@ -42,8 +42,13 @@ def main(options: argparse.Namespace) -> int:
 
     settings = client_settings(options)
 
-    def refusal(spec: Any, _: Any) -> Any:
-        return facts.refusal({**settings, "masters": [spec]}, options.prefix + token_hex(8))
+    def refusal(spec: Any, master: Any) -> Any:
+        try:
+            servers = asking.primaries(master, majority=settings.get("quarantine", False))
+        except LookupFailed as failure:
+            return failure
+        names = [server.unused_name(options.prefix) for server in servers]
+        return facts.refusal({**settings, "masters": [spec]}, *names)
 
     refusals = asking.each(settings["masters"], refusal)
     rows = []

@@ -39,6 +39,11 @@ class Case:
         return self.master.info
 
     @property
+    def votes(self) -> int:
+        """How many masters are configured; the primaries of a Cluster are one."""
+        return len({master.configured for master in self.masters})
+
+    @property
     def mode(self) -> object:
         """`standalone`, `sentinel` or `cluster`."""
         return self.info.get("redis_mode", self.info.get("server_mode"))

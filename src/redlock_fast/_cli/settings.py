@@ -18,7 +18,7 @@ from redlock_fast._cli.messages import say
 from redlock_fast._cli.settings_file import read_settings
 from redlock_fast._cli.text import printable, unquote
 from redlock_fast._config.masters import parse_masters
-from redlock_fast._config.urls import keywords_of_url, split_masters
+from redlock_fast._config.urls import group_of_url, keywords_of_url, split_masters
 from redlock_fast._config.values import Refused
 
 _ABOUT = """\
@@ -100,11 +100,17 @@ def _public_urls(text: str) -> list[str]:
     """Parse the value of --master, which must hold no password."""
     try:
         urls = _one_or_more_urls(text)
-        if any("password" in name for url in urls for name in keywords_of_url(url)):
+        if any(map(_has_password, urls)):
             raise Refused("others can read a password here: use REDLOCK_MASTERS or a file")
     except Refused as error:  # which does not repeat the text
         raise argparse.ArgumentTypeError(str(error)) from None
     return urls
+
+
+def _has_password(url: str) -> bool:
+    group = group_of_url(url)
+    names = [*group.login, *group.seeds[0]] if group else keywords_of_url(url)
+    return any("password" in name for name in names)
 
 
 def _one_or_more_urls(text: str) -> list[str]:

@@ -95,7 +95,7 @@ def _lock(settings: dict[str, Any], name: str) -> dict[str, Any]:
             left = client.pttl(name)
         return token, None if left == -2 else left  # it has ended just now
 
-    answers = ask(settings, key)
+    answers = ask(settings, key, name)
     needed = quorum(len(answers))
     keys = [answer.value for answer in answers if answer.value]
     tokens = Counter(token for token, _ in keys if token is not None)

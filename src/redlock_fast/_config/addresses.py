@@ -52,6 +52,8 @@ class Where(NamedTuple):
 
 def unix_where(path: object) -> Where:
     """A unix socket; a relative path is one of the current directory."""
+    if not hasattr(socket, "AF_UNIX"):
+        raise Refused("this platform has no unix sockets: use redis://host:port")
     if not isinstance(path, (str, bytes, os.PathLike)):
         raise Refused(f"the path of a unix socket must be str, not {type(path).__name__}")
     try:

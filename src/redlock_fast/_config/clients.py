@@ -9,11 +9,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 from functools import cache
+from typing import Any
 
-from redlock_fast._config.keywords import KNOWN
-from redlock_fast._config.values import Refused
+from redlock_fast._config.keywords import HONOURED, KNOWN, Group
+from redlock_fast._config.values import Refused, maybe_text
 
-__all__ = ["keywords_of_client", "keywords_of_connections"]
+__all__ = ["group_of_client", "keywords_of_client"]
 
 _WANTED = (
     "expected a redis://, rediss:// or unix:// URL, a dict of redis-py keywords "
@@ -23,6 +24,48 @@ _LIBRARIES = ("redis", "valkey")
 _CONNECTIONS = {
     f"{library}{flavour}.connection" for library in _LIBRARIES for flavour in ("", ".asyncio")
 }
+
+
+def group_of_client(client: Any) -> Group | None:
+    """The servers of a `RedisCluster`, or of what `Sentinel.master_for` returns; else None."""
+    if _is_from(type(client), "cluster") and hasattr(client, "nodes_manager"):
+        manager, keywords = client.nodes_manager, client.get_connection_kwargs()
+        login = _login(keywords.get("connection_class", object), keywords)
+        # The manager replaces the nodes that the user named by those that it has found.
+        nodes = [*getattr(client, "startup_nodes", ()), *manager.startup_nodes.values()]
+        seeds = [{**login, "host": node.host, "port": node.port} for node in nodes]
+        return Group(login, seeds, remap=manager.address_remap)
+    pool: Any = getattr(client, "connection_pool", None)
+    if not _is_from(type(pool), "sentinel"):
+        return None
+    if not pool.is_master:
+        raise Refused("a replica grants no locks: expected Sentinel.master_for(), not slave_for()")
+    manager = pool.sentinel_manager
+    seeds = [_honoured(keywords_of_client(sentinel)[0]) for sentinel in manager.sentinels]
+    # The public argument `force_master_ip` has no public attribute.
+    host = getattr(manager, "_force_master_ip", None)
+    return Group(
+        _login(pool.connection_class, pool.connection_kwargs),
+        seeds,
+        maybe_text("the service name", pool.service_name) or "",
+        None if host is None else lambda announced: (host, announced[1]),
+        manager.min_other_sentinels + 1,
+    )
+
+
+def _login(kind: type, keywords: Mapping[str, object]) -> dict[str, object]:
+    given = _honoured(_keywords_of_connections(kind, keywords)[0])
+    return {name: given[name] for name in given.keys() - {"host", "port"}}
+
+
+def _honoured(given: Mapping[str, object]) -> dict[str, object]:
+    """Without the keywords that Sentinel and Cluster clients add for their own use."""
+    return {name: given[name] for name in given if name in HONOURED or name.startswith("ssl_")}
+
+
+def _is_from(cls: type, module: str) -> bool:
+    names = {f"{library}{part}.{module}" for library in _LIBRARIES for part in ("", ".asyncio")}
+    return any(base.__module__ in names for base in cls.__mro__)
 
 
 def keywords_of_client(client: object) -> tuple[dict[str, object], frozenset[str]]:
@@ -36,10 +79,10 @@ def keywords_of_client(client: object) -> tuple[dict[str, object], frozenset[str
     _check_class(kind)
     if kind.__module__ not in _CONNECTIONS:
         raise Refused(f"connections of class {_name(kind)} are not supported")
-    return keywords_of_connections(kind, keywords)
+    return _keywords_of_connections(kind, keywords)
 
 
-def keywords_of_connections(
+def _keywords_of_connections(
     kind: type, keywords: Mapping[str, object]
 ) -> tuple[dict[str, object], frozenset[str]]:
     """The same, from what a pool makes connections of: their class, and its arguments."""
@@ -86,14 +129,11 @@ def _forget_default(given: dict[str, object], parameters: dict[str, object]) -> 
 
 def _check_class(cls: type) -> None:
     """Refuse what is no class of these libraries, or one for something else than one master."""
-    modules = {base.__module__ for base in cls.__mro__}
     roots = {_root(base) for base in cls.__mro__}
     if "fakeredis" in roots:
         raise Refused(f"a fake client is not supported: {_name(cls)} has no server")
-    for module, what in (("sentinel", "Sentinel"), ("cluster", "Cluster")):
-        for library in _LIBRARIES:
-            if modules & {f"{library}.{module}", f"{library}.asyncio.{module}"}:
-                raise Refused(f"{what} is not supported: {_WANTED} of one independent master")
+    if _is_from(cls, "sentinel"):
+        raise Refused("a Sentinel object names no service: expected its master_for(service)")
     if not roots.intersection(_LIBRARIES):
         raise Refused(f"{_WANTED}, not {_name(cls)}")
 

@@ -7,11 +7,12 @@ redis-py 5.0 to 8.2 and valkey-py 6.0 to 6.2, are here; whatever is not is refus
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
 
 from redlock_fast._config.values import Refused
 
-__all__ = ["HONOURED", "KNOWN", "NO_EFFECT", "TLS_OPTIONS", "UNSUPPORTED", "check_names"]
+__all__ = ["HONOURED", "KNOWN", "NO_EFFECT", "TLS_OPTIONS", "UNSUPPORTED", "Group", "check_names"]
 
 # What a user is told who wrote a secret into a URL as it is.
 ESCAPE = "in a user name or password, '/', '?', '#', '@' and '%' must be percent-encoded"
@@ -54,6 +55,22 @@ NO_EFFECT = _names(
     socket_type timeout"""
 )
 KNOWN = HONOURED.union(TLS_OPTIONS, UNSUPPORTED, NO_EFFECT)
+
+
+class Group(NamedTuple):
+    """A Sentinel set or a Cluster, in redis-py keywords.
+
+    Attributes:
+        login: what the data servers have in common: all but host and port.
+        seeds: each Sentinel, or each node to ask for the slot table.
+        service, remap, min_sentinels: see `MasterOptions`.
+    """
+
+    login: Mapping[str, object]
+    seeds: list[dict[str, object]]
+    service: str | None = None
+    remap: Callable[[tuple[str, int]], tuple[str, int]] | None = None
+    min_sentinels: int = 1
 
 
 def check_names(names: Iterable[object], known: frozenset[str]) -> None:

@@ -17,13 +17,13 @@ import inspect
 import os
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redlock_fast._config.addresses import Place, SockAddr, Where, inet_where, unix_where
-from redlock_fast._config.clients import keywords_of_client
-from redlock_fast._config.keywords import KNOWN, UNSUPPORTED, check_names
-from redlock_fast._config.urls import keywords_of_url
+from redlock_fast._config.clients import group_of_client, keywords_of_client
+from redlock_fast._config.keywords import KNOWN, UNSUPPORTED, Group, check_names
+from redlock_fast._config.urls import group_of_url, keywords_of_url
 from redlock_fast._config.values import (
     Refused,
     Secret,
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "MAX_MASTERS",
+    "Endpoint",
     "MasterOptions",
     "MasterSpec",
     "Place",
@@ -55,6 +56,7 @@ DEFAULT_HOST = "localhost"
 DEFAULT_PORT = 6379
 # SELECT takes a C int; how many databases there are is the server's business.
 MAX_DB = 2**31 - 1
+_SEEDS_SHOWN = 3
 
 
 class ClientLike(Protocol):
@@ -63,7 +65,14 @@ class ClientLike(Protocol):
     connection_pool: Any
 
 
-MasterSpec = str | Mapping[str, Any] | ClientLike
+class ClusterLike(Protocol):
+    """A Cluster client of redis-py or valkey-py, sync or asyncio."""
+
+    nodes_manager: Any
+
+
+Endpoint = tuple[str, int]
+MasterSpec = str | Mapping[str, Any] | ClientLike | ClusterLike
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,9 +95,12 @@ class MasterOptions:
         tls: TLS is spoken when it is set.
         credential_provider: has `get_credentials() -> (username, password)` or `(password,)`, to
             be asked at each connect; `username` and `password` are None then.
-        locate: returns (host, port) of a master that may move, to be asked at each connect; there
-            are neither `places` nor `host` then. Only drop-ins for a lock on one server set it:
-            independent masters do not move.
+        seeds: the Sentinels, or the Cluster nodes, to ask where the data servers are. There are
+            neither `places` nor `host` then, and `address` begins with `sentinel:` or `cluster:`.
+        sharded: it is a Cluster.
+        service: the name under which Sentinels monitor the primary; None without Sentinel.
+        remap: turns a (host, port) that a server announces into the one to connect to.
+        min_sentinels: a Sentinel that knows of fewer, itself included, is ignored.
     """
 
     address: str
@@ -101,7 +113,11 @@ class MasterOptions:
     client_name: str | None = None
     tls: TlsOptions | None = None
     credential_provider: object | None = field(default=None, repr=False, hash=False)
-    locate: Callable[[], tuple[str, int]] | None = field(default=None, repr=False, hash=False)
+    seeds: tuple[MasterOptions, ...] = field(default=(), repr=False)
+    sharded: bool = False
+    service: str | None = None
+    remap: Callable[[Endpoint], Endpoint] | None = field(default=None, repr=False, hash=False)
+    min_sentinels: int = 1
 
 
 def listed(masters: MasterSpec | Sequence[MasterSpec]) -> Sequence[MasterSpec]:
@@ -117,7 +133,7 @@ def parse_masters(masters: MasterSpec | Sequence[MasterSpec]) -> tuple[MasterOpt
     Parameters:
         masters: one, or a sequence of 1 to `MAX_MASTERS`, of: URL (redis, rediss, valkey, valkeys,
             unix), dict of redis-py keywords (`keywords`: some have no effect), client of
-            redis-py 5 to 8 or valkey-py 6 (sync or asyncio, not Sentinel, Cluster or fake). Nothing
+            redis-py 5 to 8 or valkey-py 6 (sync or asyncio, Sentinel and Cluster too). Nothing
             of it is changed. Files of certificates and keys are read now. (Drop-ins also pass
             `MasterOptions`.)
 
@@ -146,18 +162,11 @@ def _maybe_problem(masters: object, found: list[MasterOptions]) -> str | None:
     contexts: Contexts = {}
     for index, master in enumerate(masters):
         try:
-            if isinstance(master, MasterOptions):
-                options = master
-            elif isinstance(master, str):
-                options = _options(keywords_of_url(master), KNOWN, contexts)
-            elif isinstance(master, Mapping):
-                options = _options(master, KNOWN, contexts)
-            else:
-                options = _options(*keywords_of_client(master), contexts)
+            options = _parse(master, contexts)
         except Refused as refused:
             return f"masters[{index}]: {refused}"
-        for where in _identities(options):
-            first = seen.setdefault((where, options.db), index)
+        for identity in _identities(options):
+            first = seen.setdefault(identity, index)
             if first != index:
                 which = f"{options.address} db {options.db}"
                 return f"masters[{index}]: {which} is masters[{first}] already: each has one vote"
@@ -168,9 +177,52 @@ def _maybe_problem(masters: object, found: list[MasterOptions]) -> str | None:
 def _identities(options: MasterOptions) -> Iterator[Hashable]:
     """By what it is recognised as the same master; one thing in common is enough."""
     if options.host is not None:
-        yield options.host.removesuffix("."), options.port
+        yield options.host.removesuffix("."), options.port, options.db
     for _, sockaddr in options.places:
-        yield os.path.abspath(sockaddr) if isinstance(sockaddr, bytes) else sockaddr
+        yield os.path.abspath(sockaddr) if isinstance(sockaddr, bytes) else sockaddr, options.db
+    for seed in options.seeds:
+        for identity in _identities(seed):
+            yield identity if options.sharded else (identity, options.service)
+
+
+def _parse(master: object, contexts: Contexts) -> MasterOptions:
+    if isinstance(master, MasterOptions):
+        return master
+    if isinstance(master, Mapping):
+        return _options(master, KNOWN, contexts)
+    group = group_of_url(master) if isinstance(master, str) else group_of_client(master)
+    if group is not None:
+        return _group_options(group, contexts)
+    if isinstance(master, str):
+        return _options(keywords_of_url(master), KNOWN, contexts)
+    return _options(*keywords_of_client(master), contexts)
+
+
+def _group_options(group: Group, contexts: Contexts) -> MasterOptions:
+    login = _options(group.login, KNOWN, contexts)
+    parsed = [_options(seed, KNOWN, contexts) for seed in group.seeds]
+    seeds = {seed.address: seed for seed in parsed}
+    if not seeds:
+        raise Refused("it names no server to ask")
+    address = ",".join([*seeds][:_SEEDS_SHOWN])
+    if group.service is None:
+        if login.db:
+            raise Refused("a Cluster has only db 0")
+        address = f"cluster:{address}"
+    elif re.fullmatch(r"\S+", group.service) and group.service.isprintable():
+        address = f"sentinel:{address}/{group.service}"
+    else:
+        raise Refused("the service name must be printable, without spaces")
+    return replace(
+        login,
+        address=address,
+        places=(),
+        seeds=tuple(seeds.values()),
+        sharded=group.service is None,
+        service=group.service,
+        remap=group.remap,
+        min_sentinels=group.min_sentinels,
+    )
 
 
 def _options(

@@ -2,6 +2,8 @@
 
     redis://[[user]:[password]@][host][:port][/db][?options]     also rediss, valkey, valkeys
     unix://[[user]:[password]@]/path[?options]
+    redis+sentinel://[[user]:[password]@]host[:port][,host...]/service[/db][?options]
+    redis+cluster://[[user]:[password]@]host[:port][,host...][?options]
 
 The conventions are redis-py's (`redis.connection.parse_url`, 5.0 to 8.1) and valkey-py's. Stricter
 where they would go on to another server, with another password or with less protection than was
@@ -15,13 +17,18 @@ from __future__ import annotations
 import re
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes
 
-from redlock_fast._config.keywords import ESCAPE, KNOWN, TLS_OPTIONS, check_names
-from redlock_fast._config.values import FALSE, Refused, is_true
+from redlock_fast._config.keywords import ESCAPE, KNOWN, TLS_OPTIONS, Group, check_names
+from redlock_fast._config.values import FALSE, Refused, is_true, maybe_text
 
-__all__ = ["keywords_of_url", "split_masters"]
+__all__ = ["group_of_url", "keywords_of_url", "split_masters"]
 
 # Scheme: whether it means TLS.
 _SCHEMES = {"redis": False, "rediss": True, "valkey": False, "valkeys": True, "unix": False}
+_GROUP_SCHEME = re.compile(r"(rediss?|valkeys?)\+(sentinel|cluster)://")
+_SENTINEL_OPTIONS = frozenset(["sentinel_username", "sentinel_password", "sentinel_ssl"])
+_WHERE = frozenset(["unix_socket_path", "host", "port"])
+_SENTINEL_PORT = 26379
+_SENTINEL_FORM = "redis+sentinel://host1:26379,host2:26379,host3:26379/service"
 # Values that must be numbers, whether they have an effect or not (redis-py's
 # URL_QUERY_ARGUMENT_PARSERS; `db`, `port` and `ssl` are read like those of a dict).
 NUMBERS: dict[str, type[int | float]] = {
@@ -51,51 +58,92 @@ def split_masters(text: str) -> list[str]:
 
 
 def keywords_of_url(url: str) -> dict[str, object]:
-    """What `redis.Redis` would have to be given for the same master.
+    """What `redis.Redis` would have to be given for the same master."""
+    scheme, colon, rest = url.partition("://")
+    _check_characters(url)
+    if scheme == "sentinel":
+        raise Refused(f"sentinel:// names no service: expected {_SENTINEL_FORM}")
+    if not colon or scheme not in _SCHEMES:
+        raise Refused(
+            "this text is not a URL of a master, which begins with redis://, rediss:// or unix://: "
+            "expected redis://127.0.0.1:6379/0, rediss://name.example or unix:///run/redis.sock "
+            "(for Sentinel and Cluster: redis+sentinel:// and redis+cluster://)"
+        )
+    if scheme != "unix":
+        given, place, path = _split(scheme, rest, KNOWN - {"unix_socket_path"})
+        _set_place(given, place, path)
+        return given
+    given, place, path = _split(scheme, rest, (KNOWN | {"path"}) - _WHERE)
+    if place:
+        raise Refused(f"unix:// takes three slashes and an absolute path, no host; {ESCAPE}")
+    given["unix_socket_path"] = given.pop("path", "")
+    if path:
+        given["unix_socket_path"] = unquote_to_bytes("/" + path)
+    return given
+
+
+def group_of_url(url: str) -> Group | None:
+    """The Sentinel set or Cluster that a URL names; None if it has another scheme."""
+    match = _GROUP_SCHEME.match(url)
+    if match is None:
+        return None
+    _check_characters(url)
+    is_sentinel = match[2] == "sentinel"
+    known = KNOWN | _SENTINEL_OPTIONS if is_sentinel else KNOWN
+    login, hosts, path = _split(match[1], url[match.end() :], known - _WHERE)
+    service, common = None, login
+    if is_sentinel:
+        name, _, path = path.partition("/")
+        if not name or re.search("[@,:]", name):
+            raise Refused(
+                f"expected {_SENTINEL_FORM}, with '@', ',' and ':' in the service name "
+                f"percent-encoded; {ESCAPE}"
+            )
+        service = maybe_text("the service name", unquote_to_bytes(name))
+        common = {name: value for name, value in login.items() if name.startswith("ssl")}
+        common["port"] = _SENTINEL_PORT
+        for name in login.keys() & _SENTINEL_OPTIONS:
+            common[name.removeprefix("sentinel_")] = login.pop(name)
+    _set_place(login, "", path)
+    seeds = []
+    for place in hosts.split(","):
+        seed = dict(common)
+        _set_place(seed, place, "")
+        if "host" not in seed:
+            raise Refused(f"a host is missing: expected host:port,host:port; {ESCAPE}")
+        seeds.append(seed)
+    return Group(login, seeds, service)
+
+
+def _check_characters(url: str) -> None:
+    if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", url):
+        raise Refused("a URL cannot hold line ends and other control characters")
+
+
+def _split(scheme: str, rest: str, known: frozenset[str]) -> tuple[dict[str, object], str, str]:
+    """Options and login, hosts, and path of what follows the scheme.
 
     Split by hand: the functions of urllib.parse drop control characters, put the text into their
     errors and keep it in a cache.
     """
-    if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", url):
-        raise Refused("a URL cannot hold line ends and other control characters")
-    scheme, colon, rest = url.partition("://")
-    if not colon or scheme not in _SCHEMES:
-        raise Refused(
-            "this text is not a URL of a master, which begins with redis://, rediss:// or unix://: "
-            "expected redis://127.0.0.1:6379/0, rediss://name.example or unix:///run/redis.sock"
-        )
-    rest, hash_sign, _ = rest.partition("#")
-    if hash_sign:
+    if "#" in rest:
         raise Refused(f"a master's URL has no fragment: {ESCAPE}")
     rest, _, query = rest.partition("?")
-    authority, slash, path = rest.partition("/")
+    authority, _, path = rest.partition("/")
     userinfo, _, place = authority.rpartition("@")
     username, _, password = userinfo.partition(":")
-
     if "://" in rest or _SECOND_URL.search(query):
         raise Refused(
             "there is a second URL in this one: expected redis://10.0.0.1:6379, "
             f"or a list with one URL for each master; {ESCAPE}"
         )
-    if scheme == "unix":
-        if place:
-            raise Refused(f"unix:// takes three slashes and an absolute path, no host; {ESCAPE}")
-        known = (KNOWN | {"path"}) - {"unix_socket_path", "host", "port"}
-    else:
-        known = KNOWN - {"unix_socket_path"}
     given = _query(query, known)
     _check_tls(given, scheme)
     if username:
         given["username"] = unquote_to_bytes(username)
     if password:
         given["password"] = unquote_to_bytes(password)
-    if scheme == "unix":
-        given["unix_socket_path"] = given.pop("path", "")
-        if path:
-            given["unix_socket_path"] = unquote_to_bytes(slash + path)
-    else:
-        _set_place(given, place, path)
-    return given
+    return given, place, path
 
 
 def _set_place(given: dict[str, object], place: str, path: str) -> None:
@@ -132,7 +180,8 @@ def _query(query: str, known: frozenset[str]) -> dict[str, object]:
             NUMBERS[name](str(given[name]))
         except ValueError:
             raise Refused(f"the value of option {name!r} is not a number") from None
-    for name in given.keys() & {"username", "password", "client_name", "path", "ssl_password"}:
+    texts = {"username", "password", "client_name", "path", "ssl_password", "sentinel_password"}
+    for name in given.keys() & texts:
         given[name] = str(given[name]).encode("utf-8", "surrogateescape")
     return given
 

@@ -19,6 +19,7 @@ from redlock_fast._platform.background cimport has_ended, may_start
 from redlock_fast._protocol.commands cimport row_of
 from redlock_fast._protocol.lease cimport drop_lease, end_lease, new_lease
 from redlock_fast._protocol.master cimport Master
+from redlock_fast._protocol.slots cimport slot_of
 from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._platform.clock cimport clock_ns, nap
 from redlock_fast._platform.forks cimport may_sleep, process_now, stay_awake
@@ -158,6 +159,8 @@ cdef class NativeRenewer:
         cover.lease = new_lease(self.fleet.n, key, token, ttl_ms)
         cover.lease.drift_ns = drift_ns
         cover.lease.end_ns = end_ns
+        if self.fleet.sharded:
+            cover.lease.slot = slot_of(key)
         return cover
 
     cdef bint _add(self, Lease* lease) except *:
@@ -343,5 +346,5 @@ cdef class NativeRenewer:
             return
         lease.last_ns = now + ttl_ms * 1_000_000 - lease.drift_ns
         for i in range(self.fleet.n):
-            if lease.asked >> i & 1 and (<Master> self.fleet.at[i]).connection is not None:
-                (<Master> self.fleet.at[i]).connection.renew(lease, ttl_ms, now)
+            if lease.asked >> i & 1:
+                (<Master> self.fleet.at[i]).renew(lease, ttl_ms, now)

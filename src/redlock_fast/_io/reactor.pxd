@@ -2,6 +2,7 @@
 
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
+from redlock_fast._protocol.cluster cimport MAX_NODES
 from redlock_fast._protocol.connection cimport Connection
 from redlock_fast._protocol.fleet cimport Fleet
 from redlock_fast._protocol.round cimport MAX_MASTERS
@@ -10,7 +11,7 @@ from redlock_fast._platform.threads cimport ClientLock, Mutex
 from redlock_fast._protocol.wire cimport Buf
 
 cdef enum:
-    MAX_SOCKETS = 2 * MAX_MASTERS
+    MAX_SOCKETS = 2 * MAX_NODES
     MAX_EVENTS = MAX_SOCKETS + 2
     END_OF_FILE = -1            # in Socket.err
 
@@ -22,10 +23,11 @@ cdef struct Socket:
     void* connection    # borrowed from `Reactor.connections`
     int master          # its index
     bint opening        # the connect is under way
-    bint serving        # lines are counted; before, a turn has to look at all that comes in
+    bint serving        # lines are counted; else (also in a Cluster) a turn looks at all input
     bint encrypted      # TLS
     bint blocked        # it took no more; the poller tells when it does
     bint event          # a turn has to look
+    bint collected      # ... and the one under way does
     int err             # error code of a failed call, or END_OF_FILE
     int users           # flushes under way that have it; the last one frees a closed one
     bint closed         # ... which is no longer the reactor's
@@ -88,7 +90,7 @@ cdef class Reactor:
     cdef void leave_behind(self) noexcept
     # inside
     cdef void _read(self) noexcept
-    cdef uint64_t _collect(self) noexcept
+    cdef bint _collect(self) noexcept
     cdef object _parse(self, int64_t now)
     cdef int _opened(self, Socket* s, Connection connection, int64_t now) except -1
     cdef int _open_and_close(self, int64_t now, bint wanted) except -1

@@ -142,9 +142,10 @@ cdef class Reactor:
         if now >= self.due_ns:
             self.fleet.dirty = True     # something else is due next
         raised = self._parse(now)
+        self.fleet.warming = self.warm_up
         if self.fleet.tick(now):
             self._open_and_close(now, wanted or self.fleet.wants())
-        self.warm_up = False
+        self.warm_up = self.fleet.warming = False
         if raised is not None:
             raise raised
         return 0
@@ -167,10 +168,10 @@ cdef class Reactor:
                 break
         mutex_unlock(&self.mutex)
 
-    cdef uint64_t _collect(self) noexcept:
-        """Take what was read: bits of the sockets with bytes to parse, or an event."""
+    cdef bint _collect(self) noexcept:
+        """Take what was read. Returns whether any socket has bytes to parse, or an event."""
         cdef Socket* s
-        cdef uint64_t bits = 0
+        cdef bint some = False
         cdef int i
         mutex_lock(&self.mutex)
         self.alert = False
@@ -180,29 +181,29 @@ cdef class Reactor:
                 continue
             (<Connection> self.connections[i]).unsent = s.queued.n + s.sending.n - s.sent
             (<Connection> self.connections[i]).blocked = s.blocked
-            if s.event or s.received.n:
-                bits |= <uint64_t> 1 << i
+            s.collected = s.event or s.received.n > 0
+            if s.collected:
+                some = True
                 s.parsing, s.received = s.received, s.parsing
                 s.event = False
                 if s.encrypted and s.serving:
                     self.heard[s.master] = 0
         mutex_unlock(&self.mutex)
-        return bits
+        return some
 
     cdef object _parse(self, int64_t now):
         """Tell the fleet what has come: opened connections, bytes, ends.
 
         Returns what a signal handler raised meanwhile, or None.
         """
-        cdef uint64_t bits = self._collect()
         cdef object raised = None
         cdef Socket* s
         cdef int i
-        if not bits:
+        if not self._collect():
             return None
         for i in range(self.top):
             s = self.sockets[i]
-            if s == NULL or not bits >> i & 1:
+            if s == NULL or not s.collected:
                 continue        # (NULL: a signal handler has forked, and this is the child)
             # (Whatever a signal handler raises, `book` has to follow, for the other connections.)
             try:
@@ -266,7 +267,7 @@ cdef class Reactor:
                 mutex_unlock(&self.mutex)
         if self.poller.fd < 0 or self.closing:
             return 0        # (No descriptor: a signal handler has forked, and this is the child.)
-        for i in range(2 * self.fleet.n):
+        for i in range(2 * self.fleet.node_count):
             connection = self.fleet.to_open(i // 2, i % 2, wanted, now)
             while connection is not None:
                 self._dial(connection, now)

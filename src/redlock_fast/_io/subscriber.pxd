@@ -14,9 +14,11 @@ cdef class Subscriber:
     cdef readonly dict listeners
     cdef dict confirmed             # all subscriptions: bits of the masters that have confirmed
     cdef dict lingering             # those without a listener, oldest first
-    cdef list unsent                # commands for the connections that have the earlier ones
+    cdef dict keys                  # in a Cluster, it is subscribed at the owner of this key
+    cdef list unsent                # those that were added or dropped since the last look
+    cdef dict links                 # by connection: its parser, and the set of its channels
+    cdef int64_t version            # of the slot tables that they follow
     # by master
-    cdef list parsers
     cdef uint32_t refusing
     cdef int64_t refusing_until_ns
     # who reads
@@ -31,4 +33,4 @@ cdef class Subscriber:
     cdef Reactor _detach(self)
     cdef _disconnect(self)
     cdef _exchange(self, Fleet fleet)
-    cdef _deliver(self, int i, Connection connection)
+    cdef _deliver(self, int i, Connection connection, parser)

@@ -49,6 +49,7 @@ cdef class Subscriber:
         self.client = client
         self.listeners = {}
         self.confirmed = {}
+        self.keys = {}
         self.lingering = {}
         self.followers = {}
         self.idle_ns = FOREVER
@@ -62,7 +63,8 @@ cdef class Subscriber:
         self.idle_ns = FOREVER
         if channel not in self.confirmed:
             self.confirmed[channel] = 0
-            self.unsent.append((b"SUBSCRIBE", channel))
+            self.keys[channel] = key
+            self.unsent.append(channel)
             self.look()
         return self.confirmed.get(channel, 0)
 
@@ -78,8 +80,8 @@ cdef class Subscriber:
                 return
             channel = next(iter(self.lingering))
             del self.lingering[channel]
-        del self.confirmed[channel]
-        self.unsent.append((b"UNSUBSCRIBE", channel))
+        del self.confirmed[channel], self.keys[channel]
+        self.unsent.append(channel)
         self.look()
 
     cpdef bint is_refused(self) noexcept:
@@ -110,7 +112,7 @@ cdef class Subscriber:
             return False
         if self.reactor is None:    # another thread may have come in
             self.unsent = []
-            self.parsers = [None] * fleet.n
+            self.links = {}
             self.reactor = reactor
             self.attach(self.loop)
         return True
@@ -147,6 +149,7 @@ cdef class Subscriber:
         self.reactor = None
         self.idle_ns = FOREVER
         self.confirmed.clear()
+        self.keys.clear()
         self.lingering.clear()
         self.listeners.clear()
         return reactor
@@ -181,28 +184,42 @@ cdef class Subscriber:
 
     cdef _exchange(self, Fleet fleet):
         cdef Connection connection
-        cdef list commands, unsent = self.unsent
-        cdef int i
-        self.unsent = []
-        for i in range(fleet.n):
-            connection = (<Master> fleet.at[i]).connection
+        cdef Master node
+        cdef dict links = self.links
+        cdef list unsent = self.unsent
+        cdef bint moved = self.version != fleet.version
+        cdef set subscribed
+        self.unsent, self.links, self.version = [], {}, fleet.version
+        for node in fleet.nodes:
+            connection = node.connection
             if connection is None or connection.state != READY:
                 continue
-            commands = unsent
-            if not connection.listening:
-                connection.listening = True
-                self.parsers[i] = hiredis.Reader()
-                commands = [(b"SUBSCRIBE", channel) for channel in list(self.confirmed)]
-            elif connection.part.n:
-                self._deliver(i, connection)
-            if not self.refusing >> i & 1:
-                for words in commands:
-                    put_command(&connection.out, words)
+            link = self.links[connection] = links.get(connection) or (hiredis.Reader(), set())
+            parser, subscribed = link
+            channels = unsent
+            if moved or not connection.listening:
+                channels = dict.fromkeys([*unsent, *self.keys])
+            connection.listening = True
+            if connection.part.n:
+                self._deliver(node.index, connection, parser)
+            if self.refusing >> node.index & 1:
+                continue
+            for channel in channels:
+                # A release counts only the subscribers of its own node.
+                key = self.keys.get(channel)
+                if key is not None and (
+                    node.endpoint is None or fleet.masters[node.index].owner_of(key) is node
+                ):
+                    if channel not in subscribed or channel in unsent:
+                        subscribed.add(channel)
+                        put_command(&connection.out, (b"SUBSCRIBE", channel))
+                elif channel in subscribed:
+                    subscribed.remove(channel)
+                    put_command(&connection.out, (b"UNSUBSCRIBE", channel))
 
-    cdef _deliver(self, int i, Connection connection):
+    cdef _deliver(self, int i, Connection connection, parser):
         cdef uint32_t bit = <uint32_t> 1 << i
         cdef int64_t now = clock_ns()
-        parser = self.parsers[i]
         parser.feed(connection.part.p[:connection.part.n])
         connection.part.n = 0
         try:

@@ -417,11 +417,12 @@ cdef class Threads:
         cdef Waiter* w = <Waiter*> round.waiter
         cdef int i, marks = 0
         cdef int64_t mark
-        cdef bint part = False
+        # A Cluster has no mark: any reply from there brings a turn.
+        cdef bint part = self.fleet.sharded != 0
         w.notified = self.closed
         for i in range(self.fleet.n):
             mark = -1
-            if not (round.closed | round.awaiting) >> i & 1 and round.asked >> i & 1:
+            if (round.asked & ~(round.closed | round.awaiting | self.fleet.sharded)) >> i & 1:
                 if round.parts[i].queued >= round.k:
                     if round.parts[i].in_flight:
                         mark = round.parts[i].end

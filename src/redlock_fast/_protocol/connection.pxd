@@ -39,7 +39,7 @@ cdef struct Ticket:     # commands in flight
     int item        # first item, or the step
     int k           # commands
     int done        # replies booked
-    int again       # how often it was sent again after NOSCRIPT
+    int again       # how often it was sent again after NOSCRIPT or a redirect
     int members     # first ticket of a combined command: the items of all its tickets; else 0
     bint was_missing    # sent again because a combined command did not find the key
 
@@ -93,6 +93,13 @@ cdef class Connection:
     cdef bint greeted                   # the greeting is over, and the master has not seen it yet
     # who is at the other end
     cdef readonly Handshake handshake
+    cdef readonly tuple endpoint        # see `Master`
+    cdef int64_t epoch                  # in which Sentinels have named it
+    cdef int64_t view_ns                # from then on it takes only deletes; see `dial.VIEW_MS`
+    cdef str view_trouble               # why the last look-up has not prolonged that, or None
+    cdef bint leaving                   # it is not named any more
+    cdef Py_hash_t login                # hash of the last AUTH
+    cdef int64_t login_due_ns           # when to ask the credential provider again
     cdef public str local               # our address, as the server sees it
     cdef int notify_mode                # a NotifyMode: how releases notify waiters here
     cdef bint refuses_publish           # the last PUBLISH was refused
@@ -106,11 +113,15 @@ cdef class Connection:
     cdef bint late                      # ... and had ended when it came
     cdef Round refused                  # the last error was an answer to this,
     cdef int refused_item               # ... for this item
+    cdef int refused_again              # ... with this `Ticket.again`
     cdef readonly int last_state        # ENDED: the State before
     cdef readonly str outcome           # ... why, as a word
     cdef readonly str cause             # ... and as a text
 
     cdef int queue(self, Round round, int item, int count, Buf* commands, int64_t now) except -1
+    cdef int queue_one(self, Round round, int item, int hops, bint asking, int64_t now) except -1
+    cdef int log_in(self, str username, password, int64_t now) except -1
+    cdef int pending_step(self) noexcept
     cdef bint renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil
     cpdef int connected(self, int64_t now) except -1
     cdef int ready(self, int64_t now) except -1
@@ -141,7 +152,6 @@ cdef class Connection:
     cdef int _renewal_answered(self, Reply reply) except -1
     cdef int _step_answered(self, Reply reply) except -1
     cdef int _take_info(self, int64_t now) except -1
-    cdef bint _awaits_info(self) noexcept
 
 
 cdef inline Buf* wire_out(Connection connection) noexcept nogil:

@@ -12,6 +12,7 @@ FOLLOWS: Mapping[int, tuple[int, ...]]
 @final
 class Connection:
     index: int
+    endpoint: tuple[str, int] | None
     options: MasterOptions
     state: int
     combines: bool

@@ -24,7 +24,9 @@ from redlock_fast._protocol.commands cimport (
     YES, Meaning, meaning_of,
 )
 from redlock_fast._protocol.dial cimport Dial
-from redlock_fast._protocol.handshake cimport INFO, KILL
+from redlock_fast._protocol.handshake cimport (
+    ASKING, CLUSTER_INFO, INFO, KILL, NEW_LOGIN, auth_command,
+)
 from redlock_fast._protocol.lease cimport drop_lease, is_lease_of, put_renewal
 from redlock_fast._protocol.round cimport Part, Round
 from redlock_fast._protocol.tls_stream cimport TlsStream
@@ -193,6 +195,25 @@ cdef class Connection:
         self.note_queued(round, item, count, self.asked)
         return 0
 
+    cdef int queue_one(self, Round round, int item, int hops, bint asking, int64_t now) except -1:
+        """Queue one item on a node of a Cluster, after `hops` redirects; `asking`: after ASK."""
+        cdef Buf command = Buf(NULL, 0, 0)
+        if asking:
+            if self.asked == self.answered:
+                self.quiet_ns = now
+            self._ask(ASKING, (b"ASKING",))
+            self.text_sent[round.script] = -1       # NOSCRIPT would use up the ASKING
+        try:
+            round.put(&command, item, False, 0)
+            self.queue(round, item, 1, &command, now)
+        except MemoryError:
+            self.end("closed", "no memory for a command")   # ASKING must not apply to the next one
+            raise
+        finally:
+            buf_free(&command)
+        self.ring[(self.tail - 1) & self.mask].again = hops
+        return 0
+
     cdef void note_queued(self, Round round, int item, int count, int64_t line) noexcept:
         """These items are in flight until `answered` reaches `line`."""
         cdef Part* part = &round.parts[self.index]
@@ -224,6 +245,8 @@ cdef class Connection:
         cdef int64_t most = MAX_IN_FLIGHT if self.suspect else MAX_RENEWING
         # (TLS needs the interpreter.)
         if self.state != READY or self.stream is not None or self.renewing >= most:
+            return False
+        if now >= self.view_ns:
             return False
         t = self._new_ticket()
         if t == NULL:
@@ -281,6 +304,8 @@ cdef class Connection:
         self.answered += 1
         self.handshake.replied(step, reply, self.replies)
         self._greet()
+        if step == NEW_LOGIN and reply == ERROR:
+            self.login = 0      # to be tried again
         if step != KILL or self.state == ENDED:
             return NOTHING
         # 0 proves nothing: behind a proxy or NAT the server knows us by another address.
@@ -301,9 +326,23 @@ cdef class Connection:
         self.quiet_ns = now
         self.greeted = False
         self.changed = True
+        self.epoch = self.dial.epoch
+        self.view_ns = self.dial.view_ns
+        self.login_due_ns = self.dial.login_due_ns
+        self.login = hash(auth_command(self.dial.username, self.dial.password))
         # And with it the password: the next connection asks for its own.
         self.dial = self.handshake.dial = None
         return 0
+
+    cdef int log_in(self, str username, password, int64_t now) except -1:
+        """Send AUTH on a connection that is ready, if these credentials are new to it."""
+        cdef tuple words = auth_command(username, password)
+        if words is None or hash(words) == self.login:
+            return 0
+        self.login = hash(words)
+        if self.asked == self.answered:
+            self.quiet_ns = now
+        return self._ask(NEW_LOGIN, words)
 
     cdef int kill(self, int64_t client_id, str address) except -1:
         """Have a connection closed that was left over."""
@@ -383,7 +422,7 @@ cdef class Connection:
                 raise MemoryError("no memory for a reply")
             p = self.part.p
             n = self.part.n
-        if self.state == GREETING and p[0] == c'$' and self._awaits_info():
+        if self.state == GREETING and p[0] == c'$' and self.pending_step() in (INFO, CLUSTER_INFO):
             if not joined and buf_put(&self.part, p, n) != 0:
                 raise MemoryError("no memory for a reply")
             return self._take_info(now)
@@ -410,9 +449,9 @@ cdef class Connection:
             raise MemoryError("no memory for a reply")
         return 0
 
-    cdef bint _awaits_info(self) noexcept:
-        cdef Ticket* t = &self.ring[self.head & self.mask]
-        return self.head != self.tail and t.round == NULL and t.item == INFO
+    cdef int pending_step(self) noexcept:
+        """In the handshake: the index of the step whose reply is due, or -1."""
+        return -1 if self.head == self.tail else self.ring[self.head & self.mask].item
 
     cdef int book(self, Reply reply, int64_t now, bint resend) except -1:
         """Take one reply for the answer to the oldest command.
@@ -470,6 +509,7 @@ cdef class Connection:
                 self.text_sent[round.script] = -1   # the next one brings it along
             self.refused = round
             self.refused_item = item
+            self.refused_again = again
             return REFUSED
         if round.must_arrive:
             round.gone[item] += 1

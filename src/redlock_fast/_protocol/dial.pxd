@@ -2,12 +2,32 @@
 
 from libc.stdint cimport int64_t
 
+cdef enum:
+    # A *view*: a majority of a set's Sentinels has named the same primary and epoch. With a
+    # quarantine, only deletes are sent without one. It lasts so long from before they were asked,
+    # and the quarantine of a new primary is longer by as much. Two majorities have a Sentinel in
+    # common, so no view of the old primary begins after that quarantine has.
+    VIEW_MS = 3000
+
+cdef class Question:
+    cdef readonly object options
+    cdef readonly bint address
+    cdef readonly bint login
+    cdef readonly bint majority
+    cdef readonly tuple endpoint
+    cdef readonly tuple healthy
+    cdef readonly tuple others
+    cdef readonly int64_t timeout_ns
+
 cdef class Answer:
     cdef public bint done
     cdef public tuple places
     cdef public str host
     cdef public str username
     cdef public object password     # options.Secret, or None
+    cdef public int64_t login_lasts_ns
+    cdef public int64_t epoch
+    cdef public tuple slots
     cdef public str outcome
     cdef public str cause
 
@@ -18,6 +38,10 @@ cdef class Dial:
     cdef str username
     cdef object password                # options.Secret, or None
     cdef str host                       # what its certificate has to name; None: as `options` says
+    cdef int64_t epoch                  # these three: see `Connection`
+    cdef int64_t view_ns
+    cdef int64_t login_due_ns
+    cdef set avoided                    # commands at which the peer closes; None: it has not closed
 
     cdef int found(self, tuple addresses, object last_good, object last_failed) except -1
     cdef object next_address(self, int64_t now)

@@ -1,6 +1,17 @@
 from typing import final
 
-from redlock_fast._config.masters import Place, Secret
+from redlock_fast._config.masters import Endpoint, MasterOptions, Place, Secret
+
+@final
+class Question:
+    options: MasterOptions
+    address: bool
+    login: bool
+    majority: bool
+    endpoint: Endpoint | None
+    healthy: tuple[Endpoint, ...]
+    others: tuple[Endpoint, ...]
+    timeout_ns: int
 
 @final
 class Answer:
@@ -9,6 +20,9 @@ class Answer:
     host: str | None
     username: str | None
     password: Secret | None
+    login_lasts_ns: int
+    epoch: int
+    slots: tuple[tuple[int, int, Endpoint], ...]
     outcome: str
     cause: str
     def __new__(cls) -> Answer: ...

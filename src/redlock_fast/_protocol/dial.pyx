@@ -12,19 +12,38 @@ cimport cython
 
 
 @cython.final
+cdef class Question:
+    """What `resolver` is to find out about a master.
+
+    Attributes:
+        options: the master's settings.
+        address: where it is; for a Cluster without `endpoint`, its slot table.
+        login: what its credential provider returns.
+        majority: a majority of its Sentinels has to agree.
+        endpoint: the (host, port) of one node of a Cluster, as announced; else None.
+        healthy, others: endpoints to ask for the slot table, before and after the seeds.
+        timeout_ns: how long Sentinels or nodes may take.
+    """
+
+
+@cython.final
 cdef class Answer:
     """What was found out about a master before a connection is opened; filled in by `resolve`.
 
     Attributes:
         done: whether the rest is final.
         places: (family, sockaddr) pairs to connect to, in the resolver's order.
-        host: where a master that may move is now; None for others.
+        host: what the certificate of an announced server has to name; None for others.
+        epoch: the configuration epoch of a Sentinel set.
+        slots: a Cluster's (first slot, last slot, endpoint), in order.
+        login_lasts_ns: how soon the credential provider is to be asked again.
         username, password: what to say to AUTH; None both without a credential provider.
         outcome, cause: why there is no answer, as an error report has it; empty when there is one.
     """
 
     def __cinit__(self):
-        self.places = ()
+        self.places = self.slots = ()
+        self.login_lasts_ns = 60_000_000_000
         self.outcome = self.cause = ""
 
 
@@ -39,6 +58,7 @@ cdef class Dial:
 
     def __cinit__(self, int64_t limit_ns, str username, password):
         self.limit_ns = self.address_limit_ns = limit_ns
+        self.view_ns = 0x7FFFFFFFFFFFFFFF
         self.username = username
         self.password = password
 

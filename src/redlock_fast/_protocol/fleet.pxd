@@ -2,6 +2,7 @@
 
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
+from redlock_fast._protocol.cluster cimport MAX_NODES
 from redlock_fast._protocol.connection cimport Connection
 from redlock_fast._protocol.histogram cimport Histogram
 from redlock_fast._protocol.master cimport Master
@@ -16,9 +17,17 @@ cdef class Fleet:
     cdef uint32_t everyone          # bits of all masters
     cdef readonly list masters
     cdef void* at[MAX_MASTERS]      # the same, borrowed
+    cdef readonly list nodes        # what has connections: plain masters, and nodes of Clusters
+    cdef void* node_at[MAX_NODES]   # the same, borrowed
+    cdef int node_count
+    cdef list clusters
+    cdef uint32_t sharded           # the same, as bits
+    cdef int64_t version            # the sum of their versions when `nodes` was made
+    cdef list watches               # None if no master needs one
+    cdef public bint warming        # look-ups are wanted in this tick, even without a round
     cdef readonly bint encrypted    # some master is reached over TLS
     cdef readonly bint guarded      # masters that may have lost keys have no vote
-    cdef public object ask          # (options) -> dial.Answer
+    cdef public object ask          # (dial.Question) -> dial.Answer
     cdef bint connected             # connections are wanted all the time, not for rounds alone
     cdef bint redials               # ... or until the next tick, see `_redial`
     cdef readonly list events       # (address, word, cause), for the log; the driver empties it
@@ -41,8 +50,8 @@ cdef class Fleet:
     # replies
     cdef Replies replies
     cdef int fed            # connections whose bytes wait for `book`
-    cdef void* fed_connections[2 * MAX_MASTERS]     # borrowed
-    cdef int64_t fed_ns[2 * MAX_MASTERS]
+    cdef void* fed_connections[2 * MAX_NODES]     # borrowed
+    cdef int64_t fed_ns[2 * MAX_NODES]
     cdef Buf scratch
     cdef uint64_t counts[8]
     cdef Histogram timed[4]
@@ -60,9 +69,9 @@ cdef class Fleet:
     cdef int expire(self, Round round, int64_t now) except -1
     cpdef int feed(self, Connection connection, const char* p, size_t n, int64_t now) except -1
     cpdef int book(self) except -1
-    cdef bint wants(self) noexcept
-    cdef Connection to_open(self, int i, bint spare, bint wanted, int64_t now)
-    cdef object address_for(self, Connection connection, int64_t now)
+    cpdef bint wants(self) noexcept
+    cpdef Connection to_open(self, int i, bint spare, bint wanted, int64_t now)
+    cpdef object address_for(self, Connection connection, int64_t now)
     cpdef int broke(self, Connection connection, str outcome, str cause, int64_t now) except -1
     cdef int after_break(self, Connection connection, int64_t now) except -1
     cpdef uint32_t ready(self, int64_t now) noexcept
@@ -74,6 +83,10 @@ cdef class Fleet:
     cpdef int count(self, int what) except -1
     cpdef int time(self, int what, int64_t ns) except -1
     # inside
+    cdef int _list_nodes(self) except -1
+    cdef Master _node_of(self, Connection connection)
+    cdef int _watch(self, int64_t now) except -1
+    cdef int64_t _watch_ns(self, int64_t now) noexcept
     cdef void _redial(self, uint32_t unasked, int64_t now) noexcept
     cdef void _forget_quarantines(self, int64_t now) noexcept
     cdef void _await(self, Round round) noexcept

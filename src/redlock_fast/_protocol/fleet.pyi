@@ -3,10 +3,11 @@ from typing import Any, final
 
 from redlock_fast._config.masters import MasterOptions
 from redlock_fast._protocol.connection import Connection
-from redlock_fast._protocol.dial import Answer
+from redlock_fast._protocol.dial import Answer, Question
 from redlock_fast._protocol.master import Master
 from redlock_fast._protocol.round import Round
 
+FOREVER: int
 COUNTERS: tuple[str, ...]
 TIMES: tuple[str, ...]
 
@@ -14,6 +15,8 @@ TIMES: tuple[str, ...]
 class Fleet:
     n: int
     masters: list[Master]
+    nodes: list[Master]
+    warming: bool
     events: list[tuple[str, str, str]]
     traces: Any
     master_timeout_ns: int
@@ -21,7 +24,7 @@ class Fleet:
     encrypted: bool
     guarded: bool
     waited: int
-    ask: Callable[[MasterOptions], Answer] | None
+    ask: Callable[[Question], Answer] | None
     def __new__(
         cls,
         masters: Sequence[MasterOptions],
@@ -36,6 +39,9 @@ class Fleet:
     def finish(self, round: Round) -> int: ...
     def abandon(self, round: Round) -> int: ...
     def do_deferred(self) -> int: ...
+    def wants(self) -> bool: ...
+    def to_open(self, i: int, spare: bool, wanted: bool, now: int) -> Connection | None: ...
+    def address_for(self, connection: Connection, now: int) -> Any: ...
     def tick(self, now: int) -> int: ...
     def sent(self, now: int) -> int: ...
     def next_ns(self) -> int: ...

@@ -20,22 +20,25 @@ from collections import deque
 
 cimport cython
 
+from redlock_fast._protocol.cluster cimport Cluster
 from redlock_fast._protocol.coalescing cimport enqueue
 from redlock_fast._protocol.commands cimport COUNTER
 from redlock_fast._protocol.connection cimport (
     ENDED, GREETING, MAX_IN_FLIGHT, READY, Connection, is_silent, load_of,
 )
 from redlock_fast._protocol.histogram cimport add_time, read_times
-from redlock_fast._protocol.master cimport Master, is_deleting, is_ready
+from redlock_fast._protocol.master cimport AVAILABLE, SOON, Master, Readiness, is_deleting, is_ready
 from redlock_fast._protocol.round cimport (
     CHUNK, CHUNK_BYTES, MAX_MASTERS, Node, Round, deletes_of, ring_empty, ring_init,
     ring_leave, ring_put,
 )
 from redlock_fast._protocol.rules cimport is_quorum, quorum
 from redlock_fast._platform.forks cimport process_now
+from redlock_fast._protocol.watch cimport Watch, watches_of
 from redlock_fast._protocol.wire cimport Replies, buf_free
 
 from redlock_fast._protocol.rules import FOREVER
+from redlock_fast.errors import ConfigurationError
 
 cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
 
@@ -86,12 +89,25 @@ cdef class Fleet:
         self.deferred = deque()
         self.encrypted = any([options.tls is not None for options in masters])
         self.masters = [
-            Master(i, options, self.replies, master_timeout_ns, connect_timeout_ns, jitter,
-                   self.events, quarantine)
+            (Cluster if options.sharded else Master)(
+                i, options, self.replies, master_timeout_ns, connect_timeout_ns, jitter,
+                self.events, quarantine,
+            )
             for i, options in enumerate(masters)
         ]
         for i, master in enumerate(self.masters):
             self.at[i] = <void*> master
+        self.clusters = [master for master in self.masters if master.sharded]
+        for master in self.clusters:
+            if self.guarded:
+                raise ConfigurationError(
+                    f"masters[{master.index}]: quarantine and fences do not work on a Cluster: "
+                    "use independent servers or Sentinel sets"
+                )
+            self.sharded |= 1 << master.index
+            (<Cluster> master).max_nodes = (MAX_NODES - MAX_MASTERS) // len(self.clusters)
+        self.watches = [watch for master in self.masters for watch in watches_of(master)] or None
+        self._list_nodes()
 
     def __dealloc__(self):
         ring_empty(&self.open)
@@ -178,12 +194,17 @@ cdef class Fleet:
         one restart. A master whose last connection failed is not waited for.
         """
         cdef Master master
+        cdef Readiness readiness
         cdef int i, ready = 0, soon = 0
         for i in range(self.n):
             master = <Master> self.at[i]
-            if is_ready(master):
+            if is_ready(master) and now < master.connection.view_ns:
                 ready += 1
-            elif master.failures == 0 and not round.closed >> i & 1:
+                continue
+            readiness = master.readiness(round, now)
+            if readiness == AVAILABLE:
+                ready += 1
+            elif readiness == SOON and not round.closed >> i & 1:
                 soon += 1
         if ready < quorum(self.n):
             return ready + soon >= quorum(self.n)
@@ -221,6 +242,9 @@ cdef class Fleet:
             if not rest & bit:
                 continue
             master = <Master> self.at[i]
+            if master.sharded:
+                (<Cluster> master).route(round, now)
+                continue
             if round.must_arrive:
                 if is_ready(master):
                     continue        # a batch, and much is in flight: refill() sees to it
@@ -402,7 +426,9 @@ cdef class Fleet:
         if lasts_ms > 0:
             deletes.lapse_ns = self.now_ns + lasts_ms * 1_000_000 + LAPSE_MARGIN_NS
         for i in range(self.n):
-            if deletes.asked >> i & 1:
+            if (deletes.asked & self.sharded) >> i & 1:
+                (<Cluster> self.at[i]).route(deletes, self.now_ns)
+            elif deletes.asked >> i & 1:
                 master = <Master> self.at[i]
                 master.add_delete(deletes, 0, deletes.k)
                 master.send_deletes(self.now_ns)
@@ -427,13 +453,15 @@ cdef class Fleet:
         if self._is_idle(now):
             return 0
         self.dirty = True
-        for i in range(self.n):
-            master = <Master> self.at[i]
+        for i in range(self.node_count):
+            master = <Master> self.node_at[i]
             master.check_spare(now)
             self._check(master, master.connection, now)
             self._check(master, master.spare, now)
             if master.has_deletes and now >= master.retry_ns:
                 master.send_deletes(now)
+        if self.watches is not None:
+            self._watch(now)
         if self.awaited:
             self._ask_awaited(now)
         if self.batches:
@@ -447,14 +475,72 @@ cdef class Fleet:
         cdef int i
         if self.awaited or self.batches or self.open.after.due_ns <= now:
             return False
-        for i in range(self.n):
-            master = <Master> self.at[i]
+        if self.watches is not None and self._watch_ns(now) <= now:
+            return False
+        if self.sharded:
+            for master in self.clusters:
+                if master.has_deletes or (<Cluster> master).unrouted:
+                    return False
+        for i in range(self.node_count):
+            master = <Master> self.node_at[i]
             if (
                 not is_ready(master) or master.connection.changed or master.connection.out.n
                 or master.has_deletes or master.retry_ns > now or is_silent(master.connection, now)
+                or master.connection.leaving
             ):
                 return False
         return True
+
+    cdef int _watch(self, int64_t now) except -1:
+        """Apply look-ups, begin those that are due, and follow what has moved."""
+        cdef bint in_use = self.warming or self.waited or self.wants()
+        cdef Watch watch
+        cdef Master master
+        if self.batches:
+            self._refill_all(now)       # no connection is left between two chunks
+        for watch in self.watches:
+            watch.tick(self.ask, in_use, now)
+        for master in self.masters:
+            if master.sharded:
+                (<Cluster> master).dispatch(now)
+            elif master.leave(now):
+                self.redials = True
+        if self.version != sum([(<Cluster> master).version for master in self.clusters]):
+            self._list_nodes()
+            self.redials = True
+        return 0
+
+    cdef int64_t _watch_ns(self, int64_t now) noexcept:
+        """When `_watch` has something to do, even if nothing comes in."""
+        cdef bint in_use = self.warming or self.waited or self.wants()
+        cdef int64_t at = NEVER, version = 0
+        cdef Watch watch
+        cdef Cluster cluster
+        for watch in self.watches:
+            at = min(at, watch.next_ns(in_use, now))
+        for cluster in self.clusters:
+            version += cluster.version
+        if self.awaited & self.sharded:
+            at = min(at, self.ticked_ns + 10_000_000)       # see `Cluster.readiness`
+        return at if version == self.version else 0
+
+    cdef int _list_nodes(self) except -1:
+        cdef list nodes = []
+        for master in self.masters:
+            nodes.extend(master.nodes.values() if master.sharded else [master])
+        for i, master in enumerate(nodes):
+            self.node_at[i] = <void*> master
+        self.node_count = len(nodes)
+        self.nodes = nodes
+        self.version = sum([master.version for master in self.clusters])
+        return 0
+
+    cdef Master _node_of(self, Connection connection):
+        """Whose connection it is; for a node that was removed, its Cluster, which ignores it."""
+        cdef Master master = <Master> self.at[connection.index]
+        if master.sharded:
+            return (<Cluster> master).nodes.get(connection.endpoint, master)
+        return master
 
     cdef int _check(self, Master master, Connection connection, int64_t now) except -1:
         """Look at a connection of a master: what it leads to, and whether its time is up."""
@@ -474,7 +560,7 @@ cdef class Fleet:
         cdef Round round
         cdef Node* node = self.open.after
         cdef int i, count
-        cdef uint32_t bit, able = 0
+        cdef uint32_t bit, able = self.sharded
         # With many rounds under way, and none of these masters ready, this must not look at each.
         for i in range(self.n):
             master = <Master> self.at[i]
@@ -529,18 +615,23 @@ cdef class Fleet:
 
     cdef int expire(self, Round round, int64_t now) except -1:
         """The round's time is up: say why each master that did not answer did not, and judge."""
+        cdef Master master
         cdef int i
         for i in range(self.n):
             if not round.asked >> i & 1 or round.closed >> i & 1:
                 continue
-            if round.waiting and is_ready(<Master> self.at[i]):
+            master = <Master> self.at[i]
+            if round.waiting and master.readiness(round, now) == AVAILABLE:
                 continue        # it was not asked
-            if round.parts[i].in_flight or (
+            if master.sharded:
+                if round.waiting or round.parts[i].in_flight:
+                    master.explain(round, now)
+            elif round.parts[i].in_flight or (
                 round.parts[i].queued < round.k and not round.awaiting >> i & 1
             ):
-                round.explain(i, "timeout", "no answer in time")
+                master.explain_timeout(round)
             elif round.awaiting >> i & 1:
-                (<Master> self.at[i]).explain(round, now)
+                master.explain(round, now)
         round.awaiting = 0
         round.expire()
         return 0
@@ -550,16 +641,20 @@ cdef class Fleet:
         cdef Master master
         cdef int64_t at = self.open.after.due_ns
         cdef int i
-        for i in range(self.n):
-            master = <Master> self.at[i]
+        for i in range(self.node_count):
+            master = <Master> self.node_at[i]
             if not is_ready(master):
                 at = min(at, master.next_ns(False, self.wants()))
             elif master.connection.suspect:
                 at = min(at, master.next_ns(True, self.wants()))
             elif master.connection.asked != master.connection.answered:
                 at = min(at, master.connection.quiet_ns + self.master_timeout_ns)
-            if master.retry_ns > self.ticked_ns and (master.has_deletes or self.awaited):
+            if master.retry_ns > self.ticked_ns and (
+                master.has_deletes or self.awaited or self.sharded and self.waited
+            ):
                 at = min(at, master.retry_ns)
+        if self.watches is not None:
+            at = min(at, self._watch_ns(self.now_ns))
         if self.awaited and self.lingers_ns > self.ticked_ns:
             at = min(at, self.lingers_ns)
         return at
@@ -578,8 +673,8 @@ cdef class Fleet:
         self.unsent_ns = 0
         if not late:
             return 0
-        for i in range(self.n):
-            connection = (<Master> self.at[i]).connection
+        for i in range(self.node_count):
+            connection = (<Master> self.node_at[i]).connection
             if connection is not None and connection.quiet_ns >= since:
                 connection.quiet_ns = now
         while node != &self.open:
@@ -592,27 +687,27 @@ cdef class Fleet:
 
     # -- connections -----------------------------------------------------------------------------
 
-    cdef bint wants(self) noexcept:
+    cpdef bint wants(self) noexcept:
         """Are connections needed: for a round under way, or a pending delete?"""
         return self.connected or self.redials or self.awaited != 0 or self.has_deletes()
 
-    cdef Connection to_open(self, int i, bint spare, bint wanted, int64_t now):
-        """A master's connection, or its spare one, if it needs a socket now; else None.
+    cpdef Connection to_open(self, int i, bint spare, bint wanted, int64_t now):
+        """The connection of `nodes[i]`, or its spare one, if it needs a socket now; else None.
 
         `wanted`: also if that begins an attempt to connect.
         """
-        cdef Master master = <Master> self.at[i]
+        cdef Master master = <Master> self.node_at[i]
         cdef Connection connection = master.spare if spare else master.connection
         if master.due_ns(spare) > now or connection is None and not wanted:
             return None
         return master.connect(spare, now) if connection is None else connection
 
-    cdef object address_for(self, Connection connection, int64_t now):
+    cpdef object address_for(self, Connection connection, int64_t now):
         """Where to connect to, as (family, sockaddr). None: that is being asked, or not known."""
-        cdef Master master = <Master> self.at[connection.index]
+        cdef Master master = self._node_of(connection)
         cdef object address
         if master.must_ask(connection):
-            master.ask(self.ask(master.options), now)
+            master.ask(self.ask(master.question(True, True)), now)
         address = master.next_address(connection, now)
         if connection.state == ENDED:
             self.after_break(connection, now)
@@ -623,8 +718,8 @@ cdef class Fleet:
         cdef Master other
         cdef str run_id = master.connection.run_id
         master.run_id = ""
-        for other in self.masters:
-            if other is master or not run_id or other.run_id != run_id:
+        for other in self.nodes:
+            if other.index == master.index or not run_id or other.run_id != run_id:
                 continue
             if not is_ready(other) and now - other.failed_ns > GONE_NS:
                 continue
@@ -645,10 +740,10 @@ cdef class Fleet:
 
     cdef int after_break(self, Connection connection, int64_t now) except -1:
         """A connection has ended: rounds do not await its master any more, if it has no other."""
-        cdef Master master = <Master> self.at[connection.index]
+        cdef Master master = self._node_of(connection)
         cdef Node* node
         cdef Round round
-        if master.lost(connection, now) and self.awaited >> master.index & 1:
+        if master.lost(connection, now) and (self.awaited & ~self.sharded) >> master.index & 1:
             node = self.open.after
             while node != &self.open:
                 round = <Round> node.round
@@ -691,7 +786,7 @@ cdef class Fleet:
                 self.replies.parse()
             while i < fed:
                 connection = <Connection> self.fed_connections[i]
-                master = <Master> self.at[connection.index]
+                master = self._node_of(connection)
                 if connection.lines:
                     master.book(connection, self.fed_ns[i])
                 if connection.stream is not None:
@@ -723,9 +818,9 @@ cdef class Fleet:
         return 0
 
     cpdef uint32_t ready(self, int64_t now) noexcept:
-        """Masters that take a SET now, as bits."""
+        """Masters that take a SET now, as bits. For a Cluster that depends on the key."""
         cdef Master master
-        cdef uint32_t bits = 0
+        cdef uint32_t bits = self.sharded
         cdef int i
         for i in range(self.n):
             master = <Master> self.at[i]
@@ -743,6 +838,9 @@ cdef class Fleet:
         for i in range(self.n):
             if (<Master> self.at[i]).adrift_ns > since_ns:
                 bits |= <uint32_t> 1 << i
+        for i in range(self.node_count if self.sharded else 0):
+            if (<Master> self.node_at[i]).adrift_ns > since_ns:
+                bits |= <uint32_t> 1 << (<Master> self.node_at[i]).index
         return bits
 
     cpdef uint32_t uncounted(self, int64_t by_ns) noexcept:
@@ -772,10 +870,10 @@ cdef class Fleet:
         cdef Connection connection
         cdef uint32_t bits = 0
         cdef int i
-        for i in range(self.n):
-            connection = (<Master> self.at[i]).connection
+        for i in range(self.node_count):
+            connection = (<Master> self.node_at[i]).connection
             if connection is not None and connection.refuses_publish:
-                bits |= <uint32_t> 1 << i
+                bits |= <uint32_t> 1 << connection.index
         return not is_quorum(bits, self.n)
 
     def counted(self, uint32_t bits):
@@ -790,27 +888,30 @@ cdef class Fleet:
         cdef int i
         if self.deferred:
             return True
-        for i in range(self.n):
-            if is_deleting(<Master> self.at[i]):
+        for i in range(self.node_count):
+            if is_deleting(<Master> self.node_at[i]):
+                return True
+        for i in range(self.n if self.sharded else 0):
+            if (<Master> self.at[i]).has_deletes:
                 return True
         return False
 
     @property
     def connecting(self):
         """Is a connection under way?"""
-        return any([master.state not in (ENDED, READY) for master in self.masters])
+        return any([master.state not in (ENDED, READY) for master in self.nodes + self.clusters])
 
     @property
     def answers(self):
         """Replies ever booked: as long as they grow, deletes are being answered."""
         cdef Master master
-        return sum([master.answers() for master in self.masters if not master.needs_change()])
+        return sum([master.answers() for master in self.nodes if not master.needs_change()])
 
     @property
     def unsettled(self):
         """Would closing now lose clean-ups that a master could still take or answer?"""
         cdef Master master
-        return any([master.is_unsettled() for master in self.masters])
+        return any([master.is_unsettled() for master in self.nodes + self.clusters])
 
     def stats(self):
         """See `Redlock.stats`."""

@@ -10,6 +10,9 @@ cdef enum:          # indexes of STEPS
     INFO = 4
     QUARANTINE = 5
     KILL = 6
+    CLUSTER_INFO = 7
+    ASKING = 9
+    NEW_LOGIN = 10
 
 cdef class Handshake:
     cdef object options
@@ -28,4 +31,9 @@ cdef class Handshake:
     cdef int replied(self, int number, Reply reply, Replies replies) except -1
     cdef bint read_info(self, Buf* reply) except -1
     cdef bint is_standalone(self) except -1
+    cdef bint may_retry(self, int number) except -1
+    cdef bytes _mode(self)
+    cdef tuple _unfit(self)
     cdef str _unfit_for_quarantine(self)
+
+cdef tuple auth_command(str username, password)

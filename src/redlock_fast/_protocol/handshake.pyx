@@ -10,7 +10,7 @@ from collections import namedtuple
 
 cimport cython
 
-from redlock_fast._protocol.wire cimport ERROR, INTEGER, OK
+from redlock_fast._protocol.wire cimport ERROR, INTEGER, OK, STATUS
 
 from redlock_fast._protocol import scripts
 
@@ -23,7 +23,8 @@ cdef enum:
 
 # What is kept of INFO.
 FIELDS = frozenset((
-    b"run_id", b"master_replid", b"maxmemory_policy", b"redis_mode", b"server_mode",
+    b"run_id", b"master_replid", b"maxmemory_policy", b"redis_mode", b"server_mode", b"role",
+    b"cluster_size",
 ))
 # The server works, but not now; nothing needs to be changed, and the command may be repeated.
 PASSING = frozenset((
@@ -34,13 +35,21 @@ PASSING = frozenset((
 CONFIG = frozenset(("NOAUTH", "WRONGPASS", "DENIED", "NOPERM"))
 
 
-def _auth(Handshake handshake):
+cdef tuple auth_command(str username, password):
+    """The words of AUTH; None if there is nothing to log in with."""
     # (Not `reveal()`: signal handlers run in Python functions; this is under the client's lock.)
-    cdef Dial dial = handshake.dial
-    cdef bytes password = b"" if dial.password is None else dial.password._value
-    if dial.username:
-        return b"AUTH", dial.username.encode(), password
-    return (b"AUTH", password) if password else None
+    cdef bytes secret = b"" if password is None else password._value
+    if username:
+        return b"AUTH", username.encode(), secret
+    return (b"AUTH", secret) if secret else None
+
+
+def _auth(Handshake handshake):
+    return auth_command(handshake.dial.username, handshake.dial.password)
+
+
+def _ping(Handshake handshake):
+    return None if handshake.dial.avoided is None else (b"PING",)
 
 
 def _select(Handshake handshake):
@@ -53,19 +62,33 @@ def _set_name(Handshake handshake):
     return (b"CLIENT", b"SETNAME", name.encode()) if name else None
 
 
+cdef bint _needs_primary(Handshake handshake) except -1:
+    """Is a replica to be refused: Sentinels have named it, or its name has another address?"""
+    options = handshake.options
+    return bool(options.service or options.host and handshake.dial.addresses)
+
+
 def _info(Handshake handshake):
-    # Where there is a quarantine, also what it says of memory and replication.
-    return (b"INFO",) if handshake.quarantine else (b"INFO", b"server")
+    # Without a section it also tells of memory and replication.
+    return (b"INFO",) if handshake.quarantine or _needs_primary(handshake) else (b"INFO", b"server")
+
+
+def _cluster_info(Handshake handshake):
+    unexpected = handshake._mode() == b"cluster" and not handshake.options.sharded
+    return (b"CLUSTER", b"INFO") if unexpected else None
 
 
 def _quarantine(Handshake handshake):
     """Begin a quarantine if the server's run is a new one."""
     if handshake.quarantine is None:
         return None
+    history = handshake.info.get(b"master_replid", b"")
+    if handshake.options.service:
+        history += b" %d" % handshake.dial.epoch
     return (
         b"EVAL", scripts.GREET.text, b"4",
         scripts.RUN_KEY, scripts.QUARANTINE_KEY, scripts.COUNT_KEY, scripts.HISTORY_KEY,
-        handshake.run_id.encode(), *handshake.quarantine, handshake.info.get(b"master_replid", b""),
+        handshake.run_id.encode(), *handshake.quarantine, history,
     )
 
 
@@ -90,6 +113,13 @@ STEPS = (
     Step("EVAL", QUARANTINE_PART, _quarantine, INTEGER, False),
     # No greeting: it is the first command of a connection whose predecessor left SETs unanswered.
     Step("CLIENT KILL", KILL_PART, None, INTEGER, True),
+    # One endpoint in cluster mode will do, if it is the only shard. (It has no quarantine.)
+    Step("CLUSTER INFO", QUARANTINE_PART, _cluster_info, TEXT, True),
+    # Tells a proxy that closes at some commands from a peer that closes at any; see `may_retry`.
+    Step("PING", 0, _ping, STATUS, True),
+    # These two are sent on a connection that is ready, too.
+    Step("ASKING", KILL_PART, None, OK, False),
+    Step("AUTH again", KILL_PART, None, OK, True),
 )
 
 
@@ -116,18 +146,51 @@ cdef class Handshake:
             for number, step in enumerate(STEPS):
                 if step.part == self.part:
                     words = step.words(self)
-                    if words is not None:
+                    if words is not None and words[0] not in (self.dial.avoided or ()):
                         commands.append((number, words))
             self.part += 1
         return commands
 
     cdef bint is_standalone(self) except -1:
         """Does the peer say that it is one server, so that a command may have any keys?"""
-        return self.info.get(b"redis_mode", self.info.get(b"server_mode")) == b"standalone"
+        return self._mode() == b"standalone" and not self.options.sharded
+
+    cdef bytes _mode(self):
+        return self.info.get(b"redis_mode", self.info.get(b"server_mode"))
+
+    cdef bint may_retry(self, int number) except -1:
+        """The peer has closed at this step, as twemproxy does at commands that it does not know.
+
+        Returns whether to connect again at once. The first time, only a PING is added. A peer that
+        answers that and closes again is spared the command, for this attempt to connect.
+        """
+        cdef bytes verb = STEPS[number].name.partition(" ")[0].encode()
+        if verb != b"CLIENT" and (verb != b"INFO" or self.quarantine is not None):
+            return False
+        if self.dial.avoided is None:
+            self.dial.avoided = set()
+        else:
+            self.dial.avoided.add(verb)
+        return True
+
+    cdef tuple _unfit(self):
+        """(outcome, cause) if what the server has told rules it out; else None."""
+        scheme = "redis" if self.options.tls is None else "rediss"
+        if self._mode() == b"sentinel":
+            url = f"{scheme}+sentinel://{self.options.address}/SERVICE"
+            return "CONFIG", f"this is a Sentinel, which holds no locks: use {url}"
+        if self.info.get(b"cluster_size", b"1") not in (b"0", b"1"):
+            url = f"{scheme}+cluster://{self.options.address}"
+            return "CONFIG", f"this is one node of a Cluster with several shards: use {url}"
+        if self.info.get(b"role") == b"slave" and _needs_primary(self):
+            return "READONLY", "the server is a replica"
+        return None
 
     cdef str _unfit_for_quarantine(self):
         """Why this server could lose keys without a quarantine noticing; "" if it cannot."""
         policy = self.info.get(b"maxmemory_policy")
+        if self._mode() == b"cluster":
+            return "quarantine and fences do not work on a server in cluster mode"
         if not self.run_id:
             return "INFO does not tell the server's run: quarantine needs it"
         if policy is None:
@@ -142,10 +205,13 @@ cdef class Handshake:
         cdef str kind = replies.kind
         step = STEPS[number]
         if reply == ERROR:
+            if number == NEW_LOGIN:
+                return 0        # the old login stays in force
             if kind in PASSING or kind == "MAXCLIENTS":
                 self.failure = (kind, replies.text)
             elif not step.optional or kind in CONFIG and kind != "NOPERM":
-                self.failure = ("CONFIG", replies.text)
+                where = f" (at {step.name})" if replies.text.startswith("ERR in words") else ""
+                self.failure = ("CONFIG", replies.text + where)
         elif reply != step.answer:
             self.failure = ("PROTO", f"unexpected answer to {step.name}")
         elif number == CLIENT_ID:
@@ -156,7 +222,7 @@ cdef class Handshake:
         return 0
 
     cdef bint read_info(self, Buf* reply) except -1:
-        """Take the reply to INFO, the only bulk string. False: more of it is to come."""
+        """Take the bulk reply to INFO or CLUSTER INFO. False: more of it is to come."""
         cdef size_t n = reply.n
         cdef bytes head = reply.p[:min(n, <size_t> INFO_HEAD)]
         cdef bytes digits = head[1:].partition(b"\r\n")[0]
@@ -175,4 +241,5 @@ cdef class Handshake:
             if name in FIELDS:
                 self.info[name] = value
         self.run_id = self.info.get(b"run_id", b"").decode("ascii", "replace")
+        self.failure = self._unfit()
         return True

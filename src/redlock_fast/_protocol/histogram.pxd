@@ -20,4 +20,5 @@ cdef inline void add_time(Histogram* h, int64_t ns) noexcept nogil:
     h.sum_ns += ns
 
 
+cdef void add_times(Histogram* h, Histogram* other) noexcept
 cdef dict read_times(Histogram* h)

@@ -9,6 +9,14 @@ from libc.math cimport INFINITY
 BOUNDS = (*[(<int64_t> FIRST_NS << i) / 1e6 for i in range(BUCKETS - 1)], INFINITY)
 
 
+cdef void add_times(Histogram* h, Histogram* other) noexcept:
+    """Count all times of another histogram."""
+    cdef int i
+    for i in range(BUCKETS):
+        h.counts[i] += other.counts[i]
+    h.sum_ns += other.sum_ns
+
+
 cdef dict read_times(Histogram* h):
     """In ms: how many times there were, their sum, and how many were at most each bound.
 

@@ -14,6 +14,7 @@ cdef struct Lease:
     int64_t drift_ns    # of that
     int64_t last_ns     # until when the last renewal is good
     uint32_t asked      # bits of the masters that may hold the key
+    int slot            # of its key, in a Cluster
     Row* row            # of the command that renews it
     Buf key_and_token   # as they stand in the command
     int64_t* until_ns   # by master: until when it has confirmed the lock; 0: it has not

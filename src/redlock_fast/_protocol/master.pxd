@@ -3,10 +3,16 @@
 from libc.stdint cimport int64_t
 
 from redlock_fast._protocol.connection cimport LIFE, READY, Connection
-from redlock_fast._protocol.dial cimport Answer, Dial
+from redlock_fast._protocol.dial cimport Answer, Dial, Question
 from redlock_fast._protocol.histogram cimport Histogram
+from redlock_fast._protocol.lease cimport Lease
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.wire cimport Replies
+
+cdef enum Readiness:
+    UNAVAILABLE = 0
+    SOON = 1        # it is connecting or being looked up, and that has not failed before
+    AVAILABLE = 2
 
 cdef class Master:
     cdef readonly int index
@@ -31,6 +37,10 @@ cdef class Master:
     cdef int64_t spare_retry_ns         # as `retry_ns` and `failures`, for spare connections
     cdef int spare_failures
     # where it is
+    cdef readonly bint sharded          # it is a `Cluster`
+    cdef readonly tuple endpoint        # (host, port) of a `ClusterNode`; else None
+    cdef str label                      # ... and how its causes begin; else ""
+    cdef bint needs_view                # a Sentinel set with a quarantine
     cdef readonly Answer answer         # asked for by an attempt to connect, not used up; or None
     cdef int64_t asked_ns
     cdef object last_good               # the address of the last connection that became ready,
@@ -57,6 +67,8 @@ cdef class Master:
     cdef int64_t late                   # how many came after
 
     cdef bint takes(self, Round round, int64_t now) noexcept
+    cdef Readiness readiness(self, Round round, int64_t now) except *
+    cdef void renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil
     cdef int add_delete(self, Round round, int item, int count) except -1
     cdef int send_deletes(self, int64_t now) except -1
     cdef bint may_redial(self, int64_t now)
@@ -64,6 +76,7 @@ cdef class Master:
     cdef int skip_rest(self, Round round) except -1
     cdef int give_up(self, Round round) except -1
     cdef int explain(self, Round round, int64_t now) except -1
+    cdef int explain_timeout(self, Round round) except -1
     cdef int64_t answers(self) noexcept
     cdef bint is_unsettled(self)
     # connections
@@ -71,6 +84,8 @@ cdef class Master:
     cdef int64_t next_ns(self, bint spare, bint wanted) noexcept
     cpdef Connection connect(self, bint spare, int64_t now)
     cpdef bint must_ask(self, Connection connection) noexcept
+    cdef Question question(self, bint address, bint login)
+    cdef bint leave(self, int64_t now) except -1
     cpdef int ask(self, Answer answer, int64_t now) except -1
     cpdef object next_address(self, Connection connection, int64_t now)
     cdef int greeted(self, Connection connection, int64_t now) except -1
@@ -87,6 +102,8 @@ cdef class Master:
     cdef int _begin(self, int64_t now) except -1
     cdef int _switch_over(self, int64_t now) except -1
     cdef int _fail_in_flight(self, Connection connection, int64_t now) except -1
+    cdef int _fail(self, Round round, int first, int count) except -1
+    cdef bint _dials_on(self, Connection connection, int64_t now) except -1
     cdef int _refused(self, Connection connection, int64_t now) except -1
     cdef int _count(self, Connection connection) except -1
     cdef int _report(self) except -1

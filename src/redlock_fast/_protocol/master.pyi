@@ -1,6 +1,8 @@
 from collections import deque
 from collections.abc import Callable
-from typing import Any, final
+from typing import Any, Self
+
+from typing_extensions import disjoint_base
 
 from redlock_fast._config.masters import MasterOptions, Place
 from redlock_fast._protocol.connection import Connection
@@ -8,12 +10,14 @@ from redlock_fast._protocol.dial import Answer
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.wire import Replies
 
-@final
+@disjoint_base
 class Master:
     index: int
     options: MasterOptions
     connection: Connection | None
     spare: Connection | None
+    sharded: bool
+    endpoint: tuple[str, int] | None
     retry_ns: int
     outcome: str
     cause: str
@@ -32,7 +36,7 @@ class Master:
         jitter: Callable[[], float],
         events: list[tuple[str, str, str]],
         quarantine: tuple[bytes, bytes, bytes] | None,
-    ) -> Master: ...
+    ) -> Self: ...
     def due_ns(self, spare: bool) -> int: ...
     def connect(self, spare: bool, now: int) -> Connection: ...
     def must_ask(self, connection: Connection) -> bool: ...

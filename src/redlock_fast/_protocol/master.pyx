@@ -32,7 +32,7 @@ from redlock_fast._protocol.connection cimport (
     is_silent,
     load_of,
 )
-from redlock_fast._protocol.dial cimport Answer, Dial
+from redlock_fast._protocol.dial cimport VIEW_MS, Answer, Dial
 from redlock_fast._protocol.histogram cimport add_time, read_times
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.wire cimport Buf, Replies, Reply, buf_free
@@ -40,6 +40,7 @@ from redlock_fast._protocol.wire cimport Buf, Replies, Reply, buf_free
 from redlock_fast._protocol import rules
 from redlock_fast._protocol.handshake import CONFIG as _CONFIG
 from redlock_fast._protocol.handshake import PASSING as _PASSING
+from redlock_fast._protocol.handshake import STEPS as _STEPS
 
 cdef enum:
     MAX_LEFTOVERS = 8           # broken connections still to be killed on the server
@@ -48,10 +49,8 @@ cdef enum:
     ROOM = 1024                 # commands that may follow pending deletes before it is too much
 
 # The connection is of no use any more: another one may lead elsewhere, or start with AUTH. And only
-# a greeting begins a quarantine. (The last two: a slot of a Cluster has moved, or is moving.)
-_PARTING = frozenset((
-    "READONLY", "NOAUTH", "MAXCLIENTS", "DENIED", "UNMARKED", "MOVED", "ASK",
-))
+# a greeting begins a quarantine.
+_PARTING = frozenset(("READONLY", "NOAUTH", "MAXCLIENTS", "DENIED", "UNMARKED"))
 # What is deleted may be deleted later, on another connection or when the server can write again.
 _LATER = _PASSING | _PARTING | frozenset(("MISCONF", "OOM"))
 # Other SETs may go well.
@@ -65,7 +64,6 @@ cdef int64_t STALE_NS = 60_000_000_000
 cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
 
 
-@cython.final
 cdef class Master:
     """One master of a fleet.
 
@@ -88,13 +86,17 @@ cdef class Master:
         self.master_timeout_ns = master_timeout_ns
         self.connect_timeout_ns = connect_timeout_ns
         self.jitter = jitter
+        self.needs_view = quarantine is not None and options.service is not None
+        if self.needs_view:
+            lasts_ms = int(quarantine[1]) + VIEW_MS + VIEW_MS // 10
+            quarantine = quarantine[0], b"%d" % lasts_ms, quarantine[2]
         self.quarantine = quarantine
         self.events = events
         self.deletes = deque(maxlen=MAX_DELETES)
         self.leftovers = deque(maxlen=MAX_LEFTOVERS)
         self.errors = {}
         self.outcome = "connecting"
-        self.cause = self.run_id = ""
+        self.cause = self.run_id = self.label = ""
         self.took_ns = -1
 
     # -- commands ----------------------------------------------------------------------------------
@@ -108,7 +110,7 @@ cdef class Master:
             return False
         if round.must_arrive:
             return round.k == 1 or load_of(self.connection) < MAX_IN_FLIGHT
-        if self.connection.suspect:
+        if self.connection.suspect or now >= self.connection.view_ns:
             return False
         if not round.creates:
             return True
@@ -117,6 +119,20 @@ cdef class Master:
             and load_of(self.connection) < MAX_IN_FLIGHT
             and self.connection.unsent < MAX_UNSENT
         )
+
+    cdef Readiness readiness(self, Round round, int64_t now) except *:
+        """Is it connected for this round, or worth waiting for?"""
+        if not is_ready(self):
+            return UNAVAILABLE if self.failures else SOON
+        if now < self.connection.view_ns:
+            return AVAILABLE
+        return SOON if self.connection.view_trouble is None else UNAVAILABLE
+
+    @cython.linetrace(False)
+    cdef void renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil:
+        """Queue a native renewal, if that is possible now."""
+        if self.connection is not None:
+            self.connection.renew(lease, ttl_ms, now)
 
     cdef int add_delete(self, Round round, int item, int count) except -1:
         """These compare-and-deletes have to reach the master, some time."""
@@ -235,13 +251,13 @@ cdef class Master:
         self.errors[kind] = self.errors.get(kind, 0) + 1
         if round.row.advisory:
             connection.refused = None
-            round.explain(self.index, kind, text)
+            round.explain(self.index, kind, self.label + text)
             if not round.closed >> self.index & 1:
                 round.vote(self.index, connection.refused_item, FAIL, now)
             return 0
-        if kind in _CLUSTER and self.options.locate is None:
+        if kind in _CLUSTER:
             kind = "CONFIG"
-            text = f"the server is in cluster mode, which is not for independent masters: {text}"
+            text = f"the server is in cluster mode, and needs a redis+cluster:// URL: {text}"
         self.outcome = kind
         self.cause = text
         if kind == "UNCOUNTED":
@@ -252,12 +268,13 @@ cdef class Master:
             self.adrift_ns = now    # if a proxy says so, it may have passed the command on
         elif kind == "QUARANTINED" and self.replies.integer:
             self._quarantined(self.replies.integer, now)
-        round.explain(self.index, kind, text)
+        round.explain(self.index, kind, self.label + text)
         if round.must_arrive and kind in _LATER:
             self.add_delete(round, connection.refused_item, 1)
             open = kind not in _PARTING     # it may be answered within the round
         if not open and not round.closed >> self.index & 1:
-            round.vote(self.index, connection.refused_item, FAIL, now)
+            round.parts[self.index].heard_ns = now
+            self._fail(round, connection.refused_item, 1)
         if kind in _PARTING:
             return connection.end("CONFIG" if kind in _CONFIG else kind, text)
         connection.refused = None
@@ -296,11 +313,13 @@ cdef class Master:
         return min(self.due_ns(spare), connection.limit_ns())
 
     cdef Connection _new_connection(self, Dial dial):
-        self.lives += 1
-        return Connection(
-            self.index, self.options, self.replies, dial, self.lives - 1, self.master_timeout_ns,
+        cdef Connection connection = Connection(
+            self.index, self.options, self.replies, dial, self.lives, self.master_timeout_ns,
             self.quarantine,
         )
+        self.lives += 1
+        connection.endpoint = self.endpoint
+        return connection
 
     cpdef Connection connect(self, bint spare, int64_t now):
         """Begin an attempt to connect."""
@@ -314,9 +333,11 @@ cdef class Master:
         while self.has_deletes and (<Round> self.deletes[0][0]).lapse_ns < now:
             self.deletes.popleft()      # the key has expired
             self.has_deletes = len(self.deletes) > 0
-        if known and options.host is None and options.locate is None:
+        if known and options.host is None and not options.seeds:
             dial.found(options.places, self.last_good, self.last_failed)
-        elif self.answer is not None and self.answer.done and now - self.asked_ns > STALE_NS:
+        elif self.answer is not None and self.answer.done and now - self.asked_ns > (
+            <int64_t> VIEW_MS * 1_000_000 if options.service else STALE_NS
+        ):
             self.answer = None
         if spare:
             self.spare = connection
@@ -328,6 +349,29 @@ cdef class Master:
     cpdef bint must_ask(self, Connection connection) noexcept:
         """Are the addresses, or the credentials, still to be asked for?"""
         return connection.dial.addresses is None and self.answer is None
+
+    cdef Question question(self, bint address, bint login):
+        """What to ask the resolver for its address, its credentials, or both."""
+        cdef Question question = Question()
+        question.options = self.options
+        question.address = address
+        question.login = login and self.options.credential_provider is not None
+        question.majority = self.needs_view
+        question.endpoint = self.endpoint
+        # Shorter than an attempt to connect, which can then report why the look-up has failed.
+        question.timeout_ns = self.connect_timeout_ns // 10 * 9
+        return question
+
+    cdef bint leave(self, int64_t now) except -1:
+        """Drop a connection that is `leaving`, once all was answered. That is no failure."""
+        cdef Connection connection = self.connection
+        if not is_ready(self) or not connection.leaving or connection.asked != connection.answered:
+            return False
+        connection.end("closed", "another server has taken its place")
+        self.past_answers += answers_of(connection)
+        self.connection = None
+        self.retry_ns = self.failed_ns = now
+        return True
 
     cpdef int ask(self, Answer answer, int64_t now) except -1:
         """They were asked for, and this answer will be filled in.
@@ -354,6 +398,10 @@ cdef class Master:
                 connection.end(answer.outcome, answer.cause)
                 return None
             dial.host = answer.host
+            dial.epoch = answer.epoch
+            dial.login_due_ns = self.asked_ns + answer.login_lasts_ns
+            if self.needs_view:
+                dial.view_ns = self.asked_ns + <int64_t> VIEW_MS * 1_000_000
             if self.options.credential_provider is not None:
                 dial.username = answer.username
                 dial.password = answer.password
@@ -454,11 +502,7 @@ cdef class Master:
         cdef Connection following = None
         if not spare and connection is not self.connection:
             return False        # this was seen to
-        if (
-            connection.last_state == CONNECTING and connection.address is not None
-            and connection.dial.addresses and now < connection.dial.limit_ns
-            and connection.outcome in ("refused", "timeout")
-        ):
+        if self._dials_on(connection, now):
             following = self._new_connection(connection.dial)
             following.try_next = True
         if spare:
@@ -495,6 +539,25 @@ cdef class Master:
         self._report()
         return True
 
+    cdef bint _dials_on(self, Connection connection, int64_t now) except -1:
+        """Does the attempt to connect go on after this connection of it has ended?"""
+        cdef Dial dial = connection.dial
+        cdef int step = connection.pending_step()
+        if dial is None or connection.address is None or now >= dial.limit_ns:
+            return False
+        if connection.last_state == CONNECTING:
+            return connection.outcome in ("refused", "timeout") and len(dial.addresses) > 0
+        if connection.outcome == "closed" and step >= 0:
+            if connection.handshake.may_retry(step):
+                dial.addresses.insert(0, connection.address)
+                return True
+            connection.cause += f" (at {_STEPS[step].name})"
+        return connection.outcome == "READONLY" and len(dial.addresses) > 0
+
+    cdef int _fail(self, Round round, int first, int count) except -1:
+        round.fail(self.index, first, count)
+        return 0
+
     cdef int _fail_in_flight(self, Connection connection, int64_t now) except -1:
         """Tell the rounds that no answer will come on a connection; keep the deletes."""
         cdef Ticket* t
@@ -520,8 +583,8 @@ cdef class Master:
                 if round.must_arrive:
                     self.add_delete(round, first, count)
                 if not round.closed >> i & 1:
-                    round.explain(i, connection.outcome, connection.cause)
-                    round.fail(i, first, count)
+                    round.explain(i, connection.outcome, self.label + connection.cause)
+                    self._fail(round, first, count)
                     failed.append(round)
             connection.drop_oldest()
         for round in failed:
@@ -578,9 +641,19 @@ cdef class Master:
                 outcome, cause = "connecting", "the connection is not ready yet"
             elif self.connection.suspect:
                 outcome, cause = "suspect", "silent although replies are due"
+            elif now >= self.connection.view_ns:
+                outcome = "unresolved"
+                cause = self.connection.view_trouble or "its address is being looked up"
             elif now >= self.retry_ns:
                 outcome, cause = "busy", "too many commands are in flight"
-        return round.explain(self.index, outcome, cause)
+        return round.explain(self.index, outcome, self.label + cause)
+
+    cdef int explain_timeout(self, Round round) except -1:
+        """Tell a round that its commands were not answered in time."""
+        cdef str cause = "no answer in time"
+        if round.limit_ns < round.until_ns:
+            cause += f": it took longer than master_timeout ({self.master_timeout_ns // 10**6} ms)"
+        return round.explain(self.index, "timeout", self.label + cause)
 
     cdef int _count(self, Connection connection) except -1:
         """Count the end of a connection."""
@@ -591,7 +664,7 @@ cdef class Master:
     cdef int _report(self) except -1:
         if not self.reported and self.failures:
             self.reported = True
-            self.events.append((self.options.address, self.outcome, self.cause))
+            self.events.append((self.options.address, self.outcome, self.label + self.cause))
         return 0
 
     cdef int _recovered(self) except -1:
@@ -648,7 +721,7 @@ cdef class Master:
             "reconnects": max(self.reconnects - 1, 0),
             "replies": self.answers(),
             "errors": dict(self.errors),
-            "cause": f"{self.outcome}: {self.cause}" if self.cause else "",
+            "cause": f"{self.outcome}: {self.label}{self.cause}" if self.cause else "",
             "ms": None if self.took_ns < 0 else self.took_ns / 1e6,
             "round_trip_ms": read_times(&self.round_trips),
             "late": self.late,

@@ -72,6 +72,7 @@ cdef class Round:
     cdef uint8_t small[5]           # the block of a single item
     cdef uint32_t* nils             # bits of the masters that said "taken"
     cdef uint32_t small_nil
+    cdef uint32_t* dropped          # as `closed`, item by item; NULL: none was, see `drop`
     cdef int undecided
     cdef readonly int64_t process   # the generation that the round was started in
     cdef public int64_t lasts_ms    # a release: its keys expire by themselves after this; 0: ?
@@ -93,6 +94,7 @@ cdef class Round:
     cdef void say(self, int master, Outcome outcome) noexcept
     cdef void vote(self, int master, int item, Vote vote, int64_t now) noexcept
     cdef void fail(self, int master, int first, int count) noexcept
+    cdef int drop(self, int master, int item) except -1
     cdef int refuse(self, str cause) except -1
     cdef int explain(self, int master, str outcome, str cause) except -1
     cdef void expire(self) noexcept

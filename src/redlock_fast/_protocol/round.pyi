@@ -3,6 +3,8 @@ from typing import NoReturn, final
 @final
 class Round:
     kind: int
+    creates: bool
+    must_arrive: bool
     n: int
     k: int
     ttl_ms: int

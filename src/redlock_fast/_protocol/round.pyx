@@ -136,6 +136,8 @@ cdef class Round:
             free(self.yes)
         if self.nils != &self.small_nil:
             free(self.nils)
+        if self.dropped != NULL:
+            free(self.dropped)
 
     @property
     def keys(self):
@@ -208,6 +210,8 @@ cdef class Round:
     cdef void vote(self, int master, int item, Vote vote, int64_t now) noexcept:
         """Count one master's vote on one item."""
         cdef int still_open, word
+        if self.dropped != NULL and self.dropped[item] >> master & 1:
+            return
         if vote == YES:
             self.yes[item] += 1
         elif vote == NO:
@@ -238,6 +242,16 @@ cdef class Round:
         cdef int item
         for item in range(first, first + count):
             self.vote(master, item, FAIL, 0)
+
+    cdef int drop(self, int master, int item) except -1:
+        """Fail one item on a master for good: the reply to a delete that is resent is no vote."""
+        if self.dropped == NULL:
+            self.dropped = <uint32_t*> calloc(self.k, sizeof(uint32_t))
+            if self.dropped == NULL:
+                raise MemoryError("no memory for a round")
+        self.vote(master, item, FAIL, 0)
+        self.dropped[item] |= <uint32_t> 1 << master
+        return 0
 
     cdef int explain(self, int master, str outcome, str cause) except -1:
         """Note why a master gave no usable answer."""
@@ -332,7 +346,8 @@ cdef class Round:
                 and part.outcome != NOTHING and part.outcome != TROUBLE
             ):
                 bits |= <uint32_t> 1 << i
-        return bits & ~self.refused(item)
+        bits &= ~self.refused(item)
+        return bits if self.dropped == NULL else bits & ~self.dropped[item]
 
     def votes(self, int item=0):
         """(yes, no, failed) counted so far on one item."""

@@ -50,6 +50,7 @@ cdef class Replies:
     cdef bint _unusual          # some line is none of the constant ones: hiredis is needed
     cdef list _values           # what hiredis made of them; None: one at a time
     cdef readonly int64_t integer   # value of the last INTEGER; QUARANTINED: ms until it is over
+    cdef str redirect               # text of the last MOVED or ASK; never to be shown
     cdef bytes status               # text of the last STATUS
     cdef readonly str kind          # kind of the last ERROR
     cdef readonly str text          # what to tell of the last ERROR or ODD

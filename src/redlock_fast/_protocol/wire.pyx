@@ -236,6 +236,10 @@ _PHRASES = {
     "ERR": (
         "unknown command", "wrong number of arguments", "DB index is out of range",
         "invalid DB index", "without any password configured",
+        "SELECT is not allowed in cluster mode", "cluster support disabled",
+        "No such master with that name",
+        # of hosted services
+        "limit exceeded", "quota exceeded", "rate limit",
     ),
     "LOADING": ("is loading the dataset in memory",),
     "MASTERDOWN": ("Link with MASTER is down", *_PROXY_ERRORS),
@@ -246,7 +250,8 @@ _PHRASES = {
     "NOPERM": (
         "no permissions to access a key", "no permissions to access one of the keys",
         *[f"no permissions to run the '{command}' command" for command in (
-            "auth", "select", "set", "get", "del", "pexpire", "eval", "evalsha",
+            "auth", "select", "set", "get", "del", "pexpire", "eval", "evalsha", "asking",
+            "cluster|slots",
         )],
     ),
     "NOREPLICAS": ("Not enough good replicas",),
@@ -280,6 +285,8 @@ cpdef str error_text(str kind, str text):
     for phrase in _PHRASES.get(kind, ()):
         if phrase in text:
             return f"{kind} {phrase}"
+    if kind == "NOPERM" and " script" in text:
+        return "NOPERM an ACL refuses a command or key inside a script: run redlock-fast doctor"
     return f"{kind} in words that are not shown: they may repeat what was sent"
 
 
@@ -467,6 +474,7 @@ cdef class Replies:
             text = (text if type(text) is str else str(value))[:MAX_TEXT]
             self.kind = error_kind(text)
             self.text = error_text(self.kind, text)
+            self.redirect = text if self.kind in ("MOVED", "ASK") else None
             self.integer = _ms_left(text) + 1 if self.kind == "QUARANTINED" else 0
             return ERROR
         self.text = "malformed reply"

@@ -56,8 +56,8 @@ class Lock(BaseLock, redis.lock.Lock):
     `do_acquire` (then called every `sleep` seconds), `do_release`, `do_extend` and `do_reacquire`.
 
     Args:
-        redis: the client; its address, db, credentials and TLS settings are used. One of a
-            Cluster, or one that asks Sentinel, is asked where the master is before each connect.
+        redis: the client; its address, db, credentials and TLS settings are used. It may be
+            a client of a Cluster, or one from `Sentinel.master_for`.
         name: name of the lock, and its Redis key.
         timeout: the lock ends after so many seconds (int or float). None or 0: it is held until it
             is released, or dropped by the program; if the process dies, it ends after

@@ -13,7 +13,6 @@ import ssl
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -43,7 +42,6 @@ from support.helpers import (
 from support.tls_front import MakeTlsFront, TlsFront
 
 from redlock_fast import NoQuorum, Redlock
-from redlock_fast._config.masters import parse_masters
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 pytestmark = pytest.mark.extra
@@ -246,12 +244,6 @@ def test_names_are_told_and_checked(
             with pytest.raises(NoQuorum, match=r"wrong\.example"):
                 client.acquire("res", HOUR, wait=1000)
         assert front.server_names[-1] == host
-
-    # A master that may move has the name that it was found under.
-    (options,) = parse_masters([certs.url(front.port, "wrong.example")])
-    moving = replace(options, host=None, locate=lambda: ("redis.example", front.port))
-    pair(make_client([moving], warm=False), wait=5000)
-    assert front.server_names[-1] == "redis.example"
 
 
 @VERSIONS

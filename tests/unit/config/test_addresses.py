@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -33,7 +32,7 @@ from support.world import (
     was_asked,
 )
 
-from redlock_fast._config.masters import Secret, parse_masters
+from redlock_fast._config.masters import Secret
 from redlock_fast._protocol.dial import Answer
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.round import Round
@@ -134,6 +133,9 @@ def test_one_that_only_accepted_is_the_last_next_time(fleet: Fleet) -> None:
     dial(fleet, T0, A, B)
     opened(fleet, 0, T0)
     lose(fleet, 0, "closed", "connection closed by the server", T0)
+    assert next_address(fleet, 0, T0) == A  # once more: it may be a proxy that knows no CLIENT
+    opened(fleet, 0, T0)
+    lose(fleet, 0, "closed", "connection closed by the server", T0)
     assert fleet.masters[0].state == DOWN
     assert not tries_next(fleet)
     assert list(tried(fleet, T0, A, B)) == [B, A]
@@ -209,21 +211,14 @@ def test_a_dial_that_was_given_up_is_not_gone_on_with(fleet: Fleet) -> None:
     assert connection_of(fleet, 0).dial.limit_ns == T0 + 61_000 * MS
 
 
-def moving_fleet(**keywords: Any) -> Fleet:
-    """A fleet of a master that may move, as drop-ins for one server have it."""
-    (options,) = parse_masters([{"host": "127.0.0.1", **keywords}])
-    return make_fleet(masters=[replace(options, places=(), locate=lambda: ("unused", 1))])
-
-
-@pytest.mark.parametrize("reply", [b"-MOVED 1 127.0.0.2:7001\r\n", b"-READONLY replica\r\n"])
-def test_a_master_that_has_moved(reply: bytes) -> None:
+def test_a_master_that_has_moved() -> None:
     """It is asked for again, and gets the deletes that the former one has refused."""
-    fleet = moving_fleet()
+    fleet = make_fleet(masters=["redis://name.example"])
     assert dial(fleet, T0, A) == A
     serve(fleet, T0)
     fleet.start(Round(RELEASE, 1, [b"k"], [b"t"], -1), T0)
     take(fleet, 0)
-    receive(fleet, 0, reply, T0)
+    receive(fleet, 0, b"-READONLY replica\r\n", T0)
     assert fleet.masters[0].state == DOWN
     assert dial(fleet, T0, B) == B
     serve(fleet, T0)

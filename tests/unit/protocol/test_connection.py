@@ -444,11 +444,15 @@ def test_each_state_is_followed_by_what_the_table_says(state: int) -> None:
     assert seen - {state} == set(FOLLOWS[state])
 
 
+# The others are not sent to a standalone server; integration/topologies has them.
+USUAL = STEPS[: [step.name for step in STEPS].index("CLIENT KILL")]
+
+
 def greet_until(part: int) -> Fleet:
     """Answer the greeting well up to this part, whose commands were sent then."""
     fleet = greet((b"60000", b"66000", b""), **SETTINGS)
     for before in range(part + 1):
-        steps = [step for step in STEPS if step.part == before]
+        steps = [step for step in USUAL if step.part == before]
         connection = connection_of(fleet, 0)
         assert commands(take(fleet, 0)) == [
             list(step.words(connection.handshake) or ()) for step in steps
@@ -458,9 +462,9 @@ def greet_until(part: int) -> Fleet:
     return fleet
 
 
-@pytest.mark.parametrize("step", STEPS[:-1], ids=lambda step: step.name)
+@pytest.mark.parametrize("step", USUAL, ids=lambda step: step.name)
 def test_each_step_of_the_greeting_goes_by_the_table(step: Any) -> None:
-    others = [other for other in STEPS if other.part == step.part]
+    others = [other for other in USUAL if other.part == step.part]
     before = b"".join(ANSWER[other.answer] for other in others[: others.index(step)])
     after = b"".join(ANSWER[other.answer] for other in others[others.index(step) + 1 :])
     optional = step.optional and step.name != "INFO"  # a quarantine needs the server's run
@@ -479,7 +483,7 @@ def test_each_step_of_the_greeting_goes_by_the_table(step: Any) -> None:
         if ends:
             assert (master.state, master.outcome) == (DOWN, ends)
         else:
-            last = step.part == STEPS[-2].part
+            last = step.part == USUAL[-1].part
             assert master.state == (READY if last else GREETING)
             assert (take(fleet, 0) == b"") == last
 

@@ -6,7 +6,6 @@ asyncio client. They raise `NoQuorum` as the client's methods do. Tokens are any
 
 from __future__ import annotations
 
-from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from typing import Any
 
@@ -35,11 +34,6 @@ def settings(client: Any) -> Any:
 def ttl_ms(client: Any, ttl: Milliseconds) -> int:
     """A ttl in milliseconds, checked as the client's methods check it."""
     return arguments.ttl_ms(ttl, settings(client).drift_factor)
-
-
-def loop_of(client: Any) -> AbstractEventLoop:
-    """The event loop that an asyncio client runs in."""
-    return client._driver.loop  # type: ignore[no-any-return]
 
 
 def abandon(client: Any) -> None:

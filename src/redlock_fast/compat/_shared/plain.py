@@ -26,6 +26,7 @@ _CLIENTS = ("Redis", "RedisCluster", "Valkey", "ValkeyCluster")
 # What the commands of the original locks pass through.
 _COMMANDS = ("execute_command", "set", "get", "eval", "evalsha", "register_script")
 _POOL_METHODS = ("get_connection", "make_connection")
+_SENTINEL_METHODS = ("discover_master", "check_master_state")
 _CONNECTION_METHODS = ("connect", "on_connect", "send_command", "send_packed_command")
 
 # The class that was checked last, its `_COMMANDS` then, and the result.
@@ -99,6 +100,9 @@ def check_connections(client: Any) -> str:
             return reason
         if not getattr(pool, "is_master", True):
             return "the client connects to replicas"
+        manager = getattr(pool, "sentinel_manager", None)
+        if manager is not None and (reason := _check_patches(manager, _SENTINEL_METHODS)):
+            return reason
         options, connection = pool.connection_kwargs, pool.connection_class
     if connection is not None:
         if not _is_theirs(connection):

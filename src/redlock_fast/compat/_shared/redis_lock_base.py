@@ -9,18 +9,15 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from functools import lru_cache
 from operator import attrgetter
 from types import ModuleType
 from typing import Any
 from uuid import uuid4
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
 from redlock_fast._api.arguments import Milliseconds
-from redlock_fast._config.masters import MasterOptions
 from redlock_fast._protocol import rules
 from redlock_fast.compat._shared import native
-from redlock_fast.compat._shared.moving import login_of, node_of, sentinels_master
 from redlock_fast.compat._shared.paths import log_path
 from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import shared
@@ -41,8 +38,6 @@ _ANSWER_S = 5.0
 _RETRY_DELAY_MS = 100
 # Closer than this to its expiry, a lock is extended by the original's script.
 _MARGIN_MS = 500
-# In a Cluster each name has a native client of its own, since its slot may move. So many are kept.
-_MOST_NAMES = 64
 # What a server says that does not have the lock any more; the next connection leads elsewhere.
 _MOVED = frozenset(("MOVED", "READONLY"))
 
@@ -56,23 +51,10 @@ scripts_of = attrgetter(*_SCRIPTS, *_SOURCES)
 
 
 def _make_native(clients: list[Any], kind: Callable[..., Any]) -> Any:
-    """For `shared`. In a Cluster the result is a function that returns the client for a key."""
-    (redis,) = clients
-    timeouts = _timeouts(redis.get_connection_kwargs())
-
-    def make(master: Any) -> Any:
-        client = kind([master], retry_delay=_RETRY_DELAY_MS, **timeouts)
-        if isinstance(master, MasterOptions):
-            locate: Any = master.locate
-            locate.native = ref(client)
-        return client
-
+    """For `shared`."""
+    timeouts = _timeouts(clients[0].get_connection_kwargs())
     try:
-        if hasattr(redis, "get_node_from_key"):
-            login, cluster = login_of(redis), ref(redis)
-            return lru_cache(_MOST_NAMES)(lambda key: make(node_of(cluster(), login, key)))
-        pool = redis.connection_pool
-        return make(sentinels_master(pool) if hasattr(pool, "get_master_address") else redis)
+        return kind(clients, retry_delay=_RETRY_DELAY_MS, **timeouts)
     except ConfigurationError as error:
         return str(error).removeprefix("masters[0]: ")
 
@@ -224,8 +206,7 @@ class BaseLock:
 
     def _route(self) -> Any:
         """The native client; or a str, the reason why the user's client does the work."""
-        found = self._why_custom() or shared((self.redis,), _make_native, (self._native_type,))
-        return found(self._key()) if callable(found) else found
+        return self._why_custom() or shared((self.redis,), _make_native, (self._native_type,))
 
     def _why_not_fast(self) -> str:
         found = self._route()

@@ -1,0 +1,93 @@
+"""Addresses and credentials of one server. Everything here may block, or call the user's code."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from typing import Any
+
+from redlock_fast._config.addresses import inet_where
+from redlock_fast._config.masters import Endpoint, MasterOptions, Secret
+from redlock_fast._config.values import Refused, integer
+
+# Addresses of one name that are tried.
+MAX_PLACES = 8
+
+
+class LookupFailed(Exception):
+    """A look-up has no result. `outcome` and `cause` are those of a report, and hold no secret."""
+
+    def __init__(self, cause: str, outcome: str = "unresolved") -> None:
+        super().__init__(cause)
+        self.cause = cause
+        self.outcome = outcome
+
+
+def server_at(group: MasterOptions, endpoint: Endpoint) -> MasterOptions:
+    """The settings of the server that a Sentinel set or a Cluster announces at `endpoint`."""
+    try:
+        host, port = endpoint if group.remap is None else group.remap(endpoint)
+    except Exception as error:  # noqa: BLE001 - the user's code
+        raise LookupFailed(f"address_remap failed: {type(error).__name__}", "CONFIG") from None
+    try:
+        port = integer("port", port, 1, 65535)
+        where = inet_where(host, port)
+    except Refused:
+        raise LookupFailed("a server announces an address that is malformed", "PROTO") from None
+    return replace(
+        group,
+        address=where.address,
+        places=where.places,
+        host=where.host,
+        port=0 if where.host is None else port,
+        tls=group.tls and replace(group.tls, server_hostname=where.tls_name),
+        seeds=(),
+        sharded=False,
+        service=None,
+    )
+
+
+def places_of(server: MasterOptions, *, announced: bool = False) -> tuple[Any, ...]:
+    """The (family, sockaddr) pairs of a server.
+
+    Args:
+        announced: its name came from another server, so that errors must not show it.
+    """
+    if server.host is None:
+        return server.places
+    try:
+        found = socket.getaddrinfo(server.host, server.port, 0, socket.SOCK_STREAM)
+        places = dict.fromkeys(
+            (row[0], row[4]) for row in found if row[0] in (socket.AF_INET, socket.AF_INET6)
+        )
+        if places:
+            return tuple(places)[:MAX_PLACES]
+        why = "it has no IPv4 or IPv6 address"
+    except BaseException as error:  # noqa: BLE001 - programs replace getaddrinfo
+        why = getattr(error, "strerror", None) or str(error) or type(error).__name__
+    name = "the host name" if announced else f"host name {server.host}"
+    raise LookupFailed(f"{name} cannot be looked up: {why}")
+
+
+def credentials_of(server: MasterOptions) -> tuple[str | None, Secret | None]:
+    """The user name and password for AUTH, from the credential provider if there is one."""
+    if server.credential_provider is None:
+        return server.username, server.password
+    try:
+        return _provided(server.credential_provider)
+    except BaseException as error:  # noqa: BLE001 - the user's code, whose text may hold a secret
+        cause = f"the credential provider failed: {type(error).__name__}"
+        raise LookupFailed(cause, "CONFIG") from None
+
+
+def _provided(provider: Any) -> tuple[str | None, Secret]:
+    """What redis-py's providers return: (password,) or (user name, password)."""
+    given = provider.get_credentials()
+    username, password = given if len(given) == 2 else (None, *given)
+    if isinstance(password, str):
+        password = password.encode()
+    if isinstance(username, bytes):
+        username = username.decode()
+    if username is not None and not isinstance(username, str):
+        raise TypeError("the user name is no str")
+    return username or None, Secret(password)

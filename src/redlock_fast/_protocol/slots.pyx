@@ -1,0 +1,26 @@
+"""The hash slot of a key in a Cluster."""
+
+from libc.stdint cimport uint8_t, uint16_t
+from libc.string cimport memchr
+
+from binascii import crc_hqx
+
+cdef uint16_t _crc[256]
+_crc[:] = [crc_hqx(bytes([byte]), 0) for byte in range(256)]
+
+
+cpdef int slot_of(bytes key) noexcept:
+    """The CRC16 of the key, or of its first `{tag}` unless that is empty, modulo `SLOTS`."""
+    cdef const char* at = key
+    cdef const char* end = at + len(key)
+    cdef const char* opening = <const char*> memchr(at, c'{', end - at)
+    cdef const char* closing
+    cdef uint16_t crc = 0
+    if opening != NULL:
+        closing = <const char*> memchr(opening, c'}', end - opening)
+        if closing != NULL and closing > opening + 1:
+            at, end = opening + 1, closing
+    while at < end:
+        crc = crc << 8 ^ _crc[crc >> 8 ^ <uint8_t> at[0]]
+        at += 1
+    return crc & SLOTS - 1

@@ -1,0 +1,121 @@
+"""What hosted services do, imitated in front of real servers."""
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.fakes import PASS, RESET
+from support.helpers import HOUR, calls_of, eventually, pair, state_of
+
+from redlock_fast import NoQuorum
+from redlock_fast.testing import LocalCluster
+
+
+@pytest.fixture
+def addresses(monkeypatch):
+    """The servers that the name `redis.test` resolves to."""
+    servers, real = [], socket.getaddrinfo
+
+    def resolve(host, *args, **keywords):
+        if host != "redis.test":
+            return real(host, *args, **keywords)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", s.port)) for s in servers]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    return servers
+
+
+def test_the_writable_address_of_a_name_is_preferred(masters, addresses, make_client):
+    addresses[:] = masters
+    for replica in addresses[:2]:
+        replica.command("REPLICAOF", "127.0.0.1", masters[2].port)
+    pair(make_client(["redis://redis.test"], warm=False))
+
+
+@pytest.mark.extra
+def test_a_name_that_moves_is_followed_and_no_call_fails(
+    masters, addresses, make_client, make_proxy
+):
+    old, new = make_proxy(masters[0]), make_proxy(masters[0])
+    addresses[:] = [old]
+    client = make_client(["redis://redis.test"])
+    addresses[:] = [new]
+
+    def has_moved(name):
+        assert client.acquire(name, HOUR).release()
+        return (old.open, new.open) == (0, 1)
+
+    with ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(lambda name: eventually(lambda: has_moved(name), 20), "abcdefgh"))
+    assert state_of(client, 0)["errors"] == {}
+
+
+class Tokens:
+    """A streaming credential provider."""
+
+    user = "first"
+
+    def get_credentials(self):
+        return self.user, "token"
+
+    def is_streaming(self):
+        return True
+
+
+@pytest.mark.extra
+def test_new_credentials_are_presented_on_the_open_connection(masters, make_client):
+    server, tokens = masters[0], Tokens()
+    for user in "first", "second":
+        server.command("ACL", "SETUSER", user, "on", ">token", "~*", "+@all")
+    client = make_client([{"port": server.port, "credential_provider": tokens}])
+    tokens.user = "unknown"  # a refused AUTH leaves the old login in place
+    eventually(lambda: pair(client) or calls_of(server)["auth"] > 1, 30)
+    tokens.user = "second"
+    eventually(lambda: pair(client) or b"user=second" in server.command("CLIENT", "LIST"), 30)
+    assert state_of(client, 0)["reconnects"] == 0
+
+
+@pytest.mark.parametrize("unknown", [["CLIENT"], ["INFO"], ["CLIENT", "INFO"]], ids="+".join)
+def test_a_proxy_that_closes_at_commands_it_does_not_know(
+    masters, make_client, make_proxy, unknown
+):
+    proxy = make_proxy(masters[0])
+    proxy.up.change = lambda data: RESET if any(w.encode() in data for w in unknown) else data
+    pair(make_client([proxy], warm=False))
+    if "INFO" in unknown:
+        with pytest.raises(NoQuorum, match="INFO"):
+            make_client([proxy], warm=False, quarantine=True).acquire("res", 1000)
+
+
+def test_one_broken_handshake_skips_no_check(make_fake, make_client):
+    fake = make_fake(lambda command, talk: PASS if talk.index else RESET)
+    pair(make_client([fake], warm=False), wait=5000)
+    assert {b"CLIENT", b"INFO"} <= {command[0] for command in fake.talks[1].received}
+
+
+@pytest.mark.extra
+def test_a_single_shard_endpoint(make_client):
+    with LocalCluster(1) as cluster:
+        (node,) = cluster.nodes
+        client = make_client([node])
+        assert all(client.release_many(client.acquire_many(list("abcdef"), HOUR)))
+        with pytest.raises(NoQuorum, match="quarantine.*cluster mode"):
+            make_client([node], quarantine=True).acquire("res", 1000)
+        with pytest.raises(NoQuorum, match="SELECT"):
+            make_client([f"redis://{node.address}/1"]).acquire("res", 1000)
+
+
+@pytest.mark.parametrize(
+    ("reply", "words"),
+    [
+        (b"-ERR max requests limit exceeded. Limit: 10, tulip\r\n", "limit exceeded"),
+        (b"-ERR DB capacity quota exceeded tulip\r\n", "quota exceeded"),
+        ([1.0, PASS], r"master_timeout \(50 ms\)"),
+    ],
+)
+def test_an_error_names_its_cause(make_fake, make_client, reply, words):
+    fake = make_fake(lambda command, talk: reply if command[0] == b"SET" else PASS)
+    client = make_client([fake], master_timeout=50 if isinstance(reply, list) else 5000)
+    with pytest.raises(NoQuorum, match=words) as caught:
+        client.acquire("res", HOUR)
+    assert "tulip" not in str(caught.value)

@@ -1,0 +1,145 @@
+"""A Sentinel set as a master, on real servers."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+import redis.asyncio
+import valkey
+from support.helpers import HOUR, eventually, outcomes, pair
+
+from redlock_fast import NoQuorum, Redlock
+from redlock_fast.testing import LocalSentinel
+
+both_facades = pytest.mark.parametrize(
+    "facade", ["threads", pytest.param("asyncio", marks=pytest.mark.twin)], indirect=True
+)
+QUARANTINE = {"quarantine": True, "max_ttl": 60_000, "fence_from_clock": True}
+
+
+@pytest.fixture(scope="module")
+def running():
+    with LocalSentinel(password="tulip") as servers:
+        for sentinel in servers.sentinels:  # a busy machine must cause no failover
+            sentinel.command("SENTINEL", "SET", "locks", "down-after-milliseconds", 60_000)
+        yield servers
+
+
+@pytest.fixture
+def servers(running):
+    yield running
+    running.heal()
+    running.primary.flush()
+
+
+def url_of(*addresses):
+    return f"redis+sentinel://:tulip@{','.join(addresses)}/locks?sentinel_password=tulip"
+
+
+@both_facades
+def test_locks_and_waiters_go_to_the_primary(servers, make_client):
+    lock = make_client([servers], warm=False).acquire("res", HOUR)
+    assert servers.primary.keys() == [b"res"]
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(make_client([servers]).acquire, "res", HOUR, wait=20_000)
+        eventually(lambda: servers.primary.command("PUBSUB", "NUMSUB", "res:released")[1])
+        assert lock.release()
+        assert waiting.result().release()
+
+
+@pytest.mark.parametrize("library", [redis, redis.asyncio, valkey])
+def test_a_client_object(servers, make_client, library):
+    places = [("127.0.0.1", port) for port in servers.sentinels.ports]
+    manager = library.Sentinel(places, sentinel_kwargs={"password": "tulip"})
+    assert make_client([manager.master_for("locks", password="tulip", db=2)]).acquire("res", HOUR)
+    assert b"db2:keys=1" in servers.primary.command("INFO", "keyspace")
+
+
+def test_sentinels_over_tls(servers, make_client, make_tls_front, certs):
+    url = url_of(f"localhost:{make_tls_front(servers.sentinels[0]).port}")
+    pair(make_client([f"{url}&ssl=false&sentinel_ssl=true&ssl_ca_certs={certs.ca}"]))
+
+
+def test_one_sentinel_is_enough_without_quarantine(servers, make_client, make_local_masters):
+    others = make_local_masters(2)
+    others.pause(0)
+    others.kill(1)
+    pair(make_client([url_of(*others.addresses, servers.sentinels[0].address)], warm=False))
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ("/locks", "/other", "No such master"),
+        ("?sentinel_password=tulip", "", "sentinel_password"),
+        ("=tulip", "=rose", "WRONGPASS"),
+    ],
+)
+def test_a_wrong_url_is_explained(servers, make_client, old, new, words):
+    with pytest.raises(NoQuorum, match=words) as caught:
+        make_client([servers.url.replace(old, new)], warm=False).acquire("res", HOUR)
+    assert outcomes(caught.value) == ["CONFIG"]
+
+
+def test_a_plain_url_of_a_sentinel_shows_the_right_one(servers, make_client):
+    sentinel = servers.sentinels[0]
+    with pytest.raises(NoQuorum, match=rf"redis\+sentinel://{sentinel.address}"):
+        make_client([sentinel], warm=False).acquire("res", HOUR)
+
+
+def test_one_sentinel_under_two_names_is_no_majority(servers, make_client):
+    port = servers.sentinels[0].port
+    url = url_of(f"127.0.0.1:{port}", f"localhost:{port}")
+    with pytest.raises(NoQuorum, match="majority of 3 Sentinels, and 1 agree"):
+        make_client([url], warm=False, **QUARANTINE).acquire("res", 1000)
+
+
+@pytest.mark.extra
+@both_facades
+def test_a_deposed_primary_is_left_although_it_still_answers(servers, make_client):
+    client = make_client([servers])
+    lock = client.acquire("res", HOUR)
+    eventually(lambda: all(node.keys() for node in servers.nodes))
+    old, new = servers.primary, servers.failover()
+    eventually(lambda: lock.extend(2 * HOUR) and new.command("PTTL", "res") > HOUR)
+    assert old.command("ROLE")[0] == b"master"
+    assert lock.release()
+    assert new.keys() == []
+
+
+@pytest.mark.extra
+@both_facades
+def test_without_a_majority_of_sentinels_only_releases_go(servers, make_client, make_proxy):
+    proxies = [make_proxy(sentinel) for sentinel in servers.sentinels]
+    url = url_of(*[f"127.0.0.1:{proxy.port}" for proxy in proxies])
+    client, idle = make_client([url], **QUARANTINE), make_client([servers], **QUARANTINE)
+    with Redlock(servers.url, master_timeout=5000, **QUARANTINE) as first:
+        first.enroll()
+    lock = client.acquire("res", 60_000, fence=True)
+    for proxy in proxies[1:]:
+        proxy.refusing = True
+    time.sleep(3)  # a view lasts this long
+    for call in lock.extend, lambda: client.acquire("other", 1000):
+        with pytest.raises(NoQuorum, match="majority"):
+            call()
+    assert lock.release()
+    assert idle.acquire("res", 1000, fence=True).fence > lock.fence
+
+
+@pytest.mark.extra
+def test_a_failover_starts_a_longer_quarantine(servers, make_client):
+    client = make_client([servers], **QUARANTINE)
+    client.enroll()
+    new = servers.failover()
+    before = time.monotonic()
+
+    def left_ms():
+        with suppress(NoQuorum):
+            client.locked("res")
+        return max(new.command("PTTL", "redlock_fast:quarantine"), 0)
+
+    assert eventually(left_ms) + (time.monotonic() - before) * 1000 >= 63_000 * 1.1 - 2
+    with pytest.raises(NoQuorum) as caught:
+        client.acquire("res", 1000)
+    assert outcomes(caught.value) == ["QUARANTINED"]
