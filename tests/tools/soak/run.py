@@ -5,6 +5,7 @@
 Client processes, each with 16 threads or 1,000 tasks, want the same few hundred names. Meanwhile
 five masters are killed, paused, restarted and cut off, and clients are killed and stopped. Who
 holds a lock writes that into shared memory, which no master knows of, and looks for others there.
+All kinds of lock take part: only readers may share a name, and each permit counts as a name.
 
 Exit status 1 if two held one name at a time, a key outlived its ttl, memory or descriptors grew, a
 client ended by itself or had another error than `NoQuorum`, or a lock was lost that no fault
@@ -32,7 +33,7 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import accumulate
@@ -49,6 +50,8 @@ CLIENTS = ["threads", "asyncio", "threads", "uvloop"]
 WORKERS = {"threads": 16, "asyncio": 1000, "uvloop": 1000}
 PAUSE_S = {"threads": 0.05, "asyncio": 3.0, "uvloop": 3.0}  # between two turns of a worker, at most
 NAMES = 500
+SEMAPHORES, LIMIT = 5, 3
+KINDS = ["lock", "reentrant", "read_lock", "write_lock", "semaphore", "lock_all"]
 TTLS = [1000, 2000, 3000]
 LONGEST_S = TTLS[-1] / 1000
 
@@ -57,6 +60,7 @@ LONGEST_S = TTLS[-1] / 1000
 LATE_S = 0.2
 COUNTED = [
     "locks held",
+    *(f"blocks: {kind}" for kind in KINDS),
     "found taken",
     "waits cancelled",
     "no quorum",
@@ -86,15 +90,16 @@ class Board:
     """
 
     def __init__(self, path: str, me: int = 0) -> None:
-        sizes = [len(CLIENTS) * len(COUNTED), MASTERS, len(CLIENTS) * NAMES]
+        claims = len(CLIENTS) * (NAMES + SEMAPHORES * LIMIT)
+        sizes = [len(CLIENTS) * len(COUNTED), MASTERS, claims, claims]
         with open(path, "a+b") as file:
             file.truncate(8 * sum(sizes))
             cells = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
         ends = accumulate(sizes)
         parts = [cells[end - size : end] for size, end in zip(sizes, ends, strict=True)]
-        self._counts, self.faults_ns, self._claims = parts
+        self._counts, self.faults_ns, *self._claims = parts  # exclusive ones, and shared ones
         self._me = me
-        self._holders: dict[int, Any] = {}  # of this process
+        self._holders: dict[tuple[int, bool], dict[Any, int]] = {}  # the claims of this process
         self._guard = threading.Lock()
 
     def count(self, what: str, number: int = 1) -> None:
@@ -104,31 +109,31 @@ class Board:
     def counts(self) -> dict[str, int]:
         return {what: sum(self._counts[i :: len(COUNTED)]) for i, what in enumerate(COUNTED)}
 
-    def enter(self, name: int, lock: Any) -> None:
-        """Publish that this lock's holder is inside while it is valid; nobody else may be."""
+    def enter(self, name: int, lock: Any, shared: bool) -> None:
+        """Publish that this lock's holder is inside while it is valid, and look for conflicts."""
         until = now_ns() + int(lock.remaining() * 1e6)
-        self._claim(name, lock, until)
+        self._claim(name, lock, shared, until)
 
-    def leave(self, name: int, lock: Any) -> None:
-        self._claim(name, lock, 0)
+    def leave(self, name: int, lock: Any, shared: bool) -> None:
+        self._claim(name, lock, shared, 0)
 
-    def _claim(self, name: int, lock: Any, until: int) -> None:
-        claims = self._claims[name * len(CLIENTS) : (name + 1) * len(CLIENTS)]
+    def _claim(self, name: int, lock: Any, shared: bool, until: int) -> None:
+        rows = [each[name * len(CLIENTS) : (name + 1) * len(CLIENTS)] for each in self._claims]
         with self._guard:
-            before = claims[self._me]
-            ours = self._holders.get(name) is lock
-            if until:
-                claims[self._me] = until
-                self._holders[name] = lock
-            others = [claim for i, claim in enumerate(claims) if i != self._me]
-            if not ours:
-                others.append(before)
+            local = self._holders.setdefault((name, shared), {})
+            before = local.pop(lock, 0)
+            rest = max(local.values(), default=0)
+            mine = until or before
+            rows[shared][self._me] = max(rest, mine)
+            others = list(rows[not shared])
+            if not shared:
+                others += [rest, *(claim for i, claim in enumerate(rows[0]) if i != self._me)]
             # The clock is read last: whoever was stopped in between has no claim any more.
-            mine = until or (before if ours else 0)
             overlap = min(mine, max(others)) - now_ns()
-            if ours and not until:
-                claims[self._me] = 0
-                del self._holders[name]
+            if until:
+                local[lock] = until
+            else:
+                rows[shared][self._me] = rest
         if overlap > 0:
             self.count("overlaps")
             print(timed(f"two holders at a time: {lock!r}"), file=sys.stderr)
@@ -190,18 +195,10 @@ class Crowd:
         name = draw.randrange(draw.choice([10, NAMES]))
         ttl = draw.choice(TTLS)
         what = draw.random()
-        if what < 0.05:
-            context = self.client.lock(str(name), ttl, wait=wait)
-            seconds = draw.uniform(0, 2) * ttl / 1000
-            with contextlib.suppress(LockLost):
-                if self.kind == "threads":
-                    with context as lock:
-                        await self.hold({name: lock}, seconds)
-                else:
-                    async with context as lock:
-                        await self.hold({name: lock}, seconds)
-            return [lock]
-        if what < 0.1:
+        if what < 0.3:
+            seconds = draw.uniform(0, 2 * ttl / 1000 if what < 0.05 else 0.05)
+            return await self.block(draw, name, seconds, ttl=ttl, wait=wait)
+        if what < 0.35:
             names = draw.sample(range(NAMES), draw.choice([2, 10, 100]))
             found = await result_of(self.client.acquire_many(map(str, names), ttl))
         else:
@@ -220,6 +217,46 @@ class Crowd:
             await result_of(self.client.release_many(locks.values(), confirm=confirm))
         return list(locks.values())
 
+    async def block(
+        self, draw: random.Random, name: int, seconds: float, **options: Any
+    ) -> list[Any]:
+        """Run a with-block of any kind. Returns its locks."""
+        kind = draw.choice(KINDS)
+        name %= SEMAPHORES if kind == "semaphore" else NAMES
+        names = map(str, [*draw.sample(range(NAMES), 2), name])
+        make = {
+            "reentrant": partial(self.client.lock, str(name), reentrant=True),
+            "semaphore": partial(self.client.semaphore, str(name), LIMIT),
+            "lock_all": partial(self.client.lock_all, names),
+        }.get(kind) or partial(getattr(self.client, kind), str(name))
+        locks: dict[int, Any] = {}
+        with contextlib.suppress(LockLost):
+            async with self.entered(make(**options)) as held:
+                self.board.count(f"blocks: {kind}")
+                if kind == "lock_all":
+                    locks = {int(each): lock for each, lock in held.locks.items()}
+                elif kind == "semaphore":
+                    assert 0 <= held.permit < LIMIT
+                    locks = {NAMES + name * LIMIT + held.permit: held}
+                else:
+                    locks = {name: held}
+                if kind == "reentrant":
+                    async with self.entered(make(**options)) as inner:
+                        assert inner is held
+                    assert held.held or held.lost
+                await self.hold(locks, seconds, shared=kind == "read_lock")
+        return list(locks.values())
+
+    @contextlib.asynccontextmanager
+    async def entered(self, context: Any) -> AsyncIterator[Any]:
+        """Enter a context of either facade."""
+        if self.kind == "threads":
+            with context as held:
+                yield held
+        else:
+            async with context as held:
+                yield held
+
     async def judge(self, lost: list[Any]) -> None:
         """Count losses. Only faults may be the cause: of this client, or of a lock's masters.
 
@@ -229,30 +266,31 @@ class Crowd:
         if lost:
             await self.sleep(2 * LATE_S)  # until all that was late has been noticed
         for lock in lost:
+            voters = lock._hold.voters()
             recent = since - 2 * lock.ttl * 10**6
             well = [i for i, fault in enumerate(self.board.faults_ns) if fault < recent]
-            if self.late_ns > recent or sum(lock.voters() >> i & 1 for i in well) <= MASTERS // 2:
-                self.board.count(f"lost by faults: {lock.reason}")
+            if self.late_ns > recent or sum(voters >> i & 1 for i in well) <= MASTERS // 2:
+                self.board.count(f"lost by faults: {lock._hold.reason}")
             else:
                 self.board.count("lost without a cause")
-                what = f"ttl {lock.ttl}, masters {lock.voters():05b}, of which {well} were well"
+                what = f"ttl {lock.ttl}, masters {voters:05b}, of which {well} were well"
                 print(timed(f"{self.kind}: {lock!r}, {what}"), file=sys.stderr)
 
-    async def hold(self, locks: dict[int, Any], seconds: float) -> None:
+    async def hold(self, locks: dict[int, Any], seconds: float, shared: bool = False) -> None:
         """Be inside for so long."""
         self.board.count("locks held", len(locks))
         end = time.monotonic() + seconds
         try:
             while True:
                 for name, lock in locks.items():
-                    self.board.enter(name, lock)  # again, as it may have been renewed
+                    self.board.enter(name, lock, shared)  # again, as it may have been renewed
                 left = end - time.monotonic()
                 if left <= 0:
                     return
                 await self.sleep(min(left, 0.1))
         finally:
             for name, lock in locks.items():
-                self.board.leave(name, lock)
+                self.board.leave(name, lock, shared)
 
 
 def run_client(path: str, me: int, seed: str, urls: list[str]) -> None:
