@@ -7,7 +7,7 @@ class Mutant(NamedTuple):
     """A bug: in this file of the package, `new` replaces `old`.
 
     Attributes:
-        finder: the scenario that must find it; or a test, where the simulator cannot.
+        finder: the scenario that must find it; or a test, where random runs do not.
     """
 
     what: str
@@ -83,6 +83,7 @@ DELETING = [
         "_protocol/master.pyx",
         "self.connection.kill(client_id, address)",
         "pass",
+        "Bursts",
     ),
     Mutant(
         "deletions that are lost with their connection",
@@ -187,7 +188,7 @@ EXTENDING = [
         "_protocol/connection.pyx",
         "KILLED if reply == INTEGER and self.replies.integer > 0",
         "KILLED if reply == INTEGER",
-        "Expiry",
+        "MaxHold",
     ),
 ]
 WAITING = [
@@ -224,7 +225,8 @@ WAITING = [
         "_locking/contend.py",
         "_pass_on(session, entry.given)",
         "pass",
-        "Tokens",
+        "integration/asyncio/test_asyncio_cancel.py::"
+        "test_a_lock_that_was_handed_to_a_cancelled_task",
     ),
     Mutant(
         "a client that passes the queue after its release",
@@ -247,6 +249,13 @@ WAITING = [
         "pass",
         "FailingCrowd",
     ),
+    Mutant(
+        "a client that waits behind others without an entry",
+        "_locking/turn.py",
+        "if not self.entry:  # without",
+        "if False:  # without",
+        "simulation/test_simulation.py::test_a_client_that_leaves_the_queue_while_it_joins_is_served",
+    ),
 ]
 DATA_LOSS = [
     Mutant(
@@ -261,14 +270,14 @@ DATA_LOSS = [
         "_locking/fencing.py",
         "hold.fence = max(counts)",
         "hold.fence = min(counts)",
-        "DataLoss",
+        "Fences",
     ),
     Mutant(
         "no quarantine after a failover and back",
         "_protocol/handshake.pyx",
         '.get(b"master_replid", b"")',
         '.get(b"", b"")',
-        "DataLoss",
+        "Fences",
     ),
     Mutant(
         "a hidden eviction policy is trusted",

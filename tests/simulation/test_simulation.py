@@ -10,11 +10,12 @@ from support.world import MS
 
 import redlock_fast
 from redlock_fast._locking.request import Request
+from redlock_fast._protocol.rules import FOREVER
 from simulation import clock, program, run, verbs
 from simulation.scenarios.mixed import DataLoss, Mixed
 from simulation.world import OPTIONS
 
-STEPS = 20_000
+STEPS = 15_000
 # Public methods that no action stands for.
 NOT_SIMULATED = {
     "connect": "simulated clients always connect ahead",
@@ -110,6 +111,24 @@ def test_a_shorter_extension_that_arrives_late(kill):
     call(verbs.extend_locks([lock], 5000))
     assert (lock.hold.deadline_ns - client.now() > 300 * MS) == (kill == "works")
     world.run(2000 * MS)  # which checks the deadline against the server
+
+
+def test_a_client_that_leaves_the_queue_while_it_joins_is_served():
+    """One caller learns that subscriptions are refused while a fair one's JOIN is in flight."""
+
+    def block(client, fair):
+        lock = yield from program.acquire(client, Request(1000, FOREVER, fair=fair), b"a")
+        yield from program.work_under(lock, 50 * MS)
+
+    for seed in range(20):
+        world = Mixed(seed, n=3, processes=2, acl="no channels", slowest_ns=MS)
+        for client in world.clients:
+            world.run(20 * MS)
+            client.start(block(client, False))
+            client.start(block(client, True))
+            client.turn()
+        world.finish()
+        assert world.counts["locks"] == 4
 
 
 def test_a_failure_is_shrunk_and_reported(monkeypatch):

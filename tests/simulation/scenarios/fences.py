@@ -1,0 +1,31 @@
+"""Fences grow from holder to holder, though the masters' counters differ or are rolled back."""
+
+from support.world import MS
+
+from simulation import faults, program, verbs
+from simulation.world import World
+
+
+@verbs.verb
+def fenced_block(client, random):
+    world = client.world
+    request = program.draw_request(world, random, wait_ns=0, fence=True)
+    if lock := (yield from program.acquire(client, request, random.choice(world.keys))):
+        yield from program.work_under(lock, random.choice([0, 0, 50 * MS]))
+
+
+class Fences(World):
+    """Short blocks with fences. Data is seldom lost, so that masters vote most of the time."""
+
+    actions = faults.CONNECTIONS | {
+        fenced_block: 50,
+        faults.go_down: 0.5,
+        faults.reply_with_errors: 3,
+        faults.save_snapshot: 3,
+        faults.restart_with_loss: 0.5,
+        faults.fail_over_and_back: 1,
+    }
+    reaches = ("fences", "script raise")
+    pauses_ms = (0, 1, 5, 60)
+    ttls_ms = (300,)
+    guarded = True
