@@ -11,7 +11,7 @@ cdef class Writer(Block):
     pass
 
 cdef class Reentrant(Writer):
-    pass
+    cdef list _open
 
 cdef class Reader(Block):
     pass

@@ -67,11 +67,30 @@ class Block(BaseContext):
         options = self._request, self._on_lost, self._cancel, self._extra
         return type(self)(self._client, resource, *options)
 
+    def to_enter(self) -> Block:
+        """The block that a with statement is to enter."""
+        return self
+
+    def opened(self, block: Block) -> None:
+        """That block has its lock."""
+
+    def to_leave(self, in_task: bool) -> Block:
+        """The block that the end of a with statement is to leave."""
+        return self
+
+    def caller(self, in_task: bool) -> object:
+        """The current task, or thread or greenlet."""
+        return self._client._session.driver.caller() if in_task else current_owner()
+
+    def owner(self) -> object:
+        """The `caller` that has entered the block."""
+        return self._owner
+
     def begin(self, in_task: bool) -> str | bytes:
         """Mark the block as entered. Returns its name. `end` must follow in any case."""
         session = self._client._current()
         session.driver.enter()
-        owner = session.driver.caller() if in_task else current_owner()
+        owner = self.caller(in_task)
         name = self._begin()
         self._session, self._owner = session, owner
         return name
@@ -125,7 +144,38 @@ class Writer(Block):
 
 
 class Reentrant(Writer):
-    """The block of `lock(reentrant=True)`."""
+    """The block of `lock(reentrant=True)`. Like an `RLock`, one can be nested and shared."""
+
+    _open: list[Block]
+
+    def check(self, resource: Any) -> Any:
+        """Begin without open blocks."""
+        self._open = []
+        return resource
+
+    def to_enter(self) -> Block:
+        """A new block for each entry."""
+        return self.another(self._resource)
+
+    def opened(self, block: Block) -> None:
+        """Keep it for `to_leave`."""
+        self._open.append(block)
+
+    def to_leave(self, in_task: bool) -> Block:
+        """The caller's innermost block; else that of the oldest owner.
+
+        Owners differ only if the older one's lock has ended, and its exit must not release the
+        newer one's.
+        """
+        if not self._open:
+            return self
+        blocks = [each for each in self._open if each.owner() == self._open[0].owner()]
+        if len(blocks) < len(self._open):  # `caller` is Python code, where a signal may raise
+            owner = self.caller(in_task)
+            blocks = [each for each in self._open if each.owner() == owner] or blocks
+        block = blocks[-1]
+        self._open.remove(block)
+        return block
 
     def reenter(self) -> Any:
         """The owner's lock, if it has one. Raises `LockLost` instead of acquiring it anew."""
@@ -238,17 +288,21 @@ class Context(Generic[T]):
         self._block = block
 
     def __enter__(self) -> T:
-        block = self._block
+        block = self._block.to_enter()
         name = block.begin(False)
         try:
-            held: T | None = block.reenter()
-            return block.entered(name, block.acquire(name)) if held is None else held
+            held = block.reenter()
+            if held is None:
+                held = block.entered(name, block.acquire(name))
+            self._block.opened(block)
+            return held  # type: ignore[no-any-return]
         except BaseException as error:
-            self.__exit__(type(error), error, None)
+            if (held := block.end(error)) is not None:
+                held.__exit__(type(error), error, None)
             raise
 
     def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
-        held = self._block.end(exc)
+        held = self._block.to_leave(False).end(exc)
         if held is not None:
             held.__exit__(kind, exc, traceback)
 
@@ -267,20 +321,22 @@ class AsyncContext(Generic[T]):
         self._block = block
 
     async def __aenter__(self) -> T:
-        block = self._block
+        block = self._block.to_enter()
         name = block.begin(True)
         try:
             held = block.reenter()
             if held is None:
                 held = block.entered(name, await block.acquire(name))
                 held._begin_block(block.cancels())
+            self._block.opened(block)
             return held  # type: ignore[no-any-return]
         except BaseException as error:
-            await self.__aexit__(type(error), error, None)
+            if (held := block.end(error)) is not None:
+                await held.__aexit__(type(error), error, None)
             raise
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
-        held = self._block.end(exc)
+        held = self._block.to_leave(True).end(exc)
         if held is not None:
             await held.__aexit__(kind, exc, traceback)
 

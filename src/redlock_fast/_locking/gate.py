@@ -109,6 +109,10 @@ class Gate:
         """May the masters' queue be asked?"""
         raise NotImplementedError
 
+    def needs_entry(self, now: int) -> bool:
+        """Is the client to join the masters' queue even if that is empty?"""
+        return bool(self.taken)
+
     def is_overdue(self, call: Call, now: int) -> bool:
         """Is this caller to stop waiting?"""
         return now >= call.limit_ns
@@ -178,7 +182,8 @@ class Gate:
         turn = self.turn
         entry.until_ns = call.limit_ns
         if self.uses_queue(now):
-            if now >= turn.refresh_ns or (self.taken and not turn.entry and not turn.has_failed()):
+            joins = not turn.entry and not turn.has_failed() and self.needs_entry(now)
+            if joins or now >= turn.refresh_ns:
                 yield from self.ask(call, now)
                 return
             entry.until_ns = min(entry.until_ns, turn.refresh_ns)
@@ -198,7 +203,7 @@ class Gate:
 
     def ask(self, call: Call, now: int) -> Plan[None]:
         """Join the masters' queue if other clients hold or wait, or refresh the entry."""
-        yield from self.turn.ask(now, now + call.connect_ns(), bool(self.taken))
+        yield from self.turn.ask(now, now + call.connect_ns(), self.needs_entry(now))
 
     def _survey(self, call: Call, now: int) -> tuple[list[bytes], list[Hold]]:
         """The keys that may be free, and this client's exclusive locks on the others."""

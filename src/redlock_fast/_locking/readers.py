@@ -74,6 +74,10 @@ class ReaderGate(Gate):
         """Always: without notifications, it is polled."""
         return True
 
+    def needs_entry(self, now: int) -> bool:
+        """Also behind a local writer, or later writers would go first."""
+        return bool(self.taken) or self.session.queues.local_hold(self.keys[0], now) is not None
+
     def is_overdue(self, call: Call, now: int) -> bool:
         """Not before it is known whether a writer is ahead."""
         return now >= call.limit_ns and self.turn.round is not None

@@ -39,6 +39,19 @@ def test_a_writer_waits_for_earlier_readers_and_goes_before_later_ones(api, mast
     assert all(block.lock for block in late)
 
 
+def test_a_reader_behind_a_local_writer_goes_before_a_later_writer(api, masters):
+    client, other = api.client(masters), api.client(masters)
+    first = api.block(client.write_lock("res", HOUR))
+    assert first.lock
+    reader = api.block(client.read_lock("res", HOUR, wait=math.inf))
+    eventually(lambda: is_queued(masters))
+    later = api.block(other.write_lock("res", HOUR, wait=math.inf))
+    eventually(lambda: api.call(other.stats)["waiting"])
+    first.leave()
+    assert reader.lock
+    assert not later.entered.done()
+
+
 def test_a_read_lock_is_never_handed_to_a_local_plain_waiter(api, masters):
     client = api.client(masters)
     readers = [api.block(client.read_lock("res", HOUR)) for _ in range(2)]

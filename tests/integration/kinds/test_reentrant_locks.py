@@ -38,6 +38,31 @@ def test_nested_blocks_share_one_lock_that_only_the_outermost_releases(client):
     assert not client.locked("res")
 
 
+def test_one_context_is_nested_and_shared_like_an_rlock(client):
+    guard = reentrant(client, wait=10_000)
+
+    def work(_):
+        with guard as outer:
+            with guard as inner:
+                assert inner is outer
+            assert client.owned(outer)
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(20)))
+    assert not client.locked("res")
+
+
+def test_the_exit_from_a_shared_context_leaves_the_lock_of_the_next_owner(client):
+    guard = reentrant(client, wait=10_000)
+    with ThreadPoolExecutor(1) as pool:
+        with guard as first:
+            first.release()
+            second = pool.submit(guard.__enter__).result()
+        assert client.owned(second)
+        pool.submit(guard.__exit__, None, None, None).result()
+    assert not second.held
+
+
 def test_both_blocks_must_be_reentrant_and_in_one_process(client):
     with client.lock("res"):
         is_refused(reentrant(client))
