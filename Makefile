@@ -17,11 +17,11 @@ has = $(addprefix $(VENV)/has-,$(1)) $(VENV)/installed
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all recipes cases spec simulate mutants \
     peer-suites coverage sanitize fuzz lint docs site-check optimised bench bench-quick bench-test \
-    bench-instructions bench-optimised smoke soak test-lowest \
+    bench-instructions bench-optimised smoke soak test-lowest platforms \
     test-servers pins canary clean FORCE
 
 help: ## this list
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' Makefile | expand -t 20
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-20s%s\n", $$1, $$2 }' Makefile
 
 setup: $(call has,test) ## make .venv with what tests need, build the extension modules
 
@@ -42,7 +42,8 @@ test-all: $(call has,test slow recipes) ## all tests, and the quick ones with sa
 	$(MAKE) sanitize
 
 recipes: $(call has,test recipes) ## what docs/guides/recipes.md shows, with FastAPI, Flask, Celery and Django
-	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py
+	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py \
+	    tests/project/test_green_workers.py
 
 cases: setup ## the tests of reported failures (tests/cases.md), and which of them covers what
 	$(PY) tests/cases.py $(SIDE_BY_SIDE) -q -m 'not slow'
@@ -65,6 +66,10 @@ peer-suites: $(call has,test peers) ## the test suites of the packages that drop
 # DIST=dist keeps what is built.
 smoke: $(call has,test lint) ## sdist and wheel, built, installed in an empty venv and tried
 	$(PY) tests/tools/smoke/run.py $(if $(DIST),--output $(DIST)) $(PYTHONS)
+
+# PLATFORMS='musl windows' chooses. Names the programs that it lacks; see docs/getting-started/platforms.md.
+platforms: $(call has,test platforms) ## the portable backend, 3.14t, musl, aarch64, Windows and macOS (slow)
+	$(PY) tests/tools/platforms/run.py $(PLATFORMS)
 
 soak: setup ## many clients for TIME=300 seconds while servers and clients fail; SEED=... chooses how
 	$(PY) tests/tools/soak/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED))

@@ -80,8 +80,8 @@ cdef class MaintenanceThread:
 
     cpdef end(self):
         """End the thread for now, and wait until the system does not know it any more."""
-        if self.running and (self.halting or not self.daemon.green):
-            self.ending = True
+        if self.running:
+            self.ending = not self.daemon.green     # a greenlet ends once it has no work
             self._ring()
             self.daemon.join()
 

@@ -17,7 +17,7 @@ from typing import Any, Self
 
 import pytest
 from support.bridge import LOOPS, Run, new_loop, ready, soon
-from support.helpers import HOUR, are_clean, eventually, keys_of, occupy
+from support.helpers import HOUR, are_clean, eventually, keys_of, occupy, thread_count
 
 from redlock_fast import ClosedError
 from redlock_fast import asyncio as aio
@@ -565,6 +565,7 @@ def test_a_loop_dropped_with_calls_under_way_leaves_nothing(
     """Tasks and rounds refer to each other: the garbage collector must see through that."""
 
     def drop(calls: int) -> None:
+        threads = thread_count()
         loop = new_loop(kind)
         loop.set_exception_handler(lambda *_: None)  # "Task was destroyed but it is pending!"
         client = aio.Redlock([master.url for master in masters], master_timeout=600_000)
@@ -576,6 +577,7 @@ def test_a_loop_dropped_with_calls_under_way_leaves_nothing(
             loop.run_until_complete(asyncio.sleep(0.01))
             left.extend(map(weakref.ref, [client, *tasks]))
             loop.close()
+            eventually(lambda: thread_count() <= threads)  # the portable backend's watcher
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", ResourceWarning)
                 del client, tasks, loop

@@ -44,6 +44,7 @@ from support.helpers import (
 )
 
 from redlock_fast import Lock, LockLost, Redlock
+from redlock_fast._platform.sockets import SELECTABLE
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 
@@ -99,7 +100,7 @@ def test_c94_child_of_an_idle_client(client: Redlock, masters: LocalMasters) -> 
     assert lock
     all_have(masters, "res", lock.token)
     before = _descriptors_to(masters)
-    assert len(before) == 5
+    assert len(before) == (5 if SELECTABLE else 3)  # with epoll and its eventfd
     calls = [calls_of(master) for master in masters]
 
     def work() -> None:

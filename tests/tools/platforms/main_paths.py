@@ -16,13 +16,10 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-
-import redis
+from importlib.util import find_spec
 
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast import asyncio as aio
-from redlock_fast.__main__ import main as command_line
-from redlock_fast.compat import redis_lock
 from redlock_fast.testing import LocalMasters
 
 # Emulators are slow.
@@ -115,11 +112,17 @@ def dead_server(urls):
 
 
 def drop_in(urls):
+    import redis
+
+    from redlock_fast.compat import redis_lock
+
     with redis.Redis.from_url(urls[0]) as server, redis_lock.Lock(server, "drop-in", timeout=60):
         assert server.exists("drop-in")
 
 
 def commands(urls):
+    from redlock_fast.__main__ import main as command_line
+
     os.environ["REDLOCK_MASTERS"] = " ".join(urls)
     with Redlock(urls, **PATIENT) as client, client.lock("shown"):
         for words in (["masters"], ["status", "shown"], ["doctor"]):
@@ -150,7 +153,11 @@ def fake_server():
 def main():
     faulthandler.dump_traceback_later(600, exit=True)
     logging.disable(logging.WARNING)
-    checks = [threads, tasks, batches, renewal, dead_server, drop_in, commands]
+    if "WINEPREFIX" in os.environ:  # redis-py sets these options, and Wine 8 refuses them
+        del socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT
+    checks = [threads, tasks, batches, renewal, dead_server]
+    if find_spec("_ssl"):  # these use redis-py, which cannot be imported without it
+        checks += [drop_in, commands]
     if hasattr(os, "fork"):
         checks.append(fork)
     with contextlib.ExitStack() as stack:

@@ -91,6 +91,12 @@ typedef SRWLOCK rl_rwlock;
 
 /* -- sockets -- */
 
+#ifndef TCP_KEEPIDLE /* older MinGW headers */
+#define TCP_KEEPIDLE 3
+#define TCP_KEEPCNT 16
+#define TCP_KEEPINTVL 17
+#endif
+
 #define RL_WOULD_BLOCK WSAEWOULDBLOCK
 #define RL_IN_PROGRESS WSAEWOULDBLOCK
 #define RL_INTERRUPTED WSAEINTR
