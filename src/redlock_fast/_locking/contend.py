@@ -127,7 +127,7 @@ def _wait(session: Session, entry: QueueEntry, limit_ns: int) -> Plan[bool]:
             local: Hold | None = queues.local_hold(turn.key, now)
             queued = _uses_queue(session, queue, turn, fair, local is None, now)
             if queued and now >= turn.refresh_ns:
-                now = yield from turn.ask(now, limit_ns, local is not None)
+                now = yield from turn.ask(now, limit_ns, local is not None, fair)
                 if now < limit_ns:
                     continue
             if fair and turn.is_denied():
@@ -190,6 +190,7 @@ def _retry_later(
         pause = max(pause, min((now - since_ns) // POLL_SHARE, POLL_NS))
     if queue.poll_ns <= round.start_ns or queue.poll_ns >= now:  # else it was freed meanwhile
         queue.poll_ns = now + pause
+    turn.give_way_if_stuck(round)
     if round.verdict(0) == NO and not local:
         turn.was_refused(round, now)
 

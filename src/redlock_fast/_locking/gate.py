@@ -262,6 +262,7 @@ class Gate:
 
     def _refused(self, call: Call, key: bytes, round: Round) -> None:
         releases = self.note_taken(key)
+        self.turn.give_way_if_stuck(round)
         if round.verdict(0) == NO:
             releases.was_refused(round, self.session.driver.now())
         self.queue.notify()

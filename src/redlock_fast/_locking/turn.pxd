@@ -23,6 +23,7 @@ cdef class Turn:
     cdef ServerQueues queues
     cdef readonly bytes key, entry
     cdef object notify
+    cdef int failures
     cdef bint shared
     cdef readonly Round round
     cdef readonly bint contended, refused, behind, split, listening, over

@@ -78,6 +78,7 @@ class Turn:
         waking, announcing: masters that will notify us of our turn, and of releases.
         listening: we have subscribed to releases.
         over: no caller waits with it any more.
+        failures: attempts in a row that failed though the lock may have been free.
     """
 
     contended: bool
@@ -94,6 +95,7 @@ class Turn:
     announcing: int
     listening: bool
     over: bool
+    failures: int
 
     def __init__(
         self, queues: ServerQueues, key: bytes, notify: Callable[[], object], shared: bool = False
@@ -107,12 +109,13 @@ class Turn:
 
     # -- the queue
 
-    def ask(self, now: int, until_ns: int, held: bool) -> Plan[int]:
+    def ask(self, now: int, until_ns: int, held: bool, strict: bool = True) -> Plan[int]:
         """Join the queue, unless it is empty and the lock may be free; or refresh our entry.
 
         Args:
             until_ns: when the caller's wait ends.
             held: another caller of this client has the lock.
+            strict: the caller needs the reply, even if it comes after `until_ns`.
 
         Returns:
             The time.
@@ -124,6 +127,7 @@ class Turn:
             round = single_round(NUMBER, n, key, b"", -1, ALL_MASTERS)
             if now < until_ns:
                 round.connect_ns = until_ns - now
+            round.until_ns = FOREVER if strict else until_ns
             now = yield round
             number = max(round.counts[0].values()) if round.verdict(0) == YES else 0
             if self.over or self.entry:  # another caller of this client came in between
@@ -137,6 +141,7 @@ class Turn:
         if self.over or not self.entry:
             return now
         round = single_round(JOIN, n, key, self.entry, ENTRY_MS, ALL_MASTERS)
+        round.until_ns = FOREVER if strict else until_ns
         self.first = 0
         subscribed = is_quorum(self.waking, n)
         try:
@@ -150,9 +155,11 @@ class Turn:
         self.first |= round.granted(0, FOREVER)
         self._replied(round, now)
         if self.behind and not subscribed:  # a notification may have been missed
-            pause = max(min(queues.settings.retry_delay_ns // 2, REFRESH_NS), MIN_PAUSE_NS)
-            self.refresh_ns = now if is_quorum(self.waking, n) else now + pause
+            self.refresh_ns = now if is_quorum(self.waking, n) else now + self._pause_ns()
         return now
+
+    def _pause_ns(self) -> int:
+        return max(min(self.queues.settings.retry_delay_ns // 2, REFRESH_NS), MIN_PAUSE_NS)
 
     def _replied(self, round: Round, now: int) -> None:
         self.round = round
@@ -165,6 +172,8 @@ class Turn:
             self._ignore_releases()
         elif self.is_denied():
             self.queues.denied_until_ns = now + _DENIED_NS
+        elif self.has_failed():
+            self.refresh_ns = now + self._pause_ns()
 
     def has_failed(self) -> bool:
         """Did the last question to the queue get no quorum of replies?"""
@@ -223,6 +232,17 @@ class Turn:
         self.due_ns = FOREVER
         self.free = 0
         return told
+
+    def give_way_if_stuck(self, round: Round) -> None:
+        """Leave the head of the queue if attempts keep failing though the lock may be free.
+
+        This client may not reach a master that the others reach, and must not block them.
+        """
+        may_be_free = is_quorum(round.asked & ~round.refused(0), round.n)
+        self.failures = self.failures + 1 if may_be_free and self.entry and not self.behind else 0
+        if self.failures > 1:
+            self.failures = 0
+            self.withdraw()
 
     def was_refused(self, round: Round, now: int) -> None:
         """Note that another client had the key."""
