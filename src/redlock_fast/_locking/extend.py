@@ -196,6 +196,10 @@ def _extend(
             round = new_round(command, fleet.n, keys, tokens, max(ttls), voters)
             round.ttls = ttls
             round.until_ns = until_ns
+            others = len(groups) > 1 or session.schedule.next_ns() < until_ns
+            if others and not manual and voters.bit_count() < fleet.n:
+                # It may hang on a master that other locks can do without: leave time for those.
+                round.until_ns = now + (until_ns - now) // 2
             now = yield round
             for item, hold in enumerate(group):
                 if item % SLICE == SLICE - 1:
