@@ -219,9 +219,14 @@ def token(lock, random):
 
 @lock_verb
 def detach(lock, random):
-    if lock.is_held() and (secret := (yield from by_token.detach(lock.client.session, lock.hold))):
-        lock.client.world.orphans.add(secret)
-        lock.transferable = True
+    hold, secret = lock.hold, lock.hold.secret
+    if lock.is_held():
+        try:
+            if (yield from by_token.detach(lock.client.session, hold)):
+                lock.transferable = True
+        finally:  # it may be interrupted while the keys get a new token
+            if lock.transferable or hold.secret not in (secret, b""):
+                lock.client.world.orphans |= {secret, hold.secret}
 
 
 def _pick_token(world, random):

@@ -125,6 +125,7 @@ SCRIPTS = {
     "counted extend": scripts.COUNTED_EXTEND,
     "raise": scripts.RAISE,
     "seed": scripts.SEED,
+    "retoken": scripts.RETOKEN,
     "counter": scripts.COUNTER,
     "number": lease_set.NUMBER,
     "join": lease_set.JOIN,
@@ -452,6 +453,9 @@ class Master:
         held = self.get(key, now)
         if held is None:
             return MISSING
+        if name == "retoken" and held in (token[:40], token[40:]):
+            self.keys[key] = (token[40:], self.keys[key][1])
+            return OURS
         if held != token:
             return FOREIGN
         if name == "release":

@@ -9,11 +9,11 @@ from redlock_fast._locking.contend import give_up
 from redlock_fast._locking.extend import end_turn, take_turn
 from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
-from redlock_fast._locking.request import Request
+from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._locking.retry import Pauses
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import EXTENDED, LOSSES, RELEASES, no_quorum, shown
-from redlock_fast._protocol.commands import ACQUIRE, EXTEND, OWNED, RELEASE
+from redlock_fast._protocol.commands import ACQUIRE, EXTEND, OWNED, RELEASE, RETOKEN
 from redlock_fast._protocol.round import single_round
 from redlock_fast._protocol.rules import FOREVER, NO_QUORUM, NS_PER_MS, YES, is_quorum
 from redlock_fast.errors import NoQuorum
@@ -65,9 +65,20 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
                 f"cannot hand over lock {shown(hold.name)}: its last extension is unanswered "
                 "and could still undo another client's; extend it first"
             )
-        return session.detach(hold)
+        tokens = session.detach(hold)
     finally:
         end_turn([hold], turn)
+    if tokens is None:
+        return None
+    old, new = tokens
+    pauses = Pauses(session.settings, BY_RETRIES)
+    while old != new:  # if no quorum gets the new token, `adopt` finds the lock lost
+        round = single_round(RETOKEN, session.fleet.n, hold.key, old + new, -1, hold.reached)
+        now = yield round
+        if round.verdict(0) != NO_QUORUM or (pause := pauses.after(now, now)) < 0:
+            break
+        yield Wait(now + pause)
+    return new
 
 
 def adopt(

@@ -12,7 +12,7 @@ cdef int64_t FOREVER
 cdef class Schedule:
     cdef readonly dict young
     cdef readonly list heap
-    cdef int64_t young_ns, serial
+    cdef int64_t young_ns, serial, most
 
     cpdef int64_t add(self, Hold hold, Expiry expiry, int64_t now) except? -1
 

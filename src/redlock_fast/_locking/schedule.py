@@ -6,7 +6,7 @@ then on they are in a heap, where the row of a lock that has ended or has moved 
 
 from __future__ import annotations
 
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from typing import Final
 
 import cython
@@ -33,6 +33,7 @@ class Schedule:
         # Rows: when it is due, a serial number, from when on it may join others, the lock.
         self.heap: list[tuple[int, int, int, Hold]] = []
         self.serial = 0
+        self.most = 64  # rows, before void ones are dropped
 
     def add(self, hold: Hold, expiry: Expiry, now: int) -> int:
         """Look at a lock when a third of what is left of it is over. Returns that time."""
@@ -62,6 +63,21 @@ class Schedule:
             hold.expiry.due_ns = due
             self.serial += 1
             heappush(self.heap, (due, self.serial, early, hold))
+            if len(self.heap) > self.most:
+                self._drop_void_rows()
+
+    def _drop_void_rows(self) -> None:
+        """Or locks with a long ttl would stay in memory long after their release."""
+        kept = 0
+        dropped = self.heap.copy()  # freed last: a finalizer may let another thread in
+        for row in self.heap:
+            if _is_valid(row[3], row[0]):
+                self.heap[kept] = row
+                kept += 1
+        del self.heap[kept:]
+        heapify(self.heap)
+        self.most = 2 * kept + 64
+        dropped.clear()
 
     def next_ns(self) -> int:
         """When to call `take_due`."""

@@ -30,7 +30,7 @@ cdef class Session:
     cdef readonly dict warned, gates, owners
     cdef public bint closed
     cdef public object traces, wall_us
-    cdef public int64_t highest_fence, restore_ns
+    cdef public int64_t highest_fence, restore_ns, restore_after_ns
     cdef readonly int64_t handed, handed_ns, told, told_ns
 
     cpdef Hold first_attempt(self, Request request, object name, bytes key)

@@ -71,6 +71,7 @@ class Session:
         gates, owners: the tables of the modules `gate` and `ownership`.
         highest_fence: the largest fencing token or hint so far.
         restore_ns: when to restore the masters' fence counters; `FOREVER` if none needs it.
+        restore_after_ns: not before this, since it has failed.
         handed, handed_ns: local hand-overs, and their total latency.
         told, told_ns: grants that followed a notification, and their total latency.
     """
@@ -78,6 +79,7 @@ class Session:
     closed: bool
     traces: Traces | None
     highest_fence: int
+    restore_after_ns: int
     handed: int
     handed_ns: int
     told: int
@@ -430,14 +432,26 @@ class Session:
             self.traces.tell()
         return hold.state is RELEASED
 
-    def detach(self, hold: Hold) -> bytes | None:
-        """End a lock without deleting its keys. Returns its token; None if it has ended before."""
+    def detach(self, hold: Hold) -> tuple[bytes, bytes] | None:
+        """End a lock without deleting its keys. None if it has ended before.
+
+        A delayed extension of ours could cut the next holder's longer ttl short. So unless the
+        program knows the token, a lock that may have been extended gets a new one.
+
+        Returns:
+            The token that its keys have, and the one that they are to get.
+        """
+        fresh = self.settings.draw(1)[0]
         if hold.state is not HELD:
             return None
-        token = self.expose(hold)
+        token = hold.secret
+        expiry = hold.expiry
+        if expiry is not None and (expiry.sent or expiry.covered) and not hold.exposed:
+            hold.secret = fresh
+        hold.exposed = True
         self._end(hold, RELEASED)
         self._trace(hold)
-        return token
+        return token, hold.secret
 
     def lose(self, hold: Hold, reason: str) -> None:
         """End a held lock as lost, for good: report it, and delete what is left of it."""
@@ -514,7 +528,8 @@ class Session:
     def check_counters(self, now: int) -> None:
         """Have `upkeep` restore fence counters when a master is, or will be, without one."""
         if self.restore_ns == FOREVER:
-            self.restore_ns = now if self.fleet.uncounted(now) else self.fleet.quarantine_ends_ns()
+            due_ns = now if self.fleet.uncounted(now) else self.fleet.quarantine_ends_ns()
+            self.restore_ns = max(due_ns, self.restore_after_ns)
             if self.restore_ns != FOREVER:
                 self.driver.call_at(self.restore_ns)
 

@@ -34,7 +34,8 @@ def upkeep(session: Session) -> Plan[None]:
         if ends_ns > now and not session.fleet.uncounted(now):
             session.restore_ns = ends_ns
         elif not (yield from fencing.restore(session, now + _RESTORE_AGAIN_NS)):
-            session.restore_ns = now + 4 * _RESTORE_AGAIN_NS
+            session.restore_ns = FOREVER  # until the next grant or renewal
+            session.restore_after_ns = now + 4 * _RESTORE_AGAIN_NS
         if session.closed:
             session.restore_ns = FOREVER
 

@@ -20,6 +20,7 @@ cdef enum Kind:
     SHARE_EXTEND = 13
     SHARE_LOOK = 14
     SHARE_RELEASE = 15
+    RETOKEN = 16    # replace our token by another one
     KINDS           # one more than the last
 
 cdef enum Vote:

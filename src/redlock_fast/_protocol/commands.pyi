@@ -9,6 +9,7 @@ OWNED: int
 LOCKED: int
 RAISE: int
 SEED: int
+RETOKEN: int
 COUNTER: int
 NUMBER: int
 JOIN: int

@@ -64,6 +64,7 @@ COMMANDS = {
     ),
     OWNED: Command("OWNED", scripts.LOOK, _HOLDER, scripts.GUARDED_LOOK),
     LOCKED: Command("LOCKED", scripts.LOOK, {**_HOLDER, 0: (YES, FOREIGN)}, scripts.GUARDED_LOOK),
+    RETOKEN: Command("RETOKEN", scripts.RETOKEN, _HOLDER),
     RAISE: Command("RAISE", scripts.RAISE, _HOLDER),
     SEED: Command("SEED", scripts.SEED, _DONE),
     COUNTER: Command("COUNTER", scripts.COUNTER, _DONE, numeric=True),

@@ -87,6 +87,13 @@ EXTEND: Final = script(*_EXTEND)
 # KEYS[1] resource, ARGV[1] token; changes nothing
 _LOOK = _compared("return 1")
 LOOK: Final = script(*_LOOK)
+# KEYS[1] resource, ARGV[1] the token and then its replacement, 40 bytes each; may be repeated
+RETOKEN: Final = script(
+    "local held, new = redis.call('get', KEYS[1]), ARGV[1]:sub(41)",
+    "if held ~= ARGV[1]:sub(1, 40) and held ~= new then return held and 0 or -1 end",
+    "redis.call('set', KEYS[1], new, 'xx', 'keepttl')",
+    "return 1",
+)
 
 # -- quarantine ------------------------------------------------------------------------------------
 # A master that may have lost keys has no vote until all of them would have expired. It is known by

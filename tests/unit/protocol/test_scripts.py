@@ -41,6 +41,7 @@ def test_c157_texts_are_constants() -> None:
         "counted extend": "0025a159b61e3ebd156870ff3d3a072e6b1b4b7f",
         "raise": "993ba7fcf35a7bb250bf6ba479020807a34f4063",
         "seed": "c5c9b9c026d2ca6c8abbdf0bb2703282c1ce754c",
+        "retoken": "56e24d5a709a295f94ad0c8d3fbc272f0d7687df",
         "counter": "3b5b1ea8e8e38d596db82eb93872e7e2eb80753d",
         "number": "9a8f9467632909ff064725b73126b32c17731ea0",
         "join": "bab6abdfda0ebe83cbcf487de3a6cd79a389faa4",

@@ -1,0 +1,42 @@
+"""What is left of a lock's extensions and background work once it has ended."""
+
+import pytest
+from support.helpers import HOUR, all_have, eventually, pttls_of
+
+from redlock_fast._protocol import rules, scripts
+
+
+def test_a_delayed_extension_cannot_shorten_an_adopted_lock(client, masters, make_client):
+    lock = client.acquire("a", 5000)
+    assert lock.extend()
+    eventually(lambda: masters[0].command("GET", "a"))
+    old = masters[0].command("GET", "a")
+    token = lock.detach()
+    assert lock.token == token
+    all_have(masters, "a", token)
+    assert all(0 < pttl <= 5000 for pttl in pttls_of(masters, "a"))
+    adopted = make_client(masters).adopt("a", token, HOUR)
+    for master in masters:
+        assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
+    assert adopted.release()
+
+
+def test_a_token_that_the_program_has_read_stays(client):
+    lock = client.acquire("a", 5000, renew=True)
+    token = lock.token
+    assert lock.extend()
+    assert lock.detach() == token
+
+
+def test_ended_blocks_leave_the_schedule(client):
+    for _ in range(300):
+        with client.lock("a", HOUR) as lock:
+            assert lock.extend()
+    assert len(client._session.schedule.heap) < 100
+
+
+@pytest.mark.extra
+def test_an_idle_client_stops_restoring_counters_that_no_server_has(masters, make_client):
+    client = make_client(masters, quarantine=True, max_ttl=1000)
+    assert client.acquire("a", 1000, wait=20_000).release()
+    eventually(lambda: client._session.due_ns() == rules.FOREVER)
