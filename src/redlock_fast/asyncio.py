@@ -266,7 +266,7 @@ class Redlock(BaseClient):
         if reentrant:
             block = kinds.Reentrant(self, resource, request, on_lost, cancel)
             return AsyncContext(block)  # type: ignore[return-value] # it has the same methods
-        context = LockContext.__new__(LockContext)
+        context = _new_context()
         context._set_up(self, resource, request, on_lost, cancel)
         return context
 
@@ -479,6 +479,10 @@ class LockContext(BaseContext):
                 generator's does. A call that returns something of the kind is a `TypeError` too.
         """
         return wrapped_coroutine(function, namer(self._resource, function), self._another)
+
+
+def _new_context() -> LockContext:
+    return LockContext.__new__(LockContext)
 
 
 def _redlock(client: object) -> Redlock:

@@ -15,3 +15,4 @@ cdef class LockContext(BaseContext):
 
 cdef Redlock _redlock(object client)
 cdef Lock _lock(object lock)
+cdef LockContext _new_context()

@@ -257,7 +257,7 @@ class Redlock(BaseClient):
         if reentrant:
             block = kinds.Reentrant(self, resource, request, on_lost, False)
             return Context(block)  # type: ignore[return-value] # it has the same methods
-        context = LockContext.__new__(LockContext)
+        context = _new_context()
         context._set_up(self, resource, request, on_lost, False)
         return context
 
@@ -528,6 +528,10 @@ class LockContext(BaseContext):
                 does. A call that returns something of the kind is a `TypeError` too.
         """
         return wrapped(function, namer(self._resource, function), self._another)
+
+
+def _new_context() -> LockContext:
+    return LockContext.__new__(LockContext)
 
 
 def _redlock(client: object) -> Redlock:

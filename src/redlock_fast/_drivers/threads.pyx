@@ -335,8 +335,8 @@ cdef class ThreadDriver(Driver):
             self.subscriber.close()
             # A caller that a signal handler closes under has not been able to clean up yet: it
             # does so on its way out.
-            self.leaving = True
-            if not self._callers():
+            self.leaving = self.fleet.waited > 0 or len(self.driving) > 0
+            if not self.leaving:
                 self.io.disconnect()
             if session.due_ns() != FOREVER:
                 self.call_at(0)

@@ -248,8 +248,9 @@ cdef class Master:
         cdef str text = self.replies.text
         cdef str kind = self.replies.kind
         cdef bint open = False
-        self.errors[kind] = self.errors.get(kind, 0) + 1
-        if round.row.advisory:
+        if not round.row.advisory:      # an ACL may well leave those out
+            self.errors[kind] = self.errors.get(kind, 0) + 1
+        else:
             connection.refused = None
             round.explain(self.index, kind, self.label + text)
             if not round.closed >> self.index & 1:

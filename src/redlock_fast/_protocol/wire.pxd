@@ -1,6 +1,8 @@
 # Bytes <-> replies. See wire.pyx for the contract.
 
+cimport cython
 from libc.stdint cimport int64_t
+from libc.string cimport memcpy
 
 
 cdef struct Buf:
@@ -10,7 +12,6 @@ cdef struct Buf:
 
 
 cdef int buf_reserve(Buf* b, size_t more) noexcept nogil
-cdef int buf_put(Buf* b, const char* p, size_t n) noexcept nogil
 cdef int buf_replace(Buf* b, size_t at, size_t n, Buf* other) noexcept nogil
 cdef void buf_free(Buf* b) noexcept nogil
 
@@ -62,3 +63,12 @@ cdef class Replies:
     cdef Reply _next_parsed(self) except? ODD
     cdef object _one(self, const char* p, size_t n)
     cdef int _renew(self) except -1
+
+
+@cython.linetrace(False)
+cdef inline int buf_put(Buf* b, const char* p, size_t n) noexcept nogil:
+    if b.n + n > b.cap and buf_reserve(b, n) != 0:
+        return -1
+    memcpy(b.p + b.n, p, n)
+    b.n += n
+    return 0

@@ -47,15 +47,6 @@ cdef int buf_reserve(Buf* b, size_t more) noexcept nogil:
 
 
 @cython.linetrace(False)
-cdef int buf_put(Buf* b, const char* p, size_t n) noexcept nogil:
-    if b.n + n > b.cap and buf_reserve(b, n) != 0:
-        return -1
-    memcpy(b.p + b.n, p, n)
-    b.n += n
-    return 0
-
-
-@cython.linetrace(False)
 cdef int buf_replace(Buf* b, size_t at, size_t n, Buf* other) noexcept nogil:
     """Replace `n` bytes from `at` with those of `other`; -1: there is no memory."""
     if other.n != n:
