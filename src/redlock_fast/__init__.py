@@ -25,7 +25,7 @@ from redlock_fast.errors import (
     ShortTTLWarning,
 )
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 __all__ = [
     "ClosedError",
