@@ -160,7 +160,7 @@ class Lock(BaseLock):
 
 
 class Redlock(BaseClient):
-    """A Redlock client for N independent Redis or Valkey masters, shared by all tasks of a loop.
+    """A lock client for one or more Redis or Valkey masters, shared by all tasks of a loop.
 
     The constructor does no I/O and needs no loop; arguments and errors are those of
     `redlock_fast.Redlock`. The client is bound to the loop that it is first used on; while that
@@ -431,10 +431,10 @@ class Redlock(BaseClient):
         await self._driver.connect()
 
     async def aclose(self) -> None:
-        """Disconnect; held locks are neither released nor renewed on. Idempotent.
+        """Disconnect; held locks are neither released nor renewed any more. Idempotent.
 
-        Waiting tasks get `ClosedError`. Pending deletes are answered first, so that no clean-up is
-        lost: until none has answered anything for `master_timeout`, and at most 5 s.
+        Waiting tasks get `ClosedError`. Pending deletes are sent first, and waited for until
+        the masters have been silent for `master_timeout`, or for 5 s at most.
         """
         session = self._current()
         await self._driver.close(session)

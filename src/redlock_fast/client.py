@@ -100,27 +100,24 @@ class Lock(BaseLock):
 
 
 class Redlock(BaseClient):
-    """A Redlock client for N independent Redis or Valkey masters, shared by all threads.
+    """A lock client for one or more Redis or Valkey masters, shared by all threads.
 
     The constructor does no I/O. All durations are whole milliseconds (int or timedelta).
 
     Args:
-        masters: one or a sequence of: URL texts, dicts of redis-py keywords, or clients of redis-py
-            or valkey-py, whose address, db, credentials and TLS settings are used.
-        retries: tries after the first one; 0: exactly one try.
-        retry_delay: upper bound of the random pause between tries, uniform(0, retry_delay). 200 is
-            what the clients in the field use.
-        clock_drift_factor: share of a ttl that the client's and a server's clock may be wrong by
-            together; 0.01 as on the Redlock page's reference client.
-        master_timeout: a try waits at most this long for answers. The first waits for connections
-            before that, see `connect_timeout`.
-        connect_timeout: bound of one connection's look-up, connect, TLS and log-in; goes on across
-            tries.
-        confirm_release: False: releases do not wait for answers; see `release`.
+        masters: one or a sequence of: URLs, dicts of redis-py keywords, or clients of redis-py
+            or valkey-py, whose address, db, credentials and TLS settings are used. A master is a
+            server, a Sentinel set or a Cluster.
+        retries: attempts after the first one, for calls without `wait`.
+        retry_delay: upper bound of the random pause between attempts.
+        clock_drift_factor: how much the clocks of client and server may drift, as a share of a ttl.
+        master_timeout: how long an attempt waits for replies, once it is connected.
+        connect_timeout: the limit for one connection's DNS lookup, TCP, TLS and login.
+        confirm_release: False: releases do not wait for replies; see `release`.
         quarantine: a master that may have lost its keys has no vote until all would have expired.
             All clients of these masters must have it, and the same `max_ttl`; see `enroll`.
         max_ttl: with `quarantine`: the longest ttl that any client uses.
-        fence_from_clock: masters that have lost their count for fences take it from the clients'
+        fence_from_clock: masters that have lost their fencing counter take it from the clients'
             clocks, which must not differ by more than `max_ttl` then. False: from other masters, so
             one master alone gives no fences after a restart.
         keep_gil: beside a thread that computes, a lone caller keeps the GIL while it waits about
@@ -128,7 +125,7 @@ class Redlock(BaseClient):
             meanwhile. False: always release the GIL. No effect with TLS, gevent or asyncio.
 
     Raises:
-        ConfigurationError: a master that makes no sense, is named twice, or is not supported.
+        ConfigurationError: a master is malformed, is named twice, or is not supported.
         TypeError, ValueError: another argument of the wrong type or out of range.
     """
 
@@ -158,8 +155,8 @@ class Redlock(BaseClient):
         Args:
             resource: name of the lock and Redis key: str (UTF-8) or bytes, 1 byte to 64 KiB.
             ttl: expiry of the key, in ms; an int below 1000 gets a `ShortTTLWarning`.
-            wait: None: `retries` decides; 0: one try; a number of ms: keep trying that long,
-                whatever `retries`; `math.inf`: for ever (interruptible).
+            wait: None: `retries` decides; 0: one attempt; a number of ms: keep trying that long,
+                whatever `retries`; `math.inf`: forever (interruptible).
             renew: renew it until it is released, as `start_renewal` does.
             fence: give it a `Lock.fence`, a number that grows from holder to holder. The client
                 needs `quarantine`.
@@ -170,11 +167,11 @@ class Redlock(BaseClient):
             The lock, or None if another caller holds it.
 
         Raises:
-            NoQuorum: too few masters gave a usable answer in the last try, or they came too late.
+            NoQuorum: too few masters gave a usable reply in time to the last attempt.
             ClosedError: the client is closed, or was closed meanwhile.
             RuntimeError: `wait` is `math.inf`, inside a block of this thread that alone can release
                 the lock.
-            TypeError, ValueError: an argument, before anything was sent.
+            TypeError, ValueError: an argument is invalid. Nothing was sent.
         """
         key = resource_key(resource)
         request = self._request(ttl, wait, renew, None, fence, fair)
@@ -192,8 +189,8 @@ class Redlock(BaseClient):
             True; or False: the lock is lost (or was not held), and is not held any more.
 
         Raises:
-            NoQuorum: no quorum of answers; the lock stays held until `remaining()` says 0.
-            ValueError: the lock is another client's, or the ttl makes no sense.
+            NoQuorum: no quorum of replies; the lock stays held until `remaining()` says 0.
+            ValueError: the lock is another client's, or the ttl is invalid.
             ClosedError: the client is closed.
             RuntimeError: called by a signal handler in the middle of an extension of this lock.
         """
@@ -203,7 +200,7 @@ class Redlock(BaseClient):
     def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
         """Release a lock on every master.
 
-        Masters that do not answer change nothing about the result, since the lock was ours until
+        Masters that do not reply do not change the result, since the lock was ours until
         its deadline. Their keys are deleted in the background, or end with their ttl; see
         `Lock.release_pending`. That also holds when a signal handler interrupts this call.
 
@@ -238,10 +235,9 @@ class Redlock(BaseClient):
     ) -> LockContext:
         """A context manager that holds a lock while its block runs; also a decorator.
 
-        The lock is renewed from a third of its ttl on, by a background thread of the client. Enter
-        raises `NotAcquired` when the lock is taken, and what `acquire` raises. Exit raises
-        `LockLost` when the lock was lost meanwhile, unless the body raised: then a note on its
-        exception tells of the loss.
+        The lock is renewed in the background after each third of its ttl. Entering raises
+        `NotAcquired` if someone else holds it, and whatever `acquire` raises. Leaving raises
+        `LockLost` if the lock was lost; if the body raised, its exception gets a note instead.
 
         Args:
             resource, ttl, wait: as for `acquire`. If this process dies, others wait for the ttl.
@@ -355,7 +351,7 @@ class Redlock(BaseClient):
         Args:
             resources: names, none of them twice.
             ttl: expiry of each key, in ms.
-            wait: as for `acquire`; tries go on only while what was granted keeps half its validity.
+            wait: as for `acquire`; retries end when the locks acquired have used half their ttl.
             fence: as for `acquire`, to each lock.
 
         Returns:
@@ -375,7 +371,7 @@ class Redlock(BaseClient):
             Per lock, in order: as `extend`.
 
         Raises:
-            NoQuorum: some had no quorum of answers; `.results` has None for them.
+            NoQuorum: some had no quorum of replies; `.results` has None for them.
             ValueError: a lock is another client's.
         """
         batch: list[BaseLock] = several("locks", locks)
@@ -399,7 +395,7 @@ class Redlock(BaseClient):
         """Does a quorum of masters hold the key, with any token?
 
         Raises:
-            NoQuorum: no quorum of answers.
+            NoQuorum: no quorum of replies.
         """
         steps = self._plan_locked(resource)
         return self._driver.drive(steps)
@@ -408,7 +404,7 @@ class Redlock(BaseClient):
         """Does a quorum of masters still hold our token? Asks them; see `Lock.held` for no I/O.
 
         Raises:
-            NoQuorum: no quorum of answers.
+            NoQuorum: no quorum of replies.
             ValueError: the lock is another client's.
         """
         steps = self._plan_owned(lock)
@@ -431,8 +427,8 @@ class Redlock(BaseClient):
             The lock, or None when no quorum holds that token any more.
 
         Raises:
-            NoQuorum: no quorum of answers.
-            TypeError, ValueError: an argument.
+            NoQuorum: no quorum of replies.
+            TypeError, ValueError: an argument is invalid.
         """
         steps = self._plan_adopt(resource, token, ttl, fence)
         lock: Lock | None = self._lock_of(self._driver.drive(steps))
@@ -445,8 +441,8 @@ class Redlock(BaseClient):
             True: a quorum held that token until now.
 
         Raises:
-            NoQuorum: no quorum of answers.
-            TypeError, ValueError: an argument.
+            NoQuorum: no quorum of replies.
+            TypeError, ValueError: an argument is invalid.
         """
         steps = self._plan_release_token(resource, token)
         return self._driver.drive(steps)
@@ -454,16 +450,16 @@ class Redlock(BaseClient):
     # -- the client ------------------------------------------------------------------------------
 
     def enroll(self) -> None:
-        """Let masters vote that are new: on them no client has ever held a lock.
+        """End the quarantine of new masters, on which no client has ever held a lock.
 
         With `quarantine`, a master without any trace of it may have lost its keys, and has no vote
-        for `max_ttl`. Call this once, when you set masters up, and it has one now. It also begins
-        to count for fences; so call it as well if a majority has lost its counts.
+        for `max_ttl`. Call this once when you set masters up, never at application startup. It also
+        starts their fencing counters, so call it again if a majority has lost them.
 
         Raises:
             RuntimeError: some masters vote already, so others may have restarted. Nothing has
                 changed; those vote when their quarantine is over.
-            NoQuorum: a master does not answer.
+            NoQuorum: a master does not reply.
             ValueError: the client has no quarantine.
         """
         clients = self._alone()
@@ -484,10 +480,10 @@ class Redlock(BaseClient):
         self._driver.connect()
 
     def close(self) -> None:
-        """Disconnect; held locks are neither released nor renewed on. Idempotent.
+        """Disconnect; held locks are neither released nor renewed any more. Idempotent.
 
-        Waiting callers get `ClosedError`. Pending deletes are answered first, so that no clean-up
-        is lost: until none has answered anything for `master_timeout`, and at most 5 s.
+        Waiting callers get `ClosedError`. Pending deletes are sent first, and waited for until
+        the masters have been silent for `master_timeout`, or for 5 s at most.
         """
         session = self._current()
         self._driver.close(session)

@@ -5,10 +5,10 @@ and never hold a password or a whole token.
 
     RedlockError
     +-- NotAcquired          already held (raised by `lock()` only)
-    +-- NoQuorum             too few masters gave a usable answer, or they came too late
+    +-- NoQuorum             too few masters gave a usable reply, or they came too late
     +-- LockLost             the lock was no longer ours; `.reason` is "foreign" or "expired"
     +-- ClosedError          the client is closed, or was closed while the call waited
-    +-- ConfigurationError   a setting makes no sense (also a ValueError)
+    +-- ConfigurationError   a setting is invalid (also a ValueError)
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ class Report(NamedTuple):
 
     Attributes:
         address: `host:port` or `unix:/path` of the master.
-        outcome: one word. Answers: `granted`, `taken` (acquire); `ours`, `foreign`, `missing`
-            (extend, release, owned). No answer: `timeout` (in this round), `suspect` (silent since
+        outcome: one word. Replies: `granted`, `taken` (acquire); `ours`, `foreign`, `missing`
+            (extend, release, owned). No reply: `timeout` (in this round), `suspect` (silent since
             before it), `connecting`, `refused`, `unresolved` (its name), `closed`, `busy` (too many
             commands in flight), `unanswered` (the round was decided without it), `unasked` (it
             never got the lock's SET). Or the kind of error, as `NOPERM`, `LOADING` or `CONFIG`.
         cause: the text behind an error, else "".
-        ms: from the start of the round to this answer, in milliseconds; None when none came.
+        ms: from the start of the round to this reply, in milliseconds; None when none came.
     """
 
     address: str
@@ -54,7 +54,7 @@ class Report(NamedTuple):
 
 
 class RedlockError(Exception):
-    """Base of everything this library raises on its own account."""
+    """The base class of this library's exceptions."""
 
 
 class _Reported(RedlockError):
@@ -79,7 +79,7 @@ class NotAcquired(_Reported):
 
 
 class NoQuorum(_Reported):
-    """Too few masters gave a usable answer, or a quorum's answer came too late.
+    """Too few masters gave a usable reply, or a quorum's replies came too late.
 
     `.reports` has one `Report` per master. From `extend_many`, `.results` has one entry per lock:
     True, False, or None for a lock that had no quorum.
@@ -115,7 +115,7 @@ class ClosedError(RedlockError):
 
 
 class ConfigurationError(RedlockError, ValueError):
-    """A setting makes no sense or is not supported; the message names it, never a secret."""
+    """A setting is invalid or is not supported; the message names it, never a secret."""
 
 
 class ShortTTLWarning(UserWarning):

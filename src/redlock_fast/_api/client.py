@@ -324,22 +324,9 @@ class BaseClient:
         """Counters since the client was made, and the state of each master. No I/O.
 
         Returns:
-            A plain dict: acquired, contended, no_quorum, too_late, released, extended, lost;
-            waiting (callers that wait for a lock now); handed_on (locks that went from one caller
-            to the next without a word to the masters) and told (locks that were granted after
-            masters had told of a release), and how long that took in all (handed_on_ms, told_ms);
-            acquire_ms (from the call to its verdict), waited_ms (the same, of callers that got a
-            lock that was taken), validity_ms (what was left of a lock when it was granted) and
-            margin_ms (... when an extension of it was confirmed);
-            and `masters`, a list of dicts: address, state (down, connecting, greeting, ready,
-            suspect, closed), in_flight (commands that it has not answered), pending_deletes
-            (clean-ups that wait for a connection), reconnects, replies, errors (count by kind),
-            cause (of the last failure), ms (of the last reply, or None), round_trip_ms (of replies
-            that a call waited for) and late (how many came when none did any more).
-            owed and debts are aliases of in_flight and pending_deletes.
-
-            From acquire_ms to margin_ms, and round_trip_ms, are histograms: dicts with count, sum
-            and `buckets`, where {1.0: 5, 4.0: 6} says that 5 took up to 1 ms, and 6 up to 4 ms.
+            A plain dict of counters (such as `acquired`, `contended` and `lost`), histograms (such
+            as `acquire_ms`), and `masters`, a list with one dict for each master. All keys are
+            described in docs/operations/monitoring.md.
         """
         session = self._current()
         stats: dict[str, Any] = session.fleet.stats()

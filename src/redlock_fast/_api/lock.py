@@ -47,12 +47,12 @@ class BaseLock(Holder):
 
     @property
     def resource(self) -> str | bytes:
-        """What it locks, as it was named to `acquire`."""
+        """The name of the lock, as it was passed to `acquire`."""
         return self._hold.name
 
     @property
     def token(self) -> str:
-        """The random value that signs this lock on the masters: 40 hex digits.
+        """The random value that identifies this lock on the masters: 40 hex digits.
 
         A program that knows it can release the lock: keep it out of logs. Once it is read, the lock
         goes to the next local waiter through the masters, not directly.
@@ -66,12 +66,12 @@ class BaseLock(Holder):
 
     @property
     def validity(self) -> float:
-        """How long the lock was good for when it was granted, in ms."""
+        """How long the lock was valid for when it was granted, in ms."""
         return self._hold.validity_ns / NS_PER_MS
 
     @property
     def fence(self) -> int | None:
-        """A number that grows from holder to holder of a lock; None without `fence=True`."""
+        """The fencing token, which grows from holder to holder; None without `fence=True`."""
         return self._hold.fence or None
 
     @property

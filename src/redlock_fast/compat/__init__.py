@@ -55,7 +55,7 @@ def install(name: str) -> ModuleType:
     drop-in.
 
     Args:
-        name: the drop-in, as in the table above.
+        name: the drop-in's module in `redlock_fast.compat`, such as "redis_lock".
 
     Returns:
         The drop-in module.
