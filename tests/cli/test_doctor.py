@@ -176,7 +176,7 @@ def test_a_missing_permission_is_found(
 
 
 def test_a_user_with_few_rights_names_a_prefix(doctor: Doctor, good: LocalMasters) -> None:
-    """The user of docs/operations/operations.md."""
+    """The user of docs/operations/permissions.md."""
     for master in good:
         rules = (
             "on >S3cr3t! ~lock:* resetchannels &lock:* +set +get +del +pexpire +eval +evalsha +info"

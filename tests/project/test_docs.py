@@ -1,4 +1,4 @@
-"""What README.md and docs/*.md show runs as it stands there, but for where the masters are.
+"""The examples of README.md and docs/ run as written, with local servers in place of theirs.
 
 A page is one session: its Python blocks run in one process, one after the other, so a block may use
 what an earlier one made. Each must print just what the `text` block behind it says (`...` stands
@@ -16,6 +16,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -23,6 +24,7 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,7 @@ from support.certs import Certs
 from support.helpers import MakeClient, are_clean, eventually
 from support.tls_front import MakeTlsFront
 
+from redlock_fast.asyncio import Redlock
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -44,6 +47,8 @@ PORTS = ("6379", "6380", "6381")
 ELSEWHERE = re.compile(
     r"""(?:10\.0\.0\.([1-5])|127\.0\.0\.1)(?!\d)((?:["'], ["']?port["']?(?:: |=)|:)?)(\d{4})?"""
 )
+
+URL_ADDRESS = re.compile(r"(?:redis|valkey)[\w+]*://(?:\S*@)?([\w.:-]+)")
 
 # Runs a page: on stdin [file, names, [[line, code, output], ...]]; names: {"host:port": port here}.
 # A stalled test machine is no defect of an example, so clients are patient.
@@ -68,7 +73,7 @@ logging.getLogger("redlock_fast").addHandler(logging.NullHandler())
 file, names, blocks = json.load(sys.stdin)
 resolve = socket.getaddrinfo
 socket.getaddrinfo = lambda host, port, *args, **keywords: resolve(
-    *(("127.0.0.1", names[f"{host}:{port}"]) if str(host).endswith(".org") else (host, port)),
+    *(("127.0.0.1", names[f"{host}:{port}"]) if host != "127.0.0.1" else (host, port)),
     *args, **keywords
 )
 session = {"__name__": "__main__"}
@@ -128,6 +133,7 @@ def _placed(text: str, masters: LocalMasters) -> str:
     params=[
         pytest.param(page, marks=[] if page.name == "README.md" else pytest.mark.extra)
         for page in PAGES
+        if any(block.note or block.language == "python" for block in _blocks(page))
     ],
     ids=lambda page: page.name,
 )
@@ -183,6 +189,9 @@ def test_pages_run(
         for theirs, ours in files.items():
             code = code.replace(theirs, ours)
         assert NOTE.fullmatch(block.note), where
+        if block.note or block.language == "python":
+            ours = {*names, *(f"127.0.0.1:{port}" for port in masters.ports)}
+            assert set(URL_ADDRESS.findall(code)) <= ours, where
         if block.note == "commands":
             for words in map(shlex.split, code.splitlines()):
                 assert [master.command(*words) for master in masters] == [b"OK"] * 5, where
@@ -210,6 +219,28 @@ def test_pages_run(
     )
     assert done.stderr == ""
     eventually(lambda: are_clean(masters))
+
+
+def test_the_api_reference_matches_the_code() -> None:
+    api = runpy.run_path(str(ROOT / "docs" / "api.py"))
+    assert api["PAGE"].read_text(encoding="utf-8") == api["render"](), "run: python docs/api.py"
+
+
+def test_every_setting_has_a_row() -> None:
+    page = (ROOT / "docs" / "reference" / "settings.md").read_text()
+    rows = " ".join(re.findall(r"^\| \[(.*?)\]", page, re.MULTILINE))
+    names = {*signature(Redlock).parameters, *signature(Redlock.lock).parameters}
+    assert set(re.findall(r"\w+", rows)) == names - {"self", "masters", "resource"}
+
+
+def test_the_links_of_the_readme_lead_somewhere() -> None:
+    """Sphinx checks the links of all other pages."""
+    links = re.findall(r"\]\((?!http)([^)#]+)#?([^)]*)\)", (ROOT / "README.md").read_text())
+    assert links
+    for path, anchor in links:
+        headings = re.findall(r"^#+ (.*)", (ROOT / path).read_text(), re.MULTILINE)
+        anchors = [re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in headings]
+        assert anchor in ("", *anchors), path
 
 
 @pytest.mark.case("C183")

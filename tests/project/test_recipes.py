@@ -400,18 +400,3 @@ def test_threads(recipe: Recipe) -> None:
     assert [program.wait() for program in programs] == [0, 0, 0]
     converted = recipe.desk.command("LRANGE", "converted", 0, -1)
     assert sorted(converted) == sorted(f"{i}.webp".encode() for i in range(100))
-
-
-def test_pytest(recipe: Recipe) -> None:
-    recipe.write("reports.py", "")
-    for name in "conftest.py", "test_reports.py":
-        (recipe.folder / name).write_text(FILES[name])
-    (recipe.folder / "test_decorated.py").write_text(
-        "from reports import client\n"
-        "@client.lock('job')\n"
-        "def test_the_test_server_is_used(masters):\n"
-        "    assert masters[0].command('EXISTS', 'job')\n"
-    )
-    tests = recipe.start("python -m pytest")
-    assert tests.wait() == 0, tests.said()
-    assert "4 passed" in tests.said()

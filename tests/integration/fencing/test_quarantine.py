@@ -197,7 +197,7 @@ def test_it_is_for_clients_that_have_one(make_client: MakeClient, masters: Local
 
 
 def test_the_least_permission(make_client: MakeClient, masters: LocalMasters) -> None:
-    """As docs/operations/operations.md has it."""
+    """As docs/operations/permissions.md has it."""
     rules = ["~res", "~redlock_fast:*", "+set", "+get", "+del", "+pexpire", "+eval", "+evalsha"]
     rules += ["+mget", "+pttl", "+info"]
     for master in masters:
