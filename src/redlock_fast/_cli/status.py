@@ -125,9 +125,9 @@ def _readers(client: Any, name: str) -> list[str] | None:
     """The tokens of the readers whose leases last; None if the key is no read lock."""
     if client.zscore(name, "redlock_fast") != -1:
         return None
-    seconds, micros = client.time()
-    now_ms = seconds * 1000 + micros // 1000
-    return [token for token, end in client.zrange(name, 1, -1, withscores=True) if end >= now_ms]
+    leases = dict(client.zrange(name, 1, -1, withscores=True))
+    now_ms = max(leases.values(), default=0) - client.pttl(name)  # it expires with the last lease
+    return [token for token, end in leases.items() if end > now_ms]
 
 
 def _key(token: str | None, left: int | None) -> dict[str, Any]:

@@ -7,6 +7,7 @@ from typing import Final
 
 from redlock_fast._locking import fencing
 from redlock_fast._locking.hold import HELD, Hold
+from redlock_fast._locking.ownership import is_reading
 from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._locking.session import Session
@@ -22,6 +23,7 @@ from redlock_fast._locking.telemetry import (
 )
 from redlock_fast._locking.turn import Turn
 from redlock_fast._locking.wait_queue import QueueEntry, WaitQueue
+from redlock_fast._platform.identity import current_owner
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO, NS_PER_MS, YES, is_quorum
 
@@ -216,6 +218,9 @@ def _pass_on(session: Session, hold: Hold) -> None:
 
 def _check_deadlock(session: Session, name: str | bytes, key: bytes, now: int) -> None:
     """Raise, or warn, if the caller is about to wait without a limit for its own renewed lock."""
+    for owner in (session.driver.caller(), current_owner()) if session.owners else ():
+        if is_reading(session, owner, key):
+            warn_of_deadlock(session, name, now)
     hold: Hold | None = session.queues.holds.get(key)
     if hold is None or hold.holder is None or hold.expiry is None or not hold.expiry.renewed:
         return
@@ -227,6 +232,11 @@ def _check_deadlock(session: Session, name: str | bytes, key: bytes, now: int) -
             f"cannot wait for lock {shown(name)} without a limit: the very thread or task "
             "that waits holds it, and renews it"
         )
+    warn_of_deadlock(session, name, now)
+
+
+def warn_of_deadlock(session: Session, name: str | bytes, now: int) -> None:
+    """Log that the caller waits without a limit for a lock of its own."""
     what = (
         "is waited for without a limit by the thread or task that acquired it: "
         "that is a deadlock unless another one releases it"

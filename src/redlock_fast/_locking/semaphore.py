@@ -9,15 +9,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from redlock_fast._locking.contend import warn_of_deadlock
 from redlock_fast._locking.gate import Call, Gate
-from redlock_fast._locking.hold import Hold
+from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.plan import ALL_MASTERS, Plan
 from redlock_fast._locking.request import PERMIT, Request
 from redlock_fast._locking.session import HAND_OVER_NS, Session
 from redlock_fast._locking.turn import Turn
 from redlock_fast._protocol.commands import LOCKED
 from redlock_fast._protocol.round import Round, new_round
-from redlock_fast._protocol.rules import NO
+from redlock_fast._protocol.rules import FOREVER, NO
 
 MAX_LIMIT: Final = 1024
 
@@ -43,7 +44,16 @@ def _in_turn(call: Call) -> Plan[bool]:
         keys = _candidates(call, list(call.names))
         if keys and (yield from call.attempt(keys[0])):
             return True
+    if call.request.wait_ns == FOREVER and all(_is_of_caller(call, key) for key in call.names):
+        warn_of_deadlock(call.session, next(iter(call.names.values())), call.since_ns)
     return (yield from PermitGate.wait(call, queue_key))
+
+
+def _is_of_caller(call: Call, key: bytes) -> bool:
+    hold = call.session.queues.holds.get(key)
+    reference = None if hold is None else hold.holder
+    holder = None if reference is None else reference()
+    return holder is not None and holder._is_of_caller()
 
 
 def _is_contended(call: Call) -> bool:
@@ -73,6 +83,9 @@ def _sweep(call: Call) -> Plan[bool]:
     """Try a random permit, and then each that looks free."""
     call.last = None
     keys = _candidates(call, list(call.names))
+    if not keys:  # a permit that local callers only try for may lack a quorum, not be held
+        holds = map(call.session.queues.holds.get, call.names)
+        keys = [hold.key for hold in holds if hold is not None and hold.state is not HELD][:1]
     if keys and (yield from call.attempt(keys.pop())):
         return True
     if not keys:

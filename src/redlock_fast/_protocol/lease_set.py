@@ -132,7 +132,10 @@ LEAVE: Final = script(
 
 
 def _read_readers(foreign: str) -> str:
-    """Lua that sets `mine` if the token has a live lease, or returns `foreign`."""
+    """Lua that sets `mine` if the token has a live lease, or returns `foreign`.
+
+    The time follows from the key's ttl: a Cluster may move the key to a node with another clock.
+    """
     return f"""\
 local key, me = KEYS[1], ARGV[1]
 local kind = redis.call('type', key).ok
@@ -140,6 +143,8 @@ if kind ~= 'none' and (kind ~= 'zset' or redis.call('zscore', key, 'redlock_fast
   return {foreign}
 end
 {_NOW}
+local left = redis.call('pttl', key)
+if left >= 0 then now = redis.call('zrange', key, -1, -1, 'withscores')[2] + 1 - left end
 local mine = tonumber(redis.call('zscore', key, me) or 0) >= now"""
 
 
@@ -151,11 +156,11 @@ _ADD = "redis.call('zadd', key, -1, 'redlock_fast', now + ARGV[2], me)"
 _SHARE = (
     _read_readers("false"),
     "if mine then return false end",
-    # A script is not rolled back: a command that an ACL refuses must fail before the key exists
-    # without an expiry.
+    # A script is not rolled back: a command that an ACL refuses must fail before the set has a
+    # lease that its expiry does not match.
     "local last = redis.call('zrange', key, -1, -1, 'withscores')[2] or 0",
     "last = math.max(last, now + ARGV[2])",
-    "if kind == 'none' then redis.call('pexpire', key, 1) end",
+    "if left ~= -1 then redis.call('pexpire', key, math.max(left, 1)) end",
     _ADD,
     _EXPIRE,
     _PRUNE,

@@ -109,6 +109,7 @@ def test_max_hold_cancels_the_task(run, masters, make, key):
     run(main())
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize("contended", [False, True])
 def test_a_cancellation_at_any_step_leaves_nothing(run, masters, make, key, contended):
     async def use(client):
@@ -134,6 +135,7 @@ def test_a_cancellation_at_any_step_leaves_nothing(run, masters, make, key, cont
     run(main())
 
 
+@pytest.mark.extra
 def test_a_signal_during_the_wait_leaves_nothing(masters, client, make, key):
     def interrupt(*_):
         if client.stats()["waiting"]:
@@ -175,6 +177,20 @@ def test_it_needs_a_quorum_and_no_more(masters, client, make, key):
         with pytest.raises(NoQuorum), make(client, ttl=HOUR, wait=wait):
             pass
     eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.extra
+def test_concurrent_callers_do_not_mistake_an_outage_for_contention(run, masters, make, key):
+    async def main():
+        async with ready(masters, warm=False, connect_timeout=30, master_timeout=30) as client:
+            calls = [make(client, wait=0)(asyncio.sleep)(0) for _ in range(3)]
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+    masters.pause(0)
+    masters.pause(1)
+    # A fair caller that never becomes first in its queue is refused without asking the masters.
+    later = NotAcquired if make is KINDS["writer"][0] else NoQuorum
+    assert [type(error) for error in run(main())] == [NoQuorum, later, later]
 
 
 @pytest.mark.extra

@@ -10,7 +10,7 @@ from support.bridge import ready
 from support.facades import api_fixture  # noqa: F401
 from support.helpers import HOUR, are_clean, eventually, values_of
 
-from redlock_fast import NotAcquired
+from redlock_fast import NoQuorum, NotAcquired
 from redlock_fast._protocol.lease_set import JOIN
 
 
@@ -86,6 +86,32 @@ def test_upgrades_and_downgrades_are_refused(api, masters):
             api.call(api.within, outer, lambda inner=inner: api.within(inner, pytest.fail))
     with pytest.raises(TypeError, match="read lock"):
         api.call(api.block(client.read_lock("res")).lock.detach)
+
+
+def test_an_endless_plain_wait_inside_a_read_lock_is_logged(api, masters, caplog):
+    client = api.client(masters)
+    inner = client.lock("res", wait=math.inf)
+    api.start(api.within, client.read_lock("res"), lambda: api.within(inner, bool))
+    eventually(lambda: "deadlock" in caplog.text)
+
+
+def test_a_reader_outlasts_a_move_to_a_server_whose_clock_is_ahead(masters, make_client):
+    client = make_client([masters[0]])
+    with client.read_lock("res", HOUR) as lock:
+        masters[0].command("ZINCRBY", "res", -2 * HOUR, lock.token)  # MIGRATE keeps only the ttl
+        with client.read_lock("res"):
+            pass
+        assert client.acquire("res", HOUR) is None
+
+
+def test_a_reader_that_may_not_set_the_expiry_changes_nothing(masters, make_client):
+    client, other = make_client([masters[0]]), make_client([masters[0]])
+    with client.read_lock("res", HOUR) as lock:
+        masters[0].command("ACL", "SETUSER", "default", "-pexpire", "-zrem")
+        with pytest.raises(NoQuorum), other.read_lock("res", 3 * HOUR):
+            pass
+        assert client.owned(lock)
+        masters[0].command("ACL", "SETUSER", "default", "+@all")
 
 
 def test_batches_take_read_locks_beside_others(masters, client):

@@ -62,6 +62,13 @@ def test_clients_are_served_in_order(api, masters):
         assert successor.lock.permit == block.lock.permit
 
 
+def test_an_endless_wait_for_the_callers_own_permit_is_logged(api, masters, caplog):
+    client = api.client(masters)
+    outer, inner = (client.semaphore("s", 1, wait=math.inf) for _ in range(2))
+    api.start(api.within, outer, lambda: api.within(inner, bool))
+    eventually(lambda: "deadlock" in caplog.text)
+
+
 def test_local_waiters_need_no_notification(api, masters):
     for master in masters:
         master.command("ACL", "SETUSER", "default", "-@pubsub", "-time")
