@@ -68,12 +68,18 @@ def check_client_at_rest(world, client):
         world.fail(f"{client.name} still listens to a channel")
 
 
+def is_orphaned(world, server, key):
+    """Has this key no live token that a client still has to delete?"""
+    owned = set(tokens_in(server.keys[key][0])) - world.orphans
+    return all(server.expiry_ns(key, token) <= world.now for token in owned)
+
+
 def check_server_at_rest(world, server):
     """No queue is left; and no lock, unless a late SET could not be prevented."""
     for key in list(server.keys):
         value = server.get(key, server.now())
         if value is None or key.startswith(b"redlock_fast:"):
             continue
-        deletable = world.kill == "works" and not world.orphans.issuperset(tokens_in(value))
+        deletable = world.kill == "works" and not is_orphaned(world, server, key)
         if deletable or key.endswith(QUEUE):
             world.fail(f"master {server.index} still has {key.decode()}")

@@ -187,8 +187,8 @@ class World:
         granted = None
         while granted != (granted := self.counts["locks"]):
             for server in self.servers:
-                for key, (value, _) in list(server.keys.items()):
-                    if self.orphans.issuperset(tokens_in(value)):
+                for key in list(server.keys):
+                    if invariants.is_orphaned(self, server, key):
                         server.lost.update(tokens_in(server.keys.pop(key)[0]))
             self.run(6000 * MS)
 
