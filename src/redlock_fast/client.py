@@ -70,7 +70,8 @@ class Lock(BaseLock):
 
         Raises:
             LockLost: it is lost.
-            NoQuorum: its last extension is unanswered; extend it, and try again.
+            NoQuorum: its last extension is unanswered; extend it, and try again. Or it was
+                renewed or extended, and could not get a new token; then it is released.
             ValueError: it was released before.
         """
         self._check_detachable()

@@ -11,7 +11,7 @@ from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._locking.retry import Pauses
-from redlock_fast._locking.session import Session
+from redlock_fast._locking.session import Session, longest_ms
 from redlock_fast._locking.telemetry import EXTENDED, LOSSES, RELEASES, no_quorum, shown
 from redlock_fast._protocol.commands import ACQUIRE, EXTEND, OWNED, RELEASE, RETOKEN
 from redlock_fast._protocol.round import single_round
@@ -53,7 +53,7 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
     """Give a lock away after any extension under way. Returns its token; None if it has ended.
 
     Raises:
-        NoQuorum: its last extension is unanswered.
+        NoQuorum: its last extension is unanswered; or it could not get a new token.
     """
     turn = Wait(FOREVER)
     try:
@@ -71,14 +71,31 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
     if tokens is None:
         return None
     old, new = tokens
-    pauses = Pauses(session.settings, BY_RETRIES)
-    while old != new:  # if no quorum gets the new token, `adopt` finds the lock lost
-        round = single_round(RETOKEN, session.fleet.n, hold.key, old + new, -1, hold.reached)
-        now = yield round
-        if round.verdict(0) != NO_QUORUM or (pause := pauses.after(now, now)) < 0:
-            break
-        yield Wait(now + pause)
+    if old != new:
+        yield from _replace_token(session, hold, old, new)
     return new
+
+
+def _replace_token(session: Session, hold: Hold, old: bytes, new: bytes) -> Plan[None]:
+    """Give a detached lock's keys a new token. If that fails, no caller has one: delete them."""
+    fleet = session.fleet
+    pauses = Pauses(session.settings, BY_RETRIES)
+    try:
+        while True:
+            round = single_round(RETOKEN, fleet.n, hold.key, old + new, -1, hold.reached)
+            now = yield round
+            if round.verdict(0) != NO_QUORUM:
+                return
+            if (pause := pauses.after(now, now)) < 0:
+                what = f"cannot hand over lock {shown(hold.name)}, so it is released"
+                raise no_quorum(fleet, round, what)
+            yield Wait(now + pause)
+    except BaseException:
+        for token in old, new:
+            round = single_round(RELEASE, fleet.n, hold.key, token, -1, hold.reached)
+            round.lasts_ms = longest_ms(hold)
+            fleet.clean_up(round)
+        raise
 
 
 def adopt(

@@ -1,8 +1,9 @@
 """What is left of a lock's extensions and background work once it has ended."""
 
 import pytest
-from support.helpers import HOUR, all_have, eventually, pttls_of
+from support.helpers import HOUR, all_have, are_clean, eventually, pttls_of
 
+from redlock_fast import NoQuorum
 from redlock_fast._protocol import rules, scripts
 
 
@@ -19,6 +20,16 @@ def test_a_delayed_extension_cannot_shorten_an_adopted_lock(client, masters, mak
     for master in masters:
         assert master.command("EVAL", scripts.EXTEND.text, 1, "a", old, 5000) == 0
     assert adopted.release()
+
+
+def test_a_lock_that_cannot_get_its_new_token_is_released(client, masters):
+    lock = client.acquire("a", HOUR, renew=True)
+    for master in masters:
+        master.command("ACL", "SETUSER", "default", "-set")
+    with pytest.raises(NoQuorum, match="so it is released"):
+        lock.detach()
+    assert not lock.held
+    eventually(lambda: are_clean(masters))
 
 
 def test_a_token_that_the_program_has_read_stays(client):
