@@ -31,9 +31,10 @@ from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.telemetry import log_events
 from redlock_fast._locking.upkeep import upkeep
 from redlock_fast._platform.interrupts import raise_pending
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol import rules
 from redlock_fast.errors import ClosedError
 
+cdef int64_t FOREVER = rules.FOREVER
 # While deletions are not answered, the maintenance thread looks so often, at first and at least;
 cdef int64_t LOOK_NS = 20_000_000
 cdef int64_t LOOK_MOST_NS = 100_000_000

@@ -26,8 +26,9 @@ import hiredis
 from redlock_fast._io.resolver import ask
 from redlock_fast._io.watcher import Watcher
 from redlock_fast._platform.entropy import draw_jitter
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol import rules
 
+cdef int64_t FOREVER = rules.FOREVER
 # Another thread has the lock for a moment only, or until a fork is over.
 cdef int64_t LOCK_NS = 1_000_000_000
 # The connections outlive the last listener by so long, and so many subscriptions outlive theirs.

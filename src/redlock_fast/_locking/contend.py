@@ -144,7 +144,7 @@ def _wait(session: Session, entry: QueueEntry, limit_ns: int) -> Plan[bool]:
                     return True
                 due_ns = min(due_ns, try_ns)
                 if turn.refused and local is None:
-                    turn.listen()
+                    turn.listen(now)
             entry.listens = turn.listening or turn.behind
         if now >= limit_ns:
             return not fair

@@ -240,7 +240,7 @@ class Gate:
             for hold in local:
                 hold.watchers = [entry, *(hold.watchers or ())]
             for key, releases in list(self.taken.items()):
-                releases.listen()
+                releases.listen(self.session.driver.now())
                 if key not in offered:
                     entry.until_ns = min(entry.until_ns, releases.due_ns)
             yield entry

@@ -13,6 +13,7 @@ cdef class ServerQueues:
     cdef Settings settings
     cdef object subscriber
     cdef bytes client_id
+    cdef dict listening
     cdef public int64_t denied_until_ns
 
     cpdef bint are_usable(self, int64_t now) except -1

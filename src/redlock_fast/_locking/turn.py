@@ -9,6 +9,7 @@ and polls. All this only says when to try: the lock's own key grants.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Subscriptions
@@ -36,6 +37,11 @@ _DENIED_NS: Final = 600_000 * NS_PER_MS
 _DENIALS: Final = frozenset(("NOPERM", "ERR"))
 
 
+def _announce(turns: list[Turn], master: int, message: bytes | None, now: int) -> None:
+    for turn in turns.copy():
+        turn.on_release(1 << master, now)
+
+
 class ServerQueues:
     """What one client knows of the masters' queues, whatever the name."""
 
@@ -45,6 +51,22 @@ class ServerQueues:
         self.subscriber = subscriber
         self.client_id = b""
         self.denied_until_ns = 0
+        # By name. Readers and a writer may wait at the same time, and share the subscription.
+        self.listening: dict[bytes, list[Turn]] = {}
+
+    def listen(self, turn: Turn) -> int:
+        """Tell a turn of releases. Returns the masters whose subscription has begun already."""
+        turns = self.listening.setdefault(turn.key, [])
+        turns.append(turn)
+        return self.subscriber.listen(turn.key + CHANNEL, turn.key, partial(_announce, turns))
+
+    def ignore(self, turn: Turn) -> None:
+        """Tell it no more."""
+        turns = self.listening[turn.key]
+        turns.remove(turn)
+        if not turns:
+            del self.listening[turn.key]
+            self.subscriber.ignore(turn.key + CHANNEL, False)
 
     def are_usable(self, now: int) -> bool:
         """May this client queue, and be notified? Without both it would keep a free lock idle."""
@@ -253,16 +275,16 @@ class Turn:
         self.split = granted != 0
         self._may_be_free(granted, now)
 
-    def listen(self) -> None:
+    def listen(self, now: int) -> None:
         """Have masters tell when the lock is released."""
         if not self.listening and not self.over:
             self.listening = True
-            self.queues.subscriber.listen(self.key + CHANNEL, self.key, self._on_release)
+            self.on_release(self.queues.listen(self), now)
 
-    def _on_release(self, master: int, message: bytes | None, now: int) -> None:
-        # A new subscription counts too: the lock may have been released just before.
-        self.announcing |= 1 << master
-        self._may_be_free(1 << master, now)
+    def on_release(self, masters: int, now: int) -> None:
+        """Masters tell of a release; or begin to, and may have seen one just before."""
+        self.announcing |= masters
+        self._may_be_free(masters, now)
 
     def _may_be_free(self, masters: int, now: int) -> None:
         self.free |= masters
@@ -276,7 +298,7 @@ class Turn:
         if self.listening:
             self.listening = False
             self.announcing = 0
-            self.queues.subscriber.ignore(self.key + CHANNEL, False)
+            self.queues.ignore(self)
 
     def end(self) -> None:
         """Stop waiting and listening. The entry stays until `leave`."""
