@@ -157,6 +157,8 @@ cdef class Cluster(Master):
             if round.must_arrive and is_ready(node) and not is_suspect(node):
                 break       # replies will make room
             hopeless = node.failures > 0 and node.failed_ns >= command.since_ns
+            # A hung node must not delay the renewal of other nodes' locks again and again.
+            hopeless |= round.k > 1 and not round.creates and is_suspect(node)
             if not hopeless and _is_open(round) and node.retry_ns > round.limit_ns:
                 hopeless = not node.may_redial(now)
                 if not hopeless:
@@ -164,7 +166,10 @@ cdef class Cluster(Master):
             if _is_open(round) and not (hopeless and self._is_fresh(now)):
                 break
             node.parked.popleft()
-            self._abandon(command, node, node.outcome, node.label + node.cause)
+            if is_suspect(node):
+                self._abandon(command, node, "suspect", node.label + "replies are overdue")
+            else:
+                self._abandon(command, node, node.outcome, node.label + node.cause)
         return 0
 
     cdef int _abandon(self, Parked command, Master keeper, str outcome, str cause) except -1:

@@ -3,6 +3,7 @@
 import ctypes
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle, takewhile
 
 import pytest
 import redis.asyncio
@@ -10,6 +11,7 @@ import valkey.asyncio
 from support.helpers import HOUR, are_clean, calls_of, eventually, ms, outcomes, pair, state_of
 
 from redlock_fast import ConfigurationError, NoQuorum, Redlock
+from redlock_fast._io.discovery import find_slots
 from redlock_fast.testing import LocalCluster
 
 NAMES = [f"order:{i}" for i in range(60)]
@@ -96,6 +98,40 @@ def test_all_verbs_work_during_a_migration(cluster, client, make_client):
         assert all(locks)
         assert all(client.release_many(locks))
     assert are_clean(cluster.nodes)
+
+
+@pytest.mark.parametrize("migrating", ["res", "res:redlock-queue"])
+def test_all_kinds_of_lock_work_during_a_migration(cluster, client, make_client, migrating):
+    rival = make_client([cluster])
+    with cluster.migrating(migrating):
+        for block in (
+            client.lock_all(["res", *NAMES[:5]]),
+            client.read_lock("res", wait=5000),
+            client.write_lock("res", wait=5000),
+            client.lock("res", fair=True, wait=5000),
+        ):
+            with block as lock:
+                assert lock.extend()
+                assert not rival.acquire("res", HOUR, wait=20)
+        with client.semaphore("res", 2) as one, rival.semaphore("res", 2, wait=5000) as other:
+            assert one.permit != other.permit
+        eventually(lambda: are_clean(cluster.nodes))
+    assert set(state_of(client, 0)["errors"]) == {"ASK"}
+
+
+def test_a_primary_without_slots_is_reached_by_a_redirect(cluster, make_client, monkeypatch):
+    """The table lists no node that is importing its first slot."""
+
+    def without_target(*args):
+        return tuple(row for row in find_slots(*args) if row.endpoint[1] != target.port)
+
+    monkeypatch.setattr("redlock_fast._io.resolver.find_slots", without_target)
+    with cluster.migrating("res") as target:
+        client = make_client([cluster])
+        pair(client)
+        unserved = next(name for name in NAMES if cluster.primary_of(name) is target)
+        with pytest.raises(NoQuorum, match="no node serves"):
+            client.acquire(unserved, HOUR)
 
 
 def test_an_ask_redirect_is_not_remembered(cluster, client, make_client):
@@ -233,19 +269,22 @@ def test_a_seed_with_an_unknown_certificate_is_refused(cluster, make_client, mak
 
 @pytest.mark.slow
 def test_renewed_locks_survive_continuous_resharding(cluster, make_client):
-    client, rival = make_client([cluster]), make_client([cluster])
+    client, rival = make_client([cluster]), make_client([cluster], master_timeout=20_000)
     names = [f"{{{i % 50}}}:{i}" for i in range(1000)]
     locks = [client.acquire(name, 3000, renew=True) for name in names]
 
     def reshard():
-        for name in names[:500]:
+        end = time.monotonic() + 20
+        for name in takewhile(lambda _: time.monotonic() < end, cycle(names)):
             with cluster.migrating(name):
                 time.sleep(0.03)
 
     with ThreadPoolExecutor(1) as pool:
         resharding = pool.submit(reshard)
         while not resharding.done():
-            assert not any(rival.acquire_many(names, HOUR))
+            taken = rival.acquire_many(names, HOUR)
+            assert all(lock.held for lock in locks), "a lock was lost"
+            assert not any(taken), "a lock has two holders"
             time.sleep(0.05)
         resharding.result()
     assert all(lock.held for lock in locks)
