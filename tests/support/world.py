@@ -522,6 +522,8 @@ class Master:
         known = self.get(run, now) == run_id + b" " + max_ttl
         if replid:
             last_run_id, _, last_replid = (self.get(history, now) or b"").partition(b" ")
+            if last_run_id == run_id and last_replid.startswith(replid + b" "):
+                replid = last_replid  # with the epoch of a Sentinel set
             known = known and (last_run_id != run_id or last_replid == replid)
             self.keys[history] = (run_id + b" " + replid, 1 << 62)
         if not known:

@@ -2,6 +2,9 @@ from typing import final
 
 from redlock_fast._protocol.master import Master
 
+AF_INET: int
+AF_INET6: int
+
 @final
 class Parked: ...
 

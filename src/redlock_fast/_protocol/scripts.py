@@ -117,7 +117,9 @@ HISTORY_KEY: Final = b"redlock_fast:history"
 GREET: Final = script(
     "local run, quarantine, count, history = unpack(redis.call('mget', unpack(KEYS)))",
     "local mine, present = ARGV[1] .. ' ' .. ARGV[2], ARGV[1] .. ' ' .. ARGV[5]",
-    "local changed = ARGV[5] ~= '' and history ~= present",
+    # Clients of a Sentinel set append its epoch, which one with a plain URL leaves in place. The
+    # reverse is a change: a quarantine begun without the epoch does not outlast their views.
+    "local changed = ARGV[5] ~= '' and ((history or '') .. ' '):find(present .. ' ', 1, true) ~= 1",
     "local recorded = history and history:find(ARGV[1] .. ' ', 1, true) == 1",
     "if run == mine and not (changed and recorded) then",
     "  if changed then redis.call('set', KEYS[4], present) end",

@@ -88,6 +88,12 @@ def test_a_plain_url_of_a_sentinel_shows_the_right_one(servers, make_client):
         make_client([sentinel], warm=False).acquire("res", HOUR)
 
 
+def test_a_client_with_a_plain_url_starts_no_quarantine(servers, make_client):
+    make_client([servers], **QUARANTINE).enroll()
+    for master in servers.primary, servers:
+        assert make_client([master], **QUARANTINE).acquire("res", 60_000, fence=True).release()
+
+
 def test_one_sentinel_under_two_names_is_no_majority(servers, make_client):
     port = servers.sentinels[0].port
     url = url_of(f"127.0.0.1:{port}", f"localhost:{port}")
