@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import closing
 from functools import partial
 from typing import Any, ParamSpec, Self, TypeVar
+from weakref import ref
 
 from redlock_fast._api import kinds
 from redlock_fast._api.arguments import Milliseconds, resource_key, several
@@ -131,7 +132,7 @@ class Lock(BaseLock):
 
     def _task(self) -> asyncio.Task[object] | None:
         """The task that has entered the lock's block, while that runs."""
-        return self._caller() if self._in_block and callable(self._caller) else None
+        return self._caller() if self._in_block and isinstance(self._caller, ref) else None
 
     def _begin_block(self, cancel: bool) -> None:
         self._in_block = True

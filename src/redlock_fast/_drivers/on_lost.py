@@ -81,7 +81,8 @@ class Cancellation:
             at_entry: the task's count of cancellations when the block began.
         """
         task = self._task()
-        if task is None or task != asyncio.current_task(task.get_loop()):
+        current: object = task and asyncio.current_task(task.get_loop())
+        if task is None or task is not current:
             return False
         left = task.uncancel()
         if not isinstance(exc, (asyncio.CancelledError, GeneratorExit)):

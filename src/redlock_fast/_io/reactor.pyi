@@ -1,7 +1,10 @@
+from typing import final
+
 from typing import Self
 
 from redlock_fast._protocol.fleet import Fleet
 
+@final
 class Reactor:
     fleet: Fleet
     sends: int
