@@ -1,6 +1,4 @@
-from typing import final
-
-from typing import Self
+from typing import Self, final
 
 from redlock_fast._protocol.fleet import Fleet
 
