@@ -43,12 +43,13 @@ Options.closure_freelist_size = 1024  # as many coroutines of one kind may well 
 DIRECTIVES = {
     "language_level": 3,
     "embedsignature": True,
+    "auto_pickle": False,  # no compiled class is pickled, and it is a quarter of the build time
     "annotation_typing": False,  # annotations are for type checkers; C types stand in the .pxd
     "linetrace": TRACE,
 }  # bounds, wrap-around and initialisation checks stay at Cython's defaults: on
 
 # These come after the interpreter's own flags and so override them.
-compile_args = ["-O2", "-g0"]
+compile_args = ["-g0"]
 link_args = []
 macros = [("REDLOCK_PORTABLE", "1")] if PORTABLE else []
 if sys.platform == "linux":
@@ -72,6 +73,11 @@ if PROFILE:
         "-Wno-missing-profile",
     ]
     link_args += [f"-fprofile-{PROFILE}"]
+
+
+def optimisation(source: str) -> str:
+    """-O1 for compiled Python: it mostly calls the interpreter, and builds in 60 % of the time."""
+    return "-O1" if source.endswith(".py") and not PROFILE else "-O2"
 
 
 class BuildExt(build_ext):
@@ -125,7 +131,7 @@ setup(
             depends=sorted(header.as_posix() for header in INCLUDE.glob("*.h")),
             libraries=["ws2_32", "bcrypt"] if sys.platform == "win32" else [],
             define_macros=macros,
-            extra_compile_args=compile_args,
+            extra_compile_args=[optimisation(source), *compile_args],
             extra_link_args=link_args,
         )
         for source in SOURCES
