@@ -179,8 +179,8 @@ cdef class Reactor:
             s = self.sockets[i]
             if s == NULL:
                 continue
-            (<Connection> self.connections[i]).unsent = s.queued.n + s.sending.n - s.sent
-            (<Connection> self.connections[i]).blocked = s.blocked
+            (<Connection> s.connection).unsent = s.queued.n + s.sending.n - s.sent
+            (<Connection> s.connection).blocked = s.blocked
             s.collected = s.event or s.received.n > 0
             if s.collected:
                 some = True

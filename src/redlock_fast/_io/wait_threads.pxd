@@ -2,45 +2,19 @@
 
 from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.fleet cimport Fleet
-from redlock_fast._protocol.round cimport MAX_MASTERS, Round
-from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._io.native_renewer cimport NativeRenewer
-from redlock_fast._platform.threads cimport Semaphore
+from redlock_fast._io.waiters cimport Waiter, Waiters
+from redlock_fast._protocol.round cimport Round
 
-# One waiting thread. Guarded by the reactor's mutex.
-cdef struct Waiter:
-    Semaphore sem
-    int want            # masters that must have reached their mark
-    int64_t mark[MAX_MASTERS]   # replies of a master; -1: nothing is awaited there
-    bint linked         # it is among the followers
-    bint promoted       # it is the leader now
-    bint notified          # it is to look, whatever has arrived
-    Waiter* before      # among the followers
-    Waiter* after       # ... or those to be woken, or the spare ones
-
-cdef class Threads:
+cdef class Threads(Waiters):
     cdef object __weakref__
-    cdef readonly Fleet fleet
-    cdef Reactor reactor
     cdef readonly NativeRenewer native_renewer
     cdef public bint closed         # refuses rounds
     cdef public bint deleting         # the background thread looks after pending deletes
-    cdef public int64_t tick_ns     # a waiting thread wakes so often for signals
-    cdef public bint keep_gil       # see `_wait_in_thread`
     # with the GIL
-    cdef int64_t gil_delay_ns       # moving average of the time to get the GIL back
-    cdef int gil_credit             # waits that may keep it before that is measured again
-    cdef int gil_misses             # consecutive waits that kept it in vain
     cdef dict parked                # greenlets that follow: address of the waiter -> Parker
     cdef Waiter* green_leader       # the greenlet that waits for the sockets
     cdef bint green_sending         # a greenlet is about to send what all have queued
-    # with the mutex
-    cdef bint leading               # a thread waits for the sockets
-    cdef Waiter* leader             # ... this one, while it does
-    cdef int64_t taken_ns           # what was due then is seen to by a thread that was the leader
-    cdef Waiter* first              # the followers
-    cdef Waiter* last
     # with the client's lock
     cdef Waiter* spare
     cdef bint gathering             # a thread is about to encrypt what all have queued
@@ -56,7 +30,6 @@ cdef class Threads:
     cdef int _unlock_round(self, Round round, bint green) except -1
     cdef int _send(self) except -1
     cdef void _push(self) noexcept
-    cdef void _wait_in_thread(self, Waiter* w, int64_t now, bint brief) noexcept
     cdef int _wait_in_greenlet(self, Waiter* w, int64_t until, object hub) except -1
     cdef void _unpark_notified(self) noexcept
     cdef void _pass_green_lead(self) noexcept
@@ -71,12 +44,3 @@ cdef class Threads:
     cdef void _notify_all(self) noexcept
     cdef Waiter* _new_waiter(self) except NULL
     cdef void _end(self, Round round) noexcept
-    # without lock and mutex
-    cdef void _wait(self, Waiter* w, int64_t until) noexcept nogil
-    # with the mutex
-    cdef bint _lead(self, Waiter* w, int64_t until) noexcept nogil
-    cdef bint _satisfied(self, Waiter* w) noexcept nogil
-    cdef void _notify(self, Waiter* w, Waiter** woken) noexcept nogil
-    cdef void _follow(self, Waiter* w) noexcept nogil
-    cdef void _unlink(self, Waiter* w) noexcept nogil
-    cdef void _step_down(self) noexcept nogil

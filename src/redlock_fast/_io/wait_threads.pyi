@@ -1,16 +1,15 @@
-from typing import Self
+from typing import Self, final
 
 from redlock_fast._io.native_renewer import NativeRenewer
+from redlock_fast._io.waiters import Waiters
 from redlock_fast._protocol.fleet import Fleet
 from redlock_fast._protocol.round import Round
 
-class Threads:
-    fleet: Fleet
+@final
+class Threads(Waiters):
     native_renewer: NativeRenewer
     closed: bool
     deleting: bool
-    tick_ns: int
-    keep_gil: bool
     def __new__(cls, fleet: Fleet) -> Self: ...
     def run(self, round: Round) -> int: ...
     def look(self) -> int: ...
