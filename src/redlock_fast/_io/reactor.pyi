@@ -2,6 +2,8 @@ from typing import Self, final
 
 from redlock_fast._protocol.fleet import Fleet
 
+SELECTABLE: bool
+
 @final
 class Reactor:
     fleet: Fleet

@@ -1,4 +1,4 @@
-# cython: linetrace=False
+# cython: linetrace=False, wraparound=False
 """The sockets of one client, behind one poller: reading, sending, opening and closing.
 
 `turn` does all that there is to do: it deals with what has arrived, tells the fleet the time, and
@@ -664,7 +664,7 @@ cdef class Reactor:
         if s.encrypted:
             self.heard[s.master] = NEVER
             return
-        while True:
+        while at < end:
             nl = <const char*> memchr(at, c'\n', end - at)
             if nl == NULL:
                 break
