@@ -587,7 +587,9 @@ def test_a_loop_dropped_with_calls_under_way_leaves_nothing(
                 master.resume()
 
     left: list[Any] = []
-    drop(100)
+    for _ in range(3):  # fills caches and free lists
+        drop(100)
+        left.clear()
     before = sys.getallocatedblocks()
     for _ in range(5):
         left.clear()

@@ -11,6 +11,7 @@ import hashlib
 import os
 import re
 import shutil
+import signal
 import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
@@ -179,6 +180,8 @@ def main():
     names = parser.parse_args().platforms
     if unknown := set(names) - known.keys():
         parser.error(f"unknown: {', '.join(unknown)}; choose from {', '.join(known)}")
+    # A shell starts background jobs with SIGINT ignored, which tests of Ctrl-C would inherit.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     status = 0
     for name in names:
         try:

@@ -231,7 +231,7 @@ def test_credentials_are_not_kept() -> None:
     fleet = make_fleet(
         masters=[{"host": "127.0.0.1", "port": 7001, "credential_provider": provider}]
     )
-    password = b"S3cr3t! " * 4
+    password = b"".join([b"S3cr3t! "] * 4)  # a constant is immortal in free-threaded builds
     references = sys.getrefcount(password)
     for ready in (True, False):
         answer = found(A)
