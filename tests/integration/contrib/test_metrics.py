@@ -355,11 +355,11 @@ def test_spans_follow_the_conventions_and_keep_secrets(
 ) -> None:
     client = make_client([masters[0]])
     telemetry.instrument(client)
-    with client.lock("ada@example.org") as lock:
+    with client.lock("zoe@example.org") as lock:
         pass
     masters.kill(0)
     with pytest.raises(NoQuorum):
-        client.acquire("ada@example.org", HOUR)
+        client.acquire("zoe@example.org", HOUR)
     acquire, hold, failure = telemetry.spans.get_finished_spans()
     host, port = masters.addresses[0].split(":")
     place = {
@@ -374,7 +374,7 @@ def test_spans_follow_the_conventions_and_keep_secrets(
     assert failure.attributes == {**place, **error}
     assert not failure.status.is_ok
     text = "".join(span.to_json() for span in (acquire, hold, failure))
-    assert "ada" not in text
+    assert "zoe" not in text
     assert lock.token not in text
 
 

@@ -101,7 +101,7 @@ def test_a_single_shard_endpoint(make_client):
         assert all(client.release_many(client.acquire_many(list("abcdef"), HOUR)))
         with pytest.raises(NoQuorum, match="quarantine.*cluster mode"):
             make_client([node], quarantine=True).acquire("res", 1000)
-        with pytest.raises(NoQuorum, match="SELECT"):
+        with pytest.raises(NoQuorum, match="SELECT|DB index"):  # Redis; Valkey 9
             make_client([f"redis://{node.address}/1"]).acquire("res", 1000)
 
 

@@ -106,6 +106,7 @@ def test_the_order_survives_the_failure_of_a_server_or_of_the_holder(api, master
         getattr(masters, fault)(0)
         api.call(held.release)
     assert waiters.order() == [0, 1, 2, 3]
+    masters.restart(0)  # or each client would wait for it when it closes
 
 
 @pytest.mark.slow
