@@ -93,7 +93,7 @@ class Play:
 
     def __init__(self) -> None:
         self.fleet = Fleet(MASTERS, 50 * MS, 1000 * MS, lambda: 0.0)
-        self.now = time.clock_gettime_ns(time.CLOCK_BOOTTIME)  # the standby's clock
+        self.now = time.clock_gettime_ns(time.CLOCK_BOOTTIME)  # the renewer's clock
         self.talks: list[Talk] = []
         self.rounds: list[Round] = []
         self.waited: list[Round] = []  # those of them that somebody waits for
@@ -151,7 +151,7 @@ class Play:
         self.fleet.start(self.rounds[-1], self.now)
 
     def renew(self) -> None:
-        """The standby renews a lock: seldom, as a thread starts for it, which may take its time."""
+        """The renewer renews a lock: seldom, as a thread starts for it, which may take its time."""
         ready = any(master.state == READY for master in self.fleet.masters)
         if ready and len(self.covers) < 3:
             self.native_renewer = self.native_renewer or NativeRenewer(Reactor(self.fleet))

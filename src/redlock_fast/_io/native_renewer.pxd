@@ -13,13 +13,10 @@ cdef struct Entry:
 
 cdef class Cover:
     cdef NativeRenewer native_renewer
-    cdef bytes key
-    cdef bytes token
     cdef Lease* lease
     cdef bint listed            # by the renewer
     cdef uint32_t counted       # bits of the masters whose answers count after the deadline
 
-    cpdef Cover anew(self, int64_t ttl_ms, int64_t drift_ns)
     cpdef int put_off(self, int64_t due_ns, uint32_t asked, uint32_t counted) except -1
     cpdef int64_t until_ns(self) noexcept
 

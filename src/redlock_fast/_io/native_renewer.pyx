@@ -64,10 +64,6 @@ cdef class Cover:
         """What the renewer sets the key's expiry to."""
         return self.lease.ttl_ms
 
-    cpdef Cover anew(self, int64_t ttl_ms, int64_t drift_ns):
-        """The same for another ttl; None: the renewer has ended."""
-        return self.native_renewer.cover(self.key, self.token, ttl_ms, drift_ns, self.lease.end_ns)
-
     def renew_with(self, int kind):
         """Renew by commands of this kind instead of EXTEND. Call it before `put_off`."""
         self.lease.row = row_of(kind)
@@ -154,8 +150,6 @@ cdef class NativeRenewer:
             return None
         cover = Cover.__new__(Cover)
         cover.native_renewer = self
-        cover.key = key
-        cover.token = token
         cover.lease = new_lease(self.fleet.n, key, token, ttl_ms)
         cover.lease.drift_ns = drift_ns
         cover.lease.end_ns = end_ns

@@ -29,12 +29,12 @@ cdef enum Booked:
 cdef enum:
     MAX_IN_FLIGHT = 4096        # commands; past it no SET goes there (rule 6 of docs/design.md)
     MAX_UNSENT = 1024 * 1024    # bytes; likewise
-    MAX_RENEWING = 1 << 18      # renewals by the standby: while it is at work, no answer is read
+    MAX_RENEWING = 1 << 18      # native renewals: while it is at work, no answer is read
     LIFE = 32                   # bits for the commands of one connection, see `asked`
 
 cdef struct Ticket:     # commands in flight
     PyObject* round    # owned; NULL for a step of the greeting, and for
-    Lease* lease        # ... a renewal by the standby,
+    Lease* lease        # ... a native renewal,
     int64_t until_ns    # ... which is good until then
     int item        # first item, or the step
     int k           # commands
@@ -79,7 +79,7 @@ cdef class Connection:
     cdef readonly bint combines         # releases and extensions may be combined,
     cdef bint has_combined              # ... and that has worked
     cdef int64_t deletes_in_flight
-    cdef int64_t renewing               # renewals of the standby that are in flight
+    cdef int64_t renewing               # native renewals that are in flight
     cdef int64_t text_sent[SCRIPTS]     # by script: `asked` when its text went out; -1: not yet
     cdef int64_t quiet_ns               # since when no complete reply has come
     cdef int64_t master_timeout_ns

@@ -535,7 +535,7 @@ cdef class Connection:
             self.notify_mode = PUBLISH_ALWAYS
 
     cdef int _renewal_answered(self, Reply reply) except -1:
-        """The oldest command is a renewal by the standby."""
+        """The oldest command is a native renewal."""
         cdef Ticket* t = &self.ring[self.head & self.mask]
         cdef Meaning* meaning
         if reply != ERROR:

@@ -31,7 +31,6 @@ cdef class Fleet:
     cdef bint connected             # connections are wanted all the time, not for rounds alone
     cdef bint redials               # ... or until the next tick, see `_redial`
     cdef readonly list events       # (address, word, cause), for the log; the driver empties it
-    cdef public object traces       # a `traces.Traces`, or None
     cdef readonly int64_t master_timeout_ns
     cdef readonly int64_t connect_timeout_ns
     cdef int64_t now_ns     # the last time that was told,

@@ -18,7 +18,6 @@ class Fleet:
     nodes: list[Master]
     warming: bool
     events: list[tuple[str, str, str]]
-    traces: Any
     master_timeout_ns: int
     connect_timeout_ns: int
     encrypted: bool

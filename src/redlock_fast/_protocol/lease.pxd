@@ -6,7 +6,7 @@ from redlock_fast._protocol.commands cimport Row
 from redlock_fast._protocol.wire cimport Buf
 
 cdef struct Lease:
-    int refs            # the standby's own, and one for each command in flight
+    int refs            # the renewer's own, and one for each command in flight
     bint over           # the lock has ended, or has another lease
     int64_t due_ns      # when it is to be renewed; a plan that renews it puts that off
     int64_t end_ns      # the lock is not held for longer than this

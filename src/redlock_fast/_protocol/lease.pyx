@@ -1,9 +1,9 @@
 """Renewals of one lock without a round: their bytes, and what each master has answered.
 
-For the standby, which has no interpreter: a `Lease` is plain C. Each master counts by itself: until
+For the renewer, which has no interpreter: a `Lease` is plain C. Each master counts by itself: until
 when a quorum holds the lock follows from the last answer of each.
 
-All under the client's lock, but for what `standby.Cover` says. Never: system calls, clocks.
+All under the client's lock, but for what `Cover` says. Never: system calls, clocks.
 """
 
 cimport cython

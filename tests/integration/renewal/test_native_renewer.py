@@ -287,7 +287,7 @@ def test_it_renews_with_the_ttl_of_the_plans(
 def test_a_renewal_that_begins_in_the_middle_of_an_extension(
     run: Run, masters: LocalMasters
 ) -> None:
-    """The standby knows the old ttl, and its command comes last."""
+    """The renewer knows the old ttl, and its command comes last."""
 
     async def main() -> None:
         async with aio.Redlock(masters.urls, master_timeout=1000) as client:
@@ -363,7 +363,7 @@ def test_a_lock_is_not_handed_over_while_a_renewal_is_on_its_way(
             client.start_renewal(lock)
             for proxy in proxies:
                 proxy.up.holding = held_up
-            time.sleep(0.6)  # the standby has renewed the lock, and a renewal is not due yet
+            time.sleep(0.6)  # the renewer has renewed the lock, and a renewal is not due yet
             if before == "stop":
                 client.stop_renewal(lock)
             elif before == "start":
