@@ -3,8 +3,8 @@
 
 VENV := .venv
 PY := $(VENV)/bin/python
-# Most tests wait most of the time. More than two processes make those fail that bound a time.
-SIDE_BY_SIDE := -n 2 --dist loadfile
+# Most tests wait most of the time. More than three processes make those fail that bound a time.
+SIDE_BY_SIDE := -n 3 --dist loadfile
 PIP_INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --no-build-isolation --no-compile
 SWITCHES := $(REDLOCK_DEBUG),$(REDLOCK_TRACE),$(REDLOCK_SANITIZE),$(REDLOCK_PROFILE),$(REDLOCK_PORTABLE)
 C_TYPES := $(shell find src -name '*.pxd')
@@ -233,10 +233,13 @@ $(PY):
 # What one purpose needs. Sdists among it are built with what is in requirements/build.txt.
 $(VENV)/has-%: requirements/%.txt $(PY)
 	@echo 'installing $<'
-	@$(PIP_INSTALL) -r $<
+	@$(FLAGS_$*) $(PIP_INSTALL) -r $<
 	@touch $@
 
 $(patsubst %,$(VENV)/has-%,$(filter-out build,$(PURPOSES))): $(VENV)/has-build
+
+# lupa, for fakeredis, takes minutes to optimise on a CPython for which it has no wheel yet.
+FLAGS_test := CFLAGS='-O0 -g0'
 
 # Changes only when the switches do.
 $(VENV)/switches: FORCE | $(PY)
@@ -244,7 +247,7 @@ $(VENV)/switches: FORCE | $(PY)
 
 # setuptools knows when sources have changed, but not when flags have.
 $(VENV)/built: $(VENV)/has-build $(VENV)/switches setup.py $(CYTHON_SOURCES)
-	@echo 'building the extension modules (all of them take about a minute)'
+	@echo 'building the extension modules (all of them take one or two minutes)'
 	@$(PY) setup.py -q build_ext --inplace $(if $(filter-out $(CYTHON_SOURCES),$?),--force)
 	@touch $@
 
