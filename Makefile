@@ -13,6 +13,9 @@ CYTHON_SOURCES := $(C_TYPES) $(wildcard $(C_TYPES:.pxd=.pyx) $(C_TYPES:.pxd=.py)
 PURPOSES := build demo test peers slow recipes fuzz bench lint docs wheels platforms pins
 has = $(addprefix $(VENV)/has-,$(1)) $(VENV)/installed
 
+# Without cached bytecode, each process that a test starts would compile all its imports again.
+unexport PYTHONDONTWRITEBYTECODE
+
 .DELETE_ON_ERROR:
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all recipes cases spec simulate mutants \
