@@ -8,10 +8,12 @@ from redlock_fast._platform.forks cimport generation
 
 cdef object HELD, RELEASED
 
-cdef class BaseLock(Holder):
-    cdef readonly object _client
+cdef class Droppable(Holder):
     cdef readonly Session _session
     cdef readonly Hold _hold
+
+cdef class BaseLock(Droppable):
+    cdef readonly object _client
     cdef object _on_lost, _caller, _site
 
     cpdef bint _is_open(self) except -1

@@ -26,24 +26,33 @@ OnLost: TypeAlias = Callable[[Any, str], object]
 
 @cython.no_gc_clear  # `__dealloc__` needs the session and the hold
 @cython.cclass
-class BaseLock(Holder):
+class Droppable(Holder):
+    """Tells the session when the program drops a lock that is held.
+
+    A class of its own, because type checkers cannot see the members of one with these decorators.
+    """
+
+    _session: Session
+    _hold: Hold
+
+    def __dealloc__(self) -> None:
+        hold = self._hold
+        if hold is not None and hold.state is HELD and hold.process == generation():
+            self._session.dropped(hold)
+
+
+class BaseLock(Droppable):
     """The program's view of a `Hold`, which it can read and not change."""
 
     __signature__ = Signature()
 
     _client: object
-    _session: Session
-    _hold: Hold
     _on_lost: OnLost | None
     _caller: object  # the thread or task that began to watch it
     _site: CallSite | None  # where its block was entered
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         raise TypeError("a Lock is made by Redlock.acquire(), not by hand")
-
-    def __dealloc__(self) -> None:
-        if self._hold is not None and self._is_open():
-            self._session.dropped(self._hold)
 
     @property
     def resource(self) -> str | bytes:
