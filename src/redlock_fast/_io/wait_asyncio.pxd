@@ -28,7 +28,7 @@ cdef class RoundFuture:
     cdef object wake                # the task's callback; None: it does not wait
     cdef object context
     cdef list more                  # (callback, context) of others
-    cdef tuple kept                 # see `close`
+    cdef object kept_self, kept_wake    # see `close`
     cdef object failure             # why it could not begin, or is cancelled
 
     cdef int _leave(self) except -1

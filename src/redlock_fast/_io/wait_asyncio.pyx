@@ -100,8 +100,8 @@ cdef class RoundFuture:
     def close(self):
         """The coroutine is thrown away."""
         # If the task went now, it would close the outer coroutine while this one still runs. So it
-        # is left to the garbage collector, in a cycle.
-        self.kept = self, self.wake
+        # is left to the garbage collector, in a cycle. A new container would delay that by a run.
+        self.kept_self, self.kept_wake = self, self.wake
         self._leave()
 
     cdef int _leave(self) except -1:
