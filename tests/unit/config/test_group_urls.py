@@ -1,5 +1,7 @@
 """URLs and client objects that name a Sentinel set or a Cluster."""
 
+import inspect
+
 import pytest
 import redis
 
@@ -32,10 +34,19 @@ def test_a_cluster_url():
 
 
 def test_the_settings_of_a_sentinel_object_are_copied():
-    manager = redis.Sentinel([("a", 1)], min_other_sentinels=2, force_master_ip="b")
+    manager = redis.Sentinel([("a", 1)], min_other_sentinels=2)
     (master,) = parse_masters(manager.master_for("locks", ssl=True))
-    assert (master.min_sentinels, master.remap(("c", 5))) == (3, ("b", 5))
+    assert master.min_sentinels == 3
     assert master.tls is not None
+
+
+@pytest.mark.skipif(
+    "force_master_ip" not in inspect.signature(redis.Sentinel).parameters,
+    reason="this redis-py has no force_master_ip",
+)
+def test_a_forced_address_of_a_sentinel_object_is_copied():
+    (master,) = parse_masters(redis.Sentinel([("a", 1)], force_master_ip="b").master_for("locks"))
+    assert master.remap(("c", 5)) == ("b", 5)
 
 
 def test_services_of_the_same_sentinels_are_separate_masters():

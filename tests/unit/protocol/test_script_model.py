@@ -89,6 +89,7 @@ def twins(make_local_masters):
         both = Twins(real, pubsub)
         both.subscribe(b"end")
         yield both
+    real.connection_pool.disconnect()  # which close() of redis-py 5.0.0 does not
 
 
 def entry(number, client, exclusive=True):
