@@ -199,6 +199,7 @@ def test_each_lock_of_a_batch_has_its_own(make: Any, masters: LocalMasters) -> N
 
 
 def test_one_who_takes_a_lock_over_has_a_larger_one(make: Any, masters: LocalMasters) -> None:
+    occupy([masters[2]], "res")  # so that every quorum has the server with the largest count
     lock = make().acquire("res", TTL, fence=True)
     first = lock.fence
     token = lock.detach()
