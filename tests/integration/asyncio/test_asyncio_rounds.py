@@ -234,6 +234,8 @@ def test_who_is_no_task_is_called_as_well(masters: LocalMasters) -> None:
 def test_a_round_that_is_cancelled(masters: LocalMasters) -> None:
     async def main() -> None:
         async with ready(masters) as client:
+            for master in masters:  # or quick replies would end the rounds
+                master.pause()
             coroutine = client.acquire("res", HOUR)
             future = await until_it_waits(coroutine)
             heard: list[Any] = []
@@ -256,6 +258,8 @@ def test_a_round_that_is_cancelled(masters: LocalMasters) -> None:
                 coroutine.throw(cancelled.value)
             assert thrown.value is cancelled.value
             assert client._driver.io.inside == 0
+            for master in masters:
+                master.resume()
             await soon(lambda: are_clean(masters))
 
     asyncio.run(main())
