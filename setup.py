@@ -36,6 +36,11 @@ SOURCES = [
 ]
 # The largest first, so that a parallel build does not end with one core at work.
 SOURCES.sort(key=lambda source: -Path("src", source).stat().st_size)
+# Modules of the hot path for which a higher level than that of `optimisation` saves instructions.
+LEVELS = {
+    **dict.fromkeys(["arguments", "expiry", "hold", "lock", "request", "rules", "session"], "-O2"),
+    **dict.fromkeys(["connection", "reactor", "round", "waiters"], "-O3"),
+}
 INCLUDE = Path("src/redlock_fast/_platform/include")
 
 Options.closure_freelist_size = 1024  # as many coroutines of one kind may well be under way
@@ -76,8 +81,9 @@ if PROFILE:
 
 
 def optimisation(source: str) -> str:
-    """-O1 for compiled Python: it mostly calls the interpreter, and builds in 60 % of the time."""
-    return "-O1" if source.endswith(".py") and not PROFILE else "-O2"
+    """-O1 for most compiled Python: it calls the interpreter, and builds in 60 % of the time."""
+    usual = "-O1" if source.endswith(".py") and not PROFILE else "-O2"
+    return LEVELS.get(Path(source).stem, usual)
 
 
 class BuildExt(build_ext):

@@ -48,7 +48,7 @@ ACQUIRING = [
     Mutant(
         "a token used again",
         "_locking/session.py",
-        "token = self.settings.draw(1)[0]",
+        "token = self.settings.token()",
         "token = key * 40",
     ),
     Mutant(

@@ -159,7 +159,7 @@ class Play:
             cover = self.native_renewer.cover(b"k", token, 1000, 0, 1 << 62)
             assert cover
             self.covers.append((token, cover))
-            cover.put_off(0, 7, 7)
+            cover.put_off(0, 7)
             while not cover.in_flight:
                 time.sleep(0)
             self.native_renewer.end()
@@ -235,7 +235,7 @@ class Play:
                     said = [heard[command, token, line] for line in lines]
                     assert votes <= len(set().union(*said))
         for token, cover in self.covers:
-            assert cover.until_ns() == 0 or len(heard["extend", token, OURS]) >= 2
+            assert cover.until_ns(7) == 0 or len(heard["extend", token, OURS]) >= 2
         for _ in range(3):  # to connect, to begin, to end
             self.now += 60_000 * MS
             self.turn()

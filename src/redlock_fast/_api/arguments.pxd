@@ -4,8 +4,11 @@ cimport cython
 
 from redlock_fast._protocol.rules cimport drift_ns, ns_of
 
+cdef long long BY_RETRIES, FOREVER
+cdef Py_ssize_t _MAX_RESOURCE
 
-@cython.locals(text=str)
+
+@cython.locals(text=str, key=bytes)
 cpdef bytes resource_key(object resource)
 
 

@@ -23,7 +23,7 @@ T = TypeVar("T")
 # SupportsIndex: int, IntEnum, numpy integers, ...
 Milliseconds: TypeAlias = SupportsIndex | timedelta
 
-MAX_RESOURCE: Final = 64 * 1024
+_MAX_RESOURCE: Final = 64 * 1024
 _TOKEN_CHARS: Final = frozenset(b"0123456789abcdef")
 
 
@@ -35,11 +35,11 @@ def resource_key(resource: str | bytes) -> bytes:
         ValueError: empty, too long, or not encodable (a lone surrogate).
     """
     if isinstance(resource, str):
-        if len(resource) > MAX_RESOURCE:
-            raise ValueError(f"resource is too long: {len(resource)} characters, at most 64 KiB")
+        text = resource if type(resource) is str else str.__str__(resource)
+        if len(text) > _MAX_RESOURCE:
+            raise ValueError(f"resource is too long: {len(text)} characters, at most 64 KiB")
         try:
-            text = resource if type(resource) is str else str.__str__(resource)
-            key = text.encode()
+            key = text.encode("utf-8")
         except UnicodeEncodeError as exc:
             raise ValueError(f"resource cannot be encoded as UTF-8: {exc.reason}") from None
     elif isinstance(resource, bytes):
@@ -48,7 +48,7 @@ def resource_key(resource: str | bytes) -> bytes:
         raise TypeError(f"expected a resource of type str or bytes, not {_kind(resource)}")
     if not key:
         raise ValueError("resource is empty")
-    if len(key) > MAX_RESOURCE:
+    if len(key) > _MAX_RESOURCE:
         raise ValueError(f"resource is too long: {len(key)} bytes, at most 64 KiB")
     return key
 
@@ -103,12 +103,12 @@ def ttl_ms(value: Milliseconds, drift_factor: float, most: int = MAX_MS) -> int:
     Raises:
         TypeError, ValueError: as `milliseconds`; ValueError also when nothing is left.
     """
-    if type(value) is int and 1000 <= value <= most:
+    if type(value) is int and 1 <= value <= 1_000_000_000:
         ms = value  # what nearly every caller gives, the short way
     else:
         ms = milliseconds("ttl", value, least=1)
-        if ms > most:
-            raise ValueError(f"ttl: {ms} ms is above this client's max_ttl, {most} ms")
+    if ms > most:
+        raise ValueError(f"ttl: {ms} ms is above this client's max_ttl, {most} ms")
     ns = ns_of(ms)
     if ns <= drift_ns(ns, drift_factor):
         raise ValueError(f"ttl: {ms} ms is not above its own drift, nothing would be left of it")

@@ -10,6 +10,7 @@ from functools import partial
 from weakref import ref
 
 cimport cython
+from cpython.weakref cimport PyWeakref_NewRef
 from libc.stdint cimport int64_t
 
 from redlock_fast._io.subscriber cimport Subscriber
@@ -73,7 +74,7 @@ cdef class TaskDriver(Driver):
 
     cpdef caller(self):
         task = current_task(self.loop)
-        return object() if task is None else ref(task)
+        return object() if task is None else PyWeakref_NewRef(task, None)
 
     cpdef enter(self):
         self.io.enter()

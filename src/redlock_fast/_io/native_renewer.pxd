@@ -1,9 +1,9 @@
 # See native_renewer.pyx for the contract.
 
-from libc.stdint cimport int64_t, uint32_t
+from libc.stdint cimport int64_t
 
 from redlock_fast._protocol.fleet cimport Fleet
-from redlock_fast._protocol.lease cimport Lease
+from redlock_fast._protocol.lease cimport Cover, Lease
 from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._platform.threads cimport NativeThread, Semaphore
 
@@ -11,14 +11,8 @@ cdef struct Entry:
     int64_t at                  # when to look at it: no later than it is due
     Lease* lease
 
-cdef class Cover:
+cdef class NativeCover(Cover):
     cdef NativeRenewer native_renewer
-    cdef Lease* lease
-    cdef bint listed            # by the renewer
-    cdef uint32_t counted       # bits of the masters whose answers count after the deadline
-
-    cpdef int put_off(self, int64_t due_ns, uint32_t asked, uint32_t counted) except -1
-    cpdef int64_t until_ns(self) noexcept
 
 cdef class NativeRenewer:
     cdef object __weakref__

@@ -1,14 +1,10 @@
 from typing import final
 
 from redlock_fast._io.reactor import Reactor
+from redlock_fast._protocol.lease import Cover
 
 @final
-class Cover:
-    ttl_ms: int
-    in_flight: bool
-    def renew_with(self, kind: int) -> None: ...
-    def put_off(self, due_ns: int, asked: int, counted: int) -> int: ...
-    def until_ns(self) -> int: ...
+class NativeCover(Cover): ...
 
 @final
 class NativeRenewer:

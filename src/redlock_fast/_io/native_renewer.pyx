@@ -12,12 +12,11 @@ Encryption needs the GIL, so it renews on plain connections only, and only if th
 import sys
 
 cimport cython
-from libc.stdint cimport int64_t, uint32_t
+from libc.stdint cimport int64_t
 from libc.stdlib cimport free, realloc
 
 from redlock_fast._platform.background cimport has_ended, may_start
-from redlock_fast._protocol.commands cimport row_of
-from redlock_fast._protocol.lease cimport drop_lease, end_lease, new_lease
+from redlock_fast._protocol.lease cimport Cover, drop_lease, end_lease, new_lease
 from redlock_fast._protocol.master cimport Master
 from redlock_fast._protocol.slots cimport slot_of
 from redlock_fast._io.reactor cimport Reactor
@@ -48,8 +47,7 @@ cdef int64_t LOCK_NS = 10_000_000
 # would clear what the thread uses.)
 @cython.no_gc
 @cython.final
-@cython.freelist(64)
-cdef class Cover:
+cdef class NativeCover(Cover):
     """Keeps one lock registered with the native renewer for as long as this object lives."""
 
     def __dealloc__(self):
@@ -59,51 +57,10 @@ cdef class Cover:
         elif self.lease != NULL:
             drop_lease(self.lease)
 
-    @property
-    def ttl_ms(self):
-        """What the renewer sets the key's expiry to."""
-        return self.lease.ttl_ms
-
-    def renew_with(self, int kind):
-        """Renew by commands of this kind instead of EXTEND. Call it before `put_off`."""
-        self.lease.row = row_of(kind)
-
-    cpdef int put_off(self, int64_t due_ns, uint32_t asked, uint32_t counted) except -1:
-        """Renew the lock then, not before.
-
-        Args:
-            asked: masters that may hold the key, as bits.
-            counted: those among them whose answers count after the deadline.
-        """
-        self.counted = counted
-        self.lease.asked = asked
-        self.lease.due_ns = due_ns
-        if not self.listed:
-            self.listed = self.native_renewer._add(self.lease)
-            self.native_renewer.covers += self.listed
+    cdef int enlist(self) except -1:
+        self.listed = self.native_renewer._add(self.lease)
+        self.native_renewer.covers += self.listed
         return 0
-
-    cpdef int64_t until_ns(self) noexcept:
-        """Until when a quorum has confirmed the lock, by the answers that count; 0: it has not."""
-        cdef int64_t at, best = 0
-        cdef int n = self.native_renewer.fleet.n
-        cdef int i, j, have
-        for i in range(n):
-            at = self.lease.until_ns[i]
-            have = 0
-            for j in range(n):
-                have += self.counted >> j & 1 and self.lease.until_ns[j] >= at
-            if have > n // 2 and at > best:
-                best = at
-        return best
-
-    @property
-    def in_flight(self):
-        """Has no quorum answered the last renewal?"""
-        cdef int i, have = 0
-        for i in range(self.native_renewer.fleet.n):
-            have += self.lease.until_ns[i] == self.lease.last_ns
-        return self.lease.refs > 1 and have <= self.native_renewer.fleet.n // 2
 
 
 @cython.linetrace(False)
@@ -145,10 +102,10 @@ cdef class NativeRenewer:
             drift_ns: what is taken off its ttl for errors of the clocks.
             end_ns: it is not held for longer than this.
         """
-        cdef Cover cover
+        cdef NativeCover cover
         if self.halted:
             return None
-        cover = Cover.__new__(Cover)
+        cover = NativeCover.__new__(NativeCover)
         cover.native_renewer = self
         cover.lease = new_lease(self.fleet.n, key, token, ttl_ms)
         cover.lease.drift_ns = drift_ns

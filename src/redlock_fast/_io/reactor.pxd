@@ -90,8 +90,9 @@ cdef class Reactor:
     cdef void leave_behind(self) noexcept
     # inside
     cdef void _read(self) noexcept
-    cdef bint _collect(self) noexcept
+    cdef inline bint _collect(self) noexcept
     cdef object _parse(self, int64_t now)
+    cdef inline int _feed(self, Socket* s, int64_t now) except -1
     cdef int _opened(self, Socket* s, Connection connection, int64_t now) except -1
     cdef int _open_and_close(self, int64_t now, bint wanted) except -1
     cdef int _dial(self, Connection connection, int64_t now) except -1
@@ -99,4 +100,4 @@ cdef class Reactor:
     cdef object _encrypt(self)
     cdef void _close(self, int i, bint abort) noexcept
     cdef void _disconnect(self) noexcept
-    cdef void _keep(self, Socket* s, Py_ssize_t got, int64_t now) noexcept nogil
+    cdef inline void _keep(self, Socket* s, Py_ssize_t got, int64_t now) noexcept nogil

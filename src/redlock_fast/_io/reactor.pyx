@@ -21,7 +21,6 @@ cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc
-from libc.string cimport memchr
 
 from redlock_fast._protocol.connection cimport ENDED, READY, Connection, wire_out
 from redlock_fast._protocol.fleet cimport Fleet
@@ -168,7 +167,7 @@ cdef class Reactor:
                 break
         mutex_unlock(&self.mutex)
 
-    cdef bint _collect(self) noexcept:
+    cdef inline bint _collect(self) noexcept:
         """Take what was read. Returns whether any socket has bytes to parse, or an event."""
         cdef Socket* s
         cdef bint some = False
@@ -197,26 +196,25 @@ cdef class Reactor:
         Returns what a signal handler raised meanwhile, or None.
         """
         cdef object raised = None
-        cdef Socket* s
-        cdef int i
+        cdef Socket* s = NULL
+        cdef bint failed = False
+        cdef int i = 0
         if not self._collect():
             return None
-        for i in range(self.top):
-            s = self.sockets[i]
-            if s == NULL or not s.collected:
-                continue        # (NULL: a signal handler has forked, and this is the child)
-            # (Whatever a signal handler raises, `book` has to follow, for the other connections.)
+        while i < self.top:
+            # Whatever a signal handler raises, `book` has to follow, for the other connections.
             try:
-                if s.opening:
-                    self._opened(s, self.connections[i], now)
-                elif s.parsing.n:
-                    self.fleet.feed(self.connections[i], s.parsing.p, s.parsing.n, s.heard_ns)
+                while i < self.top:     # which a fork in a signal handler sets to 0
+                    s = self.sockets[i]
+                    i += 1
+                    failed |= s != NULL and s.err != 0
+                    if s != NULL and s.collected:
+                        self._feed(s, now)
             except BaseException as exc:
                 raised = exc
-                (<Connection> self.connections[i]).end("closed", "interrupted")
-            s.parsing.n = 0
+                (<Connection> s.connection).end("closed", "interrupted")
         self.fleet.book()
-        for i in range(self.top):
+        for i in range(self.top if failed else 0):
             s = self.sockets[i]
             if s != NULL and s.err and (<Connection> self.connections[i]).state != ENDED:
                 text = "connection closed by the server"
@@ -224,6 +222,15 @@ cdef class Reactor:
                     text = error_text(s.err)
                 self.fleet.broke(self.connections[i], "closed", text, now)
         return raised
+
+    cdef inline int _feed(self, Socket* s, int64_t now) except -1:
+        cdef size_t n = s.parsing.n
+        s.parsing.n = 0
+        if s.opening:
+            self._opened(s, <Connection> s.connection, now)
+        elif n:
+            self.fleet.feed(<Connection> s.connection, s.parsing.p, n, s.heard_ns)
+        return 0
 
     cdef int _opened(self, Socket* s, Connection connection, int64_t now) except -1:
         """The connect has come to an end."""
@@ -645,11 +652,11 @@ cdef class Reactor:
                 s.event = self.alert = True
                 self.poller.remove(s.fd)
 
-    cdef void _keep(self, Socket* s, Py_ssize_t got, int64_t now) noexcept nogil:
+    cdef inline void _keep(self, Socket* s, Py_ssize_t got, int64_t now) noexcept nogil:
         """Keep what was read, and count its lines."""
         cdef const char* at = self.chunk
         cdef const char* end = at + got
-        cdef const char* nl
+        cdef Py_ssize_t i
         cdef int64_t lines = 0
         s.heard_ns = now
         if buf_put(&s.received, at, got) != 0:
@@ -664,14 +671,14 @@ cdef class Reactor:
         if s.encrypted:
             self.heard[s.master] = NEVER
             return
-        while at < end:
-            nl = <const char*> memchr(at, c'\n', end - at)
-            if nl == NULL:
-                break
-            lines += 1
-            s.tail = 0
-            at = nl + 1
+        for i in range(got):
+            lines += at[i] == c'\n'
         self.heard[s.master] += lines
+        if lines:
+            s.tail = 0
+            at = end
+            while (at - 1)[0] != c'\n':
+                at -= 1
         if s.tail == 0 and at < end and at[0] != c'+' and at[0] != c':' and at[0] != c'-' \
                 and at[0] != c'$':
             s.event = self.alert = True     # no line of ours starts so; it may never end

@@ -38,9 +38,9 @@ cdef class Threads(Waiters):
     cdef int _go_on(self, Round round, bint green) except -1
     cdef int _idle(self, int64_t timeout_ns) except -1
     # with the client's lock
-    cdef int _turn(self, bint sweep) except -1
+    cdef int _turn(self, bint sweep, Round own) except -1
     cdef void _aim(self, Round round, bint first) noexcept
-    cdef void _wake_ended(self) noexcept
+    cdef void _wake_ended(self, Round own) noexcept
     cdef void _notify_all(self) noexcept
     cdef Waiter* _new_waiter(self) except NULL
     cdef void _end(self, Round round) noexcept

@@ -14,7 +14,7 @@ the lock: what they ask of the client then is refused.
 
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
-from libc.stdint cimport int64_t
+from libc.stdint cimport int64_t, uint32_t
 from libc.stdlib cimport calloc, free
 
 from redlock_fast._protocol.fleet cimport Fleet, is_overdue
@@ -139,7 +139,7 @@ cdef class Threads(Waiters):
                     self.fleet.refuse(round, failed, now)
                     return now
             if self.reactor.wants_turn(now):
-                self._turn(True)
+                self._turn(True, None)
                 now = clock_ns()
             if round.combined and self.fleet.waited and not green:     # which posts later
                 self.reactor.take_back()
@@ -157,7 +157,7 @@ cdef class Threads(Waiters):
             round.give_up()        # and stays in the fleet's rings until `run` abandons it
             return 0
         try:
-            self._turn(False)
+            self._turn(False, round)
             if round.ended:
                 self._end(round)
             else:
@@ -283,14 +283,14 @@ cdef class Threads(Waiters):
             self._send()
         return len(self.fleet.events) > 0 or not self.deleting and self.fleet.has_deletes()
 
-    cdef int _turn(self, bint sweep) except -1:
-        """As `Reactor.turn`."""
+    cdef int _turn(self, bint sweep, Round own) except -1:
+        """As `Reactor.turn`. `own` is the round of this thread, which needs no wake-up."""
         if self.fleet.unsent_ns and is_overdue(self.fleet, clock_ns()):
             self.reactor.post()     # masters are not judged by what they were not sent
         try:
             return self.reactor.turn(sweep)
         finally:
-            self._wake_ended()
+            self._wake_ended(own)
 
     # -- without a round, and the end --------------------------------------------------------------
 
@@ -314,7 +314,7 @@ cdef class Threads(Waiters):
         try:
             if not self.closed and self._open() is not None:
                 return 0
-            self._turn(True)
+            self._turn(True, None)
             if timeout_ns > 0:
                 w = self._new_waiter()
                 w.want = 1
@@ -392,10 +392,11 @@ cdef class Threads(Waiters):
         cdef int64_t mark
         # A Cluster has no mark: any reply from there brings a turn.
         cdef bint part = self.fleet.sharded != 0
+        cdef uint32_t marked = round.asked & ~(round.closed | round.awaiting | self.fleet.sharded)
         w.notified = self.closed
         for i in range(self.fleet.n):
             mark = -1
-            if (round.asked & ~(round.closed | round.awaiting | self.fleet.sharded)) >> i & 1:
+            if marked >> i & 1:
                 if round.parts[i].queued >= round.k:
                     if round.parts[i].in_flight:
                         mark = round.parts[i].end
@@ -410,13 +411,15 @@ cdef class Threads(Waiters):
                 marks += 1
         w.want = max(1, min(self.fleet.n // 2 + 1, marks)) if first and not part else 1
 
-    cdef void _wake_ended(self) noexcept:
+    cdef void _wake_ended(self, Round own) noexcept:
         """Wake the threads whose rounds have ended; all, if masters were asked or lost."""
         cdef Round round = self.fleet.next_ended()
         cdef Waiter* woken = NULL
         if self.fleet.changed:
             self.fleet.changed = False
             self._notify_all()
+        if round is own:
+            round = self.fleet.next_ended()
         if round is None:
             return
         mutex_lock(&self.reactor.mutex)

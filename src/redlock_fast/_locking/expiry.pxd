@@ -1,6 +1,7 @@
 cimport cython
 from libc.stdint cimport int64_t, uint32_t
 
+from redlock_fast._protocol.lease cimport Cover
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.rules cimport drift_ns, is_quorum, ns_of
 
@@ -28,7 +29,7 @@ cdef class Expiry:
     cdef uint32_t stale
     cdef readonly bint sent, covered, unanswered, renewed, watched
     cdef readonly list turns
-    cdef readonly object cover
+    cdef readonly Cover cover
     cdef readonly KeyRepair repair
 
     cpdef set_terms(self, int64_t ttl_ms, int64_t limit_ns, double drift_factor)

@@ -6,11 +6,17 @@ a key before the deadline that its holder sees. All of them take their ttl from 
 
 from __future__ import annotations
 
-from redlock_fast._locking.plan import ALL_MASTERS, Cover, Wait
+import cython
+
+from redlock_fast._locking.plan import ALL_MASTERS, Wait
+from redlock_fast._protocol.lease import Cover
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, drift_ns, is_quorum, ns_of
 
 
+# Only a `Hold` refers to these two classes, and the garbage collector does not see that.
+@cython.no_gc
+@cython.cclass
 class KeyRepair:
     """Which masters get the key of a held lock again, and from when on their replies count.
 
@@ -67,6 +73,9 @@ class KeyRepair:
         self.confirmed &= ~round.asked
 
 
+@cython.no_gc
+@cython.freelist(64)
+@cython.cclass
 class Expiry:
     """The terms under which commands may set the expiry of one lock's keys.
 

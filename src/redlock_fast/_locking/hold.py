@@ -35,8 +35,6 @@ LOST: Final = State.LOST
 ABANDONED: Final = State.ABANDONED
 
 
-@cython.freelist(1024)
-@cython.cclass
 class Holder:
     """The program's side of a watched lock. The facades' `Lock` is one, hence the underscores."""
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Final, Protocol, TypeAlias, TypeVar
 
+from redlock_fast._protocol.lease import Cover
 from redlock_fast._protocol.round import Round
 
 ALL_MASTERS: Final = 0xFFFFFFFF
@@ -67,23 +68,6 @@ class Subscriptions(Protocol):
 
     def is_refused(self) -> bool:
         """Have masters lately refused to subscribe this client?"""
-
-
-class Cover(Protocol):
-    """Renews one lock while Python cannot, for as long as this object lives."""
-
-    @property
-    def in_flight(self) -> bool:
-        """Has no quorum replied to its last renewal?"""
-
-    def renew_with(self, kind: int) -> None:
-        """Renew by commands of this kind instead of EXTEND. Call it before `put_off`."""
-
-    def put_off(self, due_ns: int, asked: int, counted: int) -> int:
-        """Renew on the masters `asked`, not before `due_ns`; `until_ns` trusts those `counted`."""
-
-    def until_ns(self) -> int:
-        """Until when a quorum has confirmed the lock; 0 if none has."""
 
 
 class Driver:

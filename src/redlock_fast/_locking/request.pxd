@@ -1,7 +1,10 @@
 cimport cython
 from libc.stdint cimport int64_t
 
+from redlock_fast._platform.entropy cimport draw_token
 from redlock_fast._protocol.rules cimport drift_ns, ns_of
+
+cdef object _SYSTEM_DRAW
 
 
 @cython.final
@@ -10,6 +13,8 @@ cdef class Settings:
     cdef public double drift_factor
     cdef public object draw, jitter
     cdef public bint local_state
+
+    cpdef bytes token(self)
 
     @cython.locals(ttl_ns=int64_t)
     cpdef int64_t lasting_ns(self, int64_t ttl_ms) except? -1

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from redlock_fast._platform import entropy
+from redlock_fast._platform.entropy import draw_token
 from redlock_fast._protocol import commands
 from redlock_fast._protocol.rules import FOREVER, MAX_MS, drift_ns, ns_of
 
 # `Request.wait_ns` of a call without `wait`: the client's `retries` decide.
 BY_RETRIES: Final = -1
+_SYSTEM_DRAW: Final = entropy.draw_tokens
 
 
 class Settings:
@@ -44,6 +47,10 @@ class Settings:
         self.jitter = jitter
         self.max_ttl_ms = max_ttl_ms
         self.local_state = True
+
+    def token(self) -> bytes:
+        """One fresh token of `draw`. The usual source is called in C, without a list."""
+        return draw_token() if self.draw is _SYSTEM_DRAW else self.draw(1)[0]
 
     def lasting_ns(self, ttl_ms: int) -> int:
         """What a ttl leaves after the drift: the validity before any time has passed."""

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
 from sys import is_finalizing
 from typing import Any, Final
-from weakref import ref
 
 import cython
+from cython.cimports.cpython.weakref import PyWeakref_NewRef
 
 from redlock_fast._locking.expiry import Expiry, KeyRepair, new_expiry
 from redlock_fast._locking.hold import (
@@ -122,7 +122,7 @@ class Session:
 
     def attempt(self, request: Request, name: str | bytes, key: bytes, connect_ns: int) -> Hold:
         """An attempt with a fresh token. If `connect_ns` is positive, it bounds connecting."""
-        token = self.settings.draw(1)[0]
+        token = self.settings.token()
         command = request.kind.acquire
         round = single_round(command, self.fleet.n, key, token, request.ttl_ms, ALL_MASTERS)
         self.prepare(round, request, connect_ns)
@@ -199,7 +199,7 @@ class Session:
     def expose(self, hold: Hold) -> bytes:
         """The token, for the program. That of a lock that was handed over is on no master."""
         if not hold.secret:
-            hold.secret = self.settings.draw(1)[0]
+            hold.secret = self.settings.token()
         elif hold.state is HELD and not hold.request.kind.shared:
             self.queues.holds.setdefault(hold.key, hold)  # for `release_token`
         hold.exposed = True
@@ -227,8 +227,8 @@ class Session:
             return True
         cover = expiry.cover
         witnesses = hold.witnesses(hold.deadline_ns, self.fleet.adrift(hold.origin.start_ns))
-        cover.put_off(now, hold.voters(), witnesses)
-        until = min(cover.until_ns(), expiry.latest_ns())
+        cover.put_off(now, hold.voters())
+        until = min(cover.until_ns(witnesses), expiry.latest_ns())
         if until > now:
             hold.deadline_ns = until
             return False
@@ -241,7 +241,7 @@ class Session:
             return
         now = self.driver.now()
         expiry = self.expiry_of(hold)
-        hold.holder = ref(holder)
+        hold.holder = PyWeakref_NewRef(holder, None)
         expiry.watched = True
         expiry.renewed = renew
         if renew:
@@ -346,7 +346,7 @@ class Session:
     def _put_off(self, hold: Hold, expiry: Expiry, now: int) -> None:
         """The native renewer steps in when half of what is left of the lock is over."""
         if expiry.cover is not None:
-            expiry.cover.put_off(now + (hold.deadline_ns - now) // 2, hold.voters(), 0)
+            expiry.cover.put_off(now + (hold.deadline_ns - now) // 2, hold.voters())
 
     # -- ending
 
@@ -441,7 +441,7 @@ class Session:
         Returns:
             The token that its keys have, and the one that they are to get.
         """
-        fresh = self.settings.draw(1)[0]
+        fresh = self.settings.token()
         if hold.state is not HELD:
             return None
         token = hold.secret

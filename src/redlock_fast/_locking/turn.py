@@ -157,7 +157,7 @@ class Turn:
             if number == 0 or (number == 1 and not self.refused and not held):
                 self._replied(round, now)
                 return now
-            queues.client_id = queues.client_id or queues.settings.draw(1)[0][-24:]
+            queues.client_id = queues.client_id or queues.settings.token()[-24:]
             self.entry = b"%015d%s%d" % (number, self._id(), not self.shared)
             self.waking = queues.subscriber.listen(self._channel(), key, self._on_turn)
         if self.over or not self.entry:

@@ -106,7 +106,7 @@ class WaitQueues:
 
     def is_busy(self, key: bytes) -> bool:
         """Would an attempt now be refused, or pass a caller that waits?"""
-        if key not in self.holds and not self.queues and not self.contended:
+        if not (self.queues or self.contended or (self.holds and key in self.holds)):
             return False
         queue = self.queues.get(key)
         if queue is not None and queue.entries:

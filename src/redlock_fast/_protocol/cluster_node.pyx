@@ -11,6 +11,7 @@ from collections import deque
 cimport cython
 
 from redlock_fast._protocol.connection cimport MAX_IN_FLIGHT, MAX_UNSENT, Connection, load_of
+from redlock_fast._protocol.master cimport takes
 
 
 @cython.final
@@ -56,7 +57,7 @@ cdef class ClusterNode(Master):
     cdef bint has_room(self, Round round, int64_t now) noexcept:
         """May one more command of this round be queued now?"""
         return (
-            self.takes(round, now) and load_of(self.connection) < MAX_IN_FLIGHT
+            takes(self, round, now) and load_of(self.connection) < MAX_IN_FLIGHT
             and self.connection.unsent + self.connection.out.n < MAX_UNSENT
         )
 

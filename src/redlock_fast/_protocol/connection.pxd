@@ -133,17 +133,22 @@ cdef class Connection:
     cdef int decrypt(self, bytes records, int64_t now) except -1
     cdef int check_stream(self) except -1
     cdef int end(self, str outcome, str cause) except -1
-    cdef void drop_oldest(self)
+    cdef inline void drop_oldest(self) noexcept
     cdef int64_t limit_ns(self) noexcept
     cdef str waits_for(self)
     # for `coalescing`
-    cdef int push(self, PyObject* round, int item, int k, int again) except -1
+    cdef inline int push(self, PyObject* round, int item, int k, int again) except -1
     cdef void note_queued(self, Round round, int item, int count, int64_t line) noexcept
     cdef bint is_overtaken(self, Round round, int item) except -1
     # inside
     cdef int _become(self, int state) except -1
-    cdef Ticket* _new_ticket(self) noexcept nogil
-    cdef int _append(self, Round round, int item, int count, Buf* commands) except -1
+    cdef bint _grow(self) noexcept nogil
+    cdef inline Ticket* _new_ticket(self) noexcept nogil
+    cdef inline int _append(self, Round round, int item, int count, Buf* commands) except -1
+    cdef int _append_own(self, Round round, int item, int count, bint full) except -1
+    cdef inline int _add_lines(self, const char* p, size_t n) except -1
+    cdef int _feed_part(self, const char* p, size_t n, int64_t now) except -1
+    cdef int _book_error(self, Round round, int item, int again, bint resend) except -1
     cdef void _notified(self, int refusals, bint heard) noexcept
     cdef bint _may_resend(self, Round round, int item, int again) except -1
     cdef int _send_again(self, Round round, int item, int again) except -1

@@ -122,32 +122,33 @@ cdef class Connection:
     # -- commands ----------------------------------------------------------------------------------
 
     @cython.linetrace(False)
-    cdef Ticket* _new_ticket(self) noexcept nogil:
+    cdef bint _grow(self) noexcept nogil:
+        """Double the ring of tickets. False: there is no memory."""
+        cdef uint32_t i, old = 0 if self.ring == NULL else self.mask + 1
+        cdef uint32_t size = 2 * old or 64
+        cdef Ticket* ring = <Ticket*> realloc(self.ring, size * sizeof(Ticket))
+        if ring == NULL:
+            return False
+        self.ring = ring
+        self.mask = size - 1
+        # Every live ticket moves to its place under the wider mask; walking down from the tail,
+        # none is overwritten before it was moved.
+        for i in range(old):
+            ring[(self.tail - 1 - i) & self.mask] = ring[(self.tail - 1 - i) & (old - 1)]
+        return True
+
+    @cython.linetrace(False)
+    cdef inline Ticket* _new_ticket(self) noexcept nogil:
         """The next ticket, blank; NULL: there is no memory."""
-        cdef uint32_t size = 64, i
-        cdef uint32_t old
-        cdef Ticket* ring
         cdef Ticket* t
-        if self.ring == NULL or self.tail - self.head > self.mask:
-            old = 0 if self.ring == NULL else self.mask + 1
-            if old:
-                size = old * 2
-            ring = <Ticket*> realloc(self.ring, size * sizeof(Ticket))
-            if ring == NULL:
-                return NULL
-            self.ring = ring
-            self.mask = size - 1
-            if old:
-                # Every live ticket moves to its place under the wider mask; walking down from the
-                # tail, none is overwritten before it was moved.
-                for i in range(old):
-                    ring[(self.tail - 1 - i) & self.mask] = ring[(self.tail - 1 - i) & (old - 1)]
+        if (self.ring == NULL or self.tail - self.head > self.mask) and not self._grow():
+            return NULL
         t = &self.ring[self.tail & self.mask]
         memset(t, 0, sizeof(Ticket))
         self.tail += 1
         return t
 
-    cdef int push(self, PyObject* round, int item, int k, int again) except -1:
+    cdef inline int push(self, PyObject* round, int item, int k, int again) except -1:
         cdef Ticket* t = self._new_ticket()
         if t == NULL:
             raise MemoryError("no memory for a ticket")
@@ -159,7 +160,7 @@ cdef class Connection:
             Py_INCREF(<object> round)
         return 0
 
-    cdef void drop_oldest(self):
+    cdef inline void drop_oldest(self) noexcept:
         cdef Ticket* t = &self.ring[self.head & self.mask]
         cdef PyObject* round = t.round
         self.head += 1
@@ -170,23 +171,14 @@ cdef class Connection:
 
     cdef int queue(self, Round round, int item, int count, Buf* commands, int64_t now) except -1:
         """Queue the commands of `count` items from `item`, whose bytes are in `commands`."""
-        cdef Buf own = Buf(NULL, 0, 0)
-        cdef int j
         # The first use of a script on a connection brings its text along: asking by hash first
         # could let later commands overtake what has to be asked again after NOSCRIPT. So does a
         # key repair, which has ended as it begins, and so would not be sent again.
         cdef bint full = round.script != NO_SCRIPT and (
             self.text_sent[round.script] < 0 or round.creates and round.ended
         )
-        if full:
-            self.text_sent[round.script] = self.asked
         if full or self.notify_mode and round.row.notifies:
-            try:
-                for j in range(item, item + count):
-                    round.put(&own, j, full and j == item, self.notify_mode)
-                self._append(round, item, count, &own)
-            finally:
-                buf_free(&own)
+            self._append_own(round, item, count, full)
         else:
             self._append(round, item, count, commands)
         if self.asked == self.answered:
@@ -224,7 +216,7 @@ cdef class Connection:
         part.end = max(part.end, line)
         part.in_flight += count
 
-    cdef int _append(self, Round round, int item, int count, Buf* commands) except -1:
+    cdef inline int _append(self, Round round, int item, int count, Buf* commands) except -1:
         self.push(<PyObject*> round, item, count, 0)
         if buf_put(&self.out, commands.p, commands.n) != 0:
             self.tail -= 1
@@ -232,6 +224,19 @@ cdef class Connection:
             raise MemoryError("no memory for a command")
         self.group.from_end += commands.n
         return 0
+
+    cdef int _append_own(self, Round round, int item, int count, bint full) except -1:
+        """Encode commands for this connection alone; `full`: the first with its script's text."""
+        cdef Buf own = Buf(NULL, 0, 0)
+        cdef int j
+        if full:
+            self.text_sent[round.script] = self.asked
+        try:
+            for j in range(item, item + count):
+                round.put(&own, j, full and j == item, self.notify_mode)
+            return self._append(round, item, count, &own)
+        finally:
+            buf_free(&own)
 
     @cython.linetrace(False)
     cdef bint renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil:
@@ -409,10 +414,21 @@ cdef class Connection:
 
     cdef int feed(self, const char* p, size_t n, int64_t now) except -1:
         """Bytes that came, cut anywhere: whole lines go to the parser, to be booked after."""
-        cdef size_t whole
-        cdef bint joined = self.part.n > 0
         if self.state < GREETING or n == 0:
             return 0
+        if self.state == READY and not self.listening and not self.part.n and p[n - 1] == c'\n':
+            return self._add_lines(p, n)
+        return self._feed_part(p, n, now)
+
+    cdef inline int _add_lines(self, const char* p, size_t n) except -1:
+        cdef int lines = self.replies.add(p, n)
+        self.lines = max(lines, 0)
+        return self.end("PROTO", self.replies.text) if lines < 0 else 0
+
+    cdef int _feed_part(self, const char* p, size_t n, int64_t now) except -1:
+        """`feed` for bytes that may have to be kept in `part`."""
+        cdef size_t whole
+        cdef bint joined = self.part.n > 0
         if self.listening:
             if buf_put(&self.part, p, n) != 0:
                 raise MemoryError("no memory for a message")
@@ -437,10 +453,7 @@ cdef class Connection:
             # Not worth waiting for the end of this line; a TLS alert, say, has none.
             return self.end("PROTO", odd_text(p + whole, n - whole))
         if whole:
-            self.lines = self.replies.add(p, whole)
-            if self.lines < 0:
-                self.lines = 0
-                return self.end("PROTO", self.replies.text)
+            self._add_lines(p, whole)
         if joined:
             # What is left, if anything, is the tail of the buffer itself.
             memmove(self.part.p, p + whole, n - whole)
@@ -501,16 +514,10 @@ cdef class Connection:
         if round.k > 1 and not round.ended and now + self.master_timeout_ns > round.limit_ns:
             # A batch's time runs from its last complete reply.
             round.limit_ns = min(now + self.master_timeout_ns, round.until_ns)
-        if resend or reply == ERROR and self.replies.kind == "NOSCRIPT":
-            if self._may_resend(round, item, again):
-                return self._send_again(round, item, again + 1)
         if reply == ERROR:
-            if self.replies.kind == "NOSCRIPT":
-                self.text_sent[round.script] = -1   # the next one brings it along
-            self.refused = round
-            self.refused_item = item
-            self.refused_again = again
-            return REFUSED
+            return self._book_error(round, item, again, resend)
+        if resend and self._may_resend(round, item, again):
+            return self._send_again(round, item, again + 1)
         if round.must_arrive:
             round.gone[item] += 1
         elif self.guarded and not round.row.advisory:
@@ -522,6 +529,17 @@ cdef class Connection:
             round.say(i, meaning.outcome)
             round.vote(i, item, meaning.vote, now)
         return SERVED
+
+    cdef int _book_error(self, Round round, int item, int again, bint resend) except -1:
+        cdef bint no_script = self.replies.kind == "NOSCRIPT"
+        if (resend or no_script) and self._may_resend(round, item, again):
+            return self._send_again(round, item, again + 1)
+        if no_script:
+            self.text_sent[round.script] = -1   # the next one brings it along
+        self.refused = round
+        self.refused_item = item
+        self.refused_again = again
+        return REFUSED
 
     cdef void _notified(self, int refusals, bint heard) noexcept:
         """Learn from a release what the server refuses: each further try would go into ACL LOG."""

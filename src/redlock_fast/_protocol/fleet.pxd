@@ -83,7 +83,7 @@ cdef class Fleet:
     cpdef int time(self, int what, int64_t ns) except -1
     # inside
     cdef int _list_nodes(self) except -1
-    cdef Master _node_of(self, Connection connection)
+    cdef inline Master _node_of(self, Connection connection)
     cdef int _watch(self, int64_t now) except -1
     cdef int64_t _watch_ns(self, int64_t now) noexcept
     cdef void _redial(self, uint32_t unasked, int64_t now) noexcept

@@ -27,7 +27,9 @@ from redlock_fast._protocol.connection cimport (
     ENDED, GREETING, MAX_IN_FLIGHT, READY, Connection, is_silent, load_of,
 )
 from redlock_fast._protocol.histogram cimport add_time, read_times
-from redlock_fast._protocol.master cimport AVAILABLE, SOON, Master, Readiness, is_deleting, is_ready
+from redlock_fast._protocol.master cimport (
+    AVAILABLE, SOON, Master, Readiness, is_deleting, is_ready, takes,
+)
 from redlock_fast._protocol.round cimport (
     CHUNK, CHUNK_BYTES, MAX_MASTERS, Node, Round, deletes_of, ring_empty, ring_init,
     ring_leave, ring_put,
@@ -233,11 +235,11 @@ cdef class Fleet:
             bit = <uint32_t> 1 << i
             if round.asked & ~round.closed & bit:
                 master = <Master> self.at[i]
-                if master.takes(round, now):
+                if takes(master, round, now):
                     enqueue(master.connection, round, 0, count, &self.scratch, now)
                 else:
                     rest |= bit
-        for i in range(self.n):
+        for i in range(self.n if rest else 0):
             bit = <uint32_t> 1 << i
             if not rest & bit:
                 continue
@@ -400,7 +402,7 @@ cdef class Fleet:
                 master.send_deletes(self.now_ns)
             elif (
                 round.creates and round.ended and not round.late and first > 0
-                and round.k - first <= WINDOW and master.takes(round, self.now_ns)
+                and round.k - first <= WINDOW and takes(master, round, self.now_ns)
             ):
                 while round.parts[i].queued < round.k:
                     first = round.parts[i].queued
@@ -535,7 +537,7 @@ cdef class Fleet:
         self.version = sum([master.version for master in self.clusters])
         return 0
 
-    cdef Master _node_of(self, Connection connection):
+    cdef inline Master _node_of(self, Connection connection):
         """Whose connection it is; for a node that was removed, its Cluster, which ignores it."""
         cdef Master master = <Master> self.at[connection.index]
         if master.sharded:
@@ -581,7 +583,7 @@ cdef class Fleet:
                 for i in range(self.n):
                     bit = <uint32_t> 1 << i
                     master = <Master> self.at[i]
-                    if not round.awaiting & bit or not master.takes(round, now):
+                    if not round.awaiting & bit or not takes(master, round, now):
                         continue
                     round.awaiting &= ~bit
                     self.changed = True
@@ -757,7 +759,8 @@ cdef class Fleet:
     cpdef int feed(self, Connection connection, const char* p, size_t n, int64_t now) except -1:
         """Bytes came on a connection, cut anywhere; `book` deals with them.
 
-        At most once for each connection in between. Raises what signal handlers do inside `ssl`.
+        At most once for each connection in between. Raises `MemoryError`, and what signal handlers
+        do inside `ssl`; the caller then ends the connection.
         """
         if self.fed == 0:
             self.replies.begin()
@@ -765,15 +768,9 @@ cdef class Fleet:
         self.fed_ns[self.fed] = now
         self.fed += 1
         connection.lines = 0
-        try:
-            if connection.stream is None:
-                connection.feed(p, n, now)
-            else:
-                connection.decrypt(p[:n], now)
-        except BaseException:
-            connection.end("PROTO", "cannot parse replies")
-            raise
-        return 0
+        if connection.stream is None:
+            return connection.feed(p, n, now)
+        return connection.decrypt(p[:n], now)
 
     cpdef int book(self) except -1:
         """Tell the rounds what was answered on all connections that were fed."""

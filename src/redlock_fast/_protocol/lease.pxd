@@ -16,7 +16,8 @@ cdef struct Lease:
     uint32_t asked      # bits of the masters that may hold the key
     int slot            # of its key, in a Cluster
     Row* row            # of the command that renews it
-    Buf key_and_token   # as they stand in the command
+    int n               # masters
+    Buf key_and_token   # as they stand in the command; in the same allocation
     int64_t* until_ns   # by master: until when it has confirmed the lock; 0: it has not
 
 cdef extern from "compiler.h":
@@ -26,7 +27,15 @@ cdef extern from "compiler.h":
     """
     void end_lease(Lease*) noexcept nogil
 
-cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms, int kind=*) except NULL
+cdef class Cover:
+    cdef Lease* lease
+    cdef bint listed    # by the renewer
+
+    cpdef int put_off(self, int64_t due_ns, uint32_t asked) except -1
+    cpdef int64_t until_ns(self, uint32_t counted) noexcept
+    cdef int enlist(self) except -1
+
+cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms) except NULL
 cdef bint is_lease_of(Lease* lease, bytes token) noexcept
 cdef void drop_lease(Lease* lease) noexcept nogil
 cdef bint put_renewal(

@@ -2,7 +2,9 @@
 
 from libc.stdint cimport int64_t
 
-from redlock_fast._protocol.connection cimport LIFE, READY, Connection
+from redlock_fast._protocol.connection cimport (
+    LIFE, MAX_IN_FLIGHT, MAX_UNSENT, READY, Connection, load_of,
+)
 from redlock_fast._protocol.dial cimport Answer, Dial, Question
 from redlock_fast._protocol.histogram cimport Histogram
 from redlock_fast._protocol.lease cimport Lease
@@ -66,7 +68,6 @@ cdef class Master:
     cdef Histogram round_trips          # ... of all that came before its end, but for batches
     cdef int64_t late                   # how many came after
 
-    cdef bint takes(self, Round round, int64_t now) noexcept
     cdef Readiness readiness(self, Round round, int64_t now) except *
     cdef void renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil
     cdef int add_delete(self, Round round, int item, int count) except -1
@@ -94,10 +95,9 @@ cdef class Master:
     cdef bint lost(self, Connection connection, int64_t now) except -1
     cdef int book(self, Connection connection, int64_t now) except -1
     # inside
-    cdef int _booked(self, Connection connection, int booked, int64_t now) except -1
+    cdef int _not_served(self, Connection connection, int booked, int64_t now) except -1
     cdef int _quarantined(self, int64_t left_ms, int64_t now) except -1
     cdef int _passed_guard(self, Connection connection, int64_t now) except -1
-    cdef void _time(self, Connection connection) noexcept
     cdef Connection _new_connection(self, Dial dial)
     cdef int _begin(self, int64_t now) except -1
     cdef int _switch_over(self, int64_t now) except -1
@@ -113,6 +113,26 @@ cdef class Master:
 cdef inline bint is_ready(Master master) noexcept:
     """Does its connection take commands?"""
     return master.connection is not None and master.connection.state == READY
+
+
+cdef inline bint takes(Master master, Round round, int64_t now) noexcept:
+    """May this round's commands be queued now?
+
+    Clean-ups go wherever their SET may have gone, however slow the master is: behind it.
+    """
+    if master.connection is None or master.connection.state != READY:
+        return False
+    if round.must_arrive:
+        return round.k == 1 or load_of(master.connection) < MAX_IN_FLIGHT
+    if master.connection.suspect or now >= master.connection.view_ns:
+        return False
+    if not round.creates:
+        return True
+    return (
+        now >= master.retry_ns
+        and load_of(master.connection) < MAX_IN_FLIGHT
+        and master.connection.unsent < MAX_UNSENT
+    )
 
 
 cdef inline bint is_suspect(Master master) noexcept:

@@ -64,6 +64,27 @@ cdef int64_t STALE_NS = 60_000_000_000
 cdef int64_t NEVER = 0x7FFFFFFFFFFFFFFF
 
 
+cdef inline void _time(Master master, Connection connection) noexcept:
+    """Time the last answer. If no thread waited for it, it may have been there for long."""
+    master.took_ns = connection.took_ns
+    if connection.late:
+        master.late += 1
+    elif connection.alone:
+        add_time(&master.round_trips, connection.took_ns)
+
+
+cdef inline int _served(Master master, Connection connection, int64_t now) except -1:
+    """The server has given a usable answer."""
+    _time(master, connection)
+    if connection.passed_guard:
+        master._passed_guard(connection, now)
+    if master.failures and (connection.served_set or not master.refuses_sets):
+        master.failures = 0
+        master.refuses_sets = False
+        master._recovered()
+    return 0
+
+
 cdef class Master:
     """One master of a fleet.
 
@@ -100,25 +121,6 @@ cdef class Master:
         self.took_ns = -1
 
     # -- commands ----------------------------------------------------------------------------------
-
-    cdef bint takes(self, Round round, int64_t now) noexcept:
-        """May this round's commands be queued now?
-
-        Clean-ups go wherever their SET may have gone, however slow the master is: behind it.
-        """
-        if self.connection is None or self.connection.state != READY:
-            return False
-        if round.must_arrive:
-            return round.k == 1 or load_of(self.connection) < MAX_IN_FLIGHT
-        if self.connection.suspect or now >= self.connection.view_ns:
-            return False
-        if not round.creates:
-            return True
-        return (
-            now >= self.retry_ns
-            and load_of(self.connection) < MAX_IN_FLIGHT
-            and self.connection.unsent < MAX_UNSENT
-        )
 
     cdef Readiness readiness(self, Round round, int64_t now) except *:
         """Is it connected for this round, or worth waiting for?"""
@@ -174,7 +176,7 @@ cdef class Master:
     cdef int book(self, Connection connection, int64_t now) except -1:
         """The parser ran: book the connection's replies; `now` is when they were read."""
         cdef int left = connection.lines
-        cdef int members, j
+        cdef int members, booked, j
         cdef Reply reply
         connection.lines = 0
         if left > connection.asked - connection.answered:
@@ -184,29 +186,27 @@ cdef class Master:
             left -= 1
             reply = self.replies.next()
             members = oldest_members(connection)
-            if members == 0:
-                self._booked(connection, connection.book(reply, now, False), now)
-            else:
+            if members:
                 self.past_answers += members - 1    # stats() count a reply per lock
-            for j in range(members):
-                if connection.state != ENDED:
-                    self._booked(connection, book_member(connection, reply, j, members, now), now)
+            for j in range(members or 1):
+                if members == 0:
+                    booked = connection.book(reply, now, False)
+                elif connection.state != ENDED:
+                    booked = book_member(connection, reply, j, members, now)
+                else:
+                    break
+                if booked == SERVED:
+                    _served(self, connection, now)
+                else:
+                    self._not_served(connection, booked, now)
         if connection.state == ENDED:
             self.replies.skip(left)
             return 0
         return connection.heard(now)
 
-    cdef int _booked(self, Connection connection, int booked, int64_t now) except -1:
-        if booked == SERVED:
-            self._time(connection)
-            if connection.passed_guard:
-                self._passed_guard(connection, now)
-            if self.failures and (connection.served_set or not self.refuses_sets):
-                self.failures = 0
-                self.refuses_sets = False
-                self._recovered()
-        elif booked == REFUSED:
-            self._time(connection)
+    cdef int _not_served(self, Connection connection, int booked, int64_t now) except -1:
+        if booked == REFUSED:
+            _time(self, connection)
             self._refused(connection, now)
         elif booked == KILLED or booked == SPARED:
             self.leftovers.popleft()
@@ -233,14 +233,6 @@ cdef class Master:
         connection.passed_guard = self.was_quarantined = False
         self.quarantine_ends_ns = 0
         return 0
-
-    cdef void _time(self, Connection connection) noexcept:
-        """Time the last answer. If no thread waited for it, it may have been there for long."""
-        self.took_ns = connection.took_ns
-        if connection.late:
-            self.late += 1
-        elif connection.alone:
-            add_time(&self.round_trips, connection.took_ns)
 
     cdef int _refused(self, Connection connection, int64_t now) except -1:
         """The server answered a command with an error."""

@@ -4,6 +4,9 @@ cimport cython
 from libc.stdint cimport int64_t
 from libc.string cimport memcpy
 
+cdef enum:
+    BULK_ROOM = 32  # bytes that `put_bulk` reserves beyond those of the word
+
 
 cdef struct Buf:
     char* p         # owned; NULL while cap is 0

@@ -79,6 +79,7 @@ cdef inline char* _lay_number(char* to, int64_t value) noexcept nogil:
     """Decimal digits of a value >= 0."""
     cdef char digits[24]
     cdef int i = 24
+    cdef unsigned long long rest = value
     cdef unsigned int small = <unsigned int> value
     if 0 <= value < 100:        # most lengths
         if small >= 10:
@@ -88,9 +89,9 @@ cdef inline char* _lay_number(char* to, int64_t value) noexcept nogil:
         return to + 1
     while True:
         i -= 1
-        digits[i] = <char> (c'0' + value % 10)
-        value //= 10
-        if value == 0:
+        digits[i] = <char> (c'0' + rest % 10)
+        rest //= 10
+        if rest == 0:
             break
     return _lay(to, digits + i, 24 - i)
 
@@ -124,7 +125,7 @@ cdef int put_length(Buf* b, int words) noexcept nogil:
 @cython.linetrace(False)
 cdef int put_bulk(Buf* b, const char* p, size_t n) noexcept nogil:
     """Append one word of a command; -1: there is no memory."""
-    if buf_reserve(b, n + 32) != 0:
+    if buf_reserve(b, n + BULK_ROOM) != 0:
         return -1
     b.n = _lay_bulk(b.p + b.n, p, n) - b.p
     return 0
