@@ -60,8 +60,9 @@ ACQUIRING = [
     Mutant(
         "a master that votes twice after NOSCRIPT",
         "_protocol/connection.pyx",
-        "return self._send_again(round, item, again + 1)",
-        "round.vote(i, item, YES, now); return self._send_again(round, item, again + 1)",
+        "no_script) and self._may_resend(round, item, again):",
+        "no_script) and self._may_resend(round, item, again):\n"
+        "            round.vote(self.index, item, YES, self.quiet_ns)",
         "Expiry",
     ),
 ]

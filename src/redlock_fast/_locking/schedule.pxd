@@ -5,13 +5,18 @@ from redlock_fast._locking.expiry cimport Expiry
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._protocol.rules cimport ns_of
 
-cdef int64_t FOREVER
+cdef int64_t FOREVER, _EARLY
+
+cdef class Row:
+    cdef readonly list holds
+    cdef readonly int64_t early_ns, deadline_ns
 
 
 @cython.final
 cdef class Schedule:
-    cdef readonly dict young
+    cdef readonly dict young, rows
     cdef readonly list heap
+    cdef readonly int64_t size
     cdef int64_t young_ns, serial, most
 
     cpdef int64_t add(self, Hold hold, Expiry expiry, int64_t now) except? -1
@@ -19,14 +24,24 @@ cdef class Schedule:
     @cython.locals(third=int64_t, left=int64_t, pause=int64_t, due=int64_t)
     cpdef extended(self, Hold hold, int64_t now)
     cpdef retry(self, Hold hold, int64_t now)
+
+    @cython.locals(row=Row)
     cpdef put(self, Hold hold, int64_t due, int64_t early)
+
+    @cython.locals(step=int64_t)
+    cpdef _put_renewal(self, Hold hold, int64_t due, int64_t now)
+
+    @cython.locals(row=Row, hold=Hold, due=int64_t, kept=Py_ssize_t)
+    cpdef _drop_void(self)
     cpdef int64_t next_ns(self) except? -1
 
-    @cython.locals(hold=Hold, expiry=Expiry)
+    @cython.locals(hold=Hold, expiry=Expiry, row=Row, due=int64_t)
     cpdef list take_due(self, int64_t now)
 
-    @cython.locals(hold=Hold, i=Py_ssize_t)
+    @cython.locals(hold=Hold, i=Py_ssize_t, row=Row, due=int64_t)
     cpdef int64_t first_deadline_ns(self, int64_t now, int64_t until) except? -1
 
 
+@cython.locals(hold=Hold)
+cdef bint _has_valid(Row row, int64_t due) except -1
 cdef bint _is_valid(Hold hold, int64_t due) noexcept

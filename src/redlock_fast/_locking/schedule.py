@@ -1,7 +1,8 @@
 """When each watched lock of a client is next to be renewed, or to be found expired.
 
 Most blocks end before their lock is due, so new locks stay in a set until the first is due. From
-then on they are in a heap, where the row of a lock that has ended or has moved is void.
+then on they are in rows, one for each due time. Times of renewals are rounded, so that many locks
+share a row. A lock that has ended or has moved stays in its row, where it is void.
 """
 
 from __future__ import annotations
@@ -22,6 +23,22 @@ _RETRY: Final = 24
 _LEAST_PAUSE_NS: Final = 10 * NS_PER_MS
 
 
+@cython.no_gc  # as `Hold`
+@cython.cclass
+class Row:
+    """The locks that are due at one time.
+
+    Attributes:
+        early_ns: from when on they may be taken together with others.
+        deadline_ns: none of them ends before this.
+    """
+
+    def __init__(self) -> None:
+        self.holds: list[Hold] = []
+        self.early_ns = 0
+        self.deadline_ns = FOREVER
+
+
 @cython.no_gc_clear  # a lock that is collected together with it still calls it
 @cython.cclass
 class Schedule:
@@ -30,10 +47,11 @@ class Schedule:
     def __init__(self) -> None:
         self.young: dict[Hold, Expiry] = {}
         self.young_ns = FOREVER  # when the first of them is due
-        # Rows: when it is due, a serial number, from when on it may join others, the lock.
-        self.heap: list[tuple[int, int, int, Hold]] = []
+        self.rows: dict[int, Row] = {}
+        self.heap: list[int] = []  # the keys of `rows`
         self.serial = 0
-        self.most = 64  # rows, before void ones are dropped
+        self.size = 0  # locks in the rows, void ones too
+        self.most = 64  # of them, before void ones are dropped
 
     def add(self, hold: Hold, expiry: Expiry, now: int) -> int:
         """Look at a lock when a third of what is left of it is over. Returns that time."""
@@ -50,7 +68,8 @@ class Schedule:
         pause = left - 2 * third if left > 2 * third else left // 3
         # Locks that were acquired together are spread out, by up to an eighth of that.
         due = now + pause - pause // 512 * (self.serial * 37 % 64)
-        self.put(hold, due, due - third // 16)
+        self.serial += 1
+        self._put_renewal(hold, due, now)
 
     def retry(self, hold: Hold, now: int) -> None:
         """Look at a lock again soon, at its deadline at the latest."""
@@ -61,54 +80,94 @@ class Schedule:
         """Look at a lock, if it is watched, at `due`, or together with others from `early` on."""
         if hold.expiry is not None and hold.expiry.watched:
             hold.expiry.due_ns = due
-            self.serial += 1
-            heappush(self.heap, (due, self.serial, early, hold))
-            if len(self.heap) > self.most:
-                self._drop_void_rows()
+            self.young.pop(hold, None)
+            row = self.rows.get(due)
+            if row is None:
+                row = self.rows.setdefault(due, Row())  # a finalizer may let another thread in
+                if not row.holds:
+                    heappush(self.heap, due)
+            row.holds.append(hold)
+            row.early_ns = max(row.early_ns, early)
+            row.deadline_ns = min(row.deadline_ns, hold.deadline_ns)
+            self.size += 1
+            if self.size > self.most:
+                self._drop_void()
 
-    def _drop_void_rows(self) -> None:
+    def _put_renewal(self, hold: Hold, due: int, now: int) -> None:
+        """`put` at a time that is earlier than `due` by less than 1/128 of the pause until then."""
+        step = 1
+        while step <= (due - now) >> 8:
+            step <<= 1
+        self.put(hold, due & -step, min(due & -step, due - ns_of(hold.ttl_ms) // _EARLY))
+
+    def _drop_void(self) -> None:
         """Or locks with a long ttl would stay in memory long after their release."""
-        kept = 0
-        dropped = self.heap.copy()  # freed last: a finalizer may let another thread in
-        for row in self.heap:
-            if _is_valid(row[3], row[0]):
-                self.heap[kept] = row
-                kept += 1
-        del self.heap[kept:]
-        heapify(self.heap)
-        self.most = 2 * kept + 64
-        dropped.clear()
+        dropped: list[Hold] = []  # freed last: a finalizer may let another thread in
+        times: list[int] = []
+        for due in self.heap:
+            row = self.rows[due]
+            kept = 0
+            for hold in row.holds:
+                if _is_valid(hold, due):
+                    row.holds[kept] = hold
+                    kept += 1
+                else:
+                    dropped.append(hold)
+            while len(row.holds) > kept:
+                row.holds.pop()
+            if kept:
+                times.append(due)
+            else:
+                del self.rows[due]
+        heapify(times)
+        self.heap = times
+        self.size -= len(dropped)
+        self.most = 2 * self.size + 64
 
     def next_ns(self) -> int:
         """When to call `take_due`."""
-        return min(self.young_ns, self.heap[0][0] if self.heap else FOREVER)
+        return min(self.young_ns, self.heap[0] if self.heap else FOREVER)
 
     def take_due(self, now: int) -> list[Hold]:
         """Remove and return the locks that are due. The caller puts back those that go on."""
         young, self.young, self.young_ns = self.young, {}, FOREVER
         for hold, expiry in young.items():
-            self.put(hold, expiry.due_ns, expiry.due_ns - ns_of(hold.ttl_ms) // _EARLY)
-        holds: dict[Hold, None] = {}  # a lock may have two equal rows
+            self._put_renewal(hold, expiry.due_ns, now)
+        holds: dict[Hold, None] = {}  # a lock may be in its row twice
         while self.heap:
-            due, _, early, hold = self.heap[0]
-            if _is_valid(hold, due):
-                if early > now:
-                    break
-                holds[hold] = None
-            heappop(self.heap)
+            due = self.heap[0]
+            row = self.rows[due]
+            if row.early_ns > now and _has_valid(row, due):
+                break
+            del self.rows[heappop(self.heap)]
+            self.size -= len(row.holds)
+            for hold in row.holds:
+                if _is_valid(hold, due):
+                    holds[hold] = None
+            row.holds.clear()  # here, where a finalizer may let another thread in
         return list(holds)
 
     def first_deadline_ns(self, now: int, until: int) -> int:
-        """The first deadline of a lock in the heap after `now`; at most `until`."""
-        rows = [0]
-        while rows:
-            i = rows.pop()
-            if i < len(self.heap) and self.heap[i][0] < until:  # no deadline is before its row
-                due, _, _, hold = self.heap[i]
-                if _is_valid(hold, due) and now < hold.deadline_ns < until:
-                    until = hold.deadline_ns
-                rows += (2 * i + 1, 2 * i + 2)
+        """The first deadline of a lock in the rows after `now`; at most `until`."""
+        places = [0]
+        while places:
+            i = places.pop()
+            if i < len(self.heap) and self.heap[i] < until:  # no deadline is before its row
+                due = self.heap[i]
+                row = self.rows[due]
+                if row.deadline_ns < until:
+                    for hold in row.holds:
+                        if _is_valid(hold, due) and now < hold.deadline_ns < until:
+                            until = hold.deadline_ns
+                places += (2 * i + 1, 2 * i + 2)
         return until
+
+
+def _has_valid(row: Row, due: int) -> bool:
+    for hold in row.holds:  # noqa: SIM110 - making a generator could start a garbage collection
+        if _is_valid(hold, due):
+            return True
+    return False
 
 
 def _is_valid(hold: Hold, due: int) -> bool:

@@ -43,7 +43,7 @@ def test_ended_blocks_leave_the_schedule(client):
     for _ in range(300):
         with client.lock("a", HOUR) as lock:
             assert lock.extend()
-    assert len(client._session.schedule.heap) < 100
+    assert client._session.schedule.size < 100
 
 
 @pytest.mark.extra

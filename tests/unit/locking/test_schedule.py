@@ -121,6 +121,24 @@ def test_c148_many_are_extended_together_and_no_server_is_busy_for_long(
     assert len(keeper.rounds) < 11 * 2000 / 40
 
 
+def test_locks_share_rows_and_only_those_that_have_ended_are_dropped(keeper):
+    world, schedule = keeper.world, keeper.session.schedule
+    kept = []
+    for i in range(2000):
+        lock = world.acquire(b"%d" % i, 6_000_000)
+        keeper.add(lock)
+        assert schedule.take_due(world.now) == []
+        if i % 20:
+            assert world.release(lock)
+        else:
+            kept.append(lock)
+    assert schedule.size == sum(len(row.holds) for row in schedule.rows.values()) < 3 * len(kept)
+    assert len(schedule.heap) == len(schedule.rows) < 10
+    assert schedule.first_deadline_ns(world.now, FOREVER) == kept[0].deadline_ns
+    assert schedule.take_due(world.now + 2_000_000 * MS) == kept
+    assert (schedule.size, schedule.rows, schedule.next_ns()) == (0, {}, FOREVER)
+
+
 @pytest.mark.case("C149")
 def test_c149_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> None:
     (held,) = _taken(keeper.world, ttl_ms=600_000)
@@ -131,7 +149,7 @@ def test_c149_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> 
         assert keeper.world.release(lock)
         assert len(keeper.session.schedule.young) == 1
     keeper.work(600_000)
-    assert len(keeper.session.schedule.heap) == 1
+    assert keeper.session.schedule.size == 1
     assert [count for _, _, count in keeper.rounds] == [1] * len(keeper.rounds)
 
 
