@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all recipes cases spec simulate mutants \
     peer-suites coverage sanitize fuzz lint docs site-check optimised bench bench-quick bench-test \
-    bench-instructions bench-optimised smoke soak test-lowest platforms \
+    bench-instructions bench-optimised bench-portable smoke soak test-lowest platforms \
     test-servers pins canary clean FORCE
 
 help: ## this list
@@ -154,6 +154,12 @@ $(OPTIMISED)/trained: $(VENV)/has-build setup.py bench/train.py $(CYTHON_SOURCES
 	REDLOCK_PROFILE=generate python setup.py -q build_ext --inplace && python bench/train.py && \
 	REDLOCK_PROFILE=use python setup.py -q build_ext --inplace --force
 	@touch $@
+
+bench-portable: COPY = build/portable
+bench-portable: $(call has,bench) ## rates of the portable backend, as shares of those with epoll
+	$(FRESH_COPY)
+	export REDLOCK_PORTABLE=1 && $(IN_COPY) && python setup.py -q build_ext --inplace
+	$(PY) -m bench.builds $(COPY)/src
 
 coverage: setup ## line coverage of Python and Cython by the quick tests
 	$(FRESH_COPY)

@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from bench import __main__ as command
-from bench import scenarios
+from bench import builds, scenarios
 from bench.harness import callgrind, runner
 from bench.harness.clients import RedlockFast
 from bench.harness.compare import Row, compare
@@ -18,6 +18,15 @@ from bench.harness.servers import info
 from bench.report import page
 from bench.report.results import Section
 from redlock_fast.testing import LocalMasters
+
+
+def test_builds_are_compared_and_the_other_one_is_really_imported(tmp_path):
+    (tmp_path / "redlock_fast.py").write_text("raise SystemExit(input())")
+    with LocalMasters(1) as servers:
+        (ratio,) = builds.ratios(builds.SOURCES, "1 task", servers.urls, EFFORTS["smoke"])
+        assert ratio > 0
+        with pytest.raises(RuntimeError, match="has failed"):
+            builds.ratios(tmp_path, "1 task", servers.urls, EFFORTS["smoke"])
 
 
 @pytest.mark.parametrize("name", scenarios.names())

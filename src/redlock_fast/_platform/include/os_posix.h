@@ -132,7 +132,7 @@ static inline int rl_poll(rl_watch *watches, int count, int ms)
         fds[i].events = (wanted & RL_READ ? POLLIN : 0) | (wanted & ~RL_READ ? POLLOUT : 0);
         fds[i].revents = 0;
     }
-    found = poll(fds, count, ms);
+    found = poll(fds, (unsigned)count, ms);
     for (int i = 0; found > 0 && i < count; i++) {
         int events = fds[i].revents;
         watches[i].ready = (events & ~POLLOUT ? RL_READ : 0) | (events & POLLOUT ? RL_WRITE : 0);
