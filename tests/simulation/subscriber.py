@@ -35,6 +35,9 @@ class Subscriber:
             for server in self.world.servers:
                 self.update(server, channel)
 
+    def pipelined(self, action):
+        action()
+
     def is_refused(self):
         return self.refused
 

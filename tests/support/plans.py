@@ -14,6 +14,9 @@ class Deaf:
     def ignore(self, channel, linger):
         pass
 
+    def pipelined(self, action):
+        action()
+
     def is_refused(self):
         return True
 

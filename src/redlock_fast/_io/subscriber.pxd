@@ -7,15 +7,16 @@ from redlock_fast._protocol.fleet cimport Fleet
 cdef class Subscriber:
     cdef object __weakref__
     cdef Fleet client
-    cdef Reactor reactor            # None while it is disconnected
+    cdef readonly Reactor reactor   # None while it is disconnected
     cdef bint closed
     cdef readonly int64_t idle_ns   # when to disconnect
+    cdef int pipelines              # calls of `pipelined` that are under way
     # by channel
     cdef readonly dict listeners
     cdef dict confirmed             # all subscriptions: bits of the masters that have confirmed
     cdef dict lingering             # those without a listener, oldest first
     cdef dict keys                  # in a Cluster, it is subscribed at the owner of this key
-    cdef list unsent                # those that were added or dropped since the last look
+    cdef dict unsent                # those that were added or dropped since the last look
     cdef dict links                 # by connection: its parser, and the set of its channels
     cdef int64_t version            # of the slot tables that they follow
     # by master
@@ -32,5 +33,6 @@ cdef class Subscriber:
     cdef bint _open(self) except -1
     cdef Reactor _detach(self)
     cdef _disconnect(self)
+    cdef _changed(self, bytes channel)
     cdef _exchange(self, Fleet fleet)
     cdef _deliver(self, int i, Connection connection, parser)

@@ -65,8 +65,7 @@ cdef class Subscriber:
         if channel not in self.confirmed:
             self.confirmed[channel] = 0
             self.keys[channel] = key
-            self.unsent.append(channel)
-            self.look()
+            self._changed(channel)
         return self.confirmed.get(channel, 0)
 
     def ignore(self, bytes channel, bint linger):
@@ -82,8 +81,22 @@ cdef class Subscriber:
             channel = next(iter(self.lingering))
             del self.lingering[channel]
         del self.confirmed[channel], self.keys[channel]
-        self.unsent.append(channel)
-        self.look()
+        self._changed(channel)
+
+    def pipelined(self, action):
+        """Call `action`, and send all the subscriptions that it changes in one write."""
+        self.pipelines += 1
+        try:
+            action()
+        finally:
+            self.pipelines -= 1
+            if self.unsent:
+                self.look()
+
+    cdef _changed(self, bytes channel):
+        self.unsent[channel] = None
+        if not self.pipelines:
+            self.look()
 
     cpdef bint is_refused(self) noexcept:
         """Have so many masters lately refused subscriptions that the rest is no quorum?"""
@@ -112,7 +125,7 @@ cdef class Subscriber:
         except OSError:
             return False
         if self.reactor is None:    # another thread may have come in
-            self.unsent = []
+            self.unsent = {}
             self.links = {}
             self.reactor = reactor
             self.attach(self.loop)
@@ -187,10 +200,10 @@ cdef class Subscriber:
         cdef Connection connection
         cdef Master node
         cdef dict links = self.links
-        cdef list unsent = self.unsent
+        cdef dict unsent = self.unsent
         cdef bint moved = self.version != fleet.version
         cdef set subscribed
-        self.unsent, self.links, self.version = [], {}, fleet.version
+        self.unsent, self.links, self.version = {}, {}, fleet.version
         for node in fleet.nodes:
             connection = node.connection
             if connection is None or connection.state != READY:

@@ -1,3 +1,4 @@
+# cython: annotation_typing=True
 """Waiting for what several callers can hold at once: a read lock, or a semaphore's permit.
 
 The callers of one client wait in order, and have one entry in the masters' queue. The first caller
@@ -161,7 +162,8 @@ class Gate:
             key = self.offers.get(entry)
             if key is not None:
                 if (yield from call.attempt(key)):
-                    self.forget(key)
+                    if len(self.queue.entries) > 1:  # else `_close` does it, for all keys at once
+                        self.forget(key)
                     if self.queue.entries[0] is entry:
                         self.admitted(self.session.driver.now())
                     return True
@@ -191,7 +193,7 @@ class Gate:
             self.next_turn()
             return
         if turn.behind:
-            self._forget_all()
+            self._forget_all(list(self.taken))
             entry.listens = True
             yield entry
             return
@@ -218,7 +220,7 @@ class Gate:
         keys, local = [], []
         for key in self.keys:
             hold = session.queues.local_hold(key, now)
-            releases = self.taken.get(key)
+            releases: Turn | None = self.taken.get(key)
             if key in offered:
                 continue
             if hold is not None:
@@ -239,8 +241,8 @@ class Gate:
         try:
             for hold in local:
                 hold.watchers = [entry, *(hold.watchers or ())]
+            self.session.driver.subscriber.pipelined(self._listen)
             for key, releases in list(self.taken.items()):
-                releases.listen(self.session.driver.now())
                 if key not in offered:
                     entry.until_ns = min(entry.until_ns, releases.due_ns)
             yield entry
@@ -248,6 +250,11 @@ class Gate:
             for hold in local:
                 if hold.watchers and entry in hold.watchers:
                     hold.watchers.remove(entry)
+
+    def _listen(self) -> None:
+        now = self.session.driver.now()
+        for releases in list(self.taken.values()):
+            releases.listen(now)
 
     def offer(self, keys: list[bytes]) -> None:
         """Give one key to each caller that has none, in their order."""
@@ -257,8 +264,7 @@ class Gate:
             if entry not in self.offers:
                 self.offers[entry] = keys.pop()
                 entry.notify()
-        for key in keys:
-            self.forget(key)
+        self._forget_all(keys)
 
     def _refused(self, call: Call, key: bytes, round: Round) -> None:
         releases = self.note_taken(key)
@@ -286,9 +292,8 @@ class Gate:
         if releases is not None:
             releases.end()
 
-    def _forget_all(self) -> None:
-        for key in list(self.taken):
-            self.forget(key)
+    def _forget_all(self, keys: list[bytes]) -> None:
+        self.session.driver.subscriber.pipelined(lambda: list(map(self.forget, keys)))
 
     def next_turn(self) -> None:
         """Leave the masters' queue. Callers that still wait join it again at its end."""
@@ -302,4 +307,4 @@ class Gate:
         try:
             self.next_turn()
         finally:
-            self._forget_all()
+            self._forget_all(list(self.taken))

@@ -66,6 +66,9 @@ class Subscriptions(Protocol):
     def ignore(self, channel: bytes, linger: bool) -> None:
         """Drop the listener. `linger`: keep the subscription for a while, for the next one."""
 
+    def pipelined(self, action: Callable[[], object]) -> None:
+        """Call `action`, and send all the subscriptions that it changes in one write."""
+
     def is_refused(self) -> bool:
         """Have masters lately refused to subscribe this client?"""
 

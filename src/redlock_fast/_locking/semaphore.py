@@ -1,3 +1,4 @@
+# cython: annotation_typing=True
 """Semaphores: one plain lock for each permit.
 
 A quorum must grant the same permit. If each master counted holders, or chose the permit, three
@@ -107,11 +108,9 @@ def _lacks_quorum(refused: Hold | None) -> bool:
 class PermitGate(Gate):
     """Gives free permits to the waiting callers of a client while it is first in the queue."""
 
-    turn_ends_ns = 0  # set by the first grant of a turn
-
     def new_turn(self) -> Turn:
         """A wait in the semaphore's queue."""
-        self.turn_ends_ns = 0
+        self.turn_ends_ns = 0  # set by the first grant of a turn
         return Turn(self.session.queues.servers, self.key, self.queue.notify)
 
     def uses_queue(self, now: int) -> bool:

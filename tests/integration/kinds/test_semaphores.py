@@ -94,3 +94,26 @@ def test_threads_of_several_clients_never_exceed_the_limit(masters, make_client,
     with ThreadPoolExecutor(12) as pool:
         list(pool.map(work, [make_client(masters) for _ in range(3)] * 4))
     eventually(lambda: are_clean(masters))
+
+
+def test_a_waiter_changes_its_subscriptions_to_all_permits_in_one_write(api, masters):
+    def subscribed():
+        return {len(master.command("PUBSUB", "CHANNELS", "s:permit:*")) for master in masters}
+
+    def wait_for_a_permit():
+        first = api.block(holder.semaphore("s", 1, HOUR, wait=math.inf))
+        assert first.lock
+        second = api.block(waiter.semaphore("s", 40, HOUR, wait=math.inf))
+        eventually(lambda: subscribed() == {40})
+        reactor = waiter._driver.subscriber.reactor
+        first.leave()
+        assert second.lock.permit == 0
+        eventually(lambda: subscribed() == {0})
+        second.leave()
+        return reactor.sends
+
+    holder, waiter = api.client(masters), api.client(masters)
+    for permit in range(1, 40):
+        occupy(masters, f"s:permit:{permit}")
+    wait_for_a_permit()  # connects
+    assert wait_for_a_permit() < 20 * len(masters)
