@@ -8,6 +8,7 @@ and a longer one be believed that a shorter one has undone.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Final
 
 import cython
@@ -24,6 +25,7 @@ from redlock_fast._protocol.rules import FOREVER, NO, YES, ns_of
 MOST: Final = 128
 # Near `max_hold`, a renewal must gain this share of the ttl.
 _GAIN: Final = 16
+_DEADLINE: Final = attrgetter("deadline_ns")
 
 
 def extend(
@@ -54,33 +56,47 @@ def extend(
 
 
 def renew_due(session: Session) -> Plan[None]:
-    """Renew the watched locks that are due, and report those whose deadline has passed."""
-    now = session.driver.now()
-    due = session.schedule.take_due(now)
-    groups = [due[i : i + MOST] for i in range(0, len(due), MOST)]
-    # No round may wait beyond a deadline, or that loss would be reported late.
-    deadlines = [min([hold.deadline_ns for hold in group]) for group in groups]
-    horizon_ns = now + max(session.fleet.master_timeout_ns, session.fleet.connect_timeout_ns)
-    others_ns = session.schedule.first_deadline_ns(now, horizon_ns) if due else horizon_ns
-    deadlines.append(others_ns if others_ns < horizon_ns else FOREVER)
-    done = 0
+    """Renew the watched locks that are due, and report those whose deadline has passed.
+
+    No round waits beyond the next deadline of any lock, or that loss would be reported late.
+    """
+    schedule = session.schedule
+    due: list[Hold] = []
     try:
-        for group in groups:
+        now = taken_ns = _take_due(session, due)
+        while due:
+            held = [hold for hold in due[:MOST] if _is_to_renew(session, hold, now)]
+            if held:
+                until_ns = min(map(_DEADLINE, held + due[MOST : MOST + 1]))
+                yield from _renew(session, held, schedule.first_deadline_ns(taken_ns, until_ns))
+            del due[:MOST]
             now = session.driver.now()
-            until_ns = min([end for end in deadlines[done:] if end > now], default=FOREVER)
-            held = [hold for hold in group if _is_to_renew(session, hold, now)]
-            outcomes: dict[Hold | None, bool | None] = {}
-            turn = Wait(FOREVER)
-            try:
-                if held:
-                    yield from take_turn(session, held, turn)
-                    yield from _extend(session, held, None, False, until_ns, outcomes)
-            finally:
-                end_turn(held, turn)
-            _retry_rest(session, held, outcomes)
-            done += 1
+            others_ns = schedule.first_deadline_ns(taken_ns, now + 1)
+            if due and min(due[0].deadline_ns, others_ns) <= now:
+                now = taken_ns = _take_due(session, due)
     finally:
-        _retry_rest(session, due[done * MOST :], {})
+        _retry_rest(session, due, {})
+
+
+def _take_due(session: Session, due: list[Hold]) -> int:
+    """Add the locks that are due, report those that expired, and sort by deadline. Returns now."""
+    now = session.driver.now()
+    due += session.schedule.take_due(now)
+    once = dict.fromkeys(due)
+    left = [hold for hold in once if now < hold.deadline_ns or _is_to_renew(session, hold, now)]
+    due[:] = sorted(left, key=_DEADLINE)
+    return now
+
+
+def _renew(session: Session, holds: list[Hold], until_ns: int) -> Plan[None]:
+    outcomes: dict[Hold | None, bool | None] = {}
+    turn = Wait(FOREVER)
+    try:
+        yield from take_turn(session, holds, turn)
+        yield from _extend(session, holds, None, False, until_ns, outcomes)
+    finally:
+        end_turn(holds, turn)
+    _retry_rest(session, holds, outcomes)
 
 
 def _is_to_renew(session: Session, hold: Hold, now: cython.longlong) -> bool:

@@ -219,6 +219,22 @@ def test_the_loss_comes_at_the_deadline_though_masters_are_silent(
     assert max(each.told_ns - each.lock.deadline_ns for each in keeper.blocks) <= 1 * MS
 
 
+@pytest.mark.parametrize("count", [2, 10, 3 * MOST])
+@pytest.mark.parametrize("seed", range(5))
+def test_no_lock_delays_the_report_of_another_ones_loss(count, seed):
+    draw = random.Random(seed)
+    world = World(3, patience_ms=5000)
+    keeper = MaintenanceThread(world)
+    for i in range(count):
+        lock = world.acquire(b"%d" % i, draw.randrange(3000, 3600))
+        keeper.add(lock, renew=i % 3 != 0, max_hold_ns=draw.choice([FOREVER, 3600 * MS]))
+    for master in world.masters[:2]:
+        master.stopped = True
+    keeper.work(20_000)
+    assert len(keeper.told) == count
+    assert max(each.told_ns - each.lock.deadline_ns for each in keeper.blocks) <= 1 * MS
+
+
 def test_the_end_of_one_lock_leaves_time_for_the_others(keeper: MaintenanceThread) -> None:
     """One that is due at that very deadline is extended, and its replies are waited for."""
     world = keeper.world
