@@ -148,12 +148,11 @@ class Lock(BaseLock):
         loop = _redlock(self._client)._driver.loop
         if loop is not None and not loop.is_closed():
             loop.call_soon_threadsafe(self._on_loss, reason)
-        elif self._on_lost is not None:
+        elif self._take_callbacks():
             log_lock(self.resource, "was lost, and on_lost is not called: no loop")
 
     def _on_loss(self, reason: str) -> None:
-        on_lost, self._on_lost = self._on_lost, None
-        if on_lost is not None:
+        for on_lost in self._take_callbacks():
             start_callback(partial(on_lost, self, reason))
         task = self._task()
         if task is not None and self._cancel:

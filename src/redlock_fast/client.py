@@ -95,8 +95,7 @@ class Lock(BaseLock):
         self._leave(exc)
 
     def _tell_lost(self, reason: str) -> None:
-        on_lost, self._on_lost = self._on_lost, None
-        if on_lost is not None:
+        for on_lost in self._take_callbacks():
             in_thread(on_lost)(self, reason)
 
 

@@ -132,7 +132,7 @@ class LockGroup(BaseGroup):
 
 
 def _on_lost_call(lock: BaseLock, callback: OnLost | None) -> None:
-    lock._on_lost = callback
+    lock._on_group_lost = callback
 
 
 def _mark_site(lock: BaseLock) -> None:

@@ -14,7 +14,7 @@ cdef class Droppable(Holder):
 
 cdef class BaseLock(Droppable):
     cdef readonly object _client
-    cdef object _on_lost, _caller, _site
+    cdef object _on_lost, _on_group_lost, _caller, _site
 
     cpdef bint _is_open(self) except -1
 

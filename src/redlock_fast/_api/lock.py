@@ -48,6 +48,7 @@ class BaseLock(Droppable):
 
     _client: object
     _on_lost: OnLost | None
+    _on_group_lost: OnLost | None  # of `lock_all`; the program cannot replace it
     _caller: object  # the thread or task that began to watch it
     _site: CallSite | None  # where its block was entered
 
@@ -183,7 +184,7 @@ class BaseLock(Droppable):
                 wait.until_ns = min(hold.deadline_ns, until)
                 yield wait
         finally:
-            if hold.watchers is not None:
+            if hold.watchers and wait in hold.watchers:
                 hold.watchers.remove(wait)
 
     # -- watching
@@ -192,6 +193,12 @@ class BaseLock(Droppable):
         if self._caller is None:
             self._caller = self._session.driver.caller()
         self._session.watch(self._hold, self, renew, max_hold_ns)
+
+    def _take_callbacks(self) -> list[OnLost]:
+        """What is to be called for the loss. Each is returned only once."""
+        group, self._on_group_lost = self._on_group_lost, None
+        own, self._on_lost = self._on_lost, None
+        return [each for each in (group, own) if each is not None]
 
     def _is_of_caller(self) -> bool:
         return self._caller == self._session.driver.caller()

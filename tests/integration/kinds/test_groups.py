@@ -80,6 +80,22 @@ def test_each_name_gets_a_growing_fence(masters, make_client):
     assert all(0 < first < second for first, second in zip(*fences, strict=True))
 
 
+@pytest.mark.parametrize("stop_first", [False, True])
+def test_a_members_own_callback_leaves_the_groups_in_place(api, masters, stop_first):
+    told = set()
+    client = api.client(masters)
+    block = api.block(client.lock_all([*"ab"], HOUR, on_lost=lambda *_: told.add("group")))
+    member = block.lock.locks["a"]
+    if stop_first:
+        api.call(client.stop_renewal, member)
+    api.call(client.start_renewal, member, on_lost=lambda *_: told.add("member"))
+    occupy(masters, "a")
+    assert api.call(member.extend) is False
+    eventually(lambda: told == {"group", "member"})
+    with pytest.raises(LockLost):
+        block.leave()
+
+
 def test_two_losses_cancel_once_and_the_rest_stays_until_the_end(run, masters):
     losses = []
 

@@ -199,3 +199,15 @@ def test_a_loss_in_a_child_fails_its_task_group(run, masters):
                     group.create_task(child(client))
 
     run(main())
+
+
+def test_wait_lost_can_be_called_before_an_earlier_call_has_returned(run, masters):
+    async def main():
+        async with ready(masters) as client:
+            lock = await client.acquire("job", HOUR)
+            first = asyncio.create_task(lock.wait_lost())
+            await asyncio.sleep(0)
+            await lock.release(confirm=False)
+            assert [await lock.wait_lost(), await first] == [False, False]
+
+    run(main())
