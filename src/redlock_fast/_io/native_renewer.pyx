@@ -41,6 +41,8 @@ cdef enum:
 cdef int64_t LINGER_NS = 1_000_000_000
 # It waits no longer for the client's lock before it looks whether it is to end.
 cdef int64_t LOCK_NS = 10_000_000
+# A new lease waits so long for it: on a busy machine this thread may lose the CPU while it has it.
+cdef int64_t ADD_NS = 500_000_000
 
 
 # (The garbage collector looks at neither class: nothing that they refer to refers to them, and it
@@ -117,7 +119,7 @@ cdef class NativeRenewer:
     cdef bint _add(self, Lease* lease) except *:
         """Look after a lease from now on. False: it cannot be taken over."""
         cdef bint added = False
-        if not self.reactor.lock.is_mine() and self.reactor.lock.take(LOCK_NS):
+        if not self.reactor.lock.is_mine() and self.reactor.lock.take(ADD_NS):
             if self.count >= self.most:
                 self._sift()
             added = self._push(lease, lease.due_ns)

@@ -58,6 +58,9 @@ cdef class Session:
     cpdef watch(self, Hold hold, Holder holder, bint renew, int64_t max_hold_ns)
     cpdef unwatch(self, Hold hold)
     cpdef bint is_unanswered(self, Hold hold) except -1
+    cdef int64_t _covered_ns(self, Hold hold, Expiry expiry) except? -1
+    cdef _keep_covered(self, Hold hold, Expiry expiry)
+    cdef _read_renewals(self, Hold hold)
     cdef _stop_watching(self, Hold hold)
     cpdef Expiry expiry_of(self, Hold hold)
     cpdef int64_t begin_extension(

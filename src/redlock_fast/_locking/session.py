@@ -225,18 +225,29 @@ class Session:
         expiry = hold.expiry
         if expiry is None or expiry.cover is None:
             return True
-        cover = expiry.cover
-        witnesses = hold.witnesses(hold.deadline_ns, self.fleet.adrift(hold.origin.start_ns))
-        cover.put_off(now, hold.voters())
-        until = min(cover.until_ns(witnesses), expiry.latest_ns())
+        expiry.cover.put_off(now, hold.voters())
+        until = self._covered_ns(hold, expiry)
         if until > now:
             hold.deadline_ns = until
             return False
         expiry.cover = None
         return True
 
+    def _covered_ns(self, hold: Hold, expiry: Expiry) -> int:
+        """The deadline that the replies to the native renewer prove; 0 if they prove none."""
+        if expiry.cover is None:
+            return 0
+        witnesses = hold.witnesses(hold.deadline_ns, self.fleet.adrift(hold.origin.start_ns))
+        return min(expiry.cover.until_ns(witnesses), expiry.latest_ns())
+
+    def _keep_covered(self, hold: Hold, expiry: Expiry) -> None:
+        """Raise the deadline by those replies before they are dropped, unless it has passed."""
+        if expiry.cover is not None and self.driver.now() < hold.deadline_ns:
+            hold.deadline_ns = max(hold.deadline_ns, self._covered_ns(hold, expiry))
+
     def watch(self, hold: Hold, holder: Holder, renew: bool, max_hold_ns: int) -> None:
         """Report the loss of a lock by its deadline; and if `renew`, renew it for so long."""
+        self._read_renewals(hold)
         if hold.state is not HELD:
             return
         now = self.driver.now()
@@ -255,7 +266,8 @@ class Session:
         """Let a lock end with its ttl, unreported."""
         expiry = hold.expiry
         if expiry is not None:
-            self.is_unanswered(hold)
+            self._read_renewals(hold)
+            self._keep_covered(hold, expiry)
             expiry.uncover()
             expiry.next_limit_ns = FOREVER
         self._stop_watching(hold)
@@ -265,9 +277,14 @@ class Session:
         expiry = hold.expiry
         if expiry is None:
             return False
-        if expiry.cover is not None and expiry.cover.in_flight:
-            self.driver.catch_up()
+        self._read_renewals(hold)
         return expiry.unanswered or (expiry.cover is not None and expiry.cover.in_flight)
+
+    def _read_renewals(self, hold: Hold) -> None:
+        """Read the replies to the native renewer, if any are due. Another thread may come in."""
+        expiry = hold.expiry
+        if expiry is not None and expiry.cover is not None and expiry.cover.in_flight:
+            self.driver.catch_up()
 
     def _stop_watching(self, hold: Hold) -> None:
         hold.holder = None
@@ -327,6 +344,8 @@ class Session:
         return round
 
     def _set_terms(self, hold: Hold, expiry: Expiry, ttl_ms: int, limit_ns: int, now: int) -> None:
+        if ttl_ms != expiry.ttl_ms or limit_ns != expiry.limit_ns:
+            self._keep_covered(hold, expiry)
         expiry.set_terms(ttl_ms, limit_ns, self.settings.drift_factor)
         if expiry.bound_ns(now) < hold.deadline_ns:
             hold.deadline_ns = expiry.bound_ns(now)

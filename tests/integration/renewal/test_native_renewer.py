@@ -393,3 +393,28 @@ def test_its_thread_goes_with_a_client_that_was_dropped(masters: LocalMasters) -
         del client, lock
         gc.collect()
         eventually(lambda: thread_count() == before)
+
+
+@pytest.mark.parametrize("change", ["stop_renewal", "max_hold", "extend"])
+def test_new_terms_keep_what_native_renewals_have_gained(masters, change):
+    async def main():
+        async with aio.Redlock(masters.urls, master_timeout=5000) as client:
+            await client.connect()
+            lock = await client.acquire("res", 3000, renew=True)
+            deadline_ns = lock._hold.deadline_ns
+            # These block the loop, until the native renewer has renewed and has been replied to.
+            eventually(lambda: lock.remaining() < 1500)
+            eventually(lambda: min(pttls_of(masters, "res")) > 2000)
+            assert all(master.command("PING") for master in masters)
+            if change == "stop_renewal":
+                client.stop_renewal(lock)
+            elif change == "max_hold":
+                client.start_renewal(lock, max_hold=HOUR)
+            else:
+                extension = lock.extend(HOUR)
+                extension.send(None)  # up to its wait for the replies
+                extension.close()
+            assert lock._hold.deadline_ns > deadline_ns + 1_000_000_000
+            assert min(pttls_of(masters, "res")) > lock.remaining()
+
+    asyncio.run(main())
