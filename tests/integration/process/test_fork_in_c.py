@@ -35,6 +35,7 @@ from support.helpers import (
 
 from redlock_fast import ClosedError, Lock, Redlock
 from redlock_fast import asyncio as redlock_asyncio
+from redlock_fast._platform.sockets import SELECTABLE
 from redlock_fast.testing import LocalMasters
 
 pytestmark = [pytest.mark.case("C168"), pytest.mark.linux("/proc")]
@@ -52,7 +53,10 @@ def _clone() -> int:
     return pid
 
 
-FORKS = [pytest.param(_c.fork, id="fork"), pytest.param(_clone, id="clone")]
+NOT_PORTABLE = pytest.mark.skipif(
+    not SELECTABLE, reason="the portable backend detects forks as on macOS, which has no clone(2)"
+)
+FORKS = [pytest.param(_c.fork, id="fork"), pytest.param(_clone, id="clone", marks=NOT_PORTABLE)]
 
 
 def _lives(client: Redlock, name: str) -> None:
