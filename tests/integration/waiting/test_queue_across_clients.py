@@ -79,8 +79,9 @@ def waiting_process(masters, clients):
 
 
 def restricted(masters, acl):
+    rules = f"reset resetchannels on >secret {acl}"
     for master in masters:
-        master.command("ACL", "SETUSER", "locks", "reset", "on", ">secret", *acl.split())
+        master.command("ACL", "SETUSER", "locks", *rules.split())
     return [url.replace("//", "//locks:secret@") for url in masters.urls]
 
 
