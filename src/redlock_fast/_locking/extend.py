@@ -56,10 +56,7 @@ def extend(
 
 
 def renew_due(session: Session) -> Plan[None]:
-    """Renew the watched locks that are due, and report those whose deadline has passed.
-
-    No round waits beyond the next deadline of any lock, or that loss would be reported late.
-    """
+    """Renew the watched locks that are due, and report those whose deadline has passed."""
     schedule = session.schedule
     due: list[Hold] = []
     try:
@@ -211,11 +208,8 @@ def _extend(
             keys, tokens = [hold.key for hold in group], [hold.secret for hold in group]
             round = new_round(command, fleet.n, keys, tokens, max(ttls), voters)
             round.ttls = ttls
-            round.until_ns = until_ns
-            others = len(groups) > 1 or session.schedule.next_ns() < until_ns
-            if others and not manual and voters.bit_count() < fleet.n:
-                # It may hang on a master that other locks can do without: leave time for those.
-                round.until_ns = now + (until_ns - now) // 2
+            if not manual:
+                round.until_ns = _limit_ns(session, group, voters, until_ns, len(groups) > 1)
             now = yield round
             for item, hold in enumerate(group):
                 if item % SLICE == SLICE - 1:
@@ -243,6 +237,22 @@ def _extend(
     if fleet.guarded:
         session.check_counters(now)
     return failed
+
+
+def _limit_ns(session: Session, holds: list[Hold], voters: int, until_ns: int, more: object) -> int:
+    """When a round of renewals stops waiting for replies.
+
+    Args:
+        until_ns: the next deadline of any lock, whose loss is to be reported then.
+        more: other rounds are due at the same time.
+    """
+    now = session.driver.now()
+    if (more or session.schedule.next_ns() < until_ns) and voters.bit_count() < session.fleet.n:
+        # It may hang on a master that other locks can do without: leave time for those.
+        until_ns = now + (until_ns - now) // 2
+    # If deadlines are less than a round trip apart, stopping at each would lose every lock in turn.
+    needed_ns: int = min(now + 2 * session.fleet.latency_ns(voters), max(map(_DEADLINE, holds)))
+    return max(until_ns, needed_ns, now + 1)
 
 
 def _repair(session: Session, hold: Hold, missing: int, now: int) -> Plan[int]:

@@ -235,6 +235,29 @@ def test_no_lock_delays_the_report_of_another_ones_loss(count, seed):
     assert max(each.told_ns - each.lock.deadline_ns for each in keeper.blocks) <= 1 * MS
 
 
+@pytest.mark.parametrize("renew", [False, True])
+@pytest.mark.parametrize("one_down", [False, True])
+def test_deadlines_closer_than_a_round_trip_do_not_stop_renewal(renew, one_down):
+    world = World(3, patience_ms=200)
+    keeper = MaintenanceThread(world)
+    world.masters[2].stopped = one_down
+    world.acquire(b"first", 3000)
+    world.settle(1000)
+    locks = [world.acquire(b"%d" % i, 3000 + 5 * i) for i in range(100)]
+    for lock in locks:
+        keeper.add(lock, renew=renew or lock is locks[-1])
+    for master in world.masters[:2]:
+        master.stopped = True
+    keeper.work((locks[0].deadline_ns - world.now) // MS)
+    for master in world.masters[:2]:
+        master.stopped = False
+        master.delay_ns = 25 * MS
+    keeper.work(5000)
+    assert all(lock.state == HELD for lock in locks[40 if renew else -1 :])
+    late = [each.told_ns - each.lock.deadline_ns for each in keeper.blocks if each.lock.reason]
+    assert max(late) <= 50 * MS
+
+
 def test_the_end_of_one_lock_leaves_time_for_the_others(keeper: MaintenanceThread) -> None:
     """One that is due at that very deadline is extended, and its replies are waited for."""
     world = keeper.world
