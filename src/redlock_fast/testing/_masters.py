@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import quote
 
+from redlock_fast._platform.parking import gevent_support
 from redlock_fast.testing._processes import STOP_LIMIT_S, Keeper
 
 # Five servers are ready after 50 ms on two idle cores. The limits below are no
@@ -304,12 +305,16 @@ class LocalMaster:
             if self.paused:
                 return
             process = self._running_process("pause")
+            waitpid, sleep = os.waitpid, time.sleep
+            if green := gevent_support():  # its waitpid reports no stop, and its hub consumes it
+                waitpid = green.monkey.get_original("os", "waitpid")
+                sleep = green.monkey.get_original("time", "sleep")
             process.send_signal(signal.SIGSTOP)
             deadline = time.monotonic() + STOP_LIMIT_S
             while True:
                 # Reports a stop when the last of the process's threads has stopped.
                 try:
-                    pid, status = os.waitpid(process.pid, os.WNOHANG | os.WUNTRACED)
+                    pid, status = waitpid(process.pid, os.WNOHANG | os.WUNTRACED)
                 except ChildProcessError:  # it ended, and the program waits for any child
                     self._running_process("pause")
                     raise
@@ -320,7 +325,7 @@ class LocalMaster:
                     raise RuntimeError(
                         f"{self._to('pause')}: not stopped {STOP_LIMIT_S:.0f} s after SIGSTOP"
                     )
-                time.sleep(_PROCESS_POLL_S)
+                sleep(_PROCESS_POLL_S)
             if not os.WIFSTOPPED(status):  # it ended, and we took the news from Popen
                 process.returncode = os.waitstatus_to_exitcode(status)
                 self._keeper.forget(process)

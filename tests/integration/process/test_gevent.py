@@ -211,3 +211,16 @@ def test_a_call_in_the_hub_blocks_instead_of_failing(masters):
 def test_greenlets_over_tls(masters, make_tls_front):
     urls = [make_tls_front(master).url for master in masters]
     check(masters, f"client = Redlock({urls}, master_timeout=10_000); together(20, pairs)")
+
+
+def test_local_masters_can_be_paused():
+    body = """
+    from redlock_fast.testing import LocalMasters
+    with LocalMasters(1) as masters:
+        masters.pause(0)
+        assert masters[0].paused
+        masters.resume(0)
+        assert masters[0].command("PING")
+    """
+    done = run_script(PATCH + textwrap.dedent(body))
+    assert (done.returncode, done.stderr) == (0, "")
