@@ -166,13 +166,14 @@ coverage: setup ## line coverage of Python and Cython by the quick tests
 	export REDLOCK_TRACE=1 && $(IN_COPY) && python setup.py -q build_ext --inplace && \
 	{ python -m coverage run -m pytest; status=$$?; python -m coverage report && exit $$status; }
 
-# The sanitizer must find the C++ runtime when it starts, because greenlet throws exceptions.
-sanitize: setup ## the quick tests with AddressSanitizer and UBSan
+# greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
+sanitize: setup ## the quick tests, except those of gevent, with AddressSanitizer and UBSan
 	$(FRESH_COPY)
 	export REDLOCK_SANITIZE=address,undefined && $(IN_COPY) && python setup.py -q build_ext --inplace && \
-	export LD_PRELOAD="$$(gcc -print-file-name=libasan.so) libstdc++.so.6" ASAN_OPTIONS=detect_leaks=0 && \
+	export LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 && \
 	export UBSAN_OPTIONS=halt_on_error=1 && \
-	python -m pytest $(SIDE_BY_SIDE) --deselect tests/integration/testing/test_local_masters.py
+	python -m pytest $(SIDE_BY_SIDE) --deselect tests/integration/testing/test_local_masters.py \
+	    --deselect tests/integration/process/test_gevent.py
 
 STEPS := 10000000
 simulate: setup ## clients and masters in virtual time, with faults; STEPS=10000000
