@@ -252,7 +252,7 @@ def _limit_ns(session: Session, holds: list[Hold], voters: int, until_ns: int, m
         until_ns = now + (until_ns - now) // 2
     # If deadlines are less than a round trip apart, stopping at each would lose every lock in turn.
     needed_ns: int = min(now + 2 * session.fleet.latency_ns(voters), max(map(_DEADLINE, holds)))
-    return max(until_ns, needed_ns, now + 1)
+    return max(until_ns, needed_ns, now + 1)  # a waiting thread wakes only once for each limit
 
 
 def _repair(session: Session, hold: Hold, missing: int, now: int) -> Plan[int]:

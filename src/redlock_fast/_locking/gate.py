@@ -293,7 +293,11 @@ class Gate:
             releases.end()
 
     def _forget_all(self, keys: list[bytes]) -> None:
-        self.session.driver.subscriber.pipelined(lambda: list(map(self.forget, keys)))
+        def forget_each() -> None:
+            for key in keys:
+                self.forget(key)
+
+        self.session.driver.subscriber.pipelined(forget_each)
 
     def next_turn(self) -> None:
         """Leave the masters' queue. Callers that still wait join it again at its end."""
