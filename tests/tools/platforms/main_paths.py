@@ -11,6 +11,7 @@ import faulthandler
 import io
 import logging
 import os
+import signal
 import socket
 import sys
 import threading
@@ -136,7 +137,8 @@ def commands(urls):
 def fork(urls):
     with Redlock(urls, **PATIENT) as client, client.lock("parent") as lock:
         if (pid := os.fork()) == 0:
-            os._exit(0 if not lock.held and client.acquire("child", LONG_MS).release() else 1)
+            child = client.acquire("child", LONG_MS, renew=True)
+            os._exit(0 if not lock.held and child.release() else 1)
         assert os.waitpid(pid, 0)[1] == 0
         assert client.owned(lock)
 
@@ -151,7 +153,12 @@ def fake_server():
 
 
 def main():
-    faulthandler.dump_traceback_later(600, exit=True)
+    if hasattr(os, "fork"):
+        # No watchdog thread: QEMU 7.2 aborts if the child of a process with threads starts one.
+        faulthandler.register(signal.SIGALRM, chain=True)
+        signal.alarm(600)
+    else:
+        faulthandler.dump_traceback_later(600, exit=True)
     logging.disable(logging.WARNING)
     if "WINEPREFIX" in os.environ:  # redis-py sets these options, and Wine 8 refuses them
         del socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT
@@ -159,7 +166,7 @@ def main():
     if find_spec("_ssl"):  # these use redis-py, which cannot be imported without it
         checks += [drop_in, commands]
     if hasattr(os, "fork"):
-        checks.append(fork)
+        checks.insert(0, fork)  # before others start threads
     with contextlib.ExitStack() as stack:
         urls = sys.argv[1:] or stack.enter_context(LocalMasters(3)).urls
         if urls == ["--fakeredis"]:
