@@ -61,6 +61,7 @@ class Net:
         """Run it on the loop, and wait for its result."""
         if self.loop is None:
             self.loop = asyncio.new_event_loop()
+            self.loop.set_exception_handler(_log_unless_reset)
             self._thread = threading.Thread(target=self.loop.run_forever, name="net", daemon=True)
             self._thread.start()
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(20)
@@ -117,6 +118,12 @@ class Net:
         loop.call_soon_threadsafe(loop.stop)
         self._thread.join(20)
         loop.close()
+
+
+def _log_unless_reset(loop, context):
+    """Clients reset connections. A stream would log that when it is collected, in a later test."""
+    if not isinstance(context.get("exception"), ConnectionError):
+        loop.default_exception_handler(context)
 
 
 def _abort(writer: Any) -> None:
