@@ -10,8 +10,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -360,96 +358,6 @@ def test_nothing_outlives_its_lock(start: Start, masters: LocalMasters, tmp_path
         assert [process.wait(30) for process in processes] == [79] * 10
     sys.stdout.write(f"least of {len(margins)} margins: {min(margins):.0f} ms\n")
     assert min(margins) > ttl_ms / 100 + 2  # what the client takes off for errors of the clocks
-
-
-# -- run: the terminal -------------------------------------------------------------------------
-
-
-RUN = '"$PYTHON" -m redlock_fast run'
-
-
-class Terminal:
-    """A shell with job control, at a terminal of its own."""
-
-    def __init__(self, environment: dict[str, str]) -> None:
-        self._fd, shell_fd = os.openpty()
-        shell = "env --default-signal setsid --ctty bash --norc --noediting -i"
-        self._shell = subprocess.Popen(
-            shell.split(),
-            env={**environment, "PYTHON": sys.executable, "PS1": "$ "},
-            stdin=shell_fd,
-            stdout=shell_fd,
-            stderr=shell_fd,
-        )
-        os.close(shell_fd)
-        self.type("", "$ ")
-
-    def type(self, keys: str, expected: str) -> None:
-        """Type this, and wait for that."""
-        os.write(self._fd, keys.encode())
-        seen = ""
-        while expected not in seen:
-            assert select.select([self._fd], [], [], 10)[0], f"expected {expected!r}, not {seen!r}"
-            seen += os.read(self._fd, 4096).decode()
-
-    def stop(self) -> None:
-        """Type Ctrl-Z, and wait until no process of the job can read what is typed next."""
-        self.type("\x1a", "Stopped")
-        eventually(lambda: self._states() == {"T"})
-
-    def _states(self) -> set[str]:
-        """Those of all processes at this terminal, but for the shell."""
-        states = set()
-        for stat in Path("/proc").glob("[0-9]*/stat"):
-            with suppress(OSError):  # it has ended
-                state, _, _, session, *_ = stat.read_text().rpartition(")")[2].split()
-                if int(session) == self._shell.pid != int(stat.parent.name):
-                    states.add(state)
-        return states
-
-    def close(self) -> None:
-        """Hang up."""
-        os.close(self._fd)
-        self._shell.wait(10)
-
-
-@pytest.fixture
-def terminal(environment: dict[str, str]) -> Iterator[Terminal]:
-    terminal = Terminal(environment)
-    yield terminal
-    terminal.close()
-
-
-def test_a_command_at_a_terminal(terminal: Terminal) -> None:
-    """It reads what is typed; Ctrl-Z stops it, fg and bg go on with it, Ctrl-C ends it."""
-    terminal.type(f"{RUN} job -- sed -u 's/^/got /'\n", "\n")
-    terminal.type("one\n", "got one")
-    terminal.stop()
-    terminal.type("fg\n", "sed -u")
-    terminal.type("two\n", "got two")
-    terminal.stop()
-    terminal.type("bg\n", "&")
-    # It stops again, as it wants to read. `fg` does not go on with a job that stops meanwhile.
-    terminal.type("until jobs -s | grep -q .; do sleep .01; done\n", "$ ")
-    terminal.type("fg\n", "sed -u")
-    terminal.type("three\n", "got three")
-    terminal.type("\x03", "$ ")
-    terminal.type("echo status $?\n", "status 130")
-
-
-def test_a_pager_reads_the_terminal(terminal: Terminal) -> None:
-    pager = "(cat; read -r line </dev/tty; echo typed $line)"
-    terminal.type(f"{RUN} job -- echo one | {pager}\n", "\r\none")
-    terminal.type("two\n", "typed two")
-
-
-def test_scripts_end_with_ctrl_c_alone(terminal: Terminal) -> None:
-    """And not with a command whose exit status looks like it."""
-    typed = f'{RUN} job -- sh -c "exit 130"; {RUN} job -- sed -u s/^/got./; echo next'
-    terminal.type(f"bash -c '{typed}'\n", "\n")
-    terminal.type("one\n", "got.one")
-    terminal.type("\x03", "$ ")
-    terminal.type("echo status $?\n", "status 130")
 
 
 # -- status, release, masters ------------------------------------------------------------------

@@ -104,6 +104,11 @@ def status_of(pid: int) -> dict[str, str]:
     return dict(line.partition(":\t")[::2] for line in lines)
 
 
+def may_be_stopped(pid: int) -> bool:
+    """Return whether a process is stopped, or its state cannot be read."""
+    return status_of(pid).get("State", "T").startswith(("T", "t"))
+
+
 def has_default_action(pid: int, number: int) -> bool:
     """Return whether a process neither catches nor ignores a signal."""
     status = status_of(pid)

@@ -12,7 +12,7 @@ import signal
 import socket
 from contextlib import suppress
 
-from redlock_fast._cli.processes import has_default_action, reap, tell
+from redlock_fast._cli.processes import has_default_action, may_be_stopped, reap, tell
 
 CATCHABLE = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 _STOPS = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
@@ -25,6 +25,7 @@ class Relay:
 
     def __init__(self) -> None:
         self._front, self._holder = socket.socketpair()
+        self._terminal_stop = self._relayed_stop = False  # since the last SIGCONT
 
     def announce(self, command: int) -> None:
         """In the holder: send the command's process id to the front."""
@@ -52,9 +53,14 @@ class Relay:
 
     def _forward(self, received: signal.struct_siginfo, holder: int, command: int) -> None:
         number = received.si_signo
-        # A terminal signals the whole job, but on hang-up only the session leader.
-        hung_up = number == signal.SIGHUP and os.getsid(0) == os.getpid()
-        delivered = received.si_code == _SI_KERNEL and number in _FROM_TERMINAL and not hung_up
+        delivered = _is_from_terminal(received)
+        if number in _STOPS:
+            self._terminal_stop |= delivered
+            self._relayed_stop |= not delivered
+        elif number == signal.SIGCONT:
+            # `fg` and `bg` signal the whole job. A second SIGCONT could undo the next Ctrl-Z.
+            delivered = self._terminal_stop and not self._relayed_stop and _was_resumed(command)
+            self._terminal_stop = self._relayed_stop = False
         stops = number in _STOPS and (delivered or has_default_action(command, number))
         if not delivered:
             with suppress(ConnectionError):  # the holder has exited
@@ -66,3 +72,15 @@ class Relay:
             signal.raise_signal(number)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
             signal.pthread_sigmask(signal.SIG_BLOCK, [number])
+
+
+def _is_from_terminal(received: signal.struct_siginfo) -> bool:
+    """Return whether the terminal sent a signal to the whole job."""
+    if received.si_signo == signal.SIGHUP and os.getsid(0) == os.getpid():
+        return False  # a hang-up goes to the session leader alone
+    return received.si_code == _SI_KERNEL and received.si_signo in _FROM_TERMINAL
+
+
+def _was_resumed(command: int) -> bool:
+    """Return whether the command runs, or the job has been stopped again already."""
+    return not may_be_stopped(command) or bool(_STOPS & signal.sigpending())

@@ -1,0 +1,143 @@
+"""`redlock-fast run` as a job of an interactive shell."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from support.command_line import descendants_of, environment, runs
+from support.helpers import eventually
+
+__all__ = ["environment"]  # a fixture
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
+
+RUN = '"$PYTHON" -m redlock_fast run'
+
+
+class Terminal:
+    """A shell with job control, at a terminal of its own."""
+
+    def __init__(self, environment: dict[str, str]) -> None:
+        self._fd, shell_fd = os.openpty()
+        shell = "env --default-signal setsid --ctty bash --norc --noediting -i"
+        self._shell = subprocess.Popen(
+            shell.split(),
+            env={**environment, "PYTHON": sys.executable, "PS1": "$ "},
+            stdin=shell_fd,
+            stdout=shell_fd,
+            stderr=shell_fd,
+        )
+        os.close(shell_fd)
+        self.type("", "$ ")
+
+    def type(self, keys: str, expected: str) -> None:
+        """Type this, and wait for that."""
+        os.write(self._fd, keys.encode())
+        seen = ""
+        while expected not in seen:
+            assert select.select([self._fd], [], [], 10)[0], f"expected {expected!r}, not {seen!r}"
+            seen += os.read(self._fd, 4096).decode()
+
+    def stop(self) -> None:
+        """Type Ctrl-Z, and wait until no process of the job can read what is typed next."""
+        self.type("\x1a", "Stopped")
+        eventually(lambda: self.states() == {"T"})
+
+    def job(self) -> list[int]:
+        """The process ids of front, holder and command."""
+        return descendants_of(self._shell.pid)
+
+    def states(self) -> set[str]:
+        """Those of all processes at this terminal, but for the shell."""
+        states = set()
+        for stat in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(OSError):  # it has ended
+                state, _, _, session, *_ = stat.read_text().rpartition(")")[2].split()
+                if int(session) == self._shell.pid != int(stat.parent.name):
+                    states.add(state)
+        return states
+
+    def close(self) -> None:
+        """Hang up."""
+        os.close(self._fd)
+        self._shell.wait(10)
+
+
+@pytest.fixture
+def terminal(environment: dict[str, str]) -> Iterator[Terminal]:
+    terminal = Terminal(environment)
+    yield terminal
+    terminal.close()
+
+
+def test_a_command_at_a_terminal(terminal: Terminal) -> None:
+    """It reads what is typed; Ctrl-Z stops it, fg and bg go on with it, Ctrl-C ends it."""
+    terminal.type(f"{RUN} job -- sed -u 's/^/got /'\n", "\n")
+    terminal.type("one\n", "got one")
+    terminal.stop()
+    terminal.type("fg\n", "sed -u")
+    terminal.type("two\n", "got two")
+    terminal.stop()
+    terminal.type("bg\n", "&")
+    # It stops again, as it wants to read. `fg` does not go on with a job that stops meanwhile.
+    terminal.type("until jobs -s | grep -q .; do sleep .01; done\n", "$ ")
+    terminal.type("fg\n", "sed -u")
+    terminal.type("three\n", "got three")
+    terminal.type("\x03", "$ ")
+    terminal.type("echo status $?\n", "status 130")
+
+
+def is_pending(pid, number):
+    mask = Path(f"/proc/{pid}/status").read_text().partition("ShdPnd:")[2].split()[0]
+    return int(mask, 16) >> (number - 1) & 1
+
+
+def test_a_slow_holder_does_not_undo_ctrl_z(terminal):
+    """If the SIGCONT of `fg` were relayed, it could arrive after the next Ctrl-Z."""
+    terminal.type(f"{RUN} job -- sh -c 'echo $((6*7))nd; exec sleep 60'\n", "42nd")
+    front, holder, command = terminal.job()
+    terminal.stop()
+    os.kill(holder, signal.SIGSTOP)
+    try:
+        terminal.type("fg\n", "sleep")
+        eventually(lambda: terminal.states() == {"S"} and not is_pending(front, signal.SIGCONT))
+        # Relayed in order, this shows when the holder has caught up. It ends a command that runs.
+        os.kill(front, signal.SIGUSR1)
+        eventually(lambda: not is_pending(front, signal.SIGUSR1))
+        terminal.stop()
+    finally:
+        os.kill(holder, signal.SIGCONT)
+    eventually(lambda: is_pending(command, signal.SIGUSR1))
+    assert terminal.states() == {"T"}
+    assert runs(command)
+    terminal.type("fg; echo status $?\n", f"status {128 + signal.SIGUSR1}")
+
+
+def test_sigcont_to_the_front_alone_resumes_the_command(terminal):
+    terminal.type(f"{RUN} job -- sh -c 'echo $((6*7))nd; exec sleep 60'\n", "42nd")
+    terminal.stop()
+    os.kill(terminal.job()[0], signal.SIGCONT)
+    eventually(lambda: terminal.states() == {"S"})
+
+
+def test_a_pager_reads_the_terminal(terminal: Terminal) -> None:
+    pager = "(cat; read -r line </dev/tty; echo typed $line)"
+    terminal.type(f"{RUN} job -- echo one | {pager}\n", "\r\none")
+    terminal.type("two\n", "typed two")
+
+
+def test_scripts_end_with_ctrl_c_alone(terminal: Terminal) -> None:
+    """And not with a command whose exit status looks like it."""
+    typed = f'{RUN} job -- sh -c "exit 130"; {RUN} job -- sed -u s/^/got./; echo next'
+    terminal.type(f"bash -c '{typed}'\n", "\n")
+    terminal.type("one\n", "got.one")
+    terminal.type("\x03", "$ ")
+    terminal.type("echo status $?\n", "status 130")
