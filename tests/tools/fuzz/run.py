@@ -29,6 +29,7 @@ FOLDER = ROOT / "build" / "fuzz"
 CORE = ROOT / "build" / "cython" / "src" / "redlock_fast" / "_protocol"  # as `make setup` leaves it
 ENGINE = ["wire", "round", "lease", "connection", "master", "fleet"]
 GCC = ["gcc", "-O1", "-g", "-fPIC", "-shared", "-pthread", f"-I{sysconfig.get_path('include')}"]
+GCC += [f"-I{ROOT}/src/redlock_fast/_platform/include"]
 CHECKS = ["-fsanitize=address,undefined", "-fsanitize-coverage=trace-pc", "-fno-omit-frame-pointer"]
 CHECKS += ["-nodefaultlibs", "-lc"]  # the sanitizers that come with atheris know libFuzzer
 # What the first run begins with; of "replies": greetings, three commands, an echo, answers.
