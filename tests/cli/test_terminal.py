@@ -38,13 +38,14 @@ class Terminal:
         os.close(shell_fd)
         self.type("", "$ ")
 
-    def type(self, keys: str, expected: str) -> None:
-        """Type this, and wait for that."""
+    def type(self, keys: str, expected: str) -> str:
+        """Type `keys`, and return the output once it contains `expected`."""
         os.write(self._fd, keys.encode())
         seen = ""
         while expected not in seen:
             assert select.select([self._fd], [], [], 10)[0], f"expected {expected!r}, not {seen!r}"
             seen += os.read(self._fd, 4096).decode()
+        return seen
 
     def stop(self) -> None:
         """Type Ctrl-Z, and wait until no process of the job can read what is typed next."""
@@ -126,6 +127,49 @@ def test_sigcont_to_the_front_alone_resumes_the_command(terminal):
     terminal.stop()
     os.kill(terminal.job()[0], signal.SIGCONT)
     eventually(lambda: terminal.states() == {"S"})
+
+
+HANDLER = """
+import os, signal, sys, time
+
+def handle(*_):
+    time.sleep(0.05)
+    os.write(1, b"handled")
+    if sys.argv[1] == "stop":
+        signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGTSTP)
+        os.write(1, b"resumed")
+
+signal.signal(signal.SIGTSTP, handle)
+signal.signal(signal.SIGUSR1, lambda *_: os.kill(0, signal.SIGTSTP))
+os.write(1, b"ready")
+for _ in range(6000):
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.parametrize("sender", ["terminal", "kill", "command"])
+def test_the_job_stops_when_the_commands_handler_stops_it(terminal, tmp_path, sender):
+    (tmp_path / "handler.py").write_text(HANDLER)
+    terminal.type(f'{RUN} job -- "$PYTHON" "{tmp_path}/handler.py" stop\n', "ready")
+    front, _, command = terminal.job()
+    if sender == "kill":
+        os.kill(front, signal.SIGTSTP)
+    elif sender == "command":
+        os.kill(command, signal.SIGUSR1)
+    assert "handled" in terminal.type("\x1a" if sender == "terminal" else "", "Stopped")
+    eventually(lambda: terminal.states() == {"T"})
+    terminal.type("fg\n", "resumed")
+
+
+def test_a_command_that_does_not_stop_stays_in_the_foreground(terminal, tmp_path):
+    (tmp_path / "handler.py").write_text(HANDLER)
+    terminal.type(f'{RUN} job -- "$PYTHON" "{tmp_path}/handler.py" go\n', "ready")
+    assert "Stopped" not in terminal.type("\x1a", "handled")
+    front = terminal.job()[0]
+    eventually(lambda: not is_pending(front, signal.SIGTSTP) and terminal.states() == {"S"})
+    terminal.type("\x03", "$ ")
+    terminal.type("echo status $?\n", "status 130")
 
 
 def test_a_pager_reads_the_terminal(terminal: Terminal) -> None:

@@ -104,9 +104,10 @@ def status_of(pid: int) -> dict[str, str]:
     return dict(line.partition(":\t")[::2] for line in lines)
 
 
-def may_be_stopped(pid: int) -> bool:
-    """Return whether a process is stopped, or its state cannot be read."""
-    return status_of(pid).get("State", "T").startswith(("T", "t"))
+def is_stopped(pid: int) -> bool | None:
+    """Return whether a process is stopped; None if it has exited or is hidden."""
+    state = status_of(pid).get("State")
+    return None if state is None else state.startswith(("T", "t"))
 
 
 def has_default_action(pid: int, number: int) -> bool:

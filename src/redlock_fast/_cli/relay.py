@@ -10,14 +10,18 @@ import atexit
 import os
 import signal
 import socket
+import time
 from contextlib import suppress
 
-from redlock_fast._cli.processes import has_default_action, may_be_stopped, reap, tell
+from redlock_fast._cli.processes import has_default_action, is_stopped, reap, tell
 
 CATCHABLE = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 _STOPS = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
 _FROM_TERMINAL = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH, *_STOPS}
 _SI_KERNEL = 0x80  # <asm-generic/siginfo.h>
+# A command that catches a stop signal has so long to stop, and is polled at this interval.
+_HANDLER_S = 10
+_POLL_S = 0.01
 
 
 class Relay:
@@ -25,7 +29,9 @@ class Relay:
 
     def __init__(self) -> None:
         self._front, self._holder = socket.socketpair()
-        self._terminal_stop = self._relayed_stop = False  # since the last SIGCONT
+        self._job_stop = self._relayed_stop = False  # since the last SIGCONT
+        self._stop = 0  # the stop signal that the command is handling
+        self._stop_by = 0.0
 
     def announce(self, command: int) -> None:
         """In the holder: send the command's process id to the front."""
@@ -46,29 +52,44 @@ class Relay:
         with self._front:
             command = int(self._front.recv(32) or 0)
             while (code := reap(holder)) is None:
-                received = signal.sigwaitinfo(CATCHABLE)
-                if received.si_signo != signal.SIGCHLD:
+                if self._stop:
+                    received = signal.sigtimedwait(CATCHABLE, _POLL_S)
+                else:
+                    received = signal.sigwaitinfo(CATCHABLE)
+                if received and received.si_signo != signal.SIGCHLD:
                     self._forward(received, holder, command)
+                if self._stop and is_stopped(command):
+                    self._suspend()
+                elif time.monotonic() > self._stop_by:
+                    self._stop = 0
         return code
 
     def _forward(self, received: signal.struct_siginfo, holder: int, command: int) -> None:
         number = received.si_signo
         delivered = _is_from_terminal(received)
         if number in _STOPS:
-            self._terminal_stop |= delivered
+            delivered |= received.si_pid == command  # an editor stops its whole job
+            self._job_stop |= delivered
             self._relayed_stop |= not delivered
+            self._stop, self._stop_by = number, time.monotonic() + _HANDLER_S
         elif number == signal.SIGCONT:
             # `fg` and `bg` signal the whole job. A second SIGCONT could undo the next Ctrl-Z.
-            delivered = self._terminal_stop and not self._relayed_stop and _was_resumed(command)
-            self._terminal_stop = self._relayed_stop = False
-        stops = number in _STOPS and (delivered or has_default_action(command, number))
+            delivered = self._job_stop and not self._relayed_stop and _was_resumed(command)
+            self._job_stop = self._relayed_stop = False
+            self._stop = 0
+        stops = number in _STOPS and has_default_action(command, number)
         if not delivered:
             with suppress(ConnectionError):  # the holder has exited
                 self._front.send(bytes([number]), socket.MSG_NOSIGNAL)
             tell([holder], signal.SIGCHLD)
-        # The shell learns that a job has stopped from this process. Raising a stop signal would
-        # discard a SIGCONT that has arrived since.
-        if stops and signal.SIGCONT not in signal.sigpending():
+        if stops:
+            self._suspend()
+
+    def _suspend(self) -> None:
+        """Stop until SIGCONT: the shell learns from this process that the job has stopped."""
+        number, self._stop = self._stop, 0
+        # Raising a stop signal would discard a SIGCONT that has arrived since.
+        if signal.SIGCONT not in signal.sigpending():
             signal.raise_signal(number)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
             signal.pthread_sigmask(signal.SIG_BLOCK, [number])
@@ -83,4 +104,4 @@ def _is_from_terminal(received: signal.struct_siginfo) -> bool:
 
 def _was_resumed(command: int) -> bool:
     """Return whether the command runs, or the job has been stopped again already."""
-    return not may_be_stopped(command) or bool(_STOPS & signal.sigpending())
+    return is_stopped(command) is False or bool(_STOPS & signal.sigpending())
