@@ -17,6 +17,8 @@ cdef uint32_t ALL_MASTERS
 cdef int EXTEND, YES, NO, NO_QUORUM
 cdef int ACQUIRED, RELEASES, EXTENDED, ACQUIRE_TIME, VALIDITY, MARGIN
 cdef object TRYING, HELD, RELEASED, LOST
+# Finalizers need these after the interpreter has cleared the module.
+cdef object ABANDONED, is_finalizing
 
 
 @cython.final

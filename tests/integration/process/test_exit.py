@@ -262,3 +262,11 @@ print(set(os.listdir("/dev/fd")) <= before, threading.active_count())
 """
     assert _ends(body, *masters.urls) == "5\nTrue 1\n"
     eventually(lambda: are_clean(masters))
+
+
+def test_a_renewed_lock_that_is_freed_after_the_modules(masters):
+    body = """
+sys.kept = client.acquire("res", 60_000, wait=5000, renew=True)  # `sys` is cleared last
+client.close()
+"""
+    assert _ends(body, *masters.urls) == ""
