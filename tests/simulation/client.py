@@ -2,11 +2,11 @@
 
 from random import Random
 
-from support.world import DOWN, MS, interrupt
+from support.world import DOWN, MS, finish_ended, interrupt
 
 from redlock_fast._io.native_renewer import NativeRenewer
 from redlock_fast._io.reactor import Reactor
-from redlock_fast._locking.plan import Driver
+from redlock_fast._locking.plan import AnyRound, Driver
 from redlock_fast._locking.request import Settings
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.upkeep import upkeep
@@ -42,6 +42,8 @@ class Call:
             return self.then_ns
         if type(self.step) is Round:
             return 0 if self.step.ended else FOREVER
+        if type(self.step) is AnyRound and any(round.ended for round in self.step.open):
+            return 0
         return 0 if self.step.notified else self.step.until_ns
 
 
@@ -104,6 +106,10 @@ class Client(Driver):
 
     def call_at(self, due_ns):
         self._upkeep_ns = min(self._upkeep_ns, due_ns)
+        self.wake_upkeep(due_ns)
+
+    def is_stopping(self):
+        return self.random.random() < 0.02  # as before a fork
 
     def catch_up(self):
         now = self.now()
@@ -221,6 +227,13 @@ class Client(Driver):
             call.begun = True
             if type(call.step) is Round:
                 self._schedule(call, self._begin_round)
+            elif type(call.step) is AnyRound:
+                self._schedule(call, self._begin_rounds)
+
+    def _begin_rounds(self, call):
+        while call.step.new:
+            call.step.open[call.step.new[0]] = None
+            self.fleet.start(call.step.new.pop(0), self.now())
 
     def _begin_round(self, call):
         self.fleet.start(call.step, self.now())
@@ -230,6 +243,8 @@ class Client(Driver):
             if sum(call.step.votes()) > self.fleet.n:
                 self.world.fail("a master votes twice")
             self.fleet.finish(call.step)
+        elif type(call.step) is AnyRound:
+            finish_ended(self.fleet, call.step)
         else:
             call.step.notified = False
         self._schedule(call, self._advance)

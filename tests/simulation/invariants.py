@@ -6,8 +6,8 @@ from redlock_fast._locking.hold import HELD
 from redlock_fast._protocol.lease_set import QUEUE
 from simulation.server import tokens_in
 
-# A deadline may fall while `upkeep` waits for a round, which then ends first.
-REPORT_NS = 300 * MS
+# `upkeep` may be preempted a few times before it reports a loss.
+REPORT_NS = 10 * MS
 
 
 def check_locks(world):

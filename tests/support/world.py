@@ -18,6 +18,7 @@ from support.plans import ManualDriver, acquire, release
 from redlock_fast._config.masters import parse_masters
 from redlock_fast._locking import batch
 from redlock_fast._locking.extend import extend
+from redlock_fast._locking.plan import AnyRound
 from redlock_fast._locking.request import BY_RETRIES, Request, Settings
 from redlock_fast._locking.session import Session
 from redlock_fast._protocol import lease_set, scripts
@@ -547,6 +548,15 @@ def interrupt(fleet: Fleet, round: Round) -> None:
         fleet.clean_up(round)
 
 
+def finish_ended(fleet, step):
+    """What the drivers do after the wait of an `AnyRound`."""
+    step.notified = False
+    for round in [round for round in step.open if round.ended]:
+        assert sum(round.votes()) <= fleet.n, "a master votes twice"
+        fleet.finish(round)
+        del step.open[round]
+
+
 class World:
     """Masters, a fleet, and a driver that runs plans.
 
@@ -644,6 +654,8 @@ class World:
             while True:
                 if isinstance(step, Round):
                     self.run_round(step)
+                elif isinstance(step, AnyRound):
+                    self.run_any(step)
                 elif step is not None:
                     self.pause(step)
                 step = steps.send(self.now)
@@ -674,6 +686,17 @@ class World:
         while not round.ended:
             self.step(round)
         self.fleet.finish(round)
+
+    def run_any(self, step):
+        """Begin the new rounds of an `AnyRound`, and let the next thing happen."""
+        while step.new:
+            step.open[step.new[0]] = None
+            self.begin(step.new.pop(0))
+        self.flush()
+        if not step.notified and not any(round.ended for round in step.open):
+            self.now = max(self.now, min(self._next(), step.until_ns))
+            self.happen()
+        finish_ended(self.fleet, step)
 
     def begin(self, round: Round) -> None:
         """Start a round, without sending anything yet."""

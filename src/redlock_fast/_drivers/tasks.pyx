@@ -16,7 +16,7 @@ from libc.stdint cimport int64_t
 from redlock_fast._io.subscriber cimport Subscriber
 from redlock_fast._io.wait_asyncio cimport Loop, RoundFuture
 from redlock_fast._locking.hold cimport Hold
-from redlock_fast._locking.plan cimport Driver, Wait, advance
+from redlock_fast._locking.plan cimport AnyRound, Driver, Wait, advance
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport clock_ns
@@ -43,6 +43,10 @@ log = logging.getLogger("redlock_fast")
 def _resolve(future):
     if not future.done() and not future.get_loop().is_closed():
         future.set_result(None)
+
+
+def _notify(Wait wait, _future):
+    wait.notify()
 
 
 @cython.final
@@ -82,6 +86,7 @@ cdef class TaskDriver(Driver):
     cpdef call_at(self, int64_t due_ns):
         # All waits share this timer: most are notified long before their time, and timers are dear.
         cdef int64_t left
+        self.wake_upkeep(due_ns)
         if due_ns >= self.timer_ns or self.loop is None or self.loop.is_closed():
             return
         if self.timer is not None:
@@ -162,6 +167,7 @@ cdef class TaskDriver(Driver):
         cdef bint ended = False
         cdef RoundFuture future
         cdef object step, now = None
+        cdef AnyRound several = None
         self.io.enter()
         self.plans.add(plan)
         try:
@@ -176,6 +182,9 @@ cdef class TaskDriver(Driver):
                     continue
                 if step is None:
                     self.io.look()
+                elif type(step) is AnyRound:
+                    several = step
+                    await self._run_any(several)
                 else:
                     self.io.settle()
                     await self.wait(step)
@@ -183,10 +192,28 @@ cdef class TaskDriver(Driver):
                         raise ClosedError("the client was closed while the call waited")
                 now = clock_ns()
         finally:
+            if several is not None:
+                for future in several.open.values():
+                    future._leave()
             self.plans.discard(plan)
             plan.close()
             self.io.settle()
             self.call_at((<Subscriber> self.subscriber).idle_ns)
+
+    async def _run_any(self, AnyRound step):
+        cdef RoundFuture future
+        while step.new:
+            future = self.io.run(step.new.pop(0))
+            step.open[future.round] = future
+            next(future, None)      # begins it, as `await` would
+            future.add_done_callback(partial(_notify, step))
+        self.io.settle()
+        await self.wait(step)
+        self.io.enter()
+        for future in list(step.open.values()):
+            if future.done():
+                future.result()
+                del step.open[future.round]
 
     async def wait(self, Wait wait):
         """Wait as a `Wait` says, or until the client is being closed. In the client's loop."""

@@ -15,7 +15,7 @@ from redlock_fast._drivers.maintenance cimport MaintenanceThread
 from redlock_fast._io.subscriber cimport Subscriber
 from redlock_fast._io.wait_threads cimport Threads
 from redlock_fast._locking.hold cimport Hold
-from redlock_fast._locking.plan cimport Driver, Wait, advance
+from redlock_fast._locking.plan cimport AnyRound, Driver, Wait, advance
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport clock_ns
@@ -87,6 +87,10 @@ cdef class ThreadDriver(Driver):
     cpdef call_at(self, int64_t due_ns):
         if self.process == process_now():
             self.maintenance.wake(due_ns)
+            self.wake_upkeep(due_ns)
+
+    def is_stopping(self):
+        return self.maintenance.ending or self.maintenance.halting
 
     cpdef bint catch_up(self) except -1:
         return self.io.catch_up()
@@ -180,6 +184,8 @@ cdef class ThreadDriver(Driver):
             return self._run(<Round> step)
         if step is None:
             self.io.look()
+        elif type(step) is AnyRound:
+            self._run_any(step)
         else:
             self.io.settle()
             if not self.io.closed:
@@ -193,6 +199,17 @@ cdef class ThreadDriver(Driver):
         cdef int64_t now = self.io.run(round)
         self._check_process()
         return now
+
+    def _run_any(self, AnyRound step):
+        # `upkeep` may run for as long as locks are renewed, so `tend` cannot be left to do these.
+        self._leave()
+        self.subscriber.disconnect_if_idle()
+        step.wake = self.io.interrupt_any
+        try:
+            self.io.run_any(step.new, step.open, 0 if step.notified else step.until_ns)
+        finally:
+            step.wake = None
+            step.notified = False
 
     cpdef wait(self, Wait wait):
         """Wait as a `Wait` says, or until the client is being closed. Signals interrupt it."""

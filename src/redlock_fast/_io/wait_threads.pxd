@@ -15,6 +15,8 @@ cdef class Threads(Waiters):
     cdef dict parked                # greenlets that follow: address of the waiter -> Parker
     cdef Waiter* green_leader       # the greenlet that waits for the sockets
     cdef bint green_sending         # a greenlet is about to send what all have queued
+    cdef Waiter* any_waiter         # of `run_any`
+    cdef bint interrupted           # ... which is not to wait
     # with the client's lock
     cdef Waiter* spare
     cdef bint gathering             # a thread is about to encrypt what all have queued
@@ -30,6 +32,7 @@ cdef class Threads(Waiters):
     cdef int _unlock_round(self, Round round, bint green) except -1
     cdef int _send(self) except -1
     cdef void _push(self) noexcept
+    cdef int _wait_for(self, Waiter* w, int64_t until) except -1
     cdef int _wait_in_greenlet(self, Waiter* w, int64_t until, object hub) except -1
     cdef void _unpark_notified(self) noexcept
     cdef void _pass_green_lead(self) noexcept
@@ -39,7 +42,7 @@ cdef class Threads(Waiters):
     cdef int _idle(self, int64_t timeout_ns) except -1
     # with the client's lock
     cdef int _turn(self, bint sweep, Round own) except -1
-    cdef void _aim(self, Round round, bint first) noexcept
+    cdef void _aim(self, Waiter* w, Round round, bint first) noexcept
     cdef void _wake_ended(self, Round own) noexcept
     cdef void _notify_all(self) noexcept
     cdef Waiter* _new_waiter(self) except NULL

@@ -144,7 +144,7 @@ cdef class Threads(Waiters):
             if round.combined and self.fleet.waited and not green:     # which posts later
                 self.reactor.take_back()
             self.fleet.start(round, now)
-            self._aim(round, True)
+            self._aim(<Waiter*> round.waiter, round, True)
         finally:
             if round.ended:
                 self._end(round)
@@ -161,7 +161,7 @@ cdef class Threads(Waiters):
             if round.ended:
                 self._end(round)
             else:
-                self._aim(round, False)
+                self._aim(<Waiter*> round.waiter, round, False)
         finally:
             self._unlock_round(round, green)
         return 0
@@ -186,6 +186,94 @@ cdef class Threads(Waiters):
     cpdef bint catch_up(self) except -1:
         """Read what has arrived, and wait for nothing. False: that cannot be done now."""
         return not self.closed and self._idle(0) == 1
+
+    # -- several rounds, for the maintenance thread ------------------------------------------------
+
+    def run_any(self, list new, dict begun, int64_t until_ns):
+        """Begin the `new` rounds, move them to `begun`, wait once, and remove the ended ones.
+
+        The wait is over when a round may have ended, at `until_ns`, or by `interrupt_any`. The
+        caller abandons rounds that it leaves open. Raises as `run` does.
+        """
+        cdef Round round
+        cdef int64_t process = process_now()
+        self.enter()
+        try:
+            self._begin_all(new, begun)
+            if self.any_waiter != NULL:
+                self._wait_for(self.any_waiter, min(until_ns, clock_ns() + self.tick_ns))
+        finally:
+            if process_now() == process:
+                self._drop_any_waiter(begun)
+        if process_now() != process:
+            raise RuntimeError("this process was forked in the middle of the call")
+        self.enter()
+        if begun and self._take_lock():
+            try:
+                self._turn(False, None)
+                for round in [round for round in begun if round.ended]:
+                    self.fleet.finish(round)
+                    del begun[round]
+            finally:
+                self._unlock(False)
+
+    def interrupt_any(self):
+        """End the wait of `run_any`, or else its next one."""
+        cdef Waiter* woken = NULL
+        self.interrupted = True
+        if self.any_waiter != NULL:
+            mutex_lock(&self.reactor.mutex)
+            self._notify(self.any_waiter, &woken)
+            mutex_unlock(&self.reactor.mutex)
+            wake_chain(woken)
+            self._unpark_notified()
+
+    def _begin_all(self, list new, dict begun):
+        """Queue the new rounds, and give all one waiter, unless they could not begin."""
+        failed = "another thread is busy inside TLS"
+        if self._take_lock():
+            try:
+                failed = self._open()
+                if failed is None:
+                    if self.reactor.wants_turn(clock_ns()):
+                        self._turn(True, None)
+                    while new:
+                        begun[new[0]] = None
+                        self.fleet.start(new.pop(0), clock_ns())
+                    self._aim_any(begun)
+            finally:
+                self._unlock(True)
+        while new:
+            self.fleet.refuse(new.pop(), failed, clock_ns())
+
+    def _aim_any(self, dict begun):
+        """As `_aim`, for the first master that has answered any of these rounds."""
+        cdef Round round
+        cdef int i
+        cdef Waiter each
+        cdef Waiter* w = self._new_waiter()
+        w.want = 1
+        w.notified = self.closed or self.interrupted
+        for i in range(self.fleet.n):
+            w.mark[i] = -1
+        self.any_waiter = w
+        for round in begun:
+            self._aim(&each, round, False)
+            round.waiter = w
+            w.notified = w.notified or round.ended
+            for i in range(self.fleet.n):
+                if w.mark[i] < 0 or 0 <= each.mark[i] < w.mark[i]:
+                    w.mark[i] = each.mark[i]
+
+    def _drop_any_waiter(self, dict begun):
+        cdef Round round
+        mutex_lock(&self.reactor.mutex)
+        for round in begun:
+            round.waiter = NULL
+        mutex_unlock(&self.reactor.mutex)
+        free(self.any_waiter)
+        self.any_waiter = NULL
+        self.interrupted = False
 
     # -- the client's lock -------------------------------------------------------------------------
 
@@ -308,7 +396,6 @@ cdef class Threads(Waiters):
         cdef Waiter* w = NULL
         cdef int i
         cdef int64_t limit_ns = LOCK_NS if self.fleet.encrypted else ROUND_LOCK_NS
-        cdef object hub = main_hub() if timeout_ns > 0 else None
         if self.reactor.lock.is_mine() or not self.reactor.lock.take(limit_ns):
             return 0
         try:
@@ -325,14 +412,9 @@ cdef class Threads(Waiters):
         self._push()        # also what a socket has taken only now
         if w != NULL:
             try:
-                if hub is None:
-                    with nogil:
-                        self._wait(w, clock_ns() + timeout_ns)
-                else:
-                    self._wait_in_greenlet(w, clock_ns() + timeout_ns, hub)
+                self._wait_for(w, clock_ns() + timeout_ns)
             finally:
                 free(w)
-                self._pass_green_lead()
             raise_pending()
             self._idle(0)
         return 1
@@ -385,9 +467,21 @@ cdef class Threads(Waiters):
         w.notified = False
         return w
 
-    cdef void _aim(self, Round round, bint first) noexcept:
+    cdef int _wait_for(self, Waiter* w, int64_t until) except -1:
+        """Send, and wait once, in a thread or in a greenlet."""
+        cdef object hub = main_hub()
+        try:
+            if hub is None:
+                with nogil:
+                    self._wait(w, until)
+            else:
+                self._wait_in_greenlet(w, until, hub)
+        finally:
+            self._pass_green_lead()
+        return 0
+
+    cdef void _aim(self, Waiter* w, Round round, bint first) noexcept:
         """When is it worth to look? A quorum of answers first, then any further one."""
-        cdef Waiter* w = <Waiter*> round.waiter
         cdef int i, marks = 0
         cdef int64_t mark
         # A Cluster has no mark: any reply from there brings a turn.

@@ -2,7 +2,6 @@ from redlock_fast._locking.expiry cimport Expiry
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.session cimport Session
 from redlock_fast._protocol.round cimport Round, new_round
-from redlock_fast._protocol.rules cimport ns_of
 
 cdef int SLICE, YES, NO
 cdef object HELD

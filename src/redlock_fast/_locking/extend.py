@@ -8,8 +8,6 @@ and a longer one be believed that a shorter one has undone.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import attrgetter
-from typing import Final
 
 import cython
 
@@ -19,13 +17,7 @@ from redlock_fast._locking.plan import SLICE, Plan, Wait
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
 from redlock_fast._protocol.round import Round, new_round
-from redlock_fast._protocol.rules import FOREVER, NO, YES, ns_of
-
-# Locks that are renewed in one round: no other caller waits for long behind them.
-MOST: Final = 128
-# Near `max_hold`, a renewal must gain this share of the ttl.
-_GAIN: Final = 16
-_DEADLINE: Final = attrgetter("deadline_ns")
+from redlock_fast._protocol.rules import FOREVER, NO, YES
 
 
 def extend(
@@ -43,7 +35,7 @@ def extend(
     turn = Wait(FOREVER)
     try:
         yield from take_turn(session, held, turn)
-        failed = yield from _extend(session, held, ttl_ms, True, FOREVER, outcomes)
+        failed = yield from _extend(session, held, ttl_ms, True, outcomes)
     finally:
         end_turn(held, turn)
         _retry_rest(session, held, outcomes)
@@ -55,70 +47,16 @@ def extend(
     return [result is True for result in results]
 
 
-def renew_due(session: Session) -> Plan[None]:
-    """Renew the watched locks that are due, and report those whose deadline has passed."""
-    schedule = session.schedule
-    due: list[Hold] = []
-    try:
-        now = taken_ns = _take_due(session, due)
-        while due:
-            held = [hold for hold in due[:MOST] if _is_to_renew(session, hold, now)]
-            if held:
-                until_ns = min(map(_DEADLINE, held + due[MOST : MOST + 1]))
-                yield from _renew(session, held, schedule.first_deadline_ns(taken_ns, until_ns))
-            del due[:MOST]
-            now = session.driver.now()
-            others_ns = schedule.first_deadline_ns(taken_ns, now + 1)
-            if due and min(due[0].deadline_ns, others_ns) <= now:
-                now = taken_ns = _take_due(session, due)
-    finally:
-        _retry_rest(session, due, {})
-
-
-def _take_due(session: Session, due: list[Hold]) -> int:
-    """Add the locks that are due, report those that expired, and sort by deadline. Returns now."""
-    now = session.driver.now()
-    due += session.schedule.take_due(now)
-    once = dict.fromkeys(due)
-    left = [hold for hold in once if now < hold.deadline_ns or _is_to_renew(session, hold, now)]
-    due[:] = sorted(left, key=_DEADLINE)
-    return now
-
-
-def _renew(session: Session, holds: list[Hold], until_ns: int) -> Plan[None]:
+def renew(session: Session, holds: list[Hold]) -> Plan[None]:
+    """Renew locks that are due, and put them back into the schedule."""
     outcomes: dict[Hold | None, bool | None] = {}
     turn = Wait(FOREVER)
     try:
         yield from take_turn(session, holds, turn)
-        yield from _extend(session, holds, None, False, until_ns, outcomes)
+        yield from _extend(session, holds, None, False, outcomes)
     finally:
         end_turn(holds, turn)
     _retry_rest(session, holds, outcomes)
-
-
-def _is_to_renew(session: Session, hold: Hold, now: cython.longlong) -> bool:
-    """Is a lock that is due to be extended? If not, it is lost or scheduled again here."""
-    expiry: Expiry | None = hold.expiry
-    if expiry is None or not expiry.watched:
-        return False
-    if now >= hold.deadline_ns and session.look(hold) >= hold.deadline_ns:
-        if expiry.cover is None:
-            session.lose(hold, "expired")
-        else:  # the replies to the native renewer could not be read yet
-            session.schedule.retry(hold, now)
-        return False
-    holder = None if hold.holder is None else hold.holder()
-    if expiry.renewed and holder is not None and holder._is_abandoned():
-        session.unwatch(hold)
-        session.watch(hold, holder, False, 0)
-    gain_ns = expiry.next_limit_ns - expiry.drift_ns - hold.deadline_ns
-    if session.closed or not expiry.renewed or gain_ns < ns_of(hold.ttl_ms) // _GAIN:
-        session.schedule.put(hold, hold.deadline_ns, hold.deadline_ns)
-        return False
-    if expiry.turns:  # its holder extends it, which the other locks must not wait for
-        session.schedule.retry(hold, now)
-        return False
-    return True
 
 
 def _retry_rest(
@@ -171,7 +109,6 @@ def _extend(
     holds: list[Hold],
     ttl_ms: int | None,
     manual: cython.bint,
-    until_ns: int,
     outcomes: dict[Hold | None, bool | None],
 ) -> Plan[Round | None]:
     """Extend locks whose turn it is, and repair their keys. Returns a round without a quorum.
@@ -209,7 +146,7 @@ def _extend(
             round = new_round(command, fleet.n, keys, tokens, max(ttls), voters)
             round.ttls = ttls
             if not manual:
-                round.until_ns = _limit_ns(session, group, voters, until_ns, len(groups) > 1)
+                round.until_ns = max([hold.deadline_ns for hold in group])
             now = yield round
             for item, hold in enumerate(group):
                 if item % SLICE == SLICE - 1:
@@ -237,22 +174,6 @@ def _extend(
     if fleet.guarded:
         session.check_counters(now)
     return failed
-
-
-def _limit_ns(session: Session, holds: list[Hold], voters: int, until_ns: int, more: object) -> int:
-    """When a round of renewals stops waiting for replies.
-
-    Args:
-        until_ns: the next deadline of any lock, whose loss is to be reported then.
-        more: other rounds are due at the same time.
-    """
-    now = session.driver.now()
-    if (more or session.schedule.next_ns() < until_ns) and voters.bit_count() < session.fleet.n:
-        # It may hang on a master that other locks can do without: leave time for those.
-        until_ns = now + (until_ns - now) // 2
-    # If deadlines are less than a round trip apart, stopping at each would lose every lock in turn.
-    needed_ns: int = min(now + 2 * session.fleet.latency_ns(voters), max(map(_DEADLINE, holds)))
-    return max(until_ns, needed_ns, now + 1)  # a waiting thread wakes only once for each limit
 
 
 def _repair(session: Session, hold: Hold, missing: int, now: int) -> Plan[int]:

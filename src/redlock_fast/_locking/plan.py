@@ -2,9 +2,10 @@
 
 A plan is a generator that never waits itself. It yields
 
-    a Round    run this round to its end
-    a Wait     wait until it is notified, or its time has come
-    None       read what has arrived, without waiting
+    a Round        run this round to its end
+    a Wait         wait until it is notified, or its time has come
+    an AnyRound    begin rounds, and wait as for a `Wait`, or until one of them ends
+    None           read what has arrived, without waiting
 
 and is sent the time when that is done. It returns its result, or raises. A driver that stops early
 closes the generator, which then cleans up what it has sent.
@@ -51,6 +52,22 @@ class Wait:
                 self.wake()
 
 
+class AnyRound(Wait):
+    """A `Wait` during which rounds run, and which is over when one of them ends, or earlier.
+
+    The others stay open for the next time that it is yielded. A plan that stops abandons them.
+
+    Attributes:
+        new: rounds that the driver is to begin, and move to `open`.
+        open: rounds whose end the driver has not seen yet, each with a value of its choice.
+    """
+
+    def __init__(self) -> None:
+        Wait.__init__(self, 0)
+        self.new: list[Round] = []
+        self.open: dict[Round, object] = {}
+
+
 T = TypeVar("T")
 Plan: TypeAlias = Generator[Round | Wait | None, int, T]
 # Called with the index of a master, its message (None: the subscription has begun), and the time.
@@ -80,9 +97,11 @@ class Driver:
 
     Attributes:
         subscriber: for notifications of waiters.
+        upkeep_wait: what the plan `upkeep` yields, while it runs.
     """
 
     subscriber: Subscriptions
+    upkeep_wait: Wait | None
 
     def now(self) -> int:
         """The time on the clock of all deadlines, in ns."""
@@ -99,6 +118,15 @@ class Driver:
     def call_at(self, due_ns: int) -> None:
         """Have the plan `upkeep` run in the background, at this time or earlier."""
         raise NotImplementedError
+
+    def wake_upkeep(self, due_ns: int) -> None:
+        """The part of `call_at` for an `upkeep` that runs already."""
+        if self.upkeep_wait is not None and due_ns < self.upkeep_wait.until_ns:
+            self.upkeep_wait.notify()
+
+    def is_stopping(self) -> bool:
+        """Is `upkeep` to return as soon as it has done what was due at its start?"""
+        return False
 
     def catch_up(self) -> bool:
         """Read what has arrived, without waiting. False: that cannot be done now."""

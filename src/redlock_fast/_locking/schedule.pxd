@@ -9,7 +9,7 @@ cdef int64_t FOREVER, _EARLY
 
 cdef class Row:
     cdef readonly list holds
-    cdef readonly int64_t early_ns, deadline_ns
+    cdef readonly int64_t early_ns
 
 
 @cython.final
@@ -37,9 +37,6 @@ cdef class Schedule:
 
     @cython.locals(hold=Hold, expiry=Expiry, row=Row, due=int64_t)
     cpdef list take_due(self, int64_t now)
-
-    @cython.locals(hold=Hold, i=Py_ssize_t, row=Row, due=int64_t)
-    cpdef int64_t first_deadline_ns(self, int64_t now, int64_t until) except? -1
 
 
 @cython.locals(hold=Hold)

@@ -30,13 +30,11 @@ class Row:
 
     Attributes:
         early_ns: from when on they may be taken together with others.
-        deadline_ns: none of them ends before this.
     """
 
     def __init__(self) -> None:
         self.holds: list[Hold] = []
         self.early_ns = 0
-        self.deadline_ns = FOREVER
 
 
 @cython.no_gc_clear  # a lock that is collected together with it still calls it
@@ -65,7 +63,7 @@ class Schedule:
         third = ns_of(hold.ttl_ms) // 3
         left = hold.deadline_ns - now
         # Counted from when the extension began: slow masters must not make the next one late, too.
-        pause = left - 2 * third if left > 2 * third else left // 3
+        pause = left - 2 * third if left > 2 * third else left // 8
         # Locks that were acquired together are spread out, by up to an eighth of that.
         due = now + pause - pause // 512 * (self.serial * 37 % 64)
         self.serial += 1
@@ -88,7 +86,6 @@ class Schedule:
                     heappush(self.heap, due)
             row.holds.append(hold)
             row.early_ns = max(row.early_ns, early)
-            row.deadline_ns = min(row.deadline_ns, hold.deadline_ns)
             self.size += 1
             if self.size > self.most:
                 self._drop_void()
@@ -146,21 +143,6 @@ class Schedule:
                     holds[hold] = None
             row.holds.clear()  # here, where a finalizer may let another thread in
         return list(holds)
-
-    def first_deadline_ns(self, now: int, until: int) -> int:
-        """The first deadline of a lock in the rows after `now`; at most `until`."""
-        places = [0]
-        while places:
-            i = places.pop()
-            if i < len(self.heap) and self.heap[i] < until:  # no deadline is before its row
-                due = self.heap[i]
-                row = self.rows[due]
-                if row.deadline_ns < until:
-                    for hold in row.holds:
-                        if _is_valid(hold, due) and now < hold.deadline_ns < until:
-                            until = hold.deadline_ns
-                places += (2 * i + 1, 2 * i + 2)
-        return until
 
 
 def _has_valid(row: Row, due: int) -> bool:

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from redlock_fast._locking import by_token, fencing
-from redlock_fast._locking.extend import renew_due
+from redlock_fast._locking.jobs import Jobs
 from redlock_fast._locking.plan import ALL_MASTERS, Plan
+from redlock_fast._locking.renewals import Renewals
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
 from redlock_fast._protocol.commands import LOCKED, SEED
@@ -21,23 +22,57 @@ _RESTORE_AGAIN_NS: Final = 250 * NS_PER_MS
 
 
 def upkeep(session: Session) -> Plan[None]:
-    """Do what is due by `Session.due_ns`. For a closed session it yields nothing."""
-    now = session.driver.now()
-    if session.queues.review_ns <= now:
-        session.queues.review(now, now)
-    if session.schedule.next_ns() <= now:
-        yield from renew_due(session)
-    if session.restore_ns <= now:
-        session.restore_ns = now + _RESTORE_AGAIN_NS
-        now = yield None
-        ends_ns = session.fleet.quarantine_ends_ns()
-        if ends_ns > now and not session.fleet.uncounted(now):
-            session.restore_ns = ends_ns
-        elif not (yield from fencing.restore(session, now + _RESTORE_AGAIN_NS)):
-            session.restore_ns = FOREVER  # until the next grant or renewal
-            session.restore_after_ns = now + 4 * _RESTORE_AGAIN_NS
-        if session.closed:
-            session.restore_ns = FOREVER
+    """Do what is due by `Session.due_ns`, and what falls due while replies are waited for.
+
+    For a closed session it yields nothing.
+    """
+    driver = session.driver
+    jobs = Jobs(session.fleet)
+    renewals = Renewals(session, jobs)
+    restoring = None
+    now = began_ns = driver.now()
+    wait = driver.upkeep_wait = jobs.wait
+    try:
+        while True:
+            if session.queues.review_ns <= now:
+                session.queues.review(now, now)
+            yield from renewals.advance(now)
+            if session.restore_ns <= now and restoring not in jobs.running:
+                restoring = _restore_counters(session, now)
+                yield from jobs.advance(restoring)
+            if not jobs.running or (
+                driver.is_stopping()
+                and not (renewals.has_from(began_ns) or restoring in jobs.running)
+            ):
+                return
+            wait.until_ns = FOREVER  # so that no `call_at` is missed while the time is worked out
+            wait.until_ns = min(
+                jobs.due_ns(),
+                renewals.due_ns(),
+                session.queues.review_ns,
+                FOREVER if restoring in jobs.running else session.restore_ns,
+            )
+            yield from jobs.resume((yield wait))
+            now = driver.now()
+    finally:
+        driver.upkeep_wait = None
+        try:
+            jobs.close()
+        finally:
+            renewals.close()
+
+
+def _restore_counters(session: Session, now: int) -> Plan[None]:
+    session.restore_ns = now + _RESTORE_AGAIN_NS
+    now = yield None
+    ends_ns = session.fleet.quarantine_ends_ns()
+    if ends_ns > now and not session.fleet.uncounted(now):
+        session.restore_ns = ends_ns
+    elif not (yield from fencing.restore(session, now + _RESTORE_AGAIN_NS)):
+        session.restore_ns = FOREVER  # until the next grant or renewal
+        session.restore_after_ns = now + 4 * _RESTORE_AGAIN_NS
+    if session.closed:
+        session.restore_ns = FOREVER
 
 
 class Standing(NamedTuple):

@@ -825,15 +825,6 @@ cdef class Fleet:
                 bits |= <uint32_t> 1 << i
         return bits
 
-    def latency_ns(self, uint32_t asked):
-        """How long a quorum of these masters took for their last replies; 0: none is responsive."""
-        cdef Master node
-        cdef dict took = {}
-        for node in self.nodes:
-            if asked >> node.index & 1 and is_ready(node) and not node.connection.suspect:
-                took[node.index] = max(took.get(node.index, 0), node.took_ns)
-        return sorted(took.values())[quorum(self.n) - 1] if len(took) >= quorum(self.n) else 0
-
     cpdef uint32_t adrift(self, int64_t since_ns) noexcept:
         """Masters that may still carry out what was sent to them since, and never answered: bits.
 

@@ -1,7 +1,10 @@
 """A renewal that hangs does not keep other locks from being renewed."""
 
+import threading
+
 import pytest
-from support.helpers import all_have, occupy
+from support.facades import api_fixture  # noqa: F401
+from support.helpers import all_have, eventually, occupy
 
 
 @pytest.mark.extra
@@ -16,5 +19,24 @@ def test_a_lock_without_a_quorum_is_lost_alone(masters, make_client, make_tls_fr
     try:
         assert bare.wait_lost(10_000)
         assert not good.wait_lost(1000)
+    finally:
+        masters[1].resume()
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("renew", [False, True])
+def test_a_lock_acquired_while_a_renewal_hangs(api, masters, make_tls_front, renew):
+    client = api.client([make_tls_front(master) for master in masters], master_timeout=20_000)
+    occupy([masters[2]], "bare")
+    bare = api.call(client.acquire, "bare", 6000, renew=True)
+    masters[1].pause()
+    try:
+        eventually(lambda: masters[0].command("PTTL", "bare") > api.call(bare.remaining) + 1000)
+        lost = threading.Event()
+        new = api.call(client.acquire, "new", 1000, wait=1000)
+        limit = {} if renew else {"max_hold": 1000}
+        api.call(client.start_renewal, new, on_lost=lambda *_: lost.set(), **limit)
+        assert lost.wait(2) is not renew
+        assert (api.call(new.remaining) > 0) is renew
     finally:
         masters[1].resume()

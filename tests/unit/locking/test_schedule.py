@@ -9,8 +9,8 @@ import pytest
 from support.plans import acquire
 from support.world import MS, Master, World
 
-from redlock_fast._locking.extend import MOST
 from redlock_fast._locking.hold import HELD, LOST, Holder
+from redlock_fast._locking.renewals import MOST
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.upkeep import upkeep
 from redlock_fast._protocol.commands import EXTEND
@@ -43,6 +43,7 @@ class MaintenanceThread:
         self.session = world.session
         self.blocks = []
         self.told = []
+        self.upkeep = self.step = None
 
     @property
     def rounds(self):
@@ -55,12 +56,26 @@ class MaintenanceThread:
         self.session.watch(lock, self.blocks[-1], renew, max_hold_ns)
 
     def work(self, ms):
-        """Let so much time pass."""
-        end = self.world.now + ms * MS
-        while (due := self.session.due_ns()) <= end:
-            self.world.sleep(max(due - self.world.now, 0))
-            self.world.run(upkeep(self.session))
-        self.world.sleep(max(end - self.world.now, 0))
+        """Let so much time pass. Rounds may stay open for the next call."""
+        world = self.world
+        end = world.now + ms * MS
+        while world.now < end:
+            if self.upkeep is None:
+                world.sleep(max(min(self.session.due_ns(), end) - world.now, 0))
+                self.upkeep = upkeep(self.session)
+                self._advance(None)
+            else:
+                self.step.until_ns = min(self.step.until_ns, self.session.due_ns(), end)
+                world.run_any(self.step)
+                self._advance(world.now)
+
+    def _advance(self, now):
+        try:
+            self.step = self.upkeep.send(now)
+            while self.step is None:
+                self.step = self.upkeep.send(self.world.now)
+        except StopIteration:
+            self.upkeep = None
 
 
 def _taken(world, count=1, ttl_ms=3000):
@@ -86,8 +101,9 @@ def test_a_lock_is_extended_each_third_of_its_ttl(keeper: MaintenanceThread) -> 
 
 
 @pytest.mark.case("C146")
-def test_c146_masters_that_are_slow_now_and_then() -> None:
-    draw = random.Random(1)
+@pytest.mark.parametrize("seed", range(5))
+def test_c146_masters_that_are_slow_now_and_then(seed: int) -> None:
+    draw = random.Random(seed)
 
     class Slow(Master):
         @property
@@ -134,7 +150,6 @@ def test_locks_share_rows_and_only_those_that_have_ended_are_dropped(keeper):
             kept.append(lock)
     assert schedule.size == sum(len(row.holds) for row in schedule.rows.values()) < 3 * len(kept)
     assert len(schedule.heap) == len(schedule.rows) < 10
-    assert schedule.first_deadline_ns(world.now, FOREVER) == kept[0].deadline_ns
     assert schedule.take_due(world.now + 2_000_000 * MS) == kept
     assert (schedule.size, schedule.rows, schedule.next_ns()) == (0, {}, FOREVER)
 
@@ -206,7 +221,6 @@ def test_c140_silence_is_tried_again_until_the_deadline(
 def test_the_loss_comes_at_the_deadline_though_masters_are_silent(
     keeper: MaintenanceThread,
 ) -> None:
-    """No round is waited for beyond the first deadline of its locks."""
     world = keeper.world
     locks = _taken(world, 20)
     for lock in locks:
@@ -255,7 +269,48 @@ def test_deadlines_closer_than_a_round_trip_do_not_stop_renewal(renew, one_down)
     keeper.work(5000)
     assert all(lock.state == HELD for lock in locks[40 if renew else -1 :])
     late = [each.told_ns - each.lock.deadline_ns for each in keeper.blocks if each.lock.reason]
-    assert max(late) <= 50 * MS
+    assert max(late) <= 1 * MS
+
+
+def test_one_slow_reply_does_not_delay_a_later_report():
+    world = World(3, patience_ms=5000)
+    keeper = MaintenanceThread(world)
+    keeper.add(world.acquire(b"long", 12_000))
+    keeper.add(short := world.acquire(b"short", 4300), renew=False)
+    for master in world.masters:
+        master.delay_ns = 2000 * MS
+    assert world.acquire(b"slow", 9000)
+    for master in world.masters:
+        master.stopped = True
+    keeper.work(7000)
+    assert keeper.blocks[1].told_ns == short.deadline_ns
+
+
+def test_locks_with_different_voters_are_renewed_concurrently():
+    world = World(5, patience_ms=500)
+    keeper = MaintenanceThread(world)
+    for name, refusing in enumerate(itertools.combinations(range(5), 2)):
+        for i in refusing:
+            world.plant(i, b"%d" % name)
+        keeper.add(world.acquire(b"%d" % name, 9000))
+    keeper.add(world.acquire(b"short", 1000))
+    for master in world.masters:
+        master.delay_ns = 120 * MS
+    keeper.work(30_000)
+    assert keeper.told == []
+
+
+def test_a_backlog_is_sent_one_batch_at_a_time():
+    world = World(3, patience_ms=5000)
+    keeper = MaintenanceThread(world)
+    for lock in _taken(world, 5 * MOST):
+        keeper.add(lock)
+    for master in world.masters:
+        master.delay_ns = 100 * MS
+    keeper.work(1050)
+    assert [count for _, _, count in keeper.rounds] == [MOST]
+    keeper.work(500)
+    assert [count for _, _, count in keeper.rounds] == [MOST] * 5
 
 
 def test_the_end_of_one_lock_leaves_time_for_the_others(keeper: MaintenanceThread) -> None:

@@ -1,0 +1,12 @@
+from libc.stdint cimport int64_t
+
+from redlock_fast._locking.expiry cimport Expiry
+from redlock_fast._locking.hold cimport Hold
+from redlock_fast._locking.session cimport Session
+from redlock_fast._protocol.rules cimport ns_of
+
+cdef class Batch:
+    cdef readonly tuple group
+    cdef readonly list holds
+    cdef readonly int64_t deadline_ns, taken_ns
+    cdef readonly object plan

@@ -1,0 +1,152 @@
+# cython: annotation_typing=True
+"""The locks that have fallen due: renews them in batches, and reports those that expire meanwhile.
+
+Batches run concurrently, because a master that one of them waits for may not matter to another.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Final
+
+import cython
+
+from redlock_fast._locking.expiry import Expiry
+from redlock_fast._locking.extend import renew
+from redlock_fast._locking.hold import Hold
+from redlock_fast._locking.jobs import Jobs
+from redlock_fast._locking.plan import Plan
+from redlock_fast._locking.session import Session
+from redlock_fast._protocol.rules import FOREVER, ns_of
+
+# Locks in one batch: no other caller waits for long behind them.
+MOST: Final = 128
+# Near `max_hold`, a renewal must gain this share of the ttl.
+_GAIN: Final = 16
+_DEADLINE: Final = attrgetter("deadline_ns")
+
+
+@cython.cclass
+class Batch:
+    """Locks that one round can renew, in the order of their deadlines.
+
+    Attributes:
+        group: their command and their voters.
+        deadline_ns: when to look for expired ones.
+        taken_ns: when they were taken from the schedule.
+        plan: renews them; None until that has started.
+    """
+
+    def __init__(self, group: tuple[int, int], holds: list[Hold], now: int) -> None:
+        self.group = group
+        self.holds = holds
+        self.deadline_ns = holds[0].deadline_ns
+        self.taken_ns = now
+        self.plan: Plan[None] | None = None
+
+
+class Renewals:
+    """The locks that one run of `upkeep` has taken from the schedule, and not put back yet."""
+
+    def __init__(self, session: Session, jobs: Jobs) -> None:
+        self._session = session
+        self._jobs = jobs
+        self._batches: list[Batch] = []
+
+    def advance(self, now: cython.longlong) -> Plan[None]:
+        """Take the locks that are due, report the expired ones, and start the most urgent batches.
+
+        A batch waits while `MOST` locks of its group are in flight.
+        """
+        batch: Batch
+        session: Session = self._session
+        running = self._jobs.running
+        if session.schedule.next_ns() <= now:
+            self._take_due(now)
+        in_flight: dict[tuple[int, int], int] = {}
+        for batch in self._batches:
+            if batch.deadline_ns <= now:
+                batch.deadline_ns = _report_expired(session, batch.holds, now)
+            if batch.plan is not None and batch.plan in running:
+                in_flight[batch.group] = in_flight.get(batch.group, 0) + len(batch.holds)
+        left = []
+        for batch in self._batches:
+            if batch.plan is None and in_flight.get(batch.group, 0) < MOST:
+                batch.holds = [hold for hold in batch.holds if _is_to_renew(session, hold, now)]
+                if not batch.holds:
+                    continue
+                batch.plan = renew(session, batch.holds)
+                yield from self._jobs.advance(batch.plan)
+                if batch.plan in running:
+                    in_flight[batch.group] = in_flight.get(batch.group, 0) + len(batch.holds)
+            if batch.plan is None or batch.plan in running:
+                left.append(batch)
+        self._batches = left
+
+    def _take_due(self, now: int) -> None:
+        hold: Hold
+        groups: dict[tuple[int, int], list[Hold]] = {}
+        for hold in sorted(self._session.schedule.take_due(now), key=_DEADLINE):
+            groups.setdefault((hold.request.kind.extend, hold.voters()), []).append(hold)
+        for group, holds in groups.items():
+            for first in range(0, len(holds), MOST):
+                self._batches.append(Batch(group, holds[first : first + MOST], now))
+        self._batches.sort(key=_DEADLINE)
+
+    def due_ns(self) -> int:
+        """When to call `advance`, if no round ends before."""
+        batch: Batch
+        due_ns: cython.longlong = self._session.schedule.next_ns()
+        for batch in self._batches:
+            due_ns = min(due_ns, batch.deadline_ns)
+        return int(due_ns)
+
+    def has_from(self, taken_ns: int) -> bool:
+        """Is any lock left that was taken from the schedule at that time?"""
+        return any(batch.taken_ns == taken_ns for batch in self._batches)
+
+    def close(self) -> None:
+        """Put the locks that are left back into the schedule."""
+        now = self._session.driver.now()
+        for batch in self._batches:
+            for hold in batch.holds:
+                self._session.schedule.retry(hold, now)
+
+
+def _report_expired(session: Session, holds: list[Hold], now: cython.longlong) -> int:
+    """Report the locks whose deadline has passed. Returns the first deadline of the others."""
+    deadlines = [hold.deadline_ns for hold in holds if _watched_expiry(session, hold, now)]
+    return min(deadlines, default=FOREVER)
+
+
+def _watched_expiry(session: Session, hold: Hold, now: cython.longlong) -> Expiry | None:
+    """The `Expiry` of a watched lock. None after its deadline, when its loss is reported here."""
+    expiry: Expiry | None = hold.expiry
+    if expiry is None or not expiry.watched:
+        return None
+    if now < hold.deadline_ns or session.look(hold) < hold.deadline_ns:
+        return expiry
+    if expiry.cover is None:
+        session.lose(hold, "expired")
+    else:  # the replies to the native renewer could not be read yet
+        session.schedule.retry(hold, now)
+    return None
+
+
+def _is_to_renew(session: Session, hold: Hold, now: cython.longlong) -> bool:
+    """Is a lock that is due to be extended? If not, it is lost or scheduled again here."""
+    expiry: Expiry | None = _watched_expiry(session, hold, now)
+    if expiry is None:
+        return False
+    holder = None if hold.holder is None else hold.holder()
+    if expiry.renewed and holder is not None and holder._is_abandoned():
+        session.unwatch(hold)
+        session.watch(hold, holder, False, 0)
+    gain_ns = expiry.next_limit_ns - expiry.drift_ns - hold.deadline_ns
+    if session.closed or not expiry.renewed or gain_ns < ns_of(hold.ttl_ms) // _GAIN:
+        session.schedule.put(hold, hold.deadline_ns, hold.deadline_ns)
+        return False
+    if expiry.turns:  # it is being extended, which the other locks must not wait for
+        session.schedule.retry(hold, now)
+        return False
+    return True
