@@ -109,7 +109,7 @@ class Client(Driver):
         self.wake_upkeep(due_ns)
 
     def is_stopping(self):
-        return self.random.random() < 0.02  # as before a fork
+        return self.now() // (200 * MS) % 4 == 0  # as before a fork
 
     def catch_up(self):
         now = self.now()

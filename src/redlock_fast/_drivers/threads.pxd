@@ -17,6 +17,7 @@ cdef class ThreadDriver(Driver):
     cdef int64_t process
     cdef list driving           # the threads that run a plan
     cdef set waits              # what threads wait for
+    cdef bint joining           # close() waits for the maintenance thread: no other may start
     cdef bint leaving           # close() is over; the last caller disconnects
     # of the maintenance thread
     cdef int64_t _pause_ns      # between two looks

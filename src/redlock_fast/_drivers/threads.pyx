@@ -85,7 +85,7 @@ cdef class ThreadDriver(Driver):
         self.io.enter()
 
     cpdef call_at(self, int64_t due_ns):
-        if self.process == process_now():
+        if self.process == process_now() and not self.joining:
             self.maintenance.wake(due_ns)
             self.wake_upkeep(due_ns)
 
@@ -347,7 +347,11 @@ cdef class ThreadDriver(Driver):
         try:
             for wait in list(self.waits):
                 wait.notify()
-            self.maintenance.end()
+            self.joining = True
+            try:
+                self.maintenance.end()
+            finally:
+                self.joining = False
             self._drain()
         finally:        # whatever a signal handler raises
             self.subscriber.close()

@@ -230,6 +230,7 @@ cdef class Threads(Waiters):
 
     def _begin_all(self, list new, dict begun):
         """Queue the new rounds, and give all one waiter, unless they could not begin."""
+        cdef bint first = len(new) == 1 and not begun
         failed = "another thread is busy inside TLS"
         if self._take_lock():
             try:
@@ -240,14 +241,14 @@ cdef class Threads(Waiters):
                     while new:
                         begun[new[0]] = None
                         self.fleet.start(new.pop(0), clock_ns())
-                    self._aim_any(begun)
+                    self._aim_any(begun, first)
             finally:
                 self._unlock(True)
         while new:
             self.fleet.refuse(new.pop(), failed, clock_ns())
 
-    def _aim_any(self, dict begun):
-        """As `_aim`, for the first master that has answered any of these rounds."""
+    def _aim_any(self, dict begun, bint first):
+        """As `_aim`, for whichever round is answered first. `first`: there is one, just begun."""
         cdef Round round
         cdef int i
         cdef Waiter each
@@ -258,7 +259,8 @@ cdef class Threads(Waiters):
             w.mark[i] = -1
         self.any_waiter = w
         for round in begun:
-            self._aim(&each, round, False)
+            self._aim(&each, round, first)
+            w.want = each.want
             round.waiter = w
             w.notified = w.notified or round.ended
             for i in range(self.fleet.n):

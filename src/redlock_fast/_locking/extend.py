@@ -13,6 +13,7 @@ import cython
 
 from redlock_fast._locking.expiry import Expiry
 from redlock_fast._locking.hold import HELD, Hold
+from redlock_fast._locking.jobs import Jobs
 from redlock_fast._locking.plan import SLICE, Plan, Wait
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
@@ -35,7 +36,7 @@ def extend(
     turn = Wait(FOREVER)
     try:
         yield from take_turn(session, held, turn)
-        failed = yield from _extend(session, held, ttl_ms, True, outcomes)
+        failed = yield from _extend(session, held, ttl_ms, None, outcomes)
     finally:
         end_turn(held, turn)
         _retry_rest(session, held, outcomes)
@@ -47,13 +48,13 @@ def extend(
     return [result is True for result in results]
 
 
-def renew(session: Session, holds: list[Hold]) -> Plan[None]:
+def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
     """Renew locks that are due, and put them back into the schedule."""
     outcomes: dict[Hold | None, bool | None] = {}
     turn = Wait(FOREVER)
     try:
         yield from take_turn(session, holds, turn)
-        yield from _extend(session, holds, None, False, outcomes)
+        yield from _extend(session, holds, None, jobs, outcomes)
     finally:
         end_turn(holds, turn)
     _retry_rest(session, holds, outcomes)
@@ -108,17 +109,19 @@ def _extend(
     session: Session,
     holds: list[Hold],
     ttl_ms: int | None,
-    manual: cython.bint,
+    jobs: Jobs | None,
     outcomes: dict[Hold | None, bool | None],
 ) -> Plan[Round | None]:
     """Extend locks whose turn it is, and repair their keys. Returns a round without a quorum.
 
     Args:
+        jobs: those of `upkeep`, for a renewal; None for a manual extension.
         outcomes: gets True for each lock that is extended, and None where that is not known.
     """
     hold: Hold
     round: Round
     item: cython.int
+    manual: cython.bint = jobs is None
     fleet = session.fleet
     now: cython.longlong = yield None
     # By command, and by who may vote: a master that refused one lock may well hold another.
@@ -139,7 +142,7 @@ def _extend(
             now = yield Wait(0)
     failed = None
     foreign: list[Hold] = []
-    repairs: list[tuple[Hold, int]] = []
+    repairs: list[Plan[None]] = []
     try:
         for (command, voters), (group, ttls) in groups.items():
             keys, tokens = [hold.key for hold in group], [hold.secret for hold in group]
@@ -160,32 +163,36 @@ def _extend(
                 elif round.verdict(item) == YES:
                     outcomes[hold] = True
                     missing = session.extended(hold, round, item, now)
-                    if missing:
-                        repairs.append((hold, missing))
+                    if missing and missing & fleet.ready(now):
+                        repairs.append(_repair(session, hold, missing))
                 else:
                     outcomes[hold] = None
                     failed = round
     finally:
         session.lose_all(foreign, "foreign")
         session.lose_all(expired, "expired")
-    for hold, missing in repairs:
-        if missing & fleet.ready(now):
-            now = yield from _repair(session, hold, missing & fleet.ready(now), now)
+    if jobs is None:
+        for repair in repairs:
+            yield from repair
+    elif repairs:  # in a busy process, each step waits for the GIL or the event loop
+        yield from jobs.gather(repairs)
     if fleet.guarded:
         session.check_counters(now)
     return failed
 
 
-def _repair(session: Session, hold: Hold, missing: int, now: int) -> Plan[int]:
+def _repair(session: Session, hold: Hold, missing: int) -> Plan[None]:
     """Give masters the key where there is none. They vote from the next round on.
 
     No reply is waited for: so few masters are asked that the round is over when it begins.
     """
-    round = session.begin_repair(hold, missing, now)
+    now = session.driver.now()
+    missing &= session.fleet.ready(now)
+    round = session.begin_repair(hold, missing, now) if missing else None
     if round is None:
-        return now
+        return
     try:
-        return (yield round)
+        yield round
     finally:
         if hold.state is not HELD:  # released meanwhile, and perhaps before the key was set
             session.fleet.clean_up(round)

@@ -24,19 +24,45 @@ class Jobs:
 
     def advance(self, plan: Plan[None], now: int | None = None) -> Plan[None]:
         """Start a plan, or resume it `now`, and run it until it has to wait."""
-        self.running[plan] = None
+        self.running.pop(plan, None)
         try:
             step = next(plan) if now is None else plan.send(now)
             while step is None:
                 step = plan.send((yield None))
         except StopIteration:
-            del self.running[plan]
             return
-        self.running[plan] = step
+        except BaseException:
+            plan.close()
+            raise
+        self.running[plan] = step  # behind those that it has started, which are resumed first
         if isinstance(step, Round):
             self.wait.new.append(step)
         else:
             step.wake = self.wait.notify
+
+    def gather(self, plans: list[Plan[None]]) -> Plan[None]:
+        """Within one of the plans: run more of them concurrently, until all have returned."""
+        done = Wait(FOREVER)
+        plans = [_then_notify(plan, done) for plan in plans]
+        for plan in plans:
+            yield from self.advance(plan)
+        while any(plan in self.running for plan in plans):
+            yield done
+
+    def undecided(self, plan: Plan[None]) -> int:
+        """How many items of the round that a plan waits for have no verdict yet."""
+        step = self.running.get(plan)
+        return step.verdicts().count(0) if isinstance(step, Round) else 0
+
+    def end_if_partly_decided(self, plan: Plan[None]) -> None:
+        """Abandon the round of a plan if only some items have a verdict. `resume` then goes on."""
+        step = self.running.get(plan)
+        if isinstance(step, Round) and step in self.wait.open and 0 < self.undecided(plan) < step.k:
+            self._fleet.abandon(step)
+            waiter = self.wait.open.pop(step)
+            if waiter is not None:
+                waiter.close()
+            self.wait.notify()
 
     def resume(self, now: int) -> Plan[None]:
         """Advance each plan whose round or wait is over."""
@@ -61,3 +87,8 @@ class Jobs:
                 stack.callback(plan.close)
                 if isinstance(step, Round):
                     self._fleet.abandon(step)
+
+
+def _then_notify(plan: Plan[None], wait: Wait) -> Plan[None]:
+    yield from plan
+    wait.notify()

@@ -52,6 +52,13 @@ class Wait:
                 self.wake()
 
 
+class Waiter(Protocol):
+    """What a driver may keep for an open round."""
+
+    def close(self) -> None:
+        """Stop waiting: the round is abandoned."""
+
+
 class AnyRound(Wait):
     """A `Wait` during which rounds run, and which is over when one of them ends, or earlier.
 
@@ -59,13 +66,13 @@ class AnyRound(Wait):
 
     Attributes:
         new: rounds that the driver is to begin, and move to `open`.
-        open: rounds whose end the driver has not seen yet, each with a value of its choice.
+        open: rounds whose end the driver has not seen yet, each with what waits for it.
     """
 
     def __init__(self) -> None:
         Wait.__init__(self, 0)
         self.new: list[Round] = []
-        self.open: dict[Round, object] = {}
+        self.open: dict[Round, Waiter | None] = {}
 
 
 T = TypeVar("T")
@@ -125,7 +132,7 @@ class Driver:
             self.upkeep_wait.notify()
 
     def is_stopping(self) -> bool:
-        """Is `upkeep` to return as soon as it has done what was due at its start?"""
+        """Is `upkeep` to return as soon as it has done what is due by now?"""
         return False
 
     def catch_up(self) -> bool:

@@ -8,5 +8,5 @@ from redlock_fast._protocol.rules cimport ns_of
 cdef class Batch:
     cdef readonly tuple group
     cdef readonly list holds
-    cdef readonly int64_t deadline_ns, taken_ns
+    cdef readonly int64_t deadline_ns, taken_ns, check_ns
     cdef readonly object plan

@@ -17,7 +17,7 @@ from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.jobs import Jobs
 from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.session import Session
-from redlock_fast._protocol.rules import FOREVER, ns_of
+from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, ns_of
 
 # Locks in one batch: no other caller waits for long behind them.
 MOST: Final = 128
@@ -34,6 +34,7 @@ class Batch:
         group: their command and their voters.
         deadline_ns: when to look for expired ones.
         taken_ns: when they were taken from the schedule.
+        check_ns: when to settle for the verdicts that their round has by then.
         plan: renews them; None until that has started.
     """
 
@@ -42,6 +43,7 @@ class Batch:
         self.holds = holds
         self.deadline_ns = holds[0].deadline_ns
         self.taken_ns = now
+        self.check_ns = FOREVER
         self.plan: Plan[None] | None = None
 
 
@@ -56,30 +58,33 @@ class Renewals:
     def advance(self, now: cython.longlong) -> Plan[None]:
         """Take the locks that are due, report the expired ones, and start the most urgent batches.
 
-        A batch waits while `MOST` locks of its group are in flight.
+        A batch waits while `MOST` locks of its group wait for their verdicts.
         """
         batch: Batch
         session: Session = self._session
-        running = self._jobs.running
+        jobs = self._jobs
         if session.schedule.next_ns() <= now:
             self._take_due(now)
-        in_flight: dict[tuple[int, int], int] = {}
+        in_flight = {batch.group: 0 for batch in self._batches}
         for batch in self._batches:
             if batch.deadline_ns <= now:
                 batch.deadline_ns = _report_expired(session, batch.holds, now)
-            if batch.plan is not None and batch.plan in running:
-                in_flight[batch.group] = in_flight.get(batch.group, 0) + len(batch.holds)
+            if batch.plan is not None:
+                if batch.check_ns <= now:  # a lock without a quorum must not cost the others theirs
+                    jobs.end_if_partly_decided(batch.plan)
+                    batch.check_ns = _next_check_ns(batch, now)
+                in_flight[batch.group] += jobs.undecided(batch.plan)
         left = []
         for batch in self._batches:
-            if batch.plan is None and in_flight.get(batch.group, 0) < MOST:
+            if batch.plan is None and in_flight[batch.group] < MOST:
                 batch.holds = [hold for hold in batch.holds if _is_to_renew(session, hold, now)]
                 if not batch.holds:
                     continue
-                batch.plan = renew(session, batch.holds)
-                yield from self._jobs.advance(batch.plan)
-                if batch.plan in running:
-                    in_flight[batch.group] = in_flight.get(batch.group, 0) + len(batch.holds)
-            if batch.plan is None or batch.plan in running:
+                batch.check_ns = _next_check_ns(batch, now)
+                batch.plan = renew(session, batch.holds, jobs)
+                yield from jobs.advance(batch.plan)
+                in_flight[batch.group] += jobs.undecided(batch.plan)
+            if batch.plan is None or batch.plan in jobs.running:
                 left.append(batch)
         self._batches = left
 
@@ -98,19 +103,26 @@ class Renewals:
         batch: Batch
         due_ns: cython.longlong = self._session.schedule.next_ns()
         for batch in self._batches:
-            due_ns = min(due_ns, batch.deadline_ns)
+            due_ns = min(due_ns, batch.deadline_ns, batch.check_ns)
         return int(due_ns)
 
-    def has_from(self, taken_ns: int) -> bool:
-        """Is any lock left that was taken from the schedule at that time?"""
-        return any(batch.taken_ns == taken_ns for batch in self._batches)
+    def has_taken_by(self, taken_ns: int) -> bool:
+        """Is any lock left that was taken from the schedule by that time?"""
+        return any(batch.taken_ns <= taken_ns for batch in self._batches)
 
-    def close(self) -> None:
-        """Put the locks that are left back into the schedule."""
-        now = self._session.driver.now()
+    def close(self, failed: bool) -> None:
+        """Put the locks that are left back into the schedule: due now, or soon after a failure."""
+        schedule, now = self._session.schedule, self._session.driver.now()
         for batch in self._batches:
             for hold in batch.holds:
-                self._session.schedule.retry(hold, now)
+                if failed:
+                    schedule.retry(hold, now)
+                else:
+                    schedule.put(hold, now, now)
+
+
+def _next_check_ns(batch: Batch, now: int) -> int:
+    return now + max((batch.deadline_ns - now) // 4, 10 * NS_PER_MS)
 
 
 def _report_expired(session: Session, holds: list[Hold], now: cython.longlong) -> int:

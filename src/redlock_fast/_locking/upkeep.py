@@ -30,7 +30,9 @@ def upkeep(session: Session) -> Plan[None]:
     jobs = Jobs(session.fleet)
     renewals = Renewals(session, jobs)
     restoring = None
-    now = began_ns = driver.now()
+    failed = True
+    stop_ns = FOREVER
+    now = driver.now()
     wait = driver.upkeep_wait = jobs.wait
     try:
         while True:
@@ -40,10 +42,9 @@ def upkeep(session: Session) -> Plan[None]:
             if session.restore_ns <= now and restoring not in jobs.running:
                 restoring = _restore_counters(session, now)
                 yield from jobs.advance(restoring)
-            if not jobs.running or (
-                driver.is_stopping()
-                and not (renewals.has_from(began_ns) or restoring in jobs.running)
-            ):
+            stop_ns = min(stop_ns, now) if driver.is_stopping() else FOREVER
+            if not renewals.has_taken_by(stop_ns) and restoring not in jobs.running:
+                failed = False
                 return
             wait.until_ns = FOREVER  # so that no `call_at` is missed while the time is worked out
             wait.until_ns = min(
@@ -59,7 +60,7 @@ def upkeep(session: Session) -> Plan[None]:
         try:
             jobs.close()
         finally:
-            renewals.close()
+            renewals.close(failed)
 
 
 def _restore_counters(session: Session, now: int) -> Plan[None]:

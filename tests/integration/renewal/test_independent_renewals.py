@@ -4,7 +4,7 @@ import threading
 
 import pytest
 from support.facades import api_fixture  # noqa: F401
-from support.helpers import all_have, eventually, occupy
+from support.helpers import all_have, eventually, occupy, vacate
 
 
 @pytest.mark.extra
@@ -38,5 +38,22 @@ def test_a_lock_acquired_while_a_renewal_hangs(api, masters, make_tls_front, ren
         api.call(client.start_renewal, new, on_lost=lambda *_: lost.set(), **limit)
         assert lost.wait(2) is not renew
         assert (api.call(new.remaining) > 0) is renew
+    finally:
+        masters[1].resume()
+
+
+@pytest.mark.extra
+def test_a_lock_without_a_verdict_does_not_hold_up_its_batch(api, masters, make_tls_front):
+    client = api.client([make_tls_front(master) for master in masters], master_timeout=20_000)
+    api.call(client.connect)
+    evicted, good = api.call(client.acquire_many, ["evicted", "good"], 2000)
+    all_have(masters, "good", good.token)
+    vacate([masters[2]], "evicted")
+    masters[1].pause()
+    try:
+        for lock in evicted, good:
+            api.call(client.start_renewal, lock)
+        assert api.call(evicted.wait_lost, 10_000)
+        assert not api.call(good.wait_lost, 500)
     finally:
         masters[1].resume()

@@ -606,7 +606,11 @@ def test_a_late_renewal_undoes_nothing_of_the_next_owner(
     for proxy in proxies:
         proxy.heal()
     assert eventually(lambda: lock.extend())
-    mine = make_client(masters).adopt("res", lock.detach(), HOUR)
+    token = lock.detach()
+    all_have(masters, "res", token)  # `detach` waits for a quorum only
+    heir = make_client(masters)
+    heir.connect()
+    mine = heir.adopt("res", token, HOUR)
     assert mine
     time.sleep(0.2)
     assert min(pttls_of(masters, "res")) > 10_000

@@ -14,7 +14,7 @@ from redlock_fast._locking.renewals import MOST
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.upkeep import upkeep
 from redlock_fast._protocol.commands import EXTEND
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.rules import FOREVER, YES
 
 
 class Block(Holder):
@@ -44,6 +44,7 @@ class MaintenanceThread:
         self.blocks = []
         self.told = []
         self.upkeep = self.step = None
+        self.busy_ns = 0  # how long each wait takes to get the GIL back
 
     @property
     def rounds(self):
@@ -67,6 +68,7 @@ class MaintenanceThread:
             else:
                 self.step.until_ns = min(self.step.until_ns, self.session.due_ns(), end)
                 world.run_any(self.step)
+                world.sleep(self.busy_ns)
                 self._advance(world.now)
 
     def _advance(self, now):
@@ -298,6 +300,47 @@ def test_locks_with_different_voters_are_renewed_concurrently():
         master.delay_ns = 120 * MS
     keeper.work(30_000)
     assert keeper.told == []
+
+
+def test_key_repair_in_a_busy_process_loses_no_lock(keeper):
+    locks = _taken(keeper.world, 600)
+    for lock in locks:
+        keeper.add(lock)
+    keeper.busy_ns = 10 * MS
+    keeper.world.masters[0].keys.clear()
+    keeper.work(6000)
+    assert keeper.told == []
+    assert all(keeper.world.values(lock.key) == [lock.secret] * 3 for lock in locks)
+
+
+@pytest.mark.parametrize("count", [2, MOST, 3 * MOST])
+def test_a_lock_without_a_verdict_is_lost_alone(count):
+    world = World(5, patience_ms=30_000)
+    keeper = MaintenanceThread(world)
+    for lock in [*_taken(world, count, 9000), world.acquire(b"short", 1000)]:
+        keeper.add(lock)
+    for master in world.masters[:2]:
+        del master.keys[b"0"]
+    world.masters[2].stopped = True
+    keeper.work(20_000)
+    assert [lock.key for lock, _ in keeper.told] == [b"0"]
+
+
+def test_a_stop_before_a_fork_waits_for_open_rounds():
+    world = World(3, patience_ms=1000)
+    keeper = MaintenanceThread(world)
+    for i in range(30):
+        keeper.add(world.acquire(b"%d" % i, 3000 + 100 * i))
+    for master in world.masters:
+        master.delay_ns = 300 * MS
+    keeper.work(1600)
+    running, rounds = keeper.upkeep, list(keeper.step.open)
+    world.session.driver.is_stopping = lambda: True
+    keeper.work(200)
+    assert keeper.upkeep is running
+    keeper.work(150)
+    assert keeper.upkeep is not running
+    assert {round.verdict(0) for round in rounds} == {YES}
 
 
 def test_a_backlog_is_sent_one_batch_at_a_time():
