@@ -3,7 +3,7 @@
 import ctypes
 
 import pytest
-from support.helpers import are_clean, run_script
+from support.helpers import all_have, are_clean, run_script
 
 pytestmark = pytest.mark.extra
 
@@ -43,7 +43,10 @@ def test_locks_are_renewed_after_the_main_thread_has_ended(masters, make_tls_fro
 
 def test_a_plain_quorum_is_renewed_while_the_gil_is_held(masters, make_tls_front, make_client):
     client = make_client([masters[0], make_tls_front(masters[1]), masters[2]])
+    client.connect()  # or the maintenance thread may be inside the TLS handshake, with the mutex
     with client.lock("job", 1000) as lock:
+        all_have(masters, "job", lock.token)
+        assert client.owned(lock)  # reads the grant that came after the quorum
         ctypes.PyDLL(None).usleep(1_500_000)
         assert lock.held
         assert client.owned(lock)
