@@ -91,8 +91,14 @@ class Renewals:
     def _take_due(self, now: int) -> None:
         hold: Hold
         groups: dict[tuple[int, int], list[Hold]] = {}
+        holds: list[Hold] = []
+        command: cython.int = -1
+        voters: cython.uint = 0
         for hold in sorted(self._session.schedule.take_due(now), key=_DEADLINE):
-            groups.setdefault((hold.request.kind.extend, hold.voters()), []).append(hold)
+            if hold.request.kind.extend != command or hold.voters() != voters:  # which is rare
+                command, voters = hold.request.kind.extend, hold.voters()
+                holds = groups.setdefault((command, voters), [])
+            holds.append(hold)
         for group, holds in groups.items():
             for first in range(0, len(holds), MOST):
                 self._batches.append(Batch(group, holds[first : first + MOST], now))
