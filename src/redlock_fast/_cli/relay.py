@@ -52,11 +52,9 @@ class Relay:
         with self._front:
             command = int(self._front.recv(32) or 0)
             while (code := reap(holder)) is None:
-                if self._stop:
-                    received = signal.sigtimedwait(CATCHABLE, _POLL_S)
-                else:
-                    received = signal.sigwaitinfo(CATCHABLE)
-                if received and received.si_signo != signal.SIGCHLD:
+                if self._stop and not signal.sigpending():
+                    time.sleep(_POLL_S)  # `sigtimedwait` returns garbage after a long SIGSTOP
+                elif (received := signal.sigwaitinfo(CATCHABLE)).si_signo != signal.SIGCHLD:
                     self._forward(received, holder, command)
                 if self._stop and is_stopped(command):
                     self._suspend()
