@@ -8,7 +8,7 @@ PY := $(VENV)/bin/python
 WORKERS := 4
 SIDE_BY_SIDE = -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0
 PIP_INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --no-build-isolation --no-compile
-SWITCHES := $(REDLOCK_DEBUG),$(REDLOCK_TRACE),$(REDLOCK_SANITIZE),$(REDLOCK_PROFILE),$(REDLOCK_PORTABLE)
+SWITCHES := $(REDLOCK_DEBUG),$(REDLOCK_TRACE),$(REDLOCK_SANITIZE),$(REDLOCK_PORTABLE)
 C_TYPES := $(shell find src -name '*.pxd')
 CYTHON_SOURCES := $(C_TYPES) $(wildcard $(C_TYPES:.pxd=.pyx) $(C_TYPES:.pxd=.py) src/*/*/include/*.h) \
     $(shell find src -name '*.pxi')
@@ -22,8 +22,8 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all ci tiers tiers-virtual tiers-real recipes cases \
-    spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check optimised bench \
-    bench-quick bench-test bench-instructions bench-optimised bench-portable smoke soak sweep \
+    spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
+    bench-quick bench-test bench-instructions bench-portable smoke soak sweep \
     test-lowest platforms test-servers pins canary clean FORCE
 
 MAIN_TARGETS := demo test lint docs bench ci
@@ -128,12 +128,6 @@ test-lowest: setup ## the tests that use redis-py or hiredis directly, with thei
 	PYTHONPATH='$(CURDIR)/$(LOWEST)' $(PY) -m pytest $(SIDE_BY_SIDE) -m 'not slow and not twin' \
 	    tests/cli tests/unit/config tests/unit/protocol tests/integration/verbs tests/compat/test_redis_lock.py
 
-# Benchmarks import what lies there.
-OPTIMISED := build/optimised
-AS_SHIPPED := PYTHONPATH='$(CURDIR)/$(OPTIMISED)/src' $(PY)
-
-optimised: $(OPTIMISED)/trained ## the extension modules as in wheels, guided by a profile, in build/optimised
-
 # Clients of Node.js are measured where there is npm.
 NODE_CLIENTS := $(if $(shell command -v npm),bench/node/node_modules)
 bench/node/node_modules: bench/node/package-lock.json
@@ -151,9 +145,6 @@ bench-test: $(call has,bench) ## every benchmark briefly, as a test
 
 bench-instructions: $(call has,bench) ## instructions of one pair, by callgrind
 	$(PY) -m bench --quick instructions
-
-bench-optimised: $(call has,bench) optimised ## the main benchmarks on the profile-guided build
-	$(AS_SHIPPED) -m bench latency instructions
 
 # What type checkers read has the names and signatures of what is compiled.
 STUBTEST := --mypy-config-file pyproject.toml --concise --allowlist tests/no_stubs.txt \
@@ -182,15 +173,6 @@ COPY = build/copy
 FRESH_COPY = rm -rf $(COPY) && mkdir -p $(COPY) && \
 	tar -cf - $(addprefix --exclude=,./.git ./$(VENV) ./build ./.coverage '*.so') . | tar -xf - -C $(COPY)
 IN_COPY = export PYTHONPATH='$(CURDIR)/$(COPY)/src' PATH="$(CURDIR)/$(VENV)/bin:$$PATH" && cd $(COPY)
-
-$(OPTIMISED)/trained: COPY = $(OPTIMISED)
-$(OPTIMISED)/trained: $(VENV)/has-build setup.py bench/train.py $(CYTHON_SOURCES) \
-    $(shell find src -name '*.py') | $(call has,bench)
-	$(FRESH_COPY)
-	$(IN_COPY) && \
-	REDLOCK_PROFILE=generate python setup.py -q build_ext --inplace && python bench/train.py && \
-	REDLOCK_PROFILE=use python setup.py -q build_ext --inplace --force
-	@touch $@
 
 bench-portable: COPY = build/portable
 bench-portable: $(call has,bench) ## rates of the portable backend, as shares of those with epoll

@@ -7,8 +7,6 @@ REDLOCK_TRACE=1        line tracing for coverage. A traced line takes the GIL, i
                        code that holds a C mutex must be marked @cython.linetrace(False)
 REDLOCK_PORTABLE=1     on Linux, the poller and waits of macOS and Windows, to test them
 REDLOCK_SANITIZE=LIST  what gcc's -fsanitize takes, such as address,undefined
-REDLOCK_PROFILE=generate  counts how often each line runs, until
-REDLOCK_PROFILE=use       lays the code out by those counts: see bench/train.py and `make optimised`
 """
 
 import gc
@@ -27,7 +25,6 @@ DEBUG = os.environ.get("REDLOCK_DEBUG", "0") == "1"
 TRACE = os.environ.get("REDLOCK_TRACE", "0") == "1"
 PORTABLE = os.environ.get("REDLOCK_PORTABLE", "0") == "1"
 SANITIZE = os.environ.get("REDLOCK_SANITIZE", "")
-PROFILE = os.environ.get("REDLOCK_PROFILE", "")
 
 # A module is compiled if it has a .pxd, which holds its C types.
 SOURCES = [
@@ -38,14 +35,6 @@ SOURCES = [
 ]
 # The largest first, so that a parallel build does not end with one core at work.
 SOURCES.sort(key=lambda source: -Path("src", source).stat().st_size)
-# Exceptions to `optimisation`. -Og halves the build time of a module, and is for those that a free
-# lock hardly runs. The higher levels save instructions on the hot path.
-LEVELS = {
-    "-Og": """background batching call commands contend dial fencing forks frames group handshake
-        kinds maintenance ownership pool position releases resolver subscriber timeouts waiter""",
-    "-O2": "arguments expiry hold lock request rules session",
-    "-O3": "connection engine reactor round",
-}
 # Cython's support code, which each module would otherwise compile for itself.
 SHARED = "redlock_fast._cyutility"
 INCLUDE = Path("src/redlock_fast/_platform/include")
@@ -61,13 +50,13 @@ DIRECTIVES = {
 }  # bounds, wrap-around and initialisation checks stay at Cython's defaults: on
 
 # These come after the interpreter's own flags and so override them.
-compile_args = ["-g0"]
+compile_args = ["-O2", "-g0"]
 link_args = []
 macros = [("REDLOCK_PORTABLE", "1")] if PORTABLE else []
 if sys.platform == "linux":
     compile_args += ["-pthread", "-fno-plt"]
     link_args += ["-pthread"]
-if not (DEBUG or PROFILE) and "gcc" in (sysconfig.get_config_var("CC") or ""):
+if not DEBUG and "gcc" in (sysconfig.get_config_var("CC") or ""):
     # Each module's large initialisation runs once, and -Wall analyses generated code.
     macros += [("CYTHON_SMALL_CODE", '__attribute__((cold,optimize("O0")))')]
     compile_args += ["-Wno-all"]
@@ -81,24 +70,9 @@ if TRACE:
 if SANITIZE:
     compile_args += ["-O1", "-g", "-fno-omit-frame-pointer", f"-fsanitize={SANITIZE}"]
     link_args += [f"-fsanitize={SANITIZE}"]
-if PROFILE:
-    # The counts lie beside the objects, in build/temp.*. Several threads count at once.
-    compile_args += [
-        f"-fprofile-{PROFILE}",
-        "-fprofile-update=prefer-atomic",
-        "-Wno-missing-profile",
-    ]
-    link_args += [f"-fprofile-{PROFILE}"]
 
 
-def optimisation(source: str) -> str:
-    """-O1 for most compiled Python: it calls the interpreter, and builds in 60 % of the time."""
-    usual = "-O1" if source.endswith(".py") else "-O2"
-    level = next((key for key in LEVELS if Path(source).stem in LEVELS[key].split()), usual)
-    return "-O2" if PROFILE and level != "-O3" else level
-
-
-def module(name: str, sources: list[str], level: str) -> Extension:
+def module(name: str, sources: list[str]) -> Extension:
     """One extension module, with the flags that the switches ask for."""
     return Extension(
         name,
@@ -107,7 +81,7 @@ def module(name: str, sources: list[str], level: str) -> Extension:
         depends=sorted(header.as_posix() for header in INCLUDE.glob("*.h")),
         libraries=["ws2_32", "bcrypt"] if sys.platform == "win32" else [],
         define_macros=macros,
-        extra_compile_args=[level, *compile_args],
+        extra_compile_args=compile_args,
         extra_link_args=link_args,
     )
 
@@ -124,8 +98,6 @@ class BuildExt(build_ext):
     def run(self):
         """Generate C out of the source tree, or beside the sources, where Cython.Coverage looks."""
         build_dir = None if TRACE else "build/cython"
-        # Counts are good for the very C files that were counted.
-        force = self.force and PROFILE != "use"
         # Only forked workers inherit `Options`, and forking is safe on Linux only.
         workers = min(os.cpu_count() or 1, 8) if sys.platform == "linux" else 0
         if workers:
@@ -134,7 +106,7 @@ class BuildExt(build_ext):
         generated = cythonize(
             self.extensions,
             build_dir=build_dir,
-            force=force,
+            force=self.force,
             nthreads=workers,
             quiet=True,
             compiler_directives=DIRECTIVES,
@@ -159,10 +131,7 @@ setup(
     cmdclass={"build_ext": BuildExt},
     options={"build_ext": {"parallel": os.cpu_count()}},
     ext_modules=[
-        *[
-            module(".".join(Path(path).with_suffix("").parts), [f"src/{path}"], optimisation(path))
-            for path in SOURCES
-        ],
-        module(SHARED, [], "-O2"),
+        *[module(".".join(Path(path).with_suffix("").parts), [f"src/{path}"]) for path in SOURCES],
+        module(SHARED, []),
     ],
 )

@@ -14,7 +14,6 @@ import time
 from collections.abc import Sequence
 
 from bench import scenarios
-from bench.harness.machine import profile_guided
 from bench.harness.runner import run_section
 from bench.harness.section import EFFORTS
 from bench.report import page, readme
@@ -43,22 +42,22 @@ def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
 def main(argv: Sequence[str] | None = None) -> int:
     args = arguments(argv)
     effort = "smoke" if args.smoke else "quick" if args.quick else "full"
-    plain, guided = RESULTS / effort, RESULTS / effort / "profile-guided"
+    folder = RESULTS / effort
     measured = []
     for name in [] if args.page else args.sections or scenarios.names():
-        print(f"## {name}{' (profile-guided)' * profile_guided()}\n", flush=True)
+        print(f"## {name}\n", flush=True)
         start = time.monotonic()
-        section = run_section(name, effort, guided if profile_guided() else plain)
+        section = run_section(name, effort, folder)
         print(page.body(section, details=True))
         print(f"\n{name} took {time.monotonic() - start:.1f} s.\n", flush=True)
         measured.append(section)
     if measured:
         print(f"## Missed targets\n\n{page.missed_targets(measured)}\n")
 
-    sections = stored(plain)
+    sections = stored(folder)
     missing = sorted(set(scenarios.names()) - {section.name for section in sections})
-    path = page.PAGE if effort == "full" and not missing else plain / page.PAGE.name
-    page.write(path, sections, stored(guided), EFFORTS[effort])
+    path = page.PAGE if effort == "full" and not missing else folder / page.PAGE.name
+    page.write(path, sections, EFFORTS[effort])
     print(f"Wrote {path}")
     if path == page.PAGE:
         readme.write(sections)

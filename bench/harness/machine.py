@@ -10,7 +10,6 @@ import platform
 import subprocess
 from pathlib import Path
 
-import redlock_fast
 from bench.harness import node
 from redlock_fast.testing import find_server
 
@@ -34,11 +33,6 @@ def processor() -> str:
             if line.startswith("model name"):
                 return line.partition(":")[2].strip()
     return platform.processor() or platform.machine()
-
-
-def profile_guided() -> bool:
-    """Whether the imported package is the one that `make optimised` builds."""
-    return Path(redlock_fast.__file__).match("build/optimised/src/redlock_fast/*")
 
 
 def describe() -> dict[str, str]:

@@ -27,7 +27,7 @@ METHOD = """\
 
 Clients and servers share one machine and talk over loopback; a relay process adds any stated round
 trip, and some overhead of its own. redlock_fast is compiled as `pip install` compiles it from
-source, without profile-guided optimization unless labelled.
+source.
 
 The clients of a comparison take turns on the same servers, typically for {effort.seconds:g} s in
 each of {effort.rounds} rounds ({effort.brief.rounds} for slow or secondary comparisons). Ratios are
@@ -116,10 +116,8 @@ def draw(plot: Plot, folder: Path) -> str:
     return f"![{plot.title}]({folder.name}/{file})"
 
 
-def write(
-    path: Path, sections: Sequence[Section], guided: Sequence[Section], effort: Effort
-) -> None:
-    """Write the page and replace its plots. `guided` holds results of a profile-guided build."""
+def write(path: Path, sections: Sequence[Section], effort: Effort) -> None:
+    """Write the page and replace its plots."""
     folder = path.with_suffix("")
     folder.mkdir(parents=True, exist_ok=True)
     for old in folder.glob("*.svg"):
@@ -129,13 +127,9 @@ def write(
         parts.append(f"## {scenarios.load(section.name).__doc__}".strip())
         parts += [draw(item, folder) for item in section.items if isinstance(item, Plot)]
         parts.append(body(section))
-    if guided:
-        parts += ["## Profile-guided build", "`make bench-optimised` measures this build."]
-        items = [item for section in guided for item in section.items]
-        parts += map(markdown, figure_tables(items))
     parts.append(METHOD.format(effort=effort))
     facts: dict[str, set[str]] = {}
-    for section in (*sections, *guided):
+    for section in sections:
         for name, value in section.environment.items():
             facts.setdefault(name, set()).add(value)
     parts.append("\n".join(f"- {name}: {'; '.join(sorted(facts[name]))}" for name in facts))

@@ -35,7 +35,7 @@ def test_scenario_runs_and_renders(name, tmp_path):
     assert not section.error
     if section.unavailable:
         pytest.skip(section.unavailable)
-    page.write(tmp_path / "page.md", [section], [], EFFORTS["smoke"])
+    page.write(tmp_path / "page.md", [section], EFFORTS["smoke"])
     assert "| ---" in (tmp_path / "page.md").read_text()
 
 
@@ -67,11 +67,6 @@ def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeyp
     assert tail.count("| 1.3 times that of a peer |\n") == len(scenarios.names())
     assert before.startswith(head)
     assert before.endswith(tail.partition("\n\n")[2])
-
-    monkeypatch.setattr(command, "profile_guided", lambda: True)
-    assert command.main(["latency"]) == 0
-    plain, guided = page.PAGE.read_text().split("## Profile-guided build")
-    assert plain.count("figure of latency") == guided.count("figure of") == 1
 
 
 def test_a_section_that_runs_too_long_fails(tmp_path, monkeypatch):
