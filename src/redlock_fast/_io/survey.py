@@ -38,6 +38,8 @@ Exchange = Generator[tuple[socket.socket, int] | None, None, Any]
 STAGGER_S = 0.1
 # A survey lasts at most this many timeouts, however slowly replies trickle in.
 _MAX_TIMEOUTS = 10
+# So many connections of one survey that break are made again.
+_MAX_BREAKS = 2
 # CLUSTER SLOTS of 16384 separate ranges, with two replicas each, takes about 5 MB.
 _MAX_REPLY_BYTES = 16 << 20
 _CHUNK = 1 << 16
@@ -57,6 +59,10 @@ if hasattr(os, "register_at_fork"):
         after_in_parent=lambda: _in_openssl.release(),
         after_in_child=_new_lock_in_child,
     )
+
+
+class _Broken(LookupFailed):
+    """An open connection was closed or reset."""
 
 
 @dataclass(eq=False)
@@ -88,6 +94,7 @@ class Survey:
         self._began_s = time.monotonic()
         self._patience_s: float | None = None
         self._wants_next_address = False
+        self._breaks = 0
         self._visits: list[_Visit] = []
         self._logins: dict[int, Login] = {}
 
@@ -176,6 +183,9 @@ class Survey:
         except LookupFailed as failure:
             self.fail(failure.cause, failure.outcome)
             self._end(visit)
+            if isinstance(failure, _Broken) and not visit.untried and self._breaks < _MAX_BREAKS:
+                self._breaks += 1
+                self._begin(visit.server, deque())
             self._follow(visit)
         except StopIteration as done:
             self._end(visit)
@@ -268,6 +278,8 @@ def _exchange(
                 login = ("AUTH", username, secret) if username else ("AUTH", secret)
                 yield from _request(link, [login])
             return (yield from _request(link, commands))
+    except (ConnectionResetError, ConnectionAbortedError, BrokenPipeError) as error:
+        raise _Broken(error.strerror or "closed by the server") from None
     except OSError as error:
         if not type(error).__name__.startswith("SSL"):  # a Python may lack the ssl module
             raise LookupFailed(error.strerror or "closed") from None
@@ -291,7 +303,7 @@ class _Link:
             self._raw.connect(address)
         yield self._raw, EVENT_WRITE
         if error := self._raw.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-            raise LookupFailed(os.strerror(error))
+            raise OSError(error, os.strerror(error))
         if server.tls is not None:
             self._raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             ssl = self._ssl = sys.modules["ssl"]  # imported with the TLS options, and only then
@@ -334,7 +346,7 @@ class _Link:
             with suppress(BlockingIOError):
                 if data := self._raw.recv(_CHUNK):
                     return data
-                raise LookupFailed("closed by the server")
+                raise ConnectionResetError
 
 
 def _request(link: _Link, commands: Sequence[Command]) -> Exchange:
@@ -346,8 +358,10 @@ def _request(link: _Link, commands: Sequence[Command]) -> Exchange:
         if reply is False:
             data = yield from link.receive()
             received += len(data)
-            if not data or received > _MAX_REPLY_BYTES:
-                raise LookupFailed("a reply is too long" if data else "closed by the server")
+            if not data:
+                raise ConnectionResetError
+            if received > _MAX_REPLY_BYTES:
+                raise LookupFailed("a reply is too long")
             reader.feed(data)
         elif isinstance(reply, hiredis.ReplyError):
             kind = error_kind(str(reply))

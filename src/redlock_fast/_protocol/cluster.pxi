@@ -223,8 +223,9 @@ cdef class Cluster(Master):
     cdef int readiness(self, Round round, int64_t now) except -1:
         """That of a single item's node; a batch waits for each node that has not failed."""
         cdef ClusterNode node
-        if not self.by_endpoint:
-            return UNAVAILABLE if self.health.failures and self._is_fresh(now) else SOON
+        if not self.by_endpoint:    # a seed that has failed before this round may be back
+            has_failed = self.health.failures and round.waiting and self.looked_ns >= round.start_ns
+            return UNAVAILABLE if has_failed else SOON
         if round.k == 1:
             node = self._owner(round.key_of(0))
             return UNAVAILABLE if node is None else node.readiness(now)

@@ -148,7 +148,8 @@ cdef class SlotsRefresher(Refresher):
 
     cdef LookupRequest _request(self):
         cdef LookupRequest request
-        self.urgent = min(self.urgent + 1, 5) if self.cluster.in_trouble() else 0
+        most = 5 if self.cluster.by_endpoint else 1     # without a table, rounds wait for this
+        self.urgent = min(self.urgent + 1, most) if self.cluster.in_trouble() else 0
         request = self.cluster.begin_lookup()
         # The seeds may be slow, so the first lookups after trouble do without them.
         if self.began_ns - self.verified_ns >= ROUTINE_NS and not 0 < self.urgent < 3:

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import redis.asyncio
 import valkey.asyncio
-from support.fakes import CLOSE, SILENCE
+from support.fakes import CLOSE, RESET, SILENCE
 
 from redlock_fast._config.masters import parse_masters
 from redlock_fast._io import names, survey
@@ -278,3 +278,12 @@ def test_a_malformed_slot_table_is_refused_and_not_shown(group, reply):
     with pytest.raises(LookupFailed) as caught:
         find_slots(group("cluster", reply), FOREVER())
     assert "tulip" not in str(caught.value)
+
+
+@pytest.mark.parametrize("breaks", [1, 2, 3])
+@pytest.mark.parametrize("how", [CLOSE, RESET], ids=str)
+def test_a_seed_is_asked_again_after_two_breaks_at_most(make_fake, how, breaks):
+    seed = make_fake(lambda _, talk: how if talk.index < breaks else node(7000, "a"))
+    seeds = parse_masters(f"redis+cluster://127.0.0.1:{seed.port}")[0].seeds
+    replies = list(FOREVER().run(seeds, [("CLUSTER", "SLOTS")], 1))
+    assert (len(replies), len(seed.talks)) == (breaks < 3, min(breaks + 1, 3))
