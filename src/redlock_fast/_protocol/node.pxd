@@ -107,7 +107,7 @@ cdef class Node:
     cdef int64_t serial                     # connections ever made
     cdef int64_t dialled_ns                 # when the last dial for `connection` began
     cdef int64_t spare_ns                   # no spare connection is opened before this
-    cdef bint ended_unused                  # the last connection was ready, and closed unused
+    cdef int furthest                       # how far connections have got since one was of use
     cdef bint broke_at_combined             # it broke at its first combined command, as proxies do
     cdef str run_id                         # of its server, if that has a vote through it; or ""
 

@@ -229,9 +229,10 @@ cdef class Node:
 
     cdef bint redial_early(self, int64_t now) except -1:
         """End the backoff if the server was merely away, and may be back. Returns whether."""
+        cdef int64_t pause_ns = min(self.health.failures, 4) * <int64_t> rules.BACKOFF_FIRST_NS
         if (
             self.connection is not None or self.health.outcome not in _AWAY
-            or now - self.dialled_ns < <int64_t> rules.BACKOFF_FIRST_NS
+            or now - self.dialled_ns < pause_ns
         ):
             return False
         self.health.end_backoff(now)
@@ -312,6 +313,7 @@ cdef class Node:
         """One of the node's connections has ended. Returns whether the node is left without one."""
         cdef bint spare = connection is self.spare
         cdef bint idle, was_well
+        cdef int stage = 2 * connection.last_state + connection.tls_opened
         cdef Connection following = None
         if not spare and connection is not self.connection:
             return False        # its end was handled already
@@ -328,16 +330,21 @@ cdef class Node:
             self.locator.note_failure(connection.address)
         self._count_end(connection)
         if spare:
-            self.spare_ns = now + self.shared.jittered_ns(SILENCE_NS)
+            # A server that leaves a handshake unanswered has paused, and will have many to answer.
+            is_paused = connection.last_state == HANDSHAKE and connection.outcome == "timeout"
+            pause_ns = connection.timeouts.connect_ns if is_paused else 0
+            self.spare_ns = now + pause_ns + self.shared.jittered_ns(SILENCE_NS)
             return False
-        # An idle connection that a server or a firewall closed is opened again at once, also one
-        # that was never used. If the next one serves no command either, the backoff begins.
+        # A connection that gets further than the last ones shows that the server is back. So an
+        # idle one that is closed is opened again at once, the first time also if it was never used.
         idle = (
             connection.last_state == READY and connection.outcome == "closed"
             and not replies_due(connection)
         )
-        was_well = connection.pipeline.served or idle and not self.ended_unused
-        self.ended_unused = idle and not connection.pipeline.served
+        was_well = connection.pipeline.served or idle and stage > self.furthest
+        if stage > self.furthest:
+            self.health.failures = 0
+        self.furthest = 0 if connection.pipeline.served else max(self.furthest, stage)
         self.fail_in_flight(connection, now)
         self.health.disconnected(connection.outcome, connection.cause + hint, was_well, now)
         return True

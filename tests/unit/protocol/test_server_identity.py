@@ -430,6 +430,16 @@ def test_c42_a_second_connection_that_fails_backs_off_and_disturbs_nobody() -> N
     assert engine.events == []
 
 
+def test_a_paused_server_gets_no_second_spare_connection_at_once():
+    engine = ready_engine(timeouts=Timeouts.adaptive())
+    now = T0 + spare_after_ms(engine, T0) * MS
+    begin_dial(engine, 0, now, spare=True)
+    opened(engine, 0, now, spare=True)
+    engine.tick(now := now + 2000 * MS)
+    assert connection_of(engine, 0, spare=True) is None
+    assert engine.topology.nodes[0].due_ns(True) - now == 2600 * MS
+
+
 def spare_after_ms(engine, now):
     """Send a command at `now` that gets no reply. Returns when a spare connection is due."""
     engine.start(set_round(1), now)
