@@ -79,7 +79,7 @@ cdef class ThreadRunner:
     cdef GilPolicy gil
     cdef bint greenlet_flushes      # a greenlet is about to send what all have queued
     # left to the owner of the client's lock
-    cdef object unstarted           # a deque of rounds
+    cdef list unstarted
     cdef bint run_wanted
 
     cpdef int enter(self) except -1

@@ -11,8 +11,6 @@ Signal handlers run between waits, when their thread has no lock and is not the 
 run inside `ssl`, with the client's lock held; calls of the client are then refused.
 """
 
-from collections import deque
-
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from libc.stdlib cimport free
@@ -57,7 +55,7 @@ cdef class ThreadRunner:
         self.native_renewer = NativeRenewer(self.reactor)
         self.waiters = Waiters(self.reactor)
         self.greenlets = GreenletWaiters(self.reactor.sockets)
-        self.unstarted = deque()
+        self.unstarted = []
         self.tick_ns = TICK_NS
         self.keep_gil = True
 
@@ -233,7 +231,7 @@ cdef class ThreadRunner:
         if self.run_wanted or self.reactor.needs_run(now):
             self._run_once(True, None)
         while self.unstarted:
-            round = self.unstarted.popleft()
+            round = self.unstarted.pop(0)
             if round.waiter == NULL or round.start_ns:
                 continue        # its caller has stopped waiting, or has left it here twice
             now = clock_ns()
@@ -286,7 +284,7 @@ cdef class ThreadRunner:
     cdef void _give(self) noexcept:
         """Release the client's lock. A waiting caller takes over the work that is left."""
         self.reactor.lock.give()
-        if self.run_wanted or len(self.unstarted):
+        if self.run_wanted or self.unstarted:
             self.reactor.sockets.request_run()
 
     # -- sending and waiting -----------------------------------------------------------------------
@@ -329,7 +327,7 @@ cdef class ThreadRunner:
         return 0
 
     cdef int _wait_in_greenlet(self, Waiter* w, int64_t until, object hub) except -1:
-        cdef bint unsent = self.engine.dirty or self.reactor.sockets.pending or len(self.unstarted)
+        cdef bint unsent = self.engine.dirty or self.reactor.sockets.pending or self.unstarted
         if unsent and not self.greenlet_flushes:
             self.greenlet_flushes = True
             try:
