@@ -67,6 +67,8 @@ cdef class AsyncioRunner:
     cdef int epoch                  # counts the changes of `loop`
     cdef object watcher             # None: the loop does not watch the sockets
     cdef object call_soon, send_callback, resume_callback, loop_getter      # cached bound methods
+    cdef object finished            # an `asyncio.Future` that is done
+    cdef bint is_shared             # the last round began while another one ran
     cdef bint send_scheduled
     cdef bint resume_scheduled
     cdef bint resuming              # tasks are running inside `_resume_tasks`
@@ -95,4 +97,5 @@ cdef class AsyncioRunner:
     cdef list _take_ended(self)
     cdef int _schedule_resume(self) except -1
     cdef int _schedule_send(self) except -1
+    cdef int _send_in_task(self) except -1
     cdef int _send(self) except -1

@@ -1,7 +1,8 @@
 """Runs the rounds of any number of tasks over one reactor, in one event loop.
 
-The commands of one loop iteration are sent together at its end. Tasks whose rounds have ended are
-resumed together in one callback, and their next commands are sent at the end of that callback.
+The commands of one loop iteration are sent together at its end; those of a client's only task, at
+once. Tasks whose rounds have ended are resumed together in one callback, and their next commands
+are sent at the end of that callback.
 
 The client's lock is acquired here only to exclude forks, finalizers and the renewers' threads.
 
@@ -34,6 +35,10 @@ cdef int64_t LOCK_NS = 5_000_000_000
 # that its latest round has lasted, and within these bounds.
 cdef int64_t POLL_LEAST_NS = 500_000
 cdef int64_t POLL_MOST_NS = 20_000_000
+
+
+def _throw(exc):
+    raise exc
 
 
 def _resolve(futures):
@@ -98,6 +103,8 @@ cdef class AsyncioRunner:
         self.send_callback = self._on_send
         self.resume_callback = self._on_resume
         self.loop_getter = self._get_loop
+        self.finished = loop.create_future()
+        self.finished.set_result(None)
         self.loop = loop
         self.observer().on_new_loop(loop)
         return 0
@@ -120,7 +127,7 @@ cdef class AsyncioRunner:
     cdef int _reset(self) except -1:
         """Forget the loop and its tasks, and break the reference cycles of the cached methods."""
         self.epoch += 1
-        self.loop = self.call_soon = self.watcher = None
+        self.loop = self.call_soon = self.watcher = self.finished = None
         self.send_callback = self.resume_callback = self.loop_getter = None
         self.send_scheduled = self.resuming = self.resume_scheduled = False
         self.queue = RoundQueue()
@@ -158,17 +165,24 @@ cdef class AsyncioRunner:
         return 0
 
     cdef int _start(self, RoundFuture future) except -1:
+        cdef bint was_shared = self.is_shared, at_once
         # A scheduled send means that an earlier round of this iteration has made the check.
         if not self.send_scheduled and self.reactor.needs_run(clock_ns()):
             self._run_in_task()
         future.set_stage(RUNNING)
         future.round.waiter = <void*> future
         self.queue.add(future)
+        self.is_shared = len(self.queue.running) > 1
+        # That saves a loop iteration. With other tasks about, it would cost the server more reads.
+        at_once = not (was_shared or self.is_shared or self.send_scheduled or self.resuming)
         self._lock()
+        self.send_scheduled |= at_once
         try:
             self.engine.start(future.round, clock_ns())
         finally:
             self._unlock()
+            if at_once:
+                self._send_in_task()
         # Even if the round has ended at once, the task yields: retries must not block the loop.
         return self._schedule_resume() if future.round.ended else 0
 
@@ -319,6 +333,14 @@ cdef class AsyncioRunner:
         if self.send_scheduled:
             self._admit()       # withdrawn rounds may have made room
             self._send()
+
+    cdef int _send_in_task(self) except -1:
+        """Send. What a signal handler raises inside `ssl` goes to the loop, as for other sends."""
+        try:
+            self._send()
+        except BaseException as exc:
+            self.call_soon(_throw, exc)
+        return 0
 
     cdef int _send(self) except -1:
         self.send_scheduled = False

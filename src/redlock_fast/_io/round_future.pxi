@@ -1,9 +1,20 @@
-from asyncio import CancelledError
+from asyncio import CancelledError, Task
 from contextvars import copy_context
 
 cdef extern from "Python.h":
+    bint PyCFunction_Check(object function)
+    void* PyCFunction_GET_SELF(object function)
     int PyContext_Enter(object context) except -1
     int PyContext_Exit(object context) except -1
+
+
+cdef object _TASK = Task
+
+
+cdef inline bint _wakes_task(object callback) noexcept:
+    """Is this done callback a method of a plain `asyncio.Task`?"""
+    cdef void* owner = PyCFunction_GET_SELF(callback) if PyCFunction_Check(callback) else NULL
+    return owner != NULL and type(<object> owner) is _TASK
 
 
 def _no_result():
@@ -100,7 +111,7 @@ cdef class RoundFuture:
     def add_done_callback(self, callback, *, context=None):
         if context is None:
             context = copy_context()
-        if self.done():
+        if self.stage >= ENDED or self.failure is not None:
             self.runner.call_soon(callback, self, context=context)
         elif self.callback is None:
             self.callback, self.context = callback, context
@@ -153,7 +164,8 @@ cdef class RoundFuture:
             self.callback = self.context = None
             PyContext_Enter(context)
             try:
-                callback(self)
+                # A task only checks for an exception, which is faster with asyncio's own future.
+                callback(self.runner.finished if _wakes_task(callback) else self)
             finally:
                 PyContext_Exit(context)
         return 0
