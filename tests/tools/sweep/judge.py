@@ -39,6 +39,8 @@ def verdicts(trial):
 
 def needs_reference(case, kind):
     """Do the documents leave this open, so that it counts only if redis-py's `Lock` does better?"""
+    if case.caller == "dropin" and kind in ("failed", "late"):
+        return True  # it has redis-py's timeouts, one for each step, and redis-py's retries
     beyond = len(case.faults) > 1 or case.load in ("busy", "clients") or case.operation == "os_exit"
     comparable = case.operation not in ("detach", "late_detach")
     return beyond and comparable and kind in ("failed", "key-left", "rate")
