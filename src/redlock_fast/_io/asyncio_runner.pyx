@@ -200,7 +200,7 @@ cdef class AsyncioRunner:
         cdef Round round = future.round
         cdef int64_t spent_ns = self.queue.outage_ns(round, clock_ns())
         if future.stage == QUEUED and future.callback is not None:
-            spend_patience(round, self.engine.timeouts.patience_ns, spent_ns)
+            spend_patience(round, self.engine.timeouts.patience_ns, spent_ns, 1)
             try:
                 self._start(future)
             except BaseException as exc:    # belongs to this future's task

@@ -113,7 +113,7 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
     reason = ""
     try:
         if old != new:
-            reason = yield from _replace_token(session, hold, old, new)
+            reason = yield from _replace_token(session, hold, old, new, call.since_ns)
         elif value != new:
             reason = yield from _remove_label(session, hold, new)
     finally:
@@ -134,13 +134,16 @@ def _loss(hold: Hold, now: int) -> str:
     return "foreign" if now < hold.deadline_ns else "expired"
 
 
-def _replace_token(session: Session, hold: Hold, old: bytes, new: bytes) -> Plan[str]:
+def _replace_token(
+    session: Session, hold: Hold, old: bytes, new: bytes, since_ns: int
+) -> Plan[str]:
     """Give a detached lock's keys a new token. Returns why the lock is lost, or "" if it is not.
 
     Keys whose token no caller gets are deleted.
     """
     engine = session.engine
-    call = session.call(BY_RETRIES)
+    call = session.call(BY_RETRIES, since_ns=since_ns)
+    call.note_progress()
     unused = {old: hold.reached, new: hold.reached}  # the masters that may have each token
     try:
         while True:

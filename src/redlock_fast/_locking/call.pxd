@@ -15,7 +15,7 @@ cdef class Call:
     cdef readonly bint counts_retries
     cdef Settings _settings
     cdef Driver _driver
-    cdef int64_t _patience_ns, _patience_ends_ns
+    cdef int64_t _patience_ns, _step_ns, _patience_ends_ns
     cdef int _repeats
     cdef bint _has_wait, _is_shared, _is_repeat
     cdef Round _noted

@@ -51,6 +51,7 @@ class Call:
         self._settings = settings
         self._driver = driver
         self._patience_ns = engine.timeouts.patience_ns
+        self._step_ns = engine.timeouts.step_ns
         self._has_wait = wait_ns > 0
         self._is_shared = self._patience_ns > 0 and wait_ns <= 0 and not engine.timeouts.uniform
         self.since_ns = since_ns
@@ -91,11 +92,16 @@ class Call:
         """No quorum has replied since the call began, which has waited for another one's round."""
         self._patience_ends_ns = self.since_ns + self._patience_ns
 
+    def note_progress(self) -> None:
+        """A step of the call has succeeded. The next one has the rest of its patience, or half."""
+        self.note_silence()
+        self._patience_ends_ns = max(self._patience_ends_ns, self._driver.now() + self._step_ns)
+
     def repeats(self, round: Round, now: int) -> bool:
         """Note a round, and say whether to make a new one at once, which counts as no retry.
 
-        That is so if it lost its quorum with a connection that broke or was replaced: the server
-        may be healthy.
+        That is so if it lost its quorum with a connection that broke or was replaced, or ended for
+        its short ttl: the server may be healthy.
         """
         self.note(round, now)
         if not round.interrupted or now >= self._patience_ends_ns or self._repeats >= MAX_REPEATS:

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Final, NamedTuple
 
 from redlock_fast._locking import label
+from redlock_fast._locking.call import Call
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
@@ -42,21 +43,22 @@ UNKNOWN: Final = Holder(None, None, None)
 
 
 def find_holder(
-    session: Session, name: str | bytes, key: bytes, split_is_no: bool = False
+    session: Session, name: str | bytes, key: bytes, split: Call | None = None
 ) -> Plan[Holder | None]:
     """The holder that a quorum names, or `UNKNOWN`; None if there is none. Raises `NoQuorum`.
 
     Args:
-        split_is_no: None is also the result if a quorum replies, but silent masters would decide.
+        split: a call whose vote was split. For that one, None is also the result if a quorum
+            replies, but silent masters would decide.
     """
     engine = session.engine
 
     def make() -> Round:
         round = single_round(HOLDER, engine.n, key, b"", -1, ALL_MASTERS)
-        round.split_is_no = split_is_no
+        round.split_is_no = split is not None
         return round
 
-    round = yield from session.call().run(make)
+    round = yield from (split or session.call()).run(make)
     if round.verdict(0) == NO_QUORUM:
         raise no_quorum(engine, round, "cannot tell who holds", name)
     if round.verdict(0) == NO:

@@ -109,5 +109,5 @@ cdef class Session:
     cpdef int64_t due_ns(self) except? -1
 
 
-cdef int64_t _began_ns(Hold hold) noexcept
+cpdef int64_t began_ns(Hold hold) noexcept
 cpdef int64_t longest_ms(Hold hold) noexcept

@@ -169,9 +169,7 @@ class Session:
             return False
         if not hold.request.kind.shared:  # from `holds`, it could be handed over to a writer
             self.queues.holds[hold.key] = hold
-        self.count_grant(
-            hold, since_ns or hold.acquire_round.asked_ns or hold.acquire_round.start_ns, now
-        )
+        self.count_grant(hold, since_ns or began_ns(hold), now)
         return True
 
     def grant(self, hold: Hold, now: int) -> bool:
@@ -292,7 +290,7 @@ class Session:
         """The deadline that the replies to the native renewer prove; 0 if they prove none."""
         if expiry.handle is None:
             return 0
-        adrift = self.engine.topology.adrift(hold.key, hold.token, _began_ns(hold), FOREVER)
+        adrift = self.engine.topology.adrift(hold.key, hold.token, began_ns(hold), FOREVER)
         witnesses = hold.witnesses(hold.deadline_ns, adrift) & ~self._undercutting(hold, expiry)
         return min(expiry.handle.until_ns(witnesses), expiry.latest_ns())
 
@@ -300,7 +298,7 @@ class Session:
         """The masters that may still run a lost extension of this lock, of shorter terms."""
         if expiry.stale_ms >= expiry.ttl_ms:
             return 0
-        return self.engine.topology.adrift(hold.key, hold.token, _began_ns(hold), expiry.ttl_ms)
+        return self.engine.topology.adrift(hold.key, hold.token, began_ns(hold), expiry.ttl_ms)
 
     def _apply_renewals(self, hold: Hold, expiry: Expiry) -> None:
         """Raise the deadline by those replies before they are dropped.
@@ -402,7 +400,7 @@ class Session:
         until = expiry.bound_ns(round.start_ns)
         doubted = self._undercutting(hold, expiry)
         if doubted and not is_quorum(round.granted(item, now) & ~doubted, round.n):
-            lost_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, _began_ns(hold))
+            lost_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
             lasting_ns = self.settings.lasting_ns(max(lost_ms, expiry.stale_ms))
             until = min(until, round.start_ns + lasting_ns)
         self.engine.counters.count(EXTENDED)
@@ -670,7 +668,7 @@ class Session:
             self.schedule.put(hold, hold.deadline_ns, hold.deadline_ns)
 
 
-def _began_ns(hold: Hold) -> int:
+def began_ns(hold: Hold) -> int:
     """When the first command of a lock may have been sent."""
     return hold.acquire_round.asked_ns or hold.acquire_round.start_ns
 

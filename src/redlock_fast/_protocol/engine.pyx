@@ -156,11 +156,12 @@ cdef class Engine:
 
         Without a quorum nothing is sent: two new services would each lock the first server that
         they reach, and block each other. With one, new locks wait for the others, as long again as
-        the quorum took, or for a millisecond: a lock on a bare quorum goes to a second client after
-        one restart. A master whose last connection failed is not waited for.
+        the quorum took, or for a millisecond, but only in the first half of their time: a lock on
+        a bare quorum goes to a second client after one restart. A master whose last connection
+        failed is not waited for.
         """
         cdef int i, readiness, ready = 0, soon = 0
-        cdef int64_t view_ns = 0
+        cdef int64_t view_ns = 0, half_ns
         for i in range(self.n):
             readiness = (<Master> self.topology.master_at[i]).readiness(round, now)
             if readiness == AVAILABLE:
@@ -177,8 +178,9 @@ cdef class Engine:
         if soon == 0 or not round.creates:
             return False
         if round.waiting and self.linger_ns < round.start_ns:
-            self.linger_ns = now + max(now - round.start_ns, 1_000_000)
-        return now < self.linger_ns
+            half_ns = (round.start_ns + round.limit_ns) // 2
+            self.linger_ns = min(now + max(now - round.start_ns, 1_000_000), half_ns)
+        return now < self.linger_ns and not (round.waiting and now >= round.limit_ns)
 
     cdef bint _awaits_view(self, Round round, int64_t ended_ns, int64_t now) noexcept:
         """Is a round to wait for the lookup of a Sentinel set whose view ended at `ended_ns`?
@@ -414,17 +416,18 @@ cdef class Engine:
         cdef Round round
         cdef Link* link = self.open.after
         cdef uint32_t responsive = 0
+        cdef int64_t kept_ns
         for master in self.topology.masters:
             responsive |= <uint32_t> master.is_responsive() << master.index
         if link != &self.open and not responsive & self.awaited:
             return 0        # there may be many rounds, and none can go on
         self.awaited = 0
+        kept_ns = self.timeouts.step_ns if is_quorum(responsive, self.n) else 1
         while link != &self.open:
             round = <Round> link.round
             link = link.after
             if round.waiting and not self._awaits_connections(round, now):
-                if not is_quorum(responsive, self.n):   # so its wait was no progress
-                    spend_patience(round, self.timeouts.patience_ns, now - round.active_ns)
+                spend_patience(round, self.timeouts.patience_ns, now - round.active_ns, kept_ns)
                 round.waiting = False
                 round.awaiting = 0
                 self.changed = True

@@ -24,6 +24,12 @@ cdef int64_t _ttl_share_ns(Round round, Timeouts timeouts) noexcept:
     return timeouts.patience_ns
 
 
+cdef inline bint _ends_for_ttl(Round round, Timeouts timeouts) noexcept:
+    """Has a round given up for its short ttl, so that its call may have patience left?"""
+    is_short = _ttl_share_ns(round, timeouts) < timeouts.patience_ns
+    return is_short and round.ending == OUTAGE and not round.waiting
+
+
 cdef int64_t _patience_ns(Round round, Timeouts timeouts) noexcept:
     """How long a round may wait for a quorum, whatever its caller's `wait`."""
     if round.waiting:
@@ -42,7 +48,8 @@ cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
     """When a round of a client with patience ends, unless more replies come."""
     cdef Node node
     cdef Connection connection
-    cdef int64_t slow_ns = timeouts.slow_ns, progress_ns = round.active_ns, until = 0
+    cdef int64_t slow_ns = timeouts.slow_ns, patience_ns = _patience_ns(round, timeouts)
+    cdef int64_t until = round.active_ns + patience_ns, step_ns = min(patience_ns, timeouts.step_ns)
     for node in nodes:
         connection = node.connection
         if connection is None or not _awaits(round, node.index):
@@ -50,9 +57,8 @@ cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
         if connection.state == READY and not round.waiting:
             slow_ns = max(slow_ns, connection.slow_ns)
         elif connection.state == HANDSHAKE and timeouts.per_step and not node.health.failures:
-            progress_ns = max(progress_ns, connection.pipeline.quiet_ns)
-    if _is_patient(round):
-        until = min(progress_ns + _patience_ns(round, timeouts), _wait_ends_ns(round, timeouts))
+            until = max(until, connection.pipeline.quiet_ns + step_ns)
+    until = min(until, _wait_ends_ns(round, timeouts)) if _is_patient(round) else 0
     return min(max(until, round.active_ns + slow_ns), round.until_ns)
 
 
@@ -67,7 +73,7 @@ cdef str _why(Round round, Timeouts timeouts, int64_t now):
         if round.must_arrive or not _is_patient(round):
             return waited
         return f"{waited} in the last attempt, and the call's wait is over"
-    if not round.waiting and _ttl_share_ns(round, timeouts) < timeouts.patience_ns:
+    if _ends_for_ttl(round, timeouts):
         return f"{waited}; a lock with a longer ttl waits longer"
     return f"{waited}; check the server and the network, or set a longer master_timeout"
 
@@ -101,6 +107,7 @@ cdef int _time_out(Round round, list masters, Timeouts timeouts, int64_t now) ex
     cdef int readiness
     round.ending = _ending(round, masters, timeouts, now)
     round.why = _why(round, timeouts, now)
+    round.interrupted |= _ends_for_ttl(round, timeouts)
     for master in masters:
         if not _awaits(round, master.index):
             continue

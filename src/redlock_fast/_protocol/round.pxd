@@ -74,7 +74,7 @@ cdef class Round:
     cdef public bint ended          # every item has its verdict; later votes change nothing
     cdef Ending ending
     cdef str why                    # ... in words, for the causes of silent masters
-    cdef readonly bint interrupted  # a connection that it needed broke, or was not made yet
+    cdef readonly bint interrupted  # it has ended early, for its connection or for its ttl
     cdef readonly bint wanted       # RELEASE: other clients wait for the lock
     # per master, as bits
     cdef readonly uint32_t asked    # may hold our key, so is asked at all
@@ -129,10 +129,13 @@ cdef inline void restart_timer(Round round, int64_t now, int64_t timeout_ns) noe
     round.limit_ns = min(now + timeout_ns, round.until_ns)
 
 
-cdef inline void spend_patience(Round round, int64_t whole_ns, int64_t spent_ns) noexcept:
-    """Take time off its patience that it has waited in vain before its commands could be queued."""
-    if whole_ns and spent_ns:
-        round.patience_ns = max((round.patience_ns or whole_ns) - spent_ns, 1)
+cdef inline void spend_patience(
+    Round round, int64_t whole_ns, int64_t spent_ns, int64_t kept_ns
+) noexcept:
+    """Take the time before its commands could be queued off its patience, down to `kept_ns`."""
+    cdef int64_t left_ns = round.patience_ns or whole_ns
+    if spent_ns and left_ns > kept_ns:
+        round.patience_ns = max(left_ns - spent_ns, kept_ns)
 
 
 cdef inline void set_outcome(Round round, int master, Outcome outcome) noexcept:

@@ -9,6 +9,7 @@ class Timeouts:
     slow_ns: int
     connect_ns: int
     patience_ns: int
+    step_ns: int
     per_step: bool
     uniform: bool
     @staticmethod

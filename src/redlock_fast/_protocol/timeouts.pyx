@@ -17,6 +17,8 @@ cdef class Timeouts:
         connect_ns: the limit for one attempt to connect.
         patience_ns: how long a round waits for slow servers that it needs. Unless this is 0,
             `slow_ns` is a minimum, which grows with each connection's measured round trip.
+        step_ns: how much of its patience a call keeps after a step that has made progress, such
+            as connecting.
         per_step: `connect_ns` applies to each step of a handshake, not to their sum.
         uniform: all rounds have the whole patience, like the commands of a client with a socket
             timeout. Otherwise a release has none, and others at most a third of their ttl.
@@ -38,6 +40,7 @@ cdef class Timeouts:
         timeouts.connect_ns = (connect_ms or patience_ms) * 1_000_000
         timeouts.patience_ns = patience_ms * 1_000_000
         timeouts.per_step = connect_ms is None
+        timeouts.step_ns = timeouts.patience_ns // (2 if connect_ms is None and not uniform else 1)
         timeouts.uniform = uniform
         return timeouts
 

@@ -71,6 +71,54 @@ def test_a_stall_delays_every_verb_and_fails_none(verb, n):
     assert timed(world, lambda: VERBS[verb](world, hold)) == (True, 1500)
 
 
+@pytest.mark.parametrize("verb", ["acquire", "extend"])
+def test_a_stall_of_over_a_third_of_the_ttl_fails_no_call(verb):
+    world = default()
+    hold = world.acquire(ttl_ms=3000)
+    stall(world, 1500)
+    call = {
+        "acquire": lambda: world.acquire(b"new", 3000),
+        "extend": lambda: world.extend(hold, 3000),
+    }
+    result, ms = timed(world, call[verb])
+    assert (result is True or result.state is HELD, ms) == (True, 1500)
+
+
+@pytest.mark.parametrize("n", [1, 3])
+@pytest.mark.parametrize(("connect_ms", "limit_ms"), [(300, 2000), (1000, 2000), (1500, 2500)])
+@pytest.mark.parametrize("handshake", [False, True])
+def test_the_time_to_connect_counts_but_leaves_a_second(n, connect_ms, limit_ms, handshake):
+    world = default(n, ready=False)
+    world.masters[-1].stopped = n > 1
+    world.masters[0].connect_ns = connect_ms * MS
+    if handshake:
+        world.masters[0].stopped = True
+    else:
+        world.masters[0].answers["SET"] = lambda _: setattr(world.masters[0], "mute", True)
+    error, ms = timed(world, lambda: world.acquire(ttl_ms=TTL))
+    assert isinstance(error, NoQuorum)
+    assert limit_ms <= ms <= limit_ms + 50
+
+
+def test_a_hung_server_does_not_use_up_a_short_wait_of_a_new_client():
+    world = default(3, ready=False)
+    world.masters[0].connect_ns = 200 * MS
+    world.masters[2].stopped = True
+    hold, ms = timed(world, lambda: world.acquire(ttl_ms=TTL, wait_ns=300 * MS))
+    assert (hold.state, ms) == (HELD, 200)
+
+
+def test_a_break_after_an_outage_is_repeated():
+    world = default(ready=False)
+    (master,) = world.masters
+    master.up = False
+    timed(world, lambda: world.acquire(ttl_ms=TTL, wait_ns=3000 * MS))
+    world.sleep(50 * MS)
+    master.up, master.delay_ns = True, 5 * MS
+    after(world, 2, lambda: world.cut(0))
+    assert world.acquire(ttl_ms=TTL).state is HELD
+
+
 @pytest.mark.parametrize("executed", [False, True])
 @pytest.mark.parametrize("verb", VERBS)
 def test_every_verb_is_repeated_when_its_connection_breaks(verb, executed):
@@ -204,9 +252,9 @@ def test_a_call_that_begins_during_a_stall_waits_too():
     [
         (TTL, 0, 2000, 2000, "check the server and the network"),
         (TTL, None, 2000, 2000, "check the server and the network"),
-        (1500, 0, 500, 500, "a longer ttl"),
+        (1500, 0, 1500, 1500, "a longer ttl"),
         (1500, None, 2000, 2200, "silent"),  # retries share the 2 s
-        (30, 0, 50, 50, "a longer ttl"),
+        (30, 0, 150, 150, "a longer ttl"),
         (TTL, 300, 300, 350, "wait is over"),
         (TTL, 5000, 4999, 5050, "wait is over"),
     ],
@@ -399,6 +447,16 @@ def test_silence_is_an_outage_for_every_kind_after_the_same_time(kind, wait_ns, 
 def try_lock(world, _):
     refused = world.run(contend(world.session, Request(TTL, 0), "k", b"k", None))
     return world.run(retry_split(world.session, refused)).state is HELD
+
+
+def test_the_retry_of_a_split_vote_has_what_is_left_of_the_limit():
+    world = default(3)
+    world.plant(0)
+    world.masters[2].stopped = True
+    world.masters[1].delay_ns = 800 * MS
+    after(world, 790, lambda: setattr(world.masters[0], "stopped", True))
+    error, ms = timed(world, lambda: try_lock(world, 0))
+    assert (type(error), ms) == (NoQuorum, 2000)
 
 
 @pytest.mark.parametrize("kind", [*KINDS.args[1], try_lock])

@@ -76,7 +76,7 @@ class Waiter(QueueEntry):
     Args:
         key: the key of `name`.
         first: the call's first attempt, if the driver has made and judged one.
-        call: the limit of a group's call; None if the call acquires only this lock.
+        call: the limit of a call that has other steps too, such as a group's; else None.
 
     Attributes:
         strict: it never passes a client that it knows to be ahead: it is fair, or a reader.
