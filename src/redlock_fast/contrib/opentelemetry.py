@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextvars import Context
 from functools import partial
 from typing import Any
@@ -55,8 +55,7 @@ def instrument(
         for operation, (name, description) in _HISTOGRAMS.items()
     }
     for name, client in clients.items():
-        make_span = partial(_make_span, tracer, _attributes(client), resources)
-        client._tell(partial(_record, name, histograms, make_span))
+        client._tell(partial(_record, name, histograms, tracer, _attributes(client), resources))
     for metric in METRICS:
         _measure(meter, clients, metric)
 
@@ -78,7 +77,9 @@ def _attributes(client: Client) -> dict[str, Any]:
 def _record(
     client: str,
     histograms: Mapping[str, metrics.Histogram],
-    make_span: Callable[..., None],
+    tracer: trace.Tracer,
+    database: Mapping[str, Any],
+    resources: bool,
     context: Context,
     operation: str,
     key: bytes,
@@ -86,41 +87,23 @@ def _record(
     until_ns: int,
     outcome: str,
 ) -> None:
-    """Record a finished operation in its histogram, and as a span."""
-    attributes = {"client": client, "redlock.outcome": outcome}
+    """Record a finished operation in its histogram, and as a span; see `BaseClient._tell`."""
+    attributes = {"redlock.outcome": outcome}
     if outcome in _FAILURES:
         attributes["error.type"] = outcome
     seconds = max(until_ns - since_ns, 0) / 1e9
     # In the caller's context, so that exemplars point to the caller's trace.
-    context.run(histograms[operation].record, seconds, attributes)
-    make_span(context, operation, key, since_ns, until_ns, outcome)
-
-
-def _make_span(
-    tracer: trace.Tracer,
-    attributes: Mapping[str, Any],
-    resources: bool,
-    context: Context,
-    word: str,
-    key: bytes,
-    since_ns: int,
-    until_ns: int,
-    outcome: str,
-) -> None:
-    """Make a span of what is over, as `BaseClient._tell` says."""
-    own = {"redlock.outcome": outcome}
-    if word == "acquire":  # to hold a lock is no operation of a database
-        own |= {**attributes, "db.operation.name": word}
+    context.run(histograms[operation].record, seconds, {"client": client, **attributes})
+    if operation == "acquire":  # to hold a lock is no operation of a database
+        attributes |= {**database, "db.operation.name": operation}
     if resources:
-        own["redlock.resource"] = key.decode(errors="backslashreplace")
-    if outcome in _FAILURES:
-        own["error.type"] = outcome
+        attributes["redlock.resource"] = key.decode(errors="backslashreplace")
     clock_ns = time.time_ns() - now_ns()
     span = context.run(
         tracer.start_span,
-        word,
-        kind=trace.SpanKind.CLIENT if word == "acquire" else trace.SpanKind.INTERNAL,
-        attributes=own,
+        operation,
+        kind=trace.SpanKind.CLIENT if operation == "acquire" else trace.SpanKind.INTERNAL,
+        attributes=attributes,
         start_time=clock_ns + since_ns,
     )
     if outcome in _FAILURES:
