@@ -14,8 +14,6 @@ from typing import NamedTuple
 
 from redlock_fast._config.values import Refused
 
-__all__ = ["Place", "SockAddr", "Where", "inet_where", "unix_where"]
-
 # unix(7): sun_path is 108 bytes on Linux, one of them for the end of the string.
 MAX_UNIX_PATH = 107
 # RFC 1035: a name has 255 bytes on the wire, which are 253 characters without the final dot.

@@ -15,8 +15,6 @@ from weakref import ref
 from redlock_fast._config.keywords import HONOURED, KNOWN, Group
 from redlock_fast._config.values import Refused, maybe_text
 
-__all__ = ["connection_defaults", "group_of_client", "keywords_of_client"]
-
 _WANTED = (
     "expected a redis://, rediss:// or unix:// URL, a dict of redis-py keywords "
     "or a redis.Redis or valkey.Valkey client"

@@ -13,17 +13,6 @@ from typing import NamedTuple
 
 from redlock_fast._config.values import QUOTES, Refused, trimmed
 
-__all__ = [
-    "HONOURED",
-    "KNOWN",
-    "NO_EFFECT",
-    "TLS_OPTIONS",
-    "UNSUPPORTED",
-    "Group",
-    "check_names",
-    "trim_values",
-]
-
 # What a user is told who wrote a secret into a URL as it is.
 ESCAPE = "in a user name or password, '/', '?', '#', '@' and '%' must be percent-encoded"
 

@@ -25,8 +25,6 @@ from operator import attrgetter
 from redlock_fast._config.tls_context import SharedContext, TlsSettings, shared_context
 from redlock_fast._config.values import Refused, is_true, maybe_secret, maybe_text
 
-__all__ = ["TlsOptions", "tls_options"]
-
 _VERIFY = {
     "NONE": ssl.CERT_NONE,
     "OPTIONAL": ssl.CERT_OPTIONAL,

@@ -20,8 +20,6 @@ from redlock_fast._config.values import Refused, Secret
 from redlock_fast._platform.forks import after_fork_in_child, register_at_fork
 from redlock_fast._platform.unpatched import log
 
-__all__ = ["SharedContext", "TlsSettings", "shared_context"]
-
 # A context with the system's CA certificates takes about 1 MB.
 MAX_CONTEXTS = 32
 # Files that failed to load and have not changed are tried again after this time.

@@ -27,8 +27,6 @@ from redlock_fast._config.keywords import (
 )
 from redlock_fast._config.values import FALSE, QUOTES, Refused, is_true, maybe_text, trimmed
 
-__all__ = ["group_of_url", "keywords_of_url", "split_masters", "trim_url"]
-
 # Scheme: whether it means TLS.
 _SCHEMES = {"redis": False, "rediss": True, "valkey": False, "valkeys": True, "unix": False}
 _GROUP_SCHEME = re.compile(r"(rediss?|valkeys?)\+(sentinel|cluster)://")

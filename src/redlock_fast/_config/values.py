@@ -13,18 +13,6 @@ import operator
 import re
 from typing import NoReturn, final
 
-__all__ = [
-    "QUOTES",
-    "Refused",
-    "Secret",
-    "integer",
-    "is_true",
-    "maybe_bytes",
-    "maybe_secret",
-    "maybe_text",
-    "trimmed",
-]
-
 # What redis-py and valkey-py take for false (FALSE_STRINGS of both), compared in upper case.
 FALSE = frozenset(["", "0", "F", "FALSE", "N", "NO", "OFF", "DISABLED"])
 _QUOTE_PAIRS = ('""', "''", "``", "“”", "‘’", "„“", "«»")
