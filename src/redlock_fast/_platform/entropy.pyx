@@ -45,10 +45,7 @@ cpdef list draw_tokens(Py_ssize_t count):
     """`count` fresh tokens, with fewer system calls than `draw_token` would make."""
     cdef unsigned char raw[TOKENS_PER_CALL * TOKEN_BYTES]
     cdef Py_ssize_t i, take
-    cdef list tokens
-    if count == 1:
-        return [draw_token()]
-    tokens = []
+    cdef list tokens = []
     while count > 0:
         take = min(count, TOKENS_PER_CALL)
         _fill(raw, take * TOKEN_BYTES)
