@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Iterator, Sequence
-from typing import Any, Self
+from typing import Self
 
 from redlock_fast.testing._processes import Keeper
 from redlock_fast.testing._program import find_server
@@ -66,7 +66,6 @@ class LocalMasters:
             ports=tuple(ports), unix=unix, args=tuple(args), password=password, server=server
         )
         self._keeper: Keeper | None = None  # of the servers that run now
-        self._finalizer: weakref.finalize[[], Any] | None = None
         self._masters: list[LocalMaster] = []
 
     def __repr__(self) -> str:
@@ -98,7 +97,7 @@ class LocalMasters:
         try:
             # Before the first server: whatever happens from here on, they are ended.
             # `close` is also called at the interpreter's end (weakref.finalize does).
-            finalizer = weakref.finalize(self, keeper.close)
+            weakref.finalize(self, keeper.close)
             masters = [LocalMaster(self, keeper, i, program) for i in range(self._n)]
             for master in masters:
                 master._spawn()
@@ -106,7 +105,7 @@ class LocalMasters:
         except BaseException:
             keeper.close()
             raise
-        self._keeper, self._finalizer, self._masters = keeper, finalizer, masters
+        self._keeper, self._masters = keeper, masters
         return self
 
     def stop(self) -> None:
@@ -117,9 +116,7 @@ class LocalMasters:
         if self._keeper is None or os.getpid() != self._keeper.owner_pid:
             return
         self._keeper.close()
-        if self._finalizer is not None:
-            self._finalizer.detach()
-        self._keeper = self._finalizer = None
+        self._keeper = None
 
     def __enter__(self) -> Self:
         return self.start()
