@@ -32,7 +32,6 @@ def test_each_master_counts_the_holders_of_a_semaphore(monkeypatch):
 
     monkeypatch.setattr(Server, "run_readers", counting)
     monkeypatch.setattr(semaphore, "PERMIT", READER)
-    monkeypatch.setattr(semaphore, "permits_of", lambda *_: {PERMITS[0]: PERMITS[0]})
     assert is_found("more holders than its limit")
 
 
