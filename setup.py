@@ -9,9 +9,12 @@ REDLOCK_PORTABLE=1     on Linux, the poller and waits of macOS and Windows, to t
 REDLOCK_SANITIZE=LIST  what gcc's -fsanitize takes, such as address,undefined
 """
 
+import contextlib
 import gc
+import math
 import multiprocessing
 import os
+import subprocess
 import sys
 import sysconfig
 from pathlib import Path
@@ -19,6 +22,7 @@ from pathlib import Path
 from Cython.Build import cythonize
 from Cython.Compiler import Options
 from setuptools import Extension, setup
+from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
 
 DEBUG = os.environ.get("REDLOCK_DEBUG", "0") == "1"
@@ -72,6 +76,29 @@ if SANITIZE:
     link_args += [f"-fsanitize={SANITIZE}"]
 
 
+def cpu_quotas(root: Path) -> list[float]:
+    """The CPU limits of this process's cgroups and their ancestors, in CPUs."""
+    quotas = []
+    with contextlib.suppress(OSError, ValueError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            # Only version 1 names controllers. A container sees its own group at the mount point.
+            files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"] if controllers else ["cpu.max"]
+            group = Path(path.lstrip("/"))
+            for ancestor in (group, *group.parents):
+                folder = root / "sys/fs/cgroup" / controllers / ancestor
+                with contextlib.suppress(OSError, ValueError):  # no limit is "max" or -1
+                    quota, period = " ".join((folder / name).read_text() for name in files).split()
+                    quotas.append(int(quota) / int(period))
+    return [quota for quota in quotas if quota > 0]
+
+
+def workers(root: Path = Path("/")) -> int:
+    """How many compilers to run at once: one for each usable CPU, and at most 8 to bound memory."""
+    cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return math.ceil(min(cpus or 1, 8, *cpu_quotas(root)))
+
+
 def module(name: str, sources: list[str]) -> Extension:
     """One extension module, with the flags that the switches ask for."""
     return Extension(
@@ -86,6 +113,12 @@ def module(name: str, sources: list[str]) -> Extension:
     )
 
 
+class Build(build):
+    """Compiles first, so that an error does not follow a line for each copied file."""
+
+    sub_commands = sorted(build.sub_commands, key=lambda command: command[0] != "build_ext")
+
+
 class BuildExt(build_ext):
     """Runs Cython when building only, so that an sdist lists sources and nothing generated."""
 
@@ -95,19 +128,32 @@ class BuildExt(build_ext):
         if self.inplace:
             self.build_lib = f"build/inplace/{sys.implementation.cache_tag}"
 
-    def run(self):
+    def check_headers(self):
+        """Stop with one sentence, instead of a compiler error for each module."""
+        if any(Path(folder, "Python.h").exists() for folder in self.include_dirs):
+            return
+        with contextlib.suppress(AttributeError, OSError):  # MSVC, or no compiler at all
+            # CFLAGS or CPATH may name another folder.
+            probe = [*self.compiler.compiler_so, "-E", "-xc", "-"]
+            if subprocess.run(probe, input=b"#include <Python.h>", capture_output=True).returncode:
+                sys.exit(
+                    "error: Python's C headers are missing: install python3-dev (Debian, Ubuntu, "
+                    "Alpine) or python3-devel (Fedora) for this Python."
+                )
+
+    def generate_c(self):
         """Generate C out of the source tree, or beside the sources, where Cython.Coverage looks."""
         build_dir = None if TRACE else "build/cython"
         # Only forked workers inherit `Options`, and forking is safe on Linux only.
-        workers = min(os.cpu_count() or 1, 8) if sys.platform == "linux" else 0
-        if workers:
+        forks = workers() if sys.platform == "linux" else 0
+        if forks:
             multiprocessing.set_start_method("fork", force=True)
         gc.set_threshold(200_000, 50)  # collections would take a third of Cython's time
         generated = cythonize(
             self.extensions,
             build_dir=build_dir,
             force=self.force,
-            nthreads=workers,
+            nthreads=forks,
             quiet=True,
             compiler_directives=DIRECTIVES,
             shared_utility_qualified_name=SHARED,
@@ -115,10 +161,11 @@ class BuildExt(build_ext):
         )
         for extension, result in zip(self.extensions, generated, strict=True):
             extension.sources = result.sources
-        super().run()
 
     def build_extensions(self):
         """The flags above are for gcc and clang; MSVC optimises by default."""
+        self.check_headers()
+        self.generate_c()
         if self.compiler.compiler_type == "msvc":
             self.parallel = None  # its lazy initialisation is not thread-safe
             for extension in self.extensions:
@@ -128,8 +175,8 @@ class BuildExt(build_ext):
 
 
 setup(
-    cmdclass={"build_ext": BuildExt},
-    options={"build_ext": {"parallel": os.cpu_count()}},
+    cmdclass={"build": Build, "build_ext": BuildExt},
+    options={"build_ext": {"parallel": workers()}},
     ext_modules=[
         *[module(".".join(Path(path).with_suffix("").parts), [f"src/{path}"]) for path in SOURCES],
         module(SHARED, []),

@@ -1,0 +1,46 @@
+"""How setup.py fits the machine that it runs on."""
+
+import os
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+V1 = {"cpu,cpuacct/cpu.cfs_period_us": "100000"}
+
+
+@pytest.mark.parametrize(
+    ("cpus", "groups", "files", "expected"),
+    [
+        (64, "", {}, 8),
+        (3, "0::/", {"cpu.max": "max 100000"}, 3),
+        (64, "0::/", {"cpu.max": "150000 100000"}, 2),
+        (64, "0::/a/b", {"a/cpu.max": "50000 100000", "a/b/cpu.max": "400000 100000"}, 1),
+        (64, "2:cpu,cpuacct:/docker/a", V1 | {"cpu,cpuacct/cpu.cfs_quota_us": "200000"}, 2),
+        (4, "2:cpu,cpuacct:/", V1 | {"cpu,cpuacct/cpu.cfs_quota_us": "-1"}, 4),
+    ],
+)
+def test_the_build_uses_the_usable_cpus(cpus, groups, files, expected, tmp_path, monkeypatch):
+    files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in (files | {"proc/self/cgroup": groups}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text + "\n")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cpus), raising=False)
+    monkeypatch.setattr("setuptools.setup", lambda **_: None)
+    assert runpy.run_path(str(ROOT / "setup.py"))["workers"](tmp_path) == expected
+
+
+def test_missing_headers_are_reported_in_one_sentence(tmp_path):
+    program = (
+        "import runpy, setuptools, distutils.sysconfig as config;"
+        f"config.get_python_inc = lambda **_: {str(tmp_path)!r};"
+        "runpy.run_path('setup.py')"
+    )
+    command = [sys.executable, "-c", program, "-q", "build", "--build-base", tmp_path]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 1
+    (line,) = (done.stdout + done.stderr).splitlines()
+    assert line.startswith("error: Python's C headers are missing")
