@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help setup demo demo-picture test test-all ci tiers tiers-virtual tiers-real recipes cases \
     spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
     bench-quick bench-test bench-instructions bench-portable smoke soak sweep \
-    test-lowest platforms test-servers pins canary clean FORCE
+    test-lowest platforms test-servers pins canary clean pip FORCE
 
 MAIN_TARGETS := demo test lint docs bench ci
 help:
@@ -270,6 +270,12 @@ $(VENV)/has-%: requirements/%.txt $(PY)
 	@touch $@
 
 $(patsubst %,$(VENV)/has-%,$(filter-out build,$(PURPOSES))): $(VENV)/has-build
+
+# `uv sync` makes a .venv without pip, and removes what make has installed, but not the stamps.
+$(VENV)/has-build: $(if $(wildcard $(VENV)/lib/*/site-packages/Cython),,FORCE) | pip
+pip: $(PY)
+	@[ -d $(VENV)/lib/*/site-packages/pip ] || $(PY) -m ensurepip >/dev/null 2>&1 || \
+	    uv pip install -q --python $(PY) pip
 
 # lupa, for fakeredis, takes minutes to optimise on a CPython for which it has no wheel yet.
 FLAGS_test := CFLAGS='-O0 -g0'
