@@ -23,8 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all ci tiers tiers-virtual tiers-real recipes cases \
     spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
-    bench-quick bench-test bench-instructions bench-portable smoke soak sweep \
-    test-lowest platforms test-servers pins canary clean pip FORCE
+    compare smoke soak sweep test-lowest platforms test-servers pins canary clean pip FORCE
 
 MAIN_TARGETS := demo test lint docs bench ci
 help:
@@ -134,17 +133,13 @@ bench/node/node_modules: bench/node/package-lock.json
 	npm ci --silent --prefix bench/node
 	@touch $@
 
-bench: $(call has,bench) $(NODE_CLIENTS) ## the benchmarks (at most 8 minutes); SECTIONS=... chooses; writes the page of results
-	$(PY) -m bench $(SECTIONS)
+# ARGS=--help lists the sections and options; ARGS=--quick leaves the documentation alone.
+bench: $(call has,bench) $(NODE_CLIENTS) ## all benchmarks (at most 8 minutes); writes the page of results
+	$(PY) -m bench $(ARGS)
 
-bench-quick: $(call has,bench) ## the same, short and coarse; writes build/bench
-	$(PY) -m bench --quick $(SECTIONS)
-
-bench-test: $(call has,bench) ## every benchmark briefly, as a test
-	$(PY) -m pytest bench -n 2 --benchmark-disable -q -rs
-
-bench-instructions: $(call has,bench) ## instructions of one pair, by callgrind
-	$(PY) -m bench --quick instructions
+# ARGS go to pytest: --long, --benchmark-json=FILE, --benchmark-autosave, --benchmark-compare.
+compare: $(call has,bench) ## locks per second beside other libraries, by pytest-benchmark (under a minute)
+	@$(PY) -m pytest -q bench $(ARGS)
 
 # What type checkers read has the names and signatures of what is compiled.
 STUBTEST := --mypy-config-file pyproject.toml --concise --allowlist tests/no_stubs.txt \
@@ -173,12 +168,6 @@ COPY = build/copy
 FRESH_COPY = rm -rf $(COPY) && mkdir -p $(COPY) && \
 	tar -cf - $(addprefix --exclude=,./.git ./$(VENV) ./build ./.coverage '*.so') . | tar -xf - -C $(COPY)
 IN_COPY = export PYTHONPATH='$(CURDIR)/$(COPY)/src' PATH="$(CURDIR)/$(VENV)/bin:$$PATH" && cd $(COPY)
-
-bench-portable: COPY = build/portable
-bench-portable: $(call has,bench) ## rates of the portable backend, as shares of those with epoll
-	$(FRESH_COPY)
-	export REDLOCK_PORTABLE=1 && $(IN_COPY) && python setup.py -q build_ext --inplace
-	$(PY) -m bench.builds $(COPY)/src
 
 coverage: setup ## line coverage of Python and Cython by the quick tests
 	$(FRESH_COPY)

@@ -248,6 +248,19 @@ class RedisBlock(RedisLock):
             return True
 
 
+class CompatRedisBlock(RedisBlock):
+    """This project's drop-in for it."""
+
+    name = "drop-in for redis-py Lock"
+    ours = True
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        from redlock_fast.compat import redis_lock
+
+        self.lock_class = redis_lock.Lock
+
+
 class PythonRedisLock(Contestant):
     """python-redis-lock, which knows one master, too."""
 

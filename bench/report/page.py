@@ -36,7 +36,7 @@ with the machine, so compare ratios, and treat differences under 10% as noise. "
 system time of the client process per pair.
 
 `python -m bench SECTION` repeats one section and prints more detail; `--help` lists the sections.
-`python -m pytest bench -k "not test_tools"` runs the main comparisons under pytest-benchmark."""
+`make compare` runs the main comparisons under pytest-benchmark."""
 
 
 def cell(value: str | Value) -> str:

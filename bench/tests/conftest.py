@@ -1,128 +1,80 @@
-"""Masters and clients for the benches; `pytest bench/` needs nothing else to run."""
+"""Options, fixtures and the report of the comparison under pytest-benchmark."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
-from typing import Any, TypeAlias
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
 
 import pytest
 
 from bench.harness import machine
-from bench.harness.clients import (
-    CompatPottery,
-    CompatRedlockPy,
-    Contestant,
-    Pottery,
-    RedlockFast,
-    RedlockPy,
-    WithBlock,
-)
-from bench.harness.floor import FloorClock
 from bench.harness.section import EFFORTS
-from bench.harness.servers import expect_no_keys
+from bench.report import comparison
+from redlock_fast.testing import LocalMasters
 
-MOST = 7
-"""Masters started once for all benches; a bench with fewer takes the first of them."""
-USUAL = 5
-REDLOCKS = (RedlockFast, WithBlock, CompatRedlockPy, RedlockPy, CompatPottery, Pottery)
+RESULTS = pytest.StashKey[list]()
 
-Make: TypeAlias = Callable[[type[Contestant], Sequence[str]], Contestant]
+
+def pytest_addoption(parser):
+    parser.addoption("--long", action="store_true", help="also run the long set of comparisons")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config):
+    config.addinivalue_line("markers", "long: a comparison that runs with --long only")
+    # pytest-benchmark's own tables are too wide, but it draws and profiles while it prints them.
+    if not (config.option.benchmark_histogram or config.option.benchmark_cprofile):
+        config.option.benchmark_quiet = True
+
+
+def pytest_ignore_collect(collection_path, config):
+    """The tests of the tools measure nothing, so they run with --benchmark-disable or by name."""
+    if collection_path.name == "test_tools.py" and not config.option.benchmark_disable:
+        return True
+    return None
+
+
+def pytest_collection_modifyitems(config, items):
+    if not (config.option.long or config.option.benchmark_disable):
+        items[:] = [item for item in items if not item.get_closest_marker("long")]
+
+
+def pytest_benchmark_generate_machine_info():
+    """What must be equal for --benchmark-compare. The default includes the CPU's current clock."""
+    facts = machine.describe()
+    return {name: facts[name] for name in ("Machine", "Python", "Server")}
+
+
+def pytest_benchmark_update_json(output_json):
+    output_json["packages"] = machine.describe()["Packages"]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_benchmark_group_stats(config, benchmarks):
+    config.stash[RESULTS] = [dict(row) for row in benchmarks]
+    return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)  # --benchmark-compare-fail ends the summary
+def pytest_terminal_summary(terminalreporter, config):
+    if RESULTS in config.stash:
+        terminalreporter.write_line(comparison.table(config.stash[RESULTS]))
 
 
 @pytest.fixture(scope="session")
-def masters() -> Iterator[Any]:
-    """MOST running masters."""
-    from redlock_fast.testing import LocalMasters
-
-    with LocalMasters(MOST) as started:
-        yield started
-
-
-@pytest.fixture(scope="session")
-def unix_masters() -> Iterator[Any]:
-    """USUAL running masters that listen on unix sockets only."""
-    from redlock_fast.testing import LocalMasters
-
-    with LocalMasters(USUAL, unix=True) as started:
+def masters() -> Iterator[LocalMasters]:
+    """Seven servers; a comparison that needs fewer takes the first of them."""
+    with LocalMasters(7) as started:
         yield started
 
 
 @pytest.fixture
-def contestant(benchmark: Any) -> Iterator[Make]:
-    """`contestant(library, urls)`: that client on these masters, closed after the bench."""
+def connect(benchmark):
+    """`connect(library, urls)` makes a client, which is closed after the test."""
     with ExitStack() as stack:
 
-        def make(library: type[Contestant], urls: Sequence[str]) -> Contestant:
+        def make(library, urls):
             options = EFFORTS["smoke"].options if benchmark.disabled and library.native else {}
-            client = library(urls, **options)
-            stack.callback(client.close)
-            return client
+            return stack.enter_context(closing(library(urls, **options)))
 
         yield make
-
-
-class CurrentFloor:
-    """The floor's clock for pytest-benchmark, which wants to know its timer beforehand."""
-
-    clock: FloorClock
-
-    def __call__(self) -> float:
-        return self.clock.now()
-
-
-floor_timer = CurrentFloor()
-floor_timed = pytest.mark.benchmark(timer=floor_timer)
-"""For benches that take the fixture `floor`: their time is what the C client says."""
-
-
-@pytest.fixture
-def floor() -> Iterator[Callable[..., FloorClock]]:
-    """`floor(urls, batch=1)`: the C client; `.pair` is what to time."""
-    with ExitStack() as stack:
-
-        def make(urls: Sequence[str], batch: int = 1, mode: str = "textbook") -> FloorClock:
-            floor_timer.clock = clock = FloorClock(urls, batch, mode)
-            stack.callback(clock.close)
-            return clock
-
-        yield make
-
-
-def checked(benchmark: Any, client: Contestant) -> Callable[[str], None]:
-    """A pair that must be granted and released.
-
-    Pottery's failures are only counted: now and then it does not get a free lock.
-    """
-    strict = type(client) is not Pottery
-    benchmark.extra_info["failed"] = 0
-
-    def pair(resource: str) -> None:
-        try:
-            good = client.pair(resource)
-        except client.errors:
-            if strict:
-                raise
-            good = False
-        if not good:
-            assert not strict
-            benchmark.extra_info["failed"] += 1
-
-    return pair
-
-
-def bench_pairs(benchmark: Any, client: Contestant) -> None:
-    """Time pairs, one by one."""
-    pair, next_name = checked(benchmark, client), client.names.next
-    benchmark(lambda: pair(next_name()))
-
-
-def no_key_left(client: Contestant, masters: Any) -> None:
-    """Pottery is exempt: its SETs may arrive after their own release."""
-    if type(client) is not Pottery:
-        expect_no_keys(masters, client.names.prefix)
-
-
-def pytest_benchmark_update_json(output_json: dict[str, Any]) -> None:
-    # Not in machine_info, which --benchmark-compare wants to be the same.
-    output_json["redlock_fast"] = machine.describe()

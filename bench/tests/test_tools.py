@@ -1,5 +1,10 @@
 """Tests of `python -m bench`: every scenario in miniature, the harness and the page."""
 
+import json
+import os
+import re
+import subprocess
+import sys
 import time
 
 import pytest
@@ -16,7 +21,8 @@ from bench.harness.relay import delayed
 from bench.harness.section import EFFORTS, Figure
 from bench.harness.servers import info
 from bench.report import page, readme
-from bench.report.results import Section
+from bench.report.results import ROOT, Section
+from bench.tests.test_comparison import ROUND_S
 from redlock_fast.testing import LocalMasters
 
 
@@ -67,6 +73,18 @@ def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeyp
     assert tail.count("| 1.3 times that of a peer |\n") == len(scenarios.names())
     assert before.startswith(head)
     assert before.endswith(tail.partition("\n\n")[2])
+
+
+def test_the_comparison_reports_locks_per_second_and_the_change_from_a_saved_run(tmp_path):
+    command = [sys.executable, "-m", "pytest", "bench", "-k", "loopback and drop-in and redis-py"]
+    command += [f"--benchmark-storage={tmp_path}", f"--benchmark-json={tmp_path}/run"]
+    environment = {name: text for name, text in os.environ.items() if "XDIST" not in name}
+    for option in ("--benchmark-autosave", "--benchmark-compare"):
+        output = subprocess.check_output([*command, option], cwd=ROOT, env=environment, text=True)
+    (result,) = json.loads((tmp_path / "run").read_text())["benchmarks"]
+    assert result["stats"]["ops"] > 5 / ROUND_S  # not rounds per second
+    rate = page.cell(result["stats"]["ops"])
+    assert re.search(rf"drop-in for redis-py Lock +{rate} +\d+% +[+-]\d+%\n", output)
 
 
 def test_a_section_that_runs_too_long_fails(tmp_path, monkeypatch):
