@@ -43,7 +43,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = arguments(argv)
     effort = "smoke" if args.smoke else "quick" if args.quick else "full"
     folder = RESULTS / effort
-    measured = []
+    measured, began = [], time.monotonic()
     for name in [] if args.page else args.sections or scenarios.names():
         print(f"## {name}\n", flush=True)
         start = time.monotonic()
@@ -53,16 +53,17 @@ def main(argv: Sequence[str] | None = None) -> int:
         measured.append(section)
     if measured:
         print(f"## Missed targets\n\n{page.missed_targets(measured)}\n")
+        print(f"The run took {time.monotonic() - began:.0f} s.")
 
     sections = stored(folder)
     missing = sorted(set(scenarios.names()) - {section.name for section in sections})
     path = page.PAGE if effort == "full" and not missing else folder / page.PAGE.name
     page.write(path, sections, EFFORTS[effort])
     print(f"Wrote {path}")
-    if path == page.PAGE:
-        readme.write(sections)
-        print(f"Wrote the table of {readme.README}")
-    elif effort == "full":
+    copy = readme.README if path == page.PAGE else folder / readme.README.name
+    readme.write(copy, sections)
+    print(f"Wrote {copy}")
+    if effort == "full" and missing:
         print(f"To update the page in docs, run: python -m bench {' '.join(missing)}")
     if failed := [section.name for section in measured if section.error]:
         print(f"Failed: {', '.join(failed)}", file=sys.stderr)

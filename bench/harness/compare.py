@@ -67,12 +67,12 @@ class Comparison:
             failed = sum(self.values(name, "failed"))
             label = f"{name} ({failed} calls failed)" if failed else name
             rows.append([label, *(self.median(name, field) for field in fields)])
-        return Table([title, "Pairs/s", "p50 (µs)", "p99 (µs)", "CPU (µs)"], rows, published)
+        return Table([title, "Locks/s", "p50 (µs)", "p99 (µs)", "CPU (µs)"], rows, published)
 
     def plot(self, title: str) -> Plot:
         """The rate of every row."""
         return Plot(
-            f"Pairs per second: {title}", {name: self.values(name) for name in self.results}
+            f"Locks per second: {title}", {name: self.values(name) for name in self.results}
         )
 
 

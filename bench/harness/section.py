@@ -46,8 +46,8 @@ class Figure:
     unit: str = ""
     at_least: float | None = None
     at_most: float | None = None
-    published: bool = True
-    """False for one that is printed, but not put on the page. Targets never are."""
+    published: bool = False
+    """Whether it helps users to choose, and so goes on the page. Its target is only printed."""
     readme: list[str] | None = None
     """For a ratio of rates that is a row of the README's table: servers, callers and peer."""
 

@@ -18,25 +18,23 @@ PAGE = ROOT / "docs" / "reference/benchmarks.md"
 INTRODUCTION = """\
 # Benchmarks
 
-`make bench` measures these figures and generates this page. A *pair* is one acquire and one release
-of a free lock. The baseline, "C", is a *textbook C client* that sends `SET NX PX` and the usual
-release script, waits for a majority, and only counts the replies. See [Method](#method)."""
+These figures help you to choose a library, an API and a setup. A rate in *locks per second* counts
+one acquire and one release as a lock. Times are medians (p50) or 99th percentiles (p99).
+
+Compare figures within a table only, because the machine's speed varies between tables. To compare
+the libraries on your own machine, run `make compare` in a clone of the repository."""
 
 METHOD = """\
 ## Method
 
-Clients and servers share one machine and talk over loopback; a relay process adds any stated round
-trip, and some overhead of its own. redlock_fast is compiled as `pip install` compiles it from
-source.
+Clients and servers share one machine. A relay process adds any stated round trip, and a little
+overhead. redlock_fast is built as `pip install` builds it.
 
-The clients of a comparison take turns on the same servers, typically for {effort.seconds:g} s in
-each of {effort.rounds} rounds ({effort.brief.rounds} for slow or secondary comparisons). Ratios are
-computed within a round. Results are medians, with the range in parentheses. Absolute rates drift
-with the machine, so compare ratios, and treat differences under 10% as noise. "CPU" is the user and
-system time of the client process per pair.
+The libraries of a comparison take turns on the same servers, typically for {effort.seconds:g} s in
+each of {effort.brief.rounds} to {effort.rounds} rounds. A ratio is computed within each round.
+Results are medians, with the range in parentheses. Treat differences under 10% as noise.
 
-`python -m bench SECTION` repeats one section and prints more detail; `--help` lists the sections.
-`make compare` runs the main comparisons under pytest-benchmark."""
+`make bench` generates this page, and also prints more detailed figures for contributors."""
 
 
 def cell(value: str | Value) -> str:
@@ -124,9 +122,10 @@ def write(path: Path, sections: Sequence[Section], effort: Effort) -> None:
         old.unlink()
     parts = [INTRODUCTION]
     for section in sections:
-        parts.append(f"## {scenarios.load(section.name).__doc__}".strip())
-        parts += [draw(item, folder) for item in section.items if isinstance(item, Plot)]
-        parts.append(body(section))
+        if tables := body(section):
+            parts.append(f"## {scenarios.load(section.name).__doc__}".strip())
+            parts += [draw(item, folder) for item in section.items if isinstance(item, Plot)]
+            parts.append(tables)
     parts.append(METHOD.format(effort=effort))
     facts: dict[str, set[str]] = {}
     for section in sections:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from pathlib import Path
 
 from bench.harness.section import Figure, median
 from bench.report.results import ROOT, Section
 
 README = ROOT / "README.md"
-HEAD = "| Servers | Callers | Rate of the `with` block above |\n|---|---|---|\n"
+HEAD = "| Servers | Callers | Rate |\n|---|---|---|\n"
 _TABLE = re.compile(r"(^## Speed\n(?:(?![|#]).*\n)*)(?:\|.*\n)+", re.MULTILINE)
 
 
@@ -28,6 +29,6 @@ def with_table(text: str, sections: Sequence[Section]) -> str:
     return text
 
 
-def write(sections: Sequence[Section]) -> None:
-    """Replace the table."""
-    README.write_text(with_table(README.read_text("utf-8"), sections), "utf-8")
+def write(path: Path, sections: Sequence[Section]) -> None:
+    """Write the README to `path`, with a new table."""
+    path.write_text(with_table(README.read_text("utf-8"), sections), "utf-8")

@@ -1,4 +1,4 @@
-"""Every module here is one section of `python -m bench` and of the page of results.
+"""Every module here is one section of `python -m bench`, and of the page if it publishes a result.
 
 A module needs no registration. It has:
 

@@ -1,7 +1,8 @@
-"""Competing for the GIL and the CPU
+"""Beside a thread that computes
 
-A *computing thread* runs Python code in the caller's process and never blocks. On the *loaded
-machine*, one other process per core does the same. Five servers unless stated.
+A thread that runs Python code without blocking competes for the GIL. A single caller keeps its low
+latency, but slows that thread down if it locks nonstop. Several callers wait for the GIL. There are
+five servers unless stated.
 """
 
 from __future__ import annotations
@@ -57,8 +58,12 @@ def one_caller(label: str, urls: list[str], effort: Effort) -> Iterator[Item]:
                 raise RuntimeError(f"{result.failed} calls failed beside a computing thread")
             latencies.append(result.p50_us / 1000)
             shares.append(100 * rates[1] / rates[0])
-    yield Figure(f"{label} beside a computing thread: p50", latencies, "ms", at_most=0.5)
-    yield Figure(f"{label}: speed that the computing thread keeps", shares, "%", at_least=40)
+    yield Figure(
+        f"{label} beside a computing thread: p50", latencies, "ms", at_most=0.5, published=True
+    )
+    yield Figure(
+        f"{label}: speed that the computing thread keeps", shares, "%", at_least=40, published=True
+    )
 
 
 def eight_callers(client: Contestant, seconds: float) -> Result:
@@ -75,7 +80,13 @@ def run(effort: Effort) -> Iterator[Item]:
         found = compare(servers, [Row(RedlockFast, eight_callers)], longer, floor=None)
         for what, limit in (("p50", 15), ("p99", 50)):
             ms = [us / 1000 for us in found.values(OURS, f"{what}_us")]
-            yield Figure(f"8 threads beside a computing thread: {what}", ms, "ms", at_most=limit)
+            yield Figure(
+                f"8 threads beside a computing thread: {what}",
+                ms,
+                "ms",
+                at_most=limit,
+                published=True,
+            )
         idle = compare(servers, rows, longer, floor=None)
         with loaded_machine():
             loaded = compare(servers, rows, longer)

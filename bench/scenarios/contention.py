@@ -1,7 +1,7 @@
-"""Many processes on one lock
+"""Many processes on one name
 
-Every process acquires the same lock, holds it for 1 ms and asks again, in one run of 2.5 s. CPU
-time and commands are those of one server per hold, including scripts.
+Each process holds the lock for 1 ms and asks again at once. Both libraries queue their waiters, so
+the longest wait grows with the number of processes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ ORDER = 55
 WORK_S = 0.001
 OURS, PEER = "redlock_fast", "python-redis-lock"
 COLUMNS = {
-    "rate": "Holds/s",
+    "rate": "Locks/s",
     "longest_ms": "Longest wait (ms)",
     "least_share": "Least served / mean",
     "cpu_us": "Server CPU (µs)",
@@ -101,15 +101,16 @@ def run(effort: Effort) -> Iterator[Item]:
         for name, servers in setups
         for count in sizes
     ]
-    yield Table(["Client", "Servers", "Processes", *COLUMNS.values()], rows)
-    figure = partial(Figure, published=False)  # the table has what they are computed from
+    head = ["Client", "Servers", "Processes", *COLUMNS.values()]
+    yield Table(head, rows, published=False)
+    yield Table(head[:5], [row[:5] for row in rows if row[2] != some])
     crowds = [found[OURS, servers, count] for servers in (1, 5) for count in (some, many)]
-    yield figure("Longest wait, worst", max(o.cycles for o in crowds), "cycles", at_most=4)
-    yield figure("Least served / mean, worst", min(o.least_share for o in crowds), at_least=0.8)
+    yield Figure("Longest wait, worst", max(o.cycles for o in crowds), "cycles", at_most=4)
+    yield Figure("Least served / mean, worst", min(o.least_share for o in crowds), at_least=0.8)
     growth = max(found[OURS, n, many].commands / found[OURS, n, some].commands for n in (1, 5))
-    yield figure(f"Commands per hold, {many} / {some} processes, worst", growth, at_most=1.1)
+    yield Figure(f"Commands per hold, {many} / {some} processes, worst", growth, at_most=1.1)
     for count in sizes:
         ratio = found[OURS, 1, count].rate / found[PEER, 1, count].rate
-        yield figure(f"1 server, {count} processes: rate / {PEER}", ratio, at_least=1)
+        yield Figure(f"1 server, {count} processes: rate / {PEER}", ratio, at_least=1)
     kept = found[OURS, 5, many].rate / found[OURS, 5, few].rate
-    yield figure(f"5 servers: rate of {many} / {few} processes", kept, at_least=0.7)
+    yield Figure(f"5 servers: rate of {many} / {few} processes", kept, at_least=0.7)

@@ -1,7 +1,8 @@
 """Drop-in replacements
 
-Pairs per second of the same code on the original library and on its drop-in, with one caller
-unless stated.
+The same code runs on the original library and on its [drop-in](../guides/migrating.md), with one
+caller unless stated. When a tracer such as Sentry has patched redis-py, the drop-ins send their
+commands through redis-py by default, and lose their lead.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from typing import Any
 from bench.harness import aio, clients
 from bench.harness.clients import Contestant, Pottery, PythonRedisLock, RedisBlock, RedlockPy
 from bench.harness.compare import Row, compare
-from bench.harness.loads import Threads, one_thread
-from bench.harness.section import Effort, Item, Table
+from bench.harness.loads import Load, Threads, one_thread
+from bench.harness.section import Effort, Figure, Item, Table
 from redlock_fast.compat import python_redis_lock, redis_lock_asyncio
 from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.testing import LocalMasters
 
-ORDER = 110
+ORDER = 43
 
 
 class NoTimeout(RedisBlock):
@@ -63,20 +64,44 @@ CASES = (
     (Pottery, clients.CompatPottery, 5, one_thread),
     (aio.AsyncPottery, aio.AsyncCompatPottery, 5, aio.Tasks(1)),
     (PythonRedisLock, CompatPythonRedisLock, 1, one_thread),
-    (RedisBlock, using(RedisBlock, Lock), 1, one_thread),
+    (RedisBlock, clients.CompatRedisBlock, 1, one_thread),
     (NoTimeout, using(NoTimeout, Lock), 1, one_thread),
     (Contended, using(Contended, Lock), 1, Threads(8)),
     (AsyncBlock, using(AsyncBlock, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
     (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
 )
+README = {
+    RedisBlock: ["one, loopback", "one thread, drop-in", "redis-py's `Lock`"],
+    RedlockPy: ["five, loopback", "one thread, drop-in", "redlock-py"],
+}
+TARGETS = {PythonRedisLock: 1.7}
 
 
 def run(effort: Effort) -> Iterator[Item]:
-    rows = []
+    import sentry_sdk
+
+    rates, ratios = [], []
+
+    def measure(
+        label: str, original: type[Contestant], drop_in: type[Contestant], count: int, load: Load
+    ) -> list[float]:
+        both = [Row(original, load, "original"), Row(drop_in, load, "drop-in")]
+        found = compare(servers, both, effort.brief, floor=None, urls=servers.urls[:count])
+        ratio = found.ratio("drop-in", "original")
+        rates.append([label, count, *map(found.median, found.results), ratio])
+        ratios.append([label, count, ratio])
+        return ratio
+
     with LocalMasters(5) as servers:
-        for original, drop_in, count, load in CASES:
-            both = [Row(original, load, "original"), Row(drop_in, load, "drop-in")]
-            found = compare(servers, both, effort.brief, floor=None, urls=servers.urls[:count])
-            rates = map(found.median, found.results)
-            rows.append([original.name, count, *rates, found.ratio("drop-in", "original")])
-    yield Table(["Library", "Servers", "Original", "Drop-in", "Ratio"], rows)
+        for original, *case in CASES:
+            ratio = measure(original.name, original, *case)
+            target, readme = TARGETS.get(original), README.get(original)
+            if target or readme:
+                yield Figure(f"{original.name}: ratio", ratio, at_least=target, readme=readme)
+        sentry_sdk.init(dsn="")  # patches redis-py for good, and sends nothing
+        for original, *case in CASES:
+            if original in README:
+                label = f"{original.name}, under Sentry"
+                yield Figure(f"{label}: ratio", measure(label, original, *case), at_least=1)
+    yield Table(["Library", "Servers", "Original", "Drop-in", "Ratio"], rates, published=False)
+    yield Table(["Library", "Servers", "Rate of the drop-in / original"], ratios)

@@ -1,7 +1,7 @@
 """Server failures
 
-One of five servers is paused (`SIGSTOP`) or killed while one thread makes pairs. The fault is
-lifted after 5 s at the latest. Percentiles leave out its first 200 ms; the slowest call does not.
+One of five servers is paused or killed, for at most 5 s, while one thread keeps taking locks. A
+library that waits only for a majority is not held up.
 """
 
 from __future__ import annotations
@@ -38,5 +38,5 @@ def run(effort: Effort) -> Iterator[Item]:
                 p99 = [one.faulty.p99_us / one.healthy.p99_us for one in done]
                 yield Figure(f"{label}: p50 / healthy", p50, at_most=1.1)
                 yield Figure(f"{label}: p99 / healthy", p99, at_most=1.5)
-                yield Figure(f"{label}: slowest call", slowest, "ms", at_most=200, published=False)
+                yield Figure(f"{label}: slowest call", slowest, "ms", at_most=200)
     yield Table(["Client", "Server", "Slowest call (ms)", "Failed calls"], rows)

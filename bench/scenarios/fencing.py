@@ -1,6 +1,7 @@
 """Quarantine and fencing tokens
 
-One thread and five servers. Fencing tokens require the quarantine.
+Both options make a lock somewhat slower, here with one thread and five servers. Fencing tokens
+require the quarantine.
 """
 
 from __future__ import annotations
@@ -42,4 +43,4 @@ def run(effort: Effort) -> Iterator[Item]:
     yield found.table("Lock", published=False)
     for name in (Quarantined.name, Fenced.name):
         ratio = found.ratio(name, RedlockFast.name, "p50_us")
-        yield Figure(f"{name}: latency of a pair / plain lock", ratio)
+        yield Figure(f"{name}: latency / plain lock", ratio, published=True)

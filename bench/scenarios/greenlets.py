@@ -1,6 +1,6 @@
 """gevent
 
-100 greenlets in a monkey-patched process, each with a lock of its own, on one server.
+100 greenlets in a monkey-patched process lock different names on one server.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from redlock_fast import Redlock
 from redlock_fast.compat import redis_lock
 from redlock_fast.testing import LocalMasters
 
-ORDER = 45
+ORDER = 42
 GREENLETS = 100
 OURS, DROP_IN, PEER = "`with client.lock(name)`", "drop-in for redis-py's Lock", "redis-py's Lock"
 
@@ -65,7 +65,7 @@ def run(effort: Effort) -> Iterator[Item]:
     with LocalMasters(1) as servers:
         [rates] = in_processes(1, partial(patched, servers.urls[0], effort))
     for name, values in rates.items():
-        yield Figure(f"100 greenlets, {name}", values, "pairs/s")
+        yield Figure(f"100 greenlets, {name}", values, "locks/s", published=True)
     for name in (OURS, DROP_IN):
         ratios = [ours / peer for ours, peer in zip(rates[name], rates[PEER], strict=True)]
         yield Figure(f"100 greenlets, {name}: rate / {PEER}", ratios, at_least=5)

@@ -1,7 +1,8 @@
 """From a release to the next holder
 
-Two processes alternate on one lock; each waits while the other holds it. The time runs from the
-call of `release` in one process to the return of `acquire` in the other.
+A library that notifies its waiters hands a lock over in about two round trips. One that polls takes
+until its next attempt. Two processes alternate on one name, and the time runs from `release` in one
+to the return of `acquire` in the other.
 """
 
 from __future__ import annotations
@@ -181,7 +182,7 @@ def run(effort: Effort) -> Iterator[Item]:
     rows = [[name, 1 if name in ONE_MASTER else 5, times] for name, times in gaps.items()]
     yield Table(["Client", "Servers", "Latency (ms)"], rows)
     latency = statistics.median(gaps["redlock_fast"])
-    yield Figure("Median latency", latency, "ms", at_most=3, published=False)
+    yield Figure("Median latency", latency, "ms", at_most=3)
 
 
 if __name__ == "__main__":

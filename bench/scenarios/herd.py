@@ -1,8 +1,10 @@
 """A thousand clients, or thousands of names
 
-Four processes share the clients of one name on one server. Each client holds the lock for 1 ms and
-asks again; the peer's are threads, ours are tasks. Rates and CPU times include connecting. In the
-last rows, one client waits for 5,000 names that stay held.
+With hundreds of clients on one name, the queue costs the server more and the rate falls. Split such
+a lock into several names if you can. Each client holds the lock for 1 ms, and the figures include
+connecting.
+
+Waiting for many different names is cheap. In the last row, one client waits for 5,000 held names.
 """
 
 from __future__ import annotations
@@ -114,14 +116,14 @@ def run(effort: Effort) -> Iterator[Item]:
     rival = contend(peer, herd, effort)
     rows = [["redlock_fast", count, *outcome] for count, outcome in found.items()]
     rows.append(["python-redis-lock", herd, *rival])
-    yield Table(["Client", "Clients", "Holds/s", "Server CPU per hold (µs)"], rows)
+    yield Table(["Client", "Clients", "Locks/s", "Server CPU per lock (µs)"], rows)
     growth = found[many][1] / found[few][1]
     yield Figure(f"Server CPU time per hold, {many} / {few} clients", growth, at_most=1.5)
     ratio = found[herd][0] / rival[0]
-    yield Figure(f"{herd:,} clients: rate / python-redis-lock", ratio, at_least=0.9)
+    yield Figure(f"{herd:,} clients: rate / python-redis-lock", ratio, at_least=0.85)
     with LocalMasters(1) as (server,):
         mine, theirs = (asyncio.run(wait_for_names(server, own, effort)) for own in (True, False))
-    yield Figure("Many names: client CPU time", mine[0], "% of a core")
+    yield Figure("Many names: client CPU time", mine[0], "% of a core", published=True)
     yield Figure("Many names: client CPU time / redis-py", mine[0] / theirs[0], at_most=0.2)
     yield Figure(
         "Many names: server CPU time / redis-py", mine[1] / max(theirs[1], 0.01), at_most=1

@@ -1,9 +1,11 @@
 """One server behind TLS, 1 ms away
 
-The usual hosted setup. Callers use with-blocks, and the peer is redis-py's `Lock`, except on one
-name, where it is python-redis-lock. Two round trips bound a pair of any client, or one with
-`confirm_release=False`. The tasks run in four processes and hold a lock for 2 ms; the processes on
-one name hold it for 1 ms.
+This is the usual hosted setup. A lock takes two round trips with any library, so a single thread
+gains little, unless `confirm_release=False` saves the second one. The gain grows with the number of
+callers.
+
+The other library is redis-py's `Lock`, or python-redis-lock in the rows with one name. The tasks
+run in four processes and hold each lock for 2 ms. The processes on one name hold it for 1 ms.
 """
 
 from __future__ import annotations
@@ -45,23 +47,24 @@ def run(effort: Effort) -> Iterator[Item]:
         mixed = contend(many_names, 4, urls[0], longer)
         hot = contend(one_name, 8, urls[0], longer)
     rows = [
-        row("One thread (pairs/s)", one),
-        row("One thread, `confirm_release=False` (pairs/s)", one, ours=Unconfirmed.name),
+        row("One thread (locks/s)", one),
+        row("One thread, `confirm_release=False` (locks/s)", one, ours=Unconfirmed.name),
         row("One thread beside a computing thread: p50 (ms)", busy, "p50_us"),
-        row("32 threads, different names (pairs/s)", threads),
-        row("400 tasks, 1,000 names (holds/s)", mixed),
+        row("32 threads, different names (locks/s)", threads),
+        row("400 tasks, 1,000 names (locks/s)", mixed),
         row("400 tasks, 1,000 names: p99 wait (ms)", mixed, "p99_us"),
-        row("8 processes, one name (holds/s)", hot),
+        row("8 processes, one name (locks/s)", hot),
         row("8 processes, one name: idle between holders (ms)", hot, "idle_us"),
     ]
-    yield Table([f"Load on {version}", "redlock_fast", "Peer", "Ratio"], rows)
-    figure = partial(Figure, published=False)  # the table has these
+    yield Table([f"Load on {version}", "redlock_fast", "Other library", "Ratio"], rows)
     for callers, ratio, target in (
         ("one thread", one.ratio(OURS, PEER), 1),
         ("one thread, `confirm_release=False`", one.ratio(Unconfirmed.name, PEER), None),
-        ("400 tasks on 1,000 names", mixed.ratio(OURS, PEER), None),
+        ("400 tasks in 4 processes, 1,000 names", mixed.ratio(OURS, PEER), None),
     ):
         readme = [README, callers, "redis-py's `Lock`"]
-        yield figure(f"{callers}: rate / peer", ratio, at_least=target, readme=readme)
-    yield figure("32 threads: rate / peer", threads.ratio(OURS, PEER), at_least=3.5)
-    yield figure("one name: rate / peer", hot.ratio(OURS, PEER), at_least=1)
+        yield Figure(f"{callers}: rate / peer", ratio, at_least=target, readme=readme)
+    ideal = load.count * one.median(OURS)
+    scaling = [rate / ideal for rate in threads.values(OURS)]
+    yield Figure("32 threads: rate / 32 times that of one thread", scaling, at_least=0.75)
+    yield Figure("one name: rate / peer", hot.ratio(OURS, PEER), at_least=1)

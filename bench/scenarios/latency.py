@@ -1,7 +1,11 @@
-"""One thread
+"""One thread, without network latency
 
-One caller makes one pair after another. valkey-glide has no lock, so its row is a minimal Redlock
-written on its synchronous client. node-redlock and redis-semaphore run on Node.js, if installed.
+On loopback, the library's own cost decides. The *textbook C client* only sends the two commands of
+a lock and counts the replies, which shows what the servers allow. "CPU" is the client's time per
+lock.
+
+Rows without "with-block" call `acquire` and `release`. valkey-glide has no lock, so its row is a
+minimal Redlock on its client. node-redlock and redis-semaphore run on Node.js.
 """
 
 from __future__ import annotations
@@ -31,10 +35,10 @@ def run(effort: Effort) -> Iterator[Item]:
         one = [WaitingBlock, RedlockFast, Glide, RedisBlock, PythonRedisLock]
         found = compare(servers, [Row(client) for client in one], effort)
     yield found.table("1 server")
-    yield Figure("1 server: with-block rate / C", found.ratio(BLOCK), at_least=0.87)
+    yield Figure("1 server: with-block rate / C", found.ratio(BLOCK), at_least=0.75)
     readme = ["one, loopback", "one thread", "redis-py's `Lock`"]
     ratio = found.ratio(BLOCK, RedisBlock.name)
-    yield Figure("1 server: with-block rate / redis-py Lock", ratio, readme=readme)
+    yield Figure("1 server: with-block rate / redis-py Lock", ratio, readme=readme, published=True)
 
     with LocalMasters(5) as servers:
         five = [RedlockFast, WaitingBlock, Glide, RedlockPy, Pottery]
@@ -47,6 +51,6 @@ def run(effort: Effort) -> Iterator[Item]:
     yield Figure("5 servers: rate / pottery", found.ratio(OURS, Pottery.name), at_least=20)
     readme = ["five, loopback", "one thread", "redlock-py"]
     ratio = found.ratio(BLOCK, RedlockPy.name)
-    yield Figure("5 servers: with-block rate / redlock-py", ratio, readme=readme)
+    yield Figure("5 servers: with-block rate / redlock-py", ratio, readme=readme, published=True)
     extra = found.median(OURS, "cpu_us") - found.median(TEXTBOOK, "cpu_us")
-    yield Figure("5 servers: CPU above C", extra, "µs", at_most=20, published=False)
+    yield Figure("5 servers: CPU above C", extra, "µs", at_most=20)

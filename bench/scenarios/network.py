@@ -1,6 +1,8 @@
 """Network latency and number of servers
 
-The median latency of a pair in µs, with one thread and five servers unless stated.
+redlock_fast asks all servers at once and waits for a majority, so a lock takes two round trips, and
+one slow server costs little. redlock-py asks one after the other. The table gives the median time
+of a lock in µs, with one thread and five servers unless stated.
 """
 
 from __future__ import annotations

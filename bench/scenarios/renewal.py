@@ -1,8 +1,6 @@
 """Renewal
 
-One client renews locks with a TTL of 30 s on five servers. The figure is the CPU time to renew
-every lock once, divided by the renewal interval of 10 s. It includes the 20 other pairs per second
-that sample the latency.
+One client keeps renewing its locks, which have a ttl of 30 s, on five servers.
 """
 
 from __future__ import annotations
@@ -53,7 +51,13 @@ async def measure(label: str, client: Any, effort: Effort) -> list[Figure]:
         raise RuntimeError(f"{label}: {lost} of {count} locks were lost")
     await result(client.release_many(locks))
     return [
-        Figure(f"{label}: CPU time for {count:,} locks", share, "% of a core", at_most=10),
+        Figure(
+            f"{label}: CPU time for {count:,} locks",
+            share,
+            "% of a core",
+            at_most=10,
+            published=True,
+        ),
         Figure(f"{label}: p99 of other pairs", quantile(sorted(latencies), 0.99), "ms"),
     ]
 

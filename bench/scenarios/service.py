@@ -1,7 +1,7 @@
 """A web service
 
-One uvicorn worker, with uvloop and h11, serves 32 keep-alive connections, each with one request at
-a time. A request locks a name of its own on that server, and does no other work.
+One uvicorn worker serves 32 connections and uses the same server. Each request locks a name of its
+own and does no other work, so this is the most that a lock can cost a service.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """asyncio
 
-Tasks share one client with five servers and lock different names. The C clients send batches of as
-many names as there are tasks. The lock on valkey-glide asks all servers concurrently.
+Tasks share one client and lock different names on five servers. The C clients send batches of 100
+names, which shows what the servers allow.
 """
 
 from __future__ import annotations
@@ -26,16 +26,22 @@ def run(effort: Effort) -> Iterator[Item]:
         yield Figure("1 task: rate / C", found.ratio(OURS), at_least=0.5)
         yield Figure("1 task on uvloop: rate / C", found.ratio(aio.OnUvloop.name), at_least=0.65)
         yield Figure("1 task: rate / valkey-glide", found.ratio(OURS, aio.AsyncGlide.name))
+        rows = [Row(aio.AsyncWithBlock, aio.Tasks(1))]
+        ratio = compare(servers, rows, effort, urls=servers.urls[:1]).ratio(aio.AsyncWithBlock.name)
+        yield Figure("1 task, 1 server: with-block rate / C", ratio, at_least=0.62)
 
         load = aio.Tasks(10 if effort.smoke else 100)
         rows = [Row(client, load) for client in (*clients, aio.AsyncPottery)]
         rows.append(Row(aio.AsyncRedisLock, load, "redis.asyncio Lock, 1 server"))
-        found = compare(servers, rows, effort, floor=load.count)
+        found = compare(servers, rows, effort.brief, floor=load.count)
         yield found.plot("100 tasks")
         yield found.table("100 tasks", published=False)
         yield Figure("100 tasks: rate / C", found.ratio(OURS), at_least=0.85)
         yield Figure(
-            "100 tasks: rate / pottery", found.ratio(OURS, aio.AsyncPottery.name), at_least=40
+            "100 tasks: rate / pottery",
+            found.ratio(OURS, aio.AsyncPottery.name),
+            at_least=40,
+            published=True,
         )
         yield Figure("100 tasks: CPU", found.values(OURS, "cpu_us"), "µs", at_most=10)
 

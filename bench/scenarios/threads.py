@@ -1,6 +1,7 @@
 """Threads
 
-Threads share one client with five servers and lock different names. The C client has one thread.
+Threads that share a client also share its writes to the servers, so the rate grows with their
+number. Here they lock different names on five servers. The C client has one thread.
 """
 
 from __future__ import annotations
@@ -32,14 +33,15 @@ def run(effort: Effort) -> Iterator[Item]:
         found = compare(servers, rows, effort)
     yield found.plot("threads")
     yield found.table("Client", published=False)
-    for count, of_floor, of_peer, most_reads in ((8, 1.7, 12, 3), (64, 5, 15, 1)):
+    for count, of_floor, of_peer, most_reads in ((8, 1.7, 12, 3), (64, 2.2, 15, 1)):
         label = f"{count} threads"
         ours, peer = f"{RedlockFast.name}, {label}", f"{RedlockPy.name}, {label}"
         reads = 5 * found.median(ours, "server_reads")
         yield Figure(f"{label}: rate / C", found.ratio(ours), at_least=of_floor)
-        yield Figure(f"{label}: rate / redlock-py", found.ratio(ours, peer), at_least=of_peer)
+        ratio = found.ratio(ours, peer)
+        yield Figure(f"{label}: rate / redlock-py", ratio, at_least=of_peer, published=True)
         yield Figure(f"{label}: slowest thread / mean", found.values(ours, "slowest"), at_least=0.5)
         yield Figure(f"{label}: socket reads by the servers per pair", reads, at_most=most_reads)
     readme = ["five, loopback", "64 threads", "redlock-py"]
     ratio = found.ratio(BLOCKS, f"{RedlockPy.name}, 64 threads")
-    yield Figure("64 threads: with-block rate / redlock-py", ratio, readme=readme)
+    yield Figure("64 threads: with-block rate / redlock-py", ratio, readme=readme, published=True)

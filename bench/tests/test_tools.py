@@ -42,15 +42,16 @@ def test_scenario_runs_and_renders(name, tmp_path):
     if section.unavailable:
         pytest.skip(section.unavailable)
     page.write(tmp_path / "page.md", [section], EFFORTS["smoke"])
-    assert "| ---" in (tmp_path / "page.md").read_text()
+    assert "| ---" in page.body(section, details=True)
 
 
 def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeypatch, capsys):
     broken = {"batches"}
 
     def run_section(name, effort, folder):
-        figure = Figure(f"figure of {name}", 1.26, at_least=2, readme=["one", name, "a peer"])
-        section = Section(name, items=[figure], error="x" * (name in broken))
+        row = ["one", name, "a peer"]
+        figure = Figure(f"figure of {name}", 1.26, at_least=2, published=True, readme=row)
+        section = Section(name, items=[figure, Figure("a detail", 1)], error="x" * (name in broken))
         section.save(folder)
         return section
 
@@ -68,7 +69,7 @@ def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeyp
     assert readme.README.read_text() == before
     assert command.main(["batches"]) == 0
     assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.names())
-    assert "missed" not in page.PAGE.read_text()
+    assert not re.search("missed|a detail", page.PAGE.read_text())
     head, _, tail = readme.README.read_text().partition(readme.HEAD)
     assert tail.count("| 1.3 times that of a peer |\n") == len(scenarios.names())
     assert before.startswith(head)
