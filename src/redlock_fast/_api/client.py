@@ -455,8 +455,3 @@ class BaseClient:
             "a Redlock client cannot be pickled or copied, its connections belong to one process; "
             "make one in each process from the same settings"
         )
-
-    __copy__ = __reduce__
-
-    def __deepcopy__(self, memo: Any) -> NoReturn:
-        self.__reduce__()

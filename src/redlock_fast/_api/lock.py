@@ -233,11 +233,6 @@ class BaseLock(Droppable):
             "hand its token over, and take it up with Redlock.adopt()"
         )
 
-    __copy__ = __reduce__
-
-    def __deepcopy__(self, memo: object) -> NoReturn:
-        self.__reduce__()
-
 
 def add_note(exc: BaseException, failure: Exception) -> None:
     """Note on a body's exception that the end of its block has failed, if it accepts notes."""

@@ -34,7 +34,6 @@ cdef class RoundFuture:
     cdef int fail(self, object failure) except -1
     cdef int resume(self) except -1
     cdef int resume_later(self) except -1
-    cdef inline void set_stage(self, Stage stage) noexcept
 
 cdef class RoundQueue:
     cdef list running       # also keeps the waiting tasks alive

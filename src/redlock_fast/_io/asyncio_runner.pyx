@@ -156,11 +156,11 @@ cdef class AsyncioRunner:
             self._watch()
         except OSError as exc:      # no descriptor is left for the poller
             self.engine.refuse(future.round, exc.strerror, clock_ns())
-            future.set_stage(ENDED)
+            future.stage = ENDED
             return 0
         if not self.queue.defer(future):
             return self._start(future)
-        future.set_stage(QUEUED)
+        future.stage = QUEUED
         future.round.asked_ns = clock_ns()
         return 0
 
@@ -169,7 +169,7 @@ cdef class AsyncioRunner:
         # A scheduled send means that an earlier round of this iteration has made the check.
         if not self.send_scheduled and self.reactor.needs_run(clock_ns()):
             self._run_in_task()
-        future.set_stage(RUNNING)
+        future.stage = RUNNING
         future.round.waiter = <void*> future
         self.queue.add(future)
         self.is_shared = len(self.queue.running) > 1
@@ -297,7 +297,7 @@ cdef class AsyncioRunner:
                     future = <RoundFuture> round.waiter
                     self.queue.remove(future)
                     self.queue.note(round)
-                    future.set_stage(ENDED)
+                    future.stage = ENDED
                     ended.append(future)
                 else:
                     self.parker.unpark()
@@ -458,7 +458,7 @@ cdef class AsyncioRunner:
         for future in self.queue.drain():
             if future.stage < ENDED:
                 self.withdraw(future)
-                future.set_stage(ENDED)
+                future.stage = ENDED
                 future.resume_later()
         _resolve(self.listeners)
 

@@ -146,9 +146,6 @@ cdef class RoundFuture:
 
     # -- for the runner ----------------------------------------------------------------------------
 
-    cdef inline void set_stage(self, Stage stage) noexcept:
-        self.stage = stage
-
     cdef int fail(self, object failure) except -1:
         """Raise `failure` in the task, in the next loop iteration."""
         self.failure = failure

@@ -33,7 +33,6 @@ cdef class RenewalHandle:
 
     cpdef int postpone(self, int64_t due_ns, uint32_t asked) except -1
     cpdef int64_t until_ns(self, uint32_t counted) noexcept
-    cdef bint is_in_flight(self) except -1
     cdef int enlist(self) except -1
 
 cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms) except NULL

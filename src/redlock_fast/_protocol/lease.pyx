@@ -47,9 +47,6 @@ cdef class RenewalHandle:
     @property
     def in_flight(self):
         """May a renewal that no quorum has confirmed still be carried out?"""
-        return self.is_in_flight()
-
-    cdef bint is_in_flight(self) except -1:
         cdef int i, have = 0
         for i in range(self.lease.n):
             have += self.lease.until_ns[i] >= self.lease.last_ns
