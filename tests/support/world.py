@@ -134,6 +134,7 @@ SCRIPTS = {
     "raise": scripts.RAISE,
     "seed": scripts.SEED,
     "retoken": scripts.RETOKEN,
+    "signal": scripts.SIGNAL,
     "counter": scripts.COUNTER,
     "number": lease_set.NUMBER,
     "join": lease_set.JOIN,
