@@ -85,6 +85,14 @@ def test_a_prefixing_client_meets_the_prefixed_key(scene, master):
     assert all(each.startswith(PREFIX) for each in master.command("KEYS", "*"))
 
 
+def test_the_direct_path_loads_a_script_that_the_server_has_lost(scene, master):
+    subject = scene.subject(scene.client(master, encoding="latin-1"))
+    assert subject.acquire()
+    master.command("SCRIPT", "FLUSH")
+    subject.release()
+    assert master.command("EXISTS", scene.kind.key) == 0
+
+
 def test_plain_clients_take_the_fast_path(scene, master):
     class Helpers:
         def get_json(self):

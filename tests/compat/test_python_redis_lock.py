@@ -316,6 +316,26 @@ def test_a_released_lock_goes_to_who_waits(
     assert (got[0] - released) * 1000 < most_ms + SLACK_MS
 
 
+@pytest.mark.parametrize("signals", [True, False])
+@pytest.mark.parametrize("how", ["random id", "chosen id", "another object"])
+def test_a_release_signals_if_the_acl_allows_it_and_succeeds_anyway(master, how, signals):
+    rules = "reset on >secret ~lock:* +set +get +del +pexpire +eval +evalsha"
+    rules += " ~lock-signal:* +rpush" * signals
+    master.command("ACL", "SETUSER", "locks", *rules.split())
+    with redis.Redis(port=master.port, username="locks", password="secret") as client:
+        for _ in range(2):
+            chosen = None if how == "random id" else "mine"
+            lock = Lock(client, "res", 10, id=chosen, signal_expire=60_000)
+            assert lock.acquire()
+            if how == "another object":
+                lock = Lock(client, "res", id="mine", signal_expire=60_000)
+            lock.release()
+            assert master.keys() == [b"lock-signal:res"] * signals
+            assert master.command("LRANGE", "lock-signal:res", 0, -1) == [b"1"] * signals
+            assert not signals or 0 < master.command("PTTL", "lock-signal:res") <= 60_000
+            master.command("DEL", "lock-signal:res")
+
+
 def test_no_signal_where_it_is_not_wanted(server: redis.Redis, master: LocalMaster) -> None:
     with Lock(server, "res", 10, signal_expire=0):
         pass

@@ -58,7 +58,7 @@ def _patient(masters: Any, net: Any, monkeypatch: pytest.MonkeyPatch) -> Iterato
 def _factory(places: Any) -> RedLockFactory:
     """A factory whose locks with `retry_times=0` are connected, see `make_client`."""
     factory = RedLockFactory([{"url": getattr(place, "url", place)} for place in places])
-    factory.create_lock("res", retry_times=0)._client().connect()
+    factory.create_lock("res", retry_times=0)._route().connect()
     return factory
 
 
@@ -158,7 +158,7 @@ def test_c164_forms_of_masters(masters: LocalMasters) -> None:
 def test_c126_c135_tries(factory: RedLockFactory, masters: LocalMasters) -> None:
     """As in the repository: 0 is one try. (Release 1.2.0 makes none.)"""
     lock = factory.create_lock("res", retry_times=0, retry_delay=5000)
-    lock._client().connect()
+    lock._route().connect()
     occupy(masters, "res")
     refresh_stats(masters)
     with Stopwatch() as watch:

@@ -56,7 +56,7 @@ def test_c122_c123_c125_ttls() -> None:
 @pytest.mark.case("C126")
 def test_c126_tries_and_pauses() -> None:
     lock = RedLock("name", ONE, retry_times=0, retry_delay=0)
-    settings = native.settings(lock._client())
+    settings = native.settings(lock._route())
     assert (settings.retries, settings.retry_delay_ns) == (0, 0)
     for name in ("retry_times", "retry_delay"):
         for value in (-1, "3", 1.5, True, None):

@@ -68,7 +68,7 @@ def make_dlm(masters: LocalMasters, net: Any) -> Iterator[MakeDlm]:
             dlm = kind([getattr(p, "url", p) for p in places], *args, **kwargs)
             stack.callback(dlm.close)
             if path_of(dlm).fast:
-                dlm._client.connect()
+                dlm._route().connect()
             return dlm
 
         yield make
@@ -347,7 +347,7 @@ def test_c126_c135_one_try_and_no_pause(
     with Stopwatch() as watch:
         assert dlm.lock("res", HOUR) is False
     assert watch.ms < SLACK_MS
-    assert dlm._client.locked("res")  # behind the last SET
+    assert dlm._route().locked("res")  # behind the last SET
     assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
     vacate(masters, "res")
     assert dlm.lock("res", HOUR)
@@ -362,7 +362,7 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
     with Stopwatch() as watch:
         assert dlm.lock("res", HOUR) is False
     assert 300 <= watch.ms < 3 * 125 + SLACK_MS
-    assert dlm._client.locked("res")
+    assert dlm._route().locked("res")
     # One more once masters tell of releases.
     assert {calls_of(master)["set"] for master in masters} <= {4, 5}
 
@@ -408,7 +408,7 @@ def test_a_dead_master_is_owed_nothing_for_locks_it_never_saw(
         lock = dlm.lock(f"res {i}", HOUR)
         assert lock
         dlm.unlock(lock)
-    assert state_of(dlm._client, 0)["pending_deletes"] <= 2  # of the tries that found out
+    assert state_of(dlm._route(), 0)["pending_deletes"] <= 2  # of the tries that found out
 
 
 def test_no_quorum_raises_with_what_each_master_did(
@@ -682,6 +682,21 @@ def test_unlock_hooks_that_raise(make_dlm: MakeDlm, masters: LocalMasters) -> No
         dlm.unlock(lock)
     occupy(masters, "other")
     assert dlm.lock("other", HOUR) is False
+
+
+def test_the_unlock_script_deletes_only_its_own_key_and_notifies(masters):
+    token = "a" * 40
+    with redis.Redis.from_url(masters[0].url) as server, server.pubsub() as subscriber:
+        subscriber.subscribe("res:released")
+        assert subscriber.get_message(timeout=5)["type"] == "subscribe"
+        for value, is_ours in [(token, 1), (f"{token} since=1", 1), (f"{token}b", 0), ("b", 0)]:
+            server.set("res", value)
+            assert server.eval(Redlock.unlock_script, 1, "res", token) == is_ours
+            assert server.delete("res") != is_ours
+            assert not is_ours or subscriber.get_message(timeout=5)["type"] == "message"
+        assert server.eval(Redlock.unlock_script, 1, "res", token) == 0
+        server.zadd("res", {token: 1})
+        assert server.eval(Redlock.unlock_script, 1, "res", token) == 0
 
 
 def test_patches_and_another_script_count_as_overridden(

@@ -21,7 +21,6 @@ import redlock
 from support.helpers import run_script
 
 from redlock_fast import ConfigurationError, compat
-from redlock_fast._protocol import scripts
 from redlock_fast.compat import redis_lock, redis_lock_asyncio, redlock_py
 from redlock_fast.compat._shared import native
 from redlock_fast.compat.redlock_py import (
@@ -201,10 +200,6 @@ def test_the_error() -> None:
     assert twin.args == ("more",)
 
 
-def test_the_script_is_the_one_of_the_native_client() -> None:
-    assert Redlock.unlock_script.encode() == scripts.RELEASE.text
-
-
 # -- redlock_py: what it is made of ------------------------------------------------------------
 
 
@@ -293,19 +288,22 @@ def test_no_master_at_all() -> None:
 def test_c126_c127_retry_count_and_delay() -> None:
     dlm = Redlock(ONE, 0, 0)
     assert (dlm.retry_count, dlm.retry_delay) == (1, 0)
-    assert (native.settings(dlm._client).retries, native.settings(dlm._client).retry_delay_ns) == (
+    assert (
+        native.settings(dlm._route()).retries,
+        native.settings(dlm._route()).retry_delay_ns,
+    ) == (
         0,
         0,
     )
     dlm = Redlock(ONE, retry_count=5, retry_delay=1)
     assert (dlm.retry_count, dlm.retry_delay) == (5, 1)
-    assert native.settings(dlm._client).retries == 4
+    assert native.settings(dlm._route()).retries == 4
     many: list[Any] = [sys.maxsize, math.inf, 10**30]
     for forever in many:
         dlm.retry_count = forever
         assert dlm.retry_count == 2**31 - 1
     dlm.retry_delay = 0.5
-    assert 0.5e9 < native.settings(dlm._client).retry_delay_ns < 1e9
+    assert 0.5e9 < native.settings(dlm._route()).retry_delay_ns < 1e9
     for count in (-1, -2):
         with pytest.raises(ValueError, match="retry_count"):
             Redlock(ONE, count)
@@ -323,7 +321,7 @@ def test_c126_c127_retry_count_and_delay() -> None:
 
 def test_pauses_are_random_and_not_shorter_than_asked() -> None:
     """Two clients that took a part of the masters each must not meet again for ever."""
-    settings = native.settings(Redlock(ONE, retry_delay=1)._client)
+    settings = native.settings(Redlock(ONE, retry_delay=1)._route())
     pauses = [settings.retry_delay_ns * settings.jitter() / 1e9 for _ in range(1000)]
     assert 1 <= min(pauses) < 1.01
     assert 1.24 < max(pauses) <= 1.25
@@ -345,7 +343,7 @@ def test_defaults_of_a_subclass() -> None:
 
     dlm = Patient(ONE)
     assert (dlm.retry_count, dlm.retry_delay) == (7, 3)
-    assert native.settings(dlm._client).drift_factor == 0.05
+    assert native.settings(dlm._route()).drift_factor == 0.05
 
     class Hasty(Redlock):
         master_timeout = 0

@@ -135,6 +135,7 @@ SCRIPTS = {
     "seed": scripts.SEED,
     "retoken": scripts.RETOKEN,
     "signal": scripts.SIGNAL,
+    "short release": scripts.SHORT_RELEASE,
     "counter": scripts.COUNTER,
     "number": lease_set.NUMBER,
     "join": lease_set.JOIN,

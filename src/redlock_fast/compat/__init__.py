@@ -25,6 +25,12 @@ from redlock_fast.compat._shared.paths import LockPath, path_of
 
 __all__ = ["LockPath", "install", "path_of"]
 
+bypass_tracers = False
+"""Whether drop-ins keep the fast path when only Sentry, OpenTelemetry or ddtrace patches a client.
+
+Their commands then bypass the tracer, and have no Redis span.
+"""
+
 # Drop-in: the modules that it replaces.
 _REPLACES = {
     "redlock_py": ["redlock"],

@@ -29,14 +29,14 @@ from redlock_fast._config.masters import listed
 from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.compat._shared import kept, native
-from redlock_fast.compat._shared.backend import AsyncBackend, Grant, Granted
+from redlock_fast.compat._shared.backend import Grant, Granted
 from redlock_fast.compat._shared.direct import AsyncDirect
 from redlock_fast.compat._shared.fast import AsyncFast
 from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.native import shown
-from redlock_fast.compat._shared.paths import DropIn, NotPlain
-from redlock_fast.compat._shared.plain import check_client, check_connections, is_client
-from redlock_fast.compat._shared.pools import independent
+from redlock_fast.compat._shared.paths import TRACED, DropIn
+from redlock_fast.compat._shared.plain import is_client
+from redlock_fast.compat._shared.pools import why_not_plain
 from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, timeouts_of
 from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError, LockLost, NoQuorum
@@ -224,7 +224,8 @@ class Aioredlock(DropIn):
         clients = [each for each in masters if is_client(each)]
         if any(type(each).__module__.startswith("aioredis.") for each in clients):
             raise ConfigurationError("masters: aioredis is not supported; use redis.asyncio.Redis")
-        self._reason = next(filter(None, map(_why_not_plain, clients)), "")
+        reasons = {why_not_plain([client]) for client in clients} - {""}
+        self._reason = min(reasons - {TRACED} or reasons, default="")
         self._made: list[Any] = []
         self._client: AsyncFast | AsyncDirect
         if self._reason:
@@ -256,10 +257,8 @@ class Aioredlock(DropIn):
         settings.retry_delay_ns = delay_ms * NS_PER_MS
         settings.jitter = lambda: least + (1 - least) * draw_jitter()
 
-    def _route(self) -> AsyncBackend:
-        if self._reason:
-            raise NotPlain(self._reason)
-        return self._client
+    def _route(self) -> object:
+        return self._reason or self._client
 
     async def lock(
         self,
@@ -425,16 +424,6 @@ class Aioredlock(DropIn):
         """The lock that was acquired here with this identifier and is held, or None."""
         lock = self._locks.get(resource) if identifier else None
         return lock if lock is not None and lock.valid and lock.id == identifier else None
-
-
-def _why_not_plain(client: Any) -> str:
-    if reason := check_client(client) or check_connections(client):
-        return reason
-    try:
-        independent([client])
-    except NotPlain as error:
-        return str(error)
-    return ""
 
 
 def _report(hold: Granted, reason: str) -> None:

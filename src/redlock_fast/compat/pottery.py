@@ -31,7 +31,7 @@ import redis
 
 from redlock_fast._api.decorator import wrapped, wrapped_coroutine
 from redlock_fast._config.values import trimmed
-from redlock_fast.compat._shared.direct import AsyncDirect, ThreadedDirect
+from redlock_fast.compat._shared.direct import AsyncDirect, Direct
 from redlock_fast.compat._shared.fast import Fast, FastByLoop
 from redlock_fast.compat._shared.pottery_base import (
     BaseLock,
@@ -143,7 +143,7 @@ class Redlock(BaseLock):
 
     _name = "redlock"
     _native_type = Fast
-    _direct_type = ThreadedDirect
+    _direct_type = Direct
 
     def __init__(
         self,

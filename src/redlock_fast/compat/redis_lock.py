@@ -29,6 +29,7 @@ from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.fast import Fast
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, Held, sources_of
 from redlock_fast.compat._shared.steps import run
+from redlock_fast.compat._shared.values import not_awaitable
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["Lock"]
@@ -116,8 +117,13 @@ class Lock(BaseLock, redis.lock.Lock):
         plain = token is None and getattr(self.do_acquire, "__func__", None) is _DO_ACQUIRE
         client: Any = self._fast() if plain else None
         if client is None:
-            return run(steps.poll(self, token, sleep, wait_ms, mod_time.monotonic, mod_time.sleep))
-        # The first call is made here, because a generator of `steps` costs 6,000 instructions.
+            clock, tried_at = mod_time.monotonic, None
+            if plain:
+                token, tried_at = self._token(None), clock()
+                if not_awaitable(self._set(token)):
+                    return self._keep_direct(token)
+            return run(steps.poll(self, token, sleep, wait_ms, clock, mod_time.sleep, tried_at))
+        # On both paths the first call is made here: a generator costs 6,000 instructions.
         first_ms = wait_ms if wait_ms < steps.PATIENCE_MS else steps.PATIENCE_MS
         try:
             hold = client.acquire(self._key(), self._ttl(), wait=first_ms, renew=self._is_renewed())
@@ -154,17 +160,21 @@ class Lock(BaseLock, redis.lock.Lock):
         """
         by_hook = getattr(self.do_release, "__func__", None) is not _DO_RELEASE
         held: Any = self._held()
-        if not by_hook and self._is_live(held):  # as in `acquire`, the usual case needs no `steps`
+        # As in `acquire`, the usual cases need no `steps`.
+        if not by_hook and held is not None and held is self._set_directly:
+            released = self._script("lua_release", held)
+        elif not by_hook and self._is_live(held):
             try:
                 released = held.release()
             except BaseException:
                 self._interrupted = held
                 raise
-            self._drop(held)
-            if not released:
-                raise self._not_owned("release")
+        else:
+            run(steps.release(self, by_hook, "this thread does not own"))
             return
-        run(steps.release(self, by_hook, "this thread does not own"))
+        self._drop(held)
+        if not released:
+            raise self._not_owned("release")
 
     def do_release(self, expected_token: Any) -> None:
         """Release the lock that this token signs, or raise `LockNotOwnedError`."""

@@ -80,9 +80,14 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         plain = token is None and getattr(self.do_acquire, "__func__", None) is _DO_ACQUIRE
         client: Any = self._fast() if plain else None
         if client is None:
-            clock = asyncio.get_running_loop().time
-            return await run_async(steps.poll(self, token, sleep, wait_ms, clock, asyncio.sleep))
-        # The first call is made here, because a generator of `steps` costs 6,000 instructions.
+            clock, tried_at = asyncio.get_running_loop().time, None
+            if plain:
+                token, tried_at = self._token(None), clock()
+                if await self._set(token):
+                    return self._keep_direct(token)
+            polling = steps.poll(self, token, sleep, wait_ms, clock, asyncio.sleep, tried_at)
+            return await run_async(polling)
+        # On both paths the first call is made here: a generator costs 6,000 instructions.
         first_ms = wait_ms if wait_ms < steps.PATIENCE_MS else steps.PATIENCE_MS
         try:
             hold = await client.acquire(
@@ -111,17 +116,21 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         """Release the lock; see the sync `Lock.release`."""
         by_hook = getattr(self.do_release, "__func__", None) is not _DO_RELEASE
         held: Any = self._held()
-        if not by_hook and self._is_live(held):  # as in `acquire`, the usual case needs no `steps`
+        # As in `acquire`, the usual cases need no `steps`.
+        if not by_hook and held is not None and held is self._set_directly:
+            released = await self._script("lua_release", held)
+        elif not by_hook and self._is_live(held):
             try:
                 released = await held.release()  # type: ignore[misc] # a lock for asyncio
             except BaseException:
                 self._interrupted = held
                 raise
-            self._drop(held)
-            if not released:
-                raise self._not_owned("release")
+        else:
+            await run_async(steps.release(self, by_hook, "is not owned here"))
             return
-        await run_async(steps.release(self, by_hook, "is not owned here"))
+        self._drop(held)
+        if not released:
+            raise self._not_owned("release")
 
     async def do_release(self, expected_token: Any) -> None:
         """Release the lock that this token signs, or raise `LockNotOwnedError`."""

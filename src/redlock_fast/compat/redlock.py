@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from contextlib import suppress
+from collections.abc import Callable
 from contextvars import ContextVar
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -30,16 +30,17 @@ from redis import exceptions
 
 from redlock_fast._api import arguments
 from redlock_fast._config.masters import listed
-from redlock_fast._platform.entropy import draw_jitter
+from redlock_fast._platform.entropy import draw_jitter, draw_tokens
 from redlock_fast._protocol import rules
 from redlock_fast._protocol.scripts import RELEASE
-from redlock_fast.compat._shared.backend import Name, SyncBackend, Token
-from redlock_fast.compat._shared.direct import Direct
+from redlock_fast.compat._shared import in_turn
+from redlock_fast.compat._shared.backend import Grant, Granted, Name, Token
+from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.fast import Fast
 from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.paths import DropIn, NotPlain
-from redlock_fast.compat._shared.plain import check_client, check_connections, is_overridden
-from redlock_fast.compat._shared.pools import independent, shared
+from redlock_fast.compat._shared.plain import is_overridden
+from redlock_fast.compat._shared.pools import independent, shared, why_not_plain
 from redlock_fast.compat._shared.redis_errors import redis_error
 from redlock_fast.compat._shared.taken import Taken, is_live, token_of
 from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, timeouts_of
@@ -185,12 +186,11 @@ class RedLock(DropIn):
 
     def acquire_node(self, node: Any) -> Any:
         """Acquire on one server. If this is overridden, servers are asked through it."""
-        return node.set(self.resource, self.lock_key, nx=True, px=self.ttl)
+        return set_if_free(node, self.resource, self.lock_key, self.ttl)
 
     def release_node(self, node: Any) -> Any:
         """Release on one server. If this is overridden, servers are asked through it."""
-        script = getattr(node, "_release_script", None) or node.register_script(RELEASE.text)
-        return script(keys=[self.resource], args=[self.lock_key])
+        return _delete(node, self.resource, self.lock_key)
 
     def acquire(self) -> bool:
         """Acquire the lock, in up to `retry_times` + 1 tries.
@@ -208,8 +208,12 @@ class RedLock(DropIn):
         return self._acquire()
 
     def _acquire(self) -> tuple[bool, float]:
+        client, name, ttl = self._fast(), name_of(self.resource), span(self.ttl)
         try:
-            hold = self._client().acquire(name_of(self.resource), span(self.ttl))
+            if client is None:
+                hold = self._acquire_directly(name, ttl)
+            else:
+                hold = client.acquire(name, ttl)
         except NoQuorum as error:
             log.warning("%s", str(error))
             return False, 0
@@ -225,8 +229,13 @@ class RedLock(DropIn):
         if is_live(hold) and not is_overridden(self.release_node, _RELEASE_NODE):
             released = hold.release()
         elif token := token_of(hold):
+            client, name = None if type(hold) is Grant else self._fast(), name_of(self.resource)
             try:
-                released = self._client().release_as(name_of(self.resource), token)
+                if client is None:
+                    nodes, delete = self.redis_nodes, self._deleter()
+                    released = in_turn.vote(nodes, self.quorum, delete, name, token.decode())
+                else:
+                    released = client.release_as(name, token)
             except NoQuorum as error:
                 log.warning("%s", str(error))
         if released:
@@ -238,8 +247,11 @@ class RedLock(DropIn):
         Raises:
             redis.exceptions.RedisError: too few masters answer.
         """
+        client, name = self._fast(), name_of(self.resource)
         try:
-            return self._client().locked(name_of(self.resource))
+            if client is None:
+                return in_turn.vote(self.redis_nodes, self.quorum, lambda node: node.get(name))
+            return bool(client.locked(name))
         except NoQuorum as error:
             raise redis_error(error, exceptions) from error
 
@@ -257,57 +269,67 @@ class RedLock(DropIn):
         """The native lock that this thread may release, or None."""
         return self._taken.by(current_thread())
 
-    def _route(self) -> Fast:
+    def _route(self) -> Fast | str:
         retries = arguments.count("retry_times", self.retry_times)
         delay = arguments.milliseconds("retry_delay", self.retry_delay)
         if is_overridden(self.acquire_node, _ACQUIRE_NODE):
-            raise NotPlain("acquire_node is overridden")
+            return "acquire_node is overridden"
         if is_overridden(self.release_node, _RELEASE_NODE):
-            raise NotPlain("release_node is overridden")
+            return "release_node is overridden"
         if self.quorum != len(self.redis_nodes) // 2 + 1:
-            raise NotPlain("quorum is assigned")
+            return "quorum is assigned"
         settings = retries, delay, CLOCK_DRIFT_FACTOR, assigned(self.master_timeout)
         return shared(self.redis_nodes, _make_native, settings)
 
-    def _client(self) -> SyncBackend:
+    def _acquire_directly(self, name: Name, ttl: arguments.Milliseconds) -> Granted | None:
+        hooked = is_overridden(self.acquire_node, _ACQUIRE_NODE)
+        grant = in_turn.acquire(
+            self.redis_nodes,
+            self.quorum,
+            name,
+            ttl,
+            drift_factor=CLOCK_DRIFT_FACTOR,
+            retries=self.retry_times,
+            pause=self._retry_pause,
+            draw=_draw,
+            set_on=self._set_by_hook if hooked else set_if_free,
+            delete_on=self._deleter(),
+        )
+        return grant and Grant(name, grant[0], ttl, grant[1])
+
+    def _retry_pause(self) -> float:
+        return arguments.milliseconds("retry_delay", self.retry_delay) / 1000 * draw_jitter()
+
+    def _deleter(self) -> Callable[[Any, Name, Token], object]:
+        return self._delete_by_hook if is_overridden(self.release_node, _RELEASE_NODE) else _delete
+
+    def _set_by_hook(self, node: Any, name: Name, token: Token, ms: int) -> Any:
+        return self._call_hook(self.acquire_node, node, token)
+
+    def _delete_by_hook(self, node: Any, name: Name, token: Token) -> Any:
+        reply = self._call_hook(self.release_node, node, token)
+        return reply is None or reply  # overrides return nothing
+
+    def _call_hook(self, hook: Any, node: Any, token: Token) -> Any:
+        before = _in_hook.set((self, token))
         try:
-            return self._route()
-        except NotPlain as reason:
-            return _ThroughNodes(self, str(reason))
+            return hook(node)
+        finally:
+            _in_hook.reset(before)
 
 
 _ACQUIRE_NODE = RedLock.acquire_node
 _RELEASE_NODE = RedLock.release_node
 
 
-class _ThroughNodes(Direct):
-    """Asks the servers through a lock's `acquire_node` and `release_node`."""
+def _draw() -> str:
+    return draw_tokens(1)[0].decode()
 
-    def __init__(self, lock: RedLock, reason: str) -> None:
-        delay_s = arguments.milliseconds("retry_delay", lock.retry_delay) / 1000
-        super().__init__(
-            lock.redis_nodes,
-            reason,
-            pause=lambda: delay_s * draw_jitter(),
-            retries=lock.retry_times,
-            drift_factor=CLOCK_DRIFT_FACTOR,
-        )
-        self.quorum = lock.quorum
-        self._lock = lock
 
-    def set_on(self, server: Any, name: Name, token: Token, ms: int) -> Any:
-        return self._call(self._lock.acquire_node, server, token)
-
-    def delete_on(self, server: Any, name: Name, token: Token) -> Any:
-        reply = self._call(self._lock.release_node, server, token)
-        return reply is None or reply  # overrides return nothing
-
-    def _call(self, hook: Any, server: Any, token: Token) -> Any:
-        before = _in_hook.set((self._lock, token.decode() if isinstance(token, bytes) else token))
-        try:
-            return hook(server)
-        finally:
-            _in_hook.reset(before)
+def _delete(node: Any, name: Name, token: Token | None) -> Any:
+    if script := getattr(node, "_release_script", None):
+        return script(keys=[name], args=[token])
+    return run_script(node, RELEASE.text, (name,), (token,))
 
 
 def _make_native(
@@ -390,10 +412,9 @@ def _nodes(connection_details: Any) -> tuple[str, list[Any]]:
     """A redis-py client for each master. Before them what is wrong, as text, or ""."""
     masters = [{}] if connection_details is None else listed(connection_details)
     problem, nodes, _ = servers(masters)
-    if not problem and not any(check_client(node) or check_connections(node) for node in nodes):
+    if not problem:
         try:
-            with suppress(NotPlain):
-                independent(nodes)
+            why_not_plain(nodes)
         except ConfigurationError as error:
             problem = str(error)
     return problem, nodes

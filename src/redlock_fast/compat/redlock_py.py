@@ -26,23 +26,23 @@ import math
 import os
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Literal, NamedTuple, NoReturn, Self
 
 from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import listed, parse_masters
+from redlock_fast._platform.clock import now_ns
 from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol import rules, scripts
-from redlock_fast.compat._shared import native
-from redlock_fast.compat._shared.backend import Grant, Granted, Name, SyncBackend, Token
-from redlock_fast.compat._shared.direct import Direct
+from redlock_fast.compat._shared import in_turn, native
+from redlock_fast.compat._shared.backend import Name
+from redlock_fast.compat._shared.commands import set_if_free
 from redlock_fast.compat._shared.fast import Fast
 from redlock_fast.compat._shared.masters import servers
-from redlock_fast.compat._shared.paths import DropIn, NotPlain
+from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.pools import independent, shared
-from redlock_fast.compat._shared.redis_errors import redis_errors
+from redlock_fast.compat._shared.redis_errors import is_server_error, redis_errors
 from redlock_fast.compat._shared.taken import is_live
 from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, timeouts_of
 from redlock_fast.compat._shared.values import name_of, span
@@ -156,7 +156,7 @@ class Redlock(DropIn):
     default_retry_delay = 0.2
     clock_drift_factor = 0.01
     master_timeout = DEFAULT_MS
-    unlock_script = scripts.RELEASE.text.decode()
+    unlock_script = scripts.SHORT_RELEASE.text.decode()
 
     def __init__(
         self,
@@ -176,8 +176,7 @@ class Redlock(DropIn):
             problem, self.servers, self._made = servers(connection_list)
             if not problem:
                 self.quorum = len(self.servers) // 2 + 1
-                with suppress(NotPlain):
-                    self._route()
+                self._route()
         except ConfigurationError as error:
             problem = str(error)
         if problem:
@@ -234,8 +233,11 @@ class Redlock(DropIn):
         """
         duration = ttl if type(ttl) is int and ttl >= 1000 else _duration(ttl)
         name = resource if type(resource) is str else name_of(resource)
+        client = self._fast()
         try:
-            hold = self._client.acquire(name, duration)
+            if client is None:
+                return self._lock_by_hooks(resource, name, duration)
+            hold = client.acquire(name, duration)
         except NoQuorum as error:
             granted = sum(report.outcome == "granted" for report in error.reports)
             if strict or granted >= self.quorum:  # a quorum, but too late for the ttl
@@ -257,11 +259,7 @@ class Redlock(DropIn):
             if hold and lock._manager is self._identity and not self._is_hooked():
                 hold.release()
                 return
-        try:
-            client = self._route()
-        except NotPlain:
-            client = None
-        if client is None:
+        if lock.key is self._set_directly or (client := self._fast()) is None:
             self._unlock_by_hooks(lock)
             return
         try:
@@ -284,9 +282,11 @@ class Redlock(DropIn):
             ValueError: the ttl is no int, or makes no sense.
         """
         duration = _duration(ttl)
-        client = self._client
+        client = self._fast()
         hold = getattr(lock, "_hold", None)
         try:
+            if client is None:
+                return self._extend_directly(lock, duration)
             if is_live(hold, self.master_timeout) and native.client_of(hold) is client:
                 extended = hold.extend(duration)
                 return self._granted(hold.remaining(), lock.resource, hold) if extended else False
@@ -299,8 +299,8 @@ class Redlock(DropIn):
 
     def close(self) -> None:
         """Disconnect; held locks are not released. Idempotent. Not in the original."""
-        with suppress(NotPlain):
-            client = self._route()
+        client = self._route()
+        if not isinstance(client, str):
             client.close()
             self._closed = client
         for server in self._made:
@@ -317,6 +317,7 @@ class Redlock(DropIn):
 
     # Which `_Natives` has the client that was configured last, and a weak reference to that client.
     _last: tuple[object, Any]
+    _set_directly = object()  # the last key that the direct path has set
     _closed: Fast | None = None  # the closed native client, which refuses further calls
 
     def _is_hooked(self) -> bool:
@@ -326,28 +327,21 @@ class Redlock(DropIn):
             or self.unlock_script is not _UNLOCK_SCRIPT
         )
 
-    def _route(self) -> Fast:
+    def _route(self) -> Fast | str:
         if self._is_hooked() or self.quorum != len(self.servers) // 2 + 1:
-            raise NotPlain("lock_instance, unlock_instance, unlock_script or quorum is overridden")
+            return "lock_instance, unlock_instance, unlock_script or quorum is overridden"
         if self._closed is not None:
             return self._closed
         settings = self.clock_drift_factor, assigned(self.master_timeout)
         natives = shared(self.servers, _Natives, settings)
+        if isinstance(natives, str):
+            return natives
         last = self._last
         if last[0] is not natives.mark:
             last = self._last = natives.mark, weakref.ref(natives.configured_for(self))
         return last[1]()  # type: ignore[no-any-return]
 
-    @property
-    def _client(self) -> SyncBackend:
-        try:
-            return self._route()
-        except NotPlain as reason:
-            return _ThroughHooks(self, str(reason))
-
-    def _granted(self, validity_ms: float, resource: object, hold: Granted) -> Lock:
-        if isinstance(hold, Grant):
-            return Lock(int(validity_ms), resource, hold.token)
+    def _granted(self, validity_ms: float, resource: object, hold: native.Lock) -> Lock:
         key = hold.token if self._text_keys else hold.token.encode()
         lock = tuple.__new__(Lock, (int(validity_ms), resource, key))
         lock._hold, lock._manager = hold, self._identity
@@ -366,8 +360,9 @@ class Redlock(DropIn):
 
     def lock_instance(self, server: Any, resource: Any, val: Any, ttl: int) -> Any:
         """Take the lock on one server, by its redis-py client. True if it was granted."""
-        _duration(ttl)
-        return server.set(resource, val, nx=True, px=ttl)
+        if type(ttl) is not int:
+            _duration(ttl)
+        return set_if_free(server, resource, val, ttl)
 
     def unlock_instance(self, server: Any, resource: Any, val: Any) -> None:
         """Release the lock on one server, by its redis-py client. Failures are logged."""
@@ -377,14 +372,50 @@ class Redlock(DropIn):
             # Not its text: a server's may repeat the lock's key, or a password.
             log.warning("unlock: %s on one server", type(error).__name__)
 
-    def _unlock_by_hooks(self, lock: Lock) -> None:
-        from redis.exceptions import RedisError
+    def _lock_by_hooks(
+        self, resource: object, name: Name, ttl: Milliseconds
+    ) -> Lock | Literal[False]:
+        grant = in_turn.acquire(
+            self.servers,
+            self.quorum,
+            name,
+            ttl,
+            drift_factor=self.clock_drift_factor,
+            retries=self.retry_count - 1,
+            pause=self._retry_pause,
+            draw=self.get_unique_id,
+            set_on=self.lock_instance,
+            delete_on=self.unlock_instance,
+        )
+        if grant is None:
+            return False
+        self._set_directly, deadline_ns = grant
+        validity_ms = max(deadline_ns - now_ns(), 0) // rules.NS_PER_MS
+        return tuple.__new__(Lock, (validity_ms, resource, grant[0]))
 
+    def _retry_pause(self) -> float:
+        return self.retry_delay * _LONGEST_PAUSE * _jitter()
+
+    def _extend_directly(self, lock: Lock, ttl: Milliseconds) -> Lock | Literal[False]:
+        """With EVAL, which is all that a client made for the original has to support."""
+        ms = arguments.ttl_ms(ttl, self.clock_drift_factor)
+        ttl_ns = rules.ns_of(ms)
+        deadline_ns = now_ns() + ttl_ns - rules.drift_ns(ttl_ns, self.clock_drift_factor)
+        words = scripts.EXTEND.text, 1, name_of(lock.resource), _bytes(lock.key), ms
+        extended = in_turn.vote(self.servers, self.quorum, lambda server: server.eval(*words))
+        left_ns = deadline_ns - now_ns()
+        if not extended or left_ns <= 0:
+            return False
+        return Lock(left_ns // rules.NS_PER_MS, lock.resource, lock.key)
+
+    def _unlock_by_hooks(self, lock: Lock) -> None:
         errors: list[Exception] = []
         for server in self.servers:
             try:
                 self.unlock_instance(server, lock.resource, lock.key)
-            except RedisError as error:
+            except Exception as error:
+                if not is_server_error(error):
+                    raise
                 errors.append(error)
         if errors:
             raise MultipleRedlockException(errors)
@@ -417,36 +448,6 @@ class _Natives:
         settings.retries = manager.retry_count - 1
         settings.retry_delay_ns = int(manager.retry_delay * _LONGEST_PAUSE * 1e9)
         return self.by_manager.setdefault(manager._identity, client)
-
-
-class _ThroughHooks(Direct):
-    """Asks the servers through a manager's `lock_instance` and `unlock_instance`."""
-
-    def __init__(self, manager: Redlock, reason: str) -> None:
-        super().__init__(
-            manager.servers,
-            reason,
-            pause=lambda: manager.retry_delay * _LONGEST_PAUSE * _jitter(),
-            retries=manager.retry_count - 1,
-            drift_factor=manager.clock_drift_factor,
-            assigned={"extend": _extend_by_eval},
-        )
-        self.quorum = manager.quorum
-        self._manager = manager
-
-    def draw(self) -> Any:
-        return self._manager.get_unique_id()
-
-    def set_on(self, server: Any, name: Name, token: Token, ms: int) -> Any:
-        return self._manager.lock_instance(server, name, token, ms)
-
-    def delete_on(self, server: Any, name: Name, token: Token) -> Any:
-        return self._manager.unlock_instance(server, name, token)
-
-
-def _extend_by_eval(keys: list[Any], args: list[Any], client: Any) -> Any:
-    """With EVAL, which is all that a client made for the original has to support."""
-    return client.eval(scripts.EXTEND.text, 1, *keys, *args)
 
 
 def _jitter() -> float:

@@ -1,4 +1,4 @@
-"""The Redlock algorithm through the user's own clients, for those that are not plain.
+"""The Redlock algorithm through the user's own clients, for pottery and aioredlock.
 
 `Direct` and `AsyncDirect` send what the originals send, `SET` and registered scripts, so that a
 client which rewrites those commands rewrites ours too.
@@ -23,16 +23,18 @@ from redlock_fast._platform.entropy import draw_tokens
 from redlock_fast._protocol import rules, scripts
 from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.compat._shared.backend import Grant, Name, Token
+from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.paths import log_path
 from redlock_fast.compat._shared.redis_errors import ClientErrors, is_server_error
 from redlock_fast.compat._shared.steps import Steps, run, run_async
 from redlock_fast.compat._shared.values import not_awaitable
 
-__all__ = ["AsyncDirect", "Direct", "ThreadedDirect"]
+__all__ = ["AsyncDirect", "Direct"]
 
 log = logging.getLogger("redlock_fast")
 
-Call = Callable[[Any], Any]
+# What to do on each server: called with its client, and with the arguments that follow it.
+Call = Callable[..., Any]
 
 _SCRIPTS = {
     "release": scripts.RELEASE.text,
@@ -45,7 +47,9 @@ _GRACE_S = 0.05
 
 
 class Direct:
-    """Asks one server after the other. Methods raise `ClientErrors` if too many servers fail.
+    """Asks all servers at once, in threads, so that a minority that hangs delays no grant.
+
+    Methods raise `ClientErrors` if too many servers fail.
 
     Args:
         servers: the user's clients.
@@ -60,30 +64,17 @@ class Direct:
         reason: str,
         *,
         pause: Callable[[], float],
-        retries: int = 0,
         drift_factor: float = 0.01,
         assigned: Mapping[str, Any] | None = None,
     ) -> None:
         self.servers = list(servers)
         self.quorum = len(self.servers) // 2 + 1
-        self.retries = retries
+        self.retries = 0
         self._pause = pause
         self._drift_factor = drift_factor
         self._assigned = assigned or {}
         if reason:
             log_path(reason)
-
-    def draw(self) -> Token:
-        """A fresh token."""
-        return draw_tokens(1)[0].decode()
-
-    def set_on(self, server: Any, name: Name, token: Token, ms: int) -> Any:
-        """Acquire on one server."""
-        return server.set(name, token, nx=True, px=ms)
-
-    def delete_on(self, server: Any, name: Name, token: Token) -> Any:
-        """Release on one server."""
-        return self._script("release", name, token)(server)
 
     def acquire(self, name: Name, ttl: Milliseconds, *, wait: float | None = None) -> Any:
         """A `Grant`, or None if the lock is held. `wait`, in ms, overrides `retries`."""
@@ -99,11 +90,11 @@ class Direct:
 
     def release_as(self, name: Name, token: Token) -> Any:
         """Release the lock that has this token. Returns whether a quorum had it."""
-        return self._run(self._vote(lambda server: self.delete_on(server, name, token)))
+        return self._vote(self._script, "release", name, token)
 
     def owned_as(self, name: Name, token: Token) -> Any:
         """Whether a quorum has this token."""
-        return self._run(self._vote(self._script("owned", name, token)))
+        return self._vote(self._script, "owned", name, token)
 
     def remaining_as(self, name: Name, token: Token, ttl_ms: int) -> Any:
         """For how many ms a quorum still has this token, less the drift of this ttl."""
@@ -111,7 +102,7 @@ class Direct:
 
     def locked(self, name: Name) -> Any:
         """Whether a quorum has the key, with any token."""
-        return self._run(self._vote(lambda server: server.get(name)))
+        return self._vote(lambda server: server.get(name))
 
     # -- the algorithm ---------------------------------------------------------------------------
 
@@ -124,7 +115,8 @@ class Direct:
             last = retries <= 0 or time.monotonic() >= end
             try:
                 grant = (yield from self._extend(name, token, ttl)) if token else None
-                grant = grant or (yield from self._attempt(name, token or self.draw(), ttl))
+                if not grant:
+                    grant = yield from self._attempt(name, token or draw_tokens(1)[0].decode(), ttl)
                 if grant or last:
                     return grant
             except ClientErrors:
@@ -134,45 +126,42 @@ class Direct:
             yield self._sleep(max(min(self._pause(), end - time.monotonic()), 0))
 
     def _attempt(self, name: Name, token: Token, ttl: Milliseconds) -> Steps[Grant | None]:
-        def clean_up(server: Any) -> Any:
-            try:
-                return self.delete_on(server, name, token)
-            except Exception as error:  # noqa: BLE001 - the other servers must still be cleaned up
-                log.warning("unlock: %s on one server", type(error).__name__)
-
         ms = arguments.ttl_ms(ttl, self._drift_factor)
         deadline_ns = self._deadline_ns(ms)
         try:
-            granted = yield from self._vote(lambda server: self.set_on(server, name, token, ms))
+            granted = yield self._vote(set_if_free, name, token, ms)
         except GeneratorExit:
             raise
         except BaseException:
-            yield self._ask(clean_up)
+            yield self._ask(self._clean_up, name, token)
             raise
         grant = Grant(name, token, ttl, deadline_ns)
         if granted and grant.validity:
             return grant
-        yield self._ask(clean_up)
+        yield self._ask(self._clean_up, name, token)
         return None
+
+    def _clean_up(self, server: Any, name: Name, token: Token) -> Any:
+        try:
+            return self._script(server, "release", name, token)
+        except Exception as error:  # noqa: BLE001 - the other servers must still be cleaned up
+            log.warning("unlock: %s on one server", type(error).__name__)
 
     def _extend(self, name: Name, token: Token, ttl: Milliseconds) -> Steps[Grant | None]:
         ms = arguments.ttl_ms(ttl, self._drift_factor)
         deadline_ns = self._deadline_ns(ms)
-        extended = yield from self._vote(self._script("extend", name, token, ms))
+        extended = yield self._vote(self._script, "extend", name, token, ms)
         text = token.decode(errors="replace") if isinstance(token, bytes) else token
         grant = Grant(name, text, ttl, deadline_ns)
         return grant if extended and grant.validity else None
 
     def _remaining(self, name: Name, token: Token, ttl_ms: int) -> Steps[float]:
         start_ns = self._deadline_ns(ttl_ms) - ttl_ms * NS_PER_MS
-        replies = yield self._ask(self._script("ttl", name, token))
+        replies = yield self._ask(self._script, "ttl", name, token)
         if not self._agree(replies):
             return 0
         ms: float = sorted(filter(_is_yes, replies))[-self.quorum]
         return max(ms - (now_ns() - start_ns) / NS_PER_MS, 0)
-
-    def _vote(self, call: Call) -> Steps[bool]:
-        return self._agree((yield self._ask(call)))
 
     def _agree(self, replies: list[Any]) -> bool:
         errors = [reply for reply in replies if isinstance(reply, Exception)]
@@ -184,34 +173,27 @@ class Direct:
         ttl_ns = rules.ns_of(ttl_ms)
         return now_ns() + ttl_ns - rules.drift_ns(ttl_ns, self._drift_factor)
 
-    def _script(self, which: str, name: Name, *args: Any) -> Call:
-        def call(server: Any) -> Any:
-            script = self._assigned.get(which) or server.register_script(_SCRIPTS[which])
+    def _script(self, server: Any, which: str, name: Name, *args: Any) -> Any:
+        if script := self._assigned.get(which):
             return script(keys=[name], args=list(args), client=server)
-
-        return call
+        return run_script(server, _SCRIPTS[which], (name,), args)
 
     # -- I/O -------------------------------------------------------------------------------------
 
-    def _run(self, steps: Steps[object]) -> Any:
-        return run(steps)
+    _run: Callable[[Steps[object]], Any] = staticmethod(run)
 
     def _sleep(self, seconds: float) -> object:
         time.sleep(seconds)
         return None
 
-    def _ask(self, call: Call) -> Any:
-        return [_reply(call, server) for server in self.servers]
+    def _vote(self, call: Call, *args: Any) -> Any:
+        return self._agree(self._ask(call, *args))
 
-
-class ThreadedDirect(Direct):
-    """Asks all servers at once, so that a minority that hangs delays no grant."""
-
-    def _ask(self, call: Call) -> Any:
+    def _ask(self, call: Call, *args: Any) -> Any:
         if len(self.servers) == 1:
-            return super()._ask(call)
+            return [_reply(call, self.servers[0], args)]
         threads = ThreadPoolExecutor(len(self.servers))
-        futures = [threads.submit(_reply, call, server) for server in self.servers]
+        futures = [threads.submit(_reply, call, server, args) for server in self.servers]
         threads.shutdown(wait=False)
         votes = 0
         for future in as_completed(futures):
@@ -264,28 +246,37 @@ class AsyncDirect(Direct):
             grant.renewal.cancel()
             grant.renewal = None
 
-    def _run(self, steps: Steps[object]) -> Any:
-        return run_async(steps)
+    _run = staticmethod(run_async)
 
     def _sleep(self, seconds: float) -> object:
         return asyncio.sleep(seconds)
 
-    async def _ask(self, call: Call) -> Any:
-        async def ask(server: Any) -> Any:
-            reply = call(server)  # `synchronize` may have sync clients for a coroutine function
-            return await reply if inspect.isawaitable(reply) else reply
+    async def _vote(self, call: Call, *args: Any) -> Any:
+        return self._agree(await self._ask(call, *args))
 
-        replies = await asyncio.gather(*map(ask, self.servers), return_exceptions=True)
+    async def _ask(self, call: Call, *args: Any) -> Any:
+        async def ask(server: Any) -> Any:
+            try:
+                reply = call(server, *args)
+                # `synchronize` may have sync clients for a coroutine function.
+                return await reply if inspect.isawaitable(reply) else reply
+            except Exception as error:  # noqa: BLE001 - raised once all servers have replied
+                return error
+
+        if len(self.servers) == 1:  # needs no task
+            replies = [await ask(self.servers[0])]
+        else:
+            replies = await asyncio.gather(*map(ask, self.servers), return_exceptions=True)
         for reply in replies:
             if isinstance(reply, BaseException) and not is_server_error(reply):
                 raise reply
         return replies
 
 
-def _reply(call: Call, server: Any) -> Any:
+def _reply(call: Call, server: Any, args: tuple[Any, ...]) -> Any:
     """A server's reply, or the error that its client has raised."""
     try:
-        reply = call(server)
+        reply = call(server, *args)
     except Exception as error:
         if is_server_error(error):
             return error

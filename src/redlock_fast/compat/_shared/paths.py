@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-__all__ = ["DropIn", "LockPath", "NotPlain", "log_path", "path_of"]
+__all__ = ["TRACED", "DropIn", "LockPath", "NotPlain", "log_path", "path_of"]
+
+# The one reason that `compat.bypass_tracers` removes.
+TRACED = "execute_command is patched by Sentry, OpenTelemetry or ddtrace"
 
 log = logging.getLogger("redlock_fast")
 
@@ -24,7 +27,7 @@ class LockPath(NamedTuple):
 
 
 class NotPlain(Exception):
-    """The fast path would change more than speed. The text is the reason, which is logged."""
+    """No native client can be made that behaves as the user's. The text is the reason."""
 
 
 class DropIn:
@@ -33,8 +36,16 @@ class DropIn:
     __slots__ = ()
 
     def _route(self) -> object:
-        """The native client for the current servers and settings. Raises `NotPlain`."""
+        """The native client for the current servers and settings; or why there is none, as text."""
         raise NotImplementedError
+
+    def _fast(self) -> Any:
+        """The native client; None, with the reason logged, if commands go through the user's."""
+        route = self._route()
+        if isinstance(route, str):
+            log_path(route)
+            return None
+        return route
 
 
 def path_of(lock: object) -> LockPath:
@@ -46,17 +57,20 @@ def path_of(lock: object) -> LockPath:
     if not isinstance(lock, DropIn):
         kind = f"{type(lock).__module__}.{type(lock).__qualname__}"
         raise TypeError(f"expected a lock or lock manager of a drop-in, not {kind}")
-    try:
-        lock._route()
-    except NotPlain as reason:
-        return LockPath(False, str(reason))
-    return LockPath(True, "")
+    route = lock._route()
+    return LockPath(False, route) if isinstance(route, str) else LockPath(True, "")
 
 
 @lru_cache(1024)
 def log_path(reason: str) -> None:
     """Log a path the first time that it is taken for this reason; "" is the fast path."""
-    if reason:
+    if reason == TRACED:
+        log.warning(
+            "drop-in locks do not take the fast path, because %s. To keep it, without Redis spans "
+            "for lock commands, set redlock_fast.compat.bypass_tracers = True",
+            reason,
+        )
+    elif reason:
         log.info("drop-in locks go through the application's own client: %s", reason)
     else:
         log.info("drop-in locks take the fast path: their clients are plain")

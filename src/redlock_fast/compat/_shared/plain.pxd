@@ -1,11 +1,13 @@
 cimport cython
 
-cdef tuple _COMMANDS, _last
+cdef tuple _COMMANDS
+cdef dict _checked
 
-cpdef str check_client(client)
+cpdef str check_attributes(client, dict attributes)
 
 
-@cython.locals(last=tuple, methods=tuple, i=Py_ssize_t)
+@cython.locals(known=tuple, methods=tuple, i=Py_ssize_t)
 cpdef str check_class(kind)
 
-cpdef str check_attributes(dict attributes)
+cdef bint _is_library_function(function) except -1
+cdef _stored(kind, name)

@@ -1,23 +1,25 @@
 """Decides whether a client is plain: whether bypassing it changes nothing but speed.
 
 Each function returns the reason why something is not plain, or "" if it is. Reasons are logged, so
-they name classes and options, never values.
+they name classes and options, never values. The reason is `TRACED` if the only patches are those of
+known tracers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any
+
+from redlock_fast.compat._shared.paths import TRACED
 
 __all__ = [
     "check_attributes",
     "check_class",
-    "check_client",
     "check_connections",
     "is_client",
     "is_overridden",
+    "is_unpatched",
 ]
 
 _LIBRARIES = ("redis", "valkey")
@@ -29,8 +31,16 @@ _POOL_METHODS = ("get_connection", "make_connection")
 _SENTINEL_METHODS = ("discover_master", "check_master_state")
 _CONNECTION_METHODS = ("connect", "on_connect", "send_command", "send_packed_command")
 
-# The class that was checked last, its `_COMMANDS` then, and the result.
-_last: tuple[Any, ...] = (None, (), "")
+# The packages whose wrappers only observe commands.
+_TRACERS = (
+    "sentry_sdk.integrations.redis.",
+    "opentelemetry.instrumentation.redis.",
+    "ddtrace.contrib.internal.redis.",
+    "ddtrace.contrib.internal.valkey.",
+)
+
+# By client class: its `_COMMANDS` when it was checked, and the result.
+_checked: dict[type, tuple[Any, ...]] = {}
 
 # What a subclass may define without changing any command.
 _HARMLESS = frozenset(("lock", "close", "aclose", "from_url", "_abc_impl", "_is_protocol"))
@@ -48,43 +58,59 @@ def is_overridden(method: Any, function: Any) -> bool:
     return getattr(method, "__func__", None) is not function
 
 
-def check_client(client: Any) -> str:
-    """Check a client's class and its own attributes. Cheap enough for every call."""
-    return check_class(type(client)) or check_attributes(client.__dict__)
+def is_unpatched(method: Any) -> bool:
+    """Whether a bound method is one of redis-py or valkey-py. Cheap enough for every command."""
+    return type(method) is MethodType and _is_library_function(method.__func__)
 
 
-def check_attributes(attributes: dict[str, Any]) -> str:
+def check_attributes(client: Any, attributes: dict[str, Any]) -> str:
     """Check a client's `__dict__`."""
+    reason = ""
     for name in _COMMANDS:
         if name in attributes:
-            return f"{name} is patched on the client"
-    return ""
+            if not _is_traced(attributes[name], client):
+                return f"{name} is patched on the client"
+            reason = TRACED
+    return reason
 
 
 def check_class(kind: Any) -> str:
     """Check a client's class as it is now: tests and tracers patch classes at any time."""
-    global _last
-    last = _last
-    if last[0] is kind:
-        methods = last[1]
+    known = _checked.get(kind)
+    if known is not None:
+        methods = known[0]
         for i in range(len(methods)):
-            if getattr(kind, _COMMANDS[i], None) is not methods[i]:
+            # A wrapper of wrapt is a new object each time that it is read as an attribute.
+            name, method = _COMMANDS[i], methods[i]
+            if getattr(kind, name, None) is not method and _stored(kind, name) is not method:
                 break
         else:
-            return last[2]  # type: ignore[no-any-return]
-    methods = tuple([getattr(kind, name, None) for name in _COMMANDS])
-    # Only functions, because wrapt's wrappers compare equal to the function that they wrap.
-    reason = _check_class(kind, *[each for each in methods if type(each) is FunctionType])
-    _last = kind, methods, reason
+            return known[1]  # type: ignore[no-any-return]
+    methods = tuple([_stored(kind, name) for name in _COMMANDS])
+    reason = _check_class(kind, methods)
+    if len(_checked) >= 128:  # each mock has a class of its own
+        _checked.clear()
+    _checked[kind] = methods, reason
     return reason
 
 
-@lru_cache(128)
-def _check_class(kind: type, *cache_key: object) -> str:
+def _stored(kind: type, name: str) -> Any:
+    """A class attribute as it was assigned, or None."""
+    for base in kind.__mro__:
+        if name in base.__dict__:
+            return base.__dict__[name]
+    return None
+
+
+def _check_class(kind: type, methods: tuple[Any, ...]) -> str:
     base = next(filter(_is_theirs, kind.__mro__), object)
     if base.__name__ not in _CLIENTS:
         return f"{_name(kind)} is not a client class of redis-py or valkey-py"
-    return _check_overrides(kind) or _check_patches(kind, _COMMANDS)
+    if reason := _check_overrides(kind):
+        return reason
+    if _is_traced(methods[0], None):
+        return _check_patches(kind, _COMMANDS[1:]) or TRACED
+    return _check_patches(kind, _COMMANDS)
 
 
 def check_connections(client: Any) -> str:
@@ -130,13 +156,54 @@ def _check_overrides(kind: type) -> str:
 
 def _check_patches(owner: Any, names: Iterable[str]) -> str:
     for name in names:
-        method = getattr(owner, name, None)
-        function = getattr(method, "__func__", method)
-        # By its globals, because `functools.wraps` copies `__module__` to a wrapper.
-        home = function.__globals__.get("__name__", "") if type(function) is FunctionType else ""
-        if home.partition(".")[0] not in _LIBRARIES:
+        if not _is_original(getattr(owner, name, None), owner):
             return f"{_name(owner)}.{name} is patched"
     return ""
+
+
+def _is_original(method: Any, owner: Any) -> bool:
+    """Whether this is a function of the libraries, perhaps bound to `owner`."""
+    return _is_library_function(_unbound(method, owner))
+
+
+def _is_library_function(function: Any) -> bool:
+    return type(function) is FunctionType and function.__globals__.get("__name__", "").startswith(
+        ("redis.", "valkey.")
+    )
+
+
+def _is_traced(method: Any, owner: Any) -> bool:
+    """Whether this is an original method inside one or more wrappers, all of known tracers."""
+    method = _unbound(method, owner)
+    if type(method).__name__ in ("FunctionWrapper", "BoundFunctionWrapper"):
+        # OpenTelemetry and ddtrace use wrapt, which has no public name for the wrapping function.
+        if not _home(getattr(method, "_self_wrapper", None)).startswith(_TRACERS):
+            return False
+        inner = [method.__wrapped__]
+    elif _home(method).startswith(_TRACERS):
+        # Sentry keeps the method that it has replaced in a closure, beside helpers of its own.
+        try:
+            values = [cell.cell_contents for cell in method.__closure__ or ()]
+        except ValueError:  # an empty cell
+            return False
+        inner = [
+            each
+            for each in values
+            if callable(each) and not isinstance(each, type) and each is not method
+            if not _home(each).startswith(_TRACERS) or _is_traced(each, owner)
+        ]
+    else:
+        return False
+    return len(inner) == 1 and (_is_original(inner[0], owner) or _is_traced(inner[0], owner))
+
+
+def _unbound(method: Any, owner: Any) -> Any:
+    return method.__func__ if type(method) is MethodType and method.__self__ is owner else method
+
+
+def _home(function: Any) -> str:
+    """A function's module and a dot. Not by `__module__`, which `functools.wraps` copies."""
+    return f"{function.__globals__.get('__name__')}." if type(function) is FunctionType else ""
 
 
 def _is_theirs(value: Any) -> bool:

@@ -3,5 +3,5 @@ cimport cython
 from redlock_fast.compat._shared.plain cimport check_attributes, check_class
 
 
-@cython.locals(ids=list, attributes=dict)
+@cython.locals(ids=list, traced=bint, attributes=dict)
 cpdef shared(clients, make, tuple settings)

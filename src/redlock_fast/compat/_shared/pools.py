@@ -12,14 +12,15 @@ from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import finalize, ref
 
+from redlock_fast import compat
 from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.fast import Fast
-from redlock_fast.compat._shared.paths import NotPlain
+from redlock_fast.compat._shared.paths import TRACED, NotPlain
 from redlock_fast.compat._shared.plain import check_attributes, check_class, check_connections
 from redlock_fast.errors import ConfigurationError
 
-__all__ = ["independent", "shared"]
+__all__ = ["independent", "shared", "why_not_plain"]
 
 T = TypeVar("T")
 
@@ -29,30 +30,51 @@ _cache: dict[tuple[Any, ...], Any] = {}
 _keys: dict[int, set[tuple[Any, ...]]] = {}
 
 
-def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[object, ...]) -> T:
-    """The native client for these redis-py clients. Raises `NotPlain`.
+def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[object, ...]) -> T | str:
+    """The native client for these redis-py clients; or why there is none, as text.
 
     Args:
-        make: called with a list of plain clients and `*settings`. Its result is cached, and must
-            not refer to the clients.
+        make: called with a list of plain clients and `*settings`; may raise `NotPlain`. Its result
+            is cached, and must not refer to the clients.
     """
     ids = []
     checked = None
-    for client in clients:  # `check_client`, but once for each class: this runs for every lock
-        if type(client) is not checked:
+    traced = False
+    for client in clients:
+        if type(client) is not checked:  # once for each class: this runs for every lock
             checked = type(client)
             if reason := check_class(checked):
-                raise NotPlain(reason)
+                if reason is not TRACED:
+                    return reason
+                traced = True
         attributes = client.__dict__
-        if reason := check_attributes(attributes):
-            raise NotPlain(reason)
+        if reason := check_attributes(client, attributes):
+            if reason is not TRACED:
+                return reason
+            traced = True
         ids.append(id(attributes.get("connection_pool", client)))
     ids.sort()
+    if traced and not compat.bypass_tracers:
+        make, settings = _refuse_traced, ()
     key = (make, settings, *ids)
-    made: T | str = _cache.get(key) or _add(key, list(clients))
-    if isinstance(made, str):
-        raise NotPlain(made)
-    return made
+    return _cache.get(key) or _add(key, list(clients))  # type: ignore[no-any-return]
+
+
+def why_not_plain(clients: list[Any]) -> str:
+    """As `shared`, but makes no native client: "" if it could. Raises as `independent` does."""
+    return shared(clients, _validate, ())
+
+
+def _validate(clients: list[Any]) -> str:
+    independent(clients)
+    return ""
+
+
+def _refuse_traced(clients: list[Any]) -> Any:
+    """Any other reason comes first, since `bypass_tracers` would not help then."""
+    with suppress(ConfigurationError):
+        independent(clients)
+    return TRACED
 
 
 def independent(clients: list[Any]) -> Sequence[MasterOptions]:

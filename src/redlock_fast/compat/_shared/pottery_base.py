@@ -21,7 +21,7 @@ from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.backend import AsyncBackend, SyncBackend
 from redlock_fast.compat._shared.direct import Direct
 from redlock_fast.compat._shared.fast import Fast, FastByLoop
-from redlock_fast.compat._shared.paths import DropIn, NotPlain
+from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import independent, shared
 from redlock_fast.compat._shared.redis_errors import redis_errors
@@ -154,12 +154,8 @@ class BaseLock(DropIn):
     @masters.setter
     def masters(self, masters: Iterable[Any]) -> None:
         self._masters = frozenset(masters)
-        try:
-            self._route()
-        except NotPlain:
-            if not all(map(is_client, self._masters)):
-                text = "masters: expected clients of redis-py or valkey-py"
-                raise ConfigurationError(text) from None
+        if isinstance(self._route(), str) and not all(map(is_client, self._masters)):
+            raise ConfigurationError("masters: expected clients of redis-py or valkey-py")
 
     @property
     def auto_release_time(self) -> float:
@@ -183,9 +179,9 @@ class BaseLock(DropIn):
 
     # -- the path --------------------------------------------------------------------------------
 
-    def _route(self) -> Fast | FastByLoop:
+    def _route(self) -> Fast | FastByLoop | str:
         if self._acquired_script or self._extend_script or self._release_script:
-            raise NotPlain("a script of the lock is assigned or overridden")
+            return "a script of the lock is assigned or overridden"
         settings = (
             self._native_type,
             self._CLOCK_DRIFT_FACTOR,
@@ -196,10 +192,9 @@ class BaseLock(DropIn):
 
     @property
     def _client(self) -> SyncBackend | AsyncBackend:
-        try:
-            found = self._route()
-        except NotPlain as reason:
-            return self._direct(str(reason))
+        found = self._route()
+        if isinstance(found, str):
+            return self._direct(found)
         return found.of(asyncio.get_running_loop()) if isinstance(found, FastByLoop) else found
 
     def _direct(self, reason: str = "") -> Direct:

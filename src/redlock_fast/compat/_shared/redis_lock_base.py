@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 from collections.abc import Callable
 from operator import attrgetter
 from types import ModuleType
 from typing import Any, TypeGuard
-from uuid import uuid4
 from weakref import ref
 
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._protocol import rules
 from redlock_fast.compat._shared import kept, native
+from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.fast import AsyncFast, Fast
-from redlock_fast.compat._shared.paths import DropIn, NotPlain, log_path
+from redlock_fast.compat._shared.paths import DropIn, NotPlain
 from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import shared
 from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
@@ -41,7 +42,8 @@ log = logging.getLogger("redlock_fast")
 
 _SCRIPTS = ("lua_release", "lua_extend", "lua_reacquire")
 _scripts_of = attrgetter(*_SCRIPTS)
-sources_of = attrgetter(*[f"{name.upper()}_SCRIPT" for name in _SCRIPTS])
+_SOURCES = {name: f"{name.upper()}_SCRIPT" for name in _SCRIPTS}
+sources_of = attrgetter(*_SOURCES.values())
 
 
 def _make_native(clients: list[Any], kind: Callable[..., Fast | AsyncFast]) -> Fast | AsyncFast:
@@ -150,6 +152,7 @@ class BaseLock(DropIn):
     )
 
     _has_own_script = False  # see `LazyScript`
+    _set_directly: object = None  # the last token that the direct path has set
     _interrupted: object = None  # the native lock whose release was interrupted
 
     # Set by the sync and the asyncio class.
@@ -203,25 +206,19 @@ class BaseLock(DropIn):
             return "a script of the lock is assigned or overridden"
         return "" if self.local is self._own_local else "the lock's `local` is replaced"
 
-    def _route(self) -> Fast | AsyncFast:
-        if reason := self._why_custom():
-            raise NotPlain(reason)
-        return shared((self.redis,), _make_native, (self._native_type,))
-
-    def _fast(self) -> Fast | AsyncFast | None:
-        """The native client; None if the original's commands are to go through the user's."""
-        try:
-            return self._route()
-        except NotPlain as reason:
-            log_path(str(reason))
-            return None
+    def _route(self) -> Fast | AsyncFast | str:
+        return self._why_custom() or shared((self.redis,), _make_native, (self._native_type,))
 
     def _script(self, name: str, *args: Any) -> Any:
         """Run a script through the user's client, with the original's arguments."""
-        script = getattr(self, name)
-        if script is None:  # how a subclass asks for its own source to be registered
-            script = self.redis.register_script(getattr(self, f"{name.upper()}_SCRIPT"))
-        return script(keys=[self.name], args=list(args), client=self.redis)
+        # On the class, a script is None unless it is overridden; see `LazyScript`.
+        if vars(self).get(name, getattr(type(self), name)) is None:
+            return run_script(self.redis, getattr(self, _SOURCES[name]), (self.name,), args)
+        return getattr(self, name)(keys=[self.name], args=list(args), client=self.redis)
+
+    def _set(self, token: Any, client: native.Client | None = None) -> Any:
+        """Try to set the key through the user's client; `client` is as for `_expiry_ms`."""
+        return set_if_free(self.redis, self.name, token, self._expiry_ms(client))
 
     # -- arguments -------------------------------------------------------------------------------
 
@@ -241,7 +238,9 @@ class BaseLock(DropIn):
         """The PX of a SET by the user's client. Without a native one, nothing would renew it."""
         if client is not None:
             return native.ttl_ms(client, self._ttl())
-        return ms_of("timeout", self.timeout) if self.timeout else None
+        if not (seconds := self.timeout):
+            return None
+        return seconds * 1000 if type(seconds) is int else ms_of("timeout", seconds)
 
     def _extension_ms(self, seconds: float) -> int:
         ms = ms_of("additional_time", seconds)
@@ -263,7 +262,7 @@ class BaseLock(DropIn):
         return max(ms_of("blocking_timeout", limit), 0)
 
     def _token(self, token: Any) -> Any:
-        return uuid4().hex.encode() if token is None else self._encode(token)
+        return os.urandom(16).hex().encode() if token is None else self._encode(token)
 
     # -- what is held ----------------------------------------------------------------------------
 
@@ -282,6 +281,15 @@ class BaseLock(DropIn):
             self.local.token = token
         elif self.local.token != token:
             self.local.keep(token)
+
+    def _keep_direct(self, token: Any) -> bool:
+        """The direct path has set a fresh token, which it is to delete too. Returns True."""
+        self._set_directly = token
+        if self.local is self._own_local:
+            self.local.keep(token)
+        else:
+            self.local.token = token
+        return True
 
     def _held(self) -> Any:
         """The caller's native lock, or only a token, or None."""

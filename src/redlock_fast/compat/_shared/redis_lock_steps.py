@@ -58,11 +58,17 @@ def poll(
     wait_ms: float,
     clock: Callable[[], float],
     sleep: Callable[[float], object],
+    tried_at: float | None,
 ) -> Steps[bool]:
-    """Acquire by `do_acquire`, as the original does."""
+    """Acquire by `do_acquire`, as the original does.
+
+    Args:
+        tried_at: when the caller began a first attempt, which has failed; or None.
+    """
     token, pause = lock._token(token), lock.sleep if pause is None else pause
-    end = clock() + wait_ms / 1000
-    while not (yield lock.do_acquire(token)):
+    end = (clock() if tried_at is None else tried_at) + wait_ms / 1000
+    while tried_at is not None or not (yield lock.do_acquire(token)):
+        tried_at = None
         if not wait_ms or clock() + pause > end:
             return False
         yield sleep(pause)
@@ -73,7 +79,7 @@ def poll(
 def do_acquire(lock: BaseLock, token: object) -> Steps[bool]:
     """Set the key through the user's client; on the fast path, adopt the lock then."""
     client = lock._fast()
-    if not (yield lock.redis.set(lock.name, token, nx=True, px=lock._expiry_ms(client))):
+    if not (yield lock._set(token, client)):
         return False
     if client is None:
         return True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from inspect import iscoroutine
+from types import CoroutineType
 from typing import Any
 
 from redlock_fast._api.arguments import Milliseconds
@@ -39,7 +39,7 @@ def name_of(resource: Any) -> str | bytes:
 
 def not_awaitable(reply: Any) -> Any:
     """A client's reply. Raises TypeError for a coroutine, which would count as a granted lock."""
-    if iscoroutine(reply):
+    if type(reply) is CoroutineType:
         reply.close()
         raise TypeError("this lock needs a sync client, not an asyncio client")
     return reply

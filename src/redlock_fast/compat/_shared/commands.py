@@ -1,0 +1,65 @@
+"""Sends a lock's commands through the user's client, sync or asyncio.
+
+redis-py spends as long on the options of `set` and on calling a `Script` as a drop-in does on
+choosing its path. So these steps are skipped where they are the library's own; every other method
+of the client is called as the original locks call it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+from functools import lru_cache
+from hashlib import sha1
+from inspect import isawaitable
+from typing import Any
+
+from redlock_fast.compat._shared.plain import is_unpatched
+
+__all__ = ["run_script", "set_if_free"]
+
+
+def set_if_free(client: Any, name: Any, token: Any, ms: Any) -> Any:
+    """As `client.set(name, token, nx=True, px=ms)`."""
+    method = client.set
+    if type(ms) is int and is_unpatched(method):
+        return method.__self__.execute_command("SET", name, token, "NX", "PX", ms)
+    return method(name, token, nx=True, px=ms)
+
+
+def run_script(client: Any, source: str | bytes, keys: Sequence[Any], args: Sequence[Any]) -> Any:
+    """As `client.register_script(source)(keys, args, client)`."""
+    if is_unpatched(client.register_script):
+        try:
+            reply = client.evalsha(_sha(source), len(keys), *keys, *args)
+        except Exception as error:
+            if not _is_unknown_script(error):
+                raise
+        else:
+            if type(reply) is int or not isawaitable(reply):
+                return reply
+            return _or_registered(reply, client, source, keys, args)
+    return _registered(client, source, keys, args)
+
+
+def _registered(client: Any, source: str | bytes, keys: Sequence[Any], args: Sequence[Any]) -> Any:
+    """Also loads the script if the server lacks it."""
+    return client.register_script(source)(keys=list(keys), args=list(args), client=client)
+
+
+async def _or_registered(reply: Awaitable[Any], *args: Any) -> Any:
+    try:
+        return await reply
+    except Exception as error:
+        if not _is_unknown_script(error):
+            raise
+    return await _registered(*args)
+
+
+def _is_unknown_script(error: Exception) -> bool:
+    return type(error).__name__ == "NoScriptError"  # of redis-py or valkey-py
+
+
+@lru_cache(64)
+def _sha(source: str | bytes) -> str:
+    text = source.encode() if isinstance(source, str) else source
+    return sha1(text, usedforsecurity=False).hexdigest()
