@@ -244,6 +244,7 @@ def run(name: str, suite: Suite, folder: Path, *, original: bool) -> int:
     with server():
         os.chdir(folder)
         options = ["-v", "-p", "no:cacheprovider", "-c", "/dev/null", "--rootdir", "."]
+        options += ["-p", "no:ddtrace"]  # which `make recipes` may have installed
         options += ["-o", "asyncio_mode=auto"]
         options += ["-o", "asyncio_default_fixture_loop_scope=function"]
         plugins = [counts] if suite.plugin is None else [counts, suite.plugin]
