@@ -77,7 +77,7 @@ tiers-real: setup
 
 recipes: $(call has,test recipes) ## what docs/guides/recipes.md shows, with FastAPI, Flask, Celery and Django
 	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py \
-	    tests/project/test_green_workers.py
+	    tests/project/test_green_workers.py tests/compat/test_tracers.py
 
 cases: setup ## the tests of reported failures (tests/cases.md), and which of them covers what
 	$(PY) tests/cases.py $(SIDE_BY_SIDE) -q -m 'not slow'
