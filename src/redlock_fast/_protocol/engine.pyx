@@ -416,18 +416,16 @@ cdef class Engine:
         cdef Round round
         cdef Link* link = self.open.after
         cdef uint32_t responsive = 0
-        cdef int64_t kept_ns
         for master in self.topology.masters:
             responsive |= <uint32_t> master.is_responsive() << master.index
         if link != &self.open and not responsive & self.awaited:
             return 0        # there may be many rounds, and none can go on
         self.awaited = 0
-        kept_ns = self.timeouts.step_ns if is_quorum(responsive, self.n) else 1
         while link != &self.open:
             round = <Round> link.round
             link = link.after
             if round.waiting and not self._awaits_connections(round, now):
-                spend_patience(round, self.timeouts.patience_ns, now - round.active_ns, kept_ns)
+                _count_connecting(self, round, responsive, now)
                 round.waiting = False
                 round.awaiting = 0
                 self.changed = True
@@ -606,6 +604,17 @@ cdef class Engine:
                 self.broke(connection, "closed", "interrupted", self.fed[i].read_ns)
                 i += 1
         return 0
+
+
+cdef int _count_connecting(Engine engine, Round round, uint32_t responsive, int64_t now) except -1:
+    """Take a round's wait for connections off its patience. It keeps a step's if it got them."""
+    cdef Master master
+    for master in engine.topology.masters:
+        if master.readiness(round, now) != AVAILABLE:
+            responsive &= ~(<uint32_t> 1 << master.index)
+    kept_ns = engine.timeouts.step_ns if is_quorum(responsive, engine.n) else 1
+    spend_patience(round, engine.timeouts.patience_ns, now - round.active_ns, kept_ns)
+    return 0
 
 
 cdef inline int64_t _node_ns(Engine engine, Node node, bint retries) noexcept:
