@@ -2,7 +2,7 @@
 
 The same code runs on the original library and on its [drop-in](../guides/migrating.md), with one
 caller unless stated. When a tracer such as Sentry has patched redis-py, the drop-ins send their
-commands through redis-py by default, and lose their lead.
+commands through redis-py by default, and lose their lead. `compat.bypass_tracers` keeps it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from bench.harness.clients import Contestant, Pottery, PythonRedisLock, RedisBlo
 from bench.harness.compare import Row, compare
 from bench.harness.loads import Load, Threads, one_thread
 from bench.harness.section import Effort, Figure, Item, Table
+from redlock_fast import compat
 from redlock_fast.compat import python_redis_lock, redis_lock_asyncio
 from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.testing import LocalMasters
@@ -75,6 +76,7 @@ README = {
     RedlockPy: ["five, loopback", "one thread, drop-in", "redlock-py"],
 }
 TARGETS = {PythonRedisLock: 1.7}
+BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -99,9 +101,13 @@ def run(effort: Effort) -> Iterator[Item]:
             if target or readme:
                 yield Figure(f"{original.name}: ratio", ratio, at_least=target, readme=readme)
         sentry_sdk.init(dsn="")  # patches redis-py for good, and sends nothing
-        for original, *case in CASES:
-            if original in README:
-                label = f"{original.name}, under Sentry"
-                yield Figure(f"{label}: ratio", measure(label, original, *case), at_least=1)
+        for bypass in False, True:
+            compat.bypass_tracers = bypass
+            for original, *case in CASES:
+                if original in BYPASS_TARGETS:
+                    label = f"{original.name}, under Sentry{', bypassed' * bypass}"
+                    ratio = measure(label, original, *case)
+                    target = BYPASS_TARGETS[original] if bypass else 1
+                    yield Figure(f"{label}: ratio", ratio, at_least=target)
     yield Table(["Library", "Servers", "Original", "Drop-in", "Ratio"], rates, published=False)
     yield Table(["Library", "Servers", "Rate of the drop-in / original"], ratios)
