@@ -11,6 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
@@ -19,8 +20,11 @@ import redis
 import redis.asyncio
 import valkey
 from redis.asyncio.lock import Lock as AioOriginal
+from redis.asyncio.retry import Retry as AioRetry
+from redis.backoff import NoBackoff
 from redis.exceptions import LockError, LockNotOwnedError
 from redis.lock import Lock as Original
+from redis.retry import Retry
 from support.bridge import Runner, soon
 from support.fakes import CLOSE, PASS, Answer, MakeFake, Talk
 from support.helpers import (
@@ -561,7 +565,7 @@ def test_a_block_under_asyncio_whose_lock_was_lost(
 
 def test_a_server_that_refuses(run: Runner) -> None:
     with closed_port() as port:
-        with _client(port) as server:
+        with _client(port, retry=None) as server:
             lock = Lock(server, "res", 10)
             for verb in (lambda: lock.acquire(blocking=False), lock.locked):
                 with pytest.raises(redis.exceptions.ConnectionError, match=str(port)):
@@ -571,13 +575,38 @@ def test_a_server_that_refuses(run: Runner) -> None:
                 lock.acquire(blocking_timeout=0.1)
 
         async def main() -> None:
-            async with redis.asyncio.Redis(port=port) as client:
+            async with redis.asyncio.Redis(port=port, retry=None) as client:
                 lock = AioLock(client, "res", 10)
                 for verb in (lambda: lock.acquire(blocking=False), lock.locked):
                     with pytest.raises(redis.exceptions.ConnectionError, match=str(port)):
                         await verb()
 
         run(main())
+
+
+@pytest.mark.skipif(not hasattr(Retry, "get_retries"), reason="needs redis-py 6")
+@pytest.mark.parametrize("errors", [2, 3])
+def test_a_call_has_the_retries_of_its_client(make_fake, run, errors):
+    def answer(command, _):
+        is_loading = command[0] == b"SET" and len(fake.named("SET")) <= errors
+        return b"-LOADING the dataset\r\n" if is_loading else PASS
+
+    def check(result):
+        tokens = [command[2] for command in fake.named("SET")]
+        assert len(tokens) == len(set(tokens)) == 3
+        assert result is True if errors == 2 else isinstance(result, redis.BusyLoadingError)
+
+    async def main():
+        async with redis.asyncio.Redis(port=fake.port, retry=AioRetry(NoBackoff(), 2)) as client:
+            lock = AioLock(client, "res", 10, blocking=False)
+            check(*await asyncio.gather(lock.acquire(), return_exceptions=True))
+
+    fake = make_fake(answer)
+    run(main())
+    fake = make_fake(answer)
+    with _client(fake.port, retry=Retry(NoBackoff(), 2)) as server, ThreadPoolExecutor() as pool:
+        call = pool.submit(Lock(server, "res", 10, blocking=False).acquire)
+        check(call.exception() or call.result())
 
 
 def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
@@ -621,7 +650,7 @@ def test_a_server_that_goes_away_while_a_caller_waits_for_ever(
         master.kill()
 
     killer = threading.Thread(target=kill)
-    with _client(master.port, socket_timeout=0.1) as server:
+    with _client(master.port, socket_timeout=0.1, retry=None) as server:
         killer.start()
         with pytest.raises(redis.exceptions.ConnectionError):
             Lock(server, "res", 10).acquire()

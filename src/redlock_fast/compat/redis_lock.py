@@ -78,6 +78,9 @@ class Lock(BaseLock, redis.lock.Lock):
         # Looked up now, because gevent may have replaced it since this module was imported.
         return _held_per(threading.local)()
 
+    def _pause(self, seconds: float) -> None:
+        mod_time.sleep(seconds)
+
     def __enter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if that took too long."""
         if not self.acquire():

@@ -52,6 +52,9 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
     _plain_sources = sources_of(redis.asyncio.lock.Lock)
     _new_local = _HeldByTask
 
+    def _pause(self, seconds: float) -> object:
+        return asyncio.sleep(seconds)
+
     async def __aenter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if that took too long."""
         if not await self.acquire():

@@ -351,6 +351,10 @@ class BaseLock(DropIn):
     def _not_owned(self, what: str) -> Exception:
         return self._error("LockNotOwnedError", f"cannot {what} a lock that is no longer owned")
 
+    def _pause(self, seconds: float) -> object:
+        """Sleep, or return the awaitable that does."""
+        raise NotImplementedError
+
     def _failure(self, failure: NoQuorum) -> Exception:
         """What redis-py would have raised for a server that does not answer."""
         return redis_error(failure, self._errors)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Literal
 
+from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, held_token
 from redlock_fast.compat._shared.steps import Steps
@@ -20,35 +21,56 @@ from redlock_fast.errors import NoQuorum
 PATIENCE_MS: Final = 5_000
 # The replies of a server that has lost the key's slot or role; the next connection leads elsewhere.
 _MOVED: Final = frozenset(("MOVED", "READONLY"))
+# What redis-py retries. Here each attempt has a fresh token, so no key is left without an owner.
+_AWAY: Final = frozenset(
+    ("refused", "closed", "timeout", "suspect", "connecting", "unresolved", "LOADING")
+)
 
 
-def call(lock: BaseLock, verb: Callable[[], object], attempts: int = 2) -> Steps[Any]:
-    """Call the native client. Raises what redis-py would for a server that does not reply.
+def call(lock: BaseLock, verb: Callable[[], object], error: NoQuorum | None = None) -> Steps[Any]:
+    """Call the native client, with as many retries as the user's client has.
 
     If the lock has moved to another master, the second attempt finds it there.
+
+    Args:
+        error: what the caller's own first attempt has raised.
+
+    Raises:
+        RedisError: what redis-py would raise for a server that does not reply.
     """
+    failures = 0
     while True:
-        attempts -= 1
+        if error is not None:
+            failures += 1
+            outcomes = {report.outcome for report in error.reports}
+            if outcomes & _AWAY and _may_retry(lock.redis, failures):
+                yield lock._pause(min(0.01 * 2 ** min(failures, 10) * draw_jitter(), 1))
+            elif failures > 1 or not outcomes & _MOVED:
+                raise lock._failure(error) from error
         try:
             return (yield verb())
-        except NoQuorum as error:
-            if not attempts or not _has_moved(error):
-                raise lock._failure(error) from error
+        except NoQuorum as failure:
+            error = failure
 
 
-def _has_moved(error: NoQuorum) -> bool:
-    return any(report.outcome in _MOVED for report in error.reports)
+def _may_retry(client: Any, failures: int) -> bool:
+    """Does the client's `Retry` allow another attempt? A negative number of retries is no limit."""
+    retry = client.get_connection_kwargs().get("retry")
+    return hasattr(retry, "get_retries") and not 0 <= retry.get_retries() < failures
 
 
 def acquire_again(
     lock: BaseLock, client: native.Client, wait_ms: float, error: NoQuorum | None
 ) -> Steps[Any]:
     """Go on after a first call of the fast path that raised `error`, or waited `PATIENCE_MS`."""
-    if error is not None and (wait_ms or not _has_moved(error)):
-        raise lock._failure(error) from error
-    key, ttl, rest = lock._key(), lock._ttl(), max(wait_ms - PATIENCE_MS, 0)
-    again = partial(client.acquire, key, ttl, wait=rest, renew=lock._is_renewed())
-    return (yield from call(lock, again, attempts=1))
+    acquire = partial(client.acquire, lock._key(), lock._ttl(), wait=0, renew=lock._is_renewed())
+    hold = None if error is None else (yield from call(lock, acquire, error))
+    if hold is not None or wait_ms <= PATIENCE_MS:
+        return hold
+    try:
+        return (yield acquire(wait=wait_ms - PATIENCE_MS))
+    except NoQuorum as failure:
+        return (yield from call(lock, acquire, failure))
 
 
 def poll(
@@ -154,8 +176,10 @@ def _delete(lock: BaseLock, held: object) -> Steps[None]:
             released = yield lock._script("lua_release", token)
         else:
             # No retry: the deletion is resent anyway, and a second one would not find the key.
-            delete = partial(client.release_as, lock._key(), lock._encode(token))
-            released = yield from call(lock, delete, attempts=1)
+            try:
+                released = yield client.release_as(lock._key(), lock._encode(token))
+            except NoQuorum as error:
+                raise lock._failure(error) from error
     if not released:
         raise lock._not_owned("release")
 
