@@ -162,7 +162,8 @@ cdef class RoundFuture:
             PyContext_Enter(context)
             try:
                 # A task only checks for an exception, which is faster with asyncio's own future.
-                callback(self.runner.finished if _wakes_task(callback) else self)
+                is_plain = _wakes_task(callback) and self.runner.finished is not None
+                callback(self.runner.finished if is_plain else self)
             finally:
                 PyContext_Exit(context)
         return 0
