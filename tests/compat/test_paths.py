@@ -14,6 +14,7 @@ from unittest import mock
 import fakeredis
 import pytest
 import redis
+import redis.asyncio
 import valkey
 from support import dropins
 from support.dropins import PREFIX, SEVERAL, SINGLE, Prefixing, scene_of
@@ -29,6 +30,7 @@ from support.helpers import (
 
 from redlock_fast.compat import path_of, pottery, python_redis_lock, redis_lock, redlock
 from redlock_fast.compat._shared.paths import log_path
+from redlock_fast.compat.aioredlock import Aioredlock
 from redlock_fast.testing import LocalMasters
 
 
@@ -154,6 +156,13 @@ def test_patches_count_while_they_last(scene, master):
         check_exclusion(scene, client, "set is patched")
     assert seen.count("SET") == spy.call_count == 3
     check_exclusion(scene, client, "")
+
+
+def test_a_new_aioredlock_sees_a_pool_that_was_patched_meanwhile(monkeypatch):
+    client = redis.asyncio.Redis()
+    assert path_of(Aioredlock([client])).fast
+    monkeypatch.setattr(client.connection_pool, "get_connection", lambda *_: None)
+    assert not path_of(Aioredlock([client])).fast
 
 
 @only(

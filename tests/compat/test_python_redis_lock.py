@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 import redis
 import valkey
+from support.fakes import RESET
 from support.helpers import (
     SLACK_MS,
     Stopwatch,
@@ -334,6 +335,20 @@ def test_a_release_signals_if_the_acl_allows_it_and_succeeds_anyway(master, how,
             assert master.command("LRANGE", "lock-signal:res", 0, -1) == [b"1"] * signals
             assert not signals or 0 < master.command("PTTL", "lock-signal:res") <= 60_000
             master.command("DEL", "lock-signal:res")
+
+
+def test_the_signal_is_repeated_if_its_connection_breaks(master, make_proxy):
+    proxy = make_proxy(master)
+
+    def reset_once(data):
+        if SIGNAL.encode() not in data:
+            return data
+        proxy.up.heal()
+        return RESET
+
+    with redis.Redis(port=proxy.port) as client, Lock(client, "res", 10, signal_expire=60_000):
+        proxy.up.change = reset_once
+    assert master.keys() == [SIGNAL.encode()]
 
 
 def test_no_signal_where_it_is_not_wanted(server: redis.Redis, master: LocalMaster) -> None:

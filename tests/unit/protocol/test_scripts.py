@@ -47,7 +47,7 @@ def test_c157_texts_are_constants() -> None:
         "seed": "c5c9b9c026d2ca6c8abbdf0bb2703282c1ce754c",
         "retoken": "aefe06212de3be324a5f7adad905eb89d2558ac7",
         "signal": "dad9dbcf57cc0853323dff0e5c6e4f99fed5e4e6",
-        "short release": "d5a50218b5375f394e14e6e62d377817b5bcebf2",
+        "short release": "5a20e383b2625fac03fbf6855672c54f5e71e11c",
         "counter": "3b5b1ea8e8e38d596db82eb93872e7e2eb80753d",
         "number": "a8f529b3785a1eb7e567f2bff75b733ae3b096c3",
         "join": "ccea73c73c4ea277ebe25c3e18a838ae8782f814",

@@ -107,7 +107,7 @@ def _add(key: tuple[Any, ...], clients: list[Any]) -> Any:
             name = next(name for name in ("disconnect", "aclose", "close") if hasattr(pool, name))
             if not isinstance(vars(pool).get(name), _CloseHook):
                 setattr(pool, name, _CloseHook(pool, name))
-    return _cache.setdefault(key, made)  # another thread may have been faster
+    return _cache.setdefault(key, made) or made  # another thread may have been faster
 
 
 class _CloseHook:
