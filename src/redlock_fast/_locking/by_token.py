@@ -92,7 +92,7 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
         yield from take_turn(session, [hold], turn)
         unanswered = session.is_unanswered(hold)
         while unanswered and hold.state is HELD:
-            failed = yield from extend_in_turn(session, [hold], None, turn, call, {})
+            failed = yield from extend_in_turn(session, [hold], None, turn, call, {}, True)
             if failed is not None:
                 what = f"cannot hand over lock {shown(hold.name)}: its last extension is unanswered"
                 why = "could still undo another client's; extend it first"

@@ -23,6 +23,8 @@ class Round:
     active_ns: int
     @property
     def cut_short(self) -> bool: ...
+    @property
+    def outage(self) -> bool: ...
     interrupted: bool
     waiting: bool
     ended: bool

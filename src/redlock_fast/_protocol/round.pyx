@@ -280,6 +280,11 @@ cdef class Round:
         """Has it no quorum only because its caller's wait ended during a brief stall?"""
         return self.ending == CUT_SHORT
 
+    @property
+    def outage(self):
+        """Has it waited for a quorum for as long as one round may?"""
+        return self.ending == OUTAGE
+
     cpdef int verdict(self, int item=0) except -1:
         """The verdict on one item, in the numbers of `rules`."""
         if not 0 <= item < self.k:

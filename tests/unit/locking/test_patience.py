@@ -71,17 +71,20 @@ def test_a_stall_delays_every_verb_and_fails_none(verb, n):
     assert timed(world, lambda: VERBS[verb](world, hold)) == (True, 1500)
 
 
-@pytest.mark.parametrize("verb", ["acquire", "extend"])
-def test_a_stall_of_over_a_third_of_the_ttl_fails_no_call(verb):
+def test_a_stall_of_over_a_third_of_the_ttl_fails_no_acquire():
+    world = default()
+    stall(world, 1500)
+    hold, ms = timed(world, lambda: world.acquire(ttl_ms=3000))
+    assert (hold.state, ms) == (HELD, 1500)
+
+
+def test_an_extension_fails_while_its_holder_can_still_stop_but_a_detach_waits():
     world = default()
     hold = world.acquire(ttl_ms=3000)
-    stall(world, 1500)
-    call = {
-        "acquire": lambda: world.acquire(b"new", 3000),
-        "extend": lambda: world.extend(hold, 3000),
-    }
-    result, ms = timed(world, call[verb])
-    assert (result is True or result.state is HELD, ms) == (True, 1500)
+    stall(world, 2500)
+    assert timed(world, lambda: world.extend(hold, 3000)) == (None, 1000)
+    token, ms = timed(world, lambda: world.run(detach(world.session, hold)))
+    assert (world.values(), ms) == ([token], 1500)
 
 
 @pytest.mark.parametrize("n", [1, 3])

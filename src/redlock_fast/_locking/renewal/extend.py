@@ -62,8 +62,14 @@ def extend_in_turn(
     turn: Wait,
     call: Call,
     outcomes: dict[Hold | None, bool | None],
+    is_patient: bool = False,
 ) -> Plan[Round | None]:
-    """The part of a manual extension after `take_turn`. Arguments and result: see `_extend`."""
+    """The part of a manual extension after `take_turn`. Arguments and result: see `_extend`.
+
+    Args:
+        is_patient: repeat a round that has waited for a third of the ttl. Not for a holder that is
+            at work, which needs the rest of its validity to stop.
+    """
     try:
         if any(map(_awaits_renewal, holds)):
             session.driver.catch_up()  # new terms would discard the replies that are still unread
@@ -72,7 +78,9 @@ def extend_in_turn(
         unknown = holds
         while True:
             failed = yield from _extend(session, unknown, ttl_ms, turn, call, outcomes)
-            if failed is None or not call.repeats(failed, session.driver.now()):
+            if failed is None or (failed.outage and not is_patient):
+                return failed
+            if not call.repeats(failed, session.driver.now()):
                 return failed
             unknown = [hold for hold in holds if outcomes.get(hold, False) is None]
             outcomes.update(dict.fromkeys(unknown, False))
