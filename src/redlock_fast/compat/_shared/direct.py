@@ -246,7 +246,7 @@ class AsyncDirect(Direct):
             grant.renewal.cancel()
             grant.renewal = None
 
-    _run = staticmethod(run_async)
+    _run: Callable[[Steps[object]], Any] = staticmethod(run_async)
 
     def _sleep(self, seconds: float) -> object:
         return asyncio.sleep(seconds)
