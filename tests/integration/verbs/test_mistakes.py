@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import sys
 import warnings
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
@@ -104,8 +105,10 @@ def test_other_libraries_members_and_keywords_name_their_replacement(api, master
         with target:
             pass
 
+    # From 3.14 on, Python names the replacement itself, before it looks at our member.
+    remedy = "use 'with'" if sync and sys.version_info >= (3, 14) else "async with"
     for target in context, client:
-        with pytest.raises(TypeError, match="async with"):
+        with pytest.raises(TypeError, match=remedy):
             asyncio.run(enter_wrongly(target))
         # Frameworks choose how to enter by these.
         assert hasattr(target, "__aenter__") != sync == hasattr(target, "__enter__")
