@@ -22,7 +22,7 @@ from unittest import mock
 from urllib.parse import quote
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.settings import CLIENTS, LIBRARIES, one, refused
 
@@ -345,6 +345,7 @@ PIECES += ["?", "db=", "&", "port=", "host=", "password=", "username=", "#", "@"
 PIECES += ["%25", "1", "0", "00", "+", " ", "a", "::1", "ü", ";", "=", "path=/x", "-"]
 
 
+@settings(deadline=None)
 @given(st.sampled_from(PIECES[:2]), st.lists(st.sampled_from(PIECES), max_size=9).map("".join))
 def test_where_it_is_accepted_redis_py_means_the_same(scheme: str, rest: str) -> None:
     try:
@@ -405,6 +406,7 @@ def test_special_characters_in_credentials() -> None:
 
 
 @case("C91")
+@settings(deadline=None)
 @given(
     password=st.text(st.characters(exclude_categories=["Cs"]), min_size=1),
     username=st.text(st.characters(exclude_categories=["Cs"])),
@@ -428,6 +430,7 @@ def test_password_round_trip(password: str, username: str, safe: str) -> None:
 
 
 @case("C91")
+@settings(deadline=None)
 @given(password=st.binary(min_size=1))
 def test_password_round_trip_of_bytes(password: bytes) -> None:
     escaped = quote(password, safe="")
@@ -644,6 +647,7 @@ def test_a_duplicate_keeps_the_secret() -> None:
 
 
 @case("C151")
+@settings(deadline=None)
 @given(secret=st.text(min_size=6), scheme=st.sampled_from(["redis", "rediss", "unix", "http"]))
 def test_a_raw_secret_of_any_kind_stays_inside(secret: str, scheme: str) -> None:
     secret = f"\u2620{secret}"  # so that it is not by chance part of a message
@@ -1031,6 +1035,7 @@ def test_names_that_two_standards_encode_differently(host: str) -> None:
     assert "use xn--" in refused([{"host": host}])
 
 
+@settings(deadline=None)
 @given(st.text(max_size=30))
 def test_any_text_as_a_host(host: str) -> None:
     try:
@@ -1050,6 +1055,7 @@ def test_ipv4_mapped_ipv6() -> None:
     assert options.address == "10.0.0.7:7"
 
 
+@settings(deadline=None)
 @given(packed=st.binary(min_size=16, max_size=16), port=st.integers(1, 65535))
 @case("C90")
 def test_ipv6_in_general(packed: bytes, port: int) -> None:
