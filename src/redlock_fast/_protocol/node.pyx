@@ -229,10 +229,9 @@ cdef class Node:
 
     cdef bint redial_early(self, int64_t now) except -1:
         """End the backoff if the server was merely away, and may be back. Returns whether."""
-        cdef int64_t pause_ns = min(self.health.failures, 4) * <int64_t> rules.BACKOFF_FIRST_NS
         if (
             self.connection is not None or self.health.outcome not in _AWAY
-            or now - self.dialled_ns < pause_ns
+            or now - self.dialled_ns < <int64_t> rules.BACKOFF_FIRST_NS
         ):
             return False
         self.health.end_backoff(now)

@@ -190,7 +190,7 @@ def test_masters_that_were_away_are_dialled_early_if_no_quorum_is_possible_other
 ) -> None:
     engine = make_engine(3)
     connect(engine, 0)
-    now = max(back_off(engine, 1, word), back_off(engine, 2, word)) + 40 * MS
+    now = max(back_off(engine, 1, word), back_off(engine, 2, word)) + 20 * MS
     assert due(engine, now) == 0
     round = set_round(3)
     engine.start(round, now)
@@ -237,7 +237,7 @@ def test_masters_that_refuse_to_work_are_not_hammered_even_if_they_are_needed(
     assert 3 <= dials <= 12
 
 
-def test_masters_that_are_away_are_not_dialled_more_often_than_every_40_ms() -> None:
+def test_masters_that_are_away_are_not_dialled_more_often_than_every_10_ms() -> None:
     engine = make_engine(1)
     dials = 0
     for ms in range(1000):
@@ -249,7 +249,7 @@ def test_masters_that_are_away_are_not_dialled_more_often_than_every_40_ms() -> 
             begin_dial(engine, 0, now)
             lose(engine, 0, "refused", "no", now)
         engine.finish(round)
-    assert 25 <= dials <= 27
+    assert 90 <= dials <= 101
 
 
 def test_a_dead_master_is_hoped_for_when_its_back_off_ends_within_the_round() -> None:
