@@ -92,6 +92,10 @@ cdef class TaskDriver(Driver):
             ask, wake=ref(self.io), prepare=partial(start_providers, ref(self))
         )
 
+    def __del__(self):
+        if self.maintenance is not None:
+            self.maintenance.gone()
+
     def serve(self, Session session not None):
         """Do the background work of this session, without keeping it alive."""
         self.session = ref(session)

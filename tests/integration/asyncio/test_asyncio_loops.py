@@ -407,3 +407,21 @@ def test_a_client_closed_within_a_block_rests(run: Run, masters: LocalMasters) -
         assert time.process_time() - before < 0.1
 
     run(main())
+
+
+def test_the_thread_that_watches_a_closed_clients_lock_ends_with_that_lock(masters):
+    async def main():
+        client = aio.Redlock(masters.urls)
+        async with client:
+            lock = await client.acquire("res", HOUR, renew=True)
+        async with client:
+            await asyncio.sleep(0.1)  # the thread goes to sleep
+            return lock
+
+    def threads():
+        gc.collect()
+        return set(os.listdir("/proc/self/task"))
+
+    before = threads()
+    assert asyncio.run(main()).held
+    eventually(lambda: threads() <= before)
