@@ -33,7 +33,6 @@ cdef class ThreadDriver(Driver):
     cpdef wait(self, Wait wait)
     cdef int64_t _take(self, object step) except -1
     cdef int64_t _run(self, Round round) except -1
-    cdef int _check_process(self) except -1
     cdef int _deliver(self) except -1
     cdef _disown(self, object result)
     cdef int _leave(self) except -1

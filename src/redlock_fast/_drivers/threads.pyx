@@ -20,7 +20,7 @@ from redlock_fast._locking.plan cimport AnyRound, Driver, Wait, advance
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
-from redlock_fast._platform.forks cimport process_now
+from redlock_fast._platform.forks cimport check_process, process_now
 from redlock_fast._platform.parking cimport Parker, caller_id, current_hub
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport Round
@@ -200,12 +200,12 @@ cdef class ThreadDriver(Driver):
                 self.wait(step)
             if self.io.closed:
                 raise ClosedError("the client was closed while the call waited")
-        self._check_process()
+        check_process(self.process)
         return clock_ns()
 
     cdef int64_t _run(self, Round round) except -1:
         cdef int64_t now = self.io.run(round)
-        self._check_process()
+        check_process(self.process)
         return now
 
     def _run_any(self, AnyRound step):
@@ -243,11 +243,6 @@ cdef class ThreadDriver(Driver):
             if wait.listens:
                 self.subscriber.resign(wait)
 
-    cdef int _check_process(self) except -1:
-        if self.process != process_now():
-            raise RuntimeError("this process was forked in the middle of the call")
-        return 0
-
     cdef int _deliver(self) except -1:
         """End a call whose result is about to be returned.
 
@@ -256,7 +251,7 @@ cdef class ThreadDriver(Driver):
         """
         self._leave()
         PyErr_CheckSignals()
-        return self._check_process()
+        return check_process(self.process)
 
     cdef _disown(self, object result):
         """Delete the locks in a result that the caller will not get."""

@@ -30,7 +30,7 @@ cdef class AnyRoundRunner:
                 free(self.waiter)
                 self.waiter = NULL
                 self.interrupted = False
-        _check_process(process)
+        check_process(process)
         runner.enter()
         if started and runner._lock_for_run(main_hub() is not None):
             try:

@@ -16,7 +16,7 @@ from cpython.exc cimport PyErr_CheckSignals
 from libc.stdlib cimport free
 
 from redlock_fast._platform.clock cimport NEVER, clock_ns, nap
-from redlock_fast._platform.forks cimport process_now
+from redlock_fast._platform.forks cimport check_process, process_now
 from redlock_fast._platform.parking cimport gevent_support, main_hub
 from redlock_fast._protocol.engine cimport is_overdue
 from redlock_fast._protocol.round cimport BLOCKED
@@ -37,12 +37,6 @@ include "waiters.pxi"
 include "gil_policy.pxi"
 include "greenlet_waiters.pxi"
 include "any_round.pxi"
-
-
-cdef inline int _check_process(int64_t process) except -1:
-    if process_now() != process:
-        raise RuntimeError("this process was forked in the middle of the call")
-    return 0
 
 
 @cython.final
@@ -92,7 +86,7 @@ cdef class ThreadRunner:
             if round.ended:
                 # As in a backoff. A loop of such rounds would keep out handlers and other threads.
                 raise_pending()
-                _check_process(process)
+                check_process(process)
                 return clock_ns()
             may_keep = may_keep and round.start_ns != 0
             while not round.ended:
@@ -105,7 +99,7 @@ cdef class ThreadRunner:
                 if self.engine.encrypted:
                     # Else `ssl` would run pending handlers, while the client's lock is held.
                     PyErr_CheckSignals()
-                    _check_process(process)
+                    check_process(process)
                 if self.closed:
                     if round.must_arrive:
                         break       # `close` waits for the replies
@@ -122,7 +116,7 @@ cdef class ThreadRunner:
                         blocked_ns, posts = 0, self.reactor.sockets.enqueues
                     checked = now
                     raise_pending()
-                _check_process(process)
+                check_process(process)
             return now
         finally:
             if (round.waiter != NULL or round.start_ns == 0) and process_now() == process:

@@ -12,3 +12,10 @@ cdef void may_sleep() noexcept nogil
 cdef inline int64_t process_now() noexcept:
     """`generation()`, in line: each call of a client reads it some ten times."""
     return mark[0] if mark[0] else generation()
+
+
+cdef inline int check_process(int64_t process) except -1:
+    """End a call that began in `process`, if this is a child that was forked meanwhile."""
+    if process_now() != process:
+        raise RuntimeError("this process was forked in the middle of the call")
+    return 0
