@@ -32,7 +32,7 @@ cdef class ThreadDriver(Driver):
     cpdef drive(self, object plan)
     cpdef wait(self, Wait wait)
     cdef int64_t _take(self, object step) except -1
-    cdef int64_t _run(self, Round round) except -1
+    cdef inline int64_t _run(self, Round round) except -1
     cdef int _deliver(self) except -1
     cdef _disown(self, object result)
     cdef int _leave(self) except -1

@@ -203,7 +203,7 @@ cdef class ThreadDriver(Driver):
         check_process(self.process)
         return clock_ns()
 
-    cdef int64_t _run(self, Round round) except -1:
+    cdef inline int64_t _run(self, Round round) except -1:
         cdef int64_t now = self.io.run(round)
         check_process(self.process)
         return now
@@ -267,7 +267,7 @@ cdef class ThreadDriver(Driver):
     cdef int _leave(self) except -1:
         """A call has ended: send what it left to be sent."""
         self.io.flush()
-        if len(self.engine.events) or not self.deleting and self.engine.has_deletes():
+        if self.engine.events or not self.deleting and self.engine.has_deletes():
             self._follow_up()
         if self.leaving and not self._callers():
             # The client was closed meanwhile, and close() could not wait for this call.

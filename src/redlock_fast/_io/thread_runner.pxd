@@ -39,7 +39,7 @@ cdef class Waiters:
     cdef void notify(self, Waiter* w) noexcept
     cdef void detach(self, Round round) noexcept
     cdef void reset_after_fork(self) noexcept
-    cdef Waiter* allocate(self) except NULL
+    cdef inline Waiter* allocate(self) except NULL
     cdef void recycle(self, Waiter* w) noexcept
     cdef void set_marks(self, Waiter* w, Round round, bint first) noexcept
     cdef void await_decryption(self) noexcept
@@ -48,9 +48,9 @@ cdef class Waiters:
     cdef void notify_all(self) noexcept
     cdef void after_decryption(self) noexcept
     # with the mutex
-    cdef bint _lead(self, Waiter* w, int64_t until) noexcept nogil
+    cdef inline bint _lead(self, Waiter* w, int64_t until) noexcept nogil
     cdef Waiter* _notify_ready(self) noexcept nogil
-    cdef bint _is_ready(self, Waiter* w) noexcept nogil
+    cdef inline bint _is_ready(self, Waiter* w) noexcept nogil
     cdef void _notify(self, Waiter* w, Waiter** woken) noexcept nogil
     cdef void _unlock_and_wake(self, Waiter* woken) noexcept nogil
     cdef void _promote_next(self) noexcept nogil
@@ -89,12 +89,12 @@ cdef class ThreadRunner:
     cpdef int flush(self) except -1
     cdef int64_t _start(self, Round round, bint green) except -1
     cdef int _resume(self, Round round, bint green) except -1
-    cdef int _unlock_round(self, Round round, bint green) except -1
+    cdef inline int _unlock_round(self, Round round, bint green) except -1
     cdef bint _lock(self) noexcept
     cdef int _unlock(self, bint waits) except -1
-    cdef bint _lock_for_run(self, bint green) noexcept
+    cdef inline bint _lock_for_run(self, bint green) noexcept
     cdef int64_t _count_blocked(self, Round round, int64_t so_far_ns, int64_t took_ns) except -1
-    cdef void _give(self) noexcept
+    cdef inline void _give(self) noexcept
     cdef int _post_and_send(self) except -1
     cdef void _send(self) noexcept
     cdef int _wait(self, Waiter* w, int64_t until) except -1
@@ -104,5 +104,5 @@ cdef class ThreadRunner:
     cdef bint _prepare(self, Round round, int64_t* now) except -1
     cdef int _work_for_others(self) except -1
     cdef object _open(self)
-    cdef void _finish(self, Round round) noexcept
+    cdef inline void _finish(self, Round round) noexcept
     cdef int _run_once(self, bint read, Round own) except -1

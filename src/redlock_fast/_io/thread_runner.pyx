@@ -166,7 +166,7 @@ cdef class ThreadRunner:
                 self._unlock_round(round, green)
         return 0
 
-    cdef void _finish(self, Round round) noexcept:
+    cdef inline void _finish(self, Round round) noexcept:
         cdef Waiter* w = <Waiter*> round.waiter
         self.engine.finish(round)
         round.waiter = NULL
@@ -178,7 +178,7 @@ cdef class ThreadRunner:
         """Acquire the client's lock. False: the caller is to leave its work to the owner."""
         return self.reactor.lock.take(0 if self.engine.encrypted else PATIENT_LOCK_NS)
 
-    cdef bint _lock_for_run(self, bint green) noexcept:
+    cdef inline bint _lock_for_run(self, bint green) noexcept:
         """As `_lock`, and if that fails the owner is to run the reactor."""
         if self._lock():
             return True
@@ -268,14 +268,14 @@ cdef class ThreadRunner:
             self._send()
         return 0
 
-    cdef int _unlock_round(self, Round round, bint green) except -1:
+    cdef inline int _unlock_round(self, Round round, bint green) except -1:
         """Release the client's lock. A greenlet leaves the sending to the next one that waits."""
         if green and (self.greenlet_flushes or not round.ended):
             self._give()
             return 0
         return self._unlock(not round.ended)
 
-    cdef void _give(self) noexcept:
+    cdef inline void _give(self) noexcept:
         """Release the client's lock. A waiting caller takes over the work that is left."""
         self.reactor.lock.give()
         if self.run_wanted or self.unstarted:

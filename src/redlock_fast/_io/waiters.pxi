@@ -40,7 +40,7 @@ cdef class Waiters:
     cdef void reset_after_fork(self) noexcept:
         self.first = self.last = self.polling = self.decrypter = NULL
 
-    cdef Waiter* allocate(self) except NULL:
+    cdef inline Waiter* allocate(self) except NULL:
         """A waiter, for `recycle` or `free`. Not on a stack: daemon threads vanish at exit."""
         cdef Waiter* w = self.spare
         if w != NULL:
@@ -127,7 +127,7 @@ cdef class Waiters:
             self._promote_next()
         mutex_unlock(&self.sockets.mutex)
 
-    cdef bint _lead(self, Waiter* w, int64_t until) noexcept nogil:
+    cdef inline bint _lead(self, Waiter* w, int64_t until) noexcept nogil:
         """Poll once, and wake the ready followers. False: a timeout or a signal ends the wait."""
         cdef Waiter* woken
         cdef int64_t left, due = self.sockets.due_ns
@@ -163,7 +163,7 @@ cdef class Waiters:
             follower = after
         return woken
 
-    cdef bint _is_ready(self, Waiter* w) noexcept nogil:
+    cdef inline bint _is_ready(self, Waiter* w) noexcept nogil:
         """Is the wait of `w` over? With TLS, the first ready round's waiter becomes `decrypter`."""
         cdef int i, reached = 0
         if w.notified:

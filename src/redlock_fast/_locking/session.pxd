@@ -50,7 +50,7 @@ cdef class Session:
     @cython.locals(deadline=int64_t)
     cpdef bint grant(self, Hold hold, int64_t now) except -1
     cpdef set_fence(self, Hold hold, int64_t fence)
-    cpdef count_grant(self, Hold hold, int64_t since_ns, int64_t now)
+    cpdef inline count_grant(self, Hold hold, int64_t since_ns, int64_t now)
     cpdef count_wait(self, int64_t waited_ns, int64_t handed_ns, int64_t notified_ns, int64_t now)
     cpdef count_refusal(self, bytes key, int64_t since_ns, int64_t now)
     cpdef decided(self, bytes key, int64_t since_ns, int64_t now, str outcome)
@@ -76,7 +76,7 @@ cdef class Session:
     cdef int64_t _renewed_until_ns(self, Hold hold, Expiry expiry) except? -1
     cdef _apply_renewals(self, Hold hold, Expiry expiry)
     cdef _read_renewals(self, Hold hold)
-    cdef _stop_watching(self, Hold hold)
+    cdef inline _stop_watching(self, Hold hold)
     cpdef Expiry expiry_of(self, Hold hold)
     cpdef int64_t begin_extension(
         self, Hold hold, int64_t ttl_ms, bint manual, int64_t now
@@ -104,7 +104,7 @@ cdef class Session:
     cdef _end(self, Hold hold, object state)
     cdef _report(self, Hold hold, object reference)
     cdef _trace(self, Hold hold)
-    cpdef flush_traces(self)
+    cpdef inline flush_traces(self)
     cpdef check_counters(self, int64_t now)
     cpdef int64_t due_ns(self) except? -1
 
