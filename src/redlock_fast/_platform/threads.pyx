@@ -47,24 +47,25 @@ cdef class ClientLock:
 
     cdef bint take(self, int64_t limit_ns) noexcept:
         """Take the lock, which this thread must not have. False: another one has had it so long."""
-        cdef int64_t until = 0
+        if not (semaphore_try(&self.free) or limit_ns and self._wait(clock_ns() + limit_ns)):
+            return False
+        self.owner = PyThread_get_thread_ident()
+        return True
+
+    cdef bint _wait(self, int64_t until) noexcept:
+        """Wait for the semaphore without the GIL. Returns whether this thread has it."""
         cdef bint taken
-        while not semaphore_try(&self.free):
-            if not limit_ns:
-                return False
-            until = until or clock_ns() + limit_ns
+        while True:
             with nogil:
                 taken = semaphore_wait(&self.free, until)
                 # Do not wait for the GIL with the lock held: C code may keep the GIL for long, and
                 # the native renewer needs the lock.
                 if taken and not self.forks_wait:
                     semaphore_post(&self.free)
-            if taken and self.forks_wait:
-                break
             if not taken and clock_ns() >= until:
                 return False
-        self.owner = PyThread_get_thread_ident()
-        return True
+            if taken and self.forks_wait or semaphore_try(&self.free):
+                return True
 
     @cython.linetrace(False)
     cdef bint take_natively(self, int64_t limit_ns) noexcept nogil:
