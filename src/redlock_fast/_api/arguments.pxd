@@ -1,5 +1,3 @@
-# C types of arguments.py, for speed only.
-
 cimport cython
 
 from redlock_fast._protocol.rules cimport drift_ns, ns_of
@@ -12,7 +10,7 @@ cdef Py_ssize_t _MAX_RESOURCE
 cpdef bytes resource_key(object resource, bytes prefix=*)
 
 
-@cython.locals(ms=cython.longlong, ns=cython.longlong)
+@cython.locals(ms=cython.longlong, ns=cython.longlong, overflow=int)
 cpdef long long ttl_ms(object value, double drift_factor, long long most=*) except -1
 cpdef long long wait_ns(object value) except? -2
 cpdef long long max_hold_ns(object value, long long ttl_ms) except -1

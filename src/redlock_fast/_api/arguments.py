@@ -15,6 +15,9 @@ from operator import index
 from typing import Final, SupportsIndex, TypeAlias, TypeVar
 from warnings import warn
 
+import cython
+from cython.cimports.cpython.long import PyLong_AsLongLongAndOverflow
+
 from redlock_fast._locking.request import BY_RETRIES
 from redlock_fast._protocol.rules import FOREVER, MAX_MS, NS_PER_MS, drift_ns, ns_of
 from redlock_fast.errors import ShortTTLWarning
@@ -113,9 +116,9 @@ def ttl_ms(value: Milliseconds, drift_factor: float, most: int = MAX_MS) -> int:
     Raises:
         TypeError, ValueError: as `milliseconds`; ValueError also when nothing is left.
     """
-    if type(value) is int and 1 <= value <= 1_000_000_000:
-        ms = value  # what nearly every caller gives, the short way
-    else:
+    overflow = 0  # not read: an overflow also returns -1
+    ms = PyLong_AsLongLongAndOverflow(value, cython.address(overflow)) if type(value) is int else 0
+    if not 1 <= ms <= most:
         ms = milliseconds("ttl", value, least=1)
     if ms > most:
         raise ValueError(f"ttl: {ms} ms is above this client's max_ttl, {most} ms")

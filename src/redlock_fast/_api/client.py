@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn, Self, SupportsIndex
 from warnings import warn
 
+import cython
+
 from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds, max_hold_ns, resource_key, ttl_ms, wait_ns
 from redlock_fast._api.lock import BaseLock, OnLost
@@ -244,7 +246,7 @@ class BaseClient:
         """Check that this is a lock of this client."""
         if not isinstance(lock, BaseLock):
             raise TypeError(f"expected a Lock, not {type(lock).__name__}")
-        own = lock
+        own: BaseLock = cython.cast(BaseLock, lock)
         if own._client is not self:
             raise ValueError("the lock was taken by another client")
         if own._session is not self._session and own._is_open():
