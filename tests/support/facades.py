@@ -51,12 +51,13 @@ class Facade:
         self._clients = []
         self._blocks = []
 
-    def client(self, masters, **settings):
-        """A connected client."""
+    def client(self, masters, connect=True, **settings):
+        """A client, by default connected."""
         urls = [getattr(master, "url", master) for master in masters]
         client = self.module.Redlock(urls, **settings)
         self._clients.append(client)
-        self.call(client.connect)
+        if connect:
+            self.call(client.connect)
         return client
 
     def block(self, context):

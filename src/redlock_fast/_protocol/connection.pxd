@@ -132,9 +132,11 @@ cdef class Connection:
     # latency
     cdef NodeStats counts               # the node's
     cdef readonly bint suspect          # a reply is overdue
+    cdef int probes                     # since then, and since its last spare connection
     cdef bint changed                   # see `take_change`
     cdef readonly int64_t slow_ns       # a reply is overdue after this much silence
     cdef int64_t took_ns                # the last round trip
+    cdef int64_t trip_ns                # the quickest step of connecting, which is the network's
     cdef bint late                      # no caller waited for that reply
     # connecting
     cdef readonly Dial dial             # None once it is READY
@@ -167,6 +169,7 @@ cdef class Connection:
     cdef Round next_result(self, bint served_too, int64_t now, Result* result)
     cdef int check_timeouts(self, int64_t now) except -1
     cdef int64_t limit_ns(self) noexcept
+    cdef str delay_cause(self)
     cdef str stage(self)
     cdef str scheme_hint(self)
     cdef int _become(self, int state) except -1
@@ -180,6 +183,7 @@ cdef class Connection:
     cdef int _pending_step(self) noexcept
     cdef Status _handle_step_reply(self, Reply reply) except? NOTHING
     cdef void _time_step(self, int64_t now) noexcept
+    cdef void _note_progress(self, int64_t now) noexcept
 
 
 cdef inline Ticket* ticket_at(Tickets* tickets, uint64_t at) noexcept nogil:

@@ -17,7 +17,7 @@ from redlock_fast._protocol.commands cimport (
     NO_NUMSUB, NO_SCRIPT, PUBLISH_ALWAYS, PUBLISH_DENIED, PUBLISH_FAILED, PUBLISH_NEVER, RETOKEN,
     YES, call_of, meaning_of,
 )
-from redlock_fast._protocol.dial cimport LookupResult
+from redlock_fast._protocol.dial cimport LookupResult, may_move
 from redlock_fast._protocol.handshake cimport (
     ASKING, CLUSTER_SLOTS, INFO, KILL, NEW_LOGIN, auth_command,
 )
@@ -41,7 +41,10 @@ cdef enum:
     MAX_RENEWALS = 1 << 18          # in flight; no reply is read while the native renewer works
     MAX_STEPS = 4                   # times that a handshake which makes progress gets more time
     SLOW_TRIPS = 4                  # a server is slow after this many of its round trips
-    MAX_SLOW_NS = 1_000_000_000     # or after this long
+    MAX_SLOW_NS = 1_000_000_000     # or after this long, unless one round trip takes about as long
+
+# A probe's ClientHello has no content, so a TLS server rejects it without computing anything.
+cdef bytes EMPTY_HELLO = bytes.fromhex("16 0301 0004 01 000000")
 
 # The states that may follow each state.
 FOLLOWS = {
@@ -52,9 +55,10 @@ FOLLOWS = {
 }
 
 
-cdef inline int64_t _slow_ns(Connection connection, int64_t max_ns) noexcept:
-    """The silence that counts as slow, by the last round trip."""
-    return max(connection.timeouts.slow_ns, min(SLOW_TRIPS * connection.took_ns, max_ns))
+cdef inline int64_t _slow_ns(Connection connection, int64_t trip_ns, int64_t max_ns) noexcept:
+    """The silence that counts as slow after such a round trip."""
+    cdef int64_t slow_ns = max(min(SLOW_TRIPS * trip_ns, MAX_SLOW_NS), trip_ns + trip_ns // 4)
+    return max(connection.timeouts.slow_ns, min(slow_ns, max_ns, connection.timeouts.patience_ns))
 
 
 cdef inline Status _handle_item(
@@ -134,6 +138,7 @@ cdef class Connection:
                 self.end(result.outcome, result.cause)
                 return None
         self.address = self.dial.next_address(now)
+        self.pipeline.quiet_ns = now
         return self.address
 
     cpdef int connected(self, int64_t now) except -1:
@@ -141,17 +146,21 @@ cdef class Connection:
         if self.state != CONNECTING:
             return 0        # the connection has ended meanwhile
         self._become(HANDSHAKE)
-        self.pipeline.quiet_ns = now
+        self._note_progress(now)
         if self.options.tls is None:
             return self._continue_handshake()
-        self.stream = TlsStream(self.options.tls, self.dial.host)
+        if not self.dial.is_probe:
+            self.stream = TlsStream(self.options.tls, self.dial.host)
+            return 0
+        self.dial.limit_ns = now + self.dial.step_ns
+        if buf_put(&self.pipeline.out, EMPTY_HELLO, len(EMPTY_HELLO)) != 0:
+            raise MemoryError("no memory for a probe")
         return 0
 
     cdef int ready(self, int64_t now) except -1:
         """The node has accepted the handshake."""
         self._become(READY)
-        if self.timeouts.patience_ns:
-            self.slow_ns = _slow_ns(self, MAX_SLOW_NS)
+        self.slow_ns = _slow_ns(self, self.took_ns, self.timeouts.patience_ns)
         self.pipeline.quiet_ns = now
         self.changed = True
         self.login_due_ns = self.dial.login_due_ns
@@ -291,7 +300,7 @@ cdef class Connection:
             self.end("closed", "interrupted in the middle of TLS")
             raise
         if self.state != ENDED and not was_open:
-            self.pipeline.quiet_ns = now
+            self._note_progress(now)
             if stream.open:
                 self.tls_opened = True
                 self._continue_handshake()
@@ -426,7 +435,7 @@ cdef class Connection:
         elif self.timeouts.patience_ns and (self.suspect or not self.late):
             # The limit falls at once and rises by a quarter, so that one stall hardly delays the
             # next spare connection. A reply that no caller waited for may have lain unread.
-            self.slow_ns = _slow_ns(self, min(self.slow_ns + self.slow_ns // 4, MAX_SLOW_NS))
+            self.slow_ns = _slow_ns(self, self.took_ns, self.slow_ns + self.slow_ns // 4)
         self._note_heard(now)
         if self.part.n and not replies_due(self):
             self.end("PROTO", "a reply to no command")
@@ -436,6 +445,7 @@ cdef class Connection:
         self.pipeline.quiet_ns = now
         if self.suspect:
             self.suspect = False
+            self.probes = 0
             self.changed = True
         return 0
 
@@ -474,7 +484,17 @@ cdef class Connection:
         cdef int64_t took_ns = now - self.pipeline.quiet_ns
         if self.took_ns == 0 or took_ns < self.took_ns:
             self.took_ns = max(took_ns, 1)
+        self._note_progress(now)
+
+    cdef void _note_progress(self, int64_t now) noexcept:
+        """A step of connecting has succeeded. The next one may take as long as the slowest."""
+        cdef int64_t took_ns = now - self.pipeline.quiet_ns
+        self.slow_ns = max(self.slow_ns, _slow_ns(self, took_ns, self.timeouts.connect_ns))
+        self.trip_ns = min(self.trip_ns or took_ns, took_ns)
+        self.probes = 0
         self.pipeline.quiet_ns = now
+        if took_ns > self.timeouts.connect_ns and self.endpoint is None and may_move(self.options):
+            self.view.until_ns = now    # there was time for a failover, so look the server up again
 
     # -- time limits -------------------------------------------------------------------------------
 
@@ -493,14 +513,17 @@ cdef class Connection:
                 self.dial.limit_ns = now + connect_ns
             elif (
                 self.state == HANDSHAKE and self.timeouts.per_step
-                and now < quiet_ns + connect_ns and self.dial.prolonged < MAX_STEPS
+                and now < quiet_ns + self.dial.step_ns and self.dial.prolonged < MAX_STEPS
             ):
                 self.dial.prolonged += 1
-                self.dial.limit_ns = quiet_ns + connect_ns
+                self.dial.limit_ns = quiet_ns + self.dial.step_ns
             else:
-                ms = connect_ns // 1_000_000
-                self.end("timeout", f"the {self.stage()} took longer than {ms} ms")
+                self.end("timeout", self.delay_cause())
         return 0
+
+    cdef str delay_cause(self):
+        """Before READY: the cause for a stage that has outlasted `connect_ns`."""
+        return f"the {self.stage()} took longer than {self.timeouts.connect_ns // 1_000_000} ms"
 
     cdef int64_t limit_ns(self) noexcept:
         """Before READY: when the present stage has to be over."""

@@ -51,8 +51,10 @@ cdef class View:
 cdef class Dial:
     cdef readonly int64_t limit_ns          # when the connection has to be ready
     cdef readonly int64_t address_limit_ns  # when the present address has to be connected
+    cdef int64_t step_ns        # how long each step of its handshake may take, with `per_step`
     cdef int prolonged          # how often its handshake was given more time
     cdef bint started           # an address has been tried
+    cdef bint is_probe          # it only finds out whether the server runs; see spare.pxi
     cdef list addresses         # not tried yet; None: not known yet
     cdef str username
     cdef object password        # a Secret, or None
@@ -86,3 +88,8 @@ cdef class Locator:
     cdef int note_success(self, object address, str tls_name) except -1
     cdef int note_failure(self, object address) except -1
     cdef list _ordered(self, tuple addresses)
+
+
+cdef inline bint may_move(options) except -1:
+    """Is this master found by a lookup, whose result can change?"""
+    return bool(options.seeds) or options.host is not None

@@ -80,8 +80,9 @@ cdef class View:
 cdef class Dial:
     """One attempt to connect, which has to end by `limit_ns`."""
 
-    def __cinit__(self, int64_t limit_ns):
-        self.limit_ns = self.address_limit_ns = limit_ns
+    def __cinit__(self, int64_t now, int64_t connect_ns):
+        self.limit_ns = self.address_limit_ns = now + connect_ns
+        self.step_ns = connect_ns
         self.view = View()
         self.view.until_ns = NEVER
 
@@ -117,7 +118,7 @@ cdef class Locator:
     cdef Dial new_dial(self, int64_t now):
         """Begin an attempt to connect. Its addresses are None if it needs a lookup."""
         cdef object options = self.options
-        cdef Dial dial = Dial(now + self.timeouts.connect_ns)
+        cdef Dial dial = Dial(now, self.timeouts.connect_ns)
         cdef bint has_login = options.credential_provider is None
         if has_login:
             dial.username, dial.password = options.username, options.password

@@ -65,8 +65,9 @@ cdef inline bint _may_recover(Node node, Connection ended, Round round) except -
     """
     if ended.outcome == "closed" and node.health.failures <= MAX_BREAKS:
         return True
-    is_older = ended.last_state != READY and node.dialled_ns < round.start_ns
-    return is_older and ended.outcome in ("closed", "timeout")
+    began_ns = node.locator.lookup_ns or node.dialled_ns      # a lookup may be an earlier dial's
+    is_older = ended.last_state != READY and began_ns < round.start_ns
+    return is_older and ended.outcome in ("closed", "timeout", "unresolved")
 
 
 @cython.final
@@ -227,13 +228,14 @@ cdef class Engine:
     cdef int _submit(self, Round round, uint32_t masters, int64_t now) except -1:
         """Give a round to these masters, and count out those whose backoff outlasts it."""
         cdef uint32_t away = 0
+        cdef bint needed
         cdef int i
         for i in range(self.n):
             if masters >> i & 1 and (<Master> self.topology.master_at[i]).submit(round, now):
                 away |= <uint32_t> 1 << i
+        needed = not is_quorum(round.asked & ~away & ~round.awaiting, self.n)
         for i in range(self.n if away else 0):
             if away >> i & 1:
-                needed = not is_quorum(round.asked & ~away, self.n)
                 (<Master> self.topology.master_at[i]).give_up(round, needed, now)
         return 0
 
@@ -379,6 +381,7 @@ cdef class Engine:
             node.check_spare(now)
             self._check(node, node.connection, now)
             self._check(node, node.spare, now)
+            node.check_handshake(now)
             if self.waited and self.timeouts.patience_ns and is_suspect(node):
                 self.redials = True     # a spare connection, for rounds with commands in flight
             if node.deletes.any and now >= node.health.retry_ns:
@@ -621,7 +624,7 @@ cdef inline int64_t _node_ns(Engine engine, Node node, bint retries) noexcept:
     """When a node needs a tick. `retries`: rounds may be waiting for the end of its backoff."""
     cdef int64_t at = NEVER
     if not is_ready(node):
-        at = node.next_ns(False, engine.wants())
+        at = min(node.next_ns(False, engine.wants()), node.next_ns(True, engine.wants()))
     elif node.connection.suspect:
         at = node.next_ns(True, engine.wants())
     elif node.connection.pipeline.queued != node.connection.pipeline.replied:

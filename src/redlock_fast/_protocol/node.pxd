@@ -120,6 +120,7 @@ cdef class Node:
     cdef int64_t next_ns(self, bint spare, bint wanted) noexcept
     cpdef Connection connect(self, bint spare, int64_t now)
     cdef bint redial_early(self, int64_t now) except -1
+    cdef int check_handshake(self, int64_t now) except -1
     cdef int accept(self, Connection connection, int64_t now) except -1
     cdef int check_spare(self, int64_t now) except -1
     cdef bint close_if_leaving(self, int64_t now) except -1
@@ -133,7 +134,6 @@ cdef class Node:
     cdef bint is_unsettled(self) noexcept
     cdef Connection _new_connection(self, Dial dial)
     cdef int _begin(self, int64_t now) except -1
-    cdef int _plan_spare(self, Connection silent) except -1
     cdef int _count_end(self, Connection connection) except -1
     cdef str _scheme_hint(self, Connection connection)
 

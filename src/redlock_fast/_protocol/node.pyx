@@ -31,6 +31,7 @@ from redlock_fast._protocol.scripts import TOKEN_LENGTH
 include "quarantine.pxi"
 include "health.pxi"
 include "pending.pxi"
+include "spare.pxi"
 
 # Errors that end the connection: a new one may lead elsewhere, sends AUTH, and begins a quarantine.
 _FATAL = frozenset(("READONLY", "NOAUTH", "MAXCLIENTS", "DENIED", "UNMARKED"))
@@ -47,10 +48,9 @@ _MAY_EVICT = (
     "can evict locks once it has a maxmemory, which a quarantine does not notice: "
     "set maxmemory-policy noeviction"
 )
-# The silence before a spare connection, and the backoff after a needless one; jitter takes up to a
-# third off each. The handshakes of many clients would keep a server silent that has only paused.
-cdef int64_t SILENCE_NS = 600_000_000
-cdef int64_t NEEDLESS_NS = 6_000_000_000
+# How long a step of a TLS handshake may take. A server computes each handshake that it finds, even
+# if its client has given up, so many clients that began again would keep it busy for good.
+cdef int64_t HANDSHAKE_NS = 10_000_000_000
 
 
 @cython.final
@@ -189,7 +189,9 @@ cdef class Node:
         if connection is None:
             if not spare:
                 return self.health.retry_ns
-            return self.spare_ns if is_suspect(self) else NEVER
+            if not _may_be_dropped(self):
+                return NEVER
+            return max(self.spare_ns, self.connection.pipeline.quiet_ns + self.connection.slow_ns)
         # A dial is without a lookup if an interrupt kept that from starting.
         if connection.try_next or (
             connection.state == CONNECTING and connection.dial.addresses is None
@@ -212,11 +214,13 @@ cdef class Node:
         cdef Connection connection = self._new_connection(self.locator.new_dial(now))
         self.deletes.drop_expired(now)
         if spare:
-            self.spare = connection
-        else:
-            self.connection = connection
-            self.dialled_ns = now
-            self.counts.reconnects += 1
+            _begin_spare(self, connection, now)
+            return connection
+        self.connection = connection
+        self.dialled_ns = now
+        self.counts.reconnects += 1
+        if connection.options.tls is not None:
+            connection.dial.step_ns = max(connection.dial.step_ns, HANDSHAKE_NS)
         return connection
 
     cdef Connection _new_connection(self, Dial dial):
@@ -236,6 +240,18 @@ cdef class Node:
             return False
         self.health.end_backoff(now)
         return True
+
+    cdef int check_handshake(self, int64_t now) except -1:
+        """Count a handshake as a failure that has outlasted `connect_ns`, although it goes on."""
+        cdef Connection connection = self.connection
+        if connection is None or connection.state != HANDSHAKE or self.health.failures:
+            return 0
+        silent_ns = now - connection.pipeline.quiet_ns
+        if connection.dial.prolonged and silent_ns >= connection.timeouts.connect_ns:
+            self.health.note("timeout", connection.delay_cause() + self._scheme_hint(connection))
+            self.counts.count_error("timeout")
+            self.health.fail()
+        return 0
 
     cdef int accept(self, Connection connection, int64_t now) except -1:
         """The handshake of one of the node's connections is done."""
@@ -260,13 +276,12 @@ cdef class Node:
         self.orphans.kill_all(connection, now)
         return self.deletes.send(connection, now)
 
-    # -- the spare connection ----------------------------------------------------------------------
-
     cdef int check_spare(self, int64_t now) except -1:
         """Plan a spare for a silent connection. Of the two, keep the one that replies first."""
         cdef Connection silent = self.connection
         if self.spare is None:
-            return self._plan_spare(silent) if is_ready(self) and is_silent(silent, now) else 0
+            is_due = _may_be_dropped(self) or is_ready(self) and is_silent(silent, now)
+            return _plan_spare(self, silent) if is_due else 0
         if self.spare.state == READY and (not is_ready(self) or silent.suspect):
             self.connection, self.spare = self.spare, None
             self.counts.reconnects += 1
@@ -277,22 +292,11 @@ cdef class Node:
                 self.fail_in_flight(silent, now)
             self.health.recover()
             return self._begin(now)
-        if not is_suspect(self):
+        if not _may_be_dropped(self):
+            if is_ready(self) and not _is_probe(self.spare):
+                self.spare_ns = now + self.shared.jittered_ns(NEEDLESS_NS)
             self.spare.end("closed", "the first connection has answered, or failed")
             self.spare = None
-            if is_ready(self):
-                self.spare_ns = now + self.shared.jittered_ns(NEEDLESS_NS)
-        return 0
-
-    cdef int _plan_spare(self, Connection silent) except -1:
-        """Set `spare_ns`, unless it is late enough for this silence already."""
-        cdef int64_t silence_ns = self.shared.silence_ns
-        if self.health.outcome == "suspect" and not silent.pipeline.served:
-            # A replacement is silent too. So the server holds commands back, as with CLIENT PAUSE
-            # WRITE or FAILOVER, and another one would only fail the calls that wait.
-            silence_ns += self.shared.timeouts.patience_ns * 3 // 2
-        if self.spare_ns < silent.pipeline.quiet_ns + silence_ns - silence_ns // 3:
-            self.spare_ns = silent.pipeline.quiet_ns + self.shared.jittered_ns(silence_ns)
         return 0
 
     # -- the end of a connection -------------------------------------------------------------------
@@ -324,16 +328,11 @@ cdef class Node:
             self.connection = following
         if following is not None:
             return False
-        hint = self._scheme_hint(connection) if connection.outcome in ("closed", "timeout") else ""
-        if connection.last_state == HANDSHAKE:
-            self.locator.note_failure(connection.address)
-        self._count_end(connection)
         if spare:
-            # A server that leaves a handshake unanswered has paused, and will have many to answer.
-            is_paused = connection.last_state == HANDSHAKE and connection.outcome == "timeout"
-            pause_ns = connection.timeouts.connect_ns if is_paused else 0
-            self.spare_ns = now + pause_ns + self.shared.jittered_ns(SILENCE_NS)
+            _end_spare(self, connection, now)
             return False
+        hint = self._scheme_hint(connection) if connection.outcome in ("closed", "timeout") else ""
+        self._count_end(connection)
         # A connection that gets further than the last ones shows that the server is back. So an
         # idle one that is closed is opened again at once, the first time also if it was never used.
         idle = (
@@ -349,6 +348,8 @@ cdef class Node:
         return True
 
     cdef int _count_end(self, Connection connection) except -1:
+        if connection.last_state == HANDSHAKE:
+            self.locator.note_failure(connection.address)
         self.counts.replies += replies_of(connection)
         return self.counts.count_error(connection.outcome)
 

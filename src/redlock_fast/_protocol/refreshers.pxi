@@ -94,6 +94,8 @@ cdef class AddressRefresher(Refresher):
             return 0
         view.trouble = result.cause if result.outcome else None
         view.agreed = None
+        if not locator.needs_view:
+            view.until_ns = NEVER       # after a late handshake, it has waited for this lookup
         if result.outcome:
             return 0
         # A Sentinel may announce a host name, whose address can change as well.

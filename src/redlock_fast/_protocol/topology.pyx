@@ -14,7 +14,9 @@ from redlock_fast._protocol.commands cimport OWNED
 from redlock_fast._protocol.connection cimport (
     CONNECTING, COUNT_BITS, ENDED, MAX_IN_FLIGHT, MAX_UNSENT, READY, enqueue, is_silent, load_of,
 )
-from redlock_fast._protocol.dial cimport VIEW_MS, LookupResult, Locator, LookupRequest, View
+from redlock_fast._protocol.dial cimport (
+    VIEW_MS, LookupResult, Locator, LookupRequest, View, may_move,
+)
 from redlock_fast._protocol.node cimport (
     AVAILABLE, SOON, UNAVAILABLE, Doubts, Health, PendingDeletes, is_ready, is_suspect, stats_row,
     takes,
@@ -56,7 +58,7 @@ cdef class Topology:
             if not options.sharded:
                 master = SingleNode(i, options, shared)
                 locator = (<SingleNode> master).node.locator
-                if options.seeds or options.host is not None:
+                if may_move(options):
                     refreshers.append(AddressRefresher((<SingleNode> master).node))
             elif shared.quarantine.settings is None:
                 master = Cluster(i, options, shared, (MAX_NODES - MAX_MASTERS) // clusters)
@@ -191,8 +193,8 @@ cdef class Topology:
         return ttl_ms
 
     cpdef void expect_renewals(self, int64_t ttl_ms) noexcept:
-        """From now on, replace silent connections in time to renew a lock with this ttl."""
-        self.shared.silence_ns = min(self.shared.silence_ns, ttl_ms * 1_000_000 // 3)
+        """From now on, replace silent connections within the time of an extension to this ttl."""
+        self.shared.silence_ns = min(self.shared.silence_ns, ttl_ms * 1_000_000 // 4)
 
     cpdef bint may_publish(self) noexcept:
         """False while a quorum of masters is known, from releases, to refuse PUBLISH."""

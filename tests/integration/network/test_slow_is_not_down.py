@@ -1,5 +1,7 @@
 """Default timeouts on real sockets. `unit/locking/test_patience.py` has the exact times."""
 
+import socket
+import time
 from functools import partial
 
 import pytest
@@ -37,6 +39,75 @@ def test_one_attempt_survives_a_connection_that_drops_packets(api, master, make_
     assert api.call(client.release_token, "job", lock.token)
     assert master.keys() == []
     assert proxy.accepted > 3  # each call has needed a new connection
+
+
+@pytest.mark.parametrize(
+    "probe", ["rejected", pytest.param("dropped", marks=pytest.mark.extra), "answered"]
+)
+def test_a_silent_tls_connection_is_replaced(api, master, make_tls_front, make_proxy, certs, probe):
+    """Whatever becomes of the probe, no command follows it in the clear."""
+    front = make_tls_front(master)
+    proxy, sent = make_proxy(front), []
+    client = api.client([certs.url(proxy.port)], **DEFAULTS)
+
+    def pass_handshakes(data):
+        sent.append(data)
+        hellos = [each for each in sent if each.startswith(b"\x16")]
+        is_replaced = any(len(hello) > 100 for hello in hellos)
+        return data if is_replaced or (data in hellos and probe != "dropped") else b""
+
+    proxy.up.change = pass_handshakes
+    if probe == "answered":
+        proxy.down.change = lambda data: b"+OK\r\n" if proxy.accepted == 2 else data
+    lock = api.call(client.acquire, "job", HOUR, wait=10_000 if probe == "dropped" else 0)
+    assert master.command("GET", "job") == lock.token.encode()
+    assert (front.handshakes, proxy.accepted) == (2, 7 if probe == "dropped" else 3)
+    assert not any(b"\r\n$" in data for data in sent)
+
+
+def test_one_attempt_survives_a_lost_tls_handshake(api, master, make_tls_front, make_proxy, certs):
+    proxy = make_proxy(make_tls_front(master))
+    proxy.up.change = lambda data: data if proxy.accepted > 1 else b""
+    client = api.client([certs.url(proxy.port)], connect=False, **DEFAULTS)
+    assert api.call(client.acquire, "job", HOUR, wait=0)
+
+
+@pytest.mark.parametrize("connected", [True, pytest.param(False, marks=pytest.mark.extra)])
+def test_a_paused_tls_server_has_one_handshake_to_compute(
+    api, master, make_tls_front, make_proxy, certs, connected
+):
+    front = make_tls_front(master)
+    proxy = make_proxy(front)
+    client = api.client([certs.url(proxy.port)], connect=connected, **DEFAULTS)
+    proxy.up.holding = True
+    call = api.start(client.acquire, "job", HOUR, wait=30_000)
+    eventually(lambda: proxy.accepted >= (3 if connected else 5))  # the latter takes over 2 s
+    proxy.heal()
+    assert call.result(10)
+    assert len(front.server_names) == 1
+
+
+@pytest.mark.extra
+def test_a_late_handshake_does_not_lead_to_a_former_primary(
+    api, make_local_masters, make_tls_front, make_proxy, certs, monkeypatch
+):
+    old, new = make_local_masters(2)
+    named = paused = make_proxy(make_tls_front(old))
+    promoted, look_up = make_tls_front(new), socket.getaddrinfo
+
+    def resolve(host, port, *rest):
+        return look_up("127.0.0.1", named.port if host == "redis.example" else port, *rest)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    client = api.client([certs.url(1, "redis.example", ssl_check_hostname="false")], False)
+    paused.up.holding = True
+    with pytest.raises(NoQuorum):
+        api.call(client.acquire, "job", HOUR, wait=0)
+    time.sleep(0.2)  # so that the step has certainly outlasted its 2 s
+    named = promoted
+    paused.heal()
+    assert api.call(client.acquire, "job", HOUR, wait=0)
+    assert (len(old.keys()), len(new.keys())) == (0, 1)
 
 
 def test_one_attempt_survives_an_idle_connection_that_a_firewall_resets(api, master, make_proxy):

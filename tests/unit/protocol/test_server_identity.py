@@ -454,7 +454,7 @@ def spare_after_ms(engine, now):
     ("timeouts", "renewed_ms", "earliest_ms", "latest_ms"),
     [
         (Timeouts.adaptive(), 10_000, 400, 600),
-        (Timeouts.adaptive(), 900, 200, 300),
+        (Timeouts.adaptive(), 1200, 200, 300),
         (Timeouts.adaptive(patience_ms=60_000, uniform=True), 10_000, 400, 600),
         (Timeouts.adaptive(patience_ms=300, uniform=True), 10_000, 100, 150),
         (Timeouts.fixed(80), 10_000, 80, 80),

@@ -1,0 +1,91 @@
+"""When a node whose connection is silent opens a spare one (rule 6).
+
+A dropped connection and a paused server look alike, but the TLS handshakes of many clients would
+keep that server silent for seconds more. So a probe comes first: a server that promptly rejects it
+is running, and rejecting it costs next to nothing.
+"""
+
+# The silence before a spare connection, the backoff after a needless one, and the time between two
+# probes. Jitter takes up to a third off each.
+cdef int64_t SILENCE_NS = 600_000_000
+cdef int64_t NEEDLESS_NS = 6_000_000_000
+cdef int64_t PROBE_NS = 1_000_000_000
+# After so many unanswered probes a spare follows all the same, because a firewall may drop them.
+cdef int MAX_PROBES = 5
+# Less than `HANDSHAKE_NS`, because no probe finds out whether a spare's handshake was dropped.
+cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
+
+
+cdef inline bint _is_probe(Connection connection) noexcept:
+    return connection.dial is not None and connection.dial.is_probe
+
+
+cdef inline bint _may_be_dropped(Node node) noexcept:
+    """Does its connection await a reply that a spare one may get instead?
+
+    A handshake counts only where a probe can tell a dropped one from a server that is busy.
+    """
+    cdef Connection connection = node.connection
+    if connection is None or connection.state != HANDSHAKE:
+        return is_suspect(node)
+    return connection.stream is not None and connection.timeouts.per_step
+
+
+cdef int64_t _probe_ns(Node node, Connection silent) except -1:
+    """The last part of the silence before a spare connection, in which a probe is made; or 0.
+
+    If that is too short for a probe's two round trips, it would delay the spare, and lose locks.
+    """
+    cdef int64_t probe_ns = node.shared.silence_ns // 4
+    if silent.options.tls is None or silent.state == READY and probe_ns < 2 * silent.trip_ns:
+        return 0
+    return probe_ns
+
+
+cdef int _plan_spare(Node node, Connection silent) except -1:
+    """Set `spare_ns`, unless it is late enough for this silence already."""
+    cdef int64_t silence_ns = node.shared.silence_ns, probe_ns = _probe_ns(node, silent)
+    cdef int64_t latest_ns, spread_ns
+    if node.health.outcome == "suspect" and is_ready(node) and not silent.pipeline.served:
+        # A replacement is silent too. So the server holds commands back, as with CLIENT PAUSE
+        # WRITE or FAILOVER, and another one would only fail the calls that wait.
+        silence_ns += node.shared.timeouts.patience_ns * 3 // 2
+    latest_ns = silent.pipeline.quiet_ns + silence_ns - probe_ns
+    spread_ns = probe_ns // 2 or silence_ns // 3
+    if node.spare_ns < latest_ns - spread_ns:
+        node.spare_ns = latest_ns - <int64_t> (node.shared.jitter() * spread_ns)
+    return 0
+
+
+cdef int _begin_spare(Node node, Connection spare, int64_t now) except -1:
+    """Make a new connection the node's spare one, or the probe before that."""
+    cdef Connection silent = node.connection
+    cdef Dial dial = spare.dial
+    cdef int64_t probe_ns = _probe_ns(node, silent)
+    node.spare = spare
+    if silent.state == HANDSHAKE:
+        node.locator.note_failure(silent.address)       # so that another address comes first
+    dial.is_probe = probe_ns > 0 and silent.probes < MAX_PROBES
+    silent.probes = silent.probes + 1 if dial.is_probe else 0
+    node.spare_ns = now + node.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
+    if dial.is_probe:
+        dial.step_ns = probe_ns + silent.slow_ns
+    elif spare.options.tls is not None:
+        dial.step_ns = max(dial.step_ns, SPARE_HANDSHAKE_NS)
+    return 0
+
+
+cdef int _end_spare(Node node, Connection spare, int64_t now) except -1:
+    """A spare connection or a probe has ended. What it has shown decides on the next one."""
+    cdef Connection silent = node.connection
+    cdef bint was_open = spare.last_state == HANDSHAKE
+    if was_open and _is_probe(spare) and spare.outcome != "timeout":
+        if silent is not None and silent.probes:        # it has not replied since
+            # If the server has only just resumed, that connection's reply is about to come.
+            node.spare_ns = now + _probe_ns(node, silent) - 2 * silent.trip_ns
+            silent.probes = MAX_PROBES
+        return 0
+    if was_open and spare.outcome == "timeout" and spare.options.tls is None:
+        # The server has paused, and no probe keeps further handshakes from it.
+        node.spare_ns = now + spare.timeouts.connect_ns + node.shared.jittered_ns(SILENCE_NS)
+    return node._count_end(spare)
