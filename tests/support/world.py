@@ -877,6 +877,7 @@ class World:
                 continue
             self._bury(i)
             begin_dial(self.engine, i, self.now)
+            next_address(self.engine, i, self.now)
             if not master.connect_ns:
                 self._opened(i)
             else:
@@ -890,7 +891,7 @@ class World:
 
     def _bury(self, i: int) -> None:
         """A master that is DOWN has no connection any more, nor anything on its way."""
-        if self.engine.topology.nodes[i].state == DOWN:
+        if self.engine.topology.nodes[i].state == DOWN or connection_of(self.engine, i).try_next:
             self._life[i] += 1
             self._said[i] = 0
             self._inbox[i] = b""

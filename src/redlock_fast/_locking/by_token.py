@@ -98,7 +98,7 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
                 why = "could still undo another client's; extend it first"
                 raise unusable(session.engine, failed, f"{what} and {why}", hold.name)
             expiry = session.expiry_of(hold)
-            while expiry.turns and expiry.turns[0] is not turn:
+            while hold.state is HELD and expiry.turns and expiry.turns[0] is not turn:
                 yield turn  # a renewal has gone ahead
             unanswered = expiry.unanswered
         if hold.state is not HELD or session.refresh_deadline(hold) >= hold.deadline_ns:

@@ -97,16 +97,23 @@ class Call:
         self.note_silence()
         self._patience_ends_ns = max(self._patience_ends_ns, self._driver.now() + self._step_ns)
 
+    def left_ns(self, now: int) -> int:
+        """How much of its patience is left since the call began, whatever progress it has made."""
+        return max(self.since_ns + (self._patience_ns or FOREVER) - now, 0)
+
     def repeats(self, round: Round, now: int) -> bool:
         """Note a round, and say whether to make a new one at once, which counts as no retry.
 
-        That is so if it lost its quorum with a connection that broke or was replaced, or ended for
-        its short ttl: the server may be healthy.
+        That is so while the call has patience left, if the round has ended for its short ttl, or
+        lost its quorum with a connection that broke or was replaced: the server may be healthy.
         """
         self.note(round, now)
-        if not round.interrupted or now >= self._patience_ends_ns or self._repeats >= MAX_REPEATS:
+        if now >= self._patience_ends_ns:
             return False
-        self._repeats += 1
+        if not round.outage:
+            if not round.interrupted or self._repeats >= MAX_REPEATS:
+                return False
+            self._repeats += 1
         self._is_repeat = True
         return True
 

@@ -38,10 +38,10 @@ def retry_split(session: Session, refused: Hold) -> Plan[Hold | None]:
         # Attempts collide unless they are more than a round trip apart.
         now = session.driver.now()
         longest_ns = max(min(_FIRST_PAUSE_NS << retry, _MAX_PAUSE_NS), 4 * (now - asked_ns))
-        yield Wait(now + int(longest_ns * session.settings.jitter()))
+        yield Wait(now + int(min(longest_ns, call.left_ns(now)) * session.settings.jitter()))
         call.note_progress()
         waiter = Waiter(session, refused.request, name, key, None, call)
         hold = yield from run(waiter, waiter.wait(key, (key,)))
-        if not may_be_split(hold):
+        if not may_be_split(hold) or not call.left_ns(session.driver.now()):
             break
     return hold

@@ -24,12 +24,6 @@ cdef int64_t _ttl_share_ns(Round round, Timeouts timeouts) noexcept:
     return timeouts.patience_ns
 
 
-cdef inline bint _ends_for_ttl(Round round, Timeouts timeouts) noexcept:
-    """Has a round given up for its short ttl, so that its call may have patience left?"""
-    is_short = _ttl_share_ns(round, timeouts) < timeouts.patience_ns
-    return is_short and round.ending == OUTAGE and not round.waiting
-
-
 cdef int64_t _patience_ns(Round round, Timeouts timeouts) noexcept:
     """How long a round may wait for a quorum, whatever its caller's `wait`."""
     if round.waiting:
@@ -56,8 +50,10 @@ cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
             continue
         if connection.state == READY and not round.waiting:
             slow_ns = max(slow_ns, connection.slow_ns)
-        elif connection.state == HANDSHAKE and timeouts.per_step and not node.health.failures:
-            until = max(until, connection.pipeline.quiet_ns + step_ns)
+        elif connection.state == HANDSHAKE and timeouts.per_step and (
+            connection.tls_opened or not node.health.failures       # a hung server accepts too
+        ):
+            until = max(until, connection.pipeline.quiet_ns + max(step_ns, connection.slow_ns))
     until = min(until, _wait_ends_ns(round, timeouts)) if _is_patient(round) else 0
     return min(max(until, round.active_ns + slow_ns), round.until_ns)
 
@@ -68,12 +64,14 @@ cdef str _why(Round round, Timeouts timeouts, int64_t now):
         return ""
     if not timeouts.patience_ns:
         return f": it took longer than master_timeout ({timeouts.slow_ns // 1_000_000} ms)"
-    waited = f": waited {(now - round.active_ns) // 1_000_000} ms"
+    earlier_ns = timeouts.patience_ns - round.patience_ns if round.patience_ns else 0
+    waited_ns = earlier_ns + now - round.active_ns
+    waited = f": waited {waited_ns // 1_000_000} ms"
     if round.ending != OUTAGE:
         if round.must_arrive or not _is_patient(round):
             return waited
         return f"{waited} in the last attempt, and the call's wait is over"
-    if _ends_for_ttl(round, timeouts):
+    if waited_ns < timeouts.patience_ns and not round.waiting:
         return f"{waited}; a lock with a longer ttl waits longer"
     return f"{waited}; check the server and the network, or set a longer master_timeout"
 
@@ -107,7 +105,6 @@ cdef int _time_out(Round round, list masters, Timeouts timeouts, int64_t now) ex
     cdef int readiness
     round.ending = _ending(round, masters, timeouts, now)
     round.why = _why(round, timeouts, now)
-    round.interrupted |= _ends_for_ttl(round, timeouts)
     for master in masters:
         if not _awaits(round, master.index):
             continue

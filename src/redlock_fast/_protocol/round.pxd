@@ -74,7 +74,7 @@ cdef class Round:
     cdef public bint ended          # every item has its verdict; later votes change nothing
     cdef Ending ending
     cdef str why                    # ... in words, for the causes of silent masters
-    cdef readonly bint interrupted  # it has ended early, for its connection or for its ttl
+    cdef readonly bint interrupted  # it has lost a connection, and a new round may get one
     cdef readonly bint wanted       # RELEASE: other clients wait for the lock
     # per master, as bits
     cdef readonly uint32_t asked    # may hold our key, so is asked at all

@@ -282,8 +282,8 @@ cdef class Round:
 
     @property
     def outage(self):
-        """Has it waited for a quorum for as long as one round may?"""
-        return self.ending == OUTAGE
+        """Has it waited for the replies of a quorum for as long as one round may?"""
+        return self.ending == OUTAGE and not self.waiting
 
     cpdef int verdict(self, int item=0) except -1:
         """The verdict on one item, in the numbers of `rules`."""

@@ -71,11 +71,13 @@ def test_a_stall_delays_every_verb_and_fails_none(verb, n):
     assert timed(world, lambda: VERBS[verb](world, hold)) == (True, 1500)
 
 
-def test_a_stall_of_over_a_third_of_the_ttl_fails_no_acquire():
+@pytest.mark.parametrize("ttl_ms", [3000, 300])
+def test_a_stall_of_over_a_third_of_the_ttl_fails_no_acquire(ttl_ms):
     world = default()
     stall(world, 1500)
-    hold, ms = timed(world, lambda: world.acquire(ttl_ms=3000))
+    hold, ms = timed(world, lambda: world.acquire(ttl_ms=ttl_ms))
     assert (hold.state, ms) == (HELD, 1500)
+    assert len(sets(world.masters[0])) == 2
 
 
 def test_an_extension_fails_while_its_holder_can_still_stop_but_a_detach_waits():
@@ -87,10 +89,20 @@ def test_an_extension_fails_while_its_holder_can_still_stop_but_a_detach_waits()
     assert (world.values(), ms) == ([token], 1500)
 
 
+def test_a_spare_connection_is_opened_before_a_short_extension_fails():
+    world = default()
+    hold = world.acquire(ttl_ms=TTL)
+    world.masters[0].stopped = True
+    assert timed(world, lambda: world.extend(hold, 900)) == (None, 300)
+    assert world.engine.topology.nodes[0].spare is not None
+
+
 @pytest.mark.parametrize("n", [1, 3])
-@pytest.mark.parametrize(("connect_ms", "limit_ms"), [(300, 2000), (1000, 2000), (1500, 2500)])
-@pytest.mark.parametrize("handshake", [False, True])
-def test_the_time_to_connect_counts_but_leaves_a_second(n, connect_ms, limit_ms, handshake):
+@pytest.mark.parametrize(
+    ("connect_ms", "handshake", "limit_ms"),
+    [(300, False, 2000), (300, True, 2000), (1500, False, 2500), (1500, True, 1500 + 1875)],
+)
+def test_the_time_to_connect_counts_but_leaves_time_for_a_step(n, connect_ms, limit_ms, handshake):
     world = default(n, ready=False)
     world.masters[-1].stopped = n > 1
     world.masters[0].connect_ns = connect_ms * MS
@@ -179,6 +191,17 @@ def test_the_time_of_a_failed_dial_counts_beside_a_hung_server():
     assert ms <= 2100
 
 
+def test_a_server_that_is_back_is_dialled_beside_a_hung_one():
+    world = default(3, ready=False)
+    world.masters[0].up = False
+    world.masters[2].stopped = True
+    timed(world, lambda: world.acquire(ttl_ms=TTL, wait_ns=3000 * MS))
+    world.sleep(20 * MS)
+    world.masters[0].up = True
+    hold, ms = timed(world, lambda: world.acquire(ttl_ms=TTL))
+    assert (hold.state, ms) == (HELD, 0)
+
+
 def test_a_release_waits_for_a_new_connection_beside_a_dead_server():
     world = default(3, ready=False)
     world.masters[2].up = False
@@ -191,7 +214,7 @@ def test_a_release_waits_for_a_new_connection_beside_a_dead_server():
 
 
 @pytest.mark.parametrize("outage_ms", [300, 20_000])
-@pytest.mark.parametrize("word", ["closed", "timeout"])
+@pytest.mark.parametrize("word", ["closed", "timeout", "unresolved"])
 def test_a_dial_that_an_earlier_call_left_fails_no_call(outage_ms, word):
     world = default(ready=False)
     (master,) = world.masters
@@ -255,9 +278,9 @@ def test_a_call_that_begins_during_a_stall_waits_too():
     [
         (TTL, 0, 2000, 2000, "check the server and the network"),
         (TTL, None, 2000, 2000, "check the server and the network"),
-        (1500, 0, 1500, 1500, "a longer ttl"),
+        (1500, 0, 2000, 2000, "waited 2000 ms; check the server"),
         (1500, None, 2000, 2200, "silent"),  # retries share the 2 s
-        (30, 0, 150, 150, "a longer ttl"),
+        (30, 0, 2000, 2000, "waited 2000 ms; check the server"),
         (TTL, 300, 300, 350, "wait is over"),
         (TTL, 5000, 4999, 5050, "wait is over"),
     ],
@@ -368,7 +391,7 @@ def test_closing_does_not_wait_for_a_hung_minority():
     assert world.engine.drain_ns == 50 * MS
 
 
-@pytest.mark.parametrize("trip_ms", [80, 300, 900])
+@pytest.mark.parametrize("trip_ms", [80, 300, 900, 1200, 1900])
 def test_a_distant_server_works_from_the_first_call(trip_ms):
     world = default(ready=False)
     world.masters[0].delay_ns = world.masters[0].connect_ns = trip_ms * MS
@@ -460,6 +483,16 @@ def test_the_retry_of_a_split_vote_has_what_is_left_of_the_limit():
     after(world, 790, lambda: setattr(world.masters[0], "stopped", True))
     error, ms = timed(world, lambda: try_lock(world, 0))
     assert (type(error), ms) == (NoQuorum, 2000)
+
+
+def test_no_retry_of_a_split_vote_begins_after_the_limit():
+    world = default(3)
+    world.plant(0)
+    world.masters[2].stopped = True
+    world.masters[0].delay_ns = world.masters[1].delay_ns = 100 * MS
+    locked, ms = timed(world, lambda: try_lock(world, 0))
+    assert locked is False
+    assert 2000 <= ms <= 2600
 
 
 @pytest.mark.parametrize("kind", [*KINDS.args[1], try_lock])
