@@ -154,6 +154,7 @@ class BaseLock(DropIn):
     _has_own_script = False  # see `LazyScript`
     _set_directly: object = None  # the last token that the direct path has set
     _interrupted: object = None  # the native lock whose release was interrupted
+    _outlived: object = None  # the native lock whose key a script has extended beyond its deadline
 
     # Set by the sync and the asyncio class.
     _native_type: type[Fast | AsyncFast]
@@ -299,7 +300,7 @@ class BaseLock(DropIn):
     def _drop(self, held: Any) -> None:
         """Forget what was released or lost."""
         kept.forget(held)
-        self._interrupted = None
+        self._interrupted = self._outlived = None
         if self.local is self._own_local:
             self.local.drop(held)
         elif self.local.token == held:
@@ -318,7 +319,9 @@ class BaseLock(DropIn):
 
     def _extends_natively(self, held: object, ttl_ms: int) -> TypeGuard[native.Lock]:
         """Whether the native lock can set this ttl. It would give up if the reply came too late."""
-        return ttl_ms >= _MARGIN_MS and self._is_live(held, _MARGIN_MS)
+        if held is self._outlived or ttl_ms < _MARGIN_MS:
+            return False
+        return self._is_live(held, _MARGIN_MS)
 
     def _extendable(self, what: str) -> None:
         """Raises LockError if it is not."""

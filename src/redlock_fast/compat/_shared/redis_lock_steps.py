@@ -5,6 +5,7 @@ They are functions, not methods, so that they take no names from programs' subcl
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Literal
@@ -64,7 +65,9 @@ def acquire_again(
 ) -> Steps[Any]:
     """Go on after a first call of the fast path that raised `error`, or waited `PATIENCE_MS`."""
     acquire = partial(client.acquire, lock._key(), lock._ttl(), wait=0, renew=lock._is_renewed())
+    began_s = time.monotonic()
     hold = None if error is None else (yield from call(lock, acquire, error))
+    wait_ms -= (time.monotonic() - began_s) * 1000
     if hold is not None or wait_ms <= PATIENCE_MS:
         return hold
     try:
@@ -192,6 +195,7 @@ def do_extend(lock: BaseLock, seconds: float, replace_ttl: bool) -> Steps[Litera
     elif ms <= 0 and lock._fast() and (replace_ttl or (yield lock.redis.pttl(lock.name)) <= -ms):
         extended = yield lock.owned()  # the script of redis-py before 8.2 would delete the key
     else:  # only the server knows how much time is left to add to
+        lock._outlived = held
         extended = yield lock._script(
             "lua_extend", held_token(held), ms, "1" if replace_ttl else "0"
         )
