@@ -19,6 +19,8 @@ FAULTS = {
     "refuse": 3,
     "outage": 0.5,
 }
+BREAKS = ("reset", "close", "outage")
+CUTS = (*BREAKS, "silence")  # after these, each client needs a new connection
 CALLERS = ("threads", "asyncio", "gevent", "dropin")
 # The threads of a fresh process alternate often, and a cold one also imports from a slow disk.
 STATES = ("warm", "fresh", "cold")
@@ -79,6 +81,10 @@ class Case(NamedTuple):
         """Must the server first close the client's idle connection, for the moment to come?"""
         return self.state == "warm" and self.faults[0][1] in CONNECTING
 
+    @property
+    def loses_connection(self):
+        return self.reconnects or any(fault in CUTS for fault, _ in self.faults)
+
 
 def why_not(case):
     """Return why a case is left out, or None."""
@@ -129,7 +135,7 @@ def pairs(cases, seed):
         first = case.faults[0][0]
         if first == "none":
             continue
-        breaks = first in ("reset", "close", "silence", "outage") or case.state != "warm"
+        breaks = first in CUTS or case.state != "warm"
         for second in draw.sample(later, len(later)):
             pair = case._replace(faults=(*case.faults, second))
             if (breaks or second[1] not in CONNECTING) and not why_not(pair):

@@ -5,7 +5,7 @@ import re
 import statistics
 from collections import defaultdict
 
-from cases import ENDINGS, FAULTS, HEAVY
+from cases import BREAKS, CUTS, ENDINGS, FAULTS, HEAVY
 
 # These count at once. Any other verdict may be the machine's fault, and has to repeat.
 CERTAIN = ("two-holders", "hang")
@@ -19,7 +19,6 @@ SILENCE = 1.2
 # How late a call may end. Threads that compute make each other wait for the interpreter.
 SLACK = {"tasks": 1.5, "clients": 1, "busy": 30}
 LIGHT_SLACK = 0.6
-BREAKS = ("reset", "close", "outage")
 
 
 def verdicts(trial):
@@ -31,7 +30,7 @@ def verdicts(trial):
     if trial.armed_at is None:
         return {"failed": f"before any fault: {[call['outcome'] for call in trial.calls]}"}
     found = {}
-    for judge in (holders, outcomes, durations, keys, rate, connections):
+    for judge in (holders, outcomes, durations, keys, rate, connections, handshakes):
         for kind, text in judge(trial):
             found.setdefault(kind, text)
     return found
@@ -145,6 +144,11 @@ def durations(trial):
         limit = limit_of(trial.case, call)
         if call["wait"]:
             limit += 0.5  # a stall at the end of a wait is waited for
+        # A drop-in retries, after up to 1 s. Each step of a slow handshake leaves a call 1 s.
+        for strike in trial.path.strikes:
+            is_busy = trial.case.load == "clients" and strike.fault in CUTS
+            if trial.case.caller == "dropin" or is_busy:
+                limit = max(limit, strike.end + 1 - call["start"])
         if call["end"] - call["start"] > limit + slack:
             yield "late", describe(trial, call)
     if (took := trial.ended_at - trial.reported_at) > EXIT_LIMIT + 1 + slack:
@@ -196,5 +200,20 @@ def connections(trial):
             for strike in strikes
         )
         allowed *= 3 if case.servers in ("sentinel", "cluster") or case.load in HEAVY else 1
-    if opened > allowed * clients:
-        yield "connections", f"{opened} were opened, where {allowed * clients:.0f} are enough"
+    # A call dials a server that refuses, since it may be back. So does each of its retries.
+    redials = sum(
+        1 if call["what"] == "try_lock" else 4
+        for strike in strikes
+        for call in trial.calls
+        if strike.fault in ("refuse", "outage") and strike.start <= call["start"] <= strike.end
+    )
+    if opened > (allowed := max(allowed * clients, redials and redials + 8 * clients)):
+        yield "connections", f"{opened} were opened, where {allowed:.0f} are enough"
+
+
+def handshakes(trial):
+    """Many clients may cost a server one handshake for each connection that they lost."""
+    losses = trial.case.reconnects + sum(strike.fault in CUTS for strike in trial.path.strikes)
+    signed = sum(at >= trial.armed_at for at in trial.path.signed)
+    if trial.case.load == "clients" and signed > 301 * (losses + 0.1):
+        yield "handshakes", f"{signed} were computed, for {losses} lost connections of each client"

@@ -4,12 +4,13 @@ import asyncio
 import time
 from dataclasses import dataclass, field
 
-from cases import CONNECTING, FAULTS
+from cases import BREAKS, CONNECTING, CUTS, FAULTS
 from support.fakes import _abort
 from support.tls_front import TlsFront
 
 # A server does nothing else while it signs a handshake, and a large RSA key takes this long.
 SIGNING_S = 0.003
+SHORTEST_HELLO = 50  # bytes; a server rejects a shorter one before it signs
 # The path stands still for so long after a signal, so that this arrives at the chosen moment.
 SIGNAL_S = 0.03
 
@@ -42,6 +43,7 @@ class Path:
         self.links = []
         self.strikes = []
         self.opened = []  # when each connection came
+        self.signed = []  # when the server computed each handshake
         self.refused = []
         self.armed = []
         self.paused_until = self.refusing_until = 0
@@ -64,11 +66,16 @@ class Path:
         fault, _ = self.armed.pop(0)
         now = time.monotonic()
         end = now + FAULTS[fault]
-        if fault == "silence" and moment in CONNECTING:
-            end += self.case.reply_limit_s  # until then, the handshake may only be slow
+        # No probe finds a silent handshake of discovery or of a spare, which may only be slow.
+        is_spare = any(strike.fault == "silence" for strike in self.strikes)
+        discovers = self.case.servers in ("sentinel", "cluster")
+        if fault == "silence" and moment in CONNECTING and (is_spare or discovers):
+            end += self.case.reply_limit_s
         self.strikes.append(Strike(fault, now, end))
-        if fault in ("reset", "close", "outage"):
+        if fault in BREAKS:
             self.cut(orderly=fault == "close")
+            if moment == "handshake" and self.refused:  # no client can tell it from those
+                self.refused.append(now)
         if fault in ("refuse", "outage"):
             self.refusing_until = max(self.refusing_until, end)
         elif fault.startswith("pause"):
@@ -79,6 +86,14 @@ class Path:
         elif fault == "interrupt":
             self.paused_until = max(self.paused_until, now + SIGNAL_S)
             self._interrupt()
+
+    def sign(self):
+        """Compute a handshake. Those of many clients take seconds, which prolongs their fault."""
+        time.sleep(SIGNING_S)
+        self.signed.append(now := time.monotonic())
+        for strike in self.strikes:
+            if self.case.load == "clients" and strike.fault in CUTS:
+                strike.end = max(strike.end, now)
 
     def refuses(self):
         if refusing := (now := time.monotonic()) < self.refusing_until:
@@ -136,12 +151,17 @@ class Front(TlsFront):
         async def read_handshake(size):
             nonlocal greeted
             data = await read(size)
-            if not greeted:
+            is_first, greeted = not greeted, True
+            signs = is_first and len(data) >= SHORTEST_HELLO
+            if signs:
                 path.reach("handshake")
+            if is_first:
                 await asyncio.sleep(path.case.round_trip_s)
-                time.sleep(SIGNING_S)
-            greeted = True
-            return data if await path.passes(link) else b""
+            if not await path.passes(link):
+                return b""
+            if signs:
+                path.sign()
+            return data
 
         reader.read = read_handshake
         try:

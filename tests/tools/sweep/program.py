@@ -201,14 +201,17 @@ class Program:
         await self.block("subject", body)
 
     async def do_renewal(self):
+        # Beside 40 threads that compute, a new TLS connection takes longer than a short ttl allows.
+        ttl = TTL if self.case.load == "busy" and self.case.loses_connection else RENEWED_TTL
+
         async def body(lock):
-            end = now() + 1.3 * RENEWED_TTL / 1000
+            end = now() + 1.3 * ttl / 1000
             await self.arm()
             while now() < end:
                 await self.work(0.2)
                 await self.probe(lock)
 
-        await self.block("subject", body, ttl=RENEWED_TTL)
+        await self.block("subject", body, ttl=ttl)
 
     async def do_detach(self, late=False):
         async def body(lock):

@@ -30,9 +30,6 @@ from trial import Stage, Trial
 STALL_S = 0.1  # a trial with a longer stall confirms nothing
 HEAVY_SHARE = 0.45  # of the time
 LIGHT_CASE_S, HEAVY_CASE_S = 4, 7  # no case starts with less time left
-# A known fault, as the pattern of its cases and their verdicts. During a pause of seconds each
-# client opens a spare connection, and the handshakes then delay the replies on the first ones.
-KNOWN_CASES, KNOWN_VERDICTS = "*/clients/one/pause3@*", {"failed", "rate"}
 
 
 class Sweep:
@@ -68,11 +65,7 @@ class Sweep:
         with self._lock:
             if self.options.verbose:
                 print(f"{case}: {len(trial.path.strikes)} struck: {verdicts or 'ok'}", flush=True)
-            is_known = verdicts.keys() <= KNOWN_VERDICTS and fnmatchcase(str(case), KNOWN_CASES)
-            if verdicts and is_known:
-                print(f"expected failure: {case}: {verdicts}", flush=True)
-                self.counts["failed as expected"] += 1
-            elif verdicts:
+            if verdicts:
                 self.suspects.append((case, verdicts))
             elif trial.path.strikes:
                 self.counts["passed"] += 1
