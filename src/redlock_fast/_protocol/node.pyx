@@ -286,7 +286,8 @@ cdef class Node:
             self.connection, self.spare = self.spare, None
             self.counts.reconnects += 1
             if silent is not None:
-                silent.end("suspect", "silent; another connection to it answered first")
+                outcome = "suspect" if silent.suspect else "timeout"
+                silent.end(outcome, "silent; another connection to it answered first")
                 self.health.note(silent.outcome, silent.cause)
                 self._count_end(silent)
                 self.fail_in_flight(silent, now)
