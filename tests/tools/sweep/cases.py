@@ -85,6 +85,10 @@ class Case(NamedTuple):
     def loses_connection(self):
         return self.reconnects or any(fault in CUTS for fault, _ in self.faults)
 
+    def crowds(self, fault):
+        """Does this fault meet, or cause, the handshakes of many clients?"""
+        return self.load == "clients" and (self.reconnects or fault in CUTS)
+
 
 def why_not(case):
     """Return why a case is left out, or None."""

@@ -146,8 +146,7 @@ def durations(trial):
             limit += 0.5  # a stall at the end of a wait is waited for
         # A drop-in retries, after up to 1 s. Each step of a slow handshake leaves a call 1 s.
         for strike in trial.path.strikes:
-            is_busy = trial.case.load == "clients" and strike.fault in CUTS
-            if trial.case.caller == "dropin" or is_busy:
+            if trial.case.caller == "dropin" or trial.case.crowds(strike.fault):
                 limit = max(limit, strike.end + 1 - call["start"])
         if call["end"] - call["start"] > limit + slack:
             yield "late", describe(trial, call)
@@ -191,6 +190,7 @@ def connections(trial):
     opened = sum(at >= trial.armed_at for at in trial.path.opened)
     brief = sum(FAULTS[strike.fault] for strike in strikes) <= 0.3
     harmless = brief and all(strike.fault.startswith(("none", "pause")) for strike in strikes)
+    harmless = harmless and not any(case.crowds(strike.fault) for strike in strikes)
     if harmless and case.servers not in ("sentinel", "cluster") and case.load != "busy":
         subscribes = case.waits or case.load == "rivals"
         allowed = (case.reconnects or case.state != "warm") + subscribes + (case.load == "seldom")

@@ -4,7 +4,7 @@ import asyncio
 import time
 from dataclasses import dataclass, field
 
-from cases import BREAKS, CONNECTING, CUTS, FAULTS
+from cases import BREAKS, CONNECTING, FAULTS
 from support.fakes import _abort
 from support.tls_front import TlsFront
 
@@ -92,7 +92,7 @@ class Path:
         time.sleep(SIGNING_S)
         self.signed.append(now := time.monotonic())
         for strike in self.strikes:
-            if self.case.load == "clients" and strike.fault in CUTS:
+            if self.case.crowds(strike.fault):
                 strike.end = max(strike.end, now)
 
     def refuses(self):
