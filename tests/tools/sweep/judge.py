@@ -207,7 +207,7 @@ def connections(trial):
         for call in trial.calls
         if strike.fault in ("refuse", "outage") and strike.start <= call["start"] <= strike.end
     )
-    if opened > (allowed := max(allowed * clients, redials and redials + 8 * clients)):
+    if opened > (allowed := allowed * clients + redials):
         yield "connections", f"{opened} were opened, where {allowed:.0f} are enough"
 
 
