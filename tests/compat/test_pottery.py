@@ -63,6 +63,8 @@ def _patient(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
     (Else they would end with the redis-py clients, which pytest keeps a little longer.)
     """
+    # The original returns at a quorum. Its other threads would lock, and connect, after the test.
+    monkeypatch.setattr(original.redlock, "BailOutExecutor", ThreadPoolExecutor)
     for kind in (Redlock, AIORedlock):
         monkeypatch.setattr(kind, "master_timeout", 1.0)
     yield
