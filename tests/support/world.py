@@ -376,6 +376,7 @@ class Master:
         self.published: list[tuple[bytes, bytes]] = []
         self.subscribed: set[bytes] = set()
         self.up = True
+        self.refusals = 0  # of connections, while it was not up
         self.stopped = False
         self.mute = False
         self.delay_ns = 0
@@ -887,6 +888,7 @@ class World:
         if self.masters[i].up:
             opened(self.engine, i, self.now)
         else:
+            self.masters[i].refusals += 1
             lose(self.engine, i, "refused", "connection refused", self.now)
 
     def _bury(self, i: int) -> None:

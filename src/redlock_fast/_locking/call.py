@@ -75,6 +75,8 @@ class Call:
             round.wait_ns = max(self.limit_ns + NS_PER_MS - self._driver.now(), 1)
         if self._patience_ends_ns and (self._is_shared or self._is_repeat):
             round.patience_ns = max(self._patience_ends_ns - self._driver.now(), 1)
+        has_failed = self._noted is not None and self._patience_ends_ns > 0
+        round.recurs = has_failed and not self._is_repeat
         self._is_repeat = False
         return round
 

@@ -175,7 +175,7 @@ cdef class Cluster(Master):
                 round.until_ns != NEVER or not self.shared.timeouts.patience_ns
             )
             if not hopeless and is_open(round) and node.health.retry_ns > round.limit_ns:
-                hopeless = not node.redial_early(now)
+                hopeless = not node.redial_early(round, now)
             if is_open(round) and not (hopeless and self._is_fresh(now)):
                 break
             node.parked.popleft()

@@ -44,9 +44,6 @@ cdef class Health:
         self.retry_ns = now + self.shared.backoff_ns(self.failures)
         return 0
 
-    cdef void end_backoff(self, int64_t now) noexcept:
-        self.retry_ns = now
-
     cdef int served(self, bint was_set) except -1:
         """The server has given a usable reply; `was_set`: to a SET."""
         if self.failures and (was_set or not self.refuses_sets):

@@ -198,7 +198,7 @@ cdef class SingleNode(Master):
         return 0
 
     cdef int give_up(self, Round round, bint needed, int64_t now) except -1:
-        if not (needed and self.node.redial_early(now)):
+        if not (needed and self.node.redial_early(round, now)):
             round.explain(self.index, self.node.health.outcome, self.node.health.describe())
             round.fail(self.index, 0, round.k)
             round.close(self.index)

@@ -61,7 +61,6 @@ cdef class Health:
     cdef int fail(self) except -1
     cdef int back_off(self, bint refused_set, int64_t now) except -1
     cdef int disconnected(self, str outcome, str cause, bint was_well, int64_t now) except -1
-    cdef void end_backoff(self, int64_t now) noexcept
     cdef int served(self, bint was_set) except -1
     cdef int recover(self) except -1
     cdef int report(self, str outcome, str cause) except -1
@@ -119,7 +118,7 @@ cdef class Node:
     cpdef int64_t due_ns(self, bint spare) noexcept
     cdef int64_t next_ns(self, bint spare, bint wanted) noexcept
     cpdef Connection connect(self, bint spare, int64_t now)
-    cdef bint redial_early(self, int64_t now) except -1
+    cdef bint redial_early(self, Round round, int64_t now) except -1
     cdef int check_handshake(self, int64_t now) except -1
     cdef int accept(self, Connection connection, int64_t now) except -1
     cdef int check_spare(self, int64_t now) except -1

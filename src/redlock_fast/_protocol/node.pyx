@@ -51,6 +51,10 @@ _MAY_EVICT = (
 # How long a step of a TLS handshake may take. A server computes each handshake that it finds, even
 # if its client has given up, so many clients that began again would keep it busy for good.
 cdef int64_t HANDSHAKE_NS = 10_000_000_000
+# How long after a dial a round may end the backoff. A new call expects to find a server that is
+# back. Retries, polls and renewals keep coming, and would flood a proxy that has no server.
+cdef int64_t REDIAL_NS = 10_000_000
+cdef int64_t RECURRING_REDIAL_NS = 100_000_000
 
 
 @cython.final
@@ -231,14 +235,14 @@ cdef class Node:
             quarantine,
         )
 
-    cdef bint redial_early(self, int64_t now) except -1:
+    cdef bint redial_early(self, Round round, int64_t now) except -1:
         """End the backoff if the server was merely away, and may be back. Returns whether."""
         if (
             self.connection is not None or self.health.outcome not in _AWAY
-            or now - self.dialled_ns < <int64_t> rules.BACKOFF_FIRST_NS
+            or now - self.dialled_ns < (RECURRING_REDIAL_NS if round.recurs else REDIAL_NS)
         ):
             return False
-        self.health.end_backoff(now)
+        self.health.retry_ns = now
         return True
 
     cdef int check_handshake(self, int64_t now) except -1:
@@ -268,7 +272,7 @@ cdef class Node:
     cdef int _begin(self, int64_t now) except -1:
         """Begin to use the connection. What an earlier one has left undone goes out first."""
         cdef Connection connection = self.connection
-        self.health.end_backoff(now)
+        self.health.retry_ns = now
         connection.pipeline.combines = (
             connection.handshake.is_standalone() and not self.broke_at_combined
         )

@@ -67,6 +67,7 @@ cdef class Round:
     cdef readonly bint waiting      # it waits for connections
     cdef public int64_t wait_ns     # its caller's `wait`, which bounds that, and its patience
     cdef public int64_t patience_ns     # what its call has left of the client's; 0: all
+    cdef public bint recurs         # it is a renewal, or its call has already lacked a quorum
     cdef public int64_t start_ns    # read before the first byte was queued
     cdef readonly int64_t active_ns     # when its commands left, or a batch got its last reply
     cdef public int64_t limit_ns    # when to decide whether it waits any longer, see overdue.pxi

@@ -20,6 +20,7 @@ class Round:
     until_ns: int
     wait_ns: int
     patience_ns: int
+    recurs: bool
     active_ns: int
     @property
     def cut_short(self) -> bool: ...

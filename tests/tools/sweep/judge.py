@@ -200,14 +200,13 @@ def connections(trial):
             for strike in strikes
         )
         allowed *= 3 if case.servers in ("sentinel", "cluster") or case.load in HEAVY else 1
-    # A call dials a server that refuses, since it may be back. So does each of its retries.
-    redials = sum(
-        1 if call["what"] == "try_lock" else 4
+    # Like redis-py, each new call dials a server that refuses, since it may be back.
+    allowed = allowed * clients + sum(
+        strike.fault in ("refuse", "outage") and strike.start <= call["start"] <= strike.end
         for strike in strikes
         for call in trial.calls
-        if strike.fault in ("refuse", "outage") and strike.start <= call["start"] <= strike.end
     )
-    if opened > (allowed := allowed * clients + redials):
+    if opened > allowed:
         yield "connections", f"{opened} were opened, where {allowed:.0f} are enough"
 
 

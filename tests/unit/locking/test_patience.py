@@ -202,6 +202,19 @@ def test_a_server_that_is_back_is_dialled_beside_a_hung_one():
     assert (hold.state, ms) == (HELD, 0)
 
 
+def test_polls_dial_a_server_that_is_away_ten_times_a_second_but_a_new_call_at_once():
+    world = World(1, timeouts=Timeouts.adaptive(), retry_delay_ms=20, ready=False)
+    (master,) = world.masters
+    master.up = False
+    timed(world, lambda: world.acquire(ttl_ms=TTL, wait_ns=3000 * MS))
+    assert 25 <= master.refusals <= 35
+    for up in (False, True):
+        world.sleep(10 * MS)
+        master.up = up
+        result, ms = timed(world, lambda: world.acquire(ttl_ms=TTL))
+        assert (isinstance(result, NoQuorum), ms) == (not up, 0)
+
+
 def test_a_release_waits_for_a_new_connection_beside_a_dead_server():
     world = default(3, ready=False)
     world.masters[2].up = False

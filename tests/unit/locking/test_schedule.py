@@ -102,6 +102,19 @@ def test_a_lock_is_extended_each_third_of_its_ttl(keeper: MaintenanceThread) -> 
     assert keeper.told == []
 
 
+def test_renewals_dial_a_server_that_is_away_ten_times_a_second():
+    keeper = MaintenanceThread(world := World(1))
+    (master,) = world.masters
+    keeper.add(lock := world.acquire(ttl_ms=1500))
+    master.up = False
+    world.cut(0)
+    keeper.work(1300)
+    master.up = True
+    keeper.work(1000)
+    assert master.refusals <= 12
+    assert lock.state is HELD
+
+
 @pytest.mark.extra
 @pytest.mark.case("C146")
 @pytest.mark.parametrize("seed", range(5))

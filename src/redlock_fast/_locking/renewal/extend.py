@@ -211,6 +211,7 @@ def _extend(
                 caller.limit(round)
             else:
                 round.until_ns = max([hold.deadline_ns for hold in group])
+                round.recurs = True
             now = yield round
             for item, hold in enumerate(group):
                 if item % SLICE == SLICE - 1:
