@@ -584,9 +584,15 @@ def test_a_server_that_refuses(run: Runner) -> None:
         run(main())
 
 
-@pytest.mark.skipif(not hasattr(Retry, "get_retries"), reason="needs redis-py 6")
 @pytest.mark.parametrize("errors", [2, 3])
-def test_a_call_has_the_retries_of_its_client(make_fake, run, errors):
+def test_a_call_has_the_retries_and_the_backoff_of_its_client(make_fake, run, errors):
+    pauses = []
+
+    class Backoff(NoBackoff):
+        def compute(self, failures):
+            pauses.append((failures, len(fake.named("SET"))))
+            return 0.001
+
     def answer(command, _):
         is_loading = command[0] == b"SET" and len(fake.named("SET")) <= errors
         return b"-LOADING the dataset\r\n" if is_loading else PASS
@@ -594,17 +600,19 @@ def test_a_call_has_the_retries_of_its_client(make_fake, run, errors):
     def check(result):
         tokens = [command[2] for command in fake.named("SET")]
         assert len(tokens) == len(set(tokens)) == 3
+        assert pauses == [(1, 1), (2, 2)]
+        pauses.clear()
         assert result is True if errors == 2 else isinstance(result, redis.BusyLoadingError)
 
     async def main():
-        async with redis.asyncio.Redis(port=fake.port, retry=AioRetry(NoBackoff(), 2)) as client:
+        async with redis.asyncio.Redis(port=fake.port, retry=AioRetry(Backoff(), 2)) as client:
             lock = AioLock(client, "res", 10, blocking=False)
             check(*await asyncio.gather(lock.acquire(), return_exceptions=True))
 
     fake = make_fake(answer)
     run(main())
     fake = make_fake(answer)
-    with _client(fake.port, retry=Retry(NoBackoff(), 2)) as server, ThreadPoolExecutor() as pool:
+    with _client(fake.port, retry=Retry(Backoff(), 2)) as server, ThreadPoolExecutor() as pool:
         call = pool.submit(Lock(server, "res", 10, blocking=False).acquire)
         check(call.exception() or call.result())
 

@@ -72,6 +72,7 @@ class Lock(BaseLock, redis.lock.Lock):
     """
 
     _native_type = Fast
+    _run = staticmethod(run)
     _plain_sources = sources_of(redis.lock.Lock)
 
     def _new_local(self) -> Any:

@@ -49,6 +49,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
     """
 
     _native_type = AsyncFast
+    _run = staticmethod(run_async)
     _plain_sources = sources_of(redis.asyncio.lock.Lock)
     _new_local = _HeldByTask
 

@@ -159,6 +159,7 @@ class BaseLock(DropIn):
     # Set by the sync and the asyncio class.
     _native_type: type[Fast | AsyncFast]
     _new_local: Callable[[], Any]
+    _run: Callable[[Any], object]
     _plain_sources: tuple[str, ...]
     do_acquire: Callable[..., object]
     do_release: Callable[..., object]

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from copy import deepcopy
 from functools import partial
 from typing import Any, Final, Literal
 
-from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, held_token
 from redlock_fast.compat._shared.steps import Steps
@@ -26,10 +26,12 @@ _MOVED: Final = frozenset(("MOVED", "READONLY"))
 _AWAY: Final = frozenset(
     ("refused", "closed", "timeout", "suspect", "connecting", "unresolved", "LOADING")
 )
+# Before this time, the native client would fail a retry without dialling again.
+_REDIAL_S: Final = 0.01
 
 
 def call(lock: BaseLock, verb: Callable[[], object], error: NoQuorum | None = None) -> Steps[Any]:
-    """Call the native client, with as many retries as the user's client has.
+    """Call the native client, and again as the `Retry` of the user's client says.
 
     If the lock has moved to another master, the second attempt finds it there.
 
@@ -39,25 +41,35 @@ def call(lock: BaseLock, verb: Callable[[], object], error: NoQuorum | None = No
     Raises:
         RedisError: what redis-py would raise for a server that does not reply.
     """
-    failures = 0
-    while True:
-        if error is not None:
-            failures += 1
-            outcomes = {report.outcome for report in error.reports}
-            if outcomes & _AWAY and _may_retry(lock.redis, failures):
-                yield lock._pause(min(0.01 * 2 ** min(failures, 10) * draw_jitter(), 1))
-            elif failures > 1 or not outcomes & _MOVED:
-                raise lock._failure(error) from error
+    if error is None:
         try:
             return (yield verb())
         except NoQuorum as failure:
             error = failure
+    first = [] if _has_outcome(error, _MOVED) else [error]
+
+    def attempt() -> Steps[Any]:
+        try:
+            if first:  # so that `Retry` counts it, and pauses after it
+                raise first.pop()
+            return (yield verb())
+        except NoQuorum as failure:
+            if _has_outcome(failure, _AWAY):
+                raise lock._failure(failure) from failure
+            raise  # `Retry` would also repeat a wrong password
+
+    retry = deepcopy(lock.redis.get_connection_kwargs().get("retry"))  # a backoff may have state
+    try:
+        if retry is None:
+            return (yield from attempt())
+        do, fail = lambda: lock._run(attempt()), lambda _: lock._pause(_REDIAL_S)
+        return (yield retry.call_with_retry(do, fail))
+    except NoQuorum as failure:
+        raise lock._failure(failure) from failure
 
 
-def _may_retry(client: Any, failures: int) -> bool:
-    """Does the client's `Retry` allow another attempt? A negative number of retries is no limit."""
-    retry = client.get_connection_kwargs().get("retry")
-    return hasattr(retry, "get_retries") and not 0 <= retry.get_retries() < failures
+def _has_outcome(error: NoQuorum, outcomes: frozenset[str]) -> bool:
+    return any(report.outcome in outcomes for report in error.reports)
 
 
 def acquire_again(
