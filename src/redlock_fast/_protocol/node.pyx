@@ -52,7 +52,8 @@ _MAY_EVICT = (
 # if its client has given up, so many clients that began again would keep it busy for good.
 cdef int64_t HANDSHAKE_NS = 10_000_000_000
 # How long after a dial a round may end the backoff. A new call expects to find a server that is
-# back. Retries, polls and renewals keep coming, and would flood a proxy that has no server.
+# back. Retries, polls and renewals keep coming, and would flood a proxy that has no server. So
+# they wait longer, unless their time is nearly up.
 cdef int64_t REDIAL_NS = 10_000_000
 cdef int64_t RECURRING_REDIAL_NS = 100_000_000
 
@@ -237,9 +238,11 @@ cdef class Node:
 
     cdef bint redial_early(self, Round round, int64_t now) except -1:
         """End the backoff if the server was merely away, and may be back. Returns whether."""
+        cdef bint has_time = min(round.wait_ns, round.until_ns - now) > RECURRING_REDIAL_NS
+        cdef int64_t gap_ns = RECURRING_REDIAL_NS if round.recurs and has_time else REDIAL_NS
         if (
             self.connection is not None or self.health.outcome not in _AWAY
-            or now - self.dialled_ns < (RECURRING_REDIAL_NS if round.recurs else REDIAL_NS)
+            or now - self.dialled_ns < gap_ns
         ):
             return False
         self.health.retry_ns = now

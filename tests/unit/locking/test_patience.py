@@ -2,7 +2,7 @@
 
 import pytest
 from support.plans import acquire
-from support.world import MS, World
+from support.world import MS, Master, World
 
 from redlock_fast._locking.batch import release_many
 from redlock_fast._locking.by_token import adopt, detach, look, release_token
@@ -207,12 +207,22 @@ def test_polls_dial_a_server_that_is_away_ten_times_a_second_but_a_new_call_at_o
     (master,) = world.masters
     master.up = False
     timed(world, lambda: world.acquire(ttl_ms=TTL, wait_ns=3000 * MS))
-    assert 25 <= master.refusals <= 35
+    assert 25 <= master.refusals <= 45
     for up in (False, True):
         world.sleep(10 * MS)
         master.up = up
         result, ms = timed(world, lambda: world.acquire(ttl_ms=TTL))
         assert (isinstance(result, NoQuorum), ms) == (not up, 0)
+
+
+@pytest.mark.parametrize("early_ms", [15, 40, 90])
+def test_a_server_that_is_back_just_before_the_end_of_a_wait_grants_the_lock(early_ms):
+    class Returning(Master):
+        up = property(lambda _: world.now >= back_ns, lambda *_: None)
+
+    world = default([Returning()], ready=False)
+    back_ns = world.now + (1000 - early_ms) * MS
+    assert world.acquire(ttl_ms=TTL, wait_ns=1000 * MS).state is HELD
 
 
 def test_a_release_waits_for_a_new_connection_beside_a_dead_server():
