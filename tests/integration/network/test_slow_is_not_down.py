@@ -135,6 +135,20 @@ def test_a_pause_of_writes_is_waited_for_on_the_second_connection(api, master, v
     assert client.stats()["masters"][0]["reconnects"] <= 1
 
 
+def test_closing_waits_for_the_release_of_a_server_that_is_away(api, master, make_proxy):
+    proxy = make_proxy(master)
+    client = api.client([proxy.url], **DEFAULTS)
+    lock = api.call(client.acquire, "job", HOUR)
+    proxy.refusing = True
+    proxy.reset()
+    assert api.call(lock.release)
+    closing = api.start(getattr(client, "aclose", None) or client.close)
+    time.sleep(0.2)
+    proxy.heal()
+    closing.result(10)
+    assert not master.command("EXISTS", "job")
+
+
 def test_closing_waits_for_the_release_of_a_paused_server(api, make_local_masters):
     masters = make_local_masters(1)
     client = api.client(masters, **DEFAULTS)
