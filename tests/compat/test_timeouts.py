@@ -103,18 +103,3 @@ def test_each_retry_has_the_whole_socket_timeout(make_local_masters):
         resume.start()
         assert manager.lock("name", 60_000)
     resume.join()
-
-
-@pytest.mark.extra
-def test_a_stall_beyond_the_first_timeout_does_not_end_an_extended_lock(make_local_masters):
-    masters = make_local_masters(1)
-    resume = threading.Timer(1.2, masters.resume, [0])
-    with redis.Redis.from_url(masters.urls[0]) as client:
-        lock = redis_lock.Lock(client, "name", timeout=1)
-        assert lock.acquire()
-        assert lock.extend(60)
-        masters.pause(0)
-        resume.start()
-        assert lock.extend(120, replace_ttl=True)
-        assert client.pttl("name") > 61_000
-    resume.join()

@@ -8,7 +8,7 @@ from random import Random
 
 from support.world import MS, make_engine
 
-from redlock_fast._locking.hold import HELD
+from redlock_fast._locking.hold import HELD, LOST
 from redlock_fast._locking.request import Request
 from redlock_fast._protocol.timeouts import Timeouts
 from simulation import invariants, program
@@ -70,6 +70,7 @@ class World:
         self.counts = Counter()
         self.options = set()
         self.locks, self.history = [], []
+        self._of_drop_ins = []  # holds whose keys stay if they are lost
         self.fences = {}
         self.repeatable, self.orphans = set(), set()
         self.askers, self.stored = Counter(), set()
@@ -159,6 +160,8 @@ class World:
         """Called with every new lock."""
         request = lock.hold.request
         self.counts["locks"] += 1
+        if not lock.client.session.settings.local_state:
+            self._of_drop_ins.append(lock.hold)
         if lock.hold.key in self.keys:
             self.note(f"{lock.client.name} has {lock.name}", request)
             self.options.update((name, getattr(request, name)) for name in OPTIONS)
@@ -197,6 +200,8 @@ class World:
             client.turn()
         self._serve_waiters()
         self.run(4000 * MS)
+        lost = [hold for hold in self._of_drop_ins if hold.state is LOST]
+        self.orphans.update(hold.token for hold in lost if hold.release_round is None)
         for client in self.clients:
             invariants.check_client_at_rest(self, client)
         for server in self.servers:

@@ -28,7 +28,8 @@ class Settings:
 
     Attributes:
         local_state: False: other code may change keys, so a lock that this client holds is never
-            handed over locally, and does not keep another caller from asking the masters.
+            handed over locally, does not keep another caller from asking the masters, and is not
+            deleted when it is lost.
     """
 
     def __init__(

@@ -567,7 +567,10 @@ class Session:
             self._trace(hold)
 
     def lose(self, hold: Hold, reason: str) -> None:
-        """End a held lock as lost, for good: report it, and delete what is left of it."""
+        """End a held lock as lost, for good: report it, and delete what is left of it.
+
+        Without `Settings.local_state` its key stays, since its token may still be in use.
+        """
         self.lose_all([hold], reason)
 
     def lose_all(self, holds: Sequence[Hold], reason: str, delete: bool = True) -> None:
@@ -586,7 +589,7 @@ class Session:
                 tokens.append(hold.token)
                 reached |= hold.reached
                 lasts_ms = max(lasts_ms, longest_ms(hold))
-        if delete and not self.closed:
+        if delete and not self.closed and self.settings.local_state:
             for command, (keys, tokens) in rows.items():
                 round = new_round(command, self.engine.n, keys, tokens, -1, reached)
                 round.lasts_ms = lasts_ms

@@ -329,10 +329,9 @@ class Aioredlock(DropIn):
         held, valid = lock._held, lock.valid
         ttl = self._ttl(lock.lock_timeout if lock_timeout is None else lock_timeout)
         with _failures():
-            if valid and isinstance(held, _HOLDS):
-                if await self._client_of(held).extend(held, ttl):
-                    return
-            elif valid or getattr(held, "lost", False):  # other code may have extended the key
+            if valid and isinstance(held, _HOLDS) and await self._client_of(held).extend(held, ttl):
+                return
+            if valid or getattr(held, "lost", False):  # other code may have extended the key
                 hold = await self._client.extend_as(lock.resource, lock.id.encode(), ttl)
                 if hold is not None:
                     lock._held = hold

@@ -28,7 +28,7 @@ from redlock_fast.compat._shared import kept
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.fast import Fast
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, Held, sources_of
-from redlock_fast.compat._shared.steps import run
+from redlock_fast.compat._shared.steps import Steps, run
 from redlock_fast.compat._shared.values import not_awaitable
 from redlock_fast.errors import NoQuorum
 
@@ -72,12 +72,14 @@ class Lock(BaseLock, redis.lock.Lock):
     """
 
     _native_type = Fast
-    _run = staticmethod(run)
     _plain_sources = sources_of(redis.lock.Lock)
 
     def _new_local(self) -> Any:
         # Looked up now, because gevent may have replaced it since this module was imported.
         return _held_per(threading.local)()
+
+    def _run_steps(self, operation: Steps[Any]) -> object:
+        return run(operation)
 
     def _pause(self, seconds: float) -> None:
         mod_time.sleep(seconds)
@@ -170,6 +172,8 @@ class Lock(BaseLock, redis.lock.Lock):
         elif not by_hook and self._is_live(held):
             try:
                 released = held.release()
+                if held.release_pending:
+                    run(steps.await_delete(self, held))
             except BaseException:
                 self._interrupted = held
                 raise

@@ -26,7 +26,7 @@ from redlock_fast.compat._shared import kept
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.fast import AsyncFast
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, HeldBy, sources_of
-from redlock_fast.compat._shared.steps import run_async
+from redlock_fast.compat._shared.steps import Steps, run_async
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["Lock"]
@@ -49,9 +49,11 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
     """
 
     _native_type = AsyncFast
-    _run = staticmethod(run_async)
     _plain_sources = sources_of(redis.asyncio.lock.Lock)
     _new_local = _HeldByTask
+
+    def _run_steps(self, operation: Steps[Any]) -> object:
+        return run_async(operation)
 
     def _pause(self, seconds: float) -> object:
         return asyncio.sleep(seconds)
@@ -126,6 +128,8 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         elif not by_hook and self._is_live(held):
             try:
                 released = await held.release()  # type: ignore[misc] # a lock for asyncio
+                if held.release_pending:
+                    await run_async(steps.await_delete(self, held))
             except BaseException:
                 self._interrupted = held
                 raise

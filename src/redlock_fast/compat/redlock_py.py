@@ -287,9 +287,8 @@ class Redlock(DropIn):
         try:
             if client is None:
                 return self._extend_directly(lock, duration)
-            if is_live(hold, self.master_timeout) and native.client_of(hold) is client:
-                extended = hold.extend(duration)
-                return self._granted(hold.remaining(), lock.resource, hold) if extended else False
+            if is_live(hold) and native.client_of(hold) is client and hold.extend(duration):
+                return self._granted(hold.remaining(), lock.resource, hold)
             hold = client.extend_as(name_of(lock.resource), _bytes(lock.key), duration)
         except NoQuorum as error:
             raise _failed(error) from error

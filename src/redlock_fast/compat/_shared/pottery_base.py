@@ -311,9 +311,9 @@ class BaseLock(DropIn):
         hold = self._taken.by(self._caller())
         token, extended = token_of(hold), None
         try:
-            if is_live(hold, self.master_timeout * 1000) and not self._extend_script:
+            if is_live(hold) and not self._extend_script:
                 extended = yield hold.extend(self._ttl)
-            elif token is not None:
+            if not extended and token is not None:
                 extended = yield self._client.extend_as(self._key, token, self._ttl)
         except NoQuorum as error:
             errors = self._failed(error, raising)

@@ -25,6 +25,7 @@ from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import shared
 from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
 from redlock_fast.compat._shared.scripts import LazyScript
+from redlock_fast.compat._shared.steps import Steps
 from redlock_fast.compat._shared.taken import is_live
 from redlock_fast.compat._shared.timeouts import timeouts_of
 from redlock_fast.compat._shared.values import ms_of, span
@@ -34,8 +35,6 @@ __all__ = ["BaseLock", "Held", "HeldBy", "held_token", "sources_of"]
 
 # The original's default for `sleep`: upper bound of the pause between two questions.
 _RETRY_DELAY_MS = 100
-# Closer than this to its expiry, a lock is extended by the original's script.
-_MARGIN_MS = 500
 
 log = logging.getLogger("redlock_fast")
 
@@ -154,12 +153,10 @@ class BaseLock(DropIn):
     _has_own_script = False  # see `LazyScript`
     _set_directly: object = None  # the last token that the direct path has set
     _interrupted: object = None  # the native lock whose release was interrupted
-    _outlived: object = None  # the native lock whose key a script has extended beyond its deadline
 
     # Set by the sync and the asyncio class.
     _native_type: type[Fast | AsyncFast]
     _new_local: Callable[[], Any]
-    _run: Callable[[Any], object]
     _plain_sources: tuple[str, ...]
     do_acquire: Callable[..., object]
     do_release: Callable[..., object]
@@ -301,7 +298,7 @@ class BaseLock(DropIn):
     def _drop(self, held: Any) -> None:
         """Forget what was released or lost."""
         kept.forget(held)
-        self._interrupted = self._outlived = None
+        self._interrupted = None
         if self.local is self._own_local:
             self.local.drop(held)
         elif self.local.token == held:
@@ -312,17 +309,9 @@ class BaseLock(DropIn):
             kept.forget(held)
             native.client_of(held).stop_renewal(held)
 
-    def _is_live(self, held: object, margin_ms: float = 0) -> TypeGuard[native.Lock]:
+    def _is_live(self, held: object) -> TypeGuard[native.Lock]:
         """Whether this is a valid native lock, and nothing was changed that it would ignore."""
-        return (
-            is_live(held, margin_ms) and self._acquired_as is self.name and not self._why_custom()
-        )
-
-    def _extends_natively(self, held: object, ttl_ms: int) -> TypeGuard[native.Lock]:
-        """Whether the native lock can set this ttl. It would give up if the reply came too late."""
-        if held is self._outlived or ttl_ms < _MARGIN_MS:
-            return False
-        return self._is_live(held, _MARGIN_MS)
+        return is_live(held) and self._acquired_as is self.name and not self._why_custom()
 
     def _extendable(self, what: str) -> None:
         """Raises LockError if it is not."""
@@ -354,6 +343,10 @@ class BaseLock(DropIn):
 
     def _not_owned(self, what: str) -> Exception:
         return self._error("LockNotOwnedError", f"cannot {what} a lock that is no longer owned")
+
+    def _run_steps(self, operation: Steps[Any]) -> object:
+        """Run an operation, or return the awaitable that does."""
+        raise NotImplementedError
 
     def _pause(self, seconds: float) -> object:
         """Sleep, or return the awaitable that does."""

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.redis_errors import is_server_error
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, held_token
 from redlock_fast.compat._shared.steps import Steps
 from redlock_fast.compat._shared.values import span
@@ -28,6 +29,8 @@ _AWAY: Final = frozenset(
 )
 # Before this time, the native client would fail a retry without dialling again.
 _REDIAL_S: Final = 0.01
+# A shorter ttl is set by the original's script, which succeeds even if its reply comes later.
+_SHORT_MS: Final = 500
 
 
 def call(lock: BaseLock, verb: Callable[[], object], error: NoQuorum | None = None) -> Steps[Any]:
@@ -62,7 +65,7 @@ def call(lock: BaseLock, verb: Callable[[], object], error: NoQuorum | None = No
     try:
         if retry is None:
             return (yield from attempt())
-        do, fail = lambda: lock._run(attempt()), lambda _: lock._pause(_REDIAL_S)
+        do, fail = lambda: lock._run_steps(attempt()), lambda _: lock._pause(_REDIAL_S)
         return (yield retry.call_with_retry(do, fail))
     except NoQuorum as failure:
         raise lock._failure(failure) from failure
@@ -175,10 +178,23 @@ def do_release(lock: BaseLock, token: object) -> Steps[None]:
     return _delete(lock, held if held_token(held) == token else token)
 
 
+def await_delete(lock: BaseLock, held: native.Lock) -> Steps[None]:
+    """Reconnect for an unsent release as the client's `Retry` says: the process may end next."""
+    client = native.client_of(held)
+    if any(master["pending_deletes"] for master in client.stats()["masters"]):
+        try:
+            yield from call(lock, partial(client.locked, lock._key()))
+        except Exception as error:
+            if not is_server_error(error):  # the work was good (rule 9)
+                raise
+
+
 def _delete(lock: BaseLock, held: object) -> Steps[None]:
     if lock._is_live(held):
         try:
             released = yield held.release()
+            if held.release_pending:
+                yield from await_delete(lock, held)
         except BaseException:
             lock._interrupted = held
             raise
@@ -199,15 +215,21 @@ def _delete(lock: BaseLock, held: object) -> Steps[None]:
         raise lock._not_owned("release")
 
 
+def extend_natively(lock: BaseLock, held: object, ttl_ms: int) -> Steps[bool]:
+    """Set the ttl through the native lock. If not, the key may still be there: see `is_live`."""
+    if ttl_ms < _SHORT_MS or not lock._is_live(held):
+        return False
+    return bool((yield from call(lock, partial(held.extend, span(ttl_ms)))))
+
+
 def do_extend(lock: BaseLock, seconds: float, replace_ttl: bool) -> Steps[Literal[True]]:
     """Add to the ttl of the caller's lock, or replace it."""
     held, ms = lock._held(), lock._extension_ms(seconds)
-    if replace_ttl and lock._extends_natively(held, ms):
-        extended = yield from call(lock, partial(held.extend, span(ms)))
-    elif ms <= 0 and lock._fast() and (replace_ttl or (yield lock.redis.pttl(lock.name)) <= -ms):
+    if replace_ttl and (yield from extend_natively(lock, held, ms)):
+        return True
+    if ms <= 0 and lock._fast() and (replace_ttl or (yield lock.redis.pttl(lock.name)) <= -ms):
         extended = yield lock.owned()  # the script of redis-py before 8.2 would delete the key
     else:  # only the server knows how much time is left to add to
-        lock._outlived = held
         extended = yield lock._script(
             "lua_extend", held_token(held), ms, "1" if replace_ttl else "0"
         )
@@ -219,10 +241,8 @@ def do_extend(lock: BaseLock, seconds: float, replace_ttl: bool) -> Steps[Litera
 def do_reacquire(lock: BaseLock) -> Steps[Literal[True]]:
     """Reset the ttl of the caller's lock to its timeout."""
     held, ms = lock._held(), lock._extension_ms(lock.timeout or 0)
-    if lock._extends_natively(held, ms):
-        extended = yield from call(lock, partial(held.extend, span(ms)))
-    else:
-        extended = yield lock._script("lua_reacquire", held_token(held), ms)
-    if not extended:
+    if (yield from extend_natively(lock, held, ms)):
+        return True
+    if not (yield lock._script("lua_reacquire", held_token(held), ms)):
         raise lock._not_owned("reacquire")
     return True

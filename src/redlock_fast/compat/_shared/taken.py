@@ -15,13 +15,14 @@ __all__ = ["Holding", "Taken", "is_live", "token_of"]
 Holding: TypeAlias = Granted | Token | None
 
 
-def is_live(held: object, margin_ms: float = 0) -> TypeGuard[native.Lock]:
-    """Whether this is a native lock with more than so much validity left.
+def is_live(held: object) -> TypeGuard[native.Lock]:
+    """Whether this is a native lock with validity left.
 
     Anything else is extended and released by its token: past our own deadline, only the servers
-    know whether other code has extended the key.
+    know whether other code has extended the key. So is a lock whose native extension has failed,
+    which it does if the reply comes after that deadline.
     """
-    return isinstance(held, BaseLock) and held.remaining() > margin_ms
+    return isinstance(held, BaseLock) and held.remaining() > 0
 
 
 def token_of(held: Holding) -> bytes | None:

@@ -1,0 +1,145 @@
+"""Faults after which the originals still have their key, or have deleted it. So do the drop-ins."""
+
+import inspect
+import threading
+
+import pytest
+import redis
+import redis.asyncio
+from redis.asyncio.retry import Retry as AioRetry
+from redis.backoff import ConstantBackoff
+from redis.retry import Retry
+from support.helpers import HOUR
+
+from redlock_fast.compat import (
+    aioredlock,
+    pottery,
+    python_redis_lock,
+    redis_lock,
+    redis_lock_asyncio,
+    redlock_py,
+)
+from redlock_fast.compat._shared import fast, pools
+
+pytestmark = pytest.mark.extra
+
+LONG = HOUR // 1000
+
+
+@pytest.fixture
+def server(make_local_masters):
+    yield make_local_masters(1)[0]
+    pools._cache.clear()
+    for client in list(fast._open):
+        client.close()
+
+
+async def result(value):
+    return await value if inspect.isawaitable(value) else value
+
+
+# Each acquires a lock for a second, calls `fault`, and extends it for an hour.
+
+
+async def by_redis_py(url, fault, library=redis, drop_in=redis_lock):
+    client = library.Redis.from_url(url)
+    lock = drop_in.Lock(client, "name", timeout=1)
+    assert await result(lock.acquire())
+    fault()
+    assert await result(lock.extend(LONG, replace_ttl=True))
+    await (client.aclose() if library is redis.asyncio else result(client.close()))
+
+
+async def by_redis_py_asyncio(url, fault):
+    await by_redis_py(url, fault, redis.asyncio, redis_lock_asyncio)
+
+
+async def by_python_redis_lock(url, fault):
+    with redis.Redis.from_url(url) as client:
+        lock = python_redis_lock.Lock(client, "name", expire=1)
+        assert lock.acquire()
+        fault()
+        lock.extend(LONG)
+
+
+async def by_pottery(url, fault):
+    with redis.Redis.from_url(url) as client:
+        lock = pottery.Redlock(key="name", masters={client}, auto_release_time=1)
+        assert lock.acquire()
+        fault()
+        lock.auto_release_time = LONG
+        lock.extend()
+
+
+async def by_redlock_py(url, fault):
+    with redlock_py.Redlock([url]) as manager:
+        lock = manager.lock("name", 1000)
+        fault()
+        assert manager.extend(lock, HOUR)
+
+
+async def by_aioredlock(url, fault):
+    manager = aioredlock.Aioredlock([url])
+    lock = await manager.lock("name", 1)
+    fault()
+    await manager.extend(lock, LONG)
+    return manager  # its `destroy` releases the lock
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        by_redis_py,
+        by_redis_py_asyncio,
+        by_python_redis_lock,
+        by_pottery,
+        by_redlock_py,
+        by_aioredlock,
+    ],
+)
+def test_an_extension_whose_reply_comes_after_the_old_timeout_keeps_the_key(server, run, program):
+    resume = threading.Timer(1.1, server.resume)
+
+    def fault():
+        server.command("PEXPIRE", *server.command("KEYS", "*"), 60_000)
+        server.pause()
+        resume.start()
+
+    async def main():
+        manager = await program(server.url, fault)
+        assert server.command("PTTL", *server.command("KEYS", "*")) > 60_000
+        if manager:
+            await manager.destroy()
+
+    run(main())
+    resume.join()
+
+
+@pytest.mark.parametrize(
+    ("library", "drop_in", "retry"),
+    [(redis, redis_lock, Retry), (redis.asyncio, redis_lock_asyncio, AioRetry)],
+)
+@pytest.mark.parametrize("is_back", [True, False])
+def test_a_release_has_the_retries_of_its_client(
+    server, make_proxy, run, library, drop_in, retry, is_back
+):
+    proxy = make_proxy(server)
+
+    class Backoff(ConstantBackoff):
+        def compute(self, failures):
+            proxy.refusing = not (is_back and failures == 2)
+            return 0.02
+
+    async def main():
+        client = library.Redis.from_url(proxy.url, retry=retry(Backoff(0), 2))
+        lock = drop_in.Lock(client, "name", timeout=LONG)
+        assert await result(lock.acquire())
+        proxy.refusing = True
+        proxy.reset()
+        assert await result(lock.release()) is None
+        assert server.command("EXISTS", "name") == (not is_back)
+        proxy.heal()
+        assert not await result(lock.locked())
+        await (client.aclose() if library is redis.asyncio else result(client.close()))
+
+    run(main())
