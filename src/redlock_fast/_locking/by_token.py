@@ -194,14 +194,14 @@ def adopt(
         now = session.driver.now()
         if round.verdict(0) == NO_QUORUM:
             raise no_quorum(engine, round, "cannot adopt", name)
-        round.asked_ns = call.since_ns  # an earlier round may still reach a master (rule 7)
+        round.asked_ns = call.since_ns - STRAY_NS  # earlier rounds may still reach a master
         if request.fence and round.verdict(0) == YES:
             yield from fencing.seed(session, round, 0)
             now = yield None
             late = now >= round.start_ns + session.settings.lasting_ns(request.ttl_ms)
             if not fencing.agree(session, hold) or late:
                 continue
-        if not session.grant(hold, now):
+        if not session.grant_adopted(hold, now):
             engine.counters.count(LOSSES)
             engine.clean_up(round)
             return None

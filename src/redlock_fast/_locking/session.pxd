@@ -72,6 +72,13 @@ cdef class Session:
     cpdef bint is_unanswered(self, Hold hold) except -1
     cdef uint32_t _undercutting(self, Hold hold, Expiry expiry) except? 0xFFFFFFFF
 
+    @cython.locals(doubted=uint32_t, lost_ms=int64_t)
+    cdef int64_t _sure_ns(
+        self, Hold hold, Expiry expiry, Round round, int item, int64_t now
+    ) except? -1
+
+    cpdef bint grant_adopted(self, Hold hold, int64_t now) except -1
+
     @cython.locals(adrift=uint32_t, witnesses=uint32_t)
     cdef int64_t _renewed_until_ns(self, Hold hold, Expiry expiry) except? -1
     cdef _apply_renewals(self, Hold hold, Expiry expiry)
@@ -82,7 +89,7 @@ cdef class Session:
         self, Hold hold, int64_t ttl_ms, bint manual, int64_t now
     ) except -1
 
-    @cython.locals(doubted=uint32_t, missing=uint32_t, until=int64_t)
+    @cython.locals(missing=uint32_t, until=int64_t)
     cpdef int64_t extended(self, Hold hold, Round round, int item, int64_t now) except -1
     cpdef Round begin_repair(self, Hold hold, uint32_t missing, int64_t now)
     cdef _set_terms(self, Hold hold, Expiry expiry, int64_t ttl_ms, int64_t limit_ns, int64_t now)

@@ -190,6 +190,17 @@ class Session:
             self.check_counters(now)
         return True
 
+    def grant_adopted(self, hold: Hold, now: int) -> bool:
+        """As `grant`, but this client's lost extensions of the same token count (rule 7)."""
+        expiry = self.expiry_of(hold)
+        expiry.stale_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
+        sure_ns = self._sure_ns(hold, expiry, hold.acquire_round, hold.item, now)
+        if now >= sure_ns or not self.grant(hold, now):
+            return False
+        hold.deadline_ns = min(hold.deadline_ns, sure_ns)
+        hold.validity_ns = hold.deadline_ns - now
+        return True
+
     def set_fence(self, hold: Hold, fence: int) -> None:
         """Give a new lock its fencing token."""
         hold.fence = fence
@@ -300,6 +311,14 @@ class Session:
             return 0
         return self.engine.topology.adrift(hold.key, hold.token, began_ns(hold), expiry.ttl_ms)
 
+    def _sure_ns(self, hold: Hold, expiry: Expiry, round: Round, item: int, now: int) -> int:
+        """How long the keys that this round has extended last, even if those extensions follow."""
+        doubted = self._undercutting(hold, expiry)
+        if not doubted or is_quorum(round.granted(item, now) & ~doubted, round.n):
+            return FOREVER
+        lost_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
+        return round.start_ns + self.settings.lasting_ns(max(lost_ms, expiry.stale_ms))
+
     def _apply_renewals(self, hold: Hold, expiry: Expiry) -> None:
         """Raise the deadline by those replies before they are dropped.
 
@@ -396,12 +415,7 @@ class Session:
         """Note that a quorum has confirmed it in time. Returns the masters that lack the key."""
         expiry = self.expiry_of(hold)
         expiry.unanswered = False
-        until = expiry.bound_ns(round.start_ns)
-        doubted = self._undercutting(hold, expiry)
-        if doubted and not is_quorum(round.granted(item, now) & ~doubted, round.n):
-            lost_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
-            lasting_ns = self.settings.lasting_ns(max(lost_ms, expiry.stale_ms))
-            until = min(until, round.start_ns + lasting_ns)
+        until = min(expiry.bound_ns(round.start_ns), self._sure_ns(hold, expiry, round, item, now))
         self.engine.counters.count(EXTENDED)
         self.engine.counters.time(MARGIN, hold.deadline_ns - now)
         hold.deadline_ns = max(hold.deadline_ns, until)

@@ -3,7 +3,7 @@
 import pytest
 from support.world import MS, World
 
-from redlock_fast._locking.by_token import acquire_as
+from redlock_fast._locking.by_token import acquire_as, adopt
 from redlock_fast._locking.request import Request
 from redlock_fast._protocol.commands import ACQUIRE, EXTEND, OWNED, RELEASE, SHARE_EXTEND
 from redlock_fast._protocol.round import Round
@@ -40,6 +40,17 @@ def test_only_a_shorter_extension_of_its_own_limits_a_lock(
     hold = world.acquire(ttl_ms=2000)
     assert world.extend(hold, 2000)
     lose_command(world, kind, key, token or hold.token, ttl_ms, masters)
+    assert world.extend(hold, 30_000)
+    assert hold.deadline_ns == world.now + lasts_ms * MS
+
+
+@pytest.mark.parametrize(("masters", "lasts_ms"), [([0, 1], 1978), ([2], 29_698)])
+def test_a_lost_shorter_extension_also_limits_a_lock_that_adopts_its_token(masters, lasts_ms):
+    world = World(3)
+    first = world.acquire(ttl_ms=2000)
+    lose_command(world, EXTEND, b"k", first.token, 2000, masters)
+    hold = world.run(adopt(world.session, Request(30_000), "k", b"k", first.token))
+    assert hold.deadline_ns == world.now + lasts_ms * MS
     assert world.extend(hold, 30_000)
     assert hold.deadline_ns == world.now + lasts_ms * MS
 
