@@ -41,8 +41,9 @@ cdef int64_t LOOK_NS = 20_000_000
 cdef int64_t LOOK_MOST_NS = 100_000_000
 # and so long after, or every single release would start a thread.
 cdef int64_t LINGER_NS = 1_000_000_000
-# The end of the interpreter waits no longer for replies to deletions.
+# The end of the interpreter waits no longer for replies to deletions, for all clients together.
 cdef int64_t EXIT_NS = 1_000_000_000
+cdef int64_t _exit_ends_ns = 0
 
 
 @cython.final
@@ -366,10 +367,13 @@ cdef class ThreadDriver(Driver):
 
     def at_exit(self):
         """The interpreter ends: have deletions answered. The client stays open for finalizers."""
-        cdef int64_t left, start = clock_ns()
+        global _exit_ends_ns
+        cdef int64_t left, end, start = clock_ns()
+        _exit_ends_ns = _exit_ends_ns or start + EXIT_NS
+        end = max(_exit_ends_ns, start + min(self.engine.timeouts.slow_ns, EXIT_NS))
         self.io.flush()
         while not self.io.closed and self.engine.has_deletes():
-            left = start + min(self.engine.drain_ns, EXIT_NS) - clock_ns()
+            left = min(start + self.engine.drain_ns, end) - clock_ns()
             if left <= 0:
                 break
             self.io.idle(left)

@@ -148,17 +148,20 @@ cdef int _excuse_pause(
 cdef int64_t _drain_ns(list nodes, int n, Timeouts timeouts) except -1:
     """How long a client that closes waits for the next reply to its deletes.
 
-    It is patient only while locks could stay held on a quorum.
+    It is patient only while locks could stay held on a quorum. A drop-in has its original's
+    retries instead of a wait for masters that are down, and is closed by the garbage collector.
     """
     cdef Node node
-    cdef uint32_t behind = 0
+    cdef uint32_t behind = 0, failing = 0
     cdef int64_t slow_ns = timeouts.slow_ns
     for node in nodes:
         if node.is_unsettled():
             behind |= <uint32_t> 1 << node.index
             if is_ready(node):
                 slow_ns = max(slow_ns, node.connection.slow_ns)
+            if node.health.failures and timeouts.uniform:
+                failing |= <uint32_t> 1 << node.index
     everyone = (<int64_t> 1 << n) - 1
-    if is_quorum(everyone & ~behind, n):
+    if is_quorum(everyone & ~behind, n) or not is_quorum(everyone & ~failing, n):
         return slow_ns
     return max(slow_ns, timeouts.patience_ns)

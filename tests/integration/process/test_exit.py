@@ -290,3 +290,20 @@ sys.kept = client.acquire("res", 60_000, wait=5000, renew=True)  # `sys` is clea
 client.close()
 """
     assert _ends(body, *masters.urls) == ""
+
+
+@pytest.mark.timing
+def test_all_clients_together_wait_a_second_for_a_server_that_is_down(make_local_masters):
+    (master,) = make_local_masters(1)
+    body = f"""
+import socket
+clients = [Redlock(urls) for _ in range(4)]
+locks = [each.acquire(f"res{{i}}", 60_000) for i, each in enumerate(clients)]
+with socket.create_connection(("127.0.0.1", {master.port})) as admin:
+    admin.sendall(b"SHUTDOWN NOSAVE\\r\\n")
+    admin.recv(1)
+assert all(lock.release() for lock in locks)
+print(time.monotonic())
+"""
+    ended_s = float(_ends(body, master.url))
+    assert 1000 <= (time.monotonic() - ended_s) * 1000 < 2000 + SLACK_MS
