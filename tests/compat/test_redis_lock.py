@@ -584,9 +584,17 @@ def test_a_server_that_refuses(run: Runner) -> None:
         run(main())
 
 
-@pytest.mark.parametrize("errors", [2, 3])
-def test_a_call_has_the_retries_and_the_backoff_of_its_client(make_fake, run, errors):
+@pytest.mark.parametrize(
+    ("errors", "word", "error"),
+    [
+        (2, b"LOADING", None),
+        (3, b"LOADING", redis.BusyLoadingError),
+        (2, b"OOM", None),
+    ],
+)
+def test_a_call_has_the_retries_and_the_backoff_of_its_client(make_fake, run, errors, word, error):
     pauses = []
+    also = {"retry_on_error": [redis.exceptions.OutOfMemoryError]}
 
     class Backoff(NoBackoff):
         def compute(self, failures):
@@ -594,25 +602,30 @@ def test_a_call_has_the_retries_and_the_backoff_of_its_client(make_fake, run, er
             return 0.001
 
     def answer(command, _):
-        is_loading = command[0] == b"SET" and len(fake.named("SET")) <= errors
-        return b"-LOADING the dataset\r\n" if is_loading else PASS
+        fails = command[0] == b"SET" and len(fake.named("SET")) <= errors
+        return b"-%s for now\r\n" % word if fails else PASS
 
     def check(result):
         tokens = [command[2] for command in fake.named("SET")]
         assert len(tokens) == len(set(tokens)) == 3
         assert pauses == [(1, 1), (2, 2)]
         pauses.clear()
-        assert result is True if errors == 2 else isinstance(result, redis.BusyLoadingError)
+        assert isinstance(result, error) if error else result is True
 
     async def main():
-        async with redis.asyncio.Redis(port=fake.port, retry=AioRetry(Backoff(), 2)) as client:
+        async with redis.asyncio.Redis(
+            port=fake.port, retry=AioRetry(Backoff(), 2), **also
+        ) as client:
             lock = AioLock(client, "res", 10, blocking=False)
             check(*await asyncio.gather(lock.acquire(), return_exceptions=True))
 
     fake = make_fake(answer)
     run(main())
     fake = make_fake(answer)
-    with _client(fake.port, retry=Retry(Backoff(), 2)) as server, ThreadPoolExecutor() as pool:
+    with (
+        _client(fake.port, retry=Retry(Backoff(), 2), **also) as server,
+        ThreadPoolExecutor() as pool,
+    ):
         call = pool.submit(Lock(server, "res", 10, blocking=False).acquire)
         check(call.exception() or call.result())
 

@@ -1,5 +1,6 @@
 """Faults after which the originals still have their key, or have deleted it. So do the drop-ins."""
 
+import asyncio
 import inspect
 import threading
 
@@ -9,7 +10,8 @@ import redis.asyncio
 from redis.asyncio.retry import Retry as AioRetry
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
-from support.helpers import HOUR
+from support.bridge import soon
+from support.helpers import HOUR, eventually
 
 from redlock_fast.compat import (
     aioredlock,
@@ -127,7 +129,8 @@ def test_a_release_has_the_retries_of_its_client(
 
     class Backoff(ConstantBackoff):
         def compute(self, failures):
-            proxy.refusing = not (is_back and failures == 2)
+            if is_back and failures == 2:
+                proxy.heal()
             return 0.02
 
     async def main():
@@ -141,5 +144,50 @@ def test_a_release_has_the_retries_of_its_client(
         proxy.heal()
         assert not await result(lock.locked())
         await (client.aclose() if library is redis.asyncio else result(client.close()))
+
+    run(main())
+
+
+def test_an_extension_revives_a_renewal_that_late_replies_have_ended(server, make_proxy):
+    proxy = make_proxy(server)
+    with redis.Redis.from_url(proxy.url) as client:
+        lock = python_redis_lock.Lock(client, "name", expire=1, auto_renewal=True)
+        assert lock.acquire()
+        proxy.down.holding = True
+        heal = threading.Timer(1.1, proxy.heal)
+        heal.start()
+        lock.extend(3)
+        heal.join()
+        server.command("PEXPIRE", "lock:name", HOUR)
+        eventually(lambda: 0 < server.command("PTTL", "lock:name") <= 3000)
+        lock.release()
+
+
+@pytest.mark.parametrize("name", ["redis-py", "aioredlock"])
+def test_an_extension_that_a_release_overtakes_leaves_the_next_holder_of_its_token_alone(
+    server, make_proxy, run, name
+):
+    proxy = make_proxy(server)
+
+    async def race(extend, release):
+        await extend()  # so that the server knows the script
+        proxy.down.holding = True
+        calls = asyncio.gather(extend(), release(), return_exceptions=True)
+        await soon(lambda: server.command("SET", "name", "job", "NX", "PX", HOUR))
+        proxy.heal()
+        await calls
+        assert server.command("PTTL", "name") > 60_000
+
+    async def main():
+        async with redis.asyncio.Redis.from_url(proxy.url) as client:
+            if name == "redis-py":
+                lock = redis_lock_asyncio.Lock(client, "name", timeout=60)
+                assert await lock.acquire(token="job")
+                await race(lock.reacquire, lock.release)
+            else:
+                manager = aioredlock.Aioredlock([client])
+                lock = await manager.lock("name", 60, "job")
+                await race(lock.extend, lock.release)
+                await manager.destroy()
 
     run(main())

@@ -329,9 +329,12 @@ class Aioredlock(DropIn):
         held, valid = lock._held, lock.valid
         ttl = self._ttl(lock.lock_timeout if lock_timeout is None else lock_timeout)
         with _failures():
-            if valid and isinstance(held, _HOLDS) and await self._client_of(held).extend(held, ttl):
-                return
-            if valid or getattr(held, "lost", False):  # other code may have extended the key
+            by_token = valid or getattr(held, "lost", False)  # other code may have extended the key
+            if valid and isinstance(held, _HOLDS):
+                if await self._client_of(held).extend(held, ttl):
+                    return
+                by_token = native.has_expired(held) and self._locks.get(lock.resource) is lock
+            if by_token:
                 hold = await self._client.extend_as(lock.resource, lock.id.encode(), ttl)
                 if hold is not None:
                     lock._held = hold

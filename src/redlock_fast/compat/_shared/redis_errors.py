@@ -24,6 +24,7 @@ _NAMES = {
     "NOPERM": "NoPermissionError",
     "LOADING": "BusyLoadingError",
     "READONLY": "ReadOnlyError",
+    "CLUSTERDOWN": "ClusterDownError",
     "OOM": "OutOfMemoryError",
 }
 

@@ -6,11 +6,12 @@ They are functions, not methods, so that they take no names from programs' subcl
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from copy import deepcopy
 from functools import partial
 from typing import Any, Final, Literal
 
+from redlock_fast._api.arguments import Milliseconds
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.redis_errors import is_server_error
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, held_token
@@ -23,10 +24,6 @@ from redlock_fast.errors import NoQuorum
 PATIENCE_MS: Final = 5_000
 # The replies of a server that has lost the key's slot or role; the next connection leads elsewhere.
 _MOVED: Final = frozenset(("MOVED", "READONLY"))
-# What redis-py retries. Here each attempt has a fresh token, so no key is left without an owner.
-_AWAY: Final = frozenset(
-    ("refused", "closed", "timeout", "suspect", "connecting", "unresolved", "LOADING")
-)
 # Before this time, the native client would fail a retry without dialling again.
 _REDIAL_S: Final = 0.01
 # A shorter ttl is set by the original's script, which succeeds even if its reply comes later.
@@ -57,11 +54,11 @@ def call(lock: BaseLock, verb: Callable[[], object], error: NoQuorum | None = No
                 raise first.pop()
             return (yield verb())
         except NoQuorum as failure:
-            if _has_outcome(failure, _AWAY):
-                raise lock._failure(failure) from failure
-            raise  # `Retry` would also repeat a wrong password
+            if _has_outcome(failure, {"CONFIG"}):
+                raise  # `Retry` would also repeat a wrong password
+            raise lock._failure(failure) from failure
 
-    retry = deepcopy(lock.redis.get_connection_kwargs().get("retry"))  # a backoff may have state
+    retry = _retry_of(lock.redis)
     try:
         if retry is None:
             return (yield from attempt())
@@ -71,8 +68,18 @@ def call(lock: BaseLock, verb: Callable[[], object], error: NoQuorum | None = No
         raise lock._failure(failure) from failure
 
 
-def _has_outcome(error: NoQuorum, outcomes: frozenset[str]) -> bool:
+def _has_outcome(error: NoQuorum, outcomes: Container[str]) -> bool:
     return any(report.outcome in outcomes for report in error.reports)
+
+
+def _retry_of(client: Any) -> Any:
+    """A copy of the client's `Retry`, whose backoff may have state; None if it has none."""
+    options = client.get_connection_kwargs()
+    retry = deepcopy(getattr(client, "retry", None) or options.get("retry"))  # a Cluster's is there
+    errors = [*(options.get("retry_on_error") or ()), *getattr(client, "ERRORS_ALLOW_RETRY", ())]
+    if retry is not None:
+        retry.update_supported_errors(errors)
+    return retry
 
 
 def acquire_again(
@@ -123,8 +130,12 @@ def do_acquire(lock: BaseLock, token: object) -> Steps[bool]:
         return False
     if client is None:
         return True
-    adopt = partial(client.extend_as, lock._key(), lock._encode(token), lock._ttl())
-    hold = yield from call(lock, adopt)
+    return (yield from _adopt(lock, client, lock._encode(token), lock._ttl()))
+
+
+def _adopt(lock: BaseLock, client: Any, token: bytes, ttl: Milliseconds) -> Steps[bool]:
+    """Extend the key that has this token, and hold it as a new native lock."""
+    hold = yield from call(lock, partial(client.extend_as, lock._key(), token, ttl))
     if lock._keep(hold) and lock._is_renewed():
         client.start_renewal(hold)
     return hold is not None
@@ -215,34 +226,46 @@ def _delete(lock: BaseLock, held: object) -> Steps[None]:
         raise lock._not_owned("release")
 
 
-def extend_natively(lock: BaseLock, held: object, ttl_ms: int) -> Steps[bool]:
-    """Set the ttl through the native lock. If not, the key may still be there: see `is_live`."""
-    if ttl_ms < _SHORT_MS or not lock._is_live(held):
-        return False
-    return bool((yield from call(lock, partial(held.extend, span(ttl_ms)))))
+def extend_natively(lock: BaseLock, held: object, ttl_ms: int) -> Steps[bool | None]:
+    """Set the ttl through the native lock. None: that is left to a script; see `is_live`.
+
+    A renewed lock needs a native one, or its renewal would come too late, or not at all.
+    """
+    is_renewed = lock._is_renewed()
+    if lock._is_live(held) and (is_renewed or ttl_ms >= _SHORT_MS):
+        if (yield from call(lock, partial(held.extend, span(ttl_ms)))):
+            return True
+        if lock._held() is not held or not native.has_expired(held):
+            return False  # by now, its token may be another holder's
+    if is_renewed and native.has_expired(held) and (client := lock._fast()):
+        return (yield from _adopt(lock, client, held_token(held), span(ttl_ms)))
+    return None
 
 
 def do_extend(lock: BaseLock, seconds: float, replace_ttl: bool) -> Steps[Literal[True]]:
     """Add to the ttl of the caller's lock, or replace it."""
     held, ms = lock._held(), lock._extension_ms(seconds)
-    if replace_ttl and (yield from extend_natively(lock, held, ms)):
-        return True
-    if ms <= 0 and lock._fast() and (replace_ttl or (yield lock.redis.pttl(lock.name)) <= -ms):
-        extended = yield lock.owned()  # the script of redis-py before 8.2 would delete the key
-    else:  # only the server knows how much time is left to add to
-        extended = yield lock._script(
-            "lua_extend", held_token(held), ms, "1" if replace_ttl else "0"
-        )
+    extended = (yield from extend_natively(lock, held, ms)) if replace_ttl else None
+    if extended is None:
+        extended = yield from _extend_by_script(lock, held, ms, replace_ttl)
     if not extended:
         raise lock._not_owned("extend")
     return True
 
 
+def _extend_by_script(lock: BaseLock, held: object, ms: int, replace_ttl: bool) -> Steps[Any]:
+    """Only the server knows how much time is left to add to."""
+    if ms <= 0 and lock._fast() and (replace_ttl or (yield lock.redis.pttl(lock.name)) <= -ms):
+        return (yield lock.owned())  # the script of redis-py before 8.2 would delete the key
+    return (yield lock._script("lua_extend", held_token(held), ms, "1" if replace_ttl else "0"))
+
+
 def do_reacquire(lock: BaseLock) -> Steps[Literal[True]]:
     """Reset the ttl of the caller's lock to its timeout."""
     held, ms = lock._held(), lock._extension_ms(lock.timeout or 0)
-    if (yield from extend_natively(lock, held, ms)):
-        return True
-    if not (yield lock._script("lua_reacquire", held_token(held), ms)):
+    extended = yield from extend_natively(lock, held, ms)
+    if extended is None:
+        extended = yield lock._script("lua_reacquire", held_token(held), ms)
+    if not extended:
         raise lock._not_owned("reacquire")
     return True

@@ -19,8 +19,8 @@ def is_live(held: object) -> TypeGuard[native.Lock]:
     """Whether this is a native lock with validity left.
 
     Anything else is extended and released by its token: past our own deadline, only the servers
-    know whether other code has extended the key. So is a lock whose native extension has failed,
-    which it does if the reply comes after that deadline.
+    know whether other code has extended the key. So is a lock whose deadline has passed during its
+    native extension; see `native.has_expired`.
     """
     return isinstance(held, BaseLock) and held.remaining() > 0
 
