@@ -102,9 +102,8 @@ def test_a_child_owns_nothing_and_shares_nothing(
         assert client.acquire("res", HOUR) is None
         assert [clients_of(master) for master in masters] == [2] * 3
         _lives(client, "child")
-        if fork is _clone:
-            # Without the C library's handlers, a child inherits malloc as other threads have it.
-            eventually(lambda: len(os.listdir("/proc/self/task")) == 1)
+        # A child hangs if another thread is asking for the GIL, or is inside an unprotected malloc.
+        eventually(lambda: len(os.listdir("/proc/self/task")) == 1)
         in_child(partial(_lives, client, "grandchild"), fork)
 
     in_child(work, fork)
