@@ -54,7 +54,7 @@ cdef int64_t HANDSHAKE_NS = 10_000_000_000
 # How long after a dial a round may end the backoff. A new call expects to find a server that is
 # back. Retries, polls and renewals keep coming, and would flood a proxy that has no server. So
 # they wait longer, unless their time is nearly up.
-cdef int64_t REDIAL_NS = 10_000_000
+cdef int64_t REDIAL_NS = rules.BACKOFF_FIRST_NS
 cdef int64_t RECURRING_REDIAL_NS = 100_000_000
 
 

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._protocol.rules import BACKOFF_FIRST_NS
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.redis_errors import is_server_error
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, held_token
@@ -25,7 +26,7 @@ PATIENCE_MS: Final = 5_000
 # The replies of a server that has lost the key's slot or role; the next connection leads elsewhere.
 _MOVED: Final = frozenset(("MOVED", "READONLY"))
 # Before this time, the native client would fail a retry without dialling again.
-_REDIAL_S: Final = 0.01
+_REDIAL_S: Final = BACKOFF_FIRST_NS / 1e9
 # A shorter ttl is set by the original's script, which succeeds even if its reply comes later.
 _SHORT_MS: Final = 500
 
