@@ -321,8 +321,9 @@ def test_c165_a_lock_that_a_child_task_acquired(
 
 
 @pytest.mark.case("C31")
+@pytest.mark.parametrize("seconds", [None, 30, 29.9995])
 def test_c31_an_object_that_holds_already(
-    server: redis.Redis, monkeypatch: pytest.MonkeyPatch
+    server: redis.Redis, monkeypatch: pytest.MonkeyPatch, seconds
 ) -> None:
     lock = Lock(server, "res")
     assert lock.acquire()
@@ -332,7 +333,7 @@ def test_c31_an_object_that_holds_already(
     monkeypatch.setattr(redis_lock_steps, "PATIENCE_MS", 10)
     timer = threading.Timer(0.1, server.delete, ["res"])
     timer.start()
-    assert lock.acquire()
+    assert lock.acquire(blocking_timeout=seconds)
     timer.join()
     lock.release()
     assert not lock.locked()

@@ -90,7 +90,7 @@ def acquire_again(
     acquire = partial(client.acquire, lock._key(), lock._ttl(), wait=0, renew=lock._is_renewed())
     began_s = time.monotonic()
     hold = None if error is None else (yield from call(lock, acquire, error))
-    wait_ms -= (time.monotonic() - began_s) * 1000
+    wait_ms -= int((time.monotonic() - began_s) * 1000)
     if hold is not None or wait_ms <= PATIENCE_MS:
         return hold
     try:
