@@ -26,10 +26,9 @@ from redlock_fast._api.arguments import Milliseconds, resource_key, several
 from redlock_fast._api.async_group import TaskGroup
 from redlock_fast._api.block import BaseContext, Name
 from redlock_fast._api.client import BaseClient
-from redlock_fast._api.decorator import namer, wrapped_coroutine
+from redlock_fast._api.decorator import wrapped_coroutine
 from redlock_fast._api.kinds import AsyncContext, AsyncReentrantContext
 from redlock_fast._api.lock import BaseLock, OnLost, while_held
-from redlock_fast._api.misuse import NOT_SYNC
 from redlock_fast._api.signatures import describe_methods
 from redlock_fast._drivers.on_lost import Cancellation, has_failed, start_callback, wait_in_any_loop
 from redlock_fast._drivers.tasks import TaskDriver
@@ -167,9 +166,6 @@ class Lock(BaseLock):
 
 class _Redlock(BaseClient):
     """The methods of `Redlock`, in an extension type. Python's own errors show its name."""
-
-    __enter__ = NOT_SYNC
-    _awaited = True
 
     def _make_driver(self, engine: Engine) -> TaskDriver:
         return TaskDriver(engine)
@@ -536,7 +532,7 @@ class LockContext(TaskContext):
             TypeError: no coroutine function, or one whose body runs after the call, as a
                 generator's does. A call that returns something of the kind is a `TypeError` too.
         """
-        return wrapped_coroutine(function, namer(self._resource, function), self._another)
+        return wrapped_coroutine(function, self._namer(function), self._another)
 
 
 class TryContext(TaskContext):
@@ -549,8 +545,7 @@ class TryContext(TaskContext):
         self, function: Callable[P, Awaitable[R]]
     ) -> Callable[P, Coroutine[Any, Any, R | None]]:
         """Decorate, as `LockContext` does. A call that is skipped returns None."""
-        name = namer(self._resource, function)
-        return wrapped_coroutine(function, name, self._another, skips=True)
+        return wrapped_coroutine(function, self._namer(function), self._another, skips=True)
 
 
 async def _nothing() -> None:

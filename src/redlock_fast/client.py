@@ -14,11 +14,10 @@ from redlock_fast._api import kinds
 from redlock_fast._api.arguments import Milliseconds, resource_key, several
 from redlock_fast._api.block import BaseContext, Name
 from redlock_fast._api.client import BaseClient
-from redlock_fast._api.decorator import namer, wrapped
+from redlock_fast._api.decorator import wrapped
 from redlock_fast._api.group import ThreadGroup
 from redlock_fast._api.kinds import Context, ReentrantContext
 from redlock_fast._api.lock import BaseLock, OnLost, while_held
-from redlock_fast._api.misuse import NOT_ASYNC
 from redlock_fast._api.signatures import describe_methods
 from redlock_fast._drivers.threads import ThreadDriver
 from redlock_fast._locking.by_token import detach
@@ -96,8 +95,6 @@ class Lock(BaseLock):
 
 class _Redlock(BaseClient):
     """The methods of `Redlock`, in an extension type. Python's own errors show its name."""
-
-    __aenter__ = NOT_ASYNC
 
     def _make_driver(self, engine: Engine) -> ThreadDriver:
         driver = ThreadDriver(engine)
@@ -578,7 +575,7 @@ class LockContext(ThreadContext):
             TypeError: a coroutine function, or one whose body runs after the call, as a generator's
                 does. A call that returns something of the kind is a `TypeError` too.
         """
-        return wrapped(function, namer(self._resource, function), self._another)
+        return wrapped(function, self._namer(function), self._another)
 
 
 class TryContext(ThreadContext):
@@ -589,7 +586,7 @@ class TryContext(ThreadContext):
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R | None]:
         """Decorate, as `LockContext` does. A call that is skipped returns None."""
-        return wrapped(function, namer(self._resource, function), self._another, skips=True)
+        return wrapped(function, self._namer(function), self._another, skips=True)
 
 
 def _new_context() -> LockContext:

@@ -1,17 +1,16 @@
 from redlock_fast._api.arguments cimport resource_key
 from redlock_fast._api.client cimport BaseClient
 from redlock_fast._api.lock cimport BaseLock
-from redlock_fast._api.misuse cimport Guarded
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.request cimport Request
 from redlock_fast._platform.frames cimport call_site
 
-cdef class BaseContext(Guarded):
+cdef class BaseContext:
     cdef BaseClient _client
     cdef object _resource, _on_lost
     cdef bytes _key
     cdef Request _request
-    cdef bint _cancel, _used, _new
+    cdef bint _cancel, _used, _new, _tested
     cdef BaseLock _lock
 
     cpdef _set_up(self, BaseClient client, resource, Request request, on_lost, bint cancel)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from inspect import Parameter, Signature
-from typing import Self, TypeAlias
+from typing import Any, Self, TypeAlias
 from warnings import warn
 
 from redlock_fast._api.arguments import resource_key
 from redlock_fast._api.client import BaseClient
-from redlock_fast._api.decorator import check_name
+from redlock_fast._api.decorator import check_name, namer
 from redlock_fast._api.lock import BaseLock, OnLost
-from redlock_fast._api.misuse import Guarded
 from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.telemetry import not_acquired
@@ -21,7 +20,7 @@ from redlock_fast._platform.frames import call_site
 Name: TypeAlias = str | bytes | Callable[..., str | bytes]
 
 
-class BaseContext(Guarded):
+class BaseContext:
     """The checked arguments of a block, and its lock while it runs."""
 
     __signature__ = Signature([Parameter("function", Parameter.POSITIONAL_ONLY)])  # of its objects
@@ -33,7 +32,8 @@ class BaseContext(Guarded):
     _on_lost: OnLost | None
     _cancel: bool  # asyncio: a loss cancels the block
     _used: bool
-    _new: bool  # it has never been entered
+    _new: bool  # it has never been entered, or used as a decorator
+    _tested: bool  # for truth
     _lock: BaseLock | None
 
     def __init__(self, *args: object, **kwargs: object) -> None:
@@ -58,13 +58,26 @@ class BaseContext(Guarded):
         self._cancel = cancel
         self._new = True
 
+    def __bool__(self) -> bool:
+        self._tested = True  # which is correct if it is entered later: `guard or nullcontext()`
+        return True
+
     def __dealloc__(self) -> None:  # cheaper than `__del__`
-        if self._new and (site := call_site()) is not None and site.is_discarding():
-            text = "this call locks nothing until it is entered: write `with client.lock(name):`"
+        if self._new and self._tested:
+            text = (
+                "a lock's context is always true, and this one was never entered: write "
+                "`with client.try_lock(name) as lock:` and `if lock:`, or test `is not None`"
+            )
             warn(text, RuntimeWarning, stacklevel=1)
 
-    def _holds_lock(self) -> bool:
-        return self._lock is not None
+    def _given_resource(self) -> Any:
+        """What the caller gave as the resource."""
+        return self._resource
+
+    def _namer(self, function: Callable[..., object]) -> Any:
+        """Mark the context as a decorator. Returns what names the lock of each call."""
+        self._new = False
+        return namer(self._given_resource(), function)
 
     def _another(self, resource: str | bytes) -> Self:
         """A context like this one, for a call of a decorated function."""

@@ -7,7 +7,6 @@ from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.request cimport Request, Settings
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.forks cimport generation
-from redlock_fast._platform.frames cimport call_site
 from redlock_fast._platform.threads cimport let_others_run
 
 cdef object HELD

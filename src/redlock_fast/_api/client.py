@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn, Self, SupportsIndex
-from warnings import warn
 
 import cython
 
@@ -29,7 +28,6 @@ from redlock_fast._locking.traces import Traces
 from redlock_fast._platform.clock import wall_us
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
 from redlock_fast._platform.forks import generation, tell_of_forks
-from redlock_fast._platform.frames import call_site
 from redlock_fast._platform.threads import let_others_run
 from redlock_fast._protocol.commands import LOCKED
 from redlock_fast._protocol.engine import Engine
@@ -54,7 +52,6 @@ class BaseClient:
     """What a client is without its driver. Arguments: see `redlock_fast.Redlock`."""
 
     __signature__ = CONSTRUCTOR
-    _awaited = False  # its methods are coroutines
 
     _session: Session
     _settings: Settings
@@ -365,9 +362,6 @@ class BaseClient:
     def _lock_of(self, hold: Hold | None) -> Any:
         """The facade's `Lock` for the result of an acquisition, or None."""
         if hold is None or hold.state is not HELD:
-            if (site := call_site()) is not None and site.ignores_result(self._awaited):
-                text = "a lock was not acquired, and the result is ignored: test it for None"
-                warn(text, RuntimeWarning, stacklevel=1)
             return None
         lock = self._wrap(hold)
         if hold.request.renew:

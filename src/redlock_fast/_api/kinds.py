@@ -13,9 +13,8 @@ from typing import Any, Generic, ParamSpec, Self, TypeAlias, TypeVar
 from redlock_fast._api.arguments import count, resource_key, several
 from redlock_fast._api.block import BaseContext
 from redlock_fast._api.client import BaseClient
-from redlock_fast._api.decorator import namer, wrapped, wrapped_coroutine
+from redlock_fast._api.decorator import wrapped, wrapped_coroutine
 from redlock_fast._api.lock import BaseLock, OnLost
-from redlock_fast._api.misuse import Guarded
 from redlock_fast._locking.hold import RELEASED
 from redlock_fast._locking.kinds.group import acquire_all
 from redlock_fast._locking.kinds.ownership import Ownership, find, is_reading
@@ -53,10 +52,6 @@ class Block(BaseContext):
         cancel: bool,
     ) -> None:
         self._set_up(client, resource, request, on_lost, cancel)
-
-    def resource(self) -> Any:
-        """What the caller gave as the resource."""
-        return self._resource
 
     def caller(self, in_task: bool) -> object:
         """The current task, or thread or greenlet."""
@@ -215,7 +210,7 @@ class Group(Block):
             resource = names[0]
         BaseContext._set_up(self, client, resource, request, on_lost, cancel)
 
-    def resource(self) -> Any:
+    def _given_resource(self) -> Any:
         """The names, or what makes them."""
         return self._resource if callable(self._resource) else [name for _, name in self._names]
 
@@ -231,9 +226,6 @@ class Group(Block):
         self._group._set_up(self._client, named, self._request, self._on_lost)
         return self._group
 
-    def _holds_lock(self) -> bool:
-        return self._group is not None
-
     def end(self, exc: BaseException | None) -> Any:
         """Returns the group, if there is one."""
         group, self._group = self._group, None
@@ -241,7 +233,7 @@ class Group(Block):
         return group
 
 
-class BlockContext(Guarded):
+class BlockContext:
     """What `Context` and `AsyncContext` share."""
 
     def __init__(self, block: Block) -> None:
@@ -251,8 +243,8 @@ class BlockContext(Guarded):
     def _another(self, resource: Any) -> Self:
         return type(self)(self._block._another(resource))
 
-    def _holds_lock(self) -> bool:
-        return bool(self._open) or self._block._holds_lock()
+    def __bool__(self) -> bool:
+        return bool(self._block)
 
 
 class Context(BlockContext, Generic[T]):
@@ -275,7 +267,7 @@ class Context(BlockContext, Generic[T]):
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a plain function: every call runs in a block of its own."""
-        return wrapped(function, namer(self._block.resource(), function), self._another)
+        return wrapped(function, self._block._namer(function), self._another)
 
 
 class AsyncContext(BlockContext, Generic[T]):
@@ -300,14 +292,14 @@ class AsyncContext(BlockContext, Generic[T]):
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         """Decorate a coroutine function: every call runs in a block of its own."""
-        return wrapped_coroutine(function, namer(self._block.resource(), function), self._another)
+        return wrapped_coroutine(function, self._block._namer(function), self._another)
 
 
 class ReentrantContext(Context[T]):
     """The context of `lock(reentrant=True)`. Like an `RLock`, one can be nested and shared."""
 
     def __enter__(self) -> Any:
-        block: Any = self._block._another(self._block.resource())
+        block: Any = self._block._another(self._block._given_resource())
         lock = block.reenter(False)
         if lock is None:
             lock = Context(block).__enter__()
@@ -323,7 +315,7 @@ class AsyncReentrantContext(AsyncContext[T]):
     """As `ReentrantContext`, for tasks."""
 
     async def __aenter__(self) -> Any:
-        block: Any = self._block._another(self._block.resource())
+        block: Any = self._block._another(self._block._given_resource())
         lock = block.reenter(True)
         if lock is None:
             lock = await AsyncContext(block).__aenter__()

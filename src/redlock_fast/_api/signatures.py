@@ -1,12 +1,10 @@
-"""What `inspect`, `unittest.mock` and Python's own errors cannot tell about compiled classes."""
+"""What `inspect` and `unittest.mock` cannot tell about compiled classes."""
 
 from __future__ import annotations
 
 from functools import partial
 from inspect import Parameter, Signature
 from typing import Any
-
-from redlock_fast._platform.keywords import explain_keywords
 
 # Of the constructor of clients: `inspect` finds no signature of a compiled one. (A test compares.)
 _DEFAULTS = {
@@ -29,24 +27,15 @@ CONSTRUCTOR = Signature(
         *[Parameter(name, Parameter.KEYWORD_ONLY, default=_DEFAULTS[name]) for name in _DEFAULTS],
     ]
 )
-# The keywords of redis-py, filelock and `threading.Lock`.
-_FOREIGN = {
-    "timeout": "timeout: write ttl= for the lock's expiry, or wait= for how long to wait; in ms",
-    "blocking_timeout": "blocking_timeout: write wait=, in ms or as a timedelta",
-    "blocking": "blocking: write wait=0 or wait=math.inf; try_lock() skips a lock that is held",
-}
 
 
 def describe_methods(*classes: type) -> None:
     """Have mocks made by `unittest.mock.create_autospec` refuse the calls that these would refuse.
 
-    It asks a compiled method's `__call__` what the method takes, and that does not know. Methods
-    that acquire also get errors for other libraries' keywords.
+    It asks a compiled method's `__call__` what the method takes, and that does not know.
     """
     for cls in classes:
         for name in dir(cls):
             method: Any = getattr(cls, name, None)
             if not name.startswith("_") and hasattr(method, "__code__"):
                 method.__call__ = partial(method, None)
-                if "wait" in method.__code__.co_varnames:
-                    explain_keywords(method, _FOREIGN)

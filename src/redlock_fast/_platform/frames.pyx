@@ -1,4 +1,4 @@
-"""Where a call was made, and what the caller's bytecode does with its result."""
+"""Where a call was made, and whether that is a with statement without `as`."""
 
 import sys
 from dis import opname
@@ -16,11 +16,10 @@ cdef extern from "Python.h":
 # What begins a with statement, up to CPython 3.13 and from 3.14 on; and what stands between that
 # and the use of its value. With other bytecode every method says False, which is safe.
 _WITH = frozenset(("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL"))
-_AWAITING = frozenset(("YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SEND"))
-_ENTERING = _AWAITING | {
+_ENTERING = frozenset((
     "CALL", "GET_AWAITABLE", "PUSH_NULL", "LOAD_CONST", "LOAD_COMMON_CONSTANT", "SEND",
-    "EXTENDED_ARG",
-}
+    "EXTENDED_ARG", "YIELD_VALUE", "RESUME", "JUMP_BACKWARD_NO_INTERRUPT", "END_SEND", "CACHE",
+))
 
 
 @cython.freelist(64)
@@ -38,26 +37,15 @@ cdef class CallSite:
 
     def is_bare_with(self):
         """Is it a with statement without `as`?"""
-        return self._first(1, _ENTERING) == "POP_TOP" and self._first(0, _ENTERING) in _WITH
+        return self._first(True) == "POP_TOP" and self._first(False) in _WITH
 
-    def is_discarding(self):
-        """Is it the end of a call statement, which drops the result?"""
-        return self._first(0, ()) == "POP_TOP" and self._first(0, ("POP_TOP",)).startswith("CALL")
-
-    def ignores_result(self, bint awaited):
-        """Is it a call, or an await, whose result is dropped?"""
-        current = self._first(0, ())
-        if awaited:
-            return current == "SEND" and self._first(1, _AWAITING) == "POP_TOP"
-        return self._first(1, ("CALL",) if current == "PRECALL" else ()) == "POP_TOP"
-
-    def _first(self, bint forwards, skipped):
-        """The first instruction after this one, or from it backwards, that is not `skipped`."""
+    def _first(self, bint forwards):
+        """The first instruction after this one, or from it backwards, that is not `_ENTERING`."""
         cdef bytes code = self.code.co_code
         cdef Py_ssize_t at = self.offset + 2 * forwards
         while 0 <= at < len(code):
             name = opname[code[at]]
-            if name != "CACHE" and name not in skipped:
+            if name not in _ENTERING:
                 return name
             at += 2 if forwards else -2
         return None

@@ -1,8 +1,6 @@
 """Habits from other lock libraries: each one locks, raises or warns. Warnings are errors here."""
 
-import asyncio
 import dataclasses
-import sys
 import warnings
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
@@ -11,7 +9,6 @@ from support.facades import Threads
 from support.helpers import HOUR, closed_port, eventually, occupy, vacate
 
 from redlock_fast import NoQuorum, NotAcquired
-from redlock_fast.asyncio import Redlock
 
 KINDS = {
     "lock": lambda client, name="res", **options: client.lock(name, **options),
@@ -38,12 +35,16 @@ def warnings_of(api, source, **names):
 
 
 @every_kind
-def test_a_context_that_is_not_entered_warns(api, masters, make):
+def test_only_a_context_that_is_tested_and_never_entered_warns(api, masters, make):
     names = {"client": api.client(masters), "make": make}
     assert "always true" in warnings_of(api, "assert make(client)", **names)
-    assert "locks nothing" in warnings_of(api, "make(client)", **names)
-    assert not warnings_of(api, "unused = make(client)", **names)
-    assert not warnings_of(api, "async with (each := make(client)): assert each", **names)
+    for correct in (
+        "for each in [make(client), make(client)]: break",
+        "async with make(client) or None: pass",
+        "if each := make(client):\n  async with each: pass\n assert each",
+        "@(make(client) or None)\n async def never_called(): pass",
+    ):
+        assert not warnings_of(api, correct, **names)
 
 
 @pytest.mark.parametrize(
@@ -51,29 +52,15 @@ def test_a_context_that_is_not_entered_warns(api, masters, make):
     [
         ("async with client.try_lock('res'): pass", "if lock:"),
         ("async with client.lock('free'), client.try_lock('res'): pass", "if lock:"),
-        ("await client.acquire('res', 9000, wait=0)", "result is ignored"),
-        ("await client.acquire_many(['free', 'res'], 9000)", "result is ignored"),
-        ("await client.adopt('res', '0' * 40, 9000)", "result is ignored"),
         ("async with client.try_lock('res') as lock: assert lock is None", None),
         ("async with client.try_lock('free'): pass", None),
-        ("await client.acquire('free', 9000)", None),
-        ("[].append(await client.acquire('res', 9000, wait=0))", None),
-        ("[].insert(0, await client.acquire('res', 9000, wait=0))", None),
+        ("await client.acquire('res', 9000, wait=0)", None),
     ],
 )
 def test_a_refusal_that_the_caller_cannot_see_warns(api, masters, source, expected):
     occupy(masters, "res")
     text = warnings_of(api, source, client=api.client(masters))
     assert expected in text if expected else not text
-
-
-def test_the_result_of_a_task_is_not_taken_for_ignored(run, masters):
-    async def main():
-        async with Redlock(masters.urls) as client:
-            assert await asyncio.create_task(client.acquire("res", HOUR, wait=0)) is None
-
-    occupy(masters, "res")
-    run(main())
 
 
 @every_kind
@@ -87,29 +74,10 @@ def test_braces_in_a_decorators_name_warn_if_they_name_a_parameter(api, masters,
 
 
 @every_kind
-def test_other_libraries_members_and_keywords_name_their_replacement(api, masters, make):
-    client = api.client(masters)
-    context, sync = make(client), isinstance(api, Threads)
-    for keyword, hint in ("timeout", "ttl="), ("blocking_timeout", "wait="), ("blocking", "try"):
-        with pytest.raises(TypeError, match=hint):
-            make(client, **{keyword: 1})
-        with pytest.raises(TypeError, match=hint):
-            client.acquire("res", **{keyword: 1})
-    with pytest.raises(AttributeError, match="with client"):
-        context.acquire()
-
-    async def enter_wrongly(target):
-        if sync:
-            async with target:
-                pass
-        with target:
-            pass
-
-    # From 3.14 on, Python names the replacement itself, before it looks at our member.
-    remedy = "use 'with'" if sync and sys.version_info >= (3, 14) else "async with"
-    for target in context, client:
-        with pytest.raises(TypeError, match=remedy):
-            asyncio.run(enter_wrongly(target))
+def test_clients_and_contexts_list_only_members_that_they_have(api, masters, make):
+    client, sync = api.client(masters), isinstance(api, Threads)
+    for target in make(client), client:
+        assert [name for name in dir(target) if not hasattr(target, name)] == []
         # Frameworks choose how to enter by these.
         assert hasattr(target, "__aenter__") != sync == hasattr(target, "__enter__")
         assert isinstance(target, AbstractContextManager) == sync

@@ -1,1 +1,0 @@
-# Marks the module as compiled. It exports no C names.
