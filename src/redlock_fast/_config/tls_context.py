@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from redlock_fast._config.values import Refused, Secret
+from redlock_fast._platform import log
 from redlock_fast._platform.forks import after_fork_in_child, register_at_fork
-from redlock_fast._platform.unpatched import log
 
 # A context with the system's CA certificates takes about 1 MB.
 MAX_CONTEXTS = 32

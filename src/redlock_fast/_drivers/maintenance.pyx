@@ -18,7 +18,7 @@ from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport may_sleep, stay_awake
 from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
 
-from redlock_fast._platform.unpatched import log
+from redlock_fast._platform import log
 from redlock_fast.errors import ClosedError
 
 # What it rests after an unexpected error.

@@ -35,6 +35,7 @@ from redlock_fast._locking.waiting.contend import contend
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.telemetry import log_events
 from redlock_fast._locking.renewal.maintenance import maintain
+from redlock_fast._platform import log
 from redlock_fast.errors import ClosedError
 
 # A timer is set no further ahead; it looks again then.
@@ -297,6 +298,7 @@ cdef class TaskDriver(Driver):
         cdef bint connects
         if session is None:
             return -1
+        log.event_loop.set(self.loop)
         if session.due_ns() <= clock_ns():
             self._maintain(session)
         # Sends the deletes of lost locks, too.

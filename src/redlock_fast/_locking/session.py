@@ -608,8 +608,14 @@ class Session:
                 round = new_round(command, self.engine.n, keys, tokens, -1, reached)
                 round.lasts_ms = lasts_ms
                 self.engine.clean_up(round)
+        interrupt = None
         for hold, holder in lost:
-            self._report(hold, holder)
+            try:
+                self._report(hold, holder)
+            except BaseException as error:  # noqa: BLE001 - raised once all holders are told
+                interrupt = error
+        if interrupt is not None:
+            raise interrupt
 
     def dropped(self, hold: Hold) -> None:
         """Let a held lock that the program has dropped end with its ttl.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from redlock_fast._platform.unpatched import log as log
+from redlock_fast._platform import log
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import NS_PER_MS

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from redlock_fast._platform import log
 from redlock_fast._platform.background import Daemon
 from redlock_fast._platform.forks import after_fork_in_child, generation
-from redlock_fast._platform.unpatched import log, start_in_program
+from redlock_fast._platform.unpatched import start_in_program
 
 
 class Workers:
@@ -60,7 +62,8 @@ class Workers:
             try:
                 job()
             except BaseException:  # noqa: BLE001 - it is logged
-                log.exception("a job in the background failed")
+                with suppress(BaseException):  # from a handler; the other jobs need this thread
+                    log.exception("a job in the background failed")
             del job  # or what it holds would live as long as the next one waits
 
     def _forget(self) -> None:

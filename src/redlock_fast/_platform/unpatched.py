@@ -7,10 +7,8 @@ program's code, which includes its log handlers, to greenlets of the main thread
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable
-from functools import partial, partialmethod
 from types import ModuleType
 from typing import Any
 
@@ -40,21 +38,3 @@ def start_in_program(job: Callable[[], object]) -> None:
     green = gevent_support() if is_own_thread() else None
     if green is None or not green.spawn_in_main(job):
         job()
-
-
-class _Log:
-    """The package's logger, for code that may run in an own thread."""
-
-    _logger = logging.getLogger("redlock_fast")
-
-    def _emit(self, level: str, *args: object, **options: Any) -> None:
-        if level == "exception":
-            options["exc_info"] = sys.exc_info()
-        start_in_program(partial(getattr(self._logger, level), *args, stacklevel=3, **options))
-
-    info = partialmethod(_emit, "info")
-    warning = partialmethod(_emit, "warning")
-    exception = partialmethod(_emit, "exception")
-
-
-log = _Log()

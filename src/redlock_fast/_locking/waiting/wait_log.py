@@ -11,7 +11,8 @@ from typing import Final
 from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.session import Session
-from redlock_fast._locking.telemetry import log, log_lock, may_warn, shown, warn
+from redlock_fast._locking.telemetry import log_lock, may_warn, shown, warn
+from redlock_fast._platform import log
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.errors import NoQuorum

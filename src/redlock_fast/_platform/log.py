@@ -1,0 +1,51 @@
+"""The package's logger, for code that must go on whatever the program's handlers and filters do.
+
+A record from one of the client's own threads is handled where the program runs: in the event loop
+of an asyncio client, or under gevent in a greenlet of the main thread.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from contextlib import suppress
+from contextvars import Context, ContextVar
+from functools import partial
+from traceback import print_exc
+from typing import Any
+
+from redlock_fast._platform.parking import is_own_thread
+from redlock_fast._platform.unpatched import start_in_program
+
+# Set by the maintenance thread of an asyncio client.
+event_loop: ContextVar[Any] = ContextVar("event_loop", default=None)
+
+_logger = logging.getLogger("redlock_fast")
+
+
+def _emit(level: str, *args: object, **options: Any) -> None:
+    if level == "exception":
+        options["exc_info"] = sys.exc_info()
+    job = partial(_handle, level, args, options)
+    loop = event_loop.get()
+    if loop is not None and loop.is_running():
+        with suppress(RuntimeError):  # the loop was closed just now
+            loop.call_soon_threadsafe(job, context=Context())
+            return
+    start_in_program(job)
+
+
+def _handle(level: str, args: tuple[object, ...], options: dict[str, Any]) -> None:
+    try:
+        getattr(_logger, level)(*args, stacklevel=4, **options)
+    except BaseException as error:
+        if not isinstance(error, Exception) and not is_own_thread():
+            raise  # such as KeyboardInterrupt, which is for the caller
+        if logging.raiseExceptions:  # as `logging` reports the errors of its own handlers
+            with suppress(Exception):
+                print_exc()
+
+
+info = partial(_emit, "info")
+warning = partial(_emit, "warning")
+exception = partial(_emit, "exception")

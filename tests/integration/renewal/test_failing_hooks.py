@@ -1,0 +1,57 @@
+"""Whatever the program's own code raises, other locks are renewed and all losses are reported."""
+
+import asyncio
+import logging
+from concurrent.futures import Future
+
+import pytest
+from support.facades import HANG_S, Tasks
+from support.helpers import eventually, is_renewed, vacate
+
+from redlock_fast import LockLost
+
+TTL_MS = 2400
+LOGGER = logging.getLogger("redlock_fast")
+
+
+def handler_of(function):
+    handler = logging.Handler()
+    handler.emit = function
+    return handler
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
+@pytest.mark.parametrize("hook", ["handlers", "filters"])
+def test_losses_are_reported_and_other_locks_renewed(api, masters, monkeypatch, hook, error):
+    def fail(*_):
+        raise error
+
+    def on_lost(lock, reason):
+        told[lock.resource].set_result(reason)
+        raise error
+
+    monkeypatch.setattr(LOGGER, hook, [handler_of(fail) if hook == "handlers" else fail])
+    told = {f"job:{i}": Future() for i in range(10)}  # more than there are threads for on_lost
+    if isinstance(api, Tasks):  # the loop reports what is no `Exception`
+        api.call(asyncio.get_running_loop).set_exception_handler(lambda *_: None)
+    client = api.client(masters[:1])
+    kept = api.block(client.lock("kept", TTL_MS))
+    blocks = [api.block(client.lock(name, TTL_MS, on_lost=on_lost)) for name in told]
+    for block in blocks:
+        vacate(masters[:1], block.lock.resource)
+    assert {each.result(HANG_S) for each in told.values()} == {"foreign"}
+    if isinstance(api, Tasks):
+        assert all(isinstance(each.ended.exception(HANG_S), LockLost) for each in blocks)
+    eventually(is_renewed(masters[0], "kept", TTL_MS))
+    kept.leave()
+
+
+def test_an_asyncio_clients_records_are_handled_in_its_loop(masters, monkeypatch):
+    seen = Future()
+    handler = handler_of(lambda _: seen.set_result(asyncio.get_running_loop()))
+    monkeypatch.setattr(LOGGER, "handlers", [handler])
+    with Tasks() as api:
+        block = api.block(api.client(masters[:1]).lock("job", 1000))
+        vacate(masters[:1], block.lock.resource)
+        assert seen.result(HANG_S) is api.call(asyncio.get_running_loop)
