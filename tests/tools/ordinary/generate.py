@@ -1,0 +1,157 @@
+"""Turn signatures and tables of values into cases.
+
+A scenario is a short program that calls some public members. Each of its cases gives one parameter
+one value, by keyword or by position, or draws a value for all of them. A case depends only on its
+name, so two builds run the same cases as far as their signatures agree.
+"""
+
+import functools
+import importlib
+import inspect
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+MIXES = 4  # cases of each member and state that draw all parameters
+BOOLS = (False, True)
+SCENARIOS = []
+
+
+@dataclass(frozen=True)
+class Made:
+    """A value that `make(trial)` provides, or one without a stable `repr`."""
+
+    label: str
+    make: Callable
+
+    def __repr__(self):
+        return f"<{self.label}>"
+
+
+@dataclass(eq=False)
+class Api:
+    """A public module and the values of its parameters.
+
+    Attributes:
+        values: by "parameter", or by "Member.parameter". A required one gets the first by default.
+        long_values: such a table for each state, for the cases that take real time.
+        always: optional parameters that are treated as required.
+        forwards: for a member that takes `**kwargs`, the member that gets them.
+        unit: of a duration, in seconds.
+        subclassed: the redis-py clients override a method, so commands go through them.
+    """
+
+    name: str
+    module: str
+    values: dict
+    long_values: dict = field(default_factory=dict)
+    always: tuple = ()
+    forwards: dict = field(default_factory=dict)
+    unit: float = 1
+    awaited: bool = False
+    subclassed: bool = False
+
+    def find(self, member):
+        """The function or class, or None if this build lacks it."""
+        try:
+            module = importlib.import_module(self.module)
+            return functools.reduce(getattr, member.split("."), module)
+        except (ModuleNotFoundError, AttributeError):
+            return None
+
+
+@functools.cache
+def parameters(api, member):
+    found = api.find(api.forwards.get(member, member))
+    if inspect.isclass(found) and inspect.isfunction(found.__init__):
+        found = found.__init__  # a `__new__` would hide it
+    return {
+        name: each
+        for name, each in inspect.signature(found).parameters.items()
+        if name != "self" and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+    }
+
+
+def values_of(table, member, name):
+    return table.get(f"{member}.{name}", table.get(name, ()))
+
+
+@dataclass(frozen=True)
+class Scenario:
+    program: Callable
+    api: Api
+    member: str
+    states: tuple
+    long_states: tuple
+
+
+def scenario(apis, members, states=("free",), long=()):
+    """Register `async def program(trial)` for each of the members, in each of the states."""
+
+    def register(program):
+        SCENARIOS.extend(
+            Scenario(program, api, member, states, long)
+            for api in apis
+            for member in members.split()
+            if api.find(member)
+        )
+        return program
+
+    return register
+
+
+@dataclass(frozen=True)
+class Case:
+    scenario: Scenario
+    state: str
+    chosen: dict
+    by_position: bool = False
+    long: bool = False
+
+    def __str__(self):
+        of = self.scenario
+        values = ", ".join(f"{name}={value!a}" for name, value in self.chosen.items())
+        style = "long" if self.long else "position" if self.by_position else "keyword"
+        return f"{of.api.name}/{of.program.__name__}/{of.member}({values})/{style}/{self.state}"
+
+
+def draw(values, of, *seed):
+    return random.Random(f"{of.api.name} {of.program.__name__} {of.member} {seed}").choice(values)
+
+
+def quick_cases(of, brief):
+    """`brief` keeps one value and one state for each way to pass each parameter."""
+    found = parameters(of.api, of.member)
+    table = {name: each for name in found if (each := values_of(of.api.values, of.member, name))}
+
+    def some(values, name):
+        return [draw(values, of, name, len(values))] if brief else values
+
+    for state in some(of.states, ""):
+        yield Case(of, state, {})
+    for name, values in table.items():
+        for state in some(of.states, name):
+            for value in some(values, name):
+                yield Case(of, state, {name: value})
+            if found[name].kind is not inspect.Parameter.KEYWORD_ONLY:
+                yield Case(of, state, {name: draw(values, of, name, state)}, by_position=True)
+    for state in of.states if len(table) > 1 and not brief else ():
+        for mix in range(MIXES):
+            drawn = {name: draw(values, of, name, state, mix) for name, values in table.items()}
+            yield Case(of, state, drawn, by_position=bool(mix % 2))
+
+
+def long_cases(of):
+    for state in of.long_states:
+        for name in parameters(of.api, of.member):
+            for value in values_of(of.api.long_values.get(state, {}), of.member, name):
+                yield Case(of, state, {name: value}, long=True)
+
+
+def cases(long, brief):
+    """The cases by their names. The long ones come first, so that the others run meanwhile."""
+    found = [case for of in SCENARIOS if long for case in long_cases(of)]
+    for of in SCENARIOS:
+        if not (brief and of.api.subclassed):
+            found += quick_cases(of, brief)
+    return {str(case): case for case in found}
