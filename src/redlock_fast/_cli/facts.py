@@ -169,7 +169,7 @@ def _ask(
 
 def refusal(settings: dict[str, Any], *keys: str) -> Report | None:
     """Why the only master of these settings does not grant these whole keys; None: it does."""
-    # Without the quarantine, which a client would begin on a master that has none.
+    # A client with quarantine=True would start a quarantine on a new server just by connecting.
     settings |= {"quarantine": False, "retries": 0, "prefix": ""}
     with Redlock(**settings) as client:
         try:

@@ -44,7 +44,7 @@ _LOOK_NS = 1_000_000_000
 _KILL_NS = 100_000_000
 
 
-class Holder:
+class CommandGuard:
     """Guards one command. Made before there are threads, as it forks.
 
     Args:

@@ -20,7 +20,7 @@ from urllib.parse import unquote
 from redlock_fast import Lock, LockLost, NoQuorum, NotAcquired, Redlock
 from redlock_fast._cli import nesting, statuses
 from redlock_fast._cli.exits import die_of
-from redlock_fast._cli.holder import Holder
+from redlock_fast._cli.holder import CommandGuard
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.processes import adopt_orphans, descendants, reap, tell
 from redlock_fast._cli.relay import CATCHABLE, Relay
@@ -58,8 +58,8 @@ def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: time
     if not pid:
         nesting.mark(label)
         grace_ns = round(grace.total_seconds() * 1e9)
-        holder = Holder(front, relay, options.name, options.command, grace_ns, mask)
-        return _hold(options, settings, holder)
+        guard = CommandGuard(front, relay, options.name, options.command, grace_ns, mask)
+        return _hold(options, settings, guard)
     code = relay.forward_until_exit(pid)
     if code >= 0:
         return code
@@ -73,13 +73,13 @@ def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: time
     return die_of(-code)
 
 
-def _hold(options: argparse.Namespace, settings: dict[str, Any], holder: Holder) -> int:
+def _hold(options: argparse.Namespace, settings: dict[str, Any], guard: CommandGuard) -> int:
     """Get the lock, and run the command. Returns the exit status."""
     try:
-        holder.listen()
+        guard.listen()
         with Redlock(**settings) as client:
             client.connect()  # a distant server is to have the lock, too
-            kept = _run(client, options, holder)
+            kept = _run(client, options, guard)
     except KeyboardInterrupt:  # the command has ended before there was a lock
         kept = True
     except NotAcquired as error:
@@ -92,7 +92,7 @@ def _hold(options: argparse.Namespace, settings: dict[str, Any], holder: Holder)
     if not kept:
         say(f"the command was ended, as lock {shown(options.name)} could not be kept")
         return statuses.LOST
-    code = holder.code or 0
+    code = guard.code or 0
     return die_of(-code) if code < 0 else code
 
 
@@ -107,7 +107,7 @@ def _block(
     return client.lock(options.name, options.ttl, wait=wait, fence=options.fence)
 
 
-def _run(client: Redlock, options: argparse.Namespace, holder: Holder) -> bool:
+def _run(client: Redlock, options: argparse.Namespace, guard: CommandGuard) -> bool:
     """Wait for the lock, and run the command with it. Was the lock kept?"""
     waits: list[Any] = [options.wait] if options.wait != math.inf else [_SILENCE, math.inf]
     while True:
@@ -117,7 +117,7 @@ def _run(client: Redlock, options: argparse.Namespace, holder: Holder) -> bool:
                 if lock is None:
                     raise NotAcquired
                 try:
-                    return holder.run(lock)
+                    return guard.run(lock)
                 except Exception:  # noqa: BLE001 - a fault of ours, which must not release the lock
                     say(traceback.format_exc())
                     os.kill(os.getpid(), signal.SIGKILL)

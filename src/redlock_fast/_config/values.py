@@ -22,7 +22,7 @@ _SPACE = " \t\n\r\v\f\xa0\u2009\u200b\u202f\u3000\ufeff"
 
 
 class Refused(Exception):
-    """Why one master is refused: text only. Never leaves `options.parse_masters`."""
+    """Why a master's settings are invalid. Callers turn it into a public error."""
 
 
 @final

@@ -20,8 +20,7 @@ import hiredis
 from redlock_fast._platform.parking import gevent_support
 from redlock_fast.testing._processes import STOP_LIMIT_S, Keeper
 
-# Five servers are ready after 50 ms on two idle cores. The limits below are no
-# expectations: they only turn "hangs for ever" into an error, on the slowest of machines.
+# These timeouts only detect hangs: five servers are ready after 50 ms on two idle cores.
 _START_LIMIT_S = 20.0  # from exec to the first PONG, loading a data set included
 _ASK_LIMIT_S = 5.0  # one command that this module itself sends to a healthy server
 _COMMAND_LIMIT_S = 2.0  # one `LocalMaster.command`, connect and reply each
