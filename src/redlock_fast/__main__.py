@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 import logging
+import re
 import signal
 import sys
+from collections.abc import Iterable
 from importlib import import_module
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from redlock_fast import NoQuorum, __version__
 from redlock_fast._cli import statuses
@@ -17,15 +19,29 @@ from redlock_fast._cli.settings import add_servers
 
 # What each is for is the first line of its module.
 COMMANDS = ("run", "status", "list", "release", "masters", "enroll", "doctor", "bench")
+# Where argparse's own messages repeat a value, which may be a password in the wrong place.
+_ECHO = re.compile(
+    r"(?<= value): ['\"].*|(?<=explicit argument) .*|=.*(?= could match )", re.DOTALL
+)
 
 
 class Parser(argparse.ArgumentParser):
-    """Ends with a status of its own, as 2 may be that of a command that `run` has run."""
+    """A parser whose errors name an option, but never repeat its value."""
+
+    def parse_known_args(self, args: Iterable[str] | None = None, namespace: Any = None) -> Any:
+        """Refuse unknown arguments here, so that the error shows the usage of their command."""
+        options, unknown = super().parse_known_args(args, namespace)
+        if unknown:
+            option = re.match(r"--[a-zA-Z-]+|-[a-zA-Z]", unknown[0])
+            self.error(f"there is no option {option[0]}" if option else "too many arguments")
+        return options, unknown
 
     def error(self, message: str) -> NoReturn:
-        """Say how it is used, and end."""
+        """Show the usage, and exit. Status 2 could be taken for that of `run`'s command."""
+        if re.match("argument COMMAND:|[a-z ]+ required: COMMAND", message):
+            message = f"write a command first, and its options after it: {', '.join(COMMANDS)}"
         self.print_usage(sys.stderr)
-        self.exit(statuses.WRONG_USE, f"{self.prog}: {message}\n")
+        self.exit(statuses.WRONG_USE, f"{self.prog}: {_ECHO.sub('', message)}\n")
 
 
 def parser() -> Parser:

@@ -414,7 +414,8 @@ def test_status(cli: Any, masters: LocalMasters) -> None:
     masters.kill(0)
     status, out, _ = cli(masters.urls, "status", "job")
     first, second, third, _ = out.splitlines()
-    assert (status, second) == (0, f"  {masters.addresses[0]}  no answer (ConnectionError)")
+    assert status == 0
+    assert second == f"  {masters.addresses[0]}  no usable answer (Connection refused)"
     assert first.startswith(f"job: held by {lock.token[:6]}, 59m")
     assert third.startswith(f"  {masters.addresses[1]}  held by {lock.token[:6]}, 59m")
     assert lock.token not in out

@@ -1,6 +1,7 @@
 """Settings, names and tokens as people type them give the clean result, or a clear error."""
 
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -9,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 from support.helpers import HOUR, PATIENT
 
-from redlock_fast.__main__ import main, parser
+from redlock_fast.__main__ import COMMANDS, main, parser
 from redlock_fast._cli.durations import milliseconds
 from redlock_fast._cli.settings import client_settings
 
@@ -161,6 +162,8 @@ def test_files(settings, file):
         (f"```toml\n{FILE}```", "Markdown"),
         (FILE + 'ttl = "10s"', "run NAME --ttl"),
         (FILE + "max_hold = 1", "argument of lock"),
+        (FILE + 'owner = "web\xa01"', r"owner: .* U\+00A0"),
+        (FILE + '"redis://:pw@127.0.0.1:1" = 1', r"no setting \*\*\*$"),
         (FILE + "RETRIES = 1", "set twice"),
         ("[redlock]\n" + FILE, "table header"),
         (FILE.encode() + b"# caf\xe9", "line 5.*UTF-8"),
@@ -180,6 +183,85 @@ def test_an_owner_is_a_boolean_or_a_text(settings):
         '"a b"': "a b",
     }.items():
         assert settings(file=f"{FILE}owner = {text}")["owner"] == owner
+
+
+@pytest.mark.parametrize(
+    ("line", "usage", "message"),
+    [
+        ("", "[-h]", "run, status, list"),
+        ("--master 127.0.0.1:1 status job", "[-h]", "its options after it"),
+        ("-a hunter2 status job", "[-h]", "its options after it"),
+        ("status job --password hunter2", "status", "no option --password\n"),
+        ("status job -ahunter2", "status", "no option -a\n"),
+        ("status job hunter2", "status", "too many arguments"),
+        ("run job ls -d /", "run NAME", "no option -d\n"),
+        ("run job --timeout 3s -- true", "run NAME", "no option --timeout\n"),
+        ("bench --p=hunter2", "bench", "--p could match --pairs, --prefix"),
+        ("release job --token hunter2", "release", "redis-cli GET KEY | "),
+    ],
+)
+def test_a_usage_error_shows_its_command_and_no_value(command, line, usage, message):
+    status, _, errors = command(*line.split())
+    assert status == 64
+    assert errors.startswith(f"usage: redlock-fast {usage}")
+    assert message in errors
+    assert "hunter2" not in errors
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://:hunter2@127.0.0.1:1",
+        "redis://app:a'\"1,2 \n@hunter2@127.0.0.1:1",
+        "127.0.0.1:1/0?password=hunter2",
+        "app:hunter2@127.0.0.1:1/0",
+    ],
+)
+def test_a_url_in_the_wrong_place_is_not_repeated(command, monkeypatch, url):
+    required = {"status": ["job"], "release": ["job"], "bench": ["--pairs=1"]}
+    uses = [[url], [f"--url={url}", "masters"], [f"--version={url}"]]
+    for name in COMMANDS:
+        start = [name, *required.get(name, [])]
+        flags = set(re.findall(r"^  (--[a-z-]+)", command(name, "--help")[1], re.MULTILINE))
+        assert "--config" in flags
+        uses.append([*start, url])
+        for flag in sorted(flags - {"--prefix"} | {"--url", "--t"}):  # any text is a valid prefix
+            uses += [[*start, flag, url], [*start, f"{flag}={url}"]]
+    for words in uses:
+        status, out, errors = command(*words)
+        assert (status, "hunter2" in out + errors) == (64, False), words
+    monkeypatch.setenv("REDLOCK_CONFIG", url)
+    assert "REDLOCK_CONFIG=***: " in command("masters")[2]
+
+
+@pytest.mark.parametrize("words", [["status", "job"], ["list"]], ids=" ".join)
+@pytest.mark.parametrize(
+    ("url", "cause"),
+    [
+        ("redis://:hunter2@{}", "WRONGPASS invalid username-password pair"),
+        ("redis://{}", "NOAUTH Authentication required"),
+        ("redis://:tulip@{}/99", "ERR DB index is out of range"),
+    ],
+)
+def test_a_refused_login_is_explained(command, make_local_masters, monkeypatch, words, url, cause):
+    (master,) = make_local_masters(1, password="tulip")
+    monkeypatch.setenv("REDLOCK_MASTERS", url.format(master.address))
+    status, out, errors = command(*words)
+    assert status == 69
+    assert cause in out + errors
+
+
+@pytest.mark.extra
+def test_status_explains_tls_mistakes(command, make_tls_front):
+    front = make_tls_front(command.masters[0])
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # as Redis is after a TLS hello
+        for url, cause in {
+            f"rediss://127.0.0.1:{silent.getsockname()[1]}": "use redis://",
+            f"redis://localhost:{front.port}": "use rediss://",
+            f"rediss://localhost:{front.port}": "ssl_ca_certs",
+        }.items():
+            assert cause in command("status", "job", "--master", url)[1]
 
 
 def test_names_are_checked(command):

@@ -23,6 +23,8 @@ from redlock_fast._io.discovery import find_primary, find_slots
 from redlock_fast._io.endpoints import LookupFailed, server_at, tls_names
 from redlock_fast._io.survey import Survey
 from redlock_fast._protocol.slots import slot_of
+from redlock_fast._protocol.tls_stream import describe_failure
+from redlock_fast._protocol.wire import error_kind, error_text
 
 T = TypeVar("T")
 
@@ -121,9 +123,30 @@ def ask(
         except LookupFailed as failure:
             return Answer(options.address, None, failure.cause)
         except redis.RedisError as error:
-            return Answer(options.address, None, type(error).__name__)  # its text may be a secret
+            return Answer(options.address, None, cause_of(error, options))
 
     return each(settings["masters"], one)
+
+
+def cause_of(error: Exception, server: MasterOptions) -> str:
+    """Describe an error of redis-py, without the server's own text, which may repeat a secret."""
+    text, origin = str(error), error.__context__
+    # redis-py takes the first word off the errors that have a class of their own.
+    if isinstance(error, redis.AuthenticationError):
+        return error_text("NOAUTH" if "Authentication required" in text else "WRONGPASS", text)
+    if isinstance(error, redis.exceptions.NoPermissionError):
+        return error_text("NOPERM", text)
+    if type(error) is redis.ResponseError or error_kind(text) != "ERR":
+        return error_text(error_kind(text), text)
+    if isinstance(error, redis.TimeoutError):
+        hint = "; if the port has no TLS, use redis://" if server.tls else ""
+        return f"no reply within {LIMIT_S:g} s{hint}"
+    if isinstance(origin, OSError) and type(origin).__module__ == "ssl":
+        # The name that follows these words may be one that a server has announced.
+        return describe_failure(origin)[1].partition(", certificate is not")[0]
+    if isinstance(origin, ConnectionResetError) or "closed by server" in text:
+        return "closed by the server" + ("" if server.tls else "; for a TLS port, use rediss://")
+    return getattr(origin, "strerror", None) or type(error).__name__
 
 
 def _ask_owner(spec: MasterSpec, owner: MasterOptions, question: Callable[[redis.Redis], T]) -> T:

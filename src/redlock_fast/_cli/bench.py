@@ -20,7 +20,7 @@ from typing import Any
 
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast._cli import latencies
-from redlock_fast._cli.settings import client_settings, probe_prefix
+from redlock_fast._cli.settings import client_settings, probe_prefix, reading
 from redlock_fast._cli.statuses import DONE
 from redlock_fast._cli.text import name_prefix
 
@@ -77,7 +77,8 @@ def main(options: argparse.Namespace) -> int:
         _show(figures, run.acquire)
     if options.svg:
         title = f"Time to acquire a lock (servers: {servers}, threads: {options.threads})"
-        options.svg.write_text(latencies.svg(title, run.acquire))
+        with reading("--svg"):
+            options.svg.write_text(latencies.svg(title, run.acquire))
     return DONE
 
 

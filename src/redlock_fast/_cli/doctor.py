@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from redlock_fast import Redlock
 from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.statuses import DONE, NO, NO_QUORUM
-from redlock_fast._cli.text import name_prefix, printable
+from redlock_fast._cli.text import masked, name_prefix, printable
 from redlock_fast._protocol.rules import quorum
 
 if TYPE_CHECKING:
@@ -44,7 +44,8 @@ def main(options: argparse.Namespace) -> int:
     """Ask all servers, and say what is wrong."""
     from redlock_fast._cli import checks, facts  # slow: they import redis-py
 
-    ignored = set(re.findall(r"""[^\s,'"]+""", ",".join(options.ignore).lower().replace("_", "-")))
+    names = masked(",".join(options.ignore)).lower().replace("_", "-")
+    ignored = set(re.findall(r"""[^\s,'"]+""", names))
     unknown = ignored - {check.name for check in checks.CHECKS}
     if unknown:
         raise ValueError(f"--ignore: there is no check {printable(', '.join(sorted(unknown)))}")

@@ -7,7 +7,7 @@ import re
 from datetime import timedelta
 from decimal import Decimal
 
-from redlock_fast._cli.text import unquote
+from redlock_fast._cli.text import masked, unquote
 from redlock_fast._protocol.rules import MAX_MS
 
 _UNIT_MS = {
@@ -29,6 +29,7 @@ def milliseconds(text: str) -> int:
         ValueError: the text is malformed, ambiguous or out of range.
     """
     cleaned = unquote(text).lower()
+    text = masked(text)
     if cleaned == "0":
         return 0
     if re.search("[0-9],[0-9]", cleaned):

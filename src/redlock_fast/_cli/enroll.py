@@ -1,4 +1,8 @@
-"""Let new servers vote at once, for clients with a quarantine."""
+"""Let new servers vote at once, for clients with a quarantine.
+
+Run it once, by hand. Never run it after servers have lost keys, as in a restart or a flush: it
+cannot tell them from new ones, and they would grant held locks again.
+"""
 
 from __future__ import annotations
 

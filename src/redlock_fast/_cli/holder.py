@@ -31,7 +31,7 @@ from redlock_fast._cli.processes import (
     tell,
 )
 from redlock_fast._cli.relay import CATCHABLE, Relay
-from redlock_fast._cli.text import printable
+from redlock_fast._cli.text import masked, printable
 from redlock_fast._platform.clock import now_ns
 
 # What a command leaves running may end by itself for so long: a `tee` writes its last lines.
@@ -195,10 +195,10 @@ def _become(name: str, command: list[str], grant: int, mask: Iterable[int]) -> N
             if os.getppid() == holder:
                 _execute(command, _environment(name, token, deadline, fence))
     except FileNotFoundError as error:
-        say(f"{printable(command[0])}: {error.strerror}")
+        say(f"{printable(masked(command[0]))}: {error.strerror}")
         status = statuses.NOT_FOUND
     except OSError as error:
-        say(f"{printable(command[0])}: {error.strerror}")
+        say(f"{printable(masked(command[0]))}: {error.strerror}")
     finally:
         os._exit(status)
 

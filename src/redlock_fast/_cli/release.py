@@ -32,7 +32,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     add_prefix(parser)
     parser.add_argument(
         "--token-fd",
-        type=int,
+        type=_descriptor,
         required=True,
         metavar="N",
         help="a descriptor to read the token or the key's value from; 0 is the standard input",
@@ -52,6 +52,17 @@ def main(options: argparse.Namespace) -> int:
     name = shown_name(name_bytes(options.name), repr)
     say(f"released {name}" if released else f"{name} is not held with this token")
     return DONE if released else NO
+
+
+def _descriptor(text: str) -> int:
+    """Parse --token-fd, which also gets the value of `--token`, as an abbreviation."""
+    try:
+        return int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            "expected the number of a descriptor; pass the token through a pipe, as in "
+            "`redis-cli GET KEY | redlock-fast release NAME --token-fd 0`"
+        ) from None
 
 
 def _tokens(data: bytes, key: bytes) -> list[bytes]:

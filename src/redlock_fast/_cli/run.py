@@ -16,7 +16,7 @@ from redlock_fast._cli.durations import duration
 from redlock_fast._cli.settings import add_prefix, client_settings
 from redlock_fast._cli.settings_file import owner_setting
 from redlock_fast._cli.status import permit_count
-from redlock_fast._cli.text import lock_name
+from redlock_fast._cli.text import lock_name, masked
 from redlock_fast._locking.label import check_owner
 
 
@@ -92,7 +92,8 @@ def main(options: argparse.Namespace) -> int:
     if sys.platform != "linux":
         raise RuntimeError("run needs Linux, to stop all of a command's processes in time")
     if options.name is None:
-        taken = f", and --owner took {options.owner!r}" if isinstance(options.owner, str) else ""
+        owner = options.owner
+        taken = f", and --owner took {masked(owner)!r}" if isinstance(owner, str) else ""
         raise ValueError(f"the lock has no NAME{taken}: write the name right after `run`")
     if options.stray or not options.command:
         raise ValueError("expected -- and a command: redlock-fast run NAME [options] -- COMMAND")

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import redis
 
-from redlock_fast._cli.asking import Server, each, keywords_of, primaries
+from redlock_fast._cli.asking import Server, cause_of, each, keywords_of, primaries
 from redlock_fast._cli.keys import (
     Send,
     is_redirect,
@@ -108,7 +108,7 @@ def _search(result: Scan, pattern: bytes, limit: int, deadline: float, server: S
                 if not pending or len(result.found) > limit or time.monotonic() >= deadline:
                     return not pending
     except redis.RedisError as error:
-        result.error = type(error).__name__  # its text may be a secret
+        result.error = cause_of(error, server.options)
         return False
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from redlock_fast import ConfigurationError, Redlock
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.settings_file import read_settings
-from redlock_fast._cli.text import name_prefix, printable, unquote
+from redlock_fast._cli.text import masked, name_prefix, printable, unquote
 from redlock_fast._config.masters import parse_masters
 from redlock_fast._config.urls import group_of_url, keywords_of_url, split_masters
 from redlock_fast._config.values import Refused
@@ -69,7 +69,7 @@ def client_settings(options: argparse.Namespace) -> dict[str, Any]:
     path = unquote(options.config or os.environ.get("REDLOCK_CONFIG", ""))
     if options.config is not None and not unquote(options.config):
         raise ValueError("--config: the file name is empty")
-    file = f"{'--config ' if options.config else 'REDLOCK_CONFIG='}{printable(path)}"
+    file = f"{'--config ' if options.config else 'REDLOCK_CONFIG='}{printable(masked(path))}"
     with reading(file):
         settings = read_settings(Path(path).expanduser()) if path else {}
     with reading("--master" if options.master else "REDLOCK_MASTERS"):

@@ -11,7 +11,7 @@ from typing import Any
 
 from redlock_fast import Redlock
 from redlock_fast._cli.durations import milliseconds
-from redlock_fast._cli.text import decode, printable
+from redlock_fast._cli.text import decode, masked, printable
 
 _MAX_BYTES = 4 << 20
 _DURATIONS = {"retry_delay", "master_timeout", "connect_timeout", "max_ttl"}
@@ -63,7 +63,7 @@ def read_settings(path: Path) -> dict[str, Any]:
                 hint = f"; it belongs to each lock, as in `redlock-fast run NAME --{name}`"
             elif name in signature(Redlock.lock).parameters:
                 hint = "; it is an argument of lock(), in Python only"
-            raise ValueError(f"there is no setting {printable(key)}{hint}")
+            raise ValueError(f"there is no setting {printable(masked(key))}{hint}")
         if name in settings:
             raise ValueError(f"{name} is set twice")
         try:

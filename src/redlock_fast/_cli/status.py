@@ -124,7 +124,7 @@ def _in_words(name: str, found: dict[str, Any]) -> str:
     for row in found["masters"]:
         state = "held" if row["token"] else "free"
         if row["error"]:
-            state = f"no answer ({row['error']})"
+            state = f"no usable answer ({row['error']})"
         details = in_words(row, owner=row["owner"] != found["owner"])
         lines.append(f"  {row['address']}  {state}{details}")
     return "\n".join(lines) + "\n"

@@ -40,6 +40,11 @@ def printable(text: str) -> str:
     return text if text.isprintable() and text == text.strip() else ascii(text)
 
 
+def masked(text: str) -> str:
+    """Return input for an error message: `***` if it looks like a URL or a login."""
+    return "***" if re.search(r"(?is)://|:.*@|password\W*[=:]", text) else text
+
+
 def lock_name(text: AnyStr) -> AnyStr:
     """Check a lock's name as the client does, as the `type` of an argument."""
     try:

@@ -39,8 +39,9 @@ def check_owner(owner: bool | str | None) -> bool | str:
     text = str.strip(owner)
     if not text:
         raise ValueError("owner: the text is empty; True records the host and the process ID")
-    if not text.isprintable():
-        raise ValueError("owner: the text has a line break, or another unprintable character")
+    for char in text:
+        if not char.isprintable():
+            raise ValueError(f"owner: the text has the unprintable character U+{ord(char):04X}")
     if (size := len(text.encode())) > MAX_OWNER_BYTES:
         raise ValueError(f"owner: the text has {size} bytes, at most {MAX_OWNER_BYTES} are allowed")
     return text
