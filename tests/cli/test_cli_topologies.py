@@ -4,6 +4,7 @@ import subprocess
 
 import pytest
 from support.command_line import PROGRAM, cli
+from support.helpers import eventually
 
 from redlock_fast.testing import LocalCluster, LocalSentinel
 
@@ -53,3 +54,62 @@ def test_a_sentinel_set(cli):
         assert set(findings(cli, url, quarantine)) == {"no-locks"}
         servers.sentinels.kill(2)
         assert cli([url], "status", "res")[0] == 69
+
+
+@pytest.mark.parametrize("sharded", [False, True], ids=["sentinel", "cluster"])
+def test_a_replica_grants_locks_once_its_findings_are_remedied(cli, sharded):
+    with LocalCluster(3, 1, args=GOOD) if sharded else LocalSentinel(args=GOOD) as servers:
+        url, nodes = servers.url.replace("//", "//app:tulip@"), list(servers.nodes)
+        primaries = servers.primaries if sharded else [servers.primary]
+        replicas = [node for node in nodes if node not in primaries]
+        addresses = {node.address for node in replicas}
+        user = "ACL", "SETUSER", "app", "on", ">tulip", "~*", "&*", "+@all"
+
+        def found():
+            rows = findings(cli, url).items()
+            return {check: set(masters) for check, masters in rows if check != "failover"}
+
+        for node in primaries:
+            node.command(*user)
+        eventually(lambda: found() == {"replica-access": addresses})
+        report = cli([url], "doctor")[1]
+        assert "WRONGPASS" in report
+        assert f"{replicas[0].address} (replica)" in report
+        for node in replicas:
+            node.command(*user, "-set", "-evalsha", "-cluster")
+            node.command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+        assert found() == {"permissions": addresses, "eviction": addresses}
+        for finding in cli([url], "doctor", "--json", "--ignore", "failover")[1]:
+            for node in replicas:
+                node.command(*finding["remedy"].split())
+        assert found() == {}
+        servers.failover(*["res"] * sharded)
+        eventually(lambda: cli([url], "masters")[0] == 0)
+
+
+def test_a_quarantine_is_offered_only_with_its_conditions(cli):
+    def report(url):
+        status, text, _ = cli([url], "doctor")
+        assert status == 1
+        return text
+
+    def forbid(command):
+        """Sentinels talk to each other as this user too."""
+        for sentinel in servers.sentinels:
+            sentinel.command("ACL", "SETUSER", "default", "-sentinel", *sorted(allowed - {command}))
+
+    words = "master get-master-addr-by-name is-master-down-by-addr myid replicas"
+    allowed = {f"+sentinel|{word}" for word in words.split()}
+    with LocalSentinel(args=GOOD) as servers:
+        assert "quarantine=True in all clients, with all Sentinels" in report(servers.url)
+        one = f"redis+sentinel://{servers.sentinels[0].address}/{servers.service}"
+        assert "quarantine=True" not in report(one)
+        servers.nodes[1].command("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+        assert "quarantine=True" not in report(servers.url)
+        forbid("+sentinel|replicas")
+        text = report(servers.url)
+        assert "not checked: its replicas" in text
+        assert "once each replica has noeviction" in text
+        servers.nodes[1].command("CONFIG", "SET", "maxmemory-policy", "noeviction")
+        forbid("+sentinel|myid")
+        assert "quarantine=True" not in report(servers.url)

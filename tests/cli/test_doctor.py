@@ -479,7 +479,7 @@ def test_a_terminal_gets_colour(
         "  cost  Without eviction, a full server refuses locks and all other writes, so a cache "
         "needs a server of its own.\n"
         "  do    CONFIG SET maxmemory-policy noeviction\n"
-        "  more  docs/operations/doctor.md#eviction\n\n"
+        '  more  see eviction in the manual, under "Checking the servers"\n\n'
         "servers checked: 3; findings: 1\n"
     )
 

@@ -30,7 +30,7 @@ _RIGHTS = "Every program that logs in as this user gets these rights."
 
 def _required(case: Case) -> tuple[str, ...]:
     if case.master.configured.sharded:
-        return (*_LOCKS, "asking")
+        return (*_LOCKS, "asking", "cluster|slots")
     return _LOCKS + _QUARANTINE if case.settings["quarantine"] else _LOCKS
 
 
@@ -148,4 +148,6 @@ def _not_checked(case: Case) -> str:
         return "" if case.master.refusal else "not checked: all but a lock"
     refused = case.master.forbidden | case.master.unknown
     skipped = [what for name, what in _DIAGNOSTICS.items() if name in refused]
+    if case.master.unlisted_replicas and case.master.configured.seeds:
+        skipped.append("its replicas")
     return f"not checked: {', '.join(skipped)}" if skipped and case.mode != "sentinel" else ""

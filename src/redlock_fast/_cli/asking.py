@@ -65,7 +65,7 @@ def primaries(master: MasterOptions, *, majority: bool = False) -> list[Server]:
     """The servers that hold a master's locks now. Raises LookupFailed; see `find_primary`."""
     if master.service is not None:
         primary = find_primary(master, Survey(LIMIT_S), majority=majority)
-        return [Server(_announced(master, primary.endpoint))]
+        return [Server(announced(master, primary.endpoint))]
     if not master.sharded:
         return [Server(master)]
     owned: dict[tuple[str, int], set[int]] = {}
@@ -73,11 +73,11 @@ def primaries(master: MasterOptions, *, majority: bool = False) -> list[Server]:
     for first, last, endpoint in table.ranges:
         owned.setdefault(endpoint, set()).update(range(first, last + 1))
     with ThreadPoolExecutor() as pool:
-        servers = pool.map(partial(_announced, master), owned, map(table.hostnames.get, owned))
+        servers = pool.map(partial(announced, master), owned, map(table.hostnames.get, owned))
         return list(map(Server, servers, owned.values()))
 
 
-def _announced(
+def announced(
     group: MasterOptions, endpoint: Endpoint, hostname: str | None = None
 ) -> MasterOptions:
     """The settings of an announced server, with the name that its certificate has."""
@@ -159,7 +159,7 @@ def _ask_owner(spec: MasterSpec, owner: MasterOptions, question: Callable[[redis
         if redirect is None or not (isinstance(spec, str) and group_of_url(spec)):
             raise
     (group,) = parse_masters(spec)
-    target = _announced(group, (redirect[1] or inet(owner)[0], int(redirect[2])))
+    target = announced(group, (redirect[1] or inet(owner)[0], int(redirect[2])))
     with _Importing(**keywords_of(spec, target)) as client:
         return question(client)
 

@@ -32,6 +32,7 @@ def _quarantine_works(case: Case) -> bool:
     """Whether the servers would vote for a client with a quarantine, once that has passed."""
     return allows_quarantine(case) and all(
         not master.info.get("cluster_enabled")
+        and master.sentinels_agree
         and (
             master.info.get("maxmemory_policy") == "noeviction" or master.info.get("maxmemory") == 0
         )
@@ -40,7 +41,14 @@ def _quarantine_works(case: Case) -> bool:
 
 
 def _or_quarantine(remedy: str, case: Case) -> str:
-    return f"{remedy}\nor set quarantine=True in all clients" if _quarantine_works(case) else remedy
+    if not _quarantine_works(case):
+        return remedy
+    remedy += "\nor set quarantine=True in all clients"
+    if any(master.configured.service for master in case.masters):
+        remedy += ", with all Sentinels in their URLs"
+    if any(master.unlisted_replicas for master in case.masters):
+        remedy += ", once each replica has noeviction and the same ACL"
+    return remedy
 
 
 def _with_quarantine(cost: str, case: Case) -> str:
@@ -58,6 +66,7 @@ def _with_quarantine(cost: str, case: Case) -> str:
     "Two names of one server, or two databases, fail together: a majority may be one machine.",
     "leave one of them out",
     _NEW_LIST,
+    replicas=False,
 )
 def _same_server(case: Case) -> str:
     run = case.info.get("run_id")
@@ -88,6 +97,7 @@ def _sentinel(case: Case) -> str:
     "With these settings it grants no locks.",
     "use redis+cluster://NODE,NODE,NODE, without a quarantine",
     "Clients must be able to reach every node.",
+    replicas=False,
 )
 def _cluster(case: Case) -> str:
     if case.mode != "cluster":
@@ -107,6 +117,7 @@ def _cluster(case: Case) -> str:
         "harm",
     ),
     partial(_with_quarantine, _MORE_SERVERS),
+    replicas=False,
 )
 def _failover(case: Case) -> str:
     master = case.master.configured
@@ -128,7 +139,9 @@ def _full_coverage(case: Case) -> str:
     return "cluster-require-full-coverage is yes" if required and sharded else ""
 
 
-@register(DANGER, "It takes no writes, so it grants no locks.", _INDEPENDENT, _NEW_LIST)
+@register(
+    DANGER, "It takes no writes, so it grants no locks.", _INDEPENDENT, _NEW_LIST, replicas=False
+)
 def _replica(case: Case) -> str:
     return "it is a replica" if case.info.get("role") == "slave" else ""
 
@@ -186,8 +199,9 @@ _NO_EVICTION = (
 
 def _stop_evicting(case: Case) -> str:
     """A cache that has reached its limit before would soon refuse all writes."""
+    evicted = (case.master.primary or case.master).info.get("evicted_keys")  # replicas evict none
     limit = case.info.get("maxmemory")
-    if limit == 0 or (2 * _peak(case) < _number(limit) and not case.info.get("evicted_keys")):
+    if limit == 0 or (2 * _peak(case) < _number(limit) and not evicted):
         return "CONFIG SET maxmemory-policy noeviction"
     return "move the locks to a server that does not evict; this one may need eviction to stay up"
 
@@ -305,6 +319,7 @@ def _known_run(case: Case) -> tuple[str, int] | None:
     "max_ttl gets none.",
     "give all clients the same quarantine and max_ttl",
     "A client with a quarantine rejects a ttl above max_ttl.",
+    replicas=False,
 )
 def _other_settings(case: Case) -> str:
     known = _known_run(case)
@@ -321,6 +336,7 @@ def _other_settings(case: Case) -> str:
     "It has no vote: if that is so for too many servers, there are no locks.",
     "wait; only if no client has ever held a lock on any of the servers, run redlock-fast enroll",
     "Waiting takes max_ttl and a tenth. Enrolling used servers can grant a held lock again.",
+    replicas=False,
 )
 def _quarantine(case: Case) -> str:
     if not case.settings["quarantine"] or MARKERS not in case.master.answers:
@@ -405,6 +421,7 @@ def _latency(case: Case) -> str:
     "While it runs one, it answers no client: locks are late, or fail.",
     "find them with SLOWLOG GET, remove their cause, then run SLOWLOG RESET",
     "The reset deletes the log for all its readers.",
+    replicas=False,
 )
 def _slow_commands(case: Case) -> str:
     limit, _ = _reply_limit(case)
@@ -524,8 +541,9 @@ def _one_server(case: Case) -> str:
     DANGER,
     "A lock was tried, and this server has not granted it.",
     "start it, or correct its URL, user, password or certificate; a database other than 0 needs "
-    "+select; docs/reference/errors.md has all outcomes",
+    "+select; the manual has all outcomes, under Errors",
     "A server that starts without its keys can grant held locks again.",
+    replicas=False,
 )
 def _no_locks(case: Case) -> str:
     refusal = case.master.refusal
@@ -533,6 +551,17 @@ def _no_locks(case: Case) -> str:
     if refusal is None or any(look(case) for look in causes):
         return ""
     return f"{refusal.outcome}: {refusal.cause}" if refusal.cause else refusal.outcome
+
+
+@register(
+    WARNING,
+    "If it is promoted, this client may get no locks. Its settings were not checked.",
+    "give it the primary's users, passwords and TLS settings, and let clients reach it",
+    "Clients can then read the replica's data, as they can the primary's.",
+)
+def _replica_access(case: Case) -> str:
+    refusal = case.master.refusal
+    return f"cannot log in to a replica: {refusal.cause}" if refusal and case.master.primary else ""
 
 
 def _share(used: object, most: object, name: str) -> str:

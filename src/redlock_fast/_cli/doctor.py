@@ -1,7 +1,8 @@
 """Check whether the servers are set up so that locks are safe.
 
-It takes and releases a lock on each server, and changes nothing else. The exit status is 0 if there
-are notes at most, 1 if there is more, 69 if too few servers can be reached.
+It takes and releases a lock on each primary, and changes nothing else. With Sentinel or a Cluster,
+it also checks the replicas. The exit status is 0 if there are notes at most, 1 if there is more,
+69 if too few servers can be reached.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from redlock_fast._cli.text import masked, name_prefix, printable
 from redlock_fast._protocol.rules import quorum
 
 if TYPE_CHECKING:
+    from redlock_fast._cli.facts import Master
     from redlock_fast._cli.registry import Finding
 
 _COLOURS = {"danger": "1;31", "warning": "33", "note": "36"}
@@ -62,14 +64,16 @@ def main(options: argparse.Namespace) -> int:
         json.dump([finding._asdict() for finding in found], sys.stdout, indent=2)
         sys.stdout.write("\n")
     else:
-        _show(found, len(masters))
-    reached = {m.configured for m in masters if m.answers or m.forbidden or not m.refusal}
+        _show(found, masters)
+    primaries = [master for master in masters if not master.primary]
+    reached = {m.configured for m in primaries if m.answers or m.forbidden or not m.refusal}
     if len(reached) < quorum(len({m.configured for m in masters})):
         return NO_QUORUM
     return NO if any(finding.severity != checks.NOTE for finding in found) else DONE
 
 
-def _show(found: Sequence[Finding], asked: int) -> None:
+def _show(found: Sequence[Finding], servers: Sequence[Master]) -> None:
+    roles = {server.address: " (replica)" for server in servers if server.primary}
     colours = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     for finding in found:
         severity = finding.severity
@@ -78,10 +82,10 @@ def _show(found: Sequence[Finding], asked: int) -> None:
         remedy = finding.remedy.replace("\n", "\n        ")
         sys.stdout.write(
             f"{severity}: {finding.found}\n"
-            + "".join(f"  on    {address}\n" for address in finding.masters)
+            + "".join(f"  on    {each}{roles.get(each, '')}\n" for each in finding.masters)
             + f"  why   {finding.why}\n"
             f"  cost  {finding.cost}\n"
             f"  do    {remedy}\n"
-            f"  more  docs/operations/doctor.md#{finding.check}\n\n"
+            f'  more  see {finding.check} in the manual, under "Checking the servers"\n\n'
         )
-    sys.stdout.write(f"servers checked: {asked}; findings: {len(found) or 'none'}\n")
+    sys.stdout.write(f"servers checked: {len(servers)}; findings: {len(found) or 'none'}\n")

@@ -1,8 +1,8 @@
 """What masters say of themselves, for `doctor`: all are asked at the same time, each once.
 
-Given: the settings of a client, and what its locks are called. Returns: a `Master` for each, in the
-order of the configuration, after some seconds at most. Takes and releases a lock on each, under a
-name of its own. Never judges: see `checks`.
+Given: the settings of a client, and what its locks are called. Returns: a `Master` for each server,
+in the order of the configuration, after some seconds at most. Takes and releases a lock on each
+primary, under a name of its own. Never judges: see `checks`.
 """
 
 from __future__ import annotations
@@ -12,14 +12,23 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 import redis
 
 from redlock_fast import NoQuorum, Redlock
-from redlock_fast._cli.asking import Server, ask, each, keywords_of, peer_certificate, primaries
+from redlock_fast._cli.asking import (
+    Server,
+    ask,
+    cause_of,
+    each,
+    keywords_of,
+    peer_certificate,
+    primaries,
+)
+from redlock_fast._cli.replicas import replicas_of
 from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_masters
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._protocol.scripts import (
@@ -45,12 +54,12 @@ _CONFIG = (
 
 @dataclass(frozen=True)
 class Master:
-    """What is known of one server: a master, or a primary of a Sentinel set or a Cluster.
+    """What is known of one server: a master, or a data server of a Sentinel set or a Cluster.
 
     Attributes:
         options: how it is reached.
         configured: the master whose vote it has, or shares.
-        refusal: why it grants no lock; None: it does.
+        refusal: why it grants no lock, or why a replica cannot be asked; else None.
         prefix: of the lock names that the user asked about; empty for all names.
         answers: what it said to each command, under the name that ACLs have for it. Those that it
             refused are missing. Empty: it could not be asked.
@@ -60,6 +69,9 @@ class Master:
         ahead_s, error_s: its clock against that of this machine, and how wrong that may be.
         needs_password: whether it lets in only clients that log in.
         certificate_s: how long its certificate is still valid; None: no TLS, or not checked.
+        primary: for a replica, the server that it can replace; else None.
+        unlisted_replicas: it has replicas, but no seed lists them, so they were not asked.
+        sentinels_agree: False if the URL's Sentinels lack the majority that a quarantine needs.
     """
 
     options: MasterOptions
@@ -75,6 +87,9 @@ class Master:
     error_s: float = 0.0
     needs_password: bool = True
     certificate_s: float | None = None
+    primary: Master | None = None
+    unlisted_replicas: bool = False
+    sentinels_agree: bool = True
 
     @property
     def address(self) -> str:
@@ -97,11 +112,11 @@ def ask_all(settings: Mapping[str, Any], prefix: str) -> list[Master]:
     Raises:
         ConfigurationError, TypeError, ValueError: the settings make no sense.
     """
-    found = each(settings["masters"], partial(_ask_primaries, settings, prefix))
+    found = each(settings["masters"], partial(_ask_master, settings, prefix))
     return [server for servers in found for server in servers]
 
 
-def _ask_primaries(
+def _ask_master(
     settings: Mapping[str, Any], prefix: str, spec: MasterSpec, configured: MasterOptions
 ) -> list[Master]:
     try:
@@ -109,19 +124,45 @@ def _ask_primaries(
     except LookupFailed as failure:
         return [Master(configured, configured, failure)]
     with ThreadPoolExecutor() as pool:
-        return list(pool.map(partial(_ask, settings, prefix, spec, configured), servers))
+        shards = pool.map(partial(_ask_with_replicas, settings, prefix, spec, configured), servers)
+        return [server for shard in shards for server in shard]
 
 
-def _ask(
+def _ask_with_replicas(
     settings: Mapping[str, Any],
     prefix: str,
     spec: MasterSpec,
     configured: MasterOptions,
     server: Server,
-) -> Master:
-    options = server.options
+) -> list[Master]:
     key = server.unused_name(prefix or "redlock-fast-doctor:")
     refused = refusal({**settings, "masters": [spec]}, key)
+    examine = partial(_examine, spec, configured, prefix, key)
+    primary = examine(server.options)
+    replicas = replicas_of(configured, server.options)
+    primary = replace(
+        primary,
+        refusal=refused,
+        unlisted_replicas=replicas is None and bool(primary.info.get("connected_slaves")),
+        sentinels_agree=not configured.service or _sentinels_agree(configured),
+    )
+    with ThreadPoolExecutor() as pool:
+        asked = pool.map(examine, replicas or ())
+        return [primary, *(replace(replica, primary=primary) for replica in asked)]
+
+
+def _sentinels_agree(configured: MasterOptions) -> bool:
+    try:
+        primaries(configured, majority=True)
+    except LookupFailed:
+        return False
+    return True
+
+
+def _examine(
+    spec: MasterSpec, configured: MasterOptions, prefix: str, key: str, options: MasterOptions
+) -> Master:
+    """Read a server's settings and probe its ACL, which a replica applies before READONLY."""
     keywords = keywords_of(spec, options)
     try:
         with closing(redis.Redis(**keywords)) as client:
@@ -129,12 +170,12 @@ def _ask(
             pipeline: Any = client.pipeline(transaction=False)
             commands = _commands(key, options.client_name)
             if configured.sharded:
-                commands.insert(0, ("asking", "ASKING"))
+                commands[:0] = ("cluster|slots", "CLUSTER", "SLOTS"), ("asking", "ASKING")
             for _, *words in commands:
                 pipeline.execute_command(*words)
             replies = pipeline.execute(raise_on_error=False)
-    except (redis.RedisError, OSError):
-        return Master(options, configured, refused)
+    except (redis.RedisError, OSError) as error:
+        return Master(options, configured, LookupFailed(cause_of(error, options)))
     answers: dict[str, Any] = {}
     config: dict[str, str] = {}
     forbidden: set[str] = set()
@@ -153,7 +194,7 @@ def _ask(
     return Master(
         options,
         configured,
-        refused,
+        None,
         prefix=prefix,
         answers=answers,
         config=config,

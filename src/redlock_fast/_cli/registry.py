@@ -66,6 +66,7 @@ class Check(NamedTuple):
     cost: Text
     look: Callable[[Case], str]
     together: bool  # about all masters, so it is made once
+    replicas: bool  # also made on replicas, since settings and ACLs are not replicated
 
 
 CHECKS: list[Check] = []
@@ -73,13 +74,19 @@ Look = TypeVar("Look", bound=Callable[[Case], str])
 
 
 def register(
-    severity: str, why: str, remedy: Text, cost: Text, *, together: bool = False
+    severity: str,
+    why: str,
+    remedy: Text,
+    cost: Text,
+    *,
+    together: bool = False,
+    replicas: bool = True,
 ) -> Callable[[Look], Look]:
     """Put a function into `CHECKS`, under its name."""
 
     def add(look: Look) -> Look:
         name = look.__name__.strip("_").replace("_", "-")
-        CHECKS.append(Check(name, severity, why, remedy, cost, look, together))
+        CHECKS.append(Check(name, severity, why, remedy, cost, look, together, replicas))
         return look
 
     return add
@@ -91,7 +98,7 @@ def findings(masters: Sequence[Master], settings: Mapping[str, Any]) -> list[Fin
     for check in CHECKS:
         for master in masters[:1] if check.together else masters:
             case = Case(master, masters, settings)
-            if text := check.look(case):
+            if (check.replicas or not master.primary) and (text := check.look(case)):
                 remedy, cost = (t(case) if callable(t) else t for t in (check.remedy, check.cost))
                 row = Finding(check.name, check.severity, [], text, check.why, remedy, cost)
                 row = found.setdefault((check.name, text, remedy), row)

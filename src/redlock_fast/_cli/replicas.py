@@ -1,0 +1,56 @@
+"""Find the replicas that a Sentinel set or a Cluster can promote, for `doctor`.
+
+The seeds are asked, not the primary: clients will use the addresses that the seeds announce.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import Any
+
+from redlock_fast._cli.asking import LIMIT_S, announced, inet
+from redlock_fast._config.masters import Endpoint, MasterOptions
+from redlock_fast._io.endpoints import LookupFailed, server_at
+from redlock_fast._io.survey import Survey
+
+# The host name that each replica announces beside its endpoint, if any.
+_Replicas = dict[Endpoint, str | None]
+
+
+def replicas_of(group: MasterOptions, primary: MasterOptions) -> list[MasterOptions] | None:
+    """Return the replicas that can replace this primary, or None if no seed lists any."""
+    command = ("CLUSTER", "SLOTS") if group.sharded else ("SENTINEL", "REPLICAS", group.service)
+    with closing(Survey(LIMIT_S).run(group.seeds, [command], 1)) as replies:
+        for seed, (rows,) in replies:
+            with suppress(LookupFailed, AttributeError, LookupError, TypeError, ValueError):
+                found = _in_shard(rows, seed, primary) if group.sharded else _promotable(rows)
+                if found is not None:
+                    return [announced(group, where, found[where]) for where in sorted(found)]
+    return None
+
+
+def _promotable(rows: Any) -> _Replicas | None:
+    """Parse SENTINEL REPLICAS, which goes on listing replicas that were removed, as down."""
+    found: _Replicas = {
+        (row[b"ip"].decode(), int(row[b"port"])): None
+        for row in map(_fields, rows)
+        if b"s_down" not in row[b"flags"] and row.get(b"slave-priority") != b"0"
+    }
+    return found if rows else None
+
+
+def _in_shard(rows: Any, seed: MasterOptions, primary: MasterOptions) -> _Replicas | None:
+    """Parse CLUSTER SLOTS, in which an empty host stands for the seed's."""
+    for _, _, *nodes in rows:
+        shard: _Replicas = {}
+        for host, port, _, *metadata in nodes:
+            hostname = _fields(metadata[0]).get(b"hostname") if metadata else None
+            shard[host.decode() if host else inet(seed)[0], port] = hostname and hostname.decode()
+        first, *others = shard
+        if others and server_at(primary, first).address == primary.address:
+            return {endpoint: shard[endpoint] for endpoint in others}
+    return None
+
+
+def _fields(row: Any) -> dict[bytes, Any]:
+    return dict(zip(row[::2], row[1::2], strict=True))
