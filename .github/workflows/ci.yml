@@ -1,16 +1,18 @@
-# What must pass before a change lands. Nothing is published from here.
+# What must pass before a change lands, and before release.yml publishes.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
   workflow_dispatch:
 
 permissions: {}
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  # When this is called, github.workflow is the caller's name; sharing its group would deadlock.
+  group: ci-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:

@@ -12,13 +12,13 @@ concurrency:
   group: release-${{ github.ref }}
 
 jobs:
-  wheels:
-    uses: ./.github/workflows/wheels.yml # zizmor: ignore[self-repository]
+  ci: # all tests, and the wheels
+    uses: ./.github/workflows/ci.yml # zizmor: ignore[self-repository]
     permissions:
       contents: read
 
   publish:
-    needs: wheels
+    needs: ci
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     environment: pypi
@@ -34,6 +34,11 @@ jobs:
           python-version: "3.13"
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
+          name: sdist
+          path: dist
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          pattern: wheels-*
           path: dist
           merge-multiple: true
       - name: The tag names the version that was built
