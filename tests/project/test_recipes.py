@@ -460,7 +460,7 @@ def test_a_leader_is_elected_after_a_crash_and_after_an_outage(recipe):
     recipe.locks.kill()
     eventually(lambda: "was lost" in successor.said().partition("not leading")[2], PATIENCE_S)
     leader()
-    eventually(lambda: "not reply" in successor.said().rpartition("not leading")[2], PATIENCE_S)
+    eventually(lambda: "no quorum" in successor.said().rpartition("not leading")[2], PATIENCE_S)
     assert not leader()
     recipe.locks.restart()
     eventually(lambda: leader() == successor.pid, PATIENCE_S)
