@@ -97,6 +97,14 @@ class RedlockFast(Contestant):
         self.client.close()
 
 
+class Extending(RedlockFast):
+    """Extends each lock once before its release."""
+
+    def pair(self, name: str) -> bool:
+        lock = self.acquire(name, TTL)
+        return lock is not None and lock.extend() and lock.release()
+
+
 class WithBlock(RedlockFast):
     """`with client.lock(name):`, which also schedules and cancels the renewal."""
 
@@ -197,6 +205,15 @@ class Pottery(Contestant):
             master.close()
 
 
+class ExtendingPottery(Pottery):
+    """Extends each lock once before its release."""
+
+    def pair(self, name: str) -> bool:
+        with self.factory(key=name, masters=self.masters, auto_release_time=TTL / 1000) as lock:
+            lock.extend()  # raises unless a majority still had it
+            return True
+
+
 class CompatPottery(Pottery):
     """This project's drop-in for it."""
 
@@ -234,6 +251,14 @@ class RedisLock(Contestant):
 
     def close(self) -> None:
         self.client.close()
+
+
+class ExtendingRedisLock(RedisLock):
+    """Extends each lock once before its release."""
+
+    def pair(self, name: str) -> bool:
+        with self.client.lock(name, TTL / 1000) as lock:
+            return lock.reacquire()  # resets the ttl, as `extend` does in the other libraries
 
 
 class RedisBlock(RedisLock):

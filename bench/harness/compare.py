@@ -18,7 +18,7 @@ from bench.harness.clients import Contestant
 from bench.harness.floor import run_floor
 from bench.harness.loads import Load, one_thread
 from bench.harness.measure import SETTLE, Result
-from bench.harness.section import Effort, Plot, Table
+from bench.harness.section import Effort, Headline, Plot, Table
 from bench.harness.servers import expect_no_keys, usage
 from redlock_fast.testing import LocalMaster, LocalMasters
 
@@ -68,6 +68,10 @@ class Comparison:
             label = f"{name} ({failed} calls failed)" if failed else name
             rows.append([label, *(self.median(name, field) for field in fields)])
         return Table([title, "Locks/s", "p50 (µs)", "p99 (µs)", "CPU (µs)"], rows, published)
+
+    def headline(self, name: str, other: str, servers: str, callers: str, peer: str) -> Headline:
+        """One row beside another, with the words that the README has for them."""
+        return Headline(servers, callers, peer, self.values(name), self.ratio(name, other))
 
     def plot(self, title: str) -> Plot:
         """The rate of every row."""

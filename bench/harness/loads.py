@@ -1,4 +1,4 @@
-"""How a client is driven: one thread, several, batches.
+"""How a client is driven: one thread, at a fixed rate, several threads, batches.
 
 A *load* takes a contestant and a time and gives a `Result`, as `Contestant.run` does for one thread
 that makes one pair after another. Anything with that shape can stand in a `Row`.
@@ -7,6 +7,7 @@ that makes one pair after another. Anything with that shape can stand in a `Row`
 from __future__ import annotations
 
 import dataclasses
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -30,6 +31,43 @@ JOIN_S = 60.0
 def one_thread(contestant: Contestant, seconds: float) -> Result:
     """One pair after another."""
     return contestant.run(seconds)
+
+
+@dataclass(frozen=True)
+class Paced:
+    """One thread starts `rate` pairs a second, and sleeps in between.
+
+    A pair is timed from its own start, so the lateness of the sleep does not count. After a slow
+    pair, the next ones follow without a pause until they are on schedule.
+    """
+
+    rate: int
+
+    def __call__(self, contestant: Contestant, seconds: float) -> Result:
+        contestant.pair(next(contestant.names))  # connects
+        names = contestant.names.take(math.ceil(self.rate * seconds))
+        collect_garbage(seconds)
+        took, pairs = [], 0
+        cpu, start = cpu_seconds(), time.perf_counter()
+        for number, name in enumerate(names, 1):
+            time.sleep(max(0, start + number / self.rate - time.perf_counter()))
+            began = time.perf_counter()
+            try:
+                pairs += contestant.pair(name)
+            except contestant.errors as error:
+                contestant.blame(error)
+            took.append(time.perf_counter() - began)
+        cpu, elapsed = cpu_seconds() - cpu, time.perf_counter() - start
+        took.sort()
+        return Result(
+            pairs=pairs,
+            failed=len(names) - pairs,
+            pairs_per_s=pairs / elapsed,
+            p50_us=quantile(took, 0.5) * 1e6,
+            p99_us=quantile(took, 0.99) * 1e6,
+            max_ms=took[-1] * 1e3,
+            cpu_us=cpu / len(names) * 1e6,
+        )
 
 
 @contextmanager

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import heapq
+import itertools
 import select
 import selectors
 import socket
 import subprocess
 import sys
 import time
-from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from urllib.parse import urlsplit
 
 
 @contextmanager
-def delayed(urls: Sequence[str], delay_ms: float) -> Iterator[list[str]]:
-    """URLs that reach the same loopback servers with `delay_ms` more per round trip."""
-    ports = [str(urlsplit(url).port) for url in urls]
-    command = [sys.executable, "-I", __file__, str(delay_ms), *ports]
+def delayed(urls: Sequence[str], *delays_ms: float) -> Iterator[list[str]]:
+    """URLs that reach the same loopback servers later: by one delay for all, or one for each."""
+    targets = [f"{urlsplit(url).port}:{ms}" for url, ms in zip(urls, itertools.cycle(delays_ms))]
+    command = [sys.executable, "-I", __file__, *targets]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as relay:
@@ -31,16 +32,17 @@ def delayed(urls: Sequence[str], delay_ms: float) -> Iterator[list[str]]:
             relay.kill()
 
 
-def serve(delay: float, ports: Sequence[int]) -> None:
-    """Print a listening port for each server, then forward until stdin is closed."""
-    listeners = {socket.create_server(("127.0.0.1", 0), backlog=1024): port for port in ports}
+def serve(targets: Sequence[str]) -> None:
+    """Print a listening port for each "PORT:DELAY_MS", then forward until stdin is closed."""
+    listeners = {socket.create_server(("127.0.0.1", 0), backlog=1024): each for each in targets}
     selector = selectors.DefaultSelector()
     selector.register(sys.stdin, selectors.EVENT_READ)
     for listener in listeners:
         selector.register(listener, selectors.EVENT_READ)
         print(listener.getsockname()[1], flush=True)
-    routes: dict[socket.socket, tuple[socket.socket, bool]] = {}
-    replies: deque[tuple[float, socket.socket, bytes]] = deque()
+    routes: dict[socket.socket, tuple[socket.socket, float]] = {}
+    replies: list[tuple[float, int, socket.socket, bytes]] = []
+    order = itertools.count()
     while True:
         timeout = max(0, replies[0][0] - time.monotonic()) if replies else None
         # poll, epoll and asyncio would round the timeout up to a whole millisecond.
@@ -50,18 +52,20 @@ def serve(delay: float, ports: Sequence[int]) -> None:
                 return
             if source in listeners:
                 client = source.accept()[0]
-                server = socket.create_connection(("127.0.0.1", listeners[source]))
+                port, delay_ms = listeners[source].split(":")
+                server = socket.create_connection(("127.0.0.1", int(port)))
                 for end in (client, server):
                     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     selector.register(end, selectors.EVENT_READ)
-                routes |= {client: (server, False), server: (client, True)}
+                routes |= {client: (server, 0), server: (client, float(delay_ms) / 1000)}
             elif source in routes:
-                target, is_reply = routes[source]
+                target, delay = routes[source]
                 data = b""
                 with suppress(OSError):
                     data = source.recv(65536)
-                    if is_reply:
-                        replies.append((time.monotonic() + delay, target, data))
+                    if delay:
+                        due = time.monotonic() + delay
+                        heapq.heappush(replies, (due, next(order), target, data))
                     else:
                         target.sendall(data)
                 if not data:
@@ -70,10 +74,10 @@ def serve(delay: float, ports: Sequence[int]) -> None:
                         selector.unregister(end)
                         end.close()
         while replies and replies[0][0] <= time.monotonic():
-            _, target, data = replies.popleft()
+            _, _, target, data = heapq.heappop(replies)
             with suppress(OSError):
                 target.sendall(data)
 
 
 if __name__ == "__main__":
-    serve(float(sys.argv[1]) / 1000, [int(port) for port in sys.argv[2:]])
+    serve(sys.argv[1:])

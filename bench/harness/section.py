@@ -48,8 +48,6 @@ class Figure:
     at_most: float | None = None
     published: bool = False
     """Whether it helps users to choose, and so goes on the page. Its target is only printed."""
-    readme: list[str] | None = None
-    """For a ratio of rates that is a row of the README's table: servers, callers and peer."""
 
     def meets(self, value: float) -> bool:
         """Whether `value` would meet the target."""
@@ -76,7 +74,18 @@ class Plot:
     bars: dict[str, list[float]]
 
 
-Item: TypeAlias = Figure | Table | Plot
+@dataclass(frozen=True)
+class Headline:
+    """A row of the README's table: our locks per second, and their ratio to the peer's."""
+
+    servers: str
+    callers: str
+    peer: str
+    rate: Value
+    ratio: Value
+
+
+Item: TypeAlias = Figure | Table | Plot | Headline
 
 
 def median(value: Value) -> float:

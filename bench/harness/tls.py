@@ -8,7 +8,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
@@ -19,7 +19,9 @@ from bench.harness.relay import delayed
 from bench.harness.section import Unavailable
 from redlock_fast.testing import LocalMaster, LocalMasters, find_server
 
-ROUND_TRIP_MS = 1
+NEAR_MS = (1,)
+UNEQUAL_MS = (0.5, 1, 2, 3, 5)
+"""Round trips: to one hosted server, and to five in different zones."""
 
 
 def certificate(folder: Path) -> tuple[str, str, str]:
@@ -75,7 +77,10 @@ def with_tls(count: int) -> Iterator[tuple[LocalMasters, list[str]]]:
 
 
 @contextmanager
-def hosted() -> Iterator[tuple[LocalMasters, list[str]]]:
-    """The same for one server that is `ROUND_TRIP_MS` away, as a hosted one is."""
-    with with_tls(1) as (servers, direct), delayed(direct, ROUND_TRIP_MS) as urls:
+def hosted(round_trips_ms: Sequence[float] = NEAR_MS) -> Iterator[tuple[LocalMasters, list[str]]]:
+    """The same for one server at each of these distances."""
+    with (
+        with_tls(len(round_trips_ms)) as (servers, direct),
+        delayed(direct, *round_trips_ms) as urls,
+    ):
         yield servers, urls

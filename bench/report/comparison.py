@@ -8,7 +8,7 @@ from typing import Any
 from bench.report.plots import rounded
 
 LEGEND = """\
-A lock is one acquire and one release. Relative: divided by the best rate of another Python library.
+A lock is acquire, extend if stated, and release. Relative: to the best other Python library.
 Spread: the interquartile range of a row's rounds. Rows run one by one, so use an idle machine."""
 
 

@@ -18,6 +18,7 @@ LINE = 20
 BAR = 14
 GAP = 8
 PLOT = WIDTH - LEFT - RIGHT
+LEGEND = "Bars: median. Whiskers: slowest and fastest round."
 
 LIGHT = {"text": "#1f2328", "line": "#d0d7de", "floor": "#6e7781", "ours": "#1f6feb"}
 LIGHT["peer"] = "#bc4c00"
@@ -79,7 +80,8 @@ def frame(height: float, title: str, told: str, body: Sequence[str]) -> str:
 
 
 def bars(title: str, rows: Sequence[Bar]) -> str:
-    """Horizontal bars from 0, each under its label, with a thin line for the range."""
+    """Horizontal bars from 0, the longest first, each under its label and with its range."""
+    rows = sorted(rows, key=lambda row: -row.value)
     top = max((row.high or row.value for row in rows), default=1) or 1
     body = []
     y = TOP
@@ -101,4 +103,5 @@ def bars(title: str, rows: Sequence[Bar]) -> str:
         body.append(label(last + 6, middle + 5, rounded(row.value)))
         y += BAR + GAP
     told = "; ".join(f"{row.label}: {rounded(row.value)}" for row in rows)
-    return frame(y + 4, title, told, body)
+    body.append(label(LEFT, y + 15, LEGEND))
+    return frame(y + LINE + 4, title, told, body)

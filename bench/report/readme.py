@@ -6,23 +6,22 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.harness.section import Figure, median
+from bench.harness.section import Headline, median
 from bench.report.results import ROOT, Section
 
 README = ROOT / "README.md"
-HEAD = "| Servers | Callers | Rate |\n|---|---|---|\n"
+HEAD = "| Servers | Callers | Locks/s | Compared with another library |\n|---|---|--:|---|\n"
 _TABLE = re.compile(r"(^## Speed\n(?:(?![|#]).*\n)*)(?:\|.*\n)+", re.MULTILINE)
 
 
 def with_table(text: str, sections: Sequence[Section]) -> str:
-    """The text of the README, with a row for each figure that has `readme`."""
+    """The text of the README, with a row for each `Headline`."""
     table = HEAD
     for item in (item for section in sections for item in section.items):
-        if isinstance(item, Figure) and item.readme:
-            servers, callers, peer = item.readme
-            ratio = median(item.value)
-            shown = f"{ratio:.{0 if ratio >= 10 else 1}f}"
-            table += f"| {servers} | {callers} | {shown} times that of {peer} |\n"
+        if isinstance(item, Headline):
+            rate, ratio = float(f"{median(item.rate):.2g}"), median(item.ratio)
+            compared = f"{ratio:.{0 if ratio >= 10 else 1}f} times {item.peer}"
+            table += f"| {item.servers} | {item.callers} | {rate:,.0f} | {compared} |\n"
     text, found = _TABLE.subn(lambda match: match[1] + table, text, count=1)
     if not found:
         raise ValueError('README.md has no table under the heading "Speed"')

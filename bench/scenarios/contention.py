@@ -58,7 +58,7 @@ def contend(name: str, urls: list[str], effort: Effort, ready: Ready) -> list[tu
         lock = partial(redis_lock.Lock, client, "contended", expire=10)
     holds = []
     with client:
-        end = ready() + (effort.seconds if effort.smoke else 12.5 * effort.seconds)
+        end = ready() + (effort.seconds if effort.smoke else 10 * effort.seconds)
         while (asked := time.monotonic()) < end or not holds:
             with lock():
                 granted = time.monotonic()

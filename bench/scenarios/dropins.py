@@ -72,8 +72,8 @@ CASES = (
     (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
 )
 README = {
-    RedisBlock: ["one, loopback", "one thread, drop-in", "redis-py's `Lock`"],
-    RedlockPy: ["five, loopback", "one thread, drop-in", "redlock-py"],
+    RedisBlock.name: ["one, loopback", "one thread, drop-in", "redis-py's `Lock`"],
+    RedlockPy.name: ["five, loopback", "one thread, drop-in", "redlock-py"],
 }
 TARGETS = {PythonRedisLock: 1.7}
 BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
@@ -82,7 +82,7 @@ BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 def run(effort: Effort) -> Iterator[Item]:
     import sentry_sdk
 
-    rates, ratios = [], []
+    rates, ratios, headlines = [], [], []
 
     def measure(
         label: str, original: type[Contestant], drop_in: type[Contestant], count: int, load: Load
@@ -92,14 +92,15 @@ def run(effort: Effort) -> Iterator[Item]:
         ratio = found.ratio("drop-in", "original")
         rates.append([label, count, *map(found.median, found.results), ratio])
         ratios.append([label, count, ratio])
+        if label in README:
+            headlines.append(found.headline("drop-in", "original", *README[label]))
         return ratio
 
     with LocalMasters(5) as servers:
         for original, *case in CASES:
             ratio = measure(original.name, original, *case)
-            target, readme = TARGETS.get(original), README.get(original)
-            if target or readme:
-                yield Figure(f"{original.name}: ratio", ratio, at_least=target, readme=readme)
+            if target := TARGETS.get(original):
+                yield Figure(f"{original.name}: ratio", ratio, at_least=target)
         sentry_sdk.init(dsn="")  # patches redis-py for good, and sends nothing
         for bypass in False, True:
             compat.bypass_tracers = bypass
@@ -109,5 +110,6 @@ def run(effort: Effort) -> Iterator[Item]:
                     ratio = measure(label, original, *case)
                     target = BYPASS_TARGETS[original] if bypass else 1
                     yield Figure(f"{label}: ratio", ratio, at_least=target)
+    yield from headlines
     yield Table(["Library", "Servers", "Original", "Drop-in", "Ratio"], rates, published=False)
     yield Table(["Library", "Servers", "Rate of the drop-in / original"], ratios)

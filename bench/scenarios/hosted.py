@@ -1,8 +1,8 @@
 """One server behind TLS, 1 ms away
 
-This is the usual hosted setup. A lock takes two round trips with any library, so a single thread
-gains little, unless `confirm_release=False` saves the second one. The gain grows with the number of
-callers.
+This is the usual hosted setup. A lock takes at least two round trips with any library, so a single
+thread gains little, unless `confirm_release=False` saves the second one. The gain grows with the
+number of callers. A gain above 1 is in favour of redlock_fast, for rates and for times.
 
 The other library is redis-py's `Lock`, or python-redis-lock in the rows with one name. The tasks
 run in four processes and hold each lock for 2 ms. The processes on one name hold it for 1 ms.
@@ -28,10 +28,11 @@ README = "one, TLS, 1 ms round trip"
 
 
 def row(label: str, found: Comparison, field: str = "pairs_per_s", ours: str = OURS) -> list[Any]:
-    """Our median, the peer's, and their ratio in each round. Times become milliseconds."""
-    scale = 1000 if field.endswith("_us") else 1
-    medians = (found.median(name, field) / scale for name in (ours, PEER))
-    return [label, *medians, found.ratio(ours, PEER, field)]
+    """Our median, the peer's, and our gain in each round, to two digits. Times become ms."""
+    is_time = field.endswith("_us")
+    medians = (found.median(name, field) / (1000 if is_time else 1) for name in (ours, PEER))
+    gains = found.ratio(PEER, ours, field) if is_time else found.ratio(ours, PEER, field)
+    return [label, *medians, [float(f"{gain:.2g}") for gain in gains]]
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -46,24 +47,28 @@ def run(effort: Effort) -> Iterator[Item]:
         longer = replace(effort.brief, seconds=4 * effort.seconds)
         mixed = contend(many_names, 4, urls[0], longer)
         hot = contend(one_name, 8, urls[0], longer)
-    rows = [
-        row("One thread (locks/s)", one),
-        row("One thread, `confirm_release=False` (locks/s)", one, ours=Unconfirmed.name),
-        row("One thread beside a computing thread: p50 (ms)", busy, "p50_us"),
-        row("32 threads, different names (locks/s)", threads),
-        row("400 tasks, 1,000 names (locks/s)", mixed),
-        row("400 tasks, 1,000 names: p99 wait (ms)", mixed, "p99_us"),
-        row("8 processes, one name (locks/s)", hot),
-        row("8 processes, one name: idle between holders (ms)", hot, "idle_us"),
+    rates = [
+        row("One thread", one),
+        row("One thread, `confirm_release=False`", one, ours=Unconfirmed.name),
+        row("32 threads, different names", threads),
+        row("400 tasks, 1,000 names", mixed),
+        row("8 processes, one name", hot),
     ]
-    yield Table([f"Load on {version}", "redlock_fast", "Other library", "Ratio"], rows)
-    for callers, ratio, target in (
-        ("one thread", one.ratio(OURS, PEER), 1),
-        ("one thread, `confirm_release=False`", one.ratio(Unconfirmed.name, PEER), None),
-        ("400 tasks in 4 processes, 1,000 names", mixed.ratio(OURS, PEER), None),
+    times = [
+        row("Beside a computing thread: p50", busy, "p50_us"),
+        row("400 tasks: p99 wait", mixed, "p99_us"),
+        row("8 processes: idle between holders", hot, "idle_us"),
+    ]
+    columns = ["redlock_fast", "Other library", "Gain"]
+    yield Table([f"Locks/s on {version}", *columns], rates)
+    yield Table(["Time (ms)", *columns], times)
+    for callers, found, ours in (
+        ("one thread", one, OURS),
+        ("one thread, `confirm_release=False`", one, Unconfirmed.name),
+        ("400 tasks in 4 processes, 1,000 names", mixed, OURS),
     ):
-        readme = [README, callers, "redis-py's `Lock`"]
-        yield Figure(f"{callers}: rate / peer", ratio, at_least=target, readme=readme)
+        yield found.headline(ours, PEER, README, callers, "redis-py's `Lock`")
+    yield Figure("one thread: rate / peer", one.ratio(OURS, PEER), at_least=1)
     ideal = load.count * one.median(OURS)
     scaling = [rate / ideal for rate in threads.values(OURS)]
     yield Figure("32 threads: rate / 32 times that of one thread", scaling, at_least=0.75)

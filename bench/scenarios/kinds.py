@@ -30,7 +30,7 @@ def contend(
     urls: Sequence[str], effort: Effort, roles: Sequence[Callable[[Redlock], Any]]
 ) -> list[list[Turn]]:
     """The turns of one process for each role, which makes its context."""
-    seconds = 15 * effort.seconds
+    seconds = 10 * effort.seconds
     started = FORK.Value("i", 0)
 
     def work(ready: Ready) -> tuple[int, list[Turn]]:

@@ -36,9 +36,9 @@ def run(effort: Effort) -> Iterator[Item]:
         found = compare(servers, [Row(client) for client in one], effort)
     yield found.table("1 server")
     yield Figure("1 server: with-block rate / C", found.ratio(BLOCK), at_least=0.75)
-    readme = ["one, loopback", "one thread", "redis-py's `Lock`"]
+    yield found.headline(BLOCK, RedisBlock.name, "one, loopback", "one thread", "redis-py's `Lock`")
     ratio = found.ratio(BLOCK, RedisBlock.name)
-    yield Figure("1 server: with-block rate / redis-py Lock", ratio, readme=readme, published=True)
+    yield Figure("1 server: with-block rate / redis-py Lock", ratio, published=True)
 
     with LocalMasters(5) as servers:
         five = [RedlockFast, WaitingBlock, Glide, RedlockPy, Pottery]
@@ -49,8 +49,8 @@ def run(effort: Effort) -> Iterator[Item]:
     yield Figure("5 servers: rate / C", found.ratio(OURS), at_least=0.8)
     yield Figure("5 servers: rate / redlock-py", found.ratio(OURS, RedlockPy.name), at_least=3.5)
     yield Figure("5 servers: rate / pottery", found.ratio(OURS, Pottery.name), at_least=20)
-    readme = ["five, loopback", "one thread", "redlock-py"]
+    yield found.headline(BLOCK, RedlockPy.name, "five, loopback", "one thread", "redlock-py")
     ratio = found.ratio(BLOCK, RedlockPy.name)
-    yield Figure("5 servers: with-block rate / redlock-py", ratio, readme=readme, published=True)
+    yield Figure("5 servers: with-block rate / redlock-py", ratio, published=True)
     extra = found.median(OURS, "cpu_us") - found.median(TEXTBOOK, "cpu_us")
     yield Figure("5 servers: CPU above C", extra, "µs", at_most=20)

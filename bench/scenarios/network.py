@@ -30,7 +30,6 @@ def run(effort: Effort) -> Iterator[Item]:
         rows = [row(f"{count} servers", servers, servers.urls[:count]) for count in (3, 7)]
         with delayed(servers.urls[:5], 0.5) as urls:
             rows.append(row("0.5 ms round trip", servers, urls))
-            rows.append(row("0.5 ms round trip, 1 server", servers, urls[:1]))
         with delayed(servers.urls[:1], 5) as urls:
             rows.append(row("One server replies 5 ms late", servers, urls + servers.urls[1:5]))
     with LocalMasters(5, unix=True) as servers:

@@ -42,6 +42,7 @@ def run(effort: Effort) -> Iterator[Item]:
         yield Figure(f"{label}: rate / redlock-py", ratio, at_least=of_peer, published=True)
         yield Figure(f"{label}: slowest thread / mean", found.values(ours, "slowest"), at_least=0.5)
         yield Figure(f"{label}: socket reads by the servers per pair", reads, at_most=most_reads)
-    readme = ["five, loopback", "64 threads", "redlock-py"]
-    ratio = found.ratio(BLOCKS, f"{RedlockPy.name}, 64 threads")
-    yield Figure("64 threads: with-block rate / redlock-py", ratio, readme=readme, published=True)
+    peer = f"{RedlockPy.name}, 64 threads"
+    yield found.headline(BLOCKS, peer, "five, loopback", "64 threads", "redlock-py")
+    ratio = found.ratio(BLOCKS, peer)
+    yield Figure("64 threads: with-block rate / redlock-py", ratio, published=True)

@@ -23,6 +23,9 @@ from bench.harness.clients import (
     CompatPottery,
     CompatRedisBlock,
     CompatRedlockPy,
+    Extending,
+    ExtendingPottery,
+    ExtendingRedisLock,
     Glide,
     Pottery,
     PythonRedisLock,
@@ -37,32 +40,41 @@ from bench.harness.floor import FloorClock
 from bench.harness.relay import delayed
 from bench.harness.section import Unavailable
 from bench.harness.servers import expect_no_keys
-from bench.harness.tls import hosted
+from bench.harness.tls import UNEQUAL_MS, hosted
 from redlock_fast.testing import LocalMasters
 
-ROUNDS, ROUND_S = 8, 0.12
+ROUNDS, ROUND_S = 8, 0.1
 PATIENCE_S = 60
 
 HOSTED, ONE, FIVE = "1 server, TLS, 1 ms away", "1 server, loopback", "5 servers, loopback"
 THREE, SEVEN, UNIX = "3 servers, loopback", "7 servers, loopback", "5 servers, Unix sockets"
 DISTANT, SLOW = "5 servers, 0.5 ms away", "5 servers, one 5 ms late"
+ZONES = "5 servers, TLS, 0.5-5 ms away"
 
 SINGLE = [WaitingBlock, RedisBlock, PythonRedisLock]
 REDLOCKS = [WaitingBlock, RedlockPy, Pottery]
+EXTENDING = [Extending, ExtendingRedisLock, ExtendingPottery]
 MAIN = [  # servers, callers, libraries
     (HOSTED, 1, SINGLE),
-    (HOSTED, 32, SINGLE),
+    (HOSTED, 1, [Extending, ExtendingRedisLock]),
+    (HOSTED, 32, [WaitingBlock, RedisBlock]),
     (HOSTED, 100, [aio.AsyncWithBlock, aio.AsyncRedisLock]),
-    (ONE, 1, [*SINGLE, CompatRedisBlock, RedlockPy]),
+    (ZONES, 1, REDLOCKS),
+    (ZONES, 1, [Extending, ExtendingPottery]),
+    (ONE, 1, [WaitingBlock, RedisBlock, CompatRedisBlock, RedlockPy]),
     (FIVE, 1, [*REDLOCKS, CompatRedlockPy]),
-    (FIVE, 32, REDLOCKS),
+    (FIVE, 32, [WaitingBlock, RedlockPy]),
     (FIVE, 100, [aio.AsyncWithBlock, aio.AsyncPottery, aio.AsyncGlide]),
 ]
 LONG = [
     (HOSTED, 1, [Unconfirmed]),
+    (HOSTED, 32, [PythonRedisLock]),
+    (ZONES, 32, [WaitingBlock, RedlockPy]),
+    (ONE, 1, [PythonRedisLock, *EXTENDING]),
     (ONE, 1, [RedlockFast, Glide, Pottery, aio.AsyncWithBlock, aio.AsyncRedisLock]),
     (FIVE, 1, [RedlockFast, CompatPottery, Glide]),
     (FIVE, 1, [aio.AsyncWithBlock, aio.OnUvloop, aio.AsyncGlide, aio.AsyncPottery]),
+    (FIVE, 32, [Pottery]),
     (FIVE, 100, [aio.OnUvloop]),
     *((FIVE, callers, [*REDLOCKS, Glide]) for callers in (8, 64)),
     *((where, 1, [*REDLOCKS, Glide]) for where in (THREE, SEVEN, DISTANT, SLOW)),
@@ -93,6 +105,8 @@ def servers(masters):
     def start(where):
         if where == HOSTED:
             return stack.enter_context(hosted())
+        if where == ZONES:
+            return stack.enter_context(hosted(UNEQUAL_MS))
         if where == UNIX:
             return (found := stack.enter_context(LocalMasters(5, unix=True))), found.urls
         if where == DISTANT:
@@ -178,7 +192,8 @@ def cases(table, *marks):
     for where, callers, libraries in table:
         for library in libraries:
             kind = "task" if issubclass(library, aio.AsyncContestant) else "thread"
-            setup = f"{where}; {callers} {kind}{'s' * (callers > 1)}"
+            load = "extend" if library in EXTENDING else f"{callers} {kind}{'s' * (callers > 1)}"
+            setup = f"{where}; {load}"
             name = f"{setup}: {library.name}"
             yield pytest.param(setup, where, callers, library, id=name, marks=marks)
 

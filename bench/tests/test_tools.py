@@ -3,9 +3,12 @@
 import json
 import os
 import re
+import select
+import socket
 import subprocess
 import sys
 import time
+from urllib.parse import urlsplit
 
 import pytest
 import redis
@@ -16,11 +19,12 @@ from bench.harness import callgrind, runner
 from bench.harness.clients import RedlockFast
 from bench.harness.compare import Row, compare
 from bench.harness.floor import FloorClock
+from bench.harness.loads import Paced
 from bench.harness.processes import in_processes
 from bench.harness.relay import delayed
-from bench.harness.section import EFFORTS, Figure
+from bench.harness.section import EFFORTS, Effort, Figure, Headline
 from bench.harness.servers import info
-from bench.report import page, readme
+from bench.report import page, plots, readme
 from bench.report.results import ROOT, Section
 from bench.tests.test_comparison import ROUND_S
 from redlock_fast.testing import LocalMasters
@@ -49,9 +53,10 @@ def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeyp
     broken = {"batches"}
 
     def run_section(name, effort, folder):
-        row = ["one", name, "a peer"]
-        figure = Figure(f"figure of {name}", 1.26, at_least=2, published=True, readme=row)
-        section = Section(name, items=[figure, Figure("a detail", 1)], error="x" * (name in broken))
+        row = Headline("one", name, "a peer", 18_241, 1.26)
+        figure = Figure(f"figure of {name}", 1.26, at_least=2, published=True)
+        items = [figure, row, Figure("a detail", 1)]
+        section = Section(name, items=items, error="x" * (name in broken))
         section.save(folder)
         return section
 
@@ -71,7 +76,7 @@ def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeyp
     assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.names())
     assert not re.search("missed|a detail", page.PAGE.read_text())
     head, _, tail = readme.README.read_text().partition(readme.HEAD)
-    assert tail.count("| 1.3 times that of a peer |\n") == len(scenarios.names())
+    assert tail.count("| 18,000 | 1.3 times a peer |\n") == len(scenarios.names())
     assert before.startswith(head)
     assert before.endswith(tail.partition("\n\n")[2])
 
@@ -122,6 +127,29 @@ def test_the_relay_delays_replies(masters):
         start = time.monotonic()
         assert client.echo("hello") == b"hello"
         assert time.monotonic() - start >= 0.02
+
+
+def test_a_distant_server_does_not_delay_a_near_one(masters):
+    with (
+        delayed(masters.urls[:1] * 2, 60_000, 1) as (far, near),
+        socket.create_connection(("127.0.0.1", urlsplit(far).port)) as waiting,
+        redis.Redis.from_url(near, socket_timeout=20) as client,
+    ):
+        waiting.sendall(b"RPUSH relayed 1\r\n")
+        assert client.blpop("relayed", 10)
+        assert client.ping()
+        assert not select.select([waiting], [], [], 0)[0]
+
+
+def test_a_paced_load_makes_its_number_of_locks_and_is_never_early(masters):
+    found = compare(masters, [Row(RedlockFast, Paced(100))], Effort(0.1, 1, True), floor=None)
+    assert found.values(RedlockFast.name, "pairs") == [10]
+    assert found.median(RedlockFast.name) <= 100
+
+
+def test_a_plot_has_its_longest_bar_first():
+    rows = [plots.Bar("short", 1, "peer"), plots.Bar("long", 2, "ours")]
+    assert re.findall(r">(short|long)<", plots.bars("", rows)) == ["long", "short"]
 
 
 @pytest.mark.parametrize(
