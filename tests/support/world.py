@@ -117,6 +117,7 @@ def forms(data: bytes) -> list[str]:
 SCRIPTS = {
     "release": scripts.RELEASE,
     "extend": scripts.EXTEND,
+    "renew": scripts.RENEW,
     "look": scripts.LOOK,
     "adopt": scripts.ADOPT,
     "guarded adopt": scripts.GUARDED_ADOPT,
@@ -493,6 +494,8 @@ class Master:
             return self.free(key)
         if name == "raise":
             self.keys[scripts.COUNT_KEY] = (b"%d" % max(count, int(words[2])), 1 << 62)
+        elif name == "renew":
+            self.keys[key] = (token, max(self.keys[key][1], now + int(words[2]) * MS))
         elif name in ("extend", "adopt"):
             self.keys[key] = (token, now + int(words[2]) * MS)
             if name == "adopt":

@@ -105,6 +105,8 @@ class MasterOptions:
         hints: returns the addresses of the nodes that a Cluster's client object knows now.
         seeds_vote: False if that object has forgotten the user's seeds, so that these are hints.
         sync_client: it was copied from a client that does not use asyncio.
+        current_login: returns what replaces `username` and `password` for a new connection. It is
+            called under the client's lock, so it must run no Python code.
     """
 
     address: str
@@ -125,6 +127,9 @@ class MasterOptions:
     hints: Callable[[], list[Endpoint]] | None = field(default=None, repr=False, compare=False)
     seeds_vote: bool = True
     sync_client: bool = field(default=False, compare=False)
+    current_login: Callable[[], tuple[str | None, Secret | None]] | None = field(
+        default=None, repr=False, compare=False
+    )
 
 
 def listed(masters: MasterSpec | Sequence[MasterSpec]) -> Sequence[MasterSpec]:

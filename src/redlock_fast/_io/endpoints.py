@@ -106,6 +106,8 @@ def _getaddrinfo(*args: object) -> Any:
 
 def credentials_of(server: MasterOptions) -> tuple[str | None, Secret | None]:
     """The user name and password for AUTH, from the credential provider if there is one."""
+    if server.current_login is not None:
+        return server.current_login()
     if server.credential_provider is None:
         return server.username, server.password
     try:

@@ -60,10 +60,16 @@ def await_delete(session: Session, release: Round, kind: Kind) -> Plan[None]:
 
 def release_token(session: Session, key: bytes, token: bytes, name: str | bytes = "") -> Plan[bool]:
     """Release by token alone. A lock of this client with that token is lost. Raises `NoQuorum`."""
+    round = single_round(RELEASE, session.engine.n, key, token, -1, ALL_MASTERS)
+    return run_release(session, round, name)
+
+
+def run_release(session: Session, round: Round, name: str | bytes) -> Plan[bool]:
+    """As `release_token`, for a caller that reads its round afterwards."""
+    key, token = round.key_of(0), round.token_of(0)
     hold = session.queues.holds.get(key)
     if hold is not None and token_of(hold.token) == token:
         session.lose_all([hold], _loss(hold, session.refresh_deadline(hold)), False)
-    round = single_round(RELEASE, session.engine.n, key, token, -1, ALL_MASTERS)
     round.wait_ns = FOREVER  # unlike `release`, it has no result without the replies
     now = yield round
     yield from await_delete(session, round, PLAIN)
@@ -203,7 +209,9 @@ def adopt(
                 continue
         if not session.grant_adopted(hold, now):
             engine.counters.count(LOSSES)
-            engine.clean_up(round)
+            is_minority = engine.n > 1 and round.verdict(0) == NO
+            if is_minority or not session.settings.servers_decide:
+                engine.clean_up(round)
             return None
         engine.counters.count(EXTENDED)
         session.expose(hold)

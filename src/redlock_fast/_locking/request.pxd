@@ -12,7 +12,7 @@ cdef class Settings:
     cdef public int64_t retries, retry_delay_ns, max_ttl_ms
     cdef public double drift_factor
     cdef public object draw, jitter
-    cdef public bint local_state
+    cdef public bint local_state, servers_decide
 
     cpdef bytes token(self)
 
@@ -30,7 +30,7 @@ cdef class Kind:
 @cython.final
 cdef class Request:
     cdef readonly Kind kind
-    cdef readonly int64_t ttl_ms, wait_ns, max_hold_ns
+    cdef readonly int64_t ttl_ms, wait_ns, max_hold_ns, poll_ns
     cdef readonly bint renew, fence, fair
 
     cpdef bint matches(

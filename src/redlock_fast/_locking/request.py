@@ -30,6 +30,9 @@ class Settings:
         local_state: False: other code may change keys, so a lock that this client holds is never
             handed over locally, does not keep another caller from asking the masters, and is not
             deleted when it is lost.
+        servers_decide: other code may use this client's tokens, and its holders check no deadline.
+            So renewal never shortens a key, and goes on until the masters say that it is gone. Only
+            for plain locks without a quarantine or `max_hold`.
     """
 
     def __init__(
@@ -48,6 +51,7 @@ class Settings:
         self.jitter = jitter
         self.max_ttl_ms = max_ttl_ms
         self.local_state = True
+        self.servers_decide = False
 
     def token(self) -> bytes:
         """One fresh token of `draw`. The usual source is called in C, without a list."""
@@ -100,6 +104,7 @@ class Request:
         fence: give the lock a fencing token.
         fair: never pass a client that waits in the servers' queue.
         kind: a plain lock, a semaphore's permit, or a read lock.
+        poll_ns: the longest pause between two polls of a waiter, unless servers are slow.
     """
 
     def __init__(
@@ -111,6 +116,7 @@ class Request:
         fence: bool = False,
         fair: bool = False,
         kind: Kind = PLAIN,
+        poll_ns: int = FOREVER,
     ) -> None:
         self.ttl_ms = ttl_ms
         self.wait_ns = wait_ns
@@ -119,6 +125,7 @@ class Request:
         self.fence = fence
         self.fair = fair
         self.kind = kind
+        self.poll_ns = poll_ns
 
     def of_kind(self, kind: Kind) -> Request:
         """The same options for another kind of lock."""

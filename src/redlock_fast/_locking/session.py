@@ -52,6 +52,7 @@ from redlock_fast._locking.telemetry import (
 from redlock_fast._locking.traces import Traces
 from redlock_fast._locking.waiting.position import ServerQueues
 from redlock_fast._locking.waiting.wait_queue import TURN_NS, WaitQueues
+from redlock_fast._protocol.commands import RENEW
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.round import Round, new_round, single_round
 from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, NS_PER_MS, YES, is_quorum, ns_of
@@ -275,9 +276,9 @@ class Session:
         Python may have been late, and the native renewer has kept the lock meanwhile.
         """
         now = self.driver.now()
-        if now < hold.deadline_ns or hold.expiry is None or hold.expiry.handle is None:
+        if now < hold.deadline_ns or hold.expiry is None:
             return now
-        if self.closed or self.driver.catch_up():
+        if hold.expiry.handle is None or self.closed or self.driver.catch_up():
             now = self.driver.now()
             self.is_over(hold, now)
         return now
@@ -287,10 +288,14 @@ class Session:
         if now < hold.deadline_ns:
             return False
         expiry = hold.expiry
-        if expiry is None or expiry.handle is None:
+        if expiry is None:
             return True
-        expiry.handle.postpone(now, hold.voters())
+        if expiry.handle is not None:
+            expiry.handle.postpone(now, hold.voters())
         until = self._renewed_until_ns(hold, expiry)
+        if until <= now and expiry.renewed and self.settings.servers_decide and not self.closed:
+            expiry.overdue = True
+            until = expiry.bound_ns(now)
         if until > now:
             hold.deadline_ns = until
             return False
@@ -418,7 +423,8 @@ class Session:
         until = min(expiry.bound_ns(round.start_ns), self._sure_ns(hold, expiry, round, item, now))
         self.engine.counters.count(EXTENDED)
         self.engine.counters.time(MARGIN, hold.deadline_ns - now)
-        hold.deadline_ns = max(hold.deadline_ns, until)
+        hold.deadline_ns = until if expiry.overdue else max(hold.deadline_ns, until)
+        expiry.overdue = False
         hold.ttl_ms = expiry.ttl_ms
         if expiry.repair is None:
             expiry.repair = KeyRepair.__new__(KeyRepair)
@@ -431,6 +437,8 @@ class Session:
         """The round that gives masters the key of a held lock again, for what is left of it."""
         expiry = self.expiry_of(hold)
         if hold.state is not HELD or now >= hold.deadline_ns or expiry.repair is None:
+            return None
+        if expiry.overdue:
             return None
         ttl_ms = (hold.deadline_ns + expiry.drift_ns - now) // NS_PER_MS
         command = hold.request.kind.acquire
@@ -456,6 +464,8 @@ class Session:
             )
             if hold.request.kind.shared and expiry.handle is not None:
                 expiry.handle.renew_with(hold.request.kind.extend)
+            elif self.settings.servers_decide and expiry.handle is not None:
+                expiry.handle.renew_with(RENEW)
             self._postpone(hold, expiry, now)
 
     def _postpone(self, hold: Hold, expiry: Expiry, now: int) -> None:

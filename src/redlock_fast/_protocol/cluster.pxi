@@ -158,6 +158,9 @@ cdef class Cluster(Master):
         while node.parked:
             command = node.parked[0]
             round = command.round
+            if round.withdrawn:
+                self._abandon(node.parked.popleft(), node, "timeout", "its caller has gone on")
+                continue
             if (round.must_arrive or is_open(round)) and node.has_room(round, now):
                 node.parked.popleft()
                 round.parts[self.index].in_flight -= 1

@@ -120,7 +120,9 @@ cdef class Locator:
         cdef object options = self.options
         cdef Dial dial = Dial(now, self.timeouts.connect_ns)
         cdef bint has_login = options.credential_provider is None
-        if has_login:
+        if options.current_login is not None:
+            dial.username, dial.password = options.current_login()
+        elif has_login:
             dial.username, dial.password = options.username, options.password
         # With TLS, the lookup also checks whether the certificate files have changed.
         if has_login and options.host is None and not options.seeds and options.tls is None:

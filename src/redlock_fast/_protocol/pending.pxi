@@ -31,10 +31,10 @@ cdef class PendingDeletes:
             while self.any and load_of(connection) < 2 * MAX_IN_FLIGHT - ROOM:
                 round, item, count = self.entries.popleft()
                 taken = min(count, DELETES_AT_ONCE)
-                if taken < count and round.lapse_ns >= now:
+                if taken < count and not _is_void(round, now):
                     self.entries.appendleft((round, item + taken, count - taken))
                 self.any = len(self.entries) > 0
-                if round.lapse_ns >= now:
+                if not _is_void(round, now):
                     b.n = 0
                     for j in range(item, item + taken):
                         round.put(&b, j, False, 0)
@@ -44,8 +44,8 @@ cdef class PendingDeletes:
         return 0
 
     cdef int drop_expired(self, int64_t now) except -1:
-        """Drop the oldest entries while their keys have expired."""
-        while self.any and (<Round> self.entries[0][0]).lapse_ns < now:
+        """Drop the oldest entries while they are void."""
+        while self.any and _is_void(self.entries[0][0], now):
             self.entries.popleft()
             self.any = len(self.entries) > 0
         return 0
@@ -56,6 +56,11 @@ cdef class PendingDeletes:
         self.entries.clear()
         self.any = False
         return entries
+
+
+cdef inline bint _is_void(Round round, int64_t now) noexcept:
+    """Have the keys of this delete expired, or was it withdrawn?"""
+    return round.lapse_ns < now or round.withdrawn
 
 
 cdef int _note_write(dict writes, Round round, int item) except -1:

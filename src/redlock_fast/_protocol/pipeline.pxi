@@ -151,6 +151,8 @@ cdef class Pipeline:
                 self.combines = False       # a proxy spreads the keys over several servers
         else:
             no_script = self.replies.kind == "NOSCRIPT"
+            if self.replies.kind == "MASTERDOWN":       # a proxy may have passed the command on
+                round.unheard |= <uint32_t> 1 << i
         result.item = item
         result.resends = t.resends
         self.replied += 1
@@ -171,6 +173,10 @@ cdef class Pipeline:
             return REFUSED
         if round.must_arrive:
             round.tally.gone[item] += 1
+            if meaning.vote == YES:
+                round.deleted |= <uint32_t> 1 << i
+            else:
+                round.absent |= <uint32_t> 1 << i
         self.served = True
         if not round.closed >> i & 1:
             set_outcome(round, i, meaning.outcome)
@@ -226,7 +232,7 @@ cdef class Pipeline:
 
     cdef bint _may_resend(self, Round round, Result* result, bint fragment) except -1:
         """May the command of this result, which the server has not run, be sent again?"""
-        if round.script == NO_SCRIPT or result.resends >= MAX_RESENDS:
+        if round.script == NO_SCRIPT or result.resends >= MAX_RESENDS or round.withdrawn:
             return False
         if fragment and self.queued == self.replied:
             return False        # the fragment would be taken for its reply
@@ -295,6 +301,7 @@ cdef class Pipeline:
             if t.round != NULL:
                 rows.append((<Round> t.round, t.item + t.done, t.k - t.done))
                 (<Round> t.round).parts[self.index].in_flight -= t.k - t.done
+                (<Round> t.round).unheard |= <uint32_t> 1 << self.index
             elif t.lease != NULL:
                 rows.append((None, 0, 0))
             drop_oldest(&self.tickets)

@@ -77,11 +77,16 @@ cdef class Round:
     cdef str why                    # ... in words, for the causes of silent masters
     cdef readonly bint interrupted  # it has lost a connection, and a new round may get one
     cdef readonly bint wanted       # RELEASE: other clients wait for the lock
+    cdef public bint withdrawn      # a delete that is not to be sent from now on
     # per master, as bits
     cdef readonly uint32_t asked    # may hold our key, so is asked at all
     cdef public uint32_t awaiting   # not ready yet; gets its commands should it become so
     cdef public uint32_t closed     # given up on: later votes from there do not count
     cdef uint32_t overdue           # had not replied when its time was up
+    # ... and for the delete of one item, whenever the replies come:
+    cdef readonly uint32_t deleted  # has deleted the key
+    cdef readonly uint32_t absent   # did not have our token
+    cdef readonly uint32_t unheard  # may have run it without a reply, so `absent` proves nothing
     # per master
     cdef Part* parts
     cdef Part few_parts[FEW]

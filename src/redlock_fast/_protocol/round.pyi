@@ -38,6 +38,10 @@ class Round:
     asked: int
     awaiting: int
     closed: int
+    withdrawn: bool
+    deleted: int
+    absent: int
+    unheard: int
     def __init__(
         self,
         kind: int,

@@ -102,6 +102,28 @@ def test_a_lock_is_extended_each_third_of_its_ttl(keeper: MaintenanceThread) -> 
     assert keeper.told == []
 
 
+@pytest.mark.parametrize("n", [1, 3])
+@pytest.mark.parametrize("survives", [True, False])
+def test_if_servers_decide_renewal_goes_on_past_the_deadline(n, survives):
+    keeper = MaintenanceThread(world := World(n))
+    world.settings.local_state, world.settings.servers_decide = False, True
+    keeper.add(lock := world.acquire(ttl_ms=3000))
+    ends_ns = world.now + (60_000 if survives else 3000) * MS
+    for i, master in enumerate(world.masters):
+        master.keys[b"k"], master.up = (lock.token, ends_ns), False
+        world.cut(i)
+    keeper.work(10_000)
+    assert (lock.state, lock.expiry.overdue, keeper.told) == (HELD, True, [])
+    for master in world.masters:
+        assert master.refusals < 130
+        master.up = True
+    keeper.work(2000)
+    assert (lock.state, lock.expiry.overdue) == ((HELD, False) if survives else (LOST, True))
+    for master in world.masters:
+        assert master.count("SET") == 1
+        assert master.pttl(b"k", world.now) == (ends_ns - world.now if survives else -1)
+
+
 def test_renewals_dial_a_server_that_is_away_ten_times_a_second():
     keeper = MaintenanceThread(world := World(1))
     (master,) = world.masters

@@ -249,3 +249,22 @@ def test_the_readers_clock_does_not_drift_if_time_passes_in_a_script(twins, name
     ((_, longest),) = twins.real.zrange("k", -1, -1, withscores=True)
     assert longest != 6000
     assert int(twins.real.get("expiry")) == longest + 1
+
+
+@pytest.mark.parametrize("refused", ["", "gt", "gt pttl"])
+@pytest.mark.parametrize("ms", [HOUR_MS, 3 * HOUR_MS, None])
+def test_a_renewal_shortens_a_key_only_without_both_gt_and_pttl(twins, refused, ms):
+    prefix = f"""local real, redis = redis.pcall, setmetatable({{}}, {{__index = redis}})
+        redis.pcall = function(...)
+            local words = {{...}}
+            if ('{refused}'):find(words[4] or words[1]) then return {{err = 'ERR'}} end
+            return real(...)
+        end
+    """
+    assert twins.run("renew", [b"k"], b"a", HOUR_MS) == -1
+    twins.set(b"k", b"a")
+    assert [twins.run("renew", [b"k"], token, HOUR_MS) for token in (b"a", b"b")] == [1, 0]
+    twins.real.set("k", "a", px=ms)
+    assert twins.real.eval(prefix.encode() + scripts.RENEW.text, 1, "k", "a", 2 * HOUR_MS) == 1
+    hours = 2 if "pttl" in refused or ms == HOUR_MS else 3 if ms else 0
+    assert round(twins.real.pttl("k") / HOUR_MS) == hours

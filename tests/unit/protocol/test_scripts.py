@@ -29,6 +29,7 @@ def test_c157_texts_are_constants() -> None:
     assert {name: script.sha.decode() for name, script in ALL.items()} == {
         "release": "aad28a30ccb478a1df0cde236b27c050657ab765",
         "extend": "143cd81e39fabd68a795a4226eb768363e7c85b5",
+        "renew": "54b9180ff35f4ec00d67264e7040357f13c88e42",
         "look": "9c822ddf85642b353dc3e8b530ced59cd681938b",
         "adopt": "78fe2a9c682df01b5b1a75ad1885ece300324442",
         "guarded adopt": "a6f0c1ae9fb411f9be175b490201b39771219ecb",

@@ -96,6 +96,8 @@ class Expiry:
         repair: made with the first confirmed extension.
         renewed: the lock is extended automatically.
         watched: its loss is to be reported by the deadline.
+        overdue: the deadline has passed, but renewal goes on; see `Settings.servers_decide`. Until
+            a quorum confirms the lock it is not held, and `Hold.deadline_ns` only times renewals.
         due_ns: when the `Schedule` is to look at it.
     """
 
@@ -112,6 +114,7 @@ class Expiry:
     repair: KeyRepair | None
     renewed: bool
     watched: bool
+    overdue: bool
     due_ns: int
 
     def set_terms(self, ttl_ms: int, limit_ns: int, drift_factor: float) -> None:

@@ -20,6 +20,7 @@ from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import log_lock, may_warn, no_quorum
+from redlock_fast._protocol.commands import RENEW
 from redlock_fast._protocol.round import Round, new_round
 from redlock_fast._protocol.rules import FOREVER, NO, YES
 
@@ -27,6 +28,7 @@ _CAPPED: Final = (
     "was extended, but not for the whole ttl: a shorter extension was lost with its connection, "
     "and the server may still run it"
 )
+_OVERDUE: Final = "may be lost: no renewal was confirmed within its ttl. Renewal goes on"
 
 
 def extend(
@@ -107,6 +109,10 @@ def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
     finally:
         end_turn(holds, turn)
     _retry_rest(session, holds, outcomes)
+    for hold in holds if session.settings.servers_decide else ():
+        is_overdue = hold.state is HELD and session.expiry_of(hold).overdue
+        if is_overdue and may_warn(session.warned, _OVERDUE, session.driver.now()):
+            log_lock(hold.name, _OVERDUE)
 
 
 def _retry_rest(
@@ -192,7 +198,8 @@ def _extend(
             expired.append(hold)
             continue
         ms = session.begin_extension(hold, ttl_ms or hold.ttl_ms, manual, now)
-        alike = hold.request.kind.extend, hold.voters()
+        only_longer = session.settings.servers_decide and not manual
+        alike = RENEW if only_longer else hold.request.kind.extend, hold.voters()
         group, ttls = groups.get(alike) or groups.setdefault(alike, ([], []))
         group.append(hold)
         ttls.append(ms)

@@ -473,6 +473,7 @@ class Waiter(QueueEntry):
             pause_ns = int(session.settings.retry_delay_ns * share)
             if servers.can_notify() or session.queues.local_hold(round.key_of(0), now) is not None:
                 pause_ns = max(pause_ns, min((now - self.since_ns) // POLL_SHARE, POLL_NS))
+            pause_ns = min(pause_ns, self.request.poll_ns)
             if position.entry and position.state is FAILED:
                 pause_ns = max(pause_ns, position.pause_ns)
             queue.poll_ns = servers.next_ns(pause_ns, 0 if too_late else now - round.start_ns, now)
