@@ -1,0 +1,182 @@
+"""The calls that are made on each library. An object of these classes stands for one lock object.
+
+A call is a method's name and its arguments. Its other methods are those of the lock.
+"""
+
+_BASIC = [("acquire",)] * 5 + [("release",)] * 4
+
+
+class Library:
+    """`variant` switches on what else a constructor can vary."""
+
+    servers, prefix, is_async = 3, "", False
+    timeouts = (100, 200)
+
+    def __getattr__(self, verb):
+        return getattr(self.lock, verb)
+
+    def acquire(self):
+        return self.lock.acquire(blocking=False)
+
+    def block(self):
+        if self.is_async:
+            return self._async_block()
+        with self.lock:
+            return None
+
+    async def _async_block(self):
+        async with self.lock:
+            pass
+
+
+class RedisPy(Library):
+    original, drop_in, servers = "redis.lock.Lock", "redis_lock", 1
+    timeouts = (100, 200.5, 300, None)
+    calls = (
+        *_BASIC,
+        *[("acquire", "chosen")] * 2,
+        *[("wait", seconds) for seconds in (0.03, 0.09)],
+        *[(verb,) for verb in ("block", "owned", "locked", "reacquire", "inherit")],
+        *[("extend", *args) for args in ((50, False), (70, True), (0, True), (-20, False))],
+    )
+
+    def __init__(self, module, clients, name, timeout, variant):
+        self.lock = module.Lock(clients[0], name, timeout, 0.01, False, thread_local=not variant)
+
+    def acquire(self, token=None):
+        return self.lock.acquire(token=token)
+
+    def wait(self, seconds):
+        return self.lock.acquire(blocking=True, blocking_timeout=seconds)
+
+    def inherit(self, token):
+        self.lock.local.token = token
+
+
+class RedisPyAsyncio(RedisPy):
+    original, drop_in, is_async = "redis.asyncio.lock.Lock", "redis_lock_asyncio", True
+
+
+class PythonRedisLock(Library):
+    original, drop_in, servers, prefix = "redis_lock.Lock", "python_redis_lock", 1, "lock:"
+    timeouts = (100, 200, 300, None)
+    calls = (
+        *_BASIC,
+        ("block",),
+        ("locked",),
+        ("extend",),
+        ("extend", 70),
+        ("reset",),
+        ("inherit",),
+    )
+
+    def __init__(self, module, clients, name, timeout, variant):
+        expire, renews = timeout and max(timeout, 1), timeout == 300
+        self.make = lambda token: module.Lock(
+            clients[0], name, expire, token, renews, blocking=False
+        )
+        self.inherit("chosen" if variant else None)
+
+    def inherit(self, token):
+        self.lock = self.make(token)
+
+
+class RedlockPy(Library):
+    original, drop_in = "redlock.Redlock", "redlock_py"
+    calls = (*_BASIC, ("inherit",))
+
+    def __init__(self, module, clients, name, timeout, variant):
+        self.lock, self.module = module.Redlock(clients, 1 + variant, 0.005), module
+        self.name, self.ms = name, int(timeout * 1000)
+        self.inherit(b"none")
+
+    def acquire(self):
+        held = self.lock.lock(self.name, self.ms)
+        self.held = held or self.held
+        if held:
+            assert (0 < held.validity < self.ms, held.resource, len(held.key)) == (
+                True,
+                self.name,
+                22,
+            )
+        return held and True
+
+    def release(self):
+        return self.lock.unlock(self.held)
+
+    def inherit(self, token):
+        self.held = self.module.Lock(0, self.name, token)
+
+
+class Pottery(Library):
+    original, drop_in, prefix = "pottery.Redlock", "pottery", "redlock:"
+    calls = (*_BASIC, ("extend",), ("extend",), ("locked",), ("block",))
+
+    def __init__(self, module, clients, name, timeout, variant):
+        self.lock = (module.AIORedlock if self.is_async else module.Redlock)(
+            key=name,
+            masters=clients,
+            auto_release_time=timeout,
+            raise_on_redis_errors=variant,
+            context_manager_blocking=False,
+        )
+
+    def locked(self):
+        return self.lock.locked() > 0
+
+
+class PotteryAsyncio(Pottery):
+    original, is_async = "pottery.AIORedlock", True
+
+    async def locked(self):
+        return await self.lock.locked() > 0
+
+
+class Glasslion(Library):
+    original, drop_in = "redlock.RedLock", "redlock"
+    calls = (*_BASIC, ("block",), ("inherit",))
+
+    def __init__(self, module, clients, name, timeout, variant):
+        self.lock = module.RedLock(name, clients, 1, 5, int(timeout * 1000))
+        self.inherit(b"none")
+
+    def acquire(self):
+        return self.lock.acquire()
+
+    def inherit(self, token):
+        self.lock.lock_key = token.decode()
+
+
+class Aioredlock(Library):
+    original, drop_in, is_async = "aioredlock.Aioredlock", "aioredlock", True
+    timeouts = (100, 200, None)
+    calls = (*_BASIC, ("acquire", "chosen"), ("extend",), ("locked",))
+
+    def __init__(self, module, clients, name, timeout, variant):
+        self.lock = module.Aioredlock(clients, 1, 0.001, 0.002, 300)
+        self.name, self.timeout, self.held = name, timeout, None
+
+    async def acquire(self, token=None):
+        self.held = await self.lock.lock(self.name, self.timeout, token)
+        return True
+
+    def release(self):
+        return self.held and self.held.release()
+
+    def extend(self):
+        return self.held and self.held.extend()
+
+    def locked(self):
+        return self.lock.is_locked(self.name)
+
+
+LIBRARIES = {
+    "redis_py": RedisPy,
+    "redis_py_asyncio": RedisPyAsyncio,
+    "python_redis_lock": PythonRedisLock,
+    "redlock_py": RedlockPy,
+    "pottery": Pottery,
+    "pottery_asyncio": PotteryAsyncio,
+    "glasslion": Glasslion,
+    "aioredlock": Aioredlock,
+}

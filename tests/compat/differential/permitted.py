@@ -1,0 +1,91 @@
+"""The differences that a drop-in may have. Each is named by its words in the Migrating guide."""
+
+ERRORS = (
+    "ConnectionError",
+    "ResponseError",
+    "MultipleRedlockException",
+    "QuorumIsImpossible",
+    "LockRuntimeError",
+)
+SUCCESS = ("True", "None")
+
+
+class Case:
+    """The last of these steps, which differs."""
+
+    def __init__(self, name, setup, steps):
+        *self.history, self.step = steps
+        step = self.step
+        self.name, self.setup, self.verb, self.fault = name, setup, step.verb, step.fault
+        self.theirs, self.ours = step.results
+        self.fast = not setup.direct
+        self.several = len(step.after[0]) > 1
+        self.by_object = name.startswith(("pottery", "glasslion"))
+        self.leased = self.fast and step.before[0][0][1] == -1
+        self.failing = step.fault in ("outage", "empty restart", "refusal")
+        # The client's retries do not outlast the fault.
+        self.unreachable = step.fault == "refusal" or (self.failing and not setup.retries)
+        self.minority = self.failing and self.several and step.servers == 1
+        theirs, ours = ({i for i, (owner, _) in enumerate(row) if owner} for row in step.after)
+        self.fewer_keys, self.more_keys = ours < theirs, ours > theirs
+        self.acquires = [
+            each
+            for each in self.history
+            if each.who == step.who and each.verb in ("acquire", "wait", "block")
+        ]
+        self.takers = [each.caller for each in self.acquires if each.results[1] in SUCCESS]
+
+    def follows(self, verb):
+        return any(each.verb == verb and each.process == self.step.process for each in self.history)
+
+
+PERMITTED = {
+    "in a thread that has never acquired": lambda c: (
+        c.theirs == "AttributeError" and c.ours in ("LockError", "False") and not c.step.keys_differ
+    ),
+    "`AlreadyStarted`": lambda c: c.theirs == "AlreadyStarted" and c.ours in SUCCESS,
+    "may also outlast a short outage without them": lambda c: (
+        c.fast
+        and (c.unreachable or (c.fault == "reset" and not c.setup.retries))
+        and c.theirs in ERRORS
+        and c.ours not in ERRORS
+    ),
+    "now expires if its process dies": lambda c: (
+        c.leased and c.verb in ("exit", "fork", "freeze") and c.fewer_keys
+    ),
+    "A release without a reply is no error": lambda c: (
+        c.fast and c.verb == "release" and c.unreachable and c.ours == "None" and not c.more_keys
+    ),
+    "An outage raises `MultipleRedlockException`": lambda c: (
+        c.unreachable
+        and not c.minority
+        and (c.theirs, c.ours) == ("False", "MultipleRedlockException")
+    ),
+    "grant a lock although a minority of the servers fails": lambda c: (
+        c.minority and c.theirs in ERRORS and c.ours not in ERRORS
+    ),
+    "a second `acquire` on the holding object fails": lambda c: (
+        c.by_object
+        and c.takers
+        and c.acquires[-1].results[1] not in SUCCESS
+        and c.verb in ("release", "extend", "locked")
+        and c.ours in SUCCESS
+    ),
+    "only the parent holds the lock": lambda c: (
+        c.by_object and c.fast and c.follows("fork") and c.verb in ("release", "extend", "locked")
+    ),
+    "One that has lost the lock cannot release the next holder's": lambda c: (
+        c.step.caller in c.takers
+        and c.takers[-1] != c.step.caller
+        and c.verb in ("release", "extend", "reacquire", "owned", "locked")
+        and not c.fewer_keys
+    ),
+}
+
+
+def permission(name, setup, steps):
+    """The entry that permits the difference of the last step, or None."""
+    case = Case(name, setup, steps)
+    if case.ours in ("HANG", "AssertionError", "AttributeError"):
+        return None
+    return next((words for words, applies in PERMITTED.items() if applies(case)), None)

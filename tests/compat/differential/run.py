@@ -1,0 +1,129 @@
+"""Compare drop-ins with their originals: results, exception types, and each key's owner and ttl.
+
+    python run.py --seeds 0:50                   # all libraries
+    python run.py redis_py --seeds 7:8 --trace   # every step of one sequence
+    python run.py glasslion --fetch              # download it: it has redlock-py's module name
+
+Without its original, a drop-in is compared with its own direct path. A difference that is not in
+`permitted.py` fails, if three runs of its seed have it: real time is part of every sequence.
+"""
+
+import argparse
+import logging
+import sys
+import tempfile
+import warnings
+from collections import Counter
+from contextlib import ExitStack, closing
+from importlib import import_module
+from pathlib import Path
+
+sys.path[:1] = [str(Path(__file__).parents[2]), str(Path(__file__).parents[1] / "peers")]
+
+import redis
+from compat.differential.libraries import LIBRARIES
+from compat.differential.permitted import permission
+from compat.differential.sequences import LEASE_S, Play, Side, draw_sequence
+from compat.differential.workers import Process, end_tls
+from redis.backoff import ConstantBackoff
+from redis.retry import Retry
+from support.certs import Certs
+
+from redlock_fast.compat._shared import redis_lock_steps
+from redlock_fast.compat._shared.redis_lock_base import BaseLock
+from redlock_fast.testing import LocalMasters
+
+
+class Comparison:
+    """One library and its drop-in, with servers that end with `stack`."""
+
+    def __init__(self, name, certs, stack):
+        self.name, self.library = name, LIBRARIES[name]
+        self.ours = import_module(f"redlock_fast.compat.{self.library.drop_in}")
+        module, _, kind = self.library.original.rpartition(".")
+        try:
+            self.theirs = import_module(module)
+            getattr(self.theirs, kind)
+        except (ImportError, AttributeError):
+            if name not in ("glasslion", "aioredlock"):
+                raise
+            self.theirs = self.ours
+        self.servers = stack.enter_context(LocalMasters(self.library.servers))
+        self.tls_urls = stack.enter_context(closing(Process(end_tls, self.servers, certs))).result()
+        retry = {
+            "retry": Retry(ConstantBackoff(0.01), 200),
+            "retry_on_error": [redis.ConnectionError],
+        }
+        self.admins = [redis.from_url(url, protocol=2, **retry) for url in self.servers.urls]
+        self.runs = 0
+
+    def play(self, seed):
+        """The setup, the steps taken, and the permission for each difference; None if it has none."""
+        setup, steps = draw_sequence(self.library, seed)
+        self.runs += 1
+        urls = self.tls_urls if setup.tls else self.servers.urls
+        ours = Side(self.ours, urls, f"ours{self.runs}", setup.direct)
+        theirs = Side(
+            self.theirs, urls, f"theirs{self.runs}", setup.direct or self.theirs is self.ours
+        )
+        if self.name == "aioredlock":  # whose original takes no client of redis-py
+            setup = setup._replace(retries=0)
+            if self.theirs is not self.ours:
+                theirs = theirs._replace(urls=self.servers.urls, direct=False)
+        taken, found = [], []
+        with closing(Play(self.library, setup, (theirs, ours), self.servers, self.admins)) as play:
+            for step in steps:
+                play.take(step)
+                taken.append(step)
+                if step.differs:
+                    found.append(permission(self.name, setup, taken))
+                    if step.keys_differ or step.fault or None in found:
+                        break  # the sides may be in different states
+        return setup, taken, found
+
+    def check(self, seeds, trace):
+        """Print what differs. Returns whether all of it is permitted."""
+        counts, kinds = Counter(failed=0), Counter()
+        for seed in seeds:
+            for _ in range(3):
+                setup, steps, found = self.play(seed)
+                if None not in found:
+                    break
+            held = sum(step.after[1][0][0] not in (None, "rival") for step in steps)
+            counts.update(sequences=1, steps=len(steps), held=held, failed=int(None in found))
+            kinds.update(set(found))
+            if trace or None in found:
+                print(f"{self.name}, seed {seed}: {setup}", *steps, sep="\n    ", flush=True)
+        print(f"{self.name} against {self.theirs.__name__}: {dict(counts)}, {self.runs} runs")
+        for kind, count in kinds.most_common():
+            print(f"  {count:4} {kind or 'NOT PERMITTED'}", flush=True)
+        return counts["held"] > 0 and not counts["failed"]
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("libraries", nargs="*", default=LIBRARIES, help=", ".join(LIBRARIES))
+    parser.add_argument("--seeds", default="0:20")
+    parser.add_argument("--trace", action="store_true")
+    parser.add_argument("--fetch", action="store_true")
+    args = parser.parse_args()
+    logging.disable(logging.CRITICAL)
+    warnings.simplefilter("ignore")
+    BaseLock.default_timeout, redis_lock_steps.PATIENCE_MS = LEASE_S, 50
+    passed, seeds = True, range(*map(int, args.seeds.split(":")))
+    with tempfile.TemporaryDirectory(prefix="redlock_fast-differential-") as folder:
+        if args.fetch:
+            peers = import_module("compat.peers.run")
+            peers.fetch(peers.SUITES["redlock"], Path(folder), "redlock")
+            sys.path.insert(0, folder)
+        certs = Certs(Path(folder))
+        for name in args.libraries:
+            with ExitStack() as stack:
+                passed &= Comparison(name, certs, stack).check(seeds, args.trace)
+    return not passed
+
+
+if __name__ == "__main__":
+    sys.exit(main())

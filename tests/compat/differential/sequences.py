@@ -1,0 +1,212 @@
+"""Draws a sequence of calls and faults, and plays it on two sides in step.
+
+Both sides use the same servers, under different names. Each has two processes, and each of those
+two lock objects and two threads or tasks.
+"""
+
+import os
+import random
+import signal
+import time
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from compat.differential.workers import Process, call_locks
+from support.dropins import PREFIX
+
+STEPS = 25
+LEASE_S = 0.6  # stands for the 10 s of a lock without a timeout
+SHORT_S = 0.5  # a timeout that passes
+OUTSIDE = {
+    "delete": ("DEL",),
+    "expire": ("PEXPIREAT", 1),
+    "take over": ("SET", "rival", "EX", 500),
+    "prolong": ("EXPIRE", 900),
+    "shorten": ("EXPIRE", 40),
+}
+EVENTS = ("sleep", "sleep", "exit", "fork", "freeze", "kill connections", "flush scripts")
+FAULTS = ("pause", "outage", "empty restart", "refusal", "reset")  # during a call, or just before
+_LOOK = "return {redis.call('get', KEYS[1]), redis.call('pttl', KEYS[1])}"
+
+
+class Setup(NamedTuple):
+    objects: list  # by process and object: (timeout, variant)
+    retries: int
+    decode: bool
+    tls: bool
+    direct: bool
+
+
+class Side(NamedTuple):
+    module: Any
+    urls: list
+    name: str
+    direct: bool
+
+
+@dataclass
+class Step:
+    """One call or event, and what came of it. Pairs have the original first."""
+
+    process: int
+    which: int  # of its lock objects
+    caller: int
+    verb: str
+    args: list
+    fault: str | None
+    servers: int  # how many the fault or the event hits
+    results: tuple = (None, None)
+    before: list = field(default_factory=list, repr=False)
+    after: list = field(default_factory=list)  # by side and server: (owner, PTTL)
+    keys_differ: str = ""  # in their "owner" or "ttl"
+
+    @property
+    def who(self):
+        return f"p{self.process}o{self.which}"
+
+    @property
+    def differs(self):
+        return bool(self.keys_differ) or self.results[0] != self.results[1]
+
+
+def draw_sequence(library, seed):
+    """Of four seeds in a row, one has TLS and one the direct path. Every fifth has no faults."""
+    draw, rough = random.Random(f"{library.__name__} {seed}"), seed % 5 != 4
+    timeouts = [*library.timeouts, *[SHORT_S] * rough]
+    objects = [[(draw.choice(timeouts), draw.random() < 0.5) for _ in "ab"] for _ in "ab"]
+    setup = Setup(objects, draw.choice([0, 20]), draw.random() < 0.5, seed % 4 == 1, seed % 4 == 2)
+    callers, who, steps = draw.choice([1, 1, 2]), (0, 0), []
+    for _ in range(STEPS):
+        if draw.random() < 0.3:
+            who = draw.randrange(2), draw.randrange(2)
+        chance, fault, args = draw.random(), None, []
+        if chance < 0.15:
+            verb = draw.choice([*OUTSIDE, "delete"])
+        elif chance < 0.21:
+            verb = draw.choice(["drop object", "close client"])
+        elif chance < 0.31 and rough:
+            verb = draw.choice(EVENTS)
+        else:
+            verb, *args = draw.choice(library.calls)
+            fault = draw.choice(FAULTS) if rough and draw.random() < 0.1 else None
+        hit = draw.choice([1, library.servers, library.servers])
+        steps.append(Step(*who, draw.randrange(callers), verb, args, fault, hit))
+    return setup, steps
+
+
+class Play:
+    """One run of a sequence. `admins` has a redis-py client for each of the `servers`."""
+
+    def __init__(self, library, setup, sides, servers, admins):
+        self.library, self.servers, self.admins = library, servers, admins
+        self.keys = [PREFIX * each.direct + (library.prefix + each.name).encode() for each in sides]
+        self.owners = [{None: None, b"rival": "rival", b"chosen": "chosen"} for _ in sides]
+        self.processes = [
+            [Process(call_locks, library, side, setup, i) for side in sides] for i in (0, 1)
+        ]
+
+    def close(self):
+        for each in (*self.processes[0], *self.processes[1]):
+            each.close()
+        for admin in self.admins:
+            admin.flushall()
+
+    def take(self, step):
+        """Take a step on both sides, and fill in its outcome."""
+        step.before = self._look(step)
+        near_ms = 1100 if step.fault or step.verb in EVENTS else 200
+        if any(0 <= ms < near_ms for _, ms in step.before[0]):  # no race with an expiry
+            time.sleep(max(ms for row in step.before for _, ms in row if ms < 1100) / 1000 + 0.05)
+            step.before = self._look(step)
+        is_endless = step.before[0][0][1] == -1
+        if step.verb in OUTSIDE:
+            command, *args = OUTSIDE[step.verb]
+            for admin in self.admins[: step.servers]:
+                for key in self.keys:
+                    admin.execute_command(command, key, *args)
+        elif step.verb in EVENTS:
+            self._event(step, LEASE_S + 0.1 if is_endless else LEASE_S / 2 * (step.verb == "sleep"))
+        else:
+            self._call(step)
+        if is_endless and self._look(step)[0][0][1] > 0:  # a renewal may still follow
+            time.sleep(LEASE_S / 2)
+        for pause in (0, 0.03, 0.3, 0.4):  # commands may still be on their way
+            time.sleep(pause)
+            step.after = self._look(step)
+            step.keys_differ = _compare(*step.after)
+            if not step.keys_differ:
+                break
+
+    def _look(self, step):
+        rows = [[admin.eval(_LOOK, 1, key) for admin in self.admins] for key in self.keys]
+        return [
+            [(owners.setdefault(token, step.who), ms) for token, ms in row]
+            for owners, row in zip(self.owners, rows, strict=True)
+        ]
+
+    def _event(self, step, seconds):
+        pair = self.processes[step.process]
+        for admin in self.admins[: step.servers]:
+            if step.verb == "kill connections":
+                admin.client_kill_filter(_type="normal")
+            elif step.verb == "flush scripts":
+                admin.script_flush()
+        for i, each in enumerate(pair):
+            if step.verb == "exit":
+                each.close()
+                pair[i] = Process(*each.args)
+            elif step.verb == "fork" and not self.library.is_async:
+                each.pipe.send((0, step.which, "fork"))
+                each.pid = each.result()
+            elif step.verb == "freeze":
+                os.kill(each.pid, signal.SIGSTOP)
+        time.sleep(seconds)
+        for each in pair:
+            os.kill(each.pid, signal.SIGCONT)
+
+    def _call(self, step):
+        pair, fault = self.processes[step.process], step.fault
+        args = [step.args] * 2
+        if step.verb == "inherit":
+            args = [[self.admins[0].get(key) or b"none"] for key in self.keys]
+        for i in range(step.servers):
+            self._begin_fault(i, fault)
+        for each, more in zip(pair, args, strict=True):
+            each.pipe.send((step.caller, step.which, step.verb, *more))
+        time.sleep(0.15 if fault and fault != "reset" else 0)
+        for i in range(step.servers):
+            self._end_fault(i, fault)
+        step.results = tuple(each.result() for each in pair)
+        if fault in ("outage", "empty restart", "refusal"):
+            time.sleep(0.5)  # the longest backoff
+        elif len(self.admins) > 1:
+            time.sleep(0.004)  # calls return at a quorum
+
+    def _begin_fault(self, i, fault):
+        if fault == "pause":
+            self.servers.pause(i)
+        elif fault in ("outage", "empty restart"):
+            self.admins[i].save()
+            self.servers.kill(i)
+        elif fault == "refusal":
+            self.admins[i].config_set("min-replicas-to-write", 1)
+        elif fault == "reset":
+            self.admins[i].client_kill_filter(_type="normal")
+
+    def _end_fault(self, i, fault):
+        if fault == "pause":
+            self.servers.resume(i)
+        elif fault in ("outage", "empty restart"):
+            self.servers.restart(i, keep_data=fault == "outage")
+        elif fault == "refusal":
+            self.admins[i].config_set("min-replicas-to-write", 0)
+
+
+def _compare(theirs, ours):
+    """A lease counts as a key without a ttl: only its effects are differences."""
+    if [owner for owner, _ in theirs] != [owner for owner, _ in ours]:
+        return "owner"
+    for (_, a), (_, b) in zip(theirs, ours, strict=True):
+        if b > LEASE_S * 1000 if a == -1 else b == -1 or abs(a - b) > 2500:
+            return "ttl"
+    return ""
