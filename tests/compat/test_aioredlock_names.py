@@ -87,7 +87,7 @@ def test_a_connection_hook_is_ignored_with_a_warning(hook: str) -> None:
 
 
 def test_sentinel_is_refused() -> None:
-    with pytest.raises(ConfigurationError, match="a replica that takes over may lack"):
+    with pytest.raises(ConfigurationError, match="master_for"):
         Sentinel(("127.0.0.1", 26379), master="name")
 
 

@@ -44,7 +44,7 @@ class Patient(Manager):
 class Billing:
     def __init__(self, resource="invoices"):
         self.resource = resource
-        self.dlm = r.Redlock(SERVERS, retry_count=TRIES)  #: connection_list #: retry_count=0
+        self.dlm = r.Redlock(SERVERS, retry_count=TRIES)  #: retry_count=0
         self.other = None
         self.other = Manager([ONE, ONE], 2.5)  #: connection_list #: retry_count=2.5
         self.hasty = Manager([ONE], retry_delay=-1)  #: retry_delay=-1
@@ -85,7 +85,7 @@ async def report_async():  #: report_async
     pass
 
 
-@synchronize(key="rows", masters={Redis(retry_on_timeout=True)})  #: masters
+@synchronize(key="rows", masters={Redis(retry_on_timeout=True)})
 def rows():  #: rows
     yield from prices
 
@@ -133,7 +133,7 @@ def work(name, options, other: redis.Redis):
         pass
     with client.lock(name, lock_class=Scripted):
         pass
-    lock = other.lock("", timeout="10", sleep=1)  #: name #: timeout #: sleep=1
+    lock = other.lock("", timeout="10", sleep=1)  #: name #: timeout
     try:
         lock.release()
     except LockNotOwnedError:  #: except LockNotOwnedError

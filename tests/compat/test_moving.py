@@ -100,7 +100,7 @@ def test_locks_outlive_a_fail_over(watched: LocalSentinel, api: Any, planned: bo
     waiter.join(LIMIT_S)
     assert waiting == [True]
     api.call(renewed.release)
-    assert sorted(after.keys()) == [b"lasting", b"new"]
+    eventually(lambda: sorted(after.keys()) == [b"lasting", b"new"])  # the queue ends later
     for each in (client, *manager.sentinels):
         api.close(each)
 

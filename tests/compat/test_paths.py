@@ -348,8 +348,8 @@ def test_renewal_through_the_users_client(scene, master):
     else:
         subject.lock = python_redis_lock.Lock(client, "res", "2", auto_renewal=True)
     assert subject.acquire()
-    master.command("EXPIRE", key, 500)
-    eventually(lambda: 0 < master.command("TTL", key) <= 2)
+    master.command("PEXPIRE", key, 1600)
+    eventually(lambda: 1600 < master.command("PTTL", key) <= 2000)
     subject.release()
     assert not master.command("EXISTS", key)
 

@@ -425,14 +425,14 @@ def test_a_lock_that_another_thread_has_released_is_forgotten(master, monkeypatc
     with client, ThreadPoolExecutor(1) as releaser, ThreadPoolExecutor(1) as successor:
         lock = Lock(client, "res", expire=60)
         assert lock.acquire(blocking=False)
-        drop = lock._lock._drop
+        drop = lock._lock.local.drop
 
         def acquire_and_drop(held):
             monkeypatch.undo()
             assert successor.submit(lock.acquire, blocking=False).result()
             drop(held)
 
-        monkeypatch.setattr(lock._lock, "_drop", acquire_and_drop)
+        monkeypatch.setattr(lock._lock.local, "drop", acquire_and_drop)
         releaser.submit(lock.release).result()
         assert lock.locked()
         lock.release()  # any thread may release

@@ -148,7 +148,7 @@ def test_a_release_has_the_retries_of_its_client(
     run(main())
 
 
-def test_an_extension_revives_a_renewal_that_late_replies_have_ended(server, make_proxy):
+def test_renewal_follows_an_extension_whose_reply_was_late(server, make_proxy):
     proxy = make_proxy(server)
     with redis.Redis.from_url(proxy.url) as client:
         lock = python_redis_lock.Lock(client, "name", expire=1, auto_renewal=True)
@@ -158,8 +158,8 @@ def test_an_extension_revives_a_renewal_that_late_replies_have_ended(server, mak
         heal.start()
         lock.extend(3)
         heal.join()
-        server.command("PEXPIRE", "lock:name", HOUR)
-        eventually(lambda: 0 < server.command("PTTL", "lock:name") <= 3000)
+        server.command("PEXPIRE", "lock:name", 2000)
+        eventually(lambda: 2000 < server.command("PTTL", "lock:name") <= 3000)
         lock.release()
 
 

@@ -32,12 +32,15 @@ from redlock_fast.compat._shared import kept, native
 from redlock_fast.compat._shared.backend import Grant, Granted
 from redlock_fast.compat._shared.direct import AsyncDirect
 from redlock_fast.compat._shared.fast import AsyncFast
+from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.native import shown
 from redlock_fast.compat._shared.paths import TRACED, DropIn
 from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import why_not_plain
-from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, timeouts_of
+from redlock_fast.compat._shared.releases import release, stop_background
+from redlock_fast.compat._shared.steps import run_async
+from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, retrying, timeouts_of
 from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError, LockLost, NoQuorum
 
@@ -88,12 +91,12 @@ _HOLDS = (aio.Lock, Grant)
 
 
 class Sentinel:
-    """Refused: a master that Sentinel replaces may have forgotten locks."""
+    """Refused: aioredis is not used. Pass a `redis.asyncio` client of the Sentinel set."""
 
     def __init__(self, *args: object, **kwargs: object) -> NoReturn:
         raise ConfigurationError(
-            "Sentinel is not supported: a replica that takes over may lack the last locks, and two "
-            "clients would hold one; name three or five independent masters instead"
+            "aioredlock's Sentinel is not supported: pass the client from "
+            "redis.asyncio.Sentinel(...).master_for(service) instead"
         )
 
 
@@ -119,6 +122,7 @@ class Lock:
         self.lock_timeout = lock_timeout
         self._held = id  # the native lock, or its identifier alone
         self._valid = valid
+        self._may_recur = not isinstance(id, _HOLDS)  # the program has chosen its identifier
 
     @property
     def id(self) -> str:
@@ -227,6 +231,7 @@ class Aioredlock(DropIn):
         reasons = {why_not_plain([client]) for client in clients} - {""}
         self._reason = min(reasons - {TRACED} or reasons, default="")
         self._made: list[Any] = []
+        self._retrying = retrying(clients, self.master_timeout)
         self._client: AsyncFast | AsyncDirect
         if self._reason:
             problem, clients, self._made = servers(masters, asyncio=True)
@@ -234,10 +239,10 @@ class Aioredlock(DropIn):
                 raise ConfigurationError(problem)
             self._client = AsyncDirect(clients, self._reason, pause=self._pause)
         elif assigned(self.master_timeout) is None:
-            self._client = AsyncFast(masters, master_timeout=timeouts_of(masters))
+            self._client = AsyncFast(options_of(masters), master_timeout=timeouts_of(masters))
         else:
             timeout = ms_of("master_timeout", self.master_timeout)
-            self._client = AsyncFast(masters, master_timeout=timeout)
+            self._client = AsyncFast(options_of(masters), master_timeout=timeout)
 
     def _pause(self) -> float:
         return self.retry_delay_min + (self.retry_delay_max - self.retry_delay_min) * draw_jitter()
@@ -290,6 +295,7 @@ class Aioredlock(DropIn):
         if lock is None:
             raise LockAcquiringError(f"lock {shown(resource)} is already held")
         lock.lock_timeout = lock_timeout
+        lock._may_recur = bool(lock_identifier)
         if lock_timeout is None:
             with _failures():
                 self._client.start_renewal(lock._held, on_lost=_report)
@@ -313,8 +319,11 @@ class Aioredlock(DropIn):
         if hold is None:
             return None
         if len(self._locks) >= self._most:
-            self._locks = {name: lock for name, lock in self._locks.items() if lock.valid}
+            self._locks = {name: lock for name, lock in self._locks.items() if _lasts(lock)}
             self._most = 2 * len(self._locks) + 64
+        last = self._locks.get(resource)
+        if last is not None and last.id == hold.token:  # it was taken over
+            self._stop_renewal(last)
         lock = self._locks[resource] = Lock(self, resource, hold)
         return lock
 
@@ -337,6 +346,7 @@ class Aioredlock(DropIn):
             if by_token:
                 hold = await self._client.extend_as(lock.resource, lock.id.encode(), ttl)
                 if hold is not None:
+                    self._stop_renewal(lock)
                     lock._held = hold
                     self._locks[lock.resource] = lock
                     if lock.lock_timeout is None:
@@ -354,17 +364,32 @@ class Aioredlock(DropIn):
             LockRuntimeError: it was lost, and too few masters say who holds it.
         """
         lock._valid = False
-        kept.forget(lock._held)
         if self._locks.get(lock.resource) is lock:
             del self._locks[lock.resource]
         with _failures():
-            held = lock._held
-            if isinstance(held, _HOLDS) and not held.lost:
-                lost = held.held and not await self._client_of(held).release(held)
-            else:
-                lost = not await self._client.release_as(lock.resource, lock.id.encode())
-            if lost and await self._client.locked(lock.resource):
+            if not await self._release(lock) and await self._client.locked(lock.resource):
                 raise LockAcquiringError(f"lock {shown(lock.resource)} is another client's by now")
+
+    async def _release(self, lock: Lock) -> bool:
+        """Delete a lock's keys. False: it was lost."""
+        held, client = lock._held, self._client
+        if not isinstance(held, _HOLDS) or held.lost:
+            self._stop_renewal(lock)
+            held = lock.id.encode()
+        elif not held.held:
+            return not held.lost
+        if isinstance(client, AsyncDirect) and not native.is_lock(held):
+            is_grant = isinstance(held, Grant)
+            return bool(
+                await (client.release(held) if is_grant else client.release_as(lock.resource, held))
+            )
+        steps = release(client, self._retrying, lock.resource, held, lock._may_recur)
+        return await run_async(steps)
+
+    def _stop_renewal(self, lock: Lock) -> None:
+        if isinstance(lock._held, Grant):
+            AsyncDirect.stop_renewal(lock._held)
+        stop_background(lock._held)
 
     async def is_locked(self, resource_or_lock: str | Lock) -> bool:
         """Whether anyone holds a lock: whether a majority of masters has its key.
@@ -400,7 +425,7 @@ class Aioredlock(DropIn):
 
     async def destroy(self) -> None:
         """Release all locks that were acquired here, and disconnect."""
-        holds = [lock._held for lock in self._locks.values() if lock.valid]
+        holds = [lock._held for lock in self._locks.values() if _lasts(lock)]
         self._locks.clear()
         for hold in holds:
             kept.forget(hold)
@@ -426,6 +451,13 @@ class Aioredlock(DropIn):
         """The lock that was acquired here with this identifier and is held, or None."""
         lock = self._locks.get(resource) if identifier else None
         return lock if lock is not None and lock.valid and lock.id == identifier else None
+
+
+def _lasts(lock: Lock) -> bool:
+    """Whether a lock is valid, or still renewed although replies are late."""
+    task = getattr(lock._held, "renewal", None)
+    is_open = native.is_open(lock._held) or (task is not None and not task.done())
+    return lock.valid or (lock.lock_timeout is None and is_open)
 
 
 def _report(hold: Granted, reason: str) -> None:

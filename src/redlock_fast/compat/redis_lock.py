@@ -27,8 +27,16 @@ import redis.lock
 from redlock_fast.compat._shared import kept
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.fast import Fast
-from redlock_fast.compat._shared.redis_lock_base import BaseLock, Held, sources_of
-from redlock_fast.compat._shared.steps import Steps, run
+from redlock_fast.compat._shared.redis_lock_base import BaseLock
+from redlock_fast.compat._shared.redis_lock_state import (
+    Held,
+    fast_of,
+    held_of,
+    keep,
+    sources_of,
+    wait_ms_of,
+)
+from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.values import not_awaitable
 from redlock_fast.errors import NoQuorum
 
@@ -55,8 +63,8 @@ class Lock(BaseLock, redis.lock.Lock):
         name: name of the lock, and its Redis key.
         timeout: the lock ends after so many seconds (int or float). None or 0: it is held until it
             is released; if the process dies, it ends after `default_timeout` seconds.
-        sleep: pause in seconds between two tries through the user's client. On the fast path a
-            waiter is notified of the release instead.
+        sleep: pause in seconds between two tries. On the fast path it is the longest pause, and a
+            waiter is also notified of the release.
         blocking: False: `acquire` tries once.
         blocking_timeout: `acquire` waits for so many seconds at most. None: for ever.
         thread_local: False: any thread may release and extend what another one has acquired.
@@ -65,7 +73,8 @@ class Lock(BaseLock, redis.lock.Lock):
     Attributes:
         local: has `token`, the value that signs the lock that is held (bytes), or None. It may be
             set to the token of a lock that another process has acquired, to release that.
-        default_timeout: see `timeout` (class attribute, not in the original).
+        default_timeout: see `timeout`. None: such a key has no ttl, and commands go through the
+            client (class attribute, not in the original).
 
     Raises:
         redlock_fast.ConfigurationError: `redis` is not a client.
@@ -78,18 +87,12 @@ class Lock(BaseLock, redis.lock.Lock):
         # Looked up now, because gevent may have replaced it since this module was imported.
         return _held_per(threading.local)()
 
-    def _run_steps(self, operation: Steps[Any]) -> object:
-        return run(operation)
-
-    def _pause(self, seconds: float) -> None:
-        mod_time.sleep(seconds)
-
     def __enter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if that took too long."""
         if not self.acquire():
             raise self._error("LockError", "the lock was not acquired in time")
         if not self.timeout:
-            kept.forget(self._held())
+            kept.forget(held_of(self))
         return self
 
     def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
@@ -119,9 +122,9 @@ class Lock(BaseLock, redis.lock.Lock):
             redis.exceptions.RedisError: the server fails, or does not answer.
             TypeError, ValueError: an argument or the timeout, before anything was sent.
         """
-        wait_ms = self._wait_ms(blocking, blocking_timeout)
+        wait_ms = wait_ms_of(self, blocking, blocking_timeout)
         plain = token is None and getattr(self.do_acquire, "__func__", None) is _DO_ACQUIRE
-        client: Any = self._fast() if plain else None
+        client: Any = fast_of(self) if plain else None
         if client is None:
             clock, tried_at = mod_time.monotonic, None
             if plain:
@@ -129,16 +132,16 @@ class Lock(BaseLock, redis.lock.Lock):
                 if not_awaitable(self._set(token)):
                     return self._keep_direct(token)
             return run(steps.poll(self, token, sleep, wait_ms, clock, mod_time.sleep, tried_at))
-        # On both paths the first call is made here: a generator costs 6,000 instructions.
+        # On both paths the first call is made here, which saves a generator.
         first_ms = wait_ms if wait_ms < steps.PATIENCE_MS else steps.PATIENCE_MS
         try:
-            hold = client.acquire(self._key(), self._ttl(), wait=first_ms, renew=self._is_renewed())
+            hold = steps.attempt(self, client, sleep, first_ms)
         except NoQuorum as error:
-            hold = run(steps.acquire_again(self, client, wait_ms, error))
+            hold = run(steps.acquire_again(self, client, wait_ms, sleep, error))
         else:
             if hold is None and wait_ms > first_ms:
-                hold = run(steps.acquire_again(self, client, wait_ms, None))
-        return self._keep(hold)
+                hold = run(steps.acquire_again(self, client, wait_ms, sleep, None))
+        return keep(self, hold)
 
     def do_acquire(self, token: Any) -> bool:
         """Try once to acquire the lock with this token.
@@ -165,24 +168,7 @@ class Lock(BaseLock, redis.lock.Lock):
             redis.exceptions.LockError: this thread has not acquired it.
         """
         by_hook = getattr(self.do_release, "__func__", None) is not _DO_RELEASE
-        held: Any = self._held()
-        # As in `acquire`, the usual cases need no `steps`.
-        if not by_hook and held is not None and held is self._set_directly:
-            released = self._script("lua_release", held)
-        elif not by_hook and self._is_live(held):
-            try:
-                released = held.release()
-                if held.release_pending:
-                    run(steps.await_delete(self, held))
-            except BaseException:
-                self._interrupted = held
-                raise
-        else:
-            run(steps.release(self, by_hook, "this thread does not own"))
-            return
-        self._drop(held)
-        if not released:
-            raise self._not_owned("release")
+        run(steps.release(self, by_hook, "this thread does not own"))
 
     def do_release(self, expected_token: Any) -> None:
         """Release the lock that this token signs, or raise `LockNotOwnedError`."""

@@ -25,8 +25,15 @@ import redis.asyncio.lock
 from redlock_fast.compat._shared import kept
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.fast import AsyncFast
-from redlock_fast.compat._shared.redis_lock_base import BaseLock, HeldBy, sources_of
-from redlock_fast.compat._shared.steps import Steps, run_async
+from redlock_fast.compat._shared.redis_lock_base import BaseLock, HeldBy
+from redlock_fast.compat._shared.redis_lock_state import (
+    fast_of,
+    held_of,
+    keep,
+    sources_of,
+    wait_ms_of,
+)
+from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["Lock"]
@@ -52,18 +59,12 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
     _plain_sources = sources_of(redis.asyncio.lock.Lock)
     _new_local = _HeldByTask
 
-    def _run_steps(self, operation: Steps[Any]) -> object:
-        return run_async(operation)
-
-    def _pause(self, seconds: float) -> object:
-        return asyncio.sleep(seconds)
-
     async def __aenter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if that took too long."""
         if not await self.acquire():
             raise self._error("LockError", "the lock was not acquired in time")
         if not self.timeout:
-            kept.forget(self._held())
+            kept.forget(held_of(self))
         return self
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
@@ -82,9 +83,9 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         sleep: float | None = None,
     ) -> bool:
         """Acquire the lock; see the sync `Lock.acquire`. A cancelled call leaves no key behind."""
-        wait_ms = self._wait_ms(blocking, blocking_timeout)
+        wait_ms = wait_ms_of(self, blocking, blocking_timeout)
         plain = token is None and getattr(self.do_acquire, "__func__", None) is _DO_ACQUIRE
-        client: Any = self._fast() if plain else None
+        client: Any = fast_of(self) if plain else None
         if client is None:
             clock, tried_at = asyncio.get_running_loop().time, None
             if plain:
@@ -93,18 +94,16 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
                     return self._keep_direct(token)
             polling = steps.poll(self, token, sleep, wait_ms, clock, asyncio.sleep, tried_at)
             return await run_async(polling)
-        # On both paths the first call is made here: a generator costs 6,000 instructions.
+        # On both paths the first call is made here, which saves a generator.
         first_ms = wait_ms if wait_ms < steps.PATIENCE_MS else steps.PATIENCE_MS
         try:
-            hold = await client.acquire(
-                self._key(), self._ttl(), wait=first_ms, renew=self._is_renewed()
-            )
+            hold = await steps.attempt(self, client, sleep, first_ms)
         except NoQuorum as error:
-            hold = await run_async(steps.acquire_again(self, client, wait_ms, error))
+            hold = await run_async(steps.acquire_again(self, client, wait_ms, sleep, error))
         else:
             if hold is None and wait_ms > first_ms:
-                hold = await run_async(steps.acquire_again(self, client, wait_ms, None))
-        return self._keep(hold)
+                hold = await run_async(steps.acquire_again(self, client, wait_ms, sleep, None))
+        return keep(self, hold)
 
     async def do_acquire(self, token: Any) -> bool:
         """Try once to acquire the lock with this token; see the sync `Lock.do_acquire`."""
@@ -121,24 +120,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
     async def release(self) -> None:
         """Release the lock; see the sync `Lock.release`."""
         by_hook = getattr(self.do_release, "__func__", None) is not _DO_RELEASE
-        held: Any = self._held()
-        # As in `acquire`, the usual cases need no `steps`.
-        if not by_hook and held is not None and held is self._set_directly:
-            released = await self._script("lua_release", held)
-        elif not by_hook and self._is_live(held):
-            try:
-                released = await held.release()  # type: ignore[misc] # a lock for asyncio
-                if held.release_pending:
-                    await run_async(steps.await_delete(self, held))
-            except BaseException:
-                self._interrupted = held
-                raise
-        else:
-            await run_async(steps.release(self, by_hook, "is not owned here"))
-            return
-        self._drop(held)
-        if not released:
-            raise self._not_owned("release")
+        await run_async(steps.release(self, by_hook, "is not owned here"))
 
     async def do_release(self, expected_token: Any) -> None:
         """Release the lock that this token signs, or raise `LockNotOwnedError`."""

@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
+from functools import partial
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from threading import current_thread
@@ -42,8 +43,11 @@ from redlock_fast.compat._shared.paths import DropIn, NotPlain
 from redlock_fast.compat._shared.plain import is_overridden
 from redlock_fast.compat._shared.pools import independent, shared, why_not_plain
 from redlock_fast.compat._shared.redis_errors import redis_error
+from redlock_fast.compat._shared.releases import release, stop_background
+from redlock_fast.compat._shared.retries import retried
+from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.taken import Taken, is_live, token_of
-from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, timeouts_of
+from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, retrying, timeouts_of
 from redlock_fast.compat._shared.values import name_of, span
 from redlock_fast.errors import ConfigurationError, NoQuorum
 
@@ -213,7 +217,11 @@ class RedLock(DropIn):
             if client is None:
                 hold = self._acquire_directly(name, ttl)
             else:
-                hold = client.acquire(name, ttl)
+                try:
+                    hold = client.acquire(name, ttl)
+                except NoQuorum as error:
+                    again = partial(client.acquire, name, ttl, wait=0)
+                    hold = run(retried(client, self._retrying(), again, error))
         except NoQuorum as error:
             log.warning("%s", str(error))
             return False, 0
@@ -227,15 +235,16 @@ class RedLock(DropIn):
         hold = self._held()
         released: object = False
         if is_live(hold) and not is_overridden(self.release_node, _RELEASE_NODE):
-            released = hold.release()
+            released = run(release(None, self._retrying(), hold.resource, hold, False))
         elif token := token_of(hold):
+            stop_background(hold)
             client, name = None if type(hold) is Grant else self._fast(), name_of(self.resource)
             try:
                 if client is None:
                     nodes, delete = self.redis_nodes, self._deleter()
                     released = in_turn.vote(nodes, self.quorum, delete, name, token.decode())
                 else:
-                    released = client.release_as(name, token)
+                    released = run(release(client, self._retrying(), name, token, False))
             except NoQuorum as error:
                 log.warning("%s", str(error))
         if released:
@@ -251,7 +260,7 @@ class RedLock(DropIn):
         try:
             if client is None:
                 return in_turn.vote(self.redis_nodes, self.quorum, lambda node: node.get(name))
-            return bool(client.locked(name))
+            return bool(run(retried(client, self._retrying(), partial(client.locked, name))))
         except NoQuorum as error:
             raise redis_error(error, exceptions) from error
 
@@ -268,6 +277,9 @@ class RedLock(DropIn):
     def _held(self) -> Any:
         """The native lock that this thread may release, or None."""
         return self._taken.by(current_thread())
+
+    def _retrying(self) -> Iterable[Any]:
+        return retrying(self.redis_nodes, self.master_timeout)
 
     def _route(self) -> Fast | str:
         retries = arguments.count("retry_times", self.retry_times)

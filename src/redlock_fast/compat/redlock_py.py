@@ -26,7 +26,8 @@ import math
 import os
 import weakref
 from collections.abc import Callable, Sequence
-from functools import partial
+from contextvars import ContextVar
+from functools import lru_cache, partial
 from typing import Any, Literal, NamedTuple, NoReturn, Self
 
 from redlock_fast._api import arguments
@@ -43,10 +44,13 @@ from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.pools import independent, shared
 from redlock_fast.compat._shared.redis_errors import is_server_error, redis_errors
+from redlock_fast.compat._shared.releases import release, stop_background
+from redlock_fast.compat._shared.retries import retried
+from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.taken import is_live
-from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, timeouts_of
+from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, retrying, timeouts_of
 from redlock_fast.compat._shared.values import name_of, span
-from redlock_fast.errors import ConfigurationError, NoQuorum
+from redlock_fast.errors import ClosedError, ConfigurationError, NoQuorum
 
 __all__ = ["CannotObtainLock", "Lock", "MultipleRedlockException", "Redlock"]
 
@@ -66,6 +70,11 @@ _KEY_LENGTH = 22
 _LONGEST_PAUSE = 1.25
 # Some ask for `sys.maxsize` or infinitely many tries.
 _FOREVER = 2**31 - 1
+# Native clients that stay connected without a manager, for the same servers.
+_MOST_IDLE = 4
+
+# The manager whose `lock` is running.
+_locking: ContextVar[Redlock] = ContextVar("locking")
 
 
 class CannotObtainLock(Exception):
@@ -125,8 +134,9 @@ class Lock(_Fields):
 class Redlock(DropIn):
     """redlock-py's lock manager, on any number of independent masters.
 
-    The constructor does no I/O. Disconnects when it is closed or dropped. May be shared by threads,
-    and subclassed. If a client is not plain, or `lock_instance`, `unlock_instance`,
+    The constructor does no I/O. Managers on the same redis-py clients share connections, which
+    close with those clients; others disconnect when they are closed or dropped. May be shared by
+    threads, and subclassed. If a client is not plain, or `lock_instance`, `unlock_instance`,
     `unlock_script` or `quorum` is overridden, masters are asked one after the other through the
     clients in `servers`, as the original does; see `compat.path_of`.
 
@@ -237,7 +247,7 @@ class Redlock(DropIn):
         try:
             if client is None:
                 return self._lock_by_hooks(resource, name, duration)
-            hold = client.acquire(name, duration)
+            hold = self._acquire(client, name, duration)
         except NoQuorum as error:
             granted = sum(report.outcome == "granted" for report in error.reports)
             if strict or granted >= self.quorum:  # a quorum, but too late for the ttl
@@ -247,23 +257,42 @@ class Redlock(DropIn):
             return False
         return self._granted(hold.validity, resource, hold)
 
+    def _acquire(self, client: Fast, name: Name, ttl: Milliseconds) -> native.Lock | None:
+        self._check_open()
+        outer = _locking.set(self)
+        try:
+            hold = client.acquire(name, ttl)
+        except NoQuorum as error:
+            again = partial(client.acquire, name, ttl, wait=0)
+            hold = run(retried(client, retrying(self.servers, self.master_timeout), again, error))
+        finally:
+            _locking.reset(outer)
+        return hold
+
     def unlock(self, lock: Lock) -> None:
         """Release a lock. Silent when it has expired, was never held, or masters fail.
 
         Args:
             lock: what `lock` returned, here or elsewhere: anything with `resource` and `key`.
         """
-        hold = getattr(lock, "_hold", None)
-        if hold is not None:
+        held: Any = getattr(lock, "_hold", None)
+        client = None
+        if held is not None:
             lock._hold = None  # which would keep its client connected
-            if hold and lock._manager is self._identity and not self._is_hooked():
-                hold.release()
+            if not held or lock._manager is not self._identity or self._is_hooked():
+                stop_background(held)
+                held = None
+        if held is None:
+            if lock.key is self._set_directly or (client := self._fast()) is None:
+                self._unlock_by_hooks(lock)
                 return
-        if lock.key is self._set_directly or (client := self._fast()) is None:
-            self._unlock_by_hooks(lock)
-            return
+            held = _bytes(lock.key)
+        self._check_open()
+        servers = retrying(self.servers, self.master_timeout)
+        may_recur = getattr(self.get_unique_id, "__func__", None) is not _GET_UNIQUE_ID
+        name = name_of(lock.resource) if client else held.resource
         try:
-            client.release_as(name_of(lock.resource), _bytes(lock.key))
+            run(release(client, servers, name, held, may_recur))
         except NoQuorum as error:
             log.warning("unlock: %s", str(error))
 
@@ -287,6 +316,7 @@ class Redlock(DropIn):
         try:
             if client is None:
                 return self._extend_directly(lock, duration)
+            self._check_open()
             if is_live(hold) and native.client_of(hold) is client and hold.extend(duration):
                 return self._granted(hold.remaining(), lock.resource, hold)
             hold = client.extend_as(name_of(lock.resource), _bytes(lock.key), duration)
@@ -297,11 +327,15 @@ class Redlock(DropIn):
         return Lock(int(hold.validity), lock.resource, lock.key)
 
     def close(self) -> None:
-        """Disconnect; held locks are not released. Idempotent. Not in the original."""
-        client = self._route()
-        if not isinstance(client, str):
-            client.close()
-            self._closed = client
+        """End this manager's calls, and close the connections that are its own. Idempotent.
+
+        Held locks are not released. Not in the original.
+        """
+        self._closed = True
+        natives = self._natives()
+        if not isinstance(natives, str):
+            natives.leave(self._identity, closes=bool(self._made))
+        self._last = None, None
         for server in self._made:
             server.close()
 
@@ -317,7 +351,15 @@ class Redlock(DropIn):
     # Which `_Natives` has the client that was configured last, and a weak reference to that client.
     _last: tuple[object, Any]
     _set_directly = object()  # the last key that the direct path has set
-    _closed: Fast | None = None  # the closed native client, which refuses further calls
+    _closed = False
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ClosedError("the client is closed")
+
+    def _natives(self) -> _Natives | str:
+        settings = self.clock_drift_factor, assigned(self.master_timeout)
+        return shared(self.servers, _Natives, settings)
 
     def _is_hooked(self) -> bool:
         return (
@@ -329,16 +371,13 @@ class Redlock(DropIn):
     def _route(self) -> Fast | str:
         if self._is_hooked() or self.quorum != len(self.servers) // 2 + 1:
             return "lock_instance, unlock_instance, unlock_script or quorum is overridden"
-        if self._closed is not None:
-            return self._closed
-        settings = self.clock_drift_factor, assigned(self.master_timeout)
-        natives = shared(self.servers, _Natives, settings)
+        natives = self._natives()
         if isinstance(natives, str):
             return natives
         last = self._last
         if last[0] is not natives.mark:
-            last = self._last = natives.mark, weakref.ref(natives.configured_for(self))
-        return last[1]()  # type: ignore[no-any-return]
+            last = self._last = natives.mark, weakref.ref(natives.client_for(self))
+        return last[1]() or natives.client_for(self)
 
     def _granted(self, validity_ms: float, resource: object, hold: native.Lock) -> Lock:
         key = hold.token if self._text_keys else hold.token.encode()
@@ -420,6 +459,7 @@ class Redlock(DropIn):
             raise MultipleRedlockException(errors)
 
 
+_GET_UNIQUE_ID = Redlock.get_unique_id
 _LOCK_INSTANCE = Redlock.lock_instance
 _UNLOCK_INSTANCE = Redlock.unlock_instance
 _UNLOCK_SCRIPT = Redlock.unlock_script
@@ -430,23 +470,38 @@ class _Identity:
 
 
 class _Natives:
-    """A native client for each manager on the same servers, as each draws its own tokens."""
+    """The native clients of all managers on the same servers: one for each way to retry."""
 
     def __init__(self, clients: list[Any], drift: float, timeout: int | None) -> None:
-        masters = independent(clients)
         limit = timeouts_of(clients) if timeout is None else timeout
-        self._make = partial(Fast, masters, clock_drift_factor=drift, master_timeout=limit)
+        make = partial(Fast, independent(clients), clock_drift_factor=drift, master_timeout=limit)
+        self._recent = lru_cache(_MOST_IDLE)(partial(_new_client, make))
+        self._by_manager: weakref.WeakKeyDictionary[_Identity, Fast] = weakref.WeakKeyDictionary()
         self.mark = object()
-        self.by_manager: weakref.WeakKeyDictionary[_Identity, Fast] = weakref.WeakKeyDictionary()
 
-    def configured_for(self, manager: Redlock) -> Fast:
-        client = self.by_manager.get(manager._identity) or self._make()
-        settings = native.settings(client)
-        settings.draw = _draw_with(weakref.ref(manager))
-        settings.jitter = _jitter
-        settings.retries = manager.retry_count - 1
-        settings.retry_delay_ns = int(manager.retry_delay * _LONGEST_PAUSE * 1e9)
-        return self.by_manager.setdefault(manager._identity, client)
+    def client_for(self, manager: Redlock) -> Fast:
+        client = self._recent(manager.retry_count, manager.retry_delay)
+        self._by_manager[manager._identity] = client
+        return client
+
+    def leave(self, manager: _Identity, closes: bool) -> None:
+        """The last manager waits for the pending deletes, and disconnects if it `closes`."""
+        client = self._by_manager.pop(manager, None)
+        if client is not None and not self._by_manager:
+            if closes:
+                self._recent.cache_clear()
+                client.close()
+            else:
+                native.settle(client)
+
+
+def _new_client(make: Callable[[], Fast], retry_count: int, retry_delay: float) -> Fast:
+    client = make()
+    settings = native.settings(client)
+    settings.draw, settings.jitter = _draw, _jitter
+    settings.retries = retry_count - 1
+    settings.retry_delay_ns = int(retry_delay * _LONGEST_PAUSE * 1e9)
+    return client
 
 
 def _jitter() -> float:
@@ -455,22 +510,18 @@ def _jitter() -> float:
     return least + (1 - least) * draw_jitter()
 
 
-def _draw_with(owner: weakref.ref[Redlock]) -> Callable[[int], list[bytes]]:
-    """Draws tokens by `get_unique_id`, without keeping the client alive."""
-
-    def draw(count: int) -> list[bytes]:
-        dlm = owner()
-        assert dlm is not None  # this is in a call of its
-        keys: list[bytes] = []
-        while len(keys) < count:
-            key = dlm.get_unique_id()
-            if type(key) is not bytes:
-                dlm._text_keys = isinstance(key, str)
-                key = _bytes(key)
-            keys.append(key)
-        return keys
-
-    return draw
+def _draw(count: int) -> list[bytes]:
+    """Tokens from `get_unique_id` of the manager that is making an attempt."""
+    manager = _locking.get()
+    manager._check_open()
+    keys: list[bytes] = []
+    while len(keys) < count:
+        key = manager.get_unique_id()
+        if type(key) is not bytes:
+            manager._text_keys = isinstance(key, str)
+            key = _bytes(key)
+        keys.append(key)
+    return keys
 
 
 def _duration(ttl: int) -> Milliseconds:

@@ -130,13 +130,6 @@ def _of_aioredis(masters: Any) -> bool:
     return any(name.startswith("aioredis.") for name in names)
 
 
-def _has_retries(masters: Any) -> bool:
-    """Does a server have options that repeat its commands?"""
-    options = {"retry", "retry_on_timeout", "retry_on_error"}
-    found = [each.keywords if isinstance(each, Made) else each for each in _each(masters)]
-    return any(isinstance(each, dict) and options & each.keys() for each in found)
-
-
 # -- the table -------------------------------------------------------------------------------------
 
 
@@ -282,17 +275,11 @@ _SEVERAL_SERVERS = [
         "the drop-in refuses a server that is named twice, as that would have two votes; name it "
         "once",
     ),
-    Difference(
-        _MASTERS,
-        _has_retries,
-        "redis-py's retry options have no effect on the drop-in's locks, which retry with a fresh "
-        "token; to survive longer stalls, raise socket_timeout",
-    ),
 ]
 
 _NO_EXPIRY = (
     "lock stays for ever; the drop-in's is renewed until it is released, and ends 10 s after its "
-    "process dies or loses the server; make sure that nothing relies on it after that"
+    "process dies or loses the server; if it must last longer, set default_timeout = None"
 )
 
 _REDIS_PY = [
@@ -305,12 +292,6 @@ _REDIS_PY = [
         "redis.lock.Lock(timeout)",
         lambda value: _no_number(value) or _below(0)(value),
         "the drop-in refuses it before it asks the server; write seconds, more than 0",
-    ),
-    Difference(
-        "redis.lock.Lock(sleep)",
-        _any,
-        "the drop-in is told of the release, and polls only if acquire gets a token; drop it, if "
-        "yours does not",
     ),
     Difference(
         "redis.lock.Lock(name)",

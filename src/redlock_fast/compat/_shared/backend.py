@@ -59,9 +59,6 @@ class Backend(Protocol[_Lock_co, _Bool_co]):
     def extend_as(self, name: Name, token: bytes, ttl: Milliseconds, /) -> _Lock_co:
         """Set the ttl of the lock that has this token. Returns that lock, or None."""
 
-    def release_as(self, name: Name, token: bytes, /) -> _Bool_co:
-        """Release the lock that has this token. Returns whether a quorum had it."""
-
     def owned_as(self, name: Name, token: bytes, /) -> _Bool_co:
         """Whether a quorum has the key with this token."""
 

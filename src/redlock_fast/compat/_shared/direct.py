@@ -39,6 +39,7 @@ Call = Callable[..., Any]
 _SCRIPTS = {
     "release": scripts.RELEASE.text,
     "extend": scripts.EXTEND.text,
+    "renew": scripts.RENEW.text,
     "owned": scripts.LOOK.text,
     "ttl": b"return redis.call('get', KEYS[1]) == ARGV[1] and redis.call('pttl', KEYS[1]) or 0",
 }
@@ -226,21 +227,29 @@ class AsyncDirect(Direct):
         return grant.released
 
     def start_renewal(self, grant: Grant, *, on_lost: Callable[[Any, str], object]) -> None:
-        """Extend a grant in a task, until it is released or lost."""
+        """Extend a grant in a task, until it is released or the servers lack its key."""
 
         async def renew() -> None:
-            reason = "expired"
-            while grant.held:
-                await asyncio.sleep(max(grant.remaining() / 3000, 0.001))
+            while True:
+                least_ms = arguments.ttl_ms(grant.ttl, self._drift_factor) / 24
+                await asyncio.sleep(max(grant.remaining() / 3, least_ms) / 1000)
+                ttl = grant.ttl
+                ms = arguments.ttl_ms(ttl, self._drift_factor)
+                deadline_ns = self._deadline_ns(ms)
                 with suppress(ClientErrors):
-                    if grant.held and not await self.extend(grant, grant.ttl):
-                        reason = "foreign"
+                    if not await self._vote(self._script, "renew", grant.resource, grant.token, ms):
+                        break
+                    if grant.ttl == ttl:
+                        grant.deadline_ns = deadline_ns
+            reason = "foreign" if grant.held else "expired"
+            grant.deadline_ns = 0
             on_lost(grant, reason)
 
         self.stop_renewal(grant)
         grant.renewal = asyncio.create_task(renew())
 
-    def stop_renewal(self, grant: Grant) -> None:
+    @staticmethod
+    def stop_renewal(grant: Grant) -> None:
         """Let a grant end with its ttl."""
         if grant.renewal is not None:
             grant.renewal.cancel()

@@ -26,13 +26,11 @@ class Fast(redlock_fast.Redlock):
 
     owned_as = native.owned
     extend_as = native.adopt
-    release_as = native.release_token
 
     def __init__(self, masters: Any, **settings: Any) -> None:
         super().__init__(masters, **settings)
-        native.settings(self).local_state = False
+        _configure(self)
         _open.add(self)
-        log_path("")
 
 
 class AsyncFast(aio.Redlock):
@@ -41,13 +39,17 @@ class AsyncFast(aio.Redlock):
     acquire_as = native.acquire_as
     owned_as = native.owned
     extend_as = native.adopt
-    release_as = native.release_token
     __del__ = native.abandon
 
     def __init__(self, masters: Any, **settings: Any) -> None:
         super().__init__(masters, **settings)
-        native.settings(self).local_state = False
-        log_path("")
+        _configure(self)
+
+
+def _configure(client: native.Client) -> None:
+    settings = native.settings(client)
+    settings.local_state, settings.servers_decide = False, True
+    log_path("")
 
 
 class FastByLoop:

@@ -16,6 +16,7 @@ from redlock_fast import compat
 from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.fast import Fast
+from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.paths import TRACED, NotPlain
 from redlock_fast.compat._shared.plain import check_attributes, check_class, check_connections
 from redlock_fast.errors import ConfigurationError
@@ -89,7 +90,7 @@ def independent(clients: list[Any]) -> Sequence[MasterOptions]:
             parse_masters([client])
         except ConfigurationError as error:
             raise NotPlain(str(error).removeprefix("masters[0]: ")) from None
-    return parse_masters(clients)
+    return options_of(clients)
 
 
 def _add(key: tuple[Any, ...], clients: list[Any]) -> Any:

@@ -6,8 +6,9 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
+from functools import partial
 from importlib.util import find_spec
 from numbers import Real
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -25,9 +26,11 @@ from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import independent, shared
 from redlock_fast.compat._shared.redis_errors import redis_errors
+from redlock_fast.compat._shared.releases import release, stop_background
+from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import Steps
 from redlock_fast.compat._shared.taken import Taken, is_live, token_of
-from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, timeouts_of
+from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, retrying, timeouts_of
 from redlock_fast.errors import ConfigurationError, NoQuorum, Report
 
 if TYPE_CHECKING or find_spec("pottery") is None:
@@ -210,6 +213,9 @@ class BaseLock(DropIn):
             },
         )
 
+    def _retried(self, client: object, verb: Callable[..., object], *args: object) -> Steps[Any]:
+        return retried(client, retrying(self._masters, self.master_timeout), partial(verb, *args))
+
     @staticmethod
     def _caller() -> object:
         """The thread or task that calls."""
@@ -222,19 +228,30 @@ class BaseLock(DropIn):
         until = self._until(blocking, timeout)
         if self._is_hopeless(until):
             return False
-        acquired = yield from self._try(0, raising)
+        acquired = yield from self._try(0, blocking, raising)
         if acquired or not blocking:
             return acquired
         for wait in self._waits(until, self._raises(raising)):
-            acquired = yield from self._try(wait, raising)
+            acquired = yield from self._try(wait, blocking, raising)
             if acquired:
                 break
         self._log_queued(start, acquired)
         return acquired
 
-    def _try(self, wait: float, raising: bool | None) -> Steps[bool]:
+    def _try(self, wait: float, blocking: bool, raising: bool | None) -> Steps[bool]:
+        client, key, ttl = self._client, self._key, self._ttl
         try:
-            hold = yield self._client.acquire(self._key, self._ttl, wait=wait)
+            if isinstance(client, Direct):
+                hold = yield client.acquire(key, ttl, wait=wait)
+            else:
+                try:
+                    hold = yield native.acquire(client, key, ttl, wait, False, self._RETRY_DELAY)
+                except NoQuorum as error:
+                    if blocking and not self._raises(raising):  # it waits for the servers anyway
+                        raise
+                    servers = retrying(self._masters, self.master_timeout)
+                    again = partial(client.acquire, key, ttl, wait=0)
+                    hold = yield from retried(client, servers, again, error)
         except NoQuorum as error:
             self._failed(error, raising)
             return False
@@ -294,7 +311,9 @@ class BaseLock(DropIn):
         token, client = token_of(hold), self._client
         fast = not isinstance(client, Direct)
         try:
-            if token is None or (fast and not (yield client.owned_as(self._key, token))):
+            if token is None:
+                return 0
+            if fast and not (yield from self._retried(client, client.owned_as, self._key, token)):
                 return 0
             if fast and is_live(hold):
                 ms = hold.remaining()
@@ -312,9 +331,10 @@ class BaseLock(DropIn):
         token, extended = token_of(hold), None
         try:
             if is_live(hold) and not self._extend_script:
-                extended = yield hold.extend(self._ttl)
+                extended = yield from self._retried(native.client_of(hold), hold.extend, self._ttl)
             if not extended and token is not None:
-                extended = yield self._client.extend_as(self._key, token, self._ttl)
+                client, args = self._client, (self._key, token, self._ttl)
+                extended = yield from self._retried(client, client.extend_as, *args)
         except NoQuorum as error:
             errors = self._failed(error, raising)
             raise ExtendUnlockedLock(self._key, self._masters, redis_errors=errors) from error
@@ -326,12 +346,16 @@ class BaseLock(DropIn):
 
     def _release_steps(self, raising: bool | None) -> Steps[None]:
         hold = self._taken.by(self._caller())
-        released = False
+        released, servers = False, retrying(self._masters, self.master_timeout)
         try:
             if is_live(hold) and not self._release_script:
-                released = yield hold.release()
+                released = yield from release(None, servers, hold.resource, hold, False)
             elif (token := token_of(hold)) is not None:
-                released = yield self._client.release_as(self._key, token)
+                stop_background(hold)
+                if isinstance(client := self._client, Direct):
+                    released = yield client.release_as(self._key, token)
+                else:
+                    released = yield from release(client, servers, self._key, token, False)
         except NoQuorum as error:
             errors = self._failed(error, raising)
             raise ReleaseUnlockedLock(self._key, self._masters, redis_errors=errors) from error

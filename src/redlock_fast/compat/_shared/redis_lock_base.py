@@ -1,86 +1,43 @@
 """What the drop-ins for redis-py's `Lock`, sync and asyncio, have in common.
 
-Settings, what is held, the choice of the path, and errors. The operations that do I/O are in
-`redis_lock_steps`.
+Attributes, the direct path's commands, and errors. Their operations are in `redis_lock_steps`, and
+what those read and record in `redis_lock_state`.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import os
 from collections.abc import Callable
-from operator import attrgetter
 from types import ModuleType
-from typing import Any, TypeGuard
+from typing import Any
 from weakref import ref
 
-from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._protocol import rules
-from redlock_fast.compat._shared import kept, native
+from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.fast import AsyncFast, Fast
-from redlock_fast.compat._shared.paths import DropIn, NotPlain
+from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.plain import is_client
-from redlock_fast.compat._shared.pools import shared
 from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
+from redlock_fast.compat._shared.redis_lock_state import (
+    Held,
+    held_of,
+    route_of,
+    ttl_of,
+)
 from redlock_fast.compat._shared.scripts import LazyScript
-from redlock_fast.compat._shared.steps import Steps
-from redlock_fast.compat._shared.taken import is_live
-from redlock_fast.compat._shared.timeouts import timeouts_of
-from redlock_fast.compat._shared.values import ms_of, span
+from redlock_fast.compat._shared.values import ms_of
 from redlock_fast.errors import ConfigurationError, NoQuorum
 
-__all__ = ["BaseLock", "Held", "HeldBy", "held_token", "sources_of"]
-
-# The original's default for `sleep`: upper bound of the pause between two questions.
-_RETRY_DELAY_MS = 100
+__all__ = ["BaseLock", "HeldBy"]
 
 log = logging.getLogger("redlock_fast")
 
 
-_SCRIPTS = ("lua_release", "lua_extend", "lua_reacquire")
-_scripts_of = attrgetter(*_SCRIPTS)
-_SOURCES = {name: f"{name.upper()}_SCRIPT" for name in _SCRIPTS}
-sources_of = attrgetter(*_SOURCES.values())
-
-
-def _make_native(clients: list[Any], kind: Callable[..., Fast | AsyncFast]) -> Fast | AsyncFast:
-    """For `shared`."""
-    timeouts = timeouts_of(clients, least_connect_ms=1)
-    try:
-        return kind(clients, retry_delay=_RETRY_DELAY_MS, master_timeout=timeouts)
-    except ConfigurationError as error:
-        raise NotPlain(str(error).removeprefix("masters[0]: ")) from None
-
-
-class Held:
-    """What a lock object holds.
-
-    Attributes:
-        held: the native lock; or only a token, which came from elsewhere; or None.
-    """
-
-    held: Any = None
-
-    def keep(self, held: Any) -> None:
-        """This was acquired."""
-        self.held = held
-
-    def drop(self, held: Any) -> None:
-        """This is not held any more; another one may be, meanwhile."""
-        if self.held is held:
-            self.held = None
-
-    @property
-    def token(self) -> Any:
-        """The value that signs the lock (bytes), or None."""
-        return held_token(self.held)
-
-    @token.setter
-    def token(self, value: Any) -> None:
-        if held_token(self.held) != value:
-            self.held = value
+_SOURCES = {
+    name: f"{name.upper()}_SCRIPT" for name in ("lua_release", "lua_extend", "lua_reacquire")
+}
 
 
 class HeldBy:
@@ -133,16 +90,11 @@ class HeldBy:
         self._mine().token = value
 
 
-def held_token(held: Any) -> Any:
-    """The token of what is held."""
-    return native.token(held) if native.is_lock(held) else held
-
-
 class BaseLock(DropIn):
     """A lock object of redis-py without its verbs. Arguments: see `redis_lock.Lock`."""
 
-    default_timeout: float = 10
-    """Seconds after which a lock without a timeout ends if its process has died."""
+    default_timeout: float | None = 10
+    """Seconds after which a lock without a timeout ends if its process has died. None: never."""
 
     lua_release: Any = LazyScript(lambda lock: lock.redis.register_script(lock.LUA_RELEASE_SCRIPT))
     lua_extend: Any = LazyScript(lambda lock: lock.redis.register_script(lock.LUA_EXTEND_SCRIPT))
@@ -150,6 +102,7 @@ class BaseLock(DropIn):
         lambda lock: lock.redis.register_script(lock.LUA_REACQUIRE_SCRIPT)
     )
 
+    _auto_renewal = False  # of python-redis-lock
     _has_own_script = False  # see `LazyScript`
     _set_directly: object = None  # the last token that the direct path has set
     _interrupted: object = None  # the native lock whose release was interrupted
@@ -195,18 +148,8 @@ class BaseLock(DropIn):
 
     # -- the path --------------------------------------------------------------------------------
 
-    def _why_custom(self) -> str:
-        """What the program has changed on this lock that the fast path would ignore, or ""."""
-        if (
-            _scripts_of(type(self)) != (None, None, None)
-            or sources_of(self) != self._plain_sources
-            or (self._has_own_script and not vars(self).keys().isdisjoint(_SCRIPTS))
-        ):
-            return "a script of the lock is assigned or overridden"
-        return "" if self.local is self._own_local else "the lock's `local` is replaced"
-
     def _route(self) -> Fast | AsyncFast | str:
-        return self._why_custom() or shared((self.redis,), _make_native, (self._native_type,))
+        return route_of(self)  # type: ignore[no-any-return]
 
     def _script(self, name: str, *args: Any) -> Any:
         """Run a script through the user's client, with the original's arguments."""
@@ -221,22 +164,13 @@ class BaseLock(DropIn):
 
     # -- arguments -------------------------------------------------------------------------------
 
-    def _key(self) -> bytes:
-        name = self.name
-        return name.encode() if type(name) is str else bytes(self._encode(name))
-
     def _encode(self, value: Any) -> Any:
         return value if isinstance(value, bytes) else self.redis.get_encoder().encode(value)
-
-    def _ttl(self) -> Milliseconds:
-        """What the key's expiry is set to."""
-        seconds = self.timeout or self.default_timeout
-        return seconds * 1000 if type(seconds) is int else span(ms_of("timeout", seconds))
 
     def _expiry_ms(self, client: native.Client | None) -> int | None:
         """The PX of a SET by the user's client. Without a native one, nothing would renew it."""
         if client is not None:
-            return native.ttl_ms(client, self._ttl())
+            return native.ttl_ms(client, ttl_of(self))
         if not (seconds := self.timeout):
             return None
         return seconds * 1000 if type(seconds) is int else ms_of("timeout", seconds)
@@ -247,32 +181,10 @@ class BaseLock(DropIn):
             raise ValueError("additional_time: expected at most 2**42 ms")
         return ms
 
-    def _is_renewed(self) -> bool:
-        """Is it renewed while it is held?"""
-        return not self.timeout
-
-    def _wait_ms(self, blocking: bool | None, blocking_timeout: float | None) -> float:
-        """How long an `acquire` may wait; 0: one try."""
-        if not (self.blocking if blocking is None else blocking):
-            return 0
-        limit = self.blocking_timeout if blocking_timeout is None else blocking_timeout
-        if limit is None or limit == math.inf:
-            return math.inf
-        return max(ms_of("blocking_timeout", limit), 0)
-
     def _token(self, token: Any) -> Any:
         return os.urandom(16).hex().encode() if token is None else self._encode(token)
 
     # -- what is held ----------------------------------------------------------------------------
-
-    def _keep(self, hold: Any) -> bool:
-        """A native lock was granted, or None: what `acquire` returns."""
-        if hold is not None:
-            self.local.keep(hold)
-            self._acquired_as = self.name
-            if not self.timeout:
-                kept.keep(hold)
-        return hold is not None
 
     def _keep_token(self, token: Any) -> None:
         """`do_acquire` has succeeded with this token."""
@@ -290,32 +202,9 @@ class BaseLock(DropIn):
             self.local.token = token
         return True
 
-    def _held(self) -> Any:
-        """The caller's native lock, or only a token, or None."""
-        local = self.local
-        return local.held if local is self._own_local else getattr(local, "token", None)
-
-    def _drop(self, held: Any) -> None:
-        """Forget what was released or lost."""
-        kept.forget(held)
-        self._interrupted = None
-        if self.local is self._own_local:
-            self.local.drop(held)
-        elif self.local.token == held:
-            self.local.token = None
-
-    def _stop_renewal(self, held: object) -> None:
-        if native.is_local(held):
-            kept.forget(held)
-            native.client_of(held).stop_renewal(held)
-
-    def _is_live(self, held: object) -> TypeGuard[native.Lock]:
-        """Whether this is a valid native lock, and nothing was changed that it would ignore."""
-        return is_live(held) and self._acquired_as is self.name and not self._why_custom()
-
     def _extendable(self, what: str) -> None:
         """Raises LockError if it is not."""
-        held = self._held()
+        held = held_of(self)
         if held is None:
             raise self._error("LockError", f"cannot {what} a lock that is not held here")
         if self.timeout is None or (not self.timeout and native.is_lock(held)):
@@ -343,14 +232,6 @@ class BaseLock(DropIn):
 
     def _not_owned(self, what: str) -> Exception:
         return self._error("LockNotOwnedError", f"cannot {what} a lock that is no longer owned")
-
-    def _run_steps(self, operation: Steps[Any]) -> object:
-        """Run an operation, or return the awaitable that does."""
-        raise NotImplementedError
-
-    def _pause(self, seconds: float) -> object:
-        """Sleep, or return the awaitable that does."""
-        raise NotImplementedError
 
     def _failure(self, failure: NoQuorum) -> Exception:
         """What redis-py would have raised for a server that does not answer."""

@@ -22,7 +22,8 @@ def is_live(held: object) -> TypeGuard[native.Lock]:
     know whether other code has extended the key. So is a lock whose deadline has passed during its
     native extension; see `native.has_expired`.
     """
-    return isinstance(held, BaseLock) and held.remaining() > 0
+    lock = held if isinstance(held, BaseLock) else None
+    return lock is not None and lock._left_ns() > 0
 
 
 def token_of(held: Holding) -> bytes | None:

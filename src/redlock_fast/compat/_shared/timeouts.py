@@ -13,7 +13,7 @@ from redlock_fast._config.values import Refused
 from redlock_fast._protocol.timeouts import FIXED_CONNECT_MS, PATIENCE_MS, SLOW_MS, Timeouts
 from redlock_fast.compat._shared.redis_errors import exceptions_of
 
-__all__ = ["DEFAULT_MS", "DEFAULT_SECONDS", "assigned", "timeouts_of"]
+__all__ = ["DEFAULT_MS", "DEFAULT_SECONDS", "LEASE_SECONDS", "assigned", "retrying", "timeouts_of"]
 
 # The longest wait for a reply, also where the original would wait forever.
 MAX_REPLY_MS = 60_000
@@ -29,12 +29,18 @@ class _DefaultSeconds(float):
 
 DEFAULT_MS: int = _DefaultMs(SLOW_MS)
 DEFAULT_SECONDS: float = _DefaultSeconds(SLOW_MS / 1000)
+LEASE_SECONDS: float = _DefaultSeconds(10)  # the same for `default_timeout`
 
 
 def assigned(master_timeout: Any) -> Any:
     """Return a `master_timeout` attribute if the program has assigned it, else None."""
     is_default = master_timeout is DEFAULT_MS or master_timeout is DEFAULT_SECONDS
     return None if is_default else master_timeout
+
+
+def retrying(servers: Iterable[Any], master_timeout: object) -> Iterable[Any]:
+    """The clients whose retries a drop-in follows: none if the program has set its own limit."""
+    return servers if master_timeout is DEFAULT_MS or master_timeout is DEFAULT_SECONDS else ()
 
 
 def timeouts_of(servers: Iterable[Any], least_connect_ms: int = FIXED_CONNECT_MS) -> Timeouts:

@@ -1,0 +1,64 @@
+"""Gives each new native connection the credentials that the user's pool has by then.
+
+Compiled, because they are read under the native client's lock, where no Python code may run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+from weakref import ref
+
+from redlock_fast._config.masters import MasterOptions, parse_masters
+from redlock_fast._config.values import Secret
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._protocol.rules import BACKOFF_LAST_NS
+
+__all__ = ["PoolLogin", "options_of"]
+
+
+def options_of(masters: Sequence[Any]) -> list[MasterOptions]:
+    """As `parse_masters`, but a client's credentials follow its pool."""
+    options = list(parse_masters(masters))
+    for i, each in enumerate(options):
+        pool = getattr(masters[i], "connection_pool", None)
+        if pool is not None and each.credential_provider is None:
+            options[i] = replace(each, current_login=PoolLogin(pool, each))
+    return options
+
+
+class PoolLogin:
+    """A `MasterOptions.current_login`. It does not keep the pool alive."""
+
+    def __init__(self, pool: Any, options: MasterOptions) -> None:
+        self._pool = ref(pool)
+        self._given = _given(pool)
+        self._login = options.username, options.password
+        self._new_until_ns = 0
+
+    def __call__(self) -> tuple[str | None, Secret | None]:
+        pool = self._pool()
+        if pool is not None and (given := _given(pool)) != self._given:
+            secret = Secret.__new__(Secret)
+            secret._value = given[1]
+            self._given = given
+            self._login = given[0].decode(errors="replace") or None, secret if given[1] else None
+            self._new_until_ns = now_ns() + BACKOFF_LAST_NS
+        return self._login
+
+    def is_new(self) -> bool:
+        """Whether a failed login may still be that of earlier credentials."""
+        self()
+        return now_ns() < self._new_until_ns
+
+
+def _given(pool: Any) -> tuple[bytes, bytes]:
+    keywords = pool.connection_kwargs
+    return _bytes(keywords.get("username")), _bytes(keywords.get("password"))
+
+
+def _bytes(value: object) -> bytes:
+    if isinstance(value, str):
+        return value.encode(errors="replace")
+    return value if isinstance(value, bytes) else b""

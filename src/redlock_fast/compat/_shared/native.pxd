@@ -1,0 +1,21 @@
+cimport cython
+
+from redlock_fast._api.arguments cimport resource_key
+from redlock_fast._api.client cimport BaseClient
+from redlock_fast._api.lock cimport BaseLock
+from redlock_fast._locking.hold cimport Hold
+from redlock_fast._locking.request cimport Request
+from redlock_fast._platform.forks cimport generation
+
+
+@cython.locals(checked=Request, request=Request)
+cdef Request _polling(BaseClient client, ttl, wait_ms, bint renew, poll_s)
+cpdef acquire(client, name, ttl, wait_ms, bint renew, poll_s)
+cdef _lock_of(BaseClient client, Hold hold)
+cpdef client_of(BaseLock lock)
+
+
+@cython.locals(lock=BaseLock)
+cpdef bint is_open(value) except -1
+cpdef bint is_adopted(BaseLock lock) except -1
+cpdef release_round(BaseLock lock)

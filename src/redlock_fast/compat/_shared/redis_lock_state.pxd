@@ -1,0 +1,15 @@
+from redlock_fast.compat._shared.pools cimport shared
+from redlock_fast.compat._shared.taken cimport is_live
+
+cpdef tuple sources_of(lock)
+cpdef route_of(lock)
+cpdef fast_of(lock)
+cpdef str why_custom(lock)
+cpdef key_of(lock)
+cpdef ttl_of(lock)
+cpdef bint is_renewed(lock) except -1
+cpdef bint keep(lock, hold) except -1
+cpdef held_of(lock)
+cpdef drop(lock, held)
+cpdef bint can_act(lock, held) except -1
+cpdef bint is_unchanged(lock) except -1

@@ -1,0 +1,120 @@
+"""How every drop-in releases a lock on the fast path."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+from typing import Any, Final
+
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.rules import NO_QUORUM, YES, is_quorum
+from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.backend import Name
+from redlock_fast.compat._shared.kept import forget
+from redlock_fast.compat._shared.native import client_of, is_open, release_round
+from redlock_fast.compat._shared.retries import pause, retried
+from redlock_fast.compat._shared.steps import Steps
+from redlock_fast.errors import NoQuorum
+
+__all__ = ["release", "stop_background"]
+
+# Before a delete is withdrawn, a minority that is still connecting gets this many pauses of 10 ms.
+_GRACE_PAUSES: Final = 25
+
+log = logging.getLogger("redlock_fast")
+
+
+def release(
+    client: Any, servers: Iterable[Any], name: Name, held: Any, may_recur: bool
+) -> Steps[bool]:
+    """Delete a lock's key. Returns whether the lock was held until then.
+
+    A valid lock was, unless the servers prove otherwise (rule 9). Of a token, only they know.
+
+    Args:
+        client: the native client for a token. A lock uses its own.
+        servers: as for `retried`.
+        held: a valid native lock, or a token as bytes.
+        may_recur: the program has chosen the token, so a later delete could end its next lock.
+
+    Raises:
+        NoQuorum: for a token, if too few servers have replied.
+    """
+    is_token, error = isinstance(held, bytes), None
+    if is_token:
+        round = native.new_release(client, name, held)
+    elif is_open(held):
+        client = client_of(held)
+    else:
+        return False  # another caller was faster
+    try:
+        try:
+            released = yield native.run_release(client, round, name) if is_token else held.release()
+        except NoQuorum as failure:
+            error = failure
+        finally:
+            if not is_token:
+                round = release_round(held)
+                forget(held)
+        if _verdict(round) == NO_QUORUM:
+            yield from _reconnect(client, servers, name, round, error)
+            if is_token:
+                released = is_quorum(round.deleted, round.n)
+            elif is_quorum(round.absent & ~round.unheard, round.n) and native.is_in_time(held):
+                released = False
+        if may_recur and _verdict(round) == YES and round.n > 1:
+            yield from _await_minority(client, round)
+        return bool(released)
+    finally:
+        # An interrupt may come before the first delete has begun, which is then still sent.
+        if may_recur and round is not None and round.start_ns:
+            round.withdrawn = True
+            if round.pending(0):
+                log.warning(
+                    "lock %s may stay until it expires: its release is unconfirmed, and is not "
+                    "repeated because its token may be used again",
+                    native.shown(name),
+                )
+
+
+def stop_background(held: object) -> None:
+    """Stop renewing and keeping a native lock whose key is deleted by its token."""
+    if native.is_local(held):
+        forget(held)
+        client_of(held).stop_renewal(held)
+
+
+def _verdict(round: Round | None) -> int:
+    return 0 if round is None else round.verdict(0)
+
+
+def _reconnect(
+    client: Any, servers: Iterable[Any], name: Name, round: Round, error: NoQuorum | None
+) -> Steps[None]:
+    """Try to reach the servers now, since the process may end next. Raises `error` if in vain.
+
+    The retries are queries: a new connection sends the delete first, and only once.
+    """
+    if round.pending(0) and (error or any(row["pending_deletes"] for row in _rows(client))):
+        try:
+            yield from retried(client, servers, partial(client.locked, name), error)
+        except NoQuorum as failure:
+            error = error and failure
+    if error and round.pending(0):
+        raise error
+
+
+def _await_minority(client: Any, round: Round) -> Steps[None]:
+    for _ in range(_GRACE_PAUSES):
+        due = round.asked & ~round.deleted & ~round.absent
+        states = [
+            row["state"] for i, row in enumerate(_rows(client) if due else ()) if due >> i & 1
+        ]
+        if "connecting" not in states and "greeting" not in states:
+            return
+        yield pause(client)
+
+
+def _rows(client: Any) -> Any:
+    return client.stats()["masters"]

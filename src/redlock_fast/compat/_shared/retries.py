@@ -1,0 +1,113 @@
+"""Repeats a call of the native client as the user's client would repeat a command."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Container, Iterable
+from copy import deepcopy
+from importlib import import_module
+from inspect import iscoroutinefunction
+from typing import Any, Final
+
+from redlock_fast._protocol.rules import BACKOFF_FIRST_NS
+from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.fast import AsyncFast
+from redlock_fast.compat._shared.redis_errors import ClientErrors, exceptions_of, redis_error
+from redlock_fast.compat._shared.steps import Steps, run, run_async
+from redlock_fast.errors import NoQuorum
+
+__all__ = ["pause", "retried"]
+
+# The replies of a server that has lost the key's slot or role; the next connection leads elsewhere.
+_MOVED: Final = frozenset(("MOVED", "READONLY"))
+# The pause of a Cluster's client while the Cluster is down.
+_CLUSTER_PAUSE_S: Final = 0.25
+
+
+def retried(
+    client: Any, servers: Iterable[Any], verb: Callable[[], object], error: NoQuorum | None = None
+) -> Steps[Any]:
+    """Call a native client's method, and again while it has no quorum.
+
+    Args:
+        servers: the user's clients. The one with the most retries counts.
+        error: what the caller's own first attempt has raised.
+
+    Raises:
+        NoQuorum: that of the last attempt.
+    """
+    if error is None:
+        try:
+            return (yield verb())
+        except NoQuorum as failure:
+            error = failure
+    if isinstance(error, ClientErrors):  # the user's clients have made their retries
+        raise error
+    while _has_outcome(error, {"CONFIG"}) and native.has_new_login(client):
+        yield pause(client)
+        try:
+            return (yield verb())
+        except NoQuorum as failure:
+            error = failure
+    server = max(servers, key=_count, default=None)
+    runner = run_async if isinstance(client, AsyncFast) else run
+    first = [] if server is not None and _has_outcome(error, _MOVED) else [error]
+
+    def attempt(policies: list[Any]) -> Steps[Any]:
+        if policies:
+            do, fail = lambda: runner(attempt(policies[1:])), lambda _: pause(client)
+            return (yield policies[0].call_with_retry(do, fail))
+        try:
+            if first:  # so that `Retry` counts it, and pauses after it
+                raise first.pop()
+            return (yield verb())
+        except NoQuorum as failure:
+            if server is None or _has_outcome(failure, {"CONFIG"}):
+                raise  # `Retry` would also repeat a wrong password
+            raise redis_error(failure, exceptions_of(server)) from failure
+
+    try:
+        return (yield from attempt(_policies(server, runner is run_async)))
+    except Exception as failure:
+        if isinstance(failure.__cause__, NoQuorum):
+            raise failure.__cause__ from None
+        raise
+
+
+def pause(client: object) -> object:
+    """Sleep until the native client may dial again, or return the awaitable that does."""
+    return (asyncio.sleep if isinstance(client, AsyncFast) else time.sleep)(BACKOFF_FIRST_NS / 1e9)
+
+
+def _has_outcome(error: NoQuorum, outcomes: Container[str]) -> bool:
+    return any(report.outcome in outcomes for report in error.reports)
+
+
+def _count(server: Any) -> float:
+    """How often a client retries. A `Retry` before redis-py 6 does not tell, and counts as 1."""
+    policies = _policies(server, hasattr(server, "__aenter__"))
+    counts = [each.get_retries() if hasattr(each, "get_retries") else 1 for each in policies]
+    return sum(float("inf") if count < 0 else count for count in counts)
+
+
+def _policies(server: Any, is_async: bool) -> list[Any]:
+    """New `Retry` objects that act as a client does, outermost first."""
+    if server is None:
+        return []
+    library = exceptions_of(server).__name__.partition(".")[0]
+    kind = import_module(f"{library}{'.asyncio' * is_async}.retry").Retry
+    backoff = import_module(f"{library}.backoff").ConstantBackoff
+    options = server.get_connection_kwargs()
+    errors = list(options.get("retry_on_error") or ())
+    policies = []
+    if count := getattr(server, "cluster_error_retry_attempts", 0):
+        policies.append(kind(backoff(_CLUSTER_PAUSE_S), count))
+    if retry := getattr(server, "retry", None) or options.get("retry"):  # a Cluster's is there
+        if iscoroutinefunction(retry.call_with_retry) == is_async:
+            policies.append(deepcopy(retry))  # its backoff may have state
+    elif errors or options.get("retry_on_timeout"):
+        policies.append(kind(backoff(0), 1))
+    for each in policies:
+        each.update_supported_errors([*errors, *getattr(server, "ERRORS_ALLOW_RETRY", ())])
+    return policies

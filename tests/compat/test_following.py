@@ -1,0 +1,244 @@
+"""Drop-ins follow the settings of the user's client, and the server's word on their keys."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+import valkey
+from redis.backoff import ConstantBackoff
+from support import dropins
+from support.dropins import SEVERAL, SINGLE, scene_of
+from support.helpers import HOUR, calls_of, eventually, refresh_stats
+
+from redlock_fast import ClosedError
+from redlock_fast.compat import path_of, redis_lock, redlock_py
+from redlock_fast.compat._shared import fast, pools, retries
+from redlock_fast.compat._shared.redis_lock_base import BaseLock
+
+pytestmark = pytest.mark.extra
+
+ALL = SINGLE + SEVERAL
+RENEWED = [*SINGLE, dropins.Aioredlock]
+
+
+@pytest.fixture
+def server(make_local_masters, monkeypatch):
+    monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
+    yield make_local_masters(1)[0]
+    pools._cache.clear()
+    for client in list(fast._open):
+        client.close()
+
+
+@pytest.fixture
+def proxy(server, make_proxy):
+    return make_proxy(server)
+
+
+def cut(proxy):
+    proxy.refusing = True
+    proxy.reset()
+    time.sleep(0.1)  # so that the connection is idle, and is checked before it is used
+
+
+def healing(scene, proxy):
+    """A client at whose second retry the proxy works again."""
+
+    class Backoff(ConstantBackoff):
+        def compute(self, failures):
+            if failures == 2:
+                proxy.heal()
+            return 0.02
+
+    return scene.client(proxy, retry=scene.kind.library.retry.Retry(Backoff(0), 5))
+
+
+def renewed(scene, client, monkeypatch):
+    """A held lock without a timeout, whose lease is half a second."""
+    monkeypatch.setattr(BaseLock, "default_timeout", 0.5)
+    subject = scene.subject(client, seconds=None)
+    subject.lock.internal_lock_timeout = 0.5
+    assert subject.acquire()
+    return subject
+
+
+@pytest.mark.parametrize("kind", ALL)
+@pytest.mark.parametrize("seconds", [100, pytest.param(0.4, marks=pytest.mark.timing)])
+def test_a_release_is_retried_before_and_after_the_local_deadline(server, proxy, kind, seconds):
+    with scene_of(kind) as scene:
+        subject = scene.subject(healing(scene, proxy), seconds=seconds)
+        assert subject.acquire()
+        assert server.command("PEXPIRE", kind.key, HOUR)
+        time.sleep(seconds % 1)
+        cut(proxy)
+        subject.release()
+        assert not server.command("EXISTS", kind.key)
+
+
+@pytest.mark.parametrize("kind", [each for each in ALL if each is not dropins.Aioredlock])
+def test_an_acquire_is_retried(server, proxy, kind):
+    with scene_of(kind) as scene:
+        proxy.refusing = True
+        assert scene.subject(healing(scene, proxy)).acquire()
+        assert server.command("EXISTS", kind.key)
+
+
+@pytest.mark.parametrize("kind", [*RENEWED, dropins.Pottery, dropins.PotteryAsyncio])
+def test_a_release_reports_a_rival_that_it_finds_after_a_reconnect(server, proxy, kind):
+    with scene_of(kind) as scene:
+        subject = scene.subject(healing(scene, proxy))
+        assert subject.acquire()
+        server.command("SET", kind.key, "rival")
+        cut(proxy)
+        with pytest.raises(Exception, match=r"no longer owned|another client's|redlock:res"):
+            subject.release()
+        assert server.command("GET", kind.key) == b"rival"
+
+
+def test_a_delete_that_was_sent_twice_proves_no_loss(server, proxy):
+    with redis.from_url(proxy.url) as client, ThreadPoolExecutor(1) as pool:
+        lock = redis_lock.Lock(client, "res", 100, thread_local=False)
+        assert lock.acquire()
+        proxy.down.dropping = True
+        release = pool.submit(lock.release)
+        eventually(lambda: server.command("SET", "res", "next", "NX"))
+        time.sleep(0.05)
+        proxy.heal()
+        proxy.reset()
+        assert release.result() is None
+
+
+@pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio, dropins.Aioredlock])
+@pytest.mark.parametrize("is_chosen", [True, False])
+def test_only_a_generated_token_is_deleted_after_its_release(
+    server, proxy, caplog, kind, is_chosen
+):
+    with scene_of(kind) as scene:
+        subject = scene.subject(scene.client(proxy))
+        assert subject.acquire_as() if is_chosen else subject.acquire()
+        cut(proxy)
+        subject.release()
+        proxy.heal()
+        time.sleep(0.05)
+        assert subject.locked() == is_chosen  # a pending delete goes first
+        assert ("is not repeated" in caplog.text) == is_chosen
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("kind", RENEWED)
+def test_renewal_outlasts_an_outage_and_shortens_no_key(server, proxy, caplog, monkeypatch, kind):
+    with scene_of(kind) as scene:
+        subject = renewed(scene, scene.client(proxy), monkeypatch)
+        assert server.command("PEXPIRE", kind.key, HOUR)
+        cut(proxy)
+        eventually(lambda: "may be lost" in caplog.text)
+        refresh_stats([server])
+        proxy.heal()
+        eventually(lambda: calls_of(server).get("pexpire", 0) >= 2)
+        assert server.command("PTTL", kind.key) > HOUR / 2
+        subject.release()
+        assert not server.command("EXISTS", kind.key)
+
+
+@pytest.mark.parametrize("kind", RENEWED)
+def test_renewal_ends_when_the_server_lacks_the_key(server, proxy, caplog, monkeypatch, kind):
+    with scene_of(kind) as scene:
+        renewed(scene, scene.client(proxy), monkeypatch)
+        cut(proxy)
+        eventually(lambda: not server.keys())
+        proxy.heal()
+        eventually(lambda: "was lost" in caplog.text)
+        assert not server.keys()
+
+
+@pytest.mark.parametrize("kind", ALL)
+def test_a_held_lock_follows_the_credentials_of_its_pool(server, kind):
+    server.command("ACL", "SETUSER", "app", "on", ">first", "~*", "&*", "+@all")
+    with scene_of(kind) as scene:
+        client = scene.client(server, username="app", password="first")
+        subject = scene.subject(client)
+        assert subject.acquire()
+        server.command("ACL", "SETUSER", "app", "resetpass", ">second")
+        server.command("CLIENT", "KILL", "USER", "app")
+        client.connection_pool.connection_kwargs["password"] = "second"
+        subject.release()
+        assert not server.command("EXISTS", kind.key)
+    server.command("ACL", "DELUSER", "app")
+
+
+def test_a_corrected_password_works_in_the_next_call(make_local_masters):
+    (server,) = make_local_masters(1, password="right")
+    with redis.Redis("127.0.0.1", server.port, password="wrong") as client:
+        lock = redis_lock.Lock(client, "res", 100, blocking=False)
+        for _ in range(8):
+            with pytest.raises(redis.AuthenticationError):
+                lock.acquire()
+        client.connection_pool.connection_kwargs["password"] = "right"
+        assert lock.acquire()
+        lock.release()
+
+
+@pytest.mark.parametrize("library", [redis, valkey])
+def test_retry_options_without_a_retry_object_count_as_in_the_client(library):
+    def attempts(client):
+        calls = []
+
+        def fail():
+            calls.append(None)
+            raise library.TimeoutError
+
+        (policy,) = retries._policies(client, False)
+        with pytest.raises(library.TimeoutError):
+            policy.call_with_retry(fail, lambda error: None)
+        return len(calls)
+
+    url = "redis://127.0.0.1"
+    assert attempts(library.from_url(url, retry_on_timeout=True)) == 2
+    assert attempts(library.from_url(url, retry_on_error=[library.TimeoutError])) == 2
+    client = library.from_url(url)
+    assert retries._policies(client, False) == []
+    client.cluster_error_retry_attempts = 2
+    assert attempts(client) == 3
+
+
+@pytest.mark.timing
+def test_a_waiter_polls_as_its_sleep_says(server):
+    server.command("SET", "res", "rival")
+    refresh_stats([server])
+    with redis.from_url(server.url) as client:
+        assert not redis_lock.Lock(client, "res", 100).acquire(0.005, blocking_timeout=1)
+    assert 45 < calls_of(server)["set"] <= 205
+
+
+@pytest.mark.parametrize("kind", SINGLE)
+@pytest.mark.parametrize("seconds", [None, 100])
+def test_without_a_default_timeout_a_key_has_no_ttl(server, monkeypatch, kind, seconds):
+    with scene_of(kind) as scene:
+        subject = scene.subject(scene.client(server), seconds=seconds)
+        monkeypatch.setattr(subject.module.Lock, "default_timeout", None)
+        assert subject.acquire()
+        assert path_of(subject.lock).fast == bool(seconds)
+        assert (server.command("PTTL", kind.key) == -1) == (not seconds)
+        subject.release()
+        assert not server.command("EXISTS", kind.key)
+
+
+def test_managers_share_a_connection_but_not_their_tokens_or_their_end(server, proxy):
+    class Signing(redlock_py.Redlock):
+        def get_unique_id(self):
+            return "mine"
+
+    with redis.from_url(proxy.url) as client, ThreadPoolExecutor(1) as pool:
+        holder = Signing([client], 10**6, 0.01)
+        lock = holder.lock("res", HOUR)
+        for _ in range(5):
+            with redlock_py.Redlock([client], 10**6, 0.01) as manager:
+                manager.unlock(other := manager.lock("other", HOUR))
+        assert (lock.key, len(other.key), proxy.accepted) == ("mine", 22, 1)
+        with redlock_py.Redlock([client], 10**6, 0.01) as manager:
+            waiter = pool.submit(manager.lock, "res", HOUR)
+            eventually(lambda: holder._route().stats()["waiting"])
+        assert isinstance(waiter.exception(20), ClosedError)
+        holder.unlock(lock)
+        assert not server.command("EXISTS", "res")
