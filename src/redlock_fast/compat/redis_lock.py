@@ -17,19 +17,17 @@ valkey-py; their errors are raised. What differs on purpose (docs/guides/migrati
 
 from __future__ import annotations
 
-import threading
 import time as mod_time  # the original's name for it, which tests replace
-from functools import cache
 from typing import Any, Literal, Self
 
 import redis.lock
 
 from redlock_fast.compat._shared import kept
 from redlock_fast.compat._shared import redis_lock_steps as steps
+from redlock_fast.compat._shared.by_thread import HeldByThread
 from redlock_fast.compat._shared.fast import Fast
 from redlock_fast.compat._shared.redis_lock_base import BaseLock
 from redlock_fast.compat._shared.redis_lock_state import (
-    Held,
     fast_of,
     held_of,
     keep,
@@ -41,12 +39,6 @@ from redlock_fast.compat._shared.values import not_awaitable
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["Lock"]
-
-
-@cache
-def _held_per(local: type) -> type:
-    """A `Held` of which each thread, or each greenlet, sees its own."""
-    return type("HeldByThread", (Held, local), {})
 
 
 class Lock(BaseLock, redis.lock.Lock):
@@ -82,10 +74,7 @@ class Lock(BaseLock, redis.lock.Lock):
 
     _native_type = Fast
     _plain_sources = sources_of(redis.lock.Lock)
-
-    def _new_local(self) -> Any:
-        # Looked up now, because gevent may have replaced it since this module was imported.
-        return _held_per(threading.local)()
+    _new_local: Any = HeldByThread
 
     def __enter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if that took too long."""

@@ -72,6 +72,7 @@ _LONGEST_PAUSE = 1.25
 _FOREVER = 2**31 - 1
 # Native clients that stay connected without a manager, for the same servers.
 _MOST_IDLE = 4
+_CLOSED = "the client is closed"
 
 # The manager whose `lock` is running.
 _locking: ContextVar[Redlock] = ContextVar("locking")
@@ -247,7 +248,15 @@ class Redlock(DropIn):
         try:
             if client is None:
                 return self._lock_by_hooks(resource, name, duration)
-            hold = self._acquire(client, name, duration)
+            outer = _locking.set(self)
+            try:
+                hold = client.acquire(name, duration)
+            except NoQuorum as error:
+                servers = retrying(self.servers, self.master_timeout)
+                again = partial(client.acquire, name, duration, wait=0)
+                hold = run(retried(client, servers, again, error))
+            finally:
+                _locking.reset(outer)
         except NoQuorum as error:
             granted = sum(report.outcome == "granted" for report in error.reports)
             if strict or granted >= self.quorum:  # a quorum, but too late for the ttl
@@ -256,18 +265,6 @@ class Redlock(DropIn):
         if hold is None:
             return False
         return self._granted(hold.validity, resource, hold)
-
-    def _acquire(self, client: Fast, name: Name, ttl: Milliseconds) -> native.Lock | None:
-        self._check_open()
-        outer = _locking.set(self)
-        try:
-            hold = client.acquire(name, ttl)
-        except NoQuorum as error:
-            again = partial(client.acquire, name, ttl, wait=0)
-            hold = run(retried(client, retrying(self.servers, self.master_timeout), again, error))
-        finally:
-            _locking.reset(outer)
-        return hold
 
     def unlock(self, lock: Lock) -> None:
         """Release a lock. Silent when it has expired, was never held, or masters fail.
@@ -287,7 +284,8 @@ class Redlock(DropIn):
                 self._unlock_by_hooks(lock)
                 return
             held = _bytes(lock.key)
-        self._check_open()
+        if self._closed:
+            raise ClosedError(_CLOSED)
         servers = retrying(self.servers, self.master_timeout)
         may_recur = getattr(self.get_unique_id, "__func__", None) is not _GET_UNIQUE_ID
         name = name_of(lock.resource) if client else held.resource
@@ -316,7 +314,8 @@ class Redlock(DropIn):
         try:
             if client is None:
                 return self._extend_directly(lock, duration)
-            self._check_open()
+            if self._closed:
+                raise ClosedError(_CLOSED)
             if is_live(hold) and native.client_of(hold) is client and hold.extend(duration):
                 return self._granted(hold.remaining(), lock.resource, hold)
             hold = client.extend_as(name_of(lock.resource), _bytes(lock.key), duration)
@@ -352,10 +351,6 @@ class Redlock(DropIn):
     _last: tuple[object, Any]
     _set_directly = object()  # the last key that the direct path has set
     _closed = False
-
-    def _check_open(self) -> None:
-        if self._closed:
-            raise ClosedError("the client is closed")
 
     def _natives(self) -> _Natives | str:
         settings = self.clock_drift_factor, assigned(self.master_timeout)
@@ -513,7 +508,8 @@ def _jitter() -> float:
 def _draw(count: int) -> list[bytes]:
     """Tokens from `get_unique_id` of the manager that is making an attempt."""
     manager = _locking.get()
-    manager._check_open()
+    if manager._closed:
+        raise ClosedError(_CLOSED)
     keys: list[bytes] = []
     while len(keys) < count:
         key = manager.get_unique_id()

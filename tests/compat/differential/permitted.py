@@ -34,12 +34,25 @@ class Case:
             if each.who == step.who and each.verb in ("acquire", "wait", "block")
         ]
         self.takers = [each.caller for each in self.acquires if each.results[1] in SUCCESS]
+        self.is_stale = step.caller in self.takers and self.takers[-1] != step.caller
 
     def follows(self, verb):
         return any(each.verb == verb and each.process == self.step.process for each in self.history)
 
 
 PERMITTED = {
+    "another lock object extends a lock without a `timeout`": lambda c: (
+        c.leased
+        and c.verb == "extend"
+        and c.theirs in ("LockNotOwnedError", "NotExpirable")
+        and c.ours in SUCCESS
+    ),
+    "other code has given it a ttl": lambda c: (
+        c.fast and (c.theirs, c.ours) == ("None", "NotExpirable")
+    ),
+    "`acquire` in a thread that has lost the lock": lambda c: (
+        c.is_stale and c.theirs == "AlreadyAcquired" and c.ours in ("False", "NotAcquired")
+    ),
     "in a thread that has never acquired": lambda c: (
         c.theirs == "AttributeError" and c.ours in ("LockError", "False") and not c.step.keys_differ
     ),
@@ -75,8 +88,7 @@ PERMITTED = {
         c.by_object and c.fast and c.follows("fork") and c.verb in ("release", "extend", "locked")
     ),
     "One that has lost the lock cannot release the next holder's": lambda c: (
-        c.step.caller in c.takers
-        and c.takers[-1] != c.step.caller
+        c.is_stale
         and c.verb in ("release", "extend", "reacquire", "owned", "locked")
         and not c.fewer_keys
     ),

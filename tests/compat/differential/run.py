@@ -8,6 +8,8 @@ Without its original, a drop-in is compared with its own direct path. A differen
 `permitted.py` fails, if three runs of its seed have it: real time is part of every sequence.
 """
 
+# ruff: noqa: T201
+
 import argparse
 import logging
 import sys
@@ -18,7 +20,8 @@ from contextlib import ExitStack, closing
 from importlib import import_module
 from pathlib import Path
 
-sys.path[:1] = [str(Path(__file__).parents[2]), str(Path(__file__).parents[1] / "peers")]
+sys.path.insert(0, str(Path(__file__).parents[2]))
+sys.path.append(str(Path(__file__).parents[1] / "peers"))
 
 import redis
 from compat.differential.libraries import LIBRARIES
@@ -58,7 +61,7 @@ class Comparison:
         self.runs = 0
 
     def play(self, seed):
-        """The setup, the steps taken, and the permission for each difference; None if it has none."""
+        """The setup, the steps taken, and the permission for each difference, or None."""
         setup, steps = draw_sequence(self.library, seed)
         self.runs += 1
         urls = self.tls_urls if setup.tls else self.servers.urls

@@ -54,7 +54,8 @@ def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[objec
                 return reason
             traced = True
         ids.append(id(attributes.get("connection_pool", client)))
-    ids.sort()
+    if len(ids) > 1:
+        ids.sort()
     if traced and not compat.bypass_tracers:
         make, settings = _refuse_traced, ()
     key = (make, settings, *ids)

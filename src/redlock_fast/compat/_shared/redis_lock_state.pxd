@@ -1,3 +1,4 @@
+from redlock_fast.compat._shared.by_thread cimport HeldByThread
 from redlock_fast.compat._shared.pools cimport shared
 from redlock_fast.compat._shared.taken cimport is_live
 
@@ -11,5 +12,7 @@ cpdef bint is_renewed(lock) except -1
 cpdef bint keep(lock, hold) except -1
 cpdef held_of(lock)
 cpdef drop(lock, held)
+cdef HeldByThread _by_thread(local)
+cpdef bint can_release(lock, held) except -1
 cpdef bint can_act(lock, held) except -1
 cpdef bint is_unchanged(lock) except -1

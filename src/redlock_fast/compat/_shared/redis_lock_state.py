@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeAlias
 
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast.compat._shared import kept, native
+from redlock_fast.compat._shared.by_thread import HeldByThread
 from redlock_fast.compat._shared.fast import AsyncFast, Fast
 from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.paths import NotPlain, log_path
@@ -21,8 +22,7 @@ from redlock_fast.compat._shared.timeouts import timeouts_of
 from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError
 
-if TYPE_CHECKING:
-    from redlock_fast.compat._shared.redis_lock_base import BaseLock
+BaseLock: TypeAlias = Any  # that of `redis_lock_base`, which imports this module
 
 # The original's default for `sleep`: upper bound of the pause between two questions.
 _RETRY_DELAY_MS = 100
@@ -137,7 +137,11 @@ def wait_ms_of(lock: BaseLock, blocking: bool | None, blocking_timeout: float | 
 def keep(lock: BaseLock, hold: Any) -> bool:
     """A native lock was granted, or None: what `acquire` returns."""
     if hold is not None:
-        lock.local.keep(hold)
+        local = lock.local
+        if type(local) is HeldByThread:
+            _by_thread(local).keep(hold)
+        else:
+            local.keep(hold)
         lock._acquired_as = lock.name
         if not lock.timeout:
             kept.keep(hold)
@@ -147,21 +151,42 @@ def keep(lock: BaseLock, hold: Any) -> bool:
 def held_of(lock: BaseLock) -> Any:
     """The caller's native lock, or only a token, or None."""
     local = lock.local
-    return local.held if local is lock._own_local else getattr(local, "token", None)
+    if local is not lock._own_local:
+        return getattr(local, "token", None)
+    return _by_thread(local).get() if type(local) is HeldByThread else local.held
 
 
 def drop(lock: BaseLock, held: Any) -> None:
     """Forget what was released or lost."""
-    lock._interrupted = None
-    if lock.local is lock._own_local:
-        lock.local.drop(held)
-    elif lock.local.token == held:
-        lock.local.token = None
+    local = lock.local
+    if local is not lock._own_local:
+        if local.token == held:
+            local.token = None
+    elif type(local) is HeldByThread:
+        _by_thread(local).drop(held)
+    else:
+        local.drop(held)
+
+
+def _by_thread(local: Any) -> HeldByThread:
+    return local  # type: ignore[no-any-return] # its methods are then called in C
 
 
 def can_act(lock: BaseLock, held: object) -> bool:
     """Whether this is a valid native lock that can act for this object."""
     return is_live(held) and is_unchanged(lock)
+
+
+def can_release(lock: BaseLock, held: object) -> bool:
+    """As `can_act`, where only the script that releases matters."""
+    if lock._has_own_script:
+        return can_act(lock, held)
+    return (
+        is_live(held)
+        and lock._acquired_as is lock.name
+        and type(lock).lua_release is None
+        and lock._plain_sources[0] == lock.LUA_RELEASE_SCRIPT
+    )
 
 
 def is_unchanged(lock: BaseLock) -> bool:

@@ -15,6 +15,7 @@ from redlock_fast.compat._shared.native import acquire, is_adopted
 from redlock_fast.compat._shared.redis_lock_base import BaseLock
 from redlock_fast.compat._shared.redis_lock_state import (
     can_act,
+    can_release,
     drop,
     fast_of,
     held_of,
@@ -143,12 +144,13 @@ def release(lock: BaseLock, by_hook: bool, owner: str) -> Steps[None]:
     held = held_of(lock)
     if held is None:
         raise lock._error("LockError", f"cannot release a lock that {owner}")
+    return _release_by_hook(lock, held) if by_hook else _delete(lock, held, True)
+
+
+def _release_by_hook(lock: BaseLock, held: object) -> Steps[None]:
+    releases.stop_background(held)
     try:
-        if by_hook:
-            releases.stop_background(held)
-            yield lock.do_release(held_token(held))
-        else:
-            yield from _delete(lock, held)
+        yield lock.do_release(held_token(held))
     except lock._errors.LockNotOwnedError:
         drop(lock, held)
         raise
@@ -158,11 +160,11 @@ def release(lock: BaseLock, by_hook: bool, owner: str) -> Steps[None]:
 def do_release(lock: BaseLock, token: object) -> Steps[None]:
     """Release the lock that has this token."""
     held = held_of(lock)
-    return _delete(lock, held if held_token(held) == token else token)
+    return _delete(lock, held if held_token(held) == token else token, False)
 
 
-def _delete(lock: BaseLock, held: Any) -> Steps[None]:
-    if can_act(lock, held):
+def _delete(lock: BaseLock, held: Any, forgets: bool) -> Steps[None]:
+    if can_release(lock, held):
         try:
             may_recur = is_adopted(held)
             released = yield from releases.release(
@@ -177,8 +179,11 @@ def _delete(lock: BaseLock, held: Any) -> Steps[None]:
         released = held is lock._interrupted  # else another caller is releasing it
         if released and is_adopted(held) and held.release_pending:
             yield from _delete_token(lock, held)  # the first delete was withdrawn
+        lock._interrupted = None
     else:
         released = yield from _delete_token(lock, held)
+    if forgets:
+        drop(lock, held)
     if not released:
         raise lock._not_owned("release")
 
