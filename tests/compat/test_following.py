@@ -1,6 +1,7 @@
 """Drop-ins follow the settings of the user's client, and the server's word on their keys."""
 
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -242,3 +243,24 @@ def test_managers_share_a_connection_but_not_their_tokens_or_their_end(server, p
         assert isinstance(waiter.exception(20), ClosedError)
         holder.unlock(lock)
         assert not server.command("EXISTS", "res")
+
+
+def test_a_locks_local_is_thread_local_and_ends_with_the_thread_or_the_lock(server):
+    class Token:
+        pass
+
+    def use(local):
+        assert (local.token, getattr(local, "depth", None)) == (None, None)
+        local.token, local.depth = Token(), 1
+        assert local.depth == 1
+        return weakref.ref(local.token)
+
+    lock = redis_lock.Lock(redis.from_url(server.url), "res")
+    mine = use(lock.local)
+    with ThreadPoolExecutor(1) as pool:
+        theirs = pool.submit(use, lock.local).result()
+        assert theirs() is not None
+    eventually(lambda: theirs() is None)
+    assert mine() is lock.local.token is not None
+    del lock
+    assert mine() is None

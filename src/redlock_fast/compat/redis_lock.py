@@ -157,7 +157,8 @@ class Lock(BaseLock, redis.lock.Lock):
             redis.exceptions.LockError: this thread has not acquired it.
         """
         by_hook = getattr(self.do_release, "__func__", None) is not _DO_RELEASE
-        run(steps.release(self, by_hook, "this thread does not own"))
+        if by_hook or not steps.released_at_once(self):
+            run(steps.release(self, by_hook, "this thread does not own"))
 
     def do_release(self, expected_token: Any) -> None:
         """Release the lock that this token signs, or raise `LockNotOwnedError`."""

@@ -43,7 +43,7 @@ from redlock_fast.compat._shared.paths import DropIn, NotPlain
 from redlock_fast.compat._shared.plain import is_overridden
 from redlock_fast.compat._shared.pools import independent, shared, why_not_plain
 from redlock_fast.compat._shared.redis_errors import redis_error
-from redlock_fast.compat._shared.releases import release, stop_background
+from redlock_fast.compat._shared.releases import release, release_now, stop_background
 from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.taken import Taken, is_live, token_of
@@ -235,7 +235,7 @@ class RedLock(DropIn):
         hold = self._held()
         released: object = False
         if is_live(hold) and not is_overridden(self.release_node, _RELEASE_NODE):
-            released = run(release(None, self._retrying(), hold.resource, hold, False))
+            released = release_now(self._retrying(), hold)
         elif token := token_of(hold):
             stop_background(hold)
             client, name = None if type(hold) is Grant else self._fast(), name_of(self.resource)

@@ -44,7 +44,7 @@ from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.pools import independent, shared
 from redlock_fast.compat._shared.redis_errors import is_server_error, redis_errors
-from redlock_fast.compat._shared.releases import release, stop_background
+from redlock_fast.compat._shared.releases import release, release_now, stop_background
 from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.taken import is_live
@@ -288,6 +288,9 @@ class Redlock(DropIn):
             raise ClosedError(_CLOSED)
         servers = retrying(self.servers, self.master_timeout)
         may_recur = getattr(self.get_unique_id, "__func__", None) is not _GET_UNIQUE_ID
+        if client is None and not may_recur:
+            release_now(servers, held)
+            return
         name = name_of(lock.resource) if client else held.resource
         try:
             run(release(client, servers, name, held, may_recur))

@@ -35,12 +35,46 @@ class Case:
         ]
         self.takers = [each.caller for each in self.acquires if each.results[1] in SUCCESS]
         self.is_stale = step.caller in self.takers and self.takers[-1] != step.caller
+        owners = [owner for owner, _ in step.before[1]]
+        self.held_before = 2 * (owners.count(step.who) + owners.count("chosen")) > len(owners)
+        own = [each for each in self.history if each.who == step.who]
+        ends = [
+            each.verb
+            for each in own
+            if each.verb in ("acquire", "release") and each.results[1] in SUCCESS
+        ]
+        self.released_before = ends[-1:] == ["release"]
 
     def follows(self, verb):
         return any(each.verb == verb and each.process == self.step.process for each in self.history)
 
 
 PERMITTED = {
+    "An outage looks like a held lock": lambda c: (
+        c.name == "glasslion"
+        and c.unreachable
+        and c.theirs in ERRORS
+        and c.ours in ("False", "RedLockError", "None")
+        and not c.more_keys
+    ),
+    "An expired lock stays lost": lambda c: (
+        c.name == "aioredlock"
+        and c.verb == "extend"
+        and c.ours in ("LockAcquiringError", "RuntimeError")
+        and not c.held_before
+    ),
+    "a second `unlock`": lambda c: (
+        c.verb == "release"
+        and (c.theirs, c.ours) == ("LockAcquiringError", "None")
+        and not c.step.keys_differ
+        and c.released_before
+    ),
+    "too few servers accept a command": lambda c: (
+        c.unreachable
+        and not c.minority
+        and c.theirs in ("LockAcquiringError", "False")
+        and c.ours == "LockRuntimeError"
+    ),
     "another lock object extends a lock without a `timeout`": lambda c: (
         c.leased
         and c.verb == "extend"

@@ -46,7 +46,7 @@ cdef class HeldByThread:
 
     cpdef keep(self, held):
         """This thread has acquired this."""
-        self._held[PyWeakref_NewRef(self._thread(), (<object> self._held).pop)] = held
+        self._held[PyWeakref_NewRef(self._thread(), self._held.pop)] = held
 
     cpdef drop(self, held):
         """Forget this, unless the thread holds another one by now."""

@@ -6,10 +6,14 @@ from redlock_fast._api.lock cimport BaseLock
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.request cimport Request
 from redlock_fast._platform.forks cimport generation
+from redlock_fast.client cimport _Redlock
 
 
-@cython.locals(checked=Request, request=Request)
+@cython.locals(checked=Request, request=Request, seconds=double)
 cdef Request _polling(BaseClient client, ttl, wait_ms, bint renew, poll_s)
+
+
+@cython.locals(own=_Redlock)
 cpdef acquire(client, name, ttl, wait_ms, bint renew, poll_s)
 cdef _lock_of(BaseClient client, Hold hold)
 cpdef client_of(BaseLock lock)

@@ -6,8 +6,8 @@ because programs subclass, patch and copy them.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
+from math import inf
 from typing import Any, TypeAlias
 
 from redlock_fast._api.arguments import Milliseconds
@@ -129,8 +129,8 @@ def wait_ms_of(lock: BaseLock, blocking: bool | None, blocking_timeout: float | 
     if not (lock.blocking if blocking is None else blocking):
         return 0
     limit = lock.blocking_timeout if blocking_timeout is None else blocking_timeout
-    if limit is None or limit == math.inf:
-        return math.inf
+    if limit is None or limit == inf:
+        return inf
     return max(ms_of("blocking_timeout", limit), 0)
 
 

@@ -26,6 +26,7 @@ from redlock_fast.compat._shared.redis_lock_state import (
     key_of,
     ttl_of,
 )
+from redlock_fast.compat._shared.releases import release_now
 from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import Steps
 from redlock_fast.compat._shared.values import span
@@ -145,6 +146,22 @@ def release(lock: BaseLock, by_hook: bool, owner: str) -> Steps[None]:
     if held is None:
         raise lock._error("LockError", f"cannot release a lock that {owner}")
     return _release_by_hook(lock, held) if by_hook else _delete(lock, held, True)
+
+
+def released_at_once(lock: BaseLock) -> bool:
+    """As `release` for the usual sync lock; see `release_now`. False: it is another one."""
+    held = held_of(lock)
+    if not can_release(lock, held) or is_adopted(held):
+        return False
+    try:
+        released = release_now((lock.redis,), held)
+    except BaseException:
+        lock._interrupted = held
+        raise
+    drop(lock, held)
+    if not released:
+        raise lock._not_owned("release")
+    return True
 
 
 def _release_by_hook(lock: BaseLock, held: object) -> Steps[None]:

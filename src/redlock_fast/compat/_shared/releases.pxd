@@ -5,3 +5,4 @@ from redlock_fast.compat._shared.native cimport client_of, is_open, release_roun
 cdef int NO_QUORUM, YES
 
 cdef int _verdict(Round round) except -1
+cpdef bint release_now(servers, held) except -1

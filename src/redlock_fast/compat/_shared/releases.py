@@ -14,10 +14,10 @@ from redlock_fast.compat._shared.backend import Name
 from redlock_fast.compat._shared.kept import forget
 from redlock_fast.compat._shared.native import client_of, is_open, release_round
 from redlock_fast.compat._shared.retries import pause, retried
-from redlock_fast.compat._shared.steps import Steps
+from redlock_fast.compat._shared.steps import Steps, run
 from redlock_fast.errors import NoQuorum
 
-__all__ = ["release", "stop_background"]
+__all__ = ["release", "release_now", "stop_background"]
 
 # Before a delete is withdrawn, a minority that is still connecting gets this many pauses of 10 ms.
 _GRACE_PAUSES: Final = 25
@@ -58,11 +58,11 @@ def release(
                 round = release_round(held)
                 forget(held)
         if _verdict(round) == NO_QUORUM:
-            yield from _reconnect(client, servers, name, round, error)
             if is_token:
+                yield from _reconnect(client, servers, name, round, error)
                 released = is_quorum(round.deleted, round.n)
-            elif is_quorum(round.absent & ~round.unheard, round.n) and native.is_in_time(held):
-                released = False
+            else:
+                released = (yield from _was_held(servers, held)) and released
         if may_recur and _verdict(round) == YES and round.n > 1:
             yield from _await_minority(client, round)
         return bool(released)
@@ -78,6 +78,17 @@ def release(
                 )
 
 
+def release_now(servers: Iterable[Any], held: Any) -> bool:
+    """Run `release` for a sync lock whose token does not recur. Generators cost 5% of a block."""
+    try:
+        released = client_of(held).release(held)
+    finally:
+        forget(held)
+    if released and _verdict(release_round(held)) == NO_QUORUM:
+        return run(_was_held(servers, held))
+    return bool(released)
+
+
 def stop_background(held: object) -> None:
     """Stop renewing and keeping a native lock whose key is deleted by its token."""
     if native.is_local(held):
@@ -87,6 +98,13 @@ def stop_background(held: object) -> None:
 
 def _verdict(round: Round | None) -> int:
     return 0 if round is None else round.verdict(0)
+
+
+def _was_held(servers: Iterable[Any], held: native.Lock) -> Steps[bool]:
+    """Follow up a valid lock's unanswered release. Only a delete that ran once proves a loss."""
+    round = release_round(held)
+    yield from _reconnect(client_of(held), servers, held.resource, round, None)
+    return not (is_quorum(round.absent & ~round.unheard, round.n) and native.is_in_time(held))
 
 
 def _reconnect(
