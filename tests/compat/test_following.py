@@ -10,6 +10,7 @@ import valkey
 from redis.backoff import ConstantBackoff
 from support import dropins
 from support.dropins import SEVERAL, SINGLE, scene_of
+from support.fakes import RESET
 from support.helpers import HOUR, calls_of, eventually, refresh_stats
 
 from redlock_fast import ClosedError
@@ -264,3 +265,22 @@ def test_a_locks_local_is_thread_local_and_ends_with_the_thread_or_the_lock(serv
     assert mine() is lock.local.token is not None
     del lock
     assert mine() is None
+
+
+@pytest.mark.parametrize("breaks", [True, False])
+def test_a_failed_attempt_deletes_a_chosen_token_only_behind_its_set(server, proxy, breaks):
+    def change(data):
+        if b"\r\nSET\r\n" in data:
+            proxy.refusing = proxy.down.holding = True
+            return RESET if breaks else data
+        return data
+
+    with scene_of(dropins.Aioredlock) as scene:
+        subject = scene.subject(scene.client(proxy, socket_timeout=1))
+        proxy.up.change = change
+        with pytest.raises(subject.module.LockRuntimeError):
+            subject.acquire_as()
+        eventually(lambda: server.command("SET", "res", "chosen", "NX"))
+        proxy.heal()
+        time.sleep(0.05)
+        assert subject.locked()

@@ -231,6 +231,22 @@ def acquire_as(
     Raises:
         NoQuorum: too few such masters, or no quorum of replies.
     """
+    deletes: list[Round] = []
+    try:
+        return (yield from _acquire_as(session, request, name, key, token, deletes))
+    finally:
+        for round in deletes:  # once the servers are back, another client may have this token
+            round.withdrawn = True
+
+
+def _acquire_as(
+    session: Session,
+    request: Request,
+    name: str | bytes,
+    key: bytes,
+    token: bytes,
+    deletes: list[Round],
+) -> Plan[Hold | None]:
     engine = session.engine
     call = session.call(request.wait_ns)
     make = partial(single_round, OWNED, engine.n, key, token, -1, ALL_MASTERS)
@@ -257,7 +273,16 @@ def acquire_as(
             hold = new_hold(request, name, round, 0)
             session.expose(hold)
             try:
-                if session.judge(hold, (yield call.limit(round)), call.since_ns):
+                now = yield call.limit(round)
+                if round.lacks_quorum() and session.settings.servers_decide:
+                    deletes.append(
+                        single_round(RELEASE, engine.n, key, token, -1, round.reached(0))
+                    )
+                    engine.clean_up(deletes[-1])
+                    yield None
+                    if round.interrupted:  # a new connection sends the delete before this query
+                        yield from session.call().run(make)
+                elif session.judge(hold, now, call.since_ns):
                     return hold
             except BaseException:
                 session.abandon(hold)
