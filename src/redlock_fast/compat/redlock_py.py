@@ -334,8 +334,7 @@ class Redlock(DropIn):
         Held locks are not released. Not in the original.
         """
         self._closed = True
-        natives = self._natives()
-        if not isinstance(natives, str):
+        if isinstance(self._route(), Fast) and isinstance(natives := self._natives(), _Natives):
             natives.leave(self._identity, closes=bool(self._made))
         self._last = None, None
         for server in self._made:

@@ -10,6 +10,11 @@ ERRORS = (
 SUCCESS = ("True", "None")
 
 
+def _is_held(row):
+    owners = [owner for owner, _ in row if owner not in (None, "rival")]
+    return any(2 * owners.count(each) > len(row) for each in owners)
+
+
 class Case:
     """The last of these steps, which differs."""
 
@@ -37,6 +42,7 @@ class Case:
         self.is_stale = step.caller in self.takers and self.takers[-1] != step.caller
         owners = [owner for owner, _ in step.before[1]]
         self.held_before = 2 * (owners.count(step.who) + owners.count("chosen")) > len(owners)
+        self.on_majority = all(_is_held(row) for row in step.after)
         own = [each for each in self.history if each.who == step.who]
         ends = [
             each.verb
@@ -50,6 +56,27 @@ class Case:
 
 
 PERMITTED = {
+    "gets the key in the background": lambda c: (
+        c.fast
+        and c.several
+        and c.theirs == c.ours
+        and c.more_keys
+        and c.verb != "release"
+        and c.on_majority
+    ),
+    "`extend` when a minority lacks the key": lambda c: (
+        c.name == "aioredlock"
+        and c.verb == "extend"
+        and c.theirs == c.ours == "None"
+        and c.fewer_keys
+        and c.on_majority
+    ),
+    "`release` or `extend` of a lock that is not held, during an outage": lambda c: (
+        c.unreachable
+        and c.theirs in ERRORS
+        and c.ours in ("NotAcquired", "ReleaseUnlockedLock", "ExtendUnlockedLock")
+        and not c.held_before
+    ),
     "An outage looks like a held lock": lambda c: (
         c.name == "glasslion"
         and c.unreachable
@@ -113,7 +140,7 @@ PERMITTED = {
     ),
     "a second `acquire` on the holding object fails": lambda c: (
         c.by_object
-        and c.takers
+        and c.acquires
         and c.acquires[-1].results[1] not in SUCCESS
         and c.verb in ("release", "extend", "locked")
         and c.ours in SUCCESS

@@ -12,6 +12,7 @@ Without its original, a drop-in is compared with its own direct path. A differen
 
 import argparse
 import logging
+import os
 import sys
 import tempfile
 import warnings
@@ -112,6 +113,7 @@ def main():
     parser.add_argument("--trace", action="store_true")
     parser.add_argument("--fetch", action="store_true")
     args = parser.parse_args()
+    os.environ["SSL_CERT_FILE"] = os.devnull  # or redis-py loads all CAs for each connection
     logging.disable(logging.CRITICAL)
     warnings.simplefilter("ignore")
     BaseLock.default_timeout, redis_lock_steps.PATIENCE_MS = LEASE_S, 50

@@ -1,10 +1,8 @@
-cimport cython
 from libc.stdint cimport int64_t
 
 from redlock_fast._platform.clock cimport now_ns
 
 
-@cython.final
 cdef class PoolLogin:
     cdef object _pool
     cdef tuple _given, _login
