@@ -8,7 +8,7 @@ from typing import Final
 from redlock_fast._locking import fencing
 from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.label import token_of
-from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
+from redlock_fast._locking.plan import ALL_MASTERS, STRAY_NS, Plan, Wait
 from redlock_fast._locking.renewal.extend import end_turn, extend_in_turn, take_turn
 from redlock_fast._locking.request import BY_RETRIES, PLAIN, Kind, Request
 from redlock_fast._locking.session import Session, longest_ms
@@ -24,10 +24,8 @@ from redlock_fast._locking.telemetry import (
 from redlock_fast._locking.waiting.contend import give_up
 from redlock_fast._protocol.commands import ACQUIRE, ADOPT, OWNED, RELEASE, RETOKEN
 from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, NS_PER_MS, YES, is_quorum
+from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, YES, is_quorum
 
-# A master that replies has read by then what connections that are gone had brought it.
-STRAY_NS: Final = 60_000 * NS_PER_MS
 # Attempts to adopt a lock with a fence, which others may adopt at the same time.
 MOST_ATTEMPTS: Final = 20
 
@@ -70,6 +68,9 @@ def run_release(session: Session, round: Round, name: str | bytes) -> Plan[bool]
     hold = session.queues.holds.get(key)
     if hold is not None and token_of(hold.token) == token:
         session.lose_all([hold], _loss(hold, session.refresh_deadline(hold)), False)
+    hold = session.partial_grants.holds.get(key)
+    if hold is not None and token_of(hold.token) == token:
+        session.cancel_repair(hold)
     round.wait_ns = FOREVER  # unlike `release`, it has no result without the replies
     now = yield round
     yield from await_delete(session, round, PLAIN)

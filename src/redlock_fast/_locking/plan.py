@@ -22,6 +22,8 @@ from redlock_fast._protocol.round import Round
 ALL_MASTERS: Final = 0xFFFFFFFF
 # Compiled loops keep the GIL, so a batch lets other callers run after so many items.
 SLICE: Final = 4096
+# A master that replies has read by then what connections that are gone had brought it.
+STRAY_NS: Final = 60_000_000_000
 
 
 class Wait:

@@ -6,6 +6,7 @@ from redlock_fast._locking.renewal.expiry cimport Expiry, KeyRepair, new_expiry
 from redlock_fast._locking.hold cimport Hold, Holder, new_hold
 from redlock_fast._locking.plan cimport Driver, Wait
 from redlock_fast._locking.request cimport Request, Settings
+from redlock_fast._locking.renewal.partial cimport PartialGrants
 from redlock_fast._locking.renewal.schedule cimport Schedule
 from redlock_fast._locking.waiting.wait_queue cimport QueueEntry, WaitQueues
 from redlock_fast._protocol.engine cimport Engine
@@ -30,6 +31,7 @@ cdef class Session:
     cdef readonly Driver driver
     cdef readonly WaitQueues queues
     cdef readonly Schedule schedule
+    cdef readonly PartialGrants partial_grants
     cdef readonly dict warned, owners
     cdef public bint closed
     cdef public object traces, wall_us
@@ -92,6 +94,10 @@ cdef class Session:
     @cython.locals(missing=uint32_t, until=int64_t)
     cpdef int64_t extended(self, Hold hold, Round round, int item, int64_t now) except -1
     cpdef Round begin_repair(self, Hold hold, uint32_t missing, int64_t now)
+
+    @cython.locals(repair=KeyRepair)
+    cpdef end_repair(self, Hold hold, Round round, uint32_t unreached)
+    cpdef inline cancel_repair(self, Hold hold)
     cdef _set_terms(self, Hold hold, Expiry expiry, int64_t ttl_ms, int64_t limit_ns, int64_t now)
     cdef _postpone(self, Hold hold, Expiry expiry, int64_t now)
 

@@ -30,7 +30,8 @@ from redlock_fast._locking.hold import (
 )
 from redlock_fast._locking.label import token_of
 from redlock_fast._locking.plan import ALL_MASTERS, Driver, Wait
-from redlock_fast._locking.renewal.expiry import Expiry, KeyRepair, new_expiry
+from redlock_fast._locking.renewal.expiry import Expiry, new_expiry
+from redlock_fast._locking.renewal.partial import PartialGrants
 from redlock_fast._locking.renewal.schedule import Schedule
 from redlock_fast._locking.request import Request, Settings
 from redlock_fast._locking.telemetry import (
@@ -103,6 +104,7 @@ class Session:
         self.wall_us = wall_us
         self.queues = WaitQueues(ServerQueues(engine, settings, driver.subscriber), driver)
         self.schedule = Schedule()
+        self.partial_grants = PartialGrants(engine.n)
         self.warned: dict[str, int] = {}
         self.owners: dict[object, Any] = {}
         self.restore_ns = FOREVER
@@ -187,6 +189,8 @@ class Session:
         hold.validity_ns = deadline - now
         if self.traces is not None:
             hold.context = copy_context()
+        if hold.reached < self.partial_grants.everyone and self.partial_grants.add(hold):
+            self.driver.call_at(self.partial_grants.due_ns)
         if self.engine.guarded:
             self.check_counters(now)
         return True
@@ -426,26 +430,38 @@ class Session:
         hold.deadline_ns = until if expiry.overdue else max(hold.deadline_ns, until)
         expiry.overdue = False
         hold.ttl_ms = expiry.ttl_ms
-        if expiry.repair is None:
-            expiry.repair = KeyRepair.__new__(KeyRepair)
-        missing = expiry.repair.missing(round, item, now)
+        missing = expiry.key_repair().missing(round, item, now)
         self.schedule.extended(hold, now)
         self._postpone(hold, expiry, now)
         return missing
 
     def begin_repair(self, hold: Hold, missing: int, now: int) -> Round | None:
-        """The round that gives masters the key of a held lock again, for what is left of it."""
+        """The round that gives masters the key of a held or dropped lock, for the time left."""
         expiry = self.expiry_of(hold)
-        if hold.state is not HELD or now >= hold.deadline_ns or expiry.repair is None:
+        if now >= hold.deadline_ns or not (hold.state is HELD or self.partial_grants.has(hold)):
             return None
         if expiry.overdue:
             return None
         ttl_ms = (hold.deadline_ns + expiry.drift_ns - now) // NS_PER_MS
         command = hold.request.kind.acquire
         round = single_round(command, self.engine.n, hold.key, hold.token, ttl_ms, missing)
-        expiry.repair.begin(round)
+        expiry.key_repair().begin(round)
         hold.reached |= missing
         return round
+
+    def end_repair(self, hold: Hold, round: Round, unreached: int) -> None:
+        """Note which masters that were `unreached` before have not taken that round either."""
+        repair = self.expiry_of(hold).key_repair()
+        if repair.round is round:
+            repair.cancel()
+            hold.reached &= ~unreached | round.reached(0)
+
+    def cancel_repair(self, hold: Hold) -> None:
+        """Let no repair that is planned or prepared give a master this lock's key."""
+        if self.partial_grants.holds:
+            self.partial_grants.discard(hold)
+        if hold.expiry is not None and hold.expiry.repair is not None:
+            hold.expiry.repair.cancel()
 
     def _set_terms(self, hold: Hold, expiry: Expiry, ttl_ms: int, limit_ns: int, now: int) -> None:
         if ttl_ms != expiry.ttl_ms or limit_ns != expiry.limit_ns:
@@ -647,6 +663,7 @@ class Session:
     def _end(self, hold: Hold, state: State) -> None:
         hold.state = state
         self._stop_watching(hold)
+        self.cancel_repair(hold)
         self.queues.ended(hold)
         watchers, hold.watchers = hold.watchers, None
         if watchers is not None:
@@ -688,7 +705,8 @@ class Session:
 
     def due_ns(self) -> int:
         """When `maintain` has something to do."""
-        return min(self.schedule.next_ns(), self.queues.review_ns, self.restore_ns)
+        due_ns = min(self.schedule.next_ns(), self.queues.review_ns)
+        return due_ns if self.closed else min(due_ns, self.restore_ns, self.partial_grants.due_ns)
 
     def close(self) -> None:
         """Stop renewing, and leave the masters' queues. Losses are still reported."""

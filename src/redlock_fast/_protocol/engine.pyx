@@ -29,7 +29,7 @@ from redlock_fast._protocol.round cimport (
     ABANDONED, BY_VOTES, CUT_SHORT, MAX_MASTERS, OUTAGE, TIMED_OUT, Ending, deletes_of, move_before,
     restart_timer, spend_patience, unlink,
 )
-from redlock_fast._protocol.rules cimport is_quorum, quorum
+from redlock_fast._protocol.rules cimport is_quorum
 from redlock_fast._protocol.topology cimport Master, node_of, parks_commands
 from redlock_fast._protocol.wire cimport buf_free
 
@@ -42,6 +42,9 @@ cdef int64_t LAPSE_NS = 60_000_000_000
 cdef int64_t LAPSE_MARGIN_NS = 10_000_000_000
 # While rounds await connections, ticks are three times as frequent. So such a gap is a pause.
 cdef int64_t PAUSE_NS = 300_000_000
+# How long rounds that have a quorum wait for a master that is still connecting. That serves
+# programs which end before the key could be repaired.
+cdef int64_t LINGER_NS = 50_000_000
 # How long a round that has a quorum without a Sentinel set waits for its lookup.
 cdef int64_t VIEW_WAIT_NS = 250_000_000
 # A server that has closed more connections in a row counts as down.
@@ -156,31 +159,45 @@ cdef class Engine:
         """Is it too early for a round's commands, because connections are still being made?
 
         Without a quorum nothing is sent: two new services would each lock the first server that
-        they reach, and block each other. With one, new locks wait for the others, as long again as
-        the quorum took, or for a millisecond, but only in the first half of their time: a lock on
-        a bare quorum goes to a second client after one restart. A master whose last connection
-        failed is not waited for.
+        they reach, and block each other. With one, rounds still wait briefly for the others,
+        because a lock on a bare quorum goes to a second client after one restart. A master whose
+        last connection failed is not waited for.
         """
-        cdef int i, readiness, ready = 0, soon = 0
-        cdef int64_t view_ns = 0, half_ns
+        cdef int i, readiness
+        cdef uint32_t unready = 0, ready, soon = 0
+        cdef int64_t view_ns = 0
         for i in range(self.n):
             readiness = (<Master> self.topology.master_at[i]).readiness(round, now)
-            if readiness == AVAILABLE:
-                ready += 1
-            elif readiness == SOON and not round.closed >> i & 1:
-                soon += 1
-                view_ns = max(view_ns, (<Master> self.topology.master_at[i]).view_ns())
-        if ready == self.n:
+            if readiness != AVAILABLE:
+                unready |= <uint32_t> 1 << i
+                if readiness == SOON and not round.closed >> i & 1:
+                    soon |= <uint32_t> 1 << i
+                    view_ns = max(view_ns, (<Master> self.topology.master_at[i]).view_ns())
+        self.lingered &= unready
+        if not unready or round.ended:
             return False
-        if ready < quorum(self.n):
-            return ready + soon >= quorum(self.n)
+        ready = ((<uint64_t> 1 << self.n) - 1) & ~unready
+        if not is_quorum(ready, self.n):
+            return is_quorum(ready | soon, self.n)
         if view_ns:
             return self._awaits_view(round, view_ns, now)
-        if soon == 0 or not round.creates:
-            return False
-        if round.waiting and self.linger_ns < round.start_ns:
-            half_ns = (round.start_ns + round.limit_ns) // 2
-            self.linger_ns = min(now + max(now - round.start_ns, 1_000_000), half_ns)
+        return soon & round.asked and self._lingers(round, soon, now)
+
+    cdef bint _lingers(self, Round round, uint32_t connecting, int64_t now) noexcept:
+        """Is a round that has a quorum at hand to wait for these masters too?
+
+        Each master delays rounds once until it is ready: for `LINGER_NS`, or as long again as the
+        quorum took. That wait ends for all when one round has used half of its time.
+        """
+        cdef int64_t began_ns = round.start_ns if round.waiting else now
+        cdef int64_t span_ns = min(round.patience_ns or self.timeouts.connect_ns, round.wait_ns)
+        span_ns = min(max(span_ns, self.timeouts.slow_ns), round.until_ns - began_ns)
+        if round.row.sets_expiry and not round.creates:     # an extension's lock is running out
+            span_ns = min(span_ns, round.ttl_ms * 1_000_000 // 3)
+        if connecting & ~self.lingered:
+            self.lingered |= connecting
+            self.linger_ns = now + max(now - began_ns, min(LINGER_NS, self.timeouts.slow_ns))
+        self.linger_ns = min(self.linger_ns, began_ns + span_ns // 2)
         return now < self.linger_ns and not (round.waiting and now >= round.limit_ns)
 
     cdef bint _awaits_view(self, Round round, int64_t ended_ns, int64_t now) noexcept:

@@ -20,6 +20,7 @@ cdef class KeyRepair:
     @cython.locals(bits=uint32_t, since=uint32_t)
     cpdef uint32_t missing(self, Round round, int item, int64_t now) except? 0xFFFFFFFF
     cpdef begin(self, Round round)
+    cpdef cancel(self)
 
 
 @cython.final
@@ -34,6 +35,7 @@ cdef class Expiry:
     cpdef int64_t command_ms(self, int64_t now) except -1
     cpdef int64_t latest_ns(self) noexcept
     cpdef int64_t bound_ns(self, int64_t start_ns) noexcept
+    cpdef KeyRepair key_repair(self)
     cpdef drop_handle(self)
 
 

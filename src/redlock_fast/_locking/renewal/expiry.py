@@ -68,9 +68,15 @@ class KeyRepair:
     def begin(self, round: Round) -> None:
         """Note a round that gives masters the key."""
         self.voters(0)  # the replies to the previous one
+        self.cancel()
         self.round = round
         self.repaired |= round.asked
         self.confirmed &= ~round.asked
+
+    def cancel(self) -> None:
+        """Let the last such round send nothing, unless it has. So no SET follows a release."""
+        if self.round is not None:
+            self.round.closed |= self.round.asked & ~self.round.reached(0)
 
 
 @cython.no_gc
@@ -93,7 +99,7 @@ class Expiry:
         unanswered: no quorum has replied to the last one.
         turns: extensions in the order of their calls. The first one is under way.
         handle: renews the lock while Python cannot.
-        repair: made with the first confirmed extension.
+        repair: made with the first confirmed extension or repair.
         renewed: the lock is extended automatically.
         watched: its loss is to be reported by the deadline.
         overdue: the deadline has passed, but renewal goes on; see `Settings.servers_decide`. Until
@@ -139,6 +145,12 @@ class Expiry:
     def bound_ns(self, start_ns: int) -> int:
         """The deadline that no command of these terms, carried out after `start_ns`, undercuts."""
         return min(start_ns + ns_of(self.ttl_ms) - self.drift_ns, self.latest_ns())
+
+    def key_repair(self) -> KeyRepair:
+        """`repair`, which is made if there is none."""
+        if self.repair is None:
+            self.repair = KeyRepair.__new__(KeyRepair)
+        return self.repair
 
     def drop_handle(self) -> None:
         """Stop the native renewer. What it has sent may still be carried out."""

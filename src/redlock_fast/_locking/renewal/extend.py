@@ -18,6 +18,7 @@ from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.plan import SLICE, Plan, Wait
 from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.renewal.jobs import Jobs
+from redlock_fast._locking.renewal.repair import repair_key
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import log_lock, may_warn, no_quorum
 from redlock_fast._protocol.commands import RENEW
@@ -236,7 +237,7 @@ def _extend(
                         continue
                     missing = session.extended(hold, round, item, now)
                     if missing and missing & engine.topology.ready(now):
-                        repairs.append(_repair(session, hold, missing))
+                        repairs.append(repair_key(session, hold, missing))
                     if manual and hold.deadline_ns < expiry.bound_ns(round.start_ns):
                         capped.append(hold)
                 else:
@@ -261,20 +262,3 @@ def _is_superseded(expiry: Expiry, round: Round) -> bool:
     """Has a later extension, which had the same terms, been confirmed already?"""
     last: Round | None = None if expiry.repair is None else expiry.repair.extension
     return last is not None and last.start_ns > round.start_ns
-
-
-def _repair(session: Session, hold: Hold, missing: int) -> Plan[None]:
-    """Give masters the key where there is none. They vote from the next round on.
-
-    No reply is waited for: so few masters are asked that the round is over when it begins.
-    """
-    now = session.driver.now()
-    missing &= session.engine.topology.ready(now)
-    round = session.begin_repair(hold, missing, now) if missing else None
-    if round is None:
-        return
-    try:
-        yield round
-    finally:
-        if hold.state is not HELD:  # released meanwhile, and perhaps before the key was set
-            session.engine.clean_up(round)

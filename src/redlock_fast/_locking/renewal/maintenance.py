@@ -9,6 +9,7 @@ from redlock_fast._locking import by_token, fencing
 from redlock_fast._locking.plan import ALL_MASTERS, Plan
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.renewal.renewals import Renewals
+from redlock_fast._locking.renewal.repair import complete_grants
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import unusable, why_no_quorum
 from redlock_fast._protocol.commands import LOCKED, SEED
@@ -29,7 +30,7 @@ def maintain(session: Session) -> Plan[None]:
     driver = session.driver
     jobs = Jobs(session.engine)
     renewals = Renewals(session, jobs)
-    restoring = None
+    restoring = repairing = None
     failed = True
     stop_ns = FOREVER
     now = driver.now()
@@ -42,8 +43,13 @@ def maintain(session: Session) -> Plan[None]:
             if session.restore_ns <= now and restoring not in jobs.running:
                 restoring = _restore_counters(session, now)
                 yield from jobs.advance(restoring)
+            may_repair = repairing not in jobs.running and not session.closed and stop_ns == FOREVER
+            if may_repair and session.partial_grants.due_ns <= now:
+                repairing = complete_grants(session, jobs)
+                yield from jobs.advance(repairing)
             stop_ns = min(stop_ns, now) if driver.is_stopping() else FOREVER
-            if not renewals.has_taken_by(stop_ns) and restoring not in jobs.running:
+            is_busy = restoring in jobs.running or repairing in jobs.running
+            if not renewals.has_taken_by(stop_ns) and not is_busy:
                 failed = False
                 return
             wait.until_ns = FOREVER  # so that no `call_at` is missed while the time is worked out
@@ -52,6 +58,7 @@ def maintain(session: Session) -> Plan[None]:
                 renewals.due_ns(),
                 session.queues.review_ns,
                 FOREVER if restoring in jobs.running else session.restore_ns,
+                session.partial_grants.due_ns if may_repair else FOREVER,
             )
             yield from jobs.resume((yield wait))
             now = driver.now()
