@@ -417,7 +417,6 @@ class Session:
         if manual or len(expiry.turns or ()) < 2:  # a renewal keeps the terms of one that it passes
             self._set_terms(hold, expiry, ttl_ms, max(expiry.next_limit_ns, least_ns), now)
         expiry.sent = expiry.unanswered = True
-        self.engine.topology.expect_renewals(ttl_ms)
         return expiry.command_ms(now)
 
     def extended(self, hold: Hold, round: Round, item: int, now: int) -> int:

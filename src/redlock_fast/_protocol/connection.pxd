@@ -133,6 +133,8 @@ cdef class Connection:
     cdef NodeStats counts               # the node's
     cdef readonly bint suspect          # a reply is overdue
     cdef int probes                     # since then, and since its last spare connection
+    cdef int64_t silence_ns             # how long a waiting round lets this silence last; 0: any
+    cdef int64_t spare_ns               # when this silence calls for a spare connection or a probe
     cdef bint changed                   # see `take_change`
     cdef readonly int64_t slow_ns       # a reply is overdue after this much silence
     cdef int64_t took_ns                # the last round trip

@@ -445,7 +445,7 @@ cdef class Connection:
         self.pipeline.quiet_ns = now
         if self.suspect:
             self.suspect = False
-            self.probes = 0
+            self.probes = self.silence_ns = 0
             self.changed = True
         return 0
 

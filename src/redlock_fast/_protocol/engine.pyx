@@ -481,6 +481,8 @@ cdef class Engine:
                 # In steps: a reply may leave it a result without the masters that are still slow.
                 until = _give_up_ns(round, self.topology.nodes, self.timeouts)
                 round.limit_ns = max(min(until, now + self.timeouts.slow_ns), round.limit_ns)
+                if until > now and _is_patient(round):
+                    _need_spares(round, self.topology.nodes, until)
             if round.limit_ns > now:
                 self._list_open(round)
             else:

@@ -105,7 +105,7 @@ cdef class Node:
     cdef readonly Connection spare          # tried while `connection` is silent; or None
     cdef int64_t serial                     # connections ever made
     cdef int64_t dialled_ns                 # when the last dial for `connection` began
-    cdef int64_t spare_ns                   # no spare connection is opened before this
+    cdef int64_t spare_ns                   # the last spare connection allows no other before
     cdef int furthest                       # how far connections have got since one was of use
     cdef bint broke_at_combined             # it broke at its first combined command, as proxies do
     cdef str run_id                         # of its server, if that has a vote through it; or ""
@@ -121,6 +121,7 @@ cdef class Node:
     cdef bint redial_early(self, Round round, int64_t now) except -1
     cdef int check_handshake(self, int64_t now) except -1
     cdef int accept(self, Connection connection, int64_t now) except -1
+    cdef int need_spare(self, int64_t by_ns) except -1
     cdef int check_spare(self, int64_t now) except -1
     cdef bint close_if_leaving(self, int64_t now) except -1
     cdef bint handle_end(self, Connection connection, int64_t now) except -1

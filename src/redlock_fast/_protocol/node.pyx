@@ -196,7 +196,8 @@ cdef class Node:
                 return self.health.retry_ns
             if not _may_be_dropped(self):
                 return NEVER
-            return max(self.spare_ns, self.connection.pipeline.quiet_ns + self.connection.slow_ns)
+            slow_ns = self.connection.pipeline.quiet_ns + self.connection.slow_ns
+            return max(self.spare_ns, self.connection.spare_ns, slow_ns)
         # A dial is without a lookup if an interrupt kept that from starting.
         if connection.try_next or (
             connection.state == CONNECTING and connection.dial.addresses is None
@@ -283,6 +284,15 @@ cdef class Node:
         self.orphans.kill_all(connection, now)
         return self.deletes.send(connection, now)
 
+    cdef int need_spare(self, int64_t by_ns) except -1:
+        """A round needs the silent connection's reply, or a spare one that is begun by then."""
+        cdef Connection silent = self.connection
+        cdef int64_t silence_ns = max(by_ns - silent.pipeline.quiet_ns, 1)
+        if silence_ns < _silence_ns(self, silent):
+            silent.silence_ns = silence_ns
+            _plan_spare(self, silent)
+        return 0
+
     cdef int check_spare(self, int64_t now) except -1:
         """Plan a spare for a silent connection. Of the two, keep the one that replies first."""
         cdef Connection silent = self.connection
@@ -301,8 +311,6 @@ cdef class Node:
             self.health.recover()
             return self._begin(now)
         if not _may_be_dropped(self):
-            if is_ready(self) and not _is_probe(self.spare):
-                self.spare_ns = now + self.shared.jittered_ns(NEEDLESS_NS)
             self.spare.end("closed", "the first connection has answered, or failed")
             self.spare = None
         return 0

@@ -58,6 +58,18 @@ cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
     return min(max(until, round.active_ns + slow_ns), round.until_ns)
 
 
+cdef int _need_spares(Round round, list nodes, int64_t until_ns) except -1:
+    """Have the silent connections that a round awaits replaced by half of its time."""
+    cdef Node node
+    cdef int64_t span_ns = until_ns - round.active_ns
+    if round.row.sets_expiry and not round.creates:     # a drop-in's round may outlast its lock
+        span_ns = min(span_ns, round.ttl_ms * 1_000_000 // 2)
+    for node in nodes:
+        if is_suspect(node) and _awaits(round, node.index):
+            node.need_spare(round.active_ns + span_ns // 2)
+    return 0
+
+
 cdef str _why(Round round, Timeouts timeouts, int64_t now):
     """Which limit has ended a round, and the remedy: the end of a silent master's cause."""
     if now >= round.until_ns:

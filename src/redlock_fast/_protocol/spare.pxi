@@ -5,10 +5,9 @@ keep that server silent for seconds more. So a probe comes first: a server that 
 is running, and rejecting it costs next to nothing.
 """
 
-# The silence before a spare connection, the backoff after a needless one, and the time between two
+# The silence before a spare connection, unless a round needs one sooner, and the time between two
 # probes. Jitter takes up to a third off each.
 cdef int64_t SILENCE_NS = 600_000_000
-cdef int64_t NEEDLESS_NS = 6_000_000_000
 cdef int64_t PROBE_NS = 1_000_000_000
 # After so many unanswered probes a spare follows all the same, because a firewall may drop them.
 cdef int MAX_PROBES = 5
@@ -31,20 +30,24 @@ cdef inline bint _may_be_dropped(Node node) noexcept:
     return connection.stream is not None and connection.timeouts.per_step
 
 
+cdef inline int64_t _silence_ns(Node node, Connection silent) noexcept:
+    return silent.silence_ns or node.shared.silence_ns
+
+
 cdef int64_t _probe_ns(Node node, Connection silent) except -1:
     """The last part of the silence before a spare connection, in which a probe is made; or 0.
 
     If that is too short for a probe's two round trips, it would delay the spare, and lose locks.
     """
-    cdef int64_t probe_ns = node.shared.silence_ns // 4
+    cdef int64_t probe_ns = _silence_ns(node, silent) // 4
     if silent.options.tls is None or silent.state == READY and probe_ns < 2 * silent.trip_ns:
         return 0
     return probe_ns
 
 
 cdef int _plan_spare(Node node, Connection silent) except -1:
-    """Set `spare_ns`, unless it is late enough for this silence already."""
-    cdef int64_t silence_ns = node.shared.silence_ns, probe_ns = _probe_ns(node, silent)
+    """Set the connection's `spare_ns`, unless it fits this silence already."""
+    cdef int64_t silence_ns = _silence_ns(node, silent), probe_ns = _probe_ns(node, silent)
     cdef int64_t latest_ns, spread_ns
     if node.health.outcome == "suspect" and is_ready(node) and not silent.pipeline.served:
         # A replacement is silent too. So the server holds commands back, as with CLIENT PAUSE
@@ -52,8 +55,8 @@ cdef int _plan_spare(Node node, Connection silent) except -1:
         silence_ns += node.shared.timeouts.patience_ns * 3 // 2
     latest_ns = silent.pipeline.quiet_ns + silence_ns - probe_ns
     spread_ns = probe_ns // 2 or silence_ns // 3
-    if node.spare_ns < latest_ns - spread_ns:
-        node.spare_ns = latest_ns - <int64_t> (node.shared.jitter() * spread_ns)
+    if not latest_ns - spread_ns <= silent.spare_ns <= latest_ns:
+        silent.spare_ns = latest_ns - <int64_t> (node.shared.jitter() * spread_ns)
     return 0
 
 

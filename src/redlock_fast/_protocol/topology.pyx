@@ -192,10 +192,6 @@ cdef class Topology:
             ttl_ms = min(ttl_ms, doubts.shortest_ms(key, token, since_ns))
         return ttl_ms
 
-    cpdef void expect_renewals(self, int64_t ttl_ms) noexcept:
-        """From now on, replace silent connections within the time of an extension to this ttl."""
-        self.shared.silence_ns = min(self.shared.silence_ns, ttl_ms * 1_000_000 // 4)
-
     cpdef bint may_publish(self) noexcept:
         """False while a quorum of masters is known, from releases, to refuse PUBLISH."""
         cdef Node node

@@ -32,7 +32,9 @@ from support.world import (
     verbs,
 )
 
+from redlock_fast._protocol.commands import EXTEND
 from redlock_fast._protocol.engine import Engine
+from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
 
 LOCAL = "127.0.0.1:55555"
@@ -440,9 +442,9 @@ def test_a_paused_server_gets_no_second_spare_connection_at_once():
     assert engine.topology.nodes[0].due_ns(True) - now == 2600 * MS
 
 
-def spare_after_ms(engine, now):
+def spare_after_ms(engine, now, round=None):
     """Send a command at `now` that gets no reply. Returns when a spare connection is due."""
-    engine.start(set_round(1), now)
+    engine.start(round or set_round(1), now)
     take(engine, 0)
     at = now
     while not due(engine, at, spare=True):
@@ -454,7 +456,8 @@ def spare_after_ms(engine, now):
     ("timeouts", "renewed_ms", "earliest_ms", "latest_ms"),
     [
         (Timeouts.adaptive(), 10_000, 400, 600),
-        (Timeouts.adaptive(), 1200, 200, 300),
+        (Timeouts.adaptive(), 1800, 200, 300),
+        (Timeouts.adaptive(patience_ms=60_000, uniform=True), 1200, 200, 300),
         (Timeouts.adaptive(patience_ms=60_000, uniform=True), 10_000, 400, 600),
         (Timeouts.adaptive(patience_ms=300, uniform=True), 10_000, 100, 150),
         (Timeouts.fixed(80), 10_000, 80, 80),
@@ -463,14 +466,22 @@ def spare_after_ms(engine, now):
 def test_a_spare_connection_is_late_but_in_time(timeouts, renewed_ms, earliest_ms, latest_ms):
     for jitter, ms in (0.999, earliest_ms), (0.0, latest_ms):
         engine = ready_engine(timeouts=timeouts, jitter=lambda jitter=jitter: jitter)
-        engine.topology.expect_renewals(renewed_ms)
-        assert ms <= spare_after_ms(engine, T0) <= ms + 10
+        round = Round(EXTEND, 1, [b"res"], [b"0" * 40], renewed_ms)
+        assert ms <= spare_after_ms(engine, T0, round) <= ms + 10
+
+
+def test_a_short_wait_hastens_the_spare_connection_only_for_its_own_silence():
+    engine, round = ready_engine(timeouts=Timeouts.adaptive()), set_round(1)
+    round.wait_ns = 500 * MS
+    assert spare_after_ms(engine, T0, round) == 250
+    receive(engine, 0, OK, now := T0 + 250 * MS)
+    assert spare_after_ms(engine, now) == 600
 
 
 @pytest.mark.parametrize(
-    ("replaces", "serves", "next_ms"), [(False, True, 6000), (True, True, 600), (True, False, 3600)]
+    ("replaces", "serves", "next_ms"), [(False, True, 600), (True, True, 600), (True, False, 3600)]
 )
-def test_no_spare_connection_soon_follows_one_that_did_not_help(replaces, serves, next_ms):
+def test_only_a_replacement_that_is_silent_too_delays_the_next_spare(replaces, serves, next_ms):
     engine = ready_engine(timeouts=Timeouts.adaptive())
     now = T0 + spare_after_ms(engine, T0) * MS
     begin_dial(engine, 0, now, spare=True)
