@@ -30,6 +30,7 @@ from redlock_fast._protocol.wire cimport (
 )
 
 from redlock_fast._protocol.handshake import STEPS as _STEPS
+from redlock_fast._protocol.probe import probe_hello
 from redlock_fast._protocol.tls_stream import WRONG_NAME as _WRONG_NAME
 
 include "tickets.pxi"
@@ -42,9 +43,6 @@ cdef enum:
     MAX_STEPS = 4                   # times that a handshake which makes progress gets more time
     SLOW_TRIPS = 4                  # a server is slow after this many of its round trips
     MAX_SLOW_NS = 1_000_000_000     # or after this long, unless one round trip takes about as long
-
-# A probe's ClientHello has no content, so a TLS server rejects it without computing anything.
-cdef bytes EMPTY_HELLO = bytes.fromhex("16 0301 0004 01 000000")
 
 # The states that may follow each state.
 FOLLOWS = {
@@ -153,7 +151,8 @@ cdef class Connection:
             self.stream = TlsStream(self.options.tls, self.dial.host)
             return 0
         self.dial.limit_ns = now + self.dial.step_ns
-        if buf_put(&self.pipeline.out, EMPTY_HELLO, len(EMPTY_HELLO)) != 0:
+        cdef bytes hello = probe_hello(self.dial.host or self.options.tls.server_hostname)
+        if buf_put(&self.pipeline.out, hello, len(hello)) != 0:
             raise MemoryError("no memory for a probe")
         return 0
 

@@ -1,0 +1,23 @@
+"""A TLS server reads a probe's name, and rejects it without a handshake."""
+
+import ssl
+
+import pytest
+
+from redlock_fast._protocol.probe import probe_hello
+
+ALERT = 0x15
+
+
+@pytest.mark.parametrize(
+    ("host", "name"), [("cache.example", "cache.example"), ("127.0.0.1", None), ("::1", None)]
+)
+def test_a_probe_names_its_server_and_gets_only_an_alert(certs, host, name):
+    context, names = certs.server_context(), []
+    context.sni_callback = lambda _, seen, __: names.append(seen)
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    incoming.write(probe_hello(host))
+    with pytest.raises(ssl.SSLError, match="NO_SHARED"):
+        context.wrap_bio(incoming, outgoing, server_side=True).do_handshake()
+    assert names == [name]
+    assert outgoing.read()[0] == ALERT
