@@ -298,7 +298,7 @@ cdef class Cluster(Master):
             self.health.note(result.outcome, result.cause)
             self.health.fail()
         else:
-            self.health.recover()
+            self.health.recover(now)
             if not (
                 is_same_cluster(result.members, self.members)
                 or is_same_cluster(self.members, result.members)    # it has shrunk
@@ -317,7 +317,7 @@ cdef class Cluster(Master):
                     self._take_back(node)
             for node in self.nodes():
                 if node.members != self.members and node.health.outcome == "unresolved":
-                    node.health.recover()       # its handshake was judged by outdated IDs
+                    node.health.recover(now)    # its handshake was judged by outdated IDs
                 node.members = self.members
                 node.locator.hostname = result.hostnames.get(node.locator.endpoint)
                 if node.locator.endpoint not in owning and (
@@ -380,7 +380,7 @@ cdef class Cluster(Master):
                 connection.end("MOVED", "it is no primary of the Cluster any more")
                 node.fail_in_flight(connection, now)
         self._take_back(node)
-        node.health.recover()
+        node.health.recover(now)
         node.note_strays(now)
         self.counts.add(node.counts)
         del self.by_endpoint[node.locator.endpoint]

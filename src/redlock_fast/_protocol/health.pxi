@@ -1,5 +1,8 @@
 """The failures of a node, or of a Cluster's lookups: the backoff, and the events for the log."""
 
+# A server that fails now and then is logged as recovered after this long without a failure.
+cdef int64_t STABLE_NS = 10_000_000_000
+
 
 @cython.final
 cdef class Health:
@@ -44,21 +47,24 @@ cdef class Health:
         self.retry_ns = now + self.shared.backoff_ns(self.failures)
         return 0
 
-    cdef int served(self, bint was_set) except -1:
+    cdef int served(self, bint was_set, int64_t now) except -1:
         """The server has given a usable reply; `was_set`: to a SET."""
-        if self.failures and (was_set or not self.refuses_sets):
-            self.refuses_sets = False
-            return self.recover()
-        return 0 if self.failures else self.recover()
+        self.refuses_sets &= not was_set
+        return 0 if self.refuses_sets else self.recover(now)
 
-    cdef int recover(self) except -1:
+    cdef int recover(self, int64_t now) except -1:
+        """End the backoff. Soon after another recovery, this one is reported only if it lasts."""
         self.failures = 0
-        if self.reported:
+        if self.reported and now >= self.stable_ns:
             self.reported = False
             self.shared.events.append((self.locator.options.address, "recovered", ""))
+        if self.is_failing:
+            self.is_failing = False
+            self.stable_ns = now + STABLE_NS
         return 0
 
     cdef int report(self, str outcome, str cause) except -1:
+        self.is_failing = True
         if not self.reported:
             self.reported = True
             self.shared.events.append((self.locator.options.address, outcome, cause))

@@ -56,13 +56,15 @@ cdef class Health:
     cdef readonly str outcome           # of the last failure
     cdef readonly str cause
     cdef bint reported                  # its trouble is among the events, and no recovery yet
+    cdef bint is_failing                # it has had trouble since its last usable reply
+    cdef int64_t stable_ns              # no recovery is reported before this
 
     cdef int note(self, str outcome, str cause) except -1
     cdef int fail(self) except -1
     cdef int back_off(self, bint refused_set, int64_t now) except -1
     cdef int disconnected(self, str outcome, str cause, bint was_well, int64_t now) except -1
-    cdef int served(self, bint was_set) except -1
-    cdef int recover(self) except -1
+    cdef int served(self, bint was_set, int64_t now) except -1
+    cdef int recover(self, int64_t now) except -1
     cdef int report(self, str outcome, str cause) except -1
     cdef bint needs_change(self) noexcept
     cdef str describe(self)

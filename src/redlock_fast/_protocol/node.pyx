@@ -142,7 +142,7 @@ cdef class Node:
             else:
                 if guarded and not round.must_arrive and not round.row.advisory:
                     self.shared.quarantine.note_vote(self.index, round.counts is not None, now)
-                self.health.served(round.creates and not round.row.advisory)
+                self.health.served(round.creates and not round.row.advisory, now)
 
     cdef int handle_error(
         self, Connection connection, Round round, int item, int resends, int64_t now
@@ -181,6 +181,7 @@ cdef class Node:
             if kind in _FATAL and not round.parts[i].in_flight:     # else `fail_in_flight` does it
                 self.skip_rest(round)
         if kind in _FATAL:
+            self.health.refuses_sets |= kind == "READONLY"      # a replica still answers queries
             return connection.end("CONFIG" if kind in _CONFIG else kind, text)
         if round.creates and kind not in _HARMLESS or kind in _TRANSIENT:
             self.health.back_off(round.creates, now)
@@ -308,7 +309,7 @@ cdef class Node:
                 self.health.note(silent.outcome, silent.cause)
                 self._count_end(silent)
                 self.fail_in_flight(silent, now)
-            self.health.recover()
+            self.health.served(False, now)
             return self._begin(now)
         if not _may_be_dropped(self):
             self.spare.end("closed", "the first connection has answered, or failed")
