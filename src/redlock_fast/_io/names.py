@@ -1,13 +1,14 @@
 """Host names of Sentinels and Cluster nodes, which are looked up again for each survey.
 
-Each name is looked up in a thread of its own, once at a time, so a slow one delays no other. While
-a look-up is slow, the result of the last one is used for a few seconds; without that, a name that
-takes longer than a survey would never be usable.
+Each name is looked up in a thread of its own, so a slow one delays no other. While a look-up is slow,
+the result of the last one is used for a few seconds; without that, a name that takes
+longer than a survey would never be usable.
 """
 
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from typing import Final
 
 from redlock_fast._config.masters import MasterOptions, Place
@@ -19,6 +20,8 @@ from redlock_fast._platform.unpatched import original
 _SLOW_S: Final = 0.1
 # The connection of a plain URL follows its name as late as this, too.
 _REUSE_S: Final = 5.0
+# The system's resolver repeats a lost query only after 5 s, which is longer than a survey.
+_REPEAT_S: Final = 1.0
 
 _Key = tuple[str | None, int]
 
@@ -32,13 +35,18 @@ class NameLookup:
         self._began_s = time.monotonic()
         self._places = server.places
         self._cause = ""
+        self._is_repeated = False
 
     def poll(self) -> tuple[Place, ...]:
         """Return the addresses; none if they are not known yet. Raises LookupFailed."""
-        if self._cause:
+        if self._cause and not self._places:
             raise LookupFailed(self._cause)
         if self._places or time.monotonic() - self._began_s < _SLOW_S:
             return self._places
+        if not self._is_repeated and time.monotonic() - self._began_s >= _REPEAT_S:
+            self._is_repeated = True
+            with suppress(RuntimeError):  # no thread can be started
+                _workers.submit(self.run)
         return _recent_places(self._key)
 
     def run(self) -> None:
@@ -47,8 +55,9 @@ class NameLookup:
             places, cause = _resolve(self._server), ""
         except LookupFailed as failure:
             places, cause = (), failure.cause
-        _running.pop(self._key, None)
-        self._places, self._cause = places, cause
+        if _running.get(self._key) is self:
+            _running.pop(self._key, None)
+        self._places, self._cause = places or self._places, cause
 
 
 _workers = Workers(32)
@@ -74,8 +83,6 @@ def start_lookup(server: MasterOptions) -> NameLookup:
 
 def look_up(server: MasterOptions) -> tuple[Place, ...]:
     """Return a server's addresses. Blocks only briefly if some are recent. Raises LookupFailed."""
-    if not _recent_places((server.host, server.port)):
-        return server.places or _resolve(server)
     lookup = start_lookup(server)
     while not (places := lookup.poll()):
         original(time, "sleep")(0.002)

@@ -43,7 +43,7 @@ def ask(
     Parameters:
         wake: a weak reference to the object that is to be told; its `wake` is called, in another
             thread, when the answer is `done`.
-        prepare: called with the question, in that thread, before anything is looked up.
+        prepare: called with the question, in that thread, before a credential provider is asked.
     """
     answer = LookupResult()
     options = question.options
@@ -71,10 +71,13 @@ def _reply(
     prepare: Callable[..., None] | None,
 ) -> None:
     try:
+        # DNS comes first: a look-up without `places` is repeated, and a provider may be slow.
+        if question.address:
+            _find_server(answer, question)
         if prepare is not None:
             prepare(question)
-        if question.address:
-            _find_address(answer, question)
+        if question.address and question.options.seeds:
+            discover(answer, question, Survey(question.timeout_ns / 1e9))
         if question.login:
             _find_login(answer, question)
     except LookupFailed as failure:
@@ -88,13 +91,11 @@ def _reply(
             asker.wake()
 
 
-def _find_address(answer: LookupResult, question: LookupRequest) -> None:
+def _find_server(answer: LookupResult, question: LookupRequest) -> None:
     options = question.options
     for shared in {each.tls.shared for each in (options, *options.seeds) if each.tls}:
         shared.refresh()
-    if options.seeds:
-        discover(answer, question, Survey(question.timeout_ns / 1e9))
-    else:
+    if not options.seeds:
         answer.places = places_of(options)
 
 

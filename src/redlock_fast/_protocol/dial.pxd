@@ -70,13 +70,15 @@ cdef class Dial:
 cdef class Locator:
     cdef object options         # MasterOptions
     cdef Timeouts timeouts
+    cdef bint has_name          # a single server with a host name
     cdef bint needs_view        # a Sentinel set with a quarantine
     cdef readonly tuple endpoint    # (host, port) of a Cluster's node; else None
     cdef str hostname           # the name that is announced beside that, or None
     cdef str label              # how causes begin if they concern an announced server
     cdef str tls_name           # the name that its certificate had, or None
     cdef readonly LookupResult lookup     # begun by a dial, and not used yet; or None
-    cdef int64_t lookup_ns      # when that began
+    cdef LookupResult repeat    # a second one beside it; or None
+    cdef int64_t lookup_ns      # when the first began
     cdef object last_good       # the address of the last connection that became ready
     cdef object last_failed     # the address of the last handshake that failed
 
@@ -84,6 +86,8 @@ cdef class Locator:
     cdef LookupRequest request(self, bint address, bint login)
     cpdef bint needs_lookup(self, Dial dial) noexcept
     cpdef int set_lookup(self, LookupResult result, int64_t now) except -1
+    cdef int64_t repeat_ns(self) noexcept
+    cdef LookupResult result(self)
     cdef LookupResult complete(self, Dial dial)
     cdef int note_success(self, object address, str tls_name) except -1
     cdef int note_failure(self, object address) except -1

@@ -15,6 +15,8 @@ from redlock_fast._platform.clock cimport NEVER
 
 # The result of a lookup that began this long ago is too old for a new dial.
 cdef int64_t STALE_NS = 60_000_000_000
+# The system's resolver repeats a lost query only after 5 s, which is longer than a call waits.
+cdef int64_t REPEAT_NS = 1_000_000_000
 cdef int64_t VIEW_NS = <int64_t> VIEW_MS * 1_000_000
 
 
@@ -112,6 +114,7 @@ cdef class Locator:
         self.options = options
         self.timeouts = timeouts
         self.needs_view = guarded and options.service is not None
+        self.has_name = options.host is not None and not options.seeds
         self.endpoint = endpoint
         self.label = "" if endpoint is None else _label_of("node", endpoint)
 
@@ -127,7 +130,7 @@ cdef class Locator:
         # With TLS, the lookup also checks whether the certificate files have changed.
         if has_login and options.host is None and not options.seeds and options.tls is None:
             dial.addresses = self._ordered(options.places)
-        elif self.lookup is not None and self.lookup.done:
+        elif self.result() is not None:
             if now - self.lookup_ns > (VIEW_NS if options.service else STALE_NS):
                 self.lookup = None
         return dial
@@ -153,14 +156,29 @@ cdef class Locator:
         """A lookup has begun, which fills in `result`. If its dial ends, the next one uses it."""
         self.lookup = result
         self.lookup_ns = now
+        self.repeat = None
         return 0
+
+    cdef int64_t repeat_ns(self) noexcept:
+        """When the lookup under way is to get a `repeat`, because DNS has not replied."""
+        if self.lookup is None or self.lookup.done or self.lookup.places or self.repeat is not None:
+            return NEVER
+        return self.lookup_ns + REPEAT_NS if self.has_name else NEVER
+
+    cdef LookupResult result(self):
+        """The lookup if it is done, or else its repeat if that has an address; otherwise None."""
+        if self.lookup is None or self.lookup.done:
+            return self.lookup
+        if self.repeat is not None and self.repeat.done and self.repeat.places:
+            return self.repeat
+        return None
 
     cdef LookupResult complete(self, Dial dial):
         """Use up the lookup's result for this dial, and return it. None: the lookup is not done."""
-        cdef LookupResult result = self.lookup
-        if result is None or not result.done:
+        cdef LookupResult result = self.result()
+        if result is None:
             return None
-        self.lookup = None
+        self.lookup = self.repeat = None
         if self.options.service is not None:
             self.label = "" if result.endpoint is None else _label_of("primary", result.endpoint)
         if result.outcome:

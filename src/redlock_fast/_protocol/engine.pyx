@@ -558,6 +558,8 @@ cdef class Engine:
         cdef Node node = node_of(self.topology, connection)
         if node.locator.needs_lookup(connection.dial):
             node.locator.set_lookup(self.topology.resolve(node.locator.request(True, True)), now)
+        elif node.locator.repeat_ns() <= now:
+            node.locator.repeat = self.topology.resolve(node.locator.request(True, True))
         address = connection.next_address(node.locator, now)
         if connection.state == ENDED:
             self.after_break(connection, now)

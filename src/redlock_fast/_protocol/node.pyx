@@ -199,13 +199,14 @@ cdef class Node:
                 return NEVER
             slow_ns = self.connection.pipeline.quiet_ns + self.connection.slow_ns
             return max(self.spare_ns, self.connection.spare_ns, slow_ns)
-        # A dial is without a lookup if an interrupt kept that from starting.
-        if connection.try_next or (
-            connection.state == CONNECTING and connection.dial.addresses is None
-            and (self.locator.lookup is None or self.locator.lookup.done)
-        ):
+        if connection.try_next:
             return 0
-        return NEVER
+        if connection.state != CONNECTING or connection.dial.addresses is not None:
+            return NEVER
+        # A dial is without a lookup if an interrupt kept that from starting.
+        if self.locator.lookup is None or self.locator.result() is not None:
+            return 0
+        return self.locator.repeat_ns()
 
     cdef int64_t next_ns(self, bint spare, bint wanted) noexcept:
         """When a connection that is not in use, or the spare one, needs a tick."""
