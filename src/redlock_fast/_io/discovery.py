@@ -40,7 +40,9 @@ def discover(answer: LookupResult, question: LookupRequest, survey: Survey) -> N
     options, endpoint = question.options, question.endpoint
     if options.service is not None:
         primary = _confirm_primary(question, survey)
-        primary = primary or find_primary(options, survey, majority=question.majority)
+        primary = primary or find_primary(
+            options, survey, majority=question.majority, known=question.primary
+        )
         answer.epoch, endpoint, answer.minority = primary
     if endpoint is not None:
         server = server_at(options, endpoint)
@@ -119,13 +121,21 @@ def _confirm_primary(question: LookupRequest, survey: Survey) -> Primary | None:
     return None
 
 
-def find_primary(options: MasterOptions, survey: Survey, *, majority: bool = False) -> Primary:
+def find_primary(
+    options: MasterOptions,
+    survey: Survey,
+    *,
+    majority: bool = False,
+    known: tuple[int, Endpoint] | None = None,
+) -> Primary:
     """Ask all Sentinels at once, and return the primary that most of those in the URL name.
 
     Without such a majority it waits for all, and the highest epoch decides; see `_Support`.
 
     Args:
         majority: more than half of all Sentinels, named or not, have to agree on it and its epoch.
+        known: the epoch and endpoint of the primary that the client was connected to. If half of
+            the Sentinels name it, no other can have a majority, so the rest get little time.
 
     Raises:
         LookupFailed: there is no such answer.
@@ -140,12 +150,15 @@ def find_primary(options: MasterOptions, survey: Survey, *, majority: bool = Fal
                 if 2 * agreeing > total and report.epoch is not None:
                     return Primary(report.epoch, report.endpoint)
                 continue
-            best, _ = _rank(reports, named)[0]
+            best, endpoint = _rank(reports, named)[0]
             if best.majority and (best.connected or best.sentinels > 1):
                 break
             if report.isolated:
                 survey.ask_next_address()
-            survey.hurry(True, _LATE_S)
+            stays = (
+                (best.epoch, endpoint) == known and best.connected and 2 * best.sentinels >= named
+            )
+            survey.hurry(True, STAGGER_S if stays else _LATE_S)
     if not reports:
         if any("NOAUTH" in failure.cause for failure in survey.failures):
             survey.fail("their password goes into the option sentinel_password", "CONFIG")

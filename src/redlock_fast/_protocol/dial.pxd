@@ -23,6 +23,7 @@ cdef class LookupRequest:
     cdef readonly tuple others
     cdef readonly int64_t timeout_ns
     cdef readonly object expected   # a LookupResult, or None
+    cdef readonly tuple primary
     cdef readonly int64_t turn
 
 cdef class LookupResult:
@@ -62,6 +63,7 @@ cdef class Dial:
     cdef str host               # the name that the certificate needs; None: as the settings say
     cdef list other_hosts       # the names to try after that
     cdef View view
+    cdef tuple primary          # the (epoch, endpoint) that Sentinels have named
     cdef set avoided            # commands at which the peer closes; None: it has not closed
 
     cdef object next_address(self, int64_t now)
@@ -79,6 +81,7 @@ cdef class Locator:
     cdef readonly LookupResult lookup     # begun by a dial, and not used yet; or None
     cdef LookupResult repeat    # a second one beside it; or None
     cdef int64_t lookup_ns      # when the first began
+    cdef tuple primary          # see `LookupRequest`; each dial uses it up until it has succeeded
     cdef object last_good       # the address of the last connection that became ready
     cdef object last_failed     # the address of the last handshake that failed
 
@@ -89,7 +92,7 @@ cdef class Locator:
     cdef int64_t repeat_ns(self) noexcept
     cdef LookupResult result(self)
     cdef LookupResult complete(self, Dial dial)
-    cdef int note_success(self, object address, str tls_name) except -1
+    cdef int note_success(self, object address, Dial dial) except -1
     cdef int note_failure(self, object address) except -1
     cdef list _ordered(self, tuple addresses)
 

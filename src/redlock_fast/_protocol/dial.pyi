@@ -15,6 +15,7 @@ class LookupRequest:
     others: tuple[tuple[Endpoint, str | None], ...]
     timeout_ns: int
     expected: LookupResult | None
+    primary: tuple[int, tuple[str, int]] | None
     turn: int
 
 @final

@@ -46,6 +46,7 @@ cdef class LookupRequest:
         healthy, others: nodes to ask for the slot table, as (endpoint, name in its certificate).
         timeout_ns: how long Sentinels or nodes may take.
         expected: the result in use, if it is not in doubt. Few seeds then suffice to repeat it.
+        primary: the (epoch, endpoint) of the last connection, if this lookup is to replace it.
         turn: counts the lookups, so that the seeds take turns at that.
     """
 
@@ -142,6 +143,7 @@ cdef class Locator:
         request.address = address
         request.login = login and self.options.credential_provider is not None
         request.majority = self.needs_view
+        request.primary = self.primary if login else None       # only a dial asks for both
         request.endpoint = self.endpoint
         request.hostname = self.hostname
         # Shorter than a dial, which can then report why the lookup has failed.
@@ -181,6 +183,8 @@ cdef class Locator:
         self.lookup = self.repeat = None
         if self.options.service is not None:
             self.label = "" if result.endpoint is None else _label_of("primary", result.endpoint)
+            dial.primary = result.epoch, result.endpoint
+            self.primary = self.primary if dial.is_probe else None
         if result.outcome:
             return result
         # The name that the certificate had last time is tried first.
@@ -209,10 +213,11 @@ cdef class Locator:
             ordered.insert(0, self.last_good)
         return ordered
 
-    cdef int note_success(self, object address, str tls_name) except -1:
-        """The handshake at this address has succeeded, with this name in the certificate."""
+    cdef int note_success(self, object address, Dial dial) except -1:
+        """The handshake of this dial has succeeded, at this address."""
         self.last_good = address
-        self.tls_name = tls_name
+        self.tls_name = dial.host
+        self.primary = dial.primary
         return 0
 
     cdef int note_failure(self, object address) except -1:

@@ -266,7 +266,7 @@ cdef class Node:
     cdef int accept(self, Connection connection, int64_t now) except -1:
         """The handshake of one of the node's connections is done."""
         cdef Handshake handshake = connection.handshake
-        self.locator.note_success(connection.address, connection.dial.host)
+        self.locator.note_success(connection.address, connection.dial)
         if connection.pipeline.guarded:
             policy = handshake.info.get(b"maxmemory_policy")
             if handshake.run_id != self.run_id and policy != b"noeviction":

@@ -109,6 +109,7 @@ cdef class AddressRefresher(Refresher):
         else:
             same = False
         if not same:
+            locator.primary = None
             view.leaving = True
             view.until_ns = self.doubted_ns = 0
         return 0
