@@ -18,7 +18,7 @@ cdef class MaintenanceThread:
     cpdef start(self)
     cpdef wake(self, int64_t due_ns)
     cpdef halt(self)
-    cpdef end(self)
+    cpdef join(self, object is_stuck=*)
     cdef gone(self)
     cdef int _sleep(self, int64_t pause_ns) except -1
     cdef _ring(self)

@@ -17,6 +17,7 @@ from redlock_fast._platform.background cimport Daemon, has_ended, may_start
 from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport may_sleep, stay_awake
 from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
+from redlock_fast._protocol.engine cimport is_stalled
 
 from redlock_fast._platform import log
 from redlock_fast.errors import ClosedError
@@ -67,14 +68,24 @@ cdef class MaintenanceThread:
     cpdef halt(self):
         """End the thread, for good, and wait until the system does not know it any more."""
         self.halting = True
-        self.end()
+        self.join()
 
-    cpdef end(self):
+    def end(self):
+        """As `join`, for a fork. While a renewal is overdue, the fork goes on beside the thread."""
+        self.join(self._is_stalled)
+
+    def _is_stalled(self):
+        driver = self.driver()
+        if driver is None or driver.maintenance_wait is None:
+            return False
+        return is_stalled(driver.engine)
+
+    cpdef join(self, object is_stuck=None):
         """End the thread for now, and wait until the system does not know it any more."""
         if self.running:
             self.ending = True
             self._ring()
-            self.daemon.join()
+            self.daemon.join(is_stuck)
 
     def forget(self):
         """In a forked child: there is no thread."""

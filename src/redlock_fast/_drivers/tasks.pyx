@@ -348,7 +348,7 @@ cdef class TaskDriver(Driver):
         try:
             self.io.shutdown()
             self.io.interrupt()
-            self.maintenance.end()
+            self.maintenance.join()
             for wait in list(self.waits):
                 wait.notify()
             await sleep(0)      # they clean up before anything is cut

@@ -351,7 +351,7 @@ cdef class ThreadDriver(Driver):
                 wait.notify()
             self.joining = True
             try:
-                self.maintenance.end()
+                self.maintenance.join()
             finally:
                 self.joining = False
             self._drain()

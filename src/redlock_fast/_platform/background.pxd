@@ -9,4 +9,4 @@ cdef class Daemon:
     cdef int id                 # ... and for the system
 
     cpdef start(self, object work, bint own=*, object undo=*)
-    cpdef join(self)
+    cpdef join(self, object is_stuck=*)

@@ -4,7 +4,7 @@ CPython warns of forks of a process that has threads, and a child has none of th
 thread asks `may_start` before, and has
 
     start()     start it, if it is still needed
-    end()       end it; returns when the system does not know it any more
+    end()       end it before a fork, and wait for that unless it awaits a slow server
     forget()    called in a forked child: there is no thread
     at_exit()   end it for good; called after all exit hooks, which may hold locks
 
@@ -110,13 +110,19 @@ cdef class Daemon:
             self.running -= 1
             self.ident = 0
 
-    cpdef join(self):
-        """Wait up to a second until the system no longer lists the thread, if it is another one."""
+    cpdef join(self, object is_stuck=None):
+        """Wait up to a second until the system no longer lists the thread, if it is another one.
+
+        Args:
+            is_stuck: a function whose true result ends the wait.
+        """
         cdef int64_t until = clock_ns() + JOIN_NS
         if self.ident == <unsigned long> PyThread_get_thread_ident():
             return
         while (self.running or thread_exists(self.id)) and clock_ns() < until:
             if self.id == thread_id() != 0 or is_finalizing():
+                break
+            if is_stuck is not None and self.running and is_stuck():
                 break
             with nogil:
                 nap(50_000)
