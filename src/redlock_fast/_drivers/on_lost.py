@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Callable
 from weakref import ref
 
 from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.telemetry import log_lock, shown
-from redlock_fast._platform import log
 from redlock_fast._platform.clock import now_ns
+
+log = logging.getLogger("redlock_fast")
 
 _LONGEST_S = 3600  # of a timer
 # Callbacks that run: a loop holds its tasks weakly.
@@ -25,7 +27,7 @@ def start_callback(callback: Callable[[], object]) -> None:
             result = callback()
             if inspect.isawaitable(result):
                 await result
-        except Exception:  # noqa: BLE001 - it is logged
+        except Exception:
             log.exception("on_lost failed")
 
     task = asyncio.create_task(call())

@@ -157,12 +157,18 @@ def _released(
 ) -> list[bool]:
     hold: Hold | None
     results = []
+    interrupt = None
     for hold in holds:
-        results.append(  # noqa: PERF401 - a comprehension would lose the C type of `hold`
-            hold is not None
-            and hold.release_round is round
-            and session.released(hold, round, now, confirmed)
-        )
+        try:
+            results.append(
+                hold is not None
+                and hold.release_round is round
+                and session.released(hold, round, now, confirmed)
+            )
+        except BaseException as error:  # noqa: BLE001 - raised once all losses are reported
+            interrupt = error
+    if interrupt is not None:
+        raise interrupt
     return results
 
 

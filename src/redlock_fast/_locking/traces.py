@@ -6,12 +6,14 @@ waits for it with a new lock, which would get old meanwhile.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from redlock_fast._platform import log
 from redlock_fast._platform.parking import caller_id
+
+log = logging.getLogger("redlock_fast")
 
 # If more than these wait, the oldest are left out: memory has a bound, though the tracer is slow.
 MOST: Final = 10_000
@@ -44,7 +46,7 @@ class Traces:
             for _ in range(len(self._waiting)):
                 if self._waiting:  # other threads tell it, too
                     self.trace(*self._waiting.popleft())
-        except Exception:  # noqa: BLE001 - it is logged
+        except Exception:
             log.exception("the tracer failed")
         finally:
             self._threads.discard(me)

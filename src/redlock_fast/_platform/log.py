@@ -1,7 +1,7 @@
-"""The package's logger, for code that must go on whatever the program's handlers and filters do.
+"""The package's logger, whose handlers and filters cannot end one of the client's own threads.
 
-A record from one of the client's own threads is handled where the program runs: in the event loop
-of an asyncio client, or under gevent in a greenlet of the main thread.
+A record from such a thread is handled where the program runs: in the event loop of an asyncio
+client, or under gevent in a greenlet of the main thread.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ def _emit(level: str, *args: object, **options: Any) -> None:
 def _handle(level: str, args: tuple[object, ...], options: dict[str, Any]) -> None:
     try:
         getattr(_logger, level)(*args, stacklevel=4, **options)
-    except BaseException as error:
-        if not isinstance(error, Exception) and not is_own_thread():
-            raise  # such as KeyboardInterrupt, which is for the caller
+    except BaseException:
+        if not is_own_thread():
+            raise  # it may come from a signal handler, and is for the caller
         if logging.raiseExceptions:  # as `logging` reports the errors of its own handlers
             with suppress(Exception):
                 print_exc()

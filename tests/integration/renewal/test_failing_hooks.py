@@ -33,7 +33,7 @@ def test_losses_are_reported_and_other_locks_renewed(api, masters, monkeypatch, 
 
     monkeypatch.setattr(LOGGER, hook, [handler_of(fail) if hook == "handlers" else fail])
     told = {f"job:{i}": Future() for i in range(10)}  # more than there are threads for on_lost
-    if isinstance(api, Tasks):  # the loop reports what is no `Exception`
+    if isinstance(api, Tasks):  # the loop reports what its callbacks raise
         api.call(asyncio.get_running_loop).set_exception_handler(lambda *_: None)
     client = api.client(masters[:1])
     kept = api.block(client.lock("kept", TTL_MS))
@@ -55,3 +55,18 @@ def test_an_asyncio_clients_records_are_handled_in_its_loop(masters, monkeypatch
         block = api.block(api.client(masters[:1]).lock("job", 1000))
         vacate(masters[:1], block.lock.resource)
         assert seen.result(HANG_S) is api.call(asyncio.get_running_loop)
+
+
+@pytest.mark.parametrize("verb", ["extend_many", "release_many"])
+def test_a_caller_gets_a_handlers_error_after_all_losses_are_reported(
+    api, masters, monkeypatch, verb
+):
+    client, told = api.client(masters[:1]), []
+    locks = api.call(client.acquire_many, ["a", "b", "c", "d"], 60_000)
+    for lock in locks:
+        api.call(client.start_renewal, lock, on_lost=lambda lock, _: told.append(lock.resource))
+        vacate(masters[:1], lock.resource)
+    monkeypatch.setattr(LOGGER, "handlers", [handler_of(lambda _: 1 / 0)])
+    with pytest.raises(ZeroDivisionError):
+        api.call(getattr(client, verb), locks)
+    eventually(lambda: sorted(told) == ["a", "b", "c", "d"])
