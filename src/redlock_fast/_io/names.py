@@ -1,7 +1,7 @@
 """Host names of Sentinels and Cluster nodes, which are looked up again for each survey.
 
-Each name is looked up in a thread of its own, so a slow one delays no other. While a look-up is slow,
-the result of the last one is used for a few seconds; without that, a name that takes
+Each name is looked up in a thread of its own, so a slow one delays no other. While a look-up is
+slow, the result of the last one is used for a few seconds; without that, a name that takes
 longer than a survey would never be usable.
 """
 

@@ -27,6 +27,7 @@ cdef extern from *:
     }
     """
     bint holds_gil() noexcept nogil
+    unsigned long PyThread_get_thread_ident() noexcept nogil
     void* PyEval_SaveThread() noexcept nogil
     void PyEval_RestoreThread(void*) noexcept nogil
 
@@ -108,6 +109,20 @@ register_at_fork(after_in_child=generation)
 cdef rl_rwlock _awake               # threads that are awake read it, a fork writes
 cdef bint _asleep = False           # ... and has it
 rl_rwlock_init(&_awake)
+cdef unsigned long _python_forker = 0   # a thread in `os.fork`, after which Python resets its GIL
+
+
+def _before_fork():
+    global _python_forker
+    _python_forker = PyThread_get_thread_ident()
+
+
+def _after_fork():
+    global _python_forker
+    _python_forker = 0
+
+
+register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork)
 
 
 @cython.linetrace(False)
@@ -129,7 +144,7 @@ cdef void _prepare() noexcept nogil:
     cdef int64_t until
     cdef void* state = NULL
     _asleep = rl_rwlock_try_write(&_awake)
-    if _asleep:
+    if _asleep or _python_forker == PyThread_get_thread_ident():
         return
     # One may want the GIL, and uWSGI's master never lets go of it.
     if holds_gil():
