@@ -302,7 +302,7 @@ cdef class TaskDriver(Driver):
         if session.due_ns() <= clock_ns():
             self._maintain(session)
         # Sends the deletes of lost locks, too.
-        connects = self.io.catch_up() and self.engine.topology.connecting
+        connects = self.io.catch_up() and self.engine.topology.dialing
         due = session.due_ns()
         if due == FOREVER:
             return -1

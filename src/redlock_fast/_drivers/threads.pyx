@@ -306,7 +306,7 @@ cdef class ThreadDriver(Driver):
         self.subscriber.disconnect_if_idle()
         due = min(self.subscriber.idle_ns, FOREVER if session is None else session.due_ns())
         if self.deleting or (
-            due != FOREVER and self.engine.topology.connecting and not self.io.closed
+            due != FOREVER and self.engine.topology.dialing and not self.io.closed
         ):
             due = min(due, clock_ns() + self._pause_ns)
         return -1 if due == FOREVER else max(due - clock_ns(), 0)
@@ -320,7 +320,7 @@ cdef class ThreadDriver(Driver):
             deletes or self.deleting and now - self._quiet_ns < LINGER_NS
         )
         # Callers that are at work look as they go.
-        if (deletes or self.engine.topology.connecting) and self.io.reactor.runs == self._runs:
+        if (deletes or self.engine.topology.dialing) and self.io.reactor.runs == self._runs:
             self.io.idle(0)
         # A master that hangs for long is not worth fifty looks a second.
         if self.engine.topology.replies != self._answers:

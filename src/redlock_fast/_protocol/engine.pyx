@@ -542,6 +542,10 @@ cdef class Engine:
         """Are connections needed, for an open round or a pending delete?"""
         return self.connected or self.redials or self.awaited != 0 or self.has_deletes()
 
+    def want_connections(self):
+        """Have the next tick dial what is missing, as far as the backoff allows. Needs no lock."""
+        self.redials = True
+
     cpdef Connection to_open(self, int i, bint spare, bint wanted, int64_t now):
         """The connection of node `i`, or its spare one, if it needs a socket now; else None.
 

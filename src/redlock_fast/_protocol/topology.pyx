@@ -207,6 +207,11 @@ cdef class Topology:
         return any([each.state not in (ENDED, READY) for each in self.nodes + self.masters])
 
     @property
+    def dialing(self):
+        """As `connecting`, but a spare connection or a probe counts too."""
+        return self.connecting or any([node.spare is not None for node in self.nodes])
+
+    @property
     def replies(self):
         """How many replies were handled. While that grows, deletes make progress."""
         cdef Node node

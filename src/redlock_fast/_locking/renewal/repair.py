@@ -31,6 +31,8 @@ def repair_key(session: Session, hold: Hold, missing: int) -> Plan[None]:
 
 def complete_grants(session: Session, jobs: Jobs) -> Plan[None]:
     """Repair the locks of `Session.partial_grants` on the masters that are ready by now."""
+    if session.partial_grants.holds:
+        session.engine.want_connections()
     now = yield None
     ready = session.engine.topology.ready(now)
     groups: dict[tuple[int, int], list[Hold]] = {}
