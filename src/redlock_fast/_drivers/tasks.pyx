@@ -22,7 +22,7 @@ from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport AnyRound, Driver, Wait, advance
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
-from redlock_fast._platform.clock cimport FOREVER, clock_ns
+from redlock_fast._platform.clock cimport FOREVER, clock_ns, nap
 from redlock_fast._platform.forks cimport process_now
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport Round
@@ -42,6 +42,12 @@ from redlock_fast.errors import ClosedError
 cdef int64_t TIMER_MOST_NS = 3_600_000_000_000
 # While a connection is being made, the maintenance thread reads the sockets this often.
 cdef int64_t LOOK_NS = 20_000_000
+# A busy loop releases the GIL too briefly for that thread, and so often that CPython never forces a
+# switch. With TLS no native renewer steps in, so once the thread is this late, the loop pauses for
+# it, in each such period.
+cdef int64_t LATE_NS = 30_000_000
+cdef int64_t PAUSE_NS = 500_000
+cdef int64_t PAUSE_PERIOD_NS = 5_000_000
 
 cdef object is_finalizing = sys.is_finalizing     # outlives the module's dictionary
 
@@ -65,7 +71,7 @@ def _call_in_loop(loop, *call):
     if loop is None or loop.is_closed():
         return False
     try:
-        loop.call_soon_threadsafe(*call)
+        loop.call_soon_threadsafe(*call, context=Context())
     except RuntimeError:    # the loop was closed just now
         return False
     return True
@@ -121,6 +127,9 @@ cdef class TaskDriver(Driver):
         if due_ns != FOREVER and self.loop is not None:
             self.maintenance.wake(due_ns)
             self.wake_maintenance(due_ns)
+            if self.engine.encrypted and due_ns + LATE_NS < self.timer_ns and not self.io.closed:
+                self.timer_ns = due_ns      # so that other locks need not ask again
+                _call_in_loop(self.loop, self._on_timer)
 
     def is_stopping(self):
         return self.maintenance.ending or self.maintenance.halting
@@ -281,7 +290,7 @@ cdef class TaskDriver(Driver):
         self.timer = None
         self.timer_ns = FOREVER
         self.subscriber.disconnect_if_idle()
-        due = self.subscriber.idle_ns
+        due = min(self.subscriber.idle_ns, self._pause_for_maintenance(now))
         for wait in list(self.waits):
             if wait.until_ns <= now:
                 wait.notify()
@@ -290,6 +299,20 @@ cdef class TaskDriver(Driver):
         self._set_timer(due)
 
     # -- the maintenance thread
+
+    def _pause_for_maintenance(self, int64_t now):
+        """In the loop: let the thread get the GIL if it is late. Returns when to check again."""
+        cdef Session session = self.session()
+        cdef int64_t due
+        if session is None or session.closed or not self.engine.encrypted:
+            return FOREVER
+        due = session.due_ns() if self.maintenance_wait is None else self.stepped_ns
+        if now < due + LATE_NS:
+            return due + LATE_NS
+        if self.maintenance.running:
+            with nogil:
+                nap(PAUSE_NS)
+        return now + (PAUSE_PERIOD_NS if self.maintenance.running else LATE_NS)
 
     def run_maintenance(self):
         """Do what is due. Returns how long the thread may sleep, in ns; -1: it may end."""
@@ -315,6 +338,7 @@ cdef class TaskDriver(Driver):
         try:
             step = advance(plan, None, &ended)
             while not ended and not session.closed:
+                self.stepped_ns = clock_ns()
                 if step is None:
                     self.io.catch_up()
                 else:
