@@ -433,7 +433,7 @@ class _Redlock(BaseClient):
 
         When to call it, and errors: see `redlock_fast.Redlock.enroll`.
         """
-        clients = self._alone()
+        clients = self._client_per_master()
         try:
             if need_enrolling(
                 [await each._driver.drive(standing(each._session)) for each in clients]

@@ -460,7 +460,7 @@ class _Redlock(BaseClient):
             NoQuorum: a master does not reply.
             ValueError: the client has no quarantine.
         """
-        clients = self._alone()
+        clients = self._client_per_master()
         try:
             if need_enrolling([each._driver.drive(standing(each._session)) for each in clients]):
                 for each in clients:

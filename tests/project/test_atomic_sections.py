@@ -16,7 +16,7 @@ import pytest
 from support.helpers import HOUR
 
 from redlock_fast._locking.batch import release_many
-from redlock_fast._locking.hold import Holder
+from redlock_fast._locking.hold import LockView
 from redlock_fast._locking.kinds.ownership import Ownership
 from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.renewal.extend import take_turn
@@ -90,7 +90,7 @@ class Case:
 
     def __init__(self, client):
         self.session, self.driver = client._session, client._driver
-        self.key, self.holder, self.plans = next(NAMES), Holder(), []
+        self.key, self.holder, self.plans = next(NAMES), LockView(), []
         self.hold = self.session.first_attempt(Request(HOUR), self.key, self.key)
         self.now = self._run(self.hold.acquire_round)
 

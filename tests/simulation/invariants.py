@@ -4,7 +4,7 @@ from support.world import MS
 
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.label import token_of
-from redlock_fast._protocol.lease_set import QUEUE
+from redlock_fast._protocol.queue_scripts import QUEUE
 from simulation.server import tokens_in
 
 # `maintain` may be preempted a few times before it reports a loss.

@@ -26,8 +26,8 @@ ACQUIRING = [
     Mutant(
         "a quorum of those that reply",
         "_protocol/round.pyx",
-        "acquire_verdict(yes, no, still_open, self.n)",
-        "acquire_verdict(yes, no, still_open, self.n - self.tally.failed[item])",
+        "acquire_verdict(yes, no, still_open, self.master_count)",
+        "acquire_verdict(yes, no, still_open, self.master_count - self.tally.failed[item])",
     ),
     Mutant(
         "the drift's sign",
@@ -57,7 +57,7 @@ ACQUIRING = [
         "a reply matched to the wrong lock of a batch",
         "_protocol/pipeline.pxi",
         "round.vote(i, item, meaning.vote, now)",
-        "round.vote(i, (item + 1) % round.k, meaning.vote, now)",
+        "round.vote(i, (item + 1) % round.item_count, meaning.vote, now)",
     ),
     Mutant(
         "a master that votes twice after NOSCRIPT",

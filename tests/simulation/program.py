@@ -3,7 +3,7 @@
 from support import plans
 from support.world import MS
 
-from redlock_fast._locking.hold import HELD, Holder
+from redlock_fast._locking.hold import HELD, LockView
 from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._protocol.rules import FOREVER
@@ -22,7 +22,7 @@ def overtime_ns(world, request):
     return OVERTIME_NS + (0 if is_bound else 3 * world.timeouts.patience_ns)
 
 
-class Lock(Holder):
+class Lock(LockView):
     """A lock that was granted, and what the program may expect of it.
 
     Args:

@@ -4,7 +4,7 @@ from support.world import BY_SHA, BY_TEXT, OK, Master, info, parse
 
 from redlock_fast._locking.label import token_of
 from redlock_fast._protocol import scripts
-from redlock_fast._protocol.lease_set import SECOND
+from redlock_fast._protocol.queue_scripts import SECOND
 from redlock_fast._protocol.rules import FOREVER
 from simulation.clock import Clock
 

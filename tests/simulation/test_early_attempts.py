@@ -7,7 +7,7 @@ import pytest
 from support.world import MS, Queue
 
 from redlock_fast._locking.waiting.position import EARLY_ATTEMPTS
-from redlock_fast._protocol.lease_set import QUEUE
+from redlock_fast._protocol.queue_scripts import QUEUE
 from redlock_fast._protocol.rules import FOREVER
 from simulation.scenarios.verdicts import block
 from simulation.test_fairness import healthy, repeat, start

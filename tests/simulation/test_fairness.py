@@ -7,7 +7,7 @@ import pytest
 from support.world import MS
 
 from redlock_fast._locking.request import BY_RETRIES, Request
-from redlock_fast._protocol.lease_set import MAX_ENTRIES, QUEUE
+from redlock_fast._protocol.queue_scripts import MAX_ENTRIES, QUEUE
 from redlock_fast._protocol.rules import FOREVER
 from simulation import program
 from simulation.client import Client

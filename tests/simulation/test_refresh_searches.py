@@ -28,7 +28,7 @@ def waiting_for(names, apart_ns):
 def batch_size(client, now):
     """How many other entries a routine refresh at this time takes along."""
     joins = next(batching.refresh_others(client.session.queues, id, now), None)
-    return 0 if joins is None else joins.k
+    return 0 if joins is None else joins.item_count
 
 
 def test_frequent_refreshes_share_their_searches_and_miss_no_entry():

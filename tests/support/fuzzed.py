@@ -172,7 +172,7 @@ class Play:
         if self.waited:
             round = self.waited.pop()
             self.engine.finish(round)
-            if round.kind == ACQUIRE:
+            if round.command == ACQUIRE:
                 self.engine.clean_up(round)
 
     def wait(self) -> None:
@@ -232,7 +232,7 @@ class Play:
                 assert talk.connection.pipeline.in_flight == len(talk.in_flight)
             assert talk.connection.outcome != "PROTO" or not talk.correct
         for round in self.rounds:
-            command, yes, no = VOTES[round.kind]
+            command, yes, no = VOTES[round.command]
             for item, token in enumerate(round.tokens):
                 for votes, lines in zip(round.votes(item), (yes, no), strict=False):
                     said = [heard[command, token, line] for line in lines]

@@ -23,7 +23,7 @@ from redlock_fast._locking.plan import AnyRound
 from redlock_fast._locking.renewal.extend import extend
 from redlock_fast._locking.request import BY_RETRIES, Request, Settings
 from redlock_fast._locking.session import Session
-from redlock_fast._protocol import lease_set, scripts
+from redlock_fast._protocol import queue_scripts, scripts
 from redlock_fast._protocol.dial import LookupResult
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.round import Round
@@ -138,16 +138,16 @@ SCRIPTS = {
     "signal": scripts.SIGNAL,
     "short release": scripts.SHORT_RELEASE,
     "counter": scripts.COUNTER,
-    "number": lease_set.NUMBER,
-    "join": lease_set.JOIN,
-    "leave": lease_set.LEAVE,
-    "share": lease_set.SHARE,
-    "share extend": lease_set.SHARE_EXTEND,
-    "share look": lease_set.SHARE_LOOK,
-    "share release": lease_set.SHARE_RELEASE,
-    "guarded share": lease_set.GUARDED_SHARE,
-    "guarded share extend": lease_set.GUARDED_SHARE_EXTEND,
-    "guarded share look": lease_set.GUARDED_SHARE_LOOK,
+    "number": queue_scripts.NUMBER,
+    "join": queue_scripts.JOIN,
+    "leave": queue_scripts.LEAVE,
+    "share": queue_scripts.SHARE,
+    "share extend": queue_scripts.SHARE_EXTEND,
+    "share look": queue_scripts.SHARE_LOOK,
+    "share release": queue_scripts.SHARE_RELEASE,
+    "guarded share": queue_scripts.GUARDED_SHARE,
+    "guarded share extend": queue_scripts.GUARDED_SHARE_EXTEND,
+    "guarded share look": queue_scripts.GUARDED_SHARE_LOOK,
 }
 BY_SHA = {script.sha: name for name, script in SCRIPTS.items()}
 BY_TEXT = {script.text: name for name, script in SCRIPTS.items()}
@@ -382,7 +382,7 @@ class Master:
         self.mute = False
         self.delay_ns = 0
         self.connect_ns = 0
-        self.max_entries = lease_set.MAX_ENTRIES
+        self.max_entries = queue_scripts.MAX_ENTRIES
         self.answers: dict[str, bytes | Callable[[list[bytes]], bytes | None]] = {}
 
     def get(self, key: bytes, now: int) -> bytes | None:
@@ -534,13 +534,15 @@ class Master:
             return FOREIGN if name == "leave" else OURS
         new = Queue({entry: ends for entry, ends in old.items() if now < ends})
         if name == "number":
-            counted = [each for each in new if me != lease_set.WRITERS_ONLY or each[-1:] == b"1"]
+            counted = [
+                each for each in new if me != queue_scripts.WRITERS_ONLY or each[-1:] == b"1"
+            ]
             return b":%d\r\n" % (int(max(counted, default=b"0")[:15]) + 1)
         order = sorted({*new, me}) if name == "join" else sorted(new.keys() - {me})
         distances = {each: int(each[:15]) - int(order[0][:15]) for each in order}
         far = [
             each
-            for each in order[lease_set.MIN_ENTRIES : -1]
+            for each in order[queue_scripts.MIN_ENTRIES : -1]
             if distances[each] >= self.max_entries
         ]
         if name == "leave":
@@ -559,7 +561,7 @@ class Master:
             if entry != me and entry not in old.eligible():
                 self.publish(key + b":" + entry[15:39] + scripts.CHANNEL, entry)
                 second = min((each for each in new if each > entry), default=b"")
-                if entry[-1:] == b"1" and second[15:].startswith(b"eeee"):  # lease_set.EARLY
+                if entry[-1:] == b"1" and second[15:].startswith(b"eeee"):  # queue_scripts.EARLY
                     self.publish(key + b":" + second[15:39] + scripts.CHANNEL, b"second " + second)
         if name == "leave":
             return OURS if now < old.get(me, 0) else MISSING

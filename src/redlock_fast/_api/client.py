@@ -125,7 +125,7 @@ class BaseClient:
                 return
             session.engine.counters = previous.engine.counters
             session.handed, session.handed_ns = previous.handed, previous.handed_ns
-            session.told, session.told_ns = previous.told, previous.told_ns
+            session.notified, session.notified_ns = previous.notified, previous.notified_ns
         self._keep_driver(session.driver)  # no Python code runs between the check and the end
         self._session = session
 
@@ -177,7 +177,7 @@ class BaseClient:
         self._set_up(closed)
         return previous
 
-    def _tell(self, trace: Callable[..., object]) -> None:
+    def _set_tracer(self, trace: Callable[..., object]) -> None:
         """Have a tracer told of calls that acquire, and of locks that have ended: see `traces`."""
         self._current().traces = Traces(trace)
 
@@ -186,7 +186,7 @@ class BaseClient:
         generation()
         return self._session
 
-    def _alone(self) -> list[Self]:
+    def _client_per_master(self) -> list[Self]:
         """A client like this one for each master.
 
         Raises:
@@ -433,8 +433,8 @@ class BaseClient:
             "waiting": session.queues.waiting,
             "handovers": session.handed,
             "handovers_total_ms": session.handed_ns / NS_PER_MS,
-            "notified": session.told,
-            "notified_total_ms": session.told_ns / NS_PER_MS,
+            "notified": session.notified,
+            "notified_total_ms": session.notified_ns / NS_PER_MS,
             **session.engine.counters.times(),
             "masters": masters,
         }

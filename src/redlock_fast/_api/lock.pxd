@@ -1,14 +1,14 @@
 cimport cython
 from libc.stdint cimport int64_t
 
-from redlock_fast._locking.hold cimport Hold, Holder
+from redlock_fast._locking.hold cimport Hold, LockView
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport now_ns
 from redlock_fast._platform.forks cimport generation
 
 cdef object HELD, RELEASED
 
-cdef class Droppable(Holder):
+cdef class Droppable(LockView):
     cdef readonly Session _session
     cdef readonly Hold _hold
 

@@ -10,7 +10,7 @@ from typing import Any, NoReturn, TypeAlias
 import cython
 
 from redlock_fast._api.arguments import Milliseconds, milliseconds
-from redlock_fast._locking.hold import HELD, LOST, RELEASED, Hold, Holder
+from redlock_fast._locking.hold import HELD, LOST, RELEASED, Hold, LockView
 from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.request import PERMIT
 from redlock_fast._locking.session import Session
@@ -27,7 +27,7 @@ OnLost: TypeAlias = Callable[[Any, str], object]
 
 @cython.no_gc_clear  # `__dealloc__` needs the session and the hold
 @cython.cclass
-class Droppable(Holder):
+class Droppable(LockView):
     """Tells the session when the program drops a lock that is held.
 
     A class of its own, because type checkers cannot see the members of one with these decorators.

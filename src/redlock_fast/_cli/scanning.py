@@ -27,7 +27,7 @@ from redlock_fast._cli.keys import (
 from redlock_fast._cli.verdicts import TOKEN, Key
 from redlock_fast._config.masters import MasterOptions, MasterSpec
 from redlock_fast._io.endpoints import LookupFailed
-from redlock_fast._protocol.lease_set import QUEUE
+from redlock_fast._protocol.queue_scripts import QUEUE
 from redlock_fast._protocol.scripts import TOKEN_LENGTH
 from redlock_fast._protocol.slots import slot_of
 

@@ -263,7 +263,7 @@ cdef class ThreadDriver(Driver):
 
     def _callers(self):
         """Other threads in a round or a plan. This one may be in a signal handler."""
-        return self.engine.waited + len(self.driving) - self.driving.count(self.caller())
+        return self.engine.active_rounds + len(self.driving) - self.driving.count(self.caller())
 
     cdef int _leave(self) except -1:
         """A call has ended: send what it left to be sent."""
@@ -359,7 +359,7 @@ cdef class ThreadDriver(Driver):
             self.subscriber.close()
             # A caller that a signal handler closes under has not been able to clean up yet: it
             # does so on its way out.
-            self.leaving = self.engine.waited > 0 or len(self.driving) > 0
+            self.leaving = self.engine.active_rounds > 0 or len(self.driving) > 0
             if not self.leaving:
                 self.io.disconnect()
             if session.due_ns() != FOREVER:

@@ -97,7 +97,7 @@ cdef class AsyncioRunner:
             for future in orphans:      # their tasks may not be finalized until much later
                 future.round.waiter = NULL
                 self.engine.abandon(future.round)
-                if future.round.kind == ACQUIRE:
+                if future.round.command == ACQUIRE:
                     self.engine.clean_up(future.round)
         self.call_soon = loop.call_soon
         self.send_callback = self._on_send

@@ -22,7 +22,7 @@ cdef inline void wait_by_policy(
     """`Waiters.wait`, without the GIL unless `may_keep` and reacquiring it has been slow."""
     global _kept_gil
     cdef int64_t woke, delay, kept = _kept_gil
-    if not may_keep or waiters.engine.waited > 1:
+    if not may_keep or waiters.engine.active_rounds > 1:
         policy.waits = 0
         with nogil:
             waiters.wait(w, until)
@@ -42,7 +42,7 @@ cdef inline void wait_by_policy(
             woke = clock_ns()
         # One long pause is no evidence, nor is a delay that this library's other callers caused.
         delay = min(clock_ns() - woke, 4 * SLOW_GIL_NS)
-        if kept != _kept_gil or waiters.engine.waited > 1:
+        if kept != _kept_gil or waiters.engine.active_rounds > 1:
             delay = 0
         policy.delay_ns += (delay - policy.delay_ns) >> 3
         if policy.delay_ns > SLOW_GIL_NS:

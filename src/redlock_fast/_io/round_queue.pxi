@@ -21,7 +21,7 @@ cdef class RoundQueue:
 
     cdef inline bint defer(self, RoundFuture future) except -1:
         """Queue a future if its round may not start yet. Returns whether it was queued."""
-        cdef bint acquires = future.round.kind == ACQUIRE
+        cdef bint acquires = future.round.command == ACQUIRE
         cdef object queue = self.acquires if acquires else self.others
         if len(self.running) < (MAX_RUNNING if acquires else 2 * MAX_RUNNING) and not queue:
             return False

@@ -72,12 +72,12 @@ cdef class Waiters:
         cdef int64_t mark
         # A Cluster has no mark, because any input from its nodes requests a run.
         cdef uint32_t sharded = self.engine.topology.sharded
-        cdef uint32_t marked = round.asked & ~(round.closed | round.awaiting | sharded)
+        cdef uint32_t marked = round.asked & ~(round.closed | round.unready_mask | sharded)
         cdef bint partial = sharded != 0
         for i in range(self.engine.n):
             mark = -1
             if marked >> i & 1:
-                if round.parts[i].queued >= round.k:
+                if round.parts[i].queued >= round.item_count:
                     if round.parts[i].in_flight:
                         mark = round.parts[i].end
                 else:       # a batch, which sends more commands as replies arrive
@@ -97,7 +97,7 @@ cdef class Waiters:
         cdef bint leads = False
         cdef bint woken
         mutex_lock(&self.sockets.mutex)
-        self.sockets.send_locked(self.engine.waited > 1)
+        self.sockets.send_locked(self.engine.active_rounds > 1)
         while not self._is_ready(w) and not self.sockets.take_run_request():
             if leads or not self.has_leader:
                 leads = self.has_leader = True
@@ -148,7 +148,7 @@ cdef class Waiters:
             self._unlock_and_wake(woken)
             mutex_lock(&self.sockets.mutex)
         if self.sockets.unblocked:
-            self.sockets.send_locked(self.engine.waited > 1)
+            self.sockets.send_locked(self.engine.active_rounds > 1)
         return True
 
     cdef Waiter* _notify_ready(self) noexcept nogil:

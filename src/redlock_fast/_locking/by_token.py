@@ -10,7 +10,7 @@ from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.label import token_of
 from redlock_fast._locking.plan import ALL_MASTERS, STRAY_NS, Plan, Wait
 from redlock_fast._locking.renewal.extend import end_turn, extend_in_turn, take_turn
-from redlock_fast._locking.request import BY_RETRIES, PLAIN, Kind, Request
+from redlock_fast._locking.request import BY_RETRIES, PLAIN, LockKind, Request
 from redlock_fast._locking.session import Session, longest_ms
 from redlock_fast._locking.telemetry import (
     EXTENDED,
@@ -41,7 +41,7 @@ def look(
     return round.verdict(0) == YES
 
 
-def await_delete(session: Session, release: Round, kind: Kind) -> Plan[None]:
+def await_delete(session: Session, release: Round, kind: LockKind) -> Plan[None]:
     """If a release had no connection to a quorum, wait until new ones have sent its deletes.
 
     The process may end next. A query behind the deletes shows that they were run; it asks all
@@ -50,9 +50,12 @@ def await_delete(session: Session, release: Round, kind: Kind) -> Plan[None]:
     """
     call = session.call()
     if call.repeats(release, call.since_ns):
-        key, token = release.key_of(release.k - 1), release.token_of(release.k - 1)
+        key, token = (
+            release.key_of(release.item_count - 1),
+            release.token_of(release.item_count - 1),
+        )
         yield from call.run(
-            partial(single_round, kind.look, release.n, key, token, -1, ALL_MASTERS)
+            partial(single_round, kind.look, release.master_count, key, token, -1, ALL_MASTERS)
         )
 
 
@@ -258,8 +261,8 @@ def _acquire_as(
             yield Wait(now + min(now - first.start_ns, engine.timeouts.slow_ns))
         now = yield None  # masters that are ready were sent all deletions that they had refused
         settled = first.granted(0, now) | first.refused(0)  # they have answered all before it
-        adrift = engine.topology.adrift(key, token, now - STRAY_NS, FOREVER)
-        settled &= engine.topology.ready(now) & ~adrift
+        in_doubt = engine.topology.in_doubt(key, token, now - STRAY_NS, FOREVER)
+        settled &= engine.topology.ready(now) & ~in_doubt
         if not is_quorum(settled, engine.n):
             if is_quorum(first.granted(0, now) | first.refused(0), engine.n):
                 why = "a connection broke lately, and a delete of this token may still arrive"

@@ -5,7 +5,7 @@ from redlock_fast._locking.renewal.expiry cimport Expiry, KeyRepair
 from redlock_fast._locking.request cimport Request
 from redlock_fast._protocol.round cimport Round
 
-cdef class Holder:
+cdef class LockView:
     cdef object __weakref__
 
 
@@ -27,7 +27,7 @@ cdef class Hold:
     cpdef uint32_t voters(self) except? 0xFFFFFFFF
 
     @cython.locals(bits=uint32_t, repair=KeyRepair)
-    cpdef uint32_t witnesses(self, int64_t by_ns, uint32_t adrift) except? 0xFFFFFFFF
+    cpdef uint32_t witnesses(self, int64_t by_ns, uint32_t in_doubt) except? 0xFFFFFFFF
 
 
 @cython.locals(hold=Hold)

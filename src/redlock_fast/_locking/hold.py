@@ -35,7 +35,7 @@ LOST: Final = State.LOST
 ABANDONED: Final = State.ABANDONED
 
 
-class Holder:
+class LockView:
     """The program's side of a watched lock. The facades' `Lock` is one, hence the underscores."""
 
     def _tell_lost(self, reason: str) -> None:
@@ -102,7 +102,7 @@ class Hold:
     validity_ns: int
     fence: int
     expiry: Expiry | None
-    holder: Callable[[], Holder | None] | None
+    holder: Callable[[], LockView | None] | None
     watchers: list[Wait] | None
     context: Context | None
 
@@ -117,20 +117,20 @@ class Hold:
             return bits
         return self.expiry.repair.voters(bits)
 
-    def witnesses(self, by_ns: int, adrift: int) -> int:
+    def witnesses(self, by_ns: int, in_doubt: int) -> int:
         """Masters whose confirmation counts even if it is read after the deadline (rule 7).
 
         They had the key by `by_ns`, and no SET of it can still reach them. So if they have it
         later, no other client has had it in between.
 
         Args:
-            adrift: masters that may still run a lost command of this lock.
+            in_doubt: masters that may still run a lost command of this lock.
         """
         bits = self.acquire_round.granted(self.item, by_ns)
         if self.expiry is None or self.expiry.repair is None:
             return bits
         repair = self.expiry.repair
-        return (bits & ~repair.repaired | repair.confirmed) & ~(repair.repaired & adrift)
+        return (bits & ~repair.repaired | repair.confirmed) & ~(repair.repaired & in_doubt)
 
 
 def new_hold(request: Request, name: str | bytes, round: Round, item: int) -> Hold:

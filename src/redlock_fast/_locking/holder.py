@@ -74,14 +74,14 @@ def find_holder(
 
 def _agreed(round: Round) -> Holder | None:
     """What the replies so far say."""
-    needed = quorum(round.n)
+    needed = quorum(round.master_count)
     by_token: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
     for text in round.texts.values():
         if reply := _REPLY.fullmatch(text):
             by_token[reply[2]].append((int(reply[1]), reply[3]))
     replies = max(by_token.values(), key=len, default=[])
     if len(replies) < needed:
-        silent = round.n - sum(map(len, by_token.values())) - round.votes()[1]
+        silent = round.master_count - sum(map(len, by_token.values())) - round.votes()[1]
         return UNKNOWN if len(replies) + silent >= needed else None
     # After a transfer, a master that has missed it still has the earlier label.
     labels = [label.parse(bytes(TOKEN_LENGTH) + text) for _, text in replies]

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Final, Protocol, TypeAlias, TypeVar
 
-from redlock_fast._protocol.lease import RenewalHandle
+from redlock_fast._protocol.renewal_handle import RenewalHandle
 from redlock_fast._protocol.round import Round
 
 ALL_MASTERS: Final = 0xFFFFFFFF

@@ -22,14 +22,14 @@ cdef class Settings:
 
 
 @cython.final
-cdef class Kind:
+cdef class LockKind:
     cdef readonly int acquire, extend, look, release
     cdef readonly bint shared
 
 
 @cython.final
 cdef class Request:
-    cdef readonly Kind kind
+    cdef readonly LockKind kind
     cdef readonly int64_t ttl_ms, wait_ns, max_hold_ns, poll_ns
     cdef readonly bint renew, fence, fair
 

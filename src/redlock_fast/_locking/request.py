@@ -71,7 +71,7 @@ class Settings:
         return self.retries * self.retry_delay_ns
 
 
-class Kind:
+class LockKind:
     """The commands that acquire, extend, check and release one kind of lock.
 
     Attributes:
@@ -86,9 +86,9 @@ class Kind:
         self.shared = acquire == commands.SHARE
 
 
-PLAIN: Final = Kind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
-PERMIT: Final = Kind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
-READER: Final = Kind(
+PLAIN: Final = LockKind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
+PERMIT: Final = LockKind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
+READER: Final = LockKind(
     commands.SHARE, commands.SHARE_EXTEND, commands.SHARE_LOOK, commands.SHARE_RELEASE
 )
 
@@ -115,7 +115,7 @@ class Request:
         max_hold_ns: int = FOREVER,
         fence: bool = False,
         fair: bool = False,
-        kind: Kind = PLAIN,
+        kind: LockKind = PLAIN,
         poll_ns: int = FOREVER,
     ) -> None:
         self.ttl_ms = ttl_ms
@@ -127,7 +127,7 @@ class Request:
         self.kind = kind
         self.poll_ns = poll_ns
 
-    def of_kind(self, kind: Kind) -> Request:
+    def of_kind(self, kind: LockKind) -> Request:
         """The same options for another kind of lock."""
         return Request(
             self.ttl_ms, self.wait_ns, self.renew, self.max_hold_ns, self.fence, self.fair, kind

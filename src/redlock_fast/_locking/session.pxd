@@ -3,7 +3,7 @@ from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._locking.call cimport Call
 from redlock_fast._locking.renewal.expiry cimport Expiry, KeyRepair, new_expiry
-from redlock_fast._locking.hold cimport Hold, Holder, new_hold
+from redlock_fast._locking.hold cimport Hold, LockView, new_hold
 from redlock_fast._locking.plan cimport Driver, Wait
 from redlock_fast._locking.request cimport Request, Settings
 from redlock_fast._locking.renewal.partial cimport PartialGrants
@@ -37,7 +37,7 @@ cdef class Session:
     cdef public object traces, wall_us
     cdef public bytes owner
     cdef public int64_t highest_fence, restore_ns, restore_after_ns
-    cdef readonly int64_t handed, handed_ns, told, told_ns
+    cdef readonly int64_t handed, handed_ns, notified, notified_ns
 
     cpdef Call call(self, int64_t wait_ns=*, bint counts_retries=*, int64_t since_ns=*)
     cpdef Hold first_attempt(self, Request request, object name, bytes key)
@@ -67,7 +67,7 @@ cdef class Session:
     cpdef bint is_over(self, Hold hold, int64_t now) except -1
 
     @cython.locals(now=int64_t, limit=int64_t)
-    cpdef watch(self, Hold hold, Holder holder, bint renew, int64_t max_hold_ns)
+    cpdef watch(self, Hold hold, LockView holder, bint renew, int64_t max_hold_ns)
     cpdef unwatch(self, Hold hold)
     cpdef add_watcher(self, Hold hold, Wait wait)
     cpdef remove_watcher(self, Hold hold, Wait wait)
@@ -81,7 +81,7 @@ cdef class Session:
 
     cpdef bint grant_adopted(self, Hold hold, int64_t now) except -1
 
-    @cython.locals(adrift=uint32_t, witnesses=uint32_t)
+    @cython.locals(in_doubt=uint32_t, witnesses=uint32_t)
     cdef int64_t _renewed_until_ns(self, Hold hold, Expiry expiry) except? -1
     cdef _apply_renewals(self, Hold hold, Expiry expiry)
     cdef _read_renewals(self, Hold hold)

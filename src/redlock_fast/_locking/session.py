@@ -24,7 +24,7 @@ from redlock_fast._locking.hold import (
     RELEASED,
     TRYING,
     Hold,
-    Holder,
+    LockView,
     State,
     new_hold,
 )
@@ -82,7 +82,7 @@ class Session:
         restore_ns: when to restore the masters' fence counters; `FOREVER` if none needs it.
         restore_after_ns: not before this, since it has failed.
         handed, handed_ns: local hand-overs, and their total latency.
-        told, told_ns: grants that followed a notification, and their total latency.
+        notified, notified_ns: grants that followed a notification, and their total latency.
     """
 
     closed: bool
@@ -92,8 +92,8 @@ class Session:
     restore_after_ns: int
     handed: int
     handed_ns: int
-    told: int
-    told_ns: int
+    notified: int
+    notified_ns: int
 
     def __init__(
         self, engine: Engine, settings: Settings, driver: Driver, wall_us: Callable[[], int]
@@ -159,7 +159,7 @@ class Session:
         if request.wait_ns > 0:
             round.wait_ns = request.wait_ns
         if request.fence:
-            self.highest_fence = round.hint = max(self.wall_us(), self.highest_fence + 1)
+            self.highest_fence = round.min_fence = max(self.wall_us(), self.highest_fence + 1)
 
     def judge(self, hold: Hold, now: int, since_ns: int) -> bool:
         """Grant or abandon an attempt whose round ended `now`. Returns whether it is held.
@@ -191,7 +191,7 @@ class Session:
             hold.context = copy_context()
         if hold.reached < self.partial_grants.everyone and self.partial_grants.add(hold):
             self.driver.call_at(self.partial_grants.due_ns)
-        if self.engine.guarded:
+        if self.engine.uses_quarantine:
             self.check_counters(now)
         return True
 
@@ -224,8 +224,8 @@ class Session:
             self.handed += 1
             self.handed_ns += now - handed_ns
         elif notified_ns:
-            self.told += 1
-            self.told_ns += now - notified_ns
+            self.notified += 1
+            self.notified_ns += now - notified_ns
 
     def count_refusal(self, key: bytes, since_ns: int, now: int) -> None:
         """Count an acquisition that ends because another caller holds the lock."""
@@ -310,20 +310,20 @@ class Session:
         """The deadline that the replies to the native renewer prove; 0 if they prove none."""
         if expiry.handle is None:
             return 0
-        adrift = self.engine.topology.adrift(hold.key, hold.token, began_ns(hold), FOREVER)
-        witnesses = hold.witnesses(hold.deadline_ns, adrift) & ~self._undercutting(hold, expiry)
+        in_doubt = self.engine.topology.in_doubt(hold.key, hold.token, began_ns(hold), FOREVER)
+        witnesses = hold.witnesses(hold.deadline_ns, in_doubt) & ~self._undercutting(hold, expiry)
         return min(expiry.handle.until_ns(witnesses), expiry.latest_ns())
 
     def _undercutting(self, hold: Hold, expiry: Expiry) -> int:
         """The masters that may still run a lost extension of this lock, of shorter terms."""
         if expiry.stale_ms >= expiry.ttl_ms:
             return 0
-        return self.engine.topology.adrift(hold.key, hold.token, began_ns(hold), expiry.ttl_ms)
+        return self.engine.topology.in_doubt(hold.key, hold.token, began_ns(hold), expiry.ttl_ms)
 
     def _sure_ns(self, hold: Hold, expiry: Expiry, round: Round, item: int, now: int) -> int:
         """How long the keys that this round has extended last, even if those extensions follow."""
         doubted = self._undercutting(hold, expiry)
-        if not doubted or is_quorum(round.granted(item, now) & ~doubted, round.n):
+        if not doubted or is_quorum(round.granted(item, now) & ~doubted, round.master_count):
             return FOREVER
         lost_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
         return round.start_ns + self.settings.lasting_ns(max(lost_ms, expiry.stale_ms))
@@ -336,7 +336,7 @@ class Session:
         if expiry.handle is not None:
             hold.deadline_ns = max(hold.deadline_ns, self._renewed_until_ns(hold, expiry))
 
-    def watch(self, hold: Hold, holder: Holder, renew: bool, max_hold_ns: int) -> None:
+    def watch(self, hold: Hold, holder: LockView, renew: bool, max_hold_ns: int) -> None:
         """Report the loss of a lock by its deadline; and if `renew`, renew it for so long."""
         reference = PyWeakref_NewRef(holder, None)  # first: a finalizer may let another thread in
         self._read_renewals(hold)
@@ -669,7 +669,7 @@ class Session:
             for wait in watchers:
                 wait.notify()
 
-    def _report(self, hold: Hold, reference: Callable[[], Holder | None] | None) -> None:
+    def _report(self, hold: Hold, reference: Callable[[], LockView | None] | None) -> None:
         self.engine.counters.count(LOSSES)
         holder = None if reference is None else reference()
         try:

@@ -21,7 +21,7 @@ def may_be_split(hold: Hold | None) -> bool:
     """Was a single attempt refused, but not by every master, so that perhaps no caller has won?"""
     if hold is None or hold.state is HELD or hold.request.wait_ns != 0:
         return False
-    return hold.acquire_round.refused(hold.item).bit_count() < hold.acquire_round.n
+    return hold.acquire_round.refused(hold.item).bit_count() < hold.acquire_round.master_count
 
 
 def retry_split(session: Session, refused: Hold) -> Plan[Hold | None]:

@@ -85,9 +85,9 @@ cdef class Cluster(Master):
         cdef bint parked = False
         cdef int item
         # A single SET counts as queued only once it is: if it never leaves, it needs no delete.
-        if round.k > 1 or round.must_arrive:
-            round.parts[self.index].queued = round.k
-        for item in range(round.k):
+        if round.item_count > 1 or round.must_arrive:
+            round.parts[self.index].queued = round.item_count
+        for item in range(round.item_count):
             node = self._owner(round.key_of(item))
             if node is None or not node.has_room(round, now) or self._must_wait(round, item, node):
                 self.unrouted.append(park(round, self.index, item, now))
@@ -174,7 +174,7 @@ cdef class Cluster(Master):
                 break       # replies will make room
             hopeless = node.health.failures > 0 and node.health.failed_ns >= command.since_ns
             # A hung node must not delay the renewal of other nodes' locks again and again.
-            hopeless |= round.k > 1 and not round.creates and is_suspect(node) and (
+            hopeless |= round.item_count > 1 and not round.creates and is_suspect(node) and (
                 round.until_ns != NEVER or not self.shared.timeouts.patience_ns
             )
             if not hopeless and is_open(round) and node.health.retry_ns > round.limit_ns:
@@ -206,7 +206,7 @@ cdef class Cluster(Master):
         of the token is still to come, before a token that the caller has chosen is set again.
         """
         cdef ClusterNode node
-        cdef bint owned = round.kind == OWNED
+        cdef bint owned = round.command == OWNED
         if not owned and (round.creates or not round.row.sets_expiry):
             return False
         for node in self.by_endpoint.values():
@@ -227,13 +227,13 @@ cdef class Cluster(Master):
         """That of a single item's node; a batch waits for each node that has not failed."""
         cdef ClusterNode node
         if not self.by_endpoint:    # a seed that has failed before this round may be back
-            has_failed = self.health.failures and round.waiting and self.looked_ns >= round.start_ns
+            has_failed = self.health.failures and round.awaits_quorum and self.looked_ns >= round.start_ns
             return UNAVAILABLE if has_failed else SOON
-        if round.k == 1:
+        if round.item_count == 1:
             node = self._owner(round.key_of(0))
             return UNAVAILABLE if node is None else node.readiness(now)
         # One node that hangs must not use up the time of all items.
-        if not round.waiting or now < (round.start_ns + round.limit_ns) // 2:
+        if not round.awaits_quorum or now < (round.start_ns + round.limit_ns) // 2:
             for node in self.by_endpoint.values():
                 if node.readiness(now) == SOON:
                     return SOON
@@ -243,7 +243,7 @@ cdef class Cluster(Master):
         """Say why the first item without a verdict got no reply."""
         cdef Health health = self.health
         cdef ClusterNode node
-        if not round.waiting and not round.parts[self.index].in_flight:
+        if not round.awaits_quorum and not round.parts[self.index].in_flight:
             return False
         node = self._owner(round.key_of(max(round.verdicts().find(0), 0)))
         if node is None:

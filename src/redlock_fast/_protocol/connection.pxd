@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from redlock_fast._protocol.commands cimport SCRIPTS, Meaning
 from redlock_fast._protocol.dial cimport Dial, Locator, View
 from redlock_fast._protocol.handshake cimport Handshake
-from redlock_fast._protocol.lease cimport Lease
+from redlock_fast._protocol.renewal_handle cimport Lease
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.stats cimport NodeStats
 from redlock_fast._protocol.timeouts cimport Timeouts
@@ -72,7 +72,7 @@ cdef class Pipeline:
     cdef int index                      # of the master
     cdef Replies replies
     cdef int64_t batch_step_ns          # a batch gets this long again after each reply
-    cdef bint guarded                   # the client has a quarantine
+    cdef bint uses_quarantine
     cdef Buf out                        # bytes to send, in order
     cdef Tickets tickets
     # Counted from the number of the node's earlier connections << COUNT_BITS, so that a thread that

@@ -21,7 +21,7 @@ from redlock_fast._protocol.dial cimport LookupResult, may_move
 from redlock_fast._protocol.handshake cimport (
     ASKING, CLUSTER_SLOTS, INFO, KILL, NEW_LOGIN, auth_command,
 )
-from redlock_fast._protocol.lease cimport drop_lease, is_lease_of, put_renewal
+from redlock_fast._protocol.renewal_handle cimport drop_lease, is_lease_of, put_renewal
 from redlock_fast._protocol.round cimport Part, is_open, restart_timer, set_outcome
 from redlock_fast._protocol.stats cimport time_reply
 from redlock_fast._protocol.wire cimport (
@@ -75,7 +75,7 @@ cdef inline Status _handle_item(
         connection.took_ns = now - round.start_ns
         connection.late = late
         if status != RESENT:
-            time_reply(connection.counts, connection.took_ns, late, round.k == 1)
+            time_reply(connection.counts, connection.took_ns, late, round.item_count == 1)
     return status
 
 

@@ -111,10 +111,10 @@ cdef class Dial:
 cdef class Locator:
     """Finds one server: that of a master, or with `endpoint` that node of a Cluster."""
 
-    def __cinit__(self, options, Timeouts timeouts, bint guarded, tuple endpoint=None):
+    def __cinit__(self, options, Timeouts timeouts, bint uses_quarantine, tuple endpoint=None):
         self.options = options
         self.timeouts = timeouts
-        self.needs_view = guarded and options.service is not None
+        self.needs_view = uses_quarantine and options.service is not None
         self.has_name = options.host is not None and not options.seeds
         self.endpoint = endpoint
         self.label = "" if endpoint is None else _label_of("node", endpoint)

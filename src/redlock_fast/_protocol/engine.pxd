@@ -21,7 +21,7 @@ cdef class Engine:
     cdef readonly Counters counters
     cdef readonly Timeouts timeouts
     cdef readonly bint encrypted        # some master is reached over TLS
-    cdef readonly bint guarded          # the client has a quarantine
+    cdef readonly bint uses_quarantine
     cdef readonly list events           # (address, outcome, cause), until the driver logs them
     # time
     cdef int64_t now_ns                 # the last time that was given
@@ -30,9 +30,9 @@ cdef class Engine:
     # rounds
     cdef Link open                      # those under way, in the order of their limits
     cdef Link ended                     # see `next_ended`
-    cdef readonly int waited            # how many rounds callers wait for
+    cdef readonly int active_rounds     # how many rounds callers wait for
     cdef int batches                    # how many of those have several items
-    cdef uint32_t awaited               # bits of the masters that any of them awaits, or more
+    cdef uint32_t unready_mask          # bits of the masters that any of them awaits, or more
     cdef int64_t linger_ns              # until then, rounds wait for more than a quorum
     cdef uint32_t lingered              # bits of the unready masters that have had that wait
     cdef int64_t view_wait_ns           # until then, all rounds wait for a Sentinel set

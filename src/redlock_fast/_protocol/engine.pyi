@@ -17,9 +17,9 @@ class Engine:
     counters: Counters
     timeouts: Timeouts
     encrypted: bool
-    guarded: bool
+    uses_quarantine: bool
     events: list[tuple[str, str, str]]
-    waited: int
+    active_rounds: int
     warming: bool
     def __new__(
         cls,

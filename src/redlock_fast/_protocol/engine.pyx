@@ -59,7 +59,7 @@ cdef void _forget_rounds(Link* rounds) noexcept:
 
 cdef inline bint _has_more(Round round, int i) noexcept:
     """Does this master, which may still vote, lack some of the round's commands?"""
-    return round.parts[i].queued < round.k and (round.asked & ~round.closed) >> i & 1
+    return round.parts[i].queued < round.item_count and (round.asked & ~round.closed) >> i & 1
 
 
 cdef inline bint _may_recover(Node node, Connection ended, Round round) except -1:
@@ -93,7 +93,7 @@ cdef class Engine:
             raise ValueError(f"expected 1 to {MAX_MASTERS} masters, not {len(masters)}")
         self.n = len(masters)
         self.timeouts = timeouts
-        self.guarded = quarantine is not None
+        self.uses_quarantine = quarantine is not None
         self.encrypted = any([options.tls is not None for options in masters])
         self.events = []
         self.deferred = deque()
@@ -123,15 +123,15 @@ cdef class Engine:
             self.do_deferred()
         self.unsent_ns = self.unsent_ns or now
         round.ends = &self.ended
-        self.waited += 1
+        self.active_rounds += 1
         round.link.round = <void*> round
         round.process = process_now()
-        self.batches += round.k > 1
+        self.batches += round.item_count > 1
         # A renewal asks only the masters that have its key. The others must reconnect all the same.
         for i in range(self.n if round.asked != (<uint64_t> 1 << self.n) - 1 else 0):
             if not round.asked >> i & 1 and (<Master> self.topology.master_at[i]).needs_dial(now):
                 self.redials = True
-        if round.kind == COUNTER:
+        if round.command == COUNTER:
             self.quarantine.forget_ended(now)
         if round.must_arrive or not self._awaits_connections(round, now):
             return self._begin(round, now)
@@ -140,9 +140,9 @@ cdef class Engine:
         connect_ns = round.patience_ns or self.timeouts.connect_ns
         connect_ns = min(connect_ns, round.wait_ns - (now - round.asked_ns))
         restart_timer(round, now, max(self.timeouts.slow_ns, connect_ns))
-        round.waiting = True
-        round.awaiting = round.asked
-        self.awaited |= round.awaiting
+        round.awaits_quorum = True
+        round.unready_mask = round.asked
+        self.unready_mask |= round.unready_mask
         self._list_open(round)
         return 0
 
@@ -189,7 +189,7 @@ cdef class Engine:
         Each master delays rounds once until it is ready: for `LINGER_NS`, or as long again as the
         quorum took. That wait ends for all when one round has used half of its time.
         """
-        cdef int64_t began_ns = round.start_ns if round.waiting else now
+        cdef int64_t began_ns = round.start_ns if round.awaits_quorum else now
         cdef int64_t span_ns = min(round.patience_ns or self.timeouts.connect_ns, round.wait_ns)
         span_ns = min(max(span_ns, self.timeouts.slow_ns), round.until_ns - began_ns)
         if round.row.sets_expiry and not round.creates:     # an extension's lock is running out
@@ -198,7 +198,7 @@ cdef class Engine:
             self.lingered |= connecting
             self.linger_ns = now + max(now - began_ns, min(LINGER_NS, self.timeouts.slow_ns))
         self.linger_ns = min(self.linger_ns, began_ns + span_ns // 2)
-        return now < self.linger_ns and not (round.waiting and now >= round.limit_ns)
+        return now < self.linger_ns and not (round.awaits_quorum and now >= round.limit_ns)
 
     cdef bint _awaits_view(self, Round round, int64_t ended_ns, int64_t now) noexcept:
         """Is a round to wait for the lookup of a Sentinel set whose view ended at `ended_ns`?
@@ -210,7 +210,7 @@ cdef class Engine:
         cdef int64_t wait_ns = min(VIEW_WAIT_NS, self.timeouts.connect_ns // 4)
         if self.view_wait_ns <= ended_ns:
             self.view_wait_ns = now + wait_ns
-        if not round.waiting:
+        if not round.awaits_quorum:
             limit_ns = now + min(round.patience_ns or self.timeouts.connect_ns, round.wait_ns)
         return now < self.view_wait_ns < min(limit_ns, round.until_ns) - wait_ns
 
@@ -223,8 +223,8 @@ cdef class Engine:
         self._list_open(round)
         if round.lapse_ns == 0:
             round.lapse_ns = now + max(LAPSE_NS, round.lasts_ms * 1_000_000 + LAPSE_MARGIN_NS)
-        if self.guarded:
-            round.guard()
+        if self.uses_quarantine:
+            round.use_quarantine()
         count = self.chunk.count = round.put_chunk(&self.chunk.commands, 0)
         # All offers come first. `submit` creates Python objects, so a finalizer could run there,
         # use the client, and overwrite the chunk.
@@ -235,8 +235,8 @@ cdef class Engine:
         if rest:
             self._submit(round, rest, now)
         if not round.ended:
-            self.awaited |= round.awaiting
-        if round.k > count:
+            self.unready_mask |= round.unready_mask
+        if round.item_count > count:
             self.refill(round, now)
         if round.ended:     # maybe before it began, because it asks no quorum
             move_before(&round.link, &self.ended)
@@ -250,7 +250,7 @@ cdef class Engine:
         for i in range(self.n):
             if masters >> i & 1 and (<Master> self.topology.master_at[i]).submit(round, now):
                 away |= <uint32_t> 1 << i
-        needed = not is_quorum(round.asked & ~away & ~round.awaiting, self.n)
+        needed = not is_quorum(round.asked & ~away & ~round.unready_mask, self.n)
         for i in range(self.n if away else 0):
             if away >> i & 1:
                 (<Master> self.topology.master_at[i]).give_up(round, needed, now)
@@ -262,7 +262,7 @@ cdef class Engine:
         cdef int i
         self.chunk.first = -1
         for i in range(self.n):
-            if _has_more(round, i) and not round.awaiting >> i & 1:
+            if _has_more(round, i) and not round.unready_mask >> i & 1:
                 more |= (<Master> self.topology.master_at[i]).refill(round, &self.chunk, now)
         return more
 
@@ -271,7 +271,7 @@ cdef class Engine:
         round.start_ns = round.active_ns = round.limit_ns = now
         round.process = process_now()
         round.refuse(cause)
-        if round.kind == COUNTER:
+        if round.command == COUNTER:
             self.quarantine.forget_ended(now)
         if round.must_arrive:
             self.clean_up(round)
@@ -294,12 +294,12 @@ cdef class Engine:
         if round.ends == NULL:
             return 0
         round.ends = NULL
-        self.waited -= 1
+        self.active_rounds -= 1
         unlink(&round.link)
-        round.awaiting = 0
+        round.unready_mask = 0
         if self.open.after == &self.open:
-            self.awaited = 0
-        if round.k > 1:
+            self.unready_mask = 0
+        if round.item_count > 1:
             self.batches -= 1
             self.dirty = True
             for master in self.topology.masters:
@@ -344,7 +344,7 @@ cdef class Engine:
         cdef int64_t lasts_ms = max(round.ttl_ms, round.lasts_ms)
         cdef Round deletes
         cdef Master master
-        round.awaiting = 0
+        round.unready_mask = 0
         if not round.ended:
             unlink(&round.link)
         deletes = deletes_of(round, items)
@@ -381,14 +381,14 @@ cdef class Engine:
         cdef Topology topology = self.topology
         cdef Node node
         cdef bint in_use
-        if self.awaited and self.timeouts.patience_ns and now - self.ticked_ns > PAUSE_NS:
+        if self.unready_mask and self.timeouts.patience_ns and now - self.ticked_ns > PAUSE_NS:
             _excuse_pause(&self.open, topology.nodes, self.timeouts, self.ticked_ns, now)
         self.now_ns = self.ticked_ns = now
         self.redials = False        # the reactor has called `wants` before
         if self.dirty and self.has_deferred:
             self.do_deferred()
         if (
-            not self.awaited and not self.batches and self.open.after.due_ns > now
+            not self.unready_mask and not self.batches and self.open.after.due_ns > now
             and (topology.refreshers is None or self._refresh_ns(now) > now)
             and topology.is_idle(now)
         ):
@@ -399,17 +399,17 @@ cdef class Engine:
             self._check(node, node.connection, now)
             self._check(node, node.spare, now)
             node.check_handshake(now)
-            if self.waited and self.timeouts.patience_ns and is_suspect(node):
+            if self.active_rounds and self.timeouts.patience_ns and is_suspect(node):
                 self.redials = True     # a spare connection, for rounds with commands in flight
             if node.deletes.any and now >= node.health.retry_ns:
                 node.deletes.send(node.connection, now)
         if topology.refreshers is not None:
-            in_use = self.warming or self.waited or self.wants()
+            in_use = self.warming or self.active_rounds or self.wants()
             if self.batches:
                 self._refill_all(now)   # so that no connection is closed between two chunks
             if topology.refresh(in_use, now):
                 self.redials = True
-        if self.awaited:
+        if self.unready_mask:
             self._resume_awaiting(now)
         if self.batches:
             self._refill_all(now)
@@ -427,8 +427,8 @@ cdef class Engine:
 
     cdef int64_t _refresh_ns(self, int64_t now) noexcept:
         """When the topology, which has refreshers, needs a tick."""
-        cdef bint in_use = self.warming or self.waited or self.wants()
-        return self.topology.refresh_ns(in_use, self.awaited, self.ticked_ns, now)
+        cdef bint in_use = self.warming or self.active_rounds or self.wants()
+        return self.topology.refresh_ns(in_use, self.unready_mask, self.ticked_ns, now)
 
     cdef int _resume_awaiting(self, int64_t now) except -1:
         """Give the rounds that await masters to those that have become ready."""
@@ -438,25 +438,25 @@ cdef class Engine:
         cdef uint32_t responsive = 0
         for master in self.topology.masters:
             responsive |= <uint32_t> master.is_responsive() << master.index
-        if link != &self.open and not responsive & self.awaited:
+        if link != &self.open and not responsive & self.unready_mask:
             return 0        # there may be many rounds, and none can go on
-        self.awaited = 0
+        self.unready_mask = 0
         while link != &self.open:
             round = <Round> link.round
             link = link.after
-            if round.waiting and not self._awaits_connections(round, now):
+            if round.awaits_quorum and not self._awaits_connections(round, now):
                 _count_connecting(self, round, responsive, now)
-                round.waiting = False
-                round.awaiting = 0
+                round.awaits_quorum = False
+                round.unready_mask = 0
                 self.changed = True
                 self._begin(round, now)
-            elif not round.waiting and round.awaiting:
+            elif not round.awaits_quorum and round.unready_mask:
                 for master in self.topology.masters:
-                    if round.awaiting >> master.index & 1:
+                    if round.unready_mask >> master.index & 1:
                         if master.offer_again(round, &self.chunk, now):
-                            round.awaiting &= ~(<uint32_t> 1 << master.index)
+                            round.unready_mask &= ~(<uint32_t> 1 << master.index)
                             self.changed = True
-            self.awaited |= round.awaiting
+            self.unready_mask |= round.unready_mask
         return 0
 
     cdef int _refill_all(self, int64_t now) except -1:
@@ -465,7 +465,7 @@ cdef class Engine:
         while link != &self.open:
             round = <Round> link.round
             link = link.after
-            if round.k > 1 and not round.waiting:
+            if round.item_count > 1 and not round.awaits_quorum:
                 self.refill(round, now)
         return 0
 
@@ -492,13 +492,13 @@ cdef class Engine:
     cpdef int64_t next_ns(self) noexcept:
         """When a tick is due, even if nothing arrives."""
         cdef int64_t at = self.open.after.due_ns
-        cdef bint retries = self.awaited or self.waited and parks_commands(self.topology)
+        cdef bint retries = self.unready_mask or self.active_rounds and parks_commands(self.topology)
         cdef int i
         for i in range(self.topology.node_count):
             at = min(at, _node_ns(self, <Node> self.topology.node_at[i], retries))
         if self.topology.refreshers is not None:
             at = min(at, self._refresh_ns(self.now_ns))
-        if self.awaited:
+        if self.unready_mask:
             if self.timeouts.patience_ns and self.open.after != &self.open:
                 at = min(at, self.ticked_ns + PAUSE_NS // 3)
             if self.linger_ns > self.ticked_ns:
@@ -532,7 +532,7 @@ cdef class Engine:
         while link != &self.open:
             round = <Round> link.round
             link = link.before
-            if round.start_ns >= since and not round.waiting:
+            if round.start_ns >= since and not round.awaits_quorum:
                 restart_timer(round, now, self.timeouts.slow_ns)
         return 0
 
@@ -540,7 +540,7 @@ cdef class Engine:
 
     cpdef bint wants(self) noexcept:
         """Are connections needed, for an open round or a pending delete?"""
-        return self.connected or self.redials or self.awaited != 0 or self.has_deletes()
+        return self.connected or self.redials or self.unready_mask != 0 or self.has_deletes()
 
     def want_connections(self):
         """Have the next tick dial what is missing, as far as the backoff allows. Needs no lock."""
@@ -586,7 +586,7 @@ cdef class Engine:
                 round = <Round> link.round
                 link = link.after
                 round.interrupted |= _awaits(round, i) and _may_recover(node, connection, round)
-                if round.awaiting >> i & 1:
+                if round.unready_mask >> i & 1:
                     (<Master> self.topology.master_at[i]).give_up(round, False, now)
         return 0
 

@@ -143,9 +143,9 @@ cdef class SingleNode(Master):
         if round.must_arrive:
             if is_ready(node):
                 return False        # a batch while much is in flight, which `refill` queues
-            node.deletes.add(round, 0, round.k)
-            round.parts[self.index].queued = round.k
-        round.awaiting |= <uint32_t> 1 << self.index
+            node.deletes.add(round, 0, round.item_count)
+            round.parts[self.index].queued = round.item_count
+        round.unready_mask |= <uint32_t> 1 << self.index
         return node.health.retry_ns > round.limit_ns and (
             node.connection is None or is_ready(node) and round.creates
         )
@@ -171,7 +171,7 @@ cdef class SingleNode(Master):
             node.skip_rest(round)
             chunk.first = -1        # a finalizer may have used it for another round
             return False
-        while part.queued < round.k:
+        while part.queued < round.item_count:
             if (
                 part.in_flight > WINDOW - CHUNK or load_of(connection) >= MAX_IN_FLIGHT
                 or connection.unsent + connection.pipeline.out.n > 2 * CHUNK_BYTES
@@ -184,35 +184,35 @@ cdef class SingleNode(Master):
         cdef Node node = self.node
         cdef Part* part = &round.parts[self.index]
         if round.must_arrive:
-            node.deletes.add(round, part.queued, round.k - part.queued)
-            part.queued = round.k
+            node.deletes.add(round, part.queued, round.item_count - part.queued)
+            part.queued = round.item_count
             return node.deletes.send(node.connection, now)
         # A few remaining SETs go out too, so that the locks do not rest on a bare quorum.
         if (
             round.creates and round.ended and round.ending == BY_VOTES and part.queued > 0
-            and round.k - part.queued <= WINDOW and takes(node, round, now)
+            and round.item_count - part.queued <= WINDOW and takes(node, round, now)
         ):
             chunk.first = -1
-            while part.queued < round.k:
+            while part.queued < round.item_count:
                 _queue_chunk(node, round, chunk, part.queued, now)
         return 0
 
     cdef int give_up(self, Round round, bint needed, int64_t now) except -1:
         if not (needed and self.node.redial_early(round, now)):
             round.explain(self.index, self.node.health.outcome, self.node.health.describe())
-            round.fail(self.index, 0, round.k)
+            round.fail(self.index, 0, round.item_count)
             round.close(self.index)
         return 0
 
     cdef bint explain_timeout(self, Round round, int64_t now) except -1:
-        if round.awaiting >> self.index & 1 and not round.parts[self.index].in_flight:
+        if round.unready_mask >> self.index & 1 and not round.parts[self.index].in_flight:
             self.node.explain_unasked(round, now)
         else:
             self.node.explain_silence(round, "timeout", NO_REPLY)
         return True
 
     cdef int delete(self, Round round, int64_t now) except -1:
-        self.node.deletes.add(round, 0, round.k)
+        self.node.deletes.add(round, 0, round.item_count)
         return self.node.deletes.send(self.node.connection, now)
 
     @cython.linetrace(False)

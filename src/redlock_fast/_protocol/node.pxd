@@ -157,7 +157,7 @@ cdef inline bint takes(Node node, Round round, int64_t now) noexcept:
     if not is_ready(node):
         return False
     if round.must_arrive:
-        return round.k == 1 or load_of(node.connection) < MAX_IN_FLIGHT
+        return round.item_count == 1 or load_of(node.connection) < MAX_IN_FLIGHT
     if node.connection.suspect or now >= node.connection.view.until_ns:
         return False
     return not round.creates or (

@@ -18,7 +18,7 @@ from redlock_fast._protocol.connection cimport (
     Ticket, enqueue, is_silent, oldest, replies_due, replies_of, ticket_at,
 )
 from redlock_fast._protocol.dial cimport VIEW_MS
-from redlock_fast._protocol.lease cimport key_and_token
+from redlock_fast._protocol.renewal_handle cimport key_and_token
 from redlock_fast._protocol.round cimport OUTAGE
 from redlock_fast._protocol.stats cimport read_times
 from redlock_fast._protocol.wire cimport Buf, buf_free
@@ -101,10 +101,10 @@ cdef class Node:
     """One server of the master with this index: its only one, or with `endpoint` a Cluster's."""
 
     def __cinit__(self, int index, options, Shared shared, tuple endpoint=None, *_):
-        cdef bint guarded = shared.quarantine.settings is not None
+        cdef bint uses_quarantine = shared.quarantine.settings is not None
         self.index = index
         self.shared = shared
-        self.locator = Locator(options, shared.timeouts, guarded, endpoint)
+        self.locator = Locator(options, shared.timeouts, uses_quarantine, endpoint)
         self.health = Health(self.locator, shared)
         self.deletes = PendingDeletes()
         self.orphans = Orphans(shared.doubts[index])
@@ -123,12 +123,12 @@ cdef class Node:
 
     cdef int handle_replies(self, Connection connection, int64_t now) except -1:
         """Handle the replies that the parser has of this connection. They were read at `now`."""
-        cdef bint served_too, guarded = connection.pipeline.guarded
+        cdef bint served_too, uses_quarantine = connection.pipeline.uses_quarantine
         cdef Result result
         cdef Round round
         result.position = result.members = 0
         while True:
-            served_too = guarded or self.health.failures > 0 or self.health.reported
+            served_too = uses_quarantine or self.health.failures > 0 or self.health.reported
             round = connection.next_result(served_too, now, &result)
             if result.status == NOTHING:
                 return 0
@@ -140,7 +140,7 @@ cdef class Node:
             elif result.status != SERVED:
                 self.orphans.handle_kill_reply(result.status == KILLED, now)
             else:
-                if guarded and not round.must_arrive and not round.row.advisory:
+                if uses_quarantine and not round.must_arrive and not round.row.advisory:
                     self.shared.quarantine.note_vote(self.index, round.counts is not None, now)
                 self.health.served(round.creates and not round.row.advisory, now)
 
@@ -267,7 +267,7 @@ cdef class Node:
         """The handshake of one of the node's connections is done."""
         cdef Handshake handshake = connection.handshake
         self.locator.note_success(connection.address, connection.dial)
-        if connection.pipeline.guarded:
+        if connection.pipeline.uses_quarantine:
             policy = handshake.info.get(b"maxmemory_policy")
             if handshake.run_id != self.run_id and policy != b"noeviction":
                 self.shared.events.append((self.locator.options.address, "eviction", _MAY_EVICT))
@@ -399,11 +399,11 @@ cdef class Node:
     cdef int skip_rest(self, Round round) except -1:
         """Fail the items of a round that were not queued, and close it. Deletes become pending."""
         cdef int first = round.parts[self.index].queued
-        if first < round.k:
-            round.fail(self.index, first, round.k - first)
+        if first < round.item_count:
+            round.fail(self.index, first, round.item_count - first)
             if round.must_arrive:
-                self.deletes.add(round, first, round.k - first)
-                round.parts[self.index].queued = round.k
+                self.deletes.add(round, first, round.item_count - first)
+                round.parts[self.index].queued = round.item_count
         round.close(self.index)
         return 0
 

@@ -9,7 +9,7 @@ cdef inline bint _awaits(Round round, int i) noexcept:
     """May this master still vote in the round?"""
     if not (round.asked & ~round.closed) >> i & 1:
         return False
-    return round.awaiting >> i & 1 or round.parts[i].in_flight or round.parts[i].queued < round.k
+    return round.unready_mask >> i & 1 or round.parts[i].in_flight or round.parts[i].queued < round.item_count
 
 
 cdef inline bint _is_patient(Round round) noexcept:
@@ -26,7 +26,7 @@ cdef int64_t _ttl_share_ns(Round round, Timeouts timeouts) noexcept:
 
 cdef int64_t _patience_ns(Round round, Timeouts timeouts) noexcept:
     """How long a round may wait for a quorum, whatever its caller's `wait`."""
-    if round.waiting:
+    if round.awaits_quorum:
         return round.patience_ns or timeouts.connect_ns
     return min(round.patience_ns or timeouts.patience_ns, _ttl_share_ns(round, timeouts))
 
@@ -48,7 +48,7 @@ cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
         connection = node.connection
         if connection is None or not _awaits(round, node.index):
             continue
-        if connection.state == READY and not round.waiting:
+        if connection.state == READY and not round.awaits_quorum:
             slow_ns = max(slow_ns, connection.slow_ns)
         elif connection.state == HANDSHAKE and timeouts.per_step and (
             connection.tls_opened or not node.health.failures       # a hung server accepts too
@@ -83,7 +83,7 @@ cdef str _why(Round round, Timeouts timeouts, int64_t now):
         if round.must_arrive or not _is_patient(round):
             return waited
         return f"{waited} in the last attempt, and the call's wait is over"
-    if waited_ns < timeouts.patience_ns and not round.waiting:
+    if waited_ns < timeouts.patience_ns and not round.awaits_quorum:
         return f"{waited}; a lock with a longer ttl waits longer"
     return f"{waited}; check the server and the network, or set a longer master_timeout"
 
@@ -122,9 +122,9 @@ cdef int _time_out(Round round, list masters, Timeouts timeouts, int64_t now) ex
             continue
         readiness = master.readiness(round, now)
         round.interrupted |= round.must_arrive and readiness == SOON
-        if not (round.waiting and readiness == AVAILABLE) and master.explain_timeout(round, now):
+        if not (round.awaits_quorum and readiness == AVAILABLE) and master.explain_timeout(round, now):
             round.overdue |= <uint32_t> 1 << master.index
-    round.awaiting = 0
+    round.unready_mask = 0
     round.give_up(round.ending)
     return 0
 
@@ -145,7 +145,7 @@ cdef int _excuse_pause(
         round = <Round> at.round
         at = at.after
         paused_ns = now - max(since_ns, round.active_ns)
-        if paused_ns > 0 and round.awaiting:
+        if paused_ns > 0 and round.unready_mask:
             round.active_ns += paused_ns
             until = min(round.until_ns, max(_wait_ends_ns(round, timeouts), round.limit_ns))
             round.limit_ns = min(round.limit_ns + paused_ns, until)

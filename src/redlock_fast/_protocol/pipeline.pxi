@@ -20,12 +20,12 @@ cdef class Pipeline:
     """The commands of one connection. Arguments are those of `Connection`."""
 
     def __cinit__(self, int index, Replies replies, int64_t serial, Timeouts timeouts,
-                  bint guarded):
+                  bint uses_quarantine):
         cdef int i
         self.index = index
         self.replies = replies
         self.batch_step_ns = timeouts.slow_ns
-        self.guarded = guarded
+        self.uses_quarantine = uses_quarantine
         self.queued = self.replied = serial << COUNT_BITS
         for i in range(<int> SCRIPTS):
             self.text_sent[i] = -1
@@ -46,7 +46,7 @@ cdef class Pipeline:
         # already; and in a change of token, which the release of the new token must not overtake.
         cdef bint full = round.script != NO_SCRIPT and (
             self.text_sent[round.script] < 0 or round.creates and round.ended
-            or round.kind == RETOKEN
+            or round.command == RETOKEN
         )
         if full or self.notify_mode and round.row.notifies:
             self._append_own(round, item, count, full)
@@ -100,7 +100,7 @@ cdef class Pipeline:
     @cython.linetrace(False)
     cdef bint queue_renewal(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil:
         """Queue a native renewal. False: there is no memory."""
-        cdef int script = lease.row.guarded if self.guarded else lease.row.script
+        cdef int script = lease.row.guarded if self.uses_quarantine else lease.row.script
         # No thread may read a NOSCRIPT for long, and the server can evict a script at any time. So
         # the first renewal of each pass carries the text.
         cdef bint full = now != self.renewed_ns or script != self.renewed_by
@@ -162,7 +162,7 @@ cdef class Pipeline:
             self.deletes -= 1
         if t.done == t.k:
             drop_oldest(&self.tickets)
-        if round.k > 1 and not round.ended and now > round.active_ns:
+        if round.item_count > 1 and not round.ended and now > round.active_ns:
             restart_timer(round, now, self.batch_step_ns)
         if (resend or no_script) and self._may_resend(round, result, fragment):
             self._resend(round, item, result.resends + 1)
@@ -187,7 +187,7 @@ cdef class Pipeline:
         """The vote that a reply is, or NULL. The round keeps a number or a text that it carries."""
         cdef int64_t value = self.replies.integer
         if reply == INTEGER and value > 0 and round.counts is not None:
-            return round.counted(self.index, item, value)
+            return round.note_count(self.index, item, value)
         if reply == INTEGER and round.row.notifies and 0 < value < 32:
             self._learn_notify_mode(value >> 2, value & 2)
             return meaning_of(round.row, reply, value & 3) if value & 3 else NULL

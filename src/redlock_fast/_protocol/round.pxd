@@ -45,18 +45,18 @@ cdef struct Link:       # of a circular list of rounds, which needs no memory of
     void* round
 
 cdef class Round:
-    cdef readonly int kind          # a Kind
-    cdef Row* row                   # of that kind
-    cdef readonly int n             # masters
-    cdef readonly int k             # items: one key and token each
+    cdef readonly int command       # a CommandId
+    cdef Row* row                   # of that command
+    cdef readonly int master_count
+    cdef readonly int item_count    # each has a key and a token
     cdef readonly int64_t ttl_ms    # of SET and PEXPIRE, else -1
     cdef public list ttls           # of each item, where they differ; else None
     cdef bytes key                  # of a single item, which has no lists
     cdef bytes token
     cdef list many_keys
     cdef list many_tokens
-    cdef public int64_t hint        # masters are to count, to here at least; 0: not to
-    cdef readonly list counts       # ... for each item, what masters have answered, by their index
+    cdef public int64_t min_fence   # the lowest fencing token to reply; 0: none is wanted
+    cdef readonly list counts       # for each item, the numeric replies, by the master's index
     cdef readonly dict texts        # the replies to a textual command, by the master's index
     cdef int script                 # its number; NO_SCRIPT: it is SET
     cdef int combined               # the script for many items at once; NO_SCRIPT: there is none
@@ -64,7 +64,7 @@ cdef class Round:
     cdef public bint split_is_no    # its verdict is NO if a quorum replies, but no quorum says yes
     cdef readonly bint must_arrive  # pending on each master until it has answered
     cdef public int64_t asked_ns    # since when it waited to be started; 0: it did not
-    cdef readonly bint waiting      # it waits for connections
+    cdef readonly bint awaits_quorum    # it waits for connections, and has sent nothing
     cdef public int64_t wait_ns     # its caller's `wait`, which bounds that, and its patience
     cdef public int64_t patience_ns     # what its call has left of the client's; 0: all
     cdef public bint recurs         # it is a renewal, or its call has already lacked a quorum
@@ -80,7 +80,7 @@ cdef class Round:
     cdef public bint withdrawn      # a delete that is not to be sent from now on
     # per master, as bits
     cdef readonly uint32_t asked    # may hold our key, so is asked at all
-    cdef public uint32_t awaiting   # not ready yet; gets its commands should it become so
+    cdef public uint32_t unready_mask   # gets its commands if it becomes ready in time
     cdef public uint32_t closed     # given up on: later votes from there do not count
     cdef uint32_t overdue           # had not replied when its time was up
     # ... and for the delete of one item, whenever the replies come:
@@ -93,19 +93,19 @@ cdef class Round:
     cdef dict troubles              # index -> (outcome word, cause) where outcome is TROUBLE
     cdef Tally tally
     cdef readonly int64_t process   # the generation that the round was started in
-    cdef public int64_t lasts_ms    # a release: its keys expire by themselves after this; 0: ?
+    cdef public int64_t lasts_ms    # of a release: the longest ttl of its keys; 0: unknown
     cdef int64_t lapse_ns           # a delete that is older than this is void: the key has expired
     cdef Link link                  # among the open rounds, then among those that have ended
     cdef Link* ends                 # the list of the ended ones; NULL: the round is not waited for
     cdef void* waiter               # what waits for it; the driver's, borrowed
 
-    cdef int _begin(self, int kind, int n, int64_t ttl_ms, uint32_t asked) except -1
+    cdef int _begin(self, int command, int n, int64_t ttl_ms, uint32_t asked) except -1
     cdef int _hold_many(self, list keys, list tokens) except -1
     cpdef bytes key_of(self, int item)
     cpdef bytes token_of(self, int item)
     cdef int64_t ttl_of(self, int item) except? -2
-    cdef int guard(self) except -1
-    cdef Meaning* counted(self, int master, int item, int64_t count) except? NULL
+    cdef int use_quarantine(self) except -1
+    cdef Meaning* note_count(self, int master, int item, int64_t count) except? NULL
     cdef int put(self, Buf* b, int item, bint full, int notify_mode) except -1
     cdef int put_chunk(self, Buf* b, int first) except -1
     cdef int _judge(self, int item, int still_open) noexcept
@@ -124,8 +124,8 @@ cdef class Round:
     cpdef uint32_t granted(self, int item, int64_t by_ns) except? 0xFFFFFFFF
     cpdef uint32_t refused(self, int item=*) except? 0xFFFFFFFF
 
-cpdef Round new_round(int kind, int n, list keys, list tokens, int64_t ttl_ms, uint32_t asked)
-cpdef Round single_round(int kind, int n, bytes key, bytes token, int64_t ttl_ms, uint32_t asked)
+cpdef Round new_round(int command, int n, list keys, list tokens, int64_t ttl_ms, uint32_t asked)
+cpdef Round single_round(int command, int n, bytes key, bytes token, int64_t ttl_ms, uint32_t asked)
 cdef Round deletes_of(Round round, list items)
 
 
@@ -149,7 +149,7 @@ cdef inline void set_outcome(Round round, int master, Outcome outcome) noexcept:
     if outcome == WANTED:
         round.wanted = True
         outcome = OURS
-    if round.k == 1 or round.parts[master].outcome != TROUBLE:
+    if round.item_count == 1 or round.parts[master].outcome != TROUBLE:
         round.parts[master].outcome = outcome
 
 

@@ -2,12 +2,12 @@ from typing import NoReturn, final
 
 @final
 class Round:
-    kind: int
+    command: int
     creates: bool
     split_is_no: bool
     must_arrive: bool
-    n: int
-    k: int
+    master_count: int
+    item_count: int
     ttl_ms: int
     ttls: list[int] | None
     @property
@@ -27,16 +27,16 @@ class Round:
     @property
     def outage(self) -> bool: ...
     interrupted: bool
-    waiting: bool
+    awaits_quorum: bool
     ended: bool
     wanted: bool
-    hint: int
+    min_fence: int
     counts: list[dict[int, int]]
     texts: dict[int, bytes]
     lasts_ms: int
     process: int
     asked: int
-    awaiting: int
+    unready_mask: int
     closed: int
     withdrawn: bool
     deleted: int
@@ -44,7 +44,7 @@ class Round:
     unheard: int
     def __init__(
         self,
-        kind: int,
+        command: int,
         n: int,
         keys: list[bytes],
         tokens: list[bytes],
@@ -65,6 +65,8 @@ class Round:
     def __reduce__(self) -> NoReturn: ...
 
 def new_round(
-    kind: int, n: int, keys: list[bytes], tokens: list[bytes], ttl_ms: int, asked: int
+    command: int, n: int, keys: list[bytes], tokens: list[bytes], ttl_ms: int, asked: int
 ) -> Round: ...
-def single_round(kind: int, n: int, key: bytes, token: bytes, ttl_ms: int, asked: int) -> Round: ...
+def single_round(
+    command: int, n: int, key: bytes, token: bytes, ttl_ms: int, asked: int
+) -> Round: ...

@@ -60,7 +60,7 @@ cdef class Round:
     """One round over `n` masters.
 
     Args:
-        kind: a `Kind`.
+        command: a `CommandId`.
         n: how many masters are configured.
         keys: resource of each item, as bytes.
         tokens: token of each item, as bytes.
@@ -69,19 +69,19 @@ cdef class Round:
             was never sent the lock's SET cannot hold its token, so they count as "missing".
     """
 
-    def __init__(self, int kind, int n, list keys, list tokens, int64_t ttl_ms=-1,
+    def __init__(self, int command, int n, list keys, list tokens, int64_t ttl_ms=-1,
                  uint32_t asked=0xFFFFFFFF):
-        if self.kind:
+        if self.command:
             raise TypeError("a round is begun once")
         self._hold_many(keys, tokens)
-        self._begin(kind, n, ttl_ms, asked)
+        self._begin(command, n, ttl_ms, asked)
 
     cdef int _hold_many(self, list keys, list tokens) except -1:
         """The items, unless there is but one, as for most rounds."""
         if len(keys) != len(tokens):
             raise ValueError("a token for each key")
-        self.k = len(keys)
-        if self.k == 1:
+        self.item_count = len(keys)
+        if self.item_count == 1:
             self.key = keys[0]
             self.token = tokens[0]
         else:
@@ -89,12 +89,12 @@ cdef class Round:
             self.many_tokens = tokens
         return 0
 
-    cdef int _begin(self, int kind, int n, int64_t ttl_ms, uint32_t asked) except -1:
-        """The rest; `k` is set."""
+    cdef int _begin(self, int command, int n, int64_t ttl_ms, uint32_t asked) except -1:
+        """The rest; `item_count` is set."""
         cdef int i, j
-        self.row = row_of(kind)
-        self.kind = kind
-        self.n = n
+        self.row = row_of(command)
+        self.command = command
+        self.master_count = n
         self.ttl_ms = ttl_ms
         self.asked = asked & <uint32_t> ((<uint64_t> 1 << n) - 1)
         self.until_ns = NEVER
@@ -104,19 +104,19 @@ cdef class Round:
             self.parts = <Part*> calloc(n, sizeof(Part))
         if self.parts == NULL:
             raise MemoryError("no memory for a round")
-        _init_tally(&self.tally, self.k)
+        _init_tally(&self.tally, self.item_count)
         self.script = self.row.script
         self.combined = self.row.combined
         self.must_arrive = self.row.must_arrive
         self.creates = self.split_is_no = self.row.creates
         if self.row.numeric:
-            self.counts = [{} for _ in range(self.k)]
+            self.counts = [{} for _ in range(self.item_count)]
         elif self.row.textual:
             self.texts = {}
         for i in range(n):
             if not self.asked >> i & 1:
                 self.parts[i].outcome = UNASKED
-                for j in range(self.k):
+                for j in range(self.item_count):
                     self.vote(i, j, NO, 0)
                     self.tally.gone[j] += 1
         return 0
@@ -149,14 +149,14 @@ cdef class Round:
         """`ttl_ms` of one item."""
         return self.ttl_ms if self.ttls is None else <int64_t> self.ttls[item]
 
-    cdef int guard(self) except -1:
+    cdef int use_quarantine(self) except -1:
         """Have masters answer only if they are in no quarantine. Deletions go everywhere."""
         self.script = self.row.guarded
         self.combined = self.row.guarded_combined
-        if self.hint and self.row.counted:
-            self.script = self.row.counted
+        if self.min_fence and self.row.fenced:
+            self.script = self.row.fenced
             self.combined = NO_SCRIPT
-            self.counts = [{} for _ in range(self.k)]
+            self.counts = [{} for _ in range(self.item_count)]
 
     cdef int put(self, Buf* b, int item, bint full, int notify_mode) except -1:
         """Append the command of one item.
@@ -169,10 +169,10 @@ cdef class Round:
         if self.script == NO_SCRIPT:
             return put_set(b, self.key_of(item), self.token_of(item), self.ttl_ms)
         return put_script(
-            b, call_of(self.script, full), self.key_of(item), self.token_of(item), number, self.hint
+            b, call_of(self.script, full), self.key_of(item), self.token_of(item), number, self.min_fence
         )
 
-    cdef Meaning* counted(self, int master, int item, int64_t count) except? NULL:
+    cdef Meaning* note_count(self, int master, int item, int64_t count) except? NULL:
         """Note what a master has counted to, and return what its answer means."""
         self.counts[item][master] = count
         return meaning_of(self.row, OK if self.creates and not self.row.numeric else INTEGER, 1)
@@ -180,7 +180,7 @@ cdef class Round:
     cdef int put_chunk(self, Buf* b, int first) except -1:
         """Make `b` the next commands of a batch, from this item on; returns how many items."""
         cdef int item = first
-        cdef int last = min(self.k, first + CHUNK)
+        cdef int last = min(self.item_count, first + CHUNK)
         b.n = 0
         while item < last and (item == first or b.n < CHUNK_BYTES):
             self.put(b, item, False, 0)
@@ -203,7 +203,7 @@ cdef class Round:
         if now:
             self.parts[master].heard_ns = now
         if tally.verdict[item] == 0:
-            still_open = self.n - tally.yes[item] - tally.no[item] - tally.failed[item]
+            still_open = self.master_count - tally.yes[item] - tally.no[item] - tally.failed[item]
             tally.verdict[item] = self._judge(item, still_open)
             if tally.verdict[item] != 0:
                 tally.undecided -= 1
@@ -214,8 +214,8 @@ cdef class Round:
         """The verdict that these votes make, in the numbers of `rules`."""
         cdef int yes = self.tally.yes[item], no = self.tally.no[item]
         if self.split_is_no:
-            return acquire_verdict(yes, no, still_open, self.n)
-        return holder_verdict(yes, no, still_open, self.n)
+            return acquire_verdict(yes, no, still_open, self.master_count)
+        return holder_verdict(yes, no, still_open, self.master_count)
 
     cdef void fail(self, int master, int first, int count) noexcept:
         """No usable answer from this master on `count` items from `first`."""
@@ -226,7 +226,7 @@ cdef class Round:
     cdef int drop(self, int master, int item) except -1:
         """Fail one item on a master for good: the reply to a delete that is resent is no vote."""
         if self.tally.dropped == NULL:
-            self.tally.dropped = <uint32_t*> calloc(self.k, sizeof(uint32_t))
+            self.tally.dropped = <uint32_t*> calloc(self.item_count, sizeof(uint32_t))
             if self.tally.dropped == NULL:
                 raise MemoryError("no memory for a round")
         self.vote(master, item, FAIL, 0)
@@ -244,22 +244,22 @@ cdef class Round:
     cdef int refuse(self, str cause) except -1:
         """No master can be asked."""
         cdef int i
-        for i in range(self.n):
+        for i in range(self.master_count):
             if self.asked >> i & 1:
                 self.explain(i, "refused", cause)
-                self.fail(i, 0, self.k)
+                self.fail(i, 0, self.item_count)
                 self.close(i)
         return 0
 
     cdef void close(self, int master) noexcept:
         """Nothing that comes from this master later counts in this round."""
         self.closed |= <uint32_t> 1 << master
-        self.awaiting &= ~(<uint32_t> 1 << master)
+        self.unready_mask &= ~(<uint32_t> 1 << master)
 
     cdef void give_up(self, Ending ending) noexcept:
         """End without the masters that have not answered. BLOCKED needs no client's lock."""
         cdef int item
-        for item in range(self.k):
+        for item in range(self.item_count):
             if self.tally.verdict[item] == 0:
                 self.tally.verdict[item] = self._judge(item, 0)
         self.tally.undecided = 0
@@ -283,18 +283,18 @@ cdef class Round:
     @property
     def outage(self):
         """Has it waited for the replies of a quorum for as long as one round may?"""
-        return self.ending == OUTAGE and not self.waiting
+        return self.ending == OUTAGE and not self.awaits_quorum
 
     cpdef int verdict(self, int item=0) except -1:
         """The verdict on one item, in the numbers of `rules`."""
-        if not 0 <= item < self.k:
+        if not 0 <= item < self.item_count:
             raise IndexError(item)
         return self.tally.verdict[item]
 
     cpdef bint lacks_quorum(self) noexcept:
         """Has any item too few usable replies for a result; so far, if the round is still open?"""
         cdef int item
-        for item in range(self.k):
+        for item in range(self.item_count):
             if (self.tally.verdict[item] or self._judge(item, 0)) == NO_QUORUM:
                 return True
         return False
@@ -304,26 +304,26 @@ cdef class Round:
 
         Answers count here whenever they come, also those to a deletion that was sent again.
         """
-        if not 0 <= item < self.k:
+        if not 0 <= item < self.item_count:
             raise IndexError(item)
-        return self.tally.gone[item] < quorum(self.n)
+        return self.tally.gone[item] < quorum(self.master_count)
 
     def verdicts(self):
         """The verdicts of all items, as bytes."""
-        return (<char*> self.tally.verdict)[:self.k]
+        return (<char*> self.tally.verdict)[:self.item_count]
 
     cpdef uint32_t reached(self, int item=0) noexcept:
         """Bits of the masters to which this item's command was queued."""
         cdef uint32_t bits = 0
         cdef int i
-        for i in range(self.n):
+        for i in range(self.master_count):
             if self.parts[i].queued > item:
                 bits |= <uint32_t> 1 << i
         return bits
 
     cpdef uint32_t refused(self, int item=0) except? 0xFFFFFFFF:
         """Bits of the masters that answered "taken" (or "not ours") on this item, so far."""
-        if not 0 <= item < self.k:
+        if not 0 <= item < self.item_count:
             raise IndexError(item)
         return self.tally.refused[item]
 
@@ -335,10 +335,10 @@ cdef class Round:
         cdef uint32_t bits = 0
         cdef int i
         cdef Part* part
-        for i in range(self.n):
+        for i in range(self.master_count):
             part = &self.parts[i]
             if (
-                part.queued == self.k and part.in_flight == 0 and part.heard_ns <= by_ns
+                part.queued == self.item_count and part.in_flight == 0 and part.heard_ns <= by_ns
                 and part.outcome != NOTHING and part.outcome != TROUBLE
             ):
                 bits |= <uint32_t> 1 << i
@@ -347,7 +347,7 @@ cdef class Round:
 
     def votes(self, int item=0):
         """(yes, no, failed) counted so far on one item."""
-        if not 0 <= item < self.k:
+        if not 0 <= item < self.item_count:
             raise IndexError(item)
         return self.tally.yes[item], self.tally.no[item], self.tally.failed[item]
 
@@ -355,7 +355,7 @@ cdef class Round:
         """Per master: (outcome word or None, cause, ms after the start or None)."""
         cdef list rows = []
         cdef int i
-        for i in range(self.n):
+        for i in range(self.master_count):
             ms = None
             if self.parts[i].heard_ns:
                 ms = (self.parts[i].heard_ns - self.start_ns) / 1e6
@@ -372,21 +372,21 @@ cdef class Round:
         raise TypeError("a round cannot be pickled or copied")
 
 
-cpdef Round new_round(int kind, int n, list keys, list tokens, int64_t ttl_ms, uint32_t asked):
+cpdef Round new_round(int command, int n, list keys, list tokens, int64_t ttl_ms, uint32_t asked):
     """A `Round`, for compiled callers: its arguments stay C values."""
     cdef Round round = Round.__new__(Round)
     round._hold_many(keys, tokens)
-    round._begin(kind, n, ttl_ms, asked)
+    round._begin(command, n, ttl_ms, asked)
     return round
 
 
-cpdef Round single_round(int kind, int n, bytes key, bytes token, int64_t ttl_ms, uint32_t asked):
+cpdef Round single_round(int command, int n, bytes key, bytes token, int64_t ttl_ms, uint32_t asked):
     """A `Round` of one item."""
     cdef Round round = Round.__new__(Round)
-    round.k = 1
+    round.item_count = 1
     round.key = key
     round.token = token
-    round._begin(kind, n, ttl_ms, asked)
+    round._begin(command, n, ttl_ms, asked)
     return round
 
 
@@ -404,14 +404,14 @@ cdef Round deletes_of(Round round, list items):
     cdef list keys, tokens
     if round.creates:
         asked = round.reached(min(items) if items else 0)
-    if not round.k or not asked or items is not None and not items:
+    if not round.item_count or not asked or items is not None and not items:
         return None
     if round.must_arrive:
         return round
-    if round.k == 1:
-        return single_round(round.row.undone_by, round.n, round.key, round.token, -1, asked)
+    if round.item_count == 1:
+        return single_round(round.row.undone_by, round.master_count, round.key, round.token, -1, asked)
     keys, tokens = round.keys, round.tokens
     if items is not None:
         keys = [keys[j] for j in items]
         tokens = [tokens[j] for j in items]
-    return new_round(round.row.undone_by, round.n, keys, tokens, -1, asked)
+    return new_round(round.row.undone_by, round.master_count, keys, tokens, -1, asked)

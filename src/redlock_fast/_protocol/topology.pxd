@@ -3,7 +3,7 @@
 from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._protocol.connection cimport Connection
-from redlock_fast._protocol.lease cimport Lease
+from redlock_fast._protocol.renewal_handle cimport Lease
 from redlock_fast._protocol.node cimport Node, Shared
 from redlock_fast._protocol.round cimport MAX_MASTERS, Round
 from redlock_fast._protocol.wire cimport Buf
@@ -66,7 +66,7 @@ cdef class Topology:
     cdef bint is_idle(self, int64_t now) noexcept
     cdef bint has_deletes(self) noexcept
     cpdef uint32_t ready(self, int64_t now) noexcept
-    cpdef uint32_t adrift(
+    cpdef uint32_t in_doubt(
         self, bytes key, bytes token, int64_t since_ns, int64_t below_ms
     ) except? 0xFFFFFFFF
     cpdef int64_t lost_ttl_ms(self, bytes key, bytes token, int64_t since_ns) except -1

@@ -169,7 +169,7 @@ cdef class Topology:
             bits |= <uint32_t> (<Master> self.master_at[i]).takes_set(now) << i
         return bits
 
-    cpdef uint32_t adrift(
+    cpdef uint32_t in_doubt(
         self, bytes key, bytes token, int64_t since_ns, int64_t below_ms
     ) except? 0xFFFFFFFF:
         """Bits of the masters that may still run a write for this lock, lost since `since_ns`.

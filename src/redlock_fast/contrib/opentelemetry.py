@@ -55,7 +55,9 @@ def instrument(
         for operation, (name, description) in _HISTOGRAMS.items()
     }
     for name, client in clients.items():
-        client._tell(partial(_record, name, histograms, tracer, _attributes(client), resources))
+        client._set_tracer(
+            partial(_record, name, histograms, tracer, _attributes(client), resources)
+        )
     for metric in METRICS:
         _measure(meter, clients, metric)
 
@@ -87,7 +89,7 @@ def _record(
     until_ns: int,
     outcome: str,
 ) -> None:
-    """Record a finished operation in its histogram, and as a span; see `BaseClient._tell`."""
+    """Record a finished operation in its histogram, and as a span; see `BaseClient._set_tracer`."""
     attributes = {"redlock.outcome": outcome}
     if outcome in _FAILURES:
         attributes["error.type"] = outcome

@@ -415,7 +415,7 @@ def test_a_slow_tracer_does_not_age_locks(client: Redlock) -> None:
     def trace(*_: Any) -> None:
         time.sleep(0.3)
 
-    client._tell(trace)
+    client._set_tracer(trace)
     for _ in range(3):
         with client.lock("res", ms(250), renew=False) as lock:
             assert lock.held
@@ -432,7 +432,7 @@ def test_a_tracer_that_fails_or_uses_the_client(
         if word == "hold":
             raise IndexError("mine")
 
-    client._tell(trace)
+    client._set_tracer(trace)
     pair(client)
     assert told == ["acquire", "hold"]
     assert "the tracer failed" in caplog.text

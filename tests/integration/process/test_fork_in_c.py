@@ -165,7 +165,7 @@ def test_while_other_threads_wait(masters: LocalMasters, make_client: MakeClient
     assert client.release(lock, confirm=False) is True
     waiter = threading.Thread(target=wait_for, args=("other",))
     waiter.start()
-    eventually(lambda: client._driver.engine.waited == 1 and _sleeps(waiter))
+    eventually(lambda: client._driver.engine.active_rounds == 1 and _sleeps(waiter))
 
     def work() -> None:
         assert [row["in_flight"] for row in client.stats()["masters"]] == [0] * 3

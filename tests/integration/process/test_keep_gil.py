@@ -15,7 +15,7 @@ def test_the_gil_is_released_when_replies_are_late(masters, make_client):
 
     def compute():
         while not over.is_set():
-            if paused.is_set() and client._driver.engine.waited:
+            if paused.is_set() and client._driver.engine.active_rounds:
                 masters.resume(0)
                 return
 

@@ -246,7 +246,7 @@ def test_a_renewal_that_waits_for_a_connection_does_not_undo_an_extension(run, s
             lock = await client.acquire("job", 3000, renew=True)
             front.silent_after = 0
             front.reset()
-            eventually(lambda: client._driver.engine.waited)
+            eventually(lambda: client._driver.engine.active_rounds)
             extension = asyncio.ensure_future(lock.extend(HOUR))
             await asyncio.sleep(0)
             front.silent_after = None

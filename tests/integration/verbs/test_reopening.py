@@ -47,7 +47,7 @@ def test_many_blocks_that_end_after_close_share_a_connection(masters):
 
 def test_entering_opens_a_closed_client_but_not_its_locks(api, masters):
     client, spans = api.client(masters), []
-    client._tell(lambda context, word, key, *rest: spans.append((word, key)))
+    client._set_tracer(lambda context, word, key, *rest: spans.append((word, key)))
     old = api.call(client.acquire, "old", HOUR)
     job = partial(api.within, client.lock("job"), lambda: "done")
     api.close(client)

@@ -14,7 +14,7 @@ import redis
 from support.helpers import HOUR, eventually, occupy, vacate
 from support.world import queue_entries
 
-from redlock_fast._protocol.lease_set import JOIN, MAX_ENTRIES
+from redlock_fast._protocol.queue_scripts import JOIN, MAX_ENTRIES
 from redlock_fast._protocol.scripts import RELEASE
 
 QUEUE = "job:redlock-queue"

@@ -11,7 +11,7 @@ from support.helpers import HOUR, PATIENT, SLACK_MS, Stopwatch, closed_port, eve
 from support.world import queue_entries
 
 from redlock_fast import NoQuorum, Redlock
-from redlock_fast._protocol.lease_set import JOIN
+from redlock_fast._protocol.queue_scripts import JOIN
 
 
 def queued(master):

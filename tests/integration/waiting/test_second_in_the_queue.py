@@ -3,7 +3,7 @@
 import pytest
 import redis
 
-from redlock_fast._protocol.lease_set import EARLY, JOIN, LEAVE, SECOND
+from redlock_fast._protocol.queue_scripts import EARLY, JOIN, LEAVE, SECOND
 
 
 @pytest.mark.parametrize(

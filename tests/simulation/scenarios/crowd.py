@@ -6,7 +6,7 @@ from support.world import MS
 
 from redlock_fast._locking.request import BY_RETRIES
 from redlock_fast._locking.waiting.position import ENTRY_MS, REFRESH_NS
-from redlock_fast._protocol.lease_set import QUEUE
+from redlock_fast._protocol.queue_scripts import QUEUE
 from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.scripts import QUARANTINE_KEY
 from simulation import faults, program, verbs

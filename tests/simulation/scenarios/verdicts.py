@@ -10,7 +10,7 @@ from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.request import BY_RETRIES
 from redlock_fast._locking.waiting.position import REFRESH_NS
-from redlock_fast._protocol.lease_set import MAX_ENTRIES
+from redlock_fast._protocol.queue_scripts import MAX_ENTRIES
 from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.scripts import QUARANTINE_KEY
 from simulation import program, verbs

@@ -331,7 +331,7 @@ def test_rounds_begin_with_the_time_of_their_first_byte() -> None:
     world = World(3, patience_ms=70)
     steps = acquire(world.session, Request(1000, 0), b"k")
     round = next(steps)
-    assert (round.kind, round.keys, round.ttl_ms) == (ACQUIRE, [b"k"], 1000)
+    assert (round.command, round.keys, round.ttl_ms) == (ACQUIRE, [b"k"], 1000)
     assert round.tokens == world.tokens
     world.sleep(500 * MS)
     world.run_round(round)

@@ -104,7 +104,7 @@ def test_before_it_is_sent_the_deadline_is_the_earlier_of_both(
     steps = extend(world.session, [hold], new_ms)
     assert next(steps) is None
     round = steps.send(world.now)
-    assert (round.kind, round.ttl_ms, round.keys, round.tokens) == (
+    assert (round.command, round.ttl_ms, round.keys, round.tokens) == (
         EXTEND,
         new_ms,
         [b"k"],

@@ -9,7 +9,7 @@ import pytest
 from support.plans import acquire
 from support.world import MS, Master, World
 
-from redlock_fast._locking.hold import HELD, LOST, Holder
+from redlock_fast._locking.hold import HELD, LOST, LockView
 from redlock_fast._locking.renewal.maintenance import maintain
 from redlock_fast._locking.renewal.renewals import MOST
 from redlock_fast._locking.request import Request
@@ -17,7 +17,7 @@ from redlock_fast._protocol.commands import EXTEND
 from redlock_fast._protocol.rules import FOREVER, YES
 
 
-class Block(Holder):
+class Block(LockView):
     """The program's side of a lock. `mine`: the current call is inside this block."""
 
     def __init__(self, keeper, lock, mine):
@@ -50,7 +50,7 @@ class MaintenanceThread:
     def rounds(self):
         """Each round of extensions: when it began, its ttl in ms, and how many locks it had."""
         extensions = [each for each in self.world.rounds if each.kind == EXTEND]
-        return [(each.start_ns, each.ttl_ms, each.k) for each in extensions]
+        return [(each.start_ns, each.ttl_ms, each.item_count) for each in extensions]
 
     def add(self, lock, renew=True, max_hold_ns=FOREVER, mine=True):
         self.blocks.append(Block(self, lock, mine))

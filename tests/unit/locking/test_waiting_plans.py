@@ -9,7 +9,7 @@ from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.waiting.position import UNKNOWN, Position
-from redlock_fast._protocol.lease_set import QUEUE
+from redlock_fast._protocol.queue_scripts import QUEUE
 
 
 def test_a_late_reply_does_not_revive_an_entry_that_was_left():

@@ -500,7 +500,7 @@ def view(engine: Engine, rounds: list[Round]) -> Any:
         master.in_flight,
         master.suspect,
         sum(count for _, _, count in master.deletes.entries),
-        [round.votes(j) for round in rounds for j in range(round.k)],
+        [round.votes(j) for round in rounds for j in range(round.item_count)],
         [round.verdicts() for round in rounds],
         [round.ended for round in rounds],
         [
@@ -938,7 +938,7 @@ def test_nearly_right_streams_never_vote_twice_nor_shift(data: bytes, kinds: lis
     for place, round in enumerate(rounds):
         assert sum(round.votes()) <= 1
         if round.votes()[0] and b"NOSCRIPT" not in data:
-            assert lines[place] == (b"+OK\r" if round.kind == ACQUIRE else b":1\r")
+            assert lines[place] == (b"+OK\r" if round.command == ACQUIRE else b":1\r")
 
 
 # -- order ----------------------------------------------------------------------------------------

@@ -90,13 +90,13 @@ def test_a_master_that_becomes_ready_during_a_round_is_asked_then(kind: int) -> 
         connect(engine, i)
     round = Round(kind, 3, [b"k"], [b"t"], 1000 if kind in (ACQUIRE, EXTEND) else -1)
     engine.start(round, T0)
-    assert round.awaiting == 0b100
+    assert round.unready_mask == 0b100
     name = sent(engine)[0]
     receive(engine, 0, OK if kind == ACQUIRE else OURS, T0)
     receive(engine, 1, b"-OOM no\r\n", T0)
     assert round.verdict() == UNDECIDED  # it hangs on the third
     connect(engine, 2, T0 + 20 * MS)
-    assert round.awaiting == 0
+    assert round.unready_mask == 0
     assert verbs(take(engine, 2)) == name
     receive(engine, 2, OK if kind == ACQUIRE else OURS, T0 + 21 * MS)
     assert round.ended
@@ -259,7 +259,7 @@ def test_a_dead_master_is_hoped_for_when_its_back_off_ends_within_the_round() ->
     lose(engine, 2, "closed", "reset", T0)  # twice, and never served: back-off of 10 ms
     round = set_round(3)
     engine.start(round, T0)
-    assert round.awaiting == 0b100
+    assert round.unready_mask == 0b100
     assert engine.next_ns() == T0 + 10 * MS
     assert due(engine, T0 + 9 * MS) == 0
     assert due(engine, T0 + 10 * MS) == 0b100
@@ -292,7 +292,7 @@ def test_suspects_are_sent_no_set_but_clean_ups() -> None:
     round = set_round(3)
     engine.start(round, T0)
     assert sent(engine) == [["SET"], ["SET"], []]
-    assert round.awaiting == 0b100
+    assert round.unready_mask == 0b100
     receive(engine, 0, OK, T0)
     receive(engine, 1, OK, T0)
     assert round.verdict() == YES  # nobody waits for a suspect
@@ -403,7 +403,7 @@ def test_masters_in_back_off_are_not_asked() -> None:
     round = set_round(3)
     engine.start(round, T0 + MS)
     assert sent(engine) == [["SET"], ["SET"], []]
-    assert round.awaiting == 0b100  # 10 ms only: it may be asked yet
+    assert round.unready_mask == 0b100  # 10 ms only: it may be asked yet
     receive(engine, 0, OK, T0 + MS)
     receive(engine, 1, NIL, T0 + MS)
     assert not round.ended
@@ -494,7 +494,7 @@ def test_outcome_of_a_master_in_back_off_is_its_error() -> None:
     lose(engine, 1, "refused", "no", T0)
     round = set_round(2)
     engine.start(round, T0)
-    assert round.awaiting == 0b11
+    assert round.unready_mask == 0b11
     said = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
     receive(engine, 0, said, LIMIT - 5 * MS)  # to the older round
     engine.tick(LIMIT)

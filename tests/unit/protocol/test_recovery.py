@@ -94,14 +94,14 @@ def test_only_a_kill_that_found_the_connection_proves_it_gone(reply, adrift):
     reconnect()
     assert b"KILL" in take(engine, 0)
     receive(engine, 0, reply + b"\r\n", T0)
-    assert engine.topology.adrift(b"k", TOKEN, 0, FOREVER) == adrift
+    assert engine.topology.in_doubt(b"k", TOKEN, 0, FOREVER) == adrift
 
 
 def test_a_command_that_a_proxy_gave_up_on_may_still_run():
     engine = ready_engine()
     engine.start(one_round(EXTEND), T0)
     receive(engine, 0, b"-ERR Connection timed out\r\n", T0)
-    assert engine.topology.adrift(b"k", TOKEN, 0, FOREVER) == 1
+    assert engine.topology.in_doubt(b"k", TOKEN, 0, FOREVER) == 1
 
 
 def test_a_doubt_that_is_evicted_counts_for_all_older_locks():

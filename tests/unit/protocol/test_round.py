@@ -272,7 +272,12 @@ def test_engine_of_none_or_of_33() -> None:
 
 def test_attributes_of_a_round() -> None:
     round = many(ACQUIRE, 3, 4, 1000)
-    assert (round.kind, round.n, round.k, round.ttl_ms) == (ACQUIRE, 3, 4, 1000)
+    assert (round.command, round.master_count, round.item_count, round.ttl_ms) == (
+        ACQUIRE,
+        3,
+        4,
+        1000,
+    )
     assert round.keys == [b"k0", b"k1", b"k2", b"k3"]
     assert round.tokens == [b"t0", b"t1", b"t2", b"t3"]
     assert round.verdicts() == b"\0\0\0\0"

@@ -19,7 +19,7 @@ from support.world import (
 
 from redlock_fast._protocol import scripts
 from redlock_fast._protocol.commands import JOIN, LEAVE, NUMBER, SHARE
-from redlock_fast._protocol.lease_set import MAX_ENTRIES, WRITERS_ONLY
+from redlock_fast._protocol.queue_scripts import MAX_ENTRIES, WRITERS_ONLY
 from redlock_fast._protocol.round import Round
 
 HOUR_MS = 3_600_000

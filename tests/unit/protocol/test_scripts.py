@@ -8,7 +8,7 @@ import re
 import pytest
 from support.world import SCRIPTS as ALL
 
-from redlock_fast._protocol import lease_set, scripts
+from redlock_fast._protocol import queue_scripts, scripts
 
 PLAIN = {name: ALL[name] for name in ("release", "extend", "look")}  # of clients without quarantine
 each = pytest.mark.parametrize("script", ALL.values(), ids=ALL)
@@ -105,7 +105,7 @@ def test_least_permission(script: scripts.Script) -> None:
 
 def test_all_differ_and_are_tested() -> None:
     assert len({script.sha for script in ALL.values()}) == len(ALL)
-    values = [*vars(scripts).values(), *vars(lease_set).values()]
+    values = [*vars(scripts).values(), *vars(queue_scripts).values()]
     found = [value for value in values if isinstance(value, scripts.Script)]
     assert sorted(found) == sorted(ALL.values())
 

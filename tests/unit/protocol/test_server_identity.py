@@ -416,12 +416,12 @@ def test_c42_a_second_connection_that_fails_backs_off_and_disturbs_nobody() -> N
     silent(engine)
     round = set_round(3)
     engine.start(round, T0)
-    assert round.awaiting == 0b001
+    assert round.unready_mask == 0b001
     now, pauses = T0, []
     for _ in range(4):
         begin_dial(engine, 0, now, spare=True)
         lose(engine, 0, "refused", "no", now, spare=True)
-        assert round.awaiting == (
+        assert round.unready_mask == (
             0b001 if now < round.limit_ns else 0
         )  # the first one may answer yet
         retry_ns = engine.topology.nodes[0].due_ns(True)

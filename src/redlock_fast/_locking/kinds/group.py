@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from redlock_fast._locking import fencing
 from redlock_fast._locking.batch import send_releases
-from redlock_fast._locking.hold import HELD, Hold, Holder, new_hold
+from redlock_fast._locking.hold import HELD, Hold, LockView, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.renewal.extend import extend
 from redlock_fast._locking.request import Request
@@ -68,7 +68,7 @@ class _Acquisition:
         self.keys = sorted(names)
         self.held: list[Hold] = []
         self.renewed = 0
-        self.holder = Holder()
+        self.holder = LockView()
         self.call = session.call(request.wait_ns, counts_retries=False)
         self.wait_ns = session.settings.longest_wait_ns(request.wait_ns)
 
@@ -169,7 +169,7 @@ class _Acquisition:
         verdict = refused.acquire_round.verdict(refused.item)
         if verdict == NO:
             session.count_refusal(refused.key, self.call.since_ns, now)
-            single = round if round.k == 1 else None
+            single = round if round.item_count == 1 else None
             return not_acquired(session.engine, single, refused.name, self.wait_ns)
         late = verdict == YES and (round is refused.acquire_round or not round.lacks_quorum())
         round = refused.acquire_round if late else round

@@ -1,7 +1,7 @@
 cimport cython
 from libc.stdint cimport int64_t, uint32_t
 
-from redlock_fast._protocol.lease cimport RenewalHandle
+from redlock_fast._protocol.renewal_handle cimport RenewalHandle
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.rules cimport drift_ns, ns_of
 

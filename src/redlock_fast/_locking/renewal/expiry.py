@@ -9,7 +9,7 @@ from __future__ import annotations
 import cython
 
 from redlock_fast._locking.plan import Wait
-from redlock_fast._protocol.lease import RenewalHandle
+from redlock_fast._protocol.renewal_handle import RenewalHandle
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, drift_ns, ns_of
 

@@ -253,7 +253,7 @@ def _extend(
             yield from repair
     elif repairs:  # in a busy process, each step waits for the GIL or the event loop
         yield from caller.gather(repairs)
-    if engine.guarded:
+    if engine.uses_quarantine:
         session.check_counters(now)
     return failed
 

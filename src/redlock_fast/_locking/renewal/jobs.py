@@ -57,7 +57,11 @@ class Jobs:
     def end_if_partly_decided(self, plan: Plan[None]) -> None:
         """Abandon the round of a plan if only some items have a verdict. `resume` then goes on."""
         step = self.running.get(plan)
-        if isinstance(step, Round) and step in self.wait.open and 0 < self.undecided(plan) < step.k:
+        if (
+            isinstance(step, Round)
+            and step in self.wait.open
+            and 0 < self.undecided(plan) < step.item_count
+        ):
             self._engine.abandon(step)
             del self.wait.open[step]
             self.wait.notify()

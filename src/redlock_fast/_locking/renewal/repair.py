@@ -59,7 +59,9 @@ def _confirm_and_repair(
             session.partial_grants.discard(hold)
         elif round.verdict(item) == YES and session.partial_grants.has(hold) and _may_repair(hold):
             # A token that the caller has chosen may have a lost delete from its last lock (rule 3).
-            doubted = session.engine.topology.adrift(hold.key, hold.token, now - STRAY_NS, FOREVER)
+            doubted = session.engine.topology.in_doubt(
+                hold.key, hold.token, now - STRAY_NS, FOREVER
+            )
             missing = session.partial_grants.everyone & ~hold.reached & ~doubted
             repairs.append(repair_key(session, hold, missing))
     yield from jobs.gather(repairs)

@@ -68,7 +68,11 @@ class Schedule:
         self.young[hold] = expiry
         self.young_ns = min(self.young_ns, expiry.due_ns)
         # The last replies to its grant may still be to come, so one later check serves all locks.
-        if hold.acquire_round.n > 1 and now + 2 * _REPAIR_NS < self.repair_ns and _is_partial(hold):
+        if (
+            hold.acquire_round.master_count > 1
+            and now + 2 * _REPAIR_NS < self.repair_ns
+            and _is_partial(hold)
+        ):
             self.repair_ns = now + _REPAIR_NS
             return min(expiry.due_ns, self.repair_ns)
         return expiry.due_ns
@@ -138,7 +142,7 @@ class Schedule:
 
     def _note_partial(self) -> None:
         for hold in self.young:
-            if hold.acquire_round.n > 1 and _is_partial(hold):
+            if hold.acquire_round.master_count > 1 and _is_partial(hold):
                 self.partial.setdefault(hold, hold.granted_ns + _REPAIR_NS)
 
     def hasten_partial(self, now: int) -> None:
@@ -200,7 +204,7 @@ def _is_partial(hold: Hold) -> bool:
     repair = hold.expiry.repair
     if repair is not None and repair.extension is not None:
         round, item = repair.extension, repair.item
-    return round.granted(item, FOREVER) != ALL_MASTERS >> (32 - round.n)
+    return round.granted(item, FOREVER) != ALL_MASTERS >> (32 - round.master_count)
 
 
 def _is_valid(hold: Hold, due: int) -> bool:

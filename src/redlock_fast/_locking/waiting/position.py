@@ -15,7 +15,7 @@ from redlock_fast._locking.plan import ALL_MASTERS, Plan, Subscriptions
 from redlock_fast._locking.request import Settings
 from redlock_fast._protocol.commands import JOIN, LEAVE, NUMBER
 from redlock_fast._protocol.engine import Engine
-from redlock_fast._protocol.lease_set import EARLY, MAX_ENTRIES, QUEUE, SECOND
+from redlock_fast._protocol.queue_scripts import EARLY, MAX_ENTRIES, QUEUE, SECOND
 from redlock_fast._protocol.round import Round, single_round
 from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO_QUORUM, NS_PER_MS, is_quorum
 from redlock_fast._protocol.scripts import CHANNEL
@@ -296,7 +296,7 @@ class Position:
 
         This client may not reach a master that the others reach, and must not block them.
         """
-        may_be_free = is_quorum(round.asked & ~round.refused(0), round.n)
+        may_be_free = is_quorum(round.asked & ~round.refused(0), round.master_count)
         is_ahead = bool(self.entry) and self.state is not BEHIND
         self.failures = self.failures + 1 if may_be_free and is_ahead else 0
         if self.failures > 1:

@@ -331,7 +331,7 @@ class WaitQueues:
             confirmed: False: they were not waited for, so those to the previous release count.
         """
         wanted = round.wanted
-        if not confirmed and round.k <= MAX_RELEASES:
+        if not confirmed and round.item_count <= MAX_RELEASES:
             last = self.unconfirmed.get(key)
             wanted = last is not None and last.wanted
             if last is None and len(self.unconfirmed) >= MAX_RELEASES:

@@ -35,7 +35,7 @@ from redlock_fast._locking.waiting.wait_log import (
 )
 from redlock_fast._locking.waiting.wait_queue import QueueEntry, WaitQueue
 from redlock_fast._protocol.commands import LOCKED, NUMBER
-from redlock_fast._protocol.lease_set import QUEUE, WRITERS_ONLY
+from redlock_fast._protocol.queue_scripts import QUEUE, WRITERS_ONLY
 from redlock_fast._protocol.round import Round, new_round
 from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO, NO_QUORUM, NS_PER_MS, YES
 
@@ -467,7 +467,7 @@ class Waiter(QueueEntry):
         too_late = round.creates and round.verdict(0) == YES
         failed = too_late or round.verdict(0) == NO_QUORUM
         queue.failure = round if failed else None
-        if round.k == len(queue.watches):
+        if round.item_count == len(queue.watches):
             servers = session.queues.servers
             share = 1 if self.call.counts_retries else session.settings.jitter()
             pause_ns = int(session.settings.retry_delay_ns * share)

@@ -60,10 +60,10 @@ def release(
         if _verdict(round) == NO_QUORUM:
             if is_token:
                 yield from _reconnect(client, servers, name, round, error)
-                released = is_quorum(round.deleted, round.n)
+                released = is_quorum(round.deleted, round.master_count)
             else:
                 released = (yield from _was_held(servers, held)) and released
-        if may_recur and _verdict(round) == YES and round.n > 1:
+        if may_recur and _verdict(round) == YES and round.master_count > 1:
             yield from _await_minority(client, round)
         return bool(released)
     finally:
@@ -104,7 +104,9 @@ def _was_held(servers: Iterable[Any], held: native.Lock) -> Steps[bool]:
     """Follow up a valid lock's unanswered release. Only a delete that ran once proves a loss."""
     round = release_round(held)
     yield from _reconnect(client_of(held), servers, held.resource, round, None)
-    return not (is_quorum(round.absent & ~round.unheard, round.n) and native.is_in_time(held))
+    return not (
+        is_quorum(round.absent & ~round.unheard, round.master_count) and native.is_in_time(held)
+    )
 
 
 def _reconnect(

@@ -1,4 +1,4 @@
-# See lease.pyx for the contract.
+# See renewal_handle.pyx for the contract.
 
 from libc.stdint cimport int64_t, uint32_t
 
