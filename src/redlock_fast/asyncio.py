@@ -199,7 +199,7 @@ class _Redlock(BaseClient):
         Arguments and errors: see `redlock_fast.Redlock.acquire`.
         """
         key = resource_key(resource, self._prefix)
-        request = self._request(ttl, wait, renew, None, fence, fair)
+        request = self._request(ttl, wait, renew, max_hold=None, fence=fence, fair=fair)
         lock: Lock | None = self._lock_of(await self._acquire(request, resource, key))
         return lock
 
@@ -281,7 +281,7 @@ class _Redlock(BaseClient):
         fence: bool = False,
     ) -> TryContext:
         """A block that gives None if the lock is held; see `redlock_fast.Redlock.try_lock`."""
-        request = self._request(ttl, wait, renew, max_hold, fence, False)
+        request = self._request(ttl, wait, renew, max_hold, fence, fair=False)
         context = TryContext.__new__(TryContext)
         context._set_up(self, resource, request, on_lost, cancel)
         return context
@@ -301,7 +301,7 @@ class _Redlock(BaseClient):
         fence: bool = False,
     ) -> AsyncContext[LockGroup]:
         """Hold the locks of all names, or of none; see `redlock_fast.Redlock.lock_all`."""
-        request = self._request(ttl, wait, renew, max_hold, fence, False)
+        request = self._request(ttl, wait, renew, max_hold, fence, fair=False)
         return AsyncContext(kinds.Group(self, resources, request, on_lost, cancel))
 
     def semaphore(
@@ -317,7 +317,7 @@ class _Redlock(BaseClient):
         cancel: bool = True,
     ) -> AsyncContext[Lock]:
         """Hold one of `limit` permits; see `redlock_fast.Redlock.semaphore`."""
-        request = self._request(ttl, wait, renew, max_hold, False, False)
+        request = self._request(ttl, wait, renew, max_hold, fence=False, fair=False)
         block = kinds.Permit(self, resource, request, on_lost, cancel)
         return AsyncContext(block.with_limit(limit))
 
@@ -333,7 +333,7 @@ class _Redlock(BaseClient):
         cancel: bool = True,
     ) -> AsyncContext[Lock]:
         """Hold a lock that only other readers can share; see `redlock_fast.Redlock.read_lock`."""
-        request = self._request(ttl, wait, renew, max_hold, False, True)
+        request = self._request(ttl, wait, renew, max_hold, fence=False, fair=True)
         return AsyncContext(kinds.Reader(self, resource, request, on_lost, cancel))
 
     def write_lock(
@@ -349,7 +349,7 @@ class _Redlock(BaseClient):
         fence: bool = False,
     ) -> AsyncContext[Lock]:
         """Hold a fair, exclusive lock; see `redlock_fast.Redlock.write_lock`."""
-        request = self._request(ttl, wait, renew, max_hold, fence, True)
+        request = self._request(ttl, wait, renew, max_hold, fence, fair=True)
         return AsyncContext(kinds.Writer(self, resource, request, on_lost, cancel))
 
     # -- many locks ------------------------------------------------------------------------------

@@ -146,7 +146,7 @@ class _Redlock(BaseClient):
             TypeError, ValueError: an argument is invalid. Nothing was sent.
         """
         key = resource_key(resource, self._prefix)
-        request = self._request(ttl, wait, renew, None, fence, fair)
+        request = self._request(ttl, wait, renew, max_hold=None, fence=fence, fair=fair)
         session = self._current()
         lock: Lock | None = self._lock_of(self._driver.acquire(session, request, resource, key))
         return lock
@@ -219,10 +219,10 @@ class _Redlock(BaseClient):
         """
         request = self._request(ttl, wait, renew, max_hold, fence, fair)
         if reentrant:
-            block = kinds.Reentrant(self, resource, request, on_lost, False)
+            block = kinds.Reentrant(self, resource, request, on_lost, cancel=False)
             return ReentrantContext(block)  # type: ignore[return-value] # the same methods
         context = _new_context()
-        context._set_up(self, resource, request, on_lost, False)
+        context._set_up(self, resource, request, on_lost, cancel=False)
         return context
 
     def try_lock(
@@ -242,9 +242,9 @@ class _Redlock(BaseClient):
         A decorated function is not called then, and its result is None. An outage still raises
         `NoQuorum`. Of several simultaneous callers, one wins: a split vote is retried.
         """
-        request = self._request(ttl, wait, renew, max_hold, fence, False)
+        request = self._request(ttl, wait, renew, max_hold, fence, fair=False)
         context = TryContext.__new__(TryContext)
-        context._set_up(self, resource, request, on_lost, False)
+        context._set_up(self, resource, request, on_lost, cancel=False)
         return context
 
     # -- other kinds of lock -----------------------------------------------------------------------
@@ -268,8 +268,8 @@ class _Redlock(BaseClient):
         Raises:
             TypeError, ValueError: `resources` is a single name, or empty.
         """
-        request = self._request(ttl, wait, renew, max_hold, fence, False)
-        return Context(kinds.Group(self, resources, request, on_lost, False))
+        request = self._request(ttl, wait, renew, max_hold, fence, fair=False)
+        return Context(kinds.Group(self, resources, request, on_lost, cancel=False))
 
     def semaphore(
         self,
@@ -287,8 +287,10 @@ class _Redlock(BaseClient):
         Args:
             limit: 1 to 1024. It is not stored: where clients differ, the largest applies.
         """
-        request = self._request(ttl, wait, renew, max_hold, False, False)
-        return Context(kinds.Permit(self, resource, request, on_lost, False).with_limit(limit))
+        request = self._request(ttl, wait, renew, max_hold, fence=False, fair=False)
+        return Context(
+            kinds.Permit(self, resource, request, on_lost, cancel=False).with_limit(limit)
+        )
 
     def read_lock(
         self,
@@ -305,8 +307,8 @@ class _Redlock(BaseClient):
         It waits behind writers that came earlier. Entering it inside the caller's own exclusive
         block on that name raises `RuntimeError`.
         """
-        request = self._request(ttl, wait, renew, max_hold, False, True)
-        return Context(kinds.Reader(self, resource, request, on_lost, False))
+        request = self._request(ttl, wait, renew, max_hold, fence=False, fair=True)
+        return Context(kinds.Reader(self, resource, request, on_lost, cancel=False))
 
     def write_lock(
         self,
@@ -323,8 +325,8 @@ class _Redlock(BaseClient):
 
         Entering it inside the caller's own `read_lock` on that name raises `RuntimeError`.
         """
-        request = self._request(ttl, wait, renew, max_hold, fence, True)
-        return Context(kinds.Writer(self, resource, request, on_lost, False))
+        request = self._request(ttl, wait, renew, max_hold, fence, fair=True)
+        return Context(kinds.Writer(self, resource, request, on_lost, cancel=False))
 
     # -- many locks ------------------------------------------------------------------------------
 
@@ -566,7 +568,7 @@ class LockContext(ThreadContext):
     """What `Redlock.lock()` returns: a context manager, and a decorator for plain functions."""
 
     def __enter__(self) -> Lock:
-        return _lock(self._enter(False))
+        return _lock(self._enter(skips=False))
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate: every call acquires the lock anew, and releases it.
@@ -582,7 +584,7 @@ class TryContext(ThreadContext):
     """What `Redlock.try_lock()` returns: a context manager, and a decorator for plain functions."""
 
     def __enter__(self) -> Lock | None:
-        return _lock(self._enter(True))
+        return _lock(self._enter(skips=True))
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R | None]:
         """Decorate, as `LockContext` does. A call that is skipped returns None."""

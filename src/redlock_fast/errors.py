@@ -4,7 +4,7 @@ A leaf: imports nothing of ours and knows no rule. Messages are lower case, say 
 and never hold a password or a whole token.
 
     RedlockError
-    +-- NotAcquired          already held (raised by `lock()` only)
+    +-- NotAcquired          already held (raised by blocks and decorators)
     +-- NoQuorum             too few masters gave a usable reply, or they came too late
     +-- LockLost             the lock was no longer ours; `.reason` is "foreign" or "expired"
     +-- ClosedError          the client is closed, or was closed while the call waited

@@ -276,14 +276,20 @@ class BaseClient:
             let_others_run(i)
         if len(set(keys)) != len(keys):
             raise ValueError("a resource is named twice")
-        request = self._request(ttl, wait, False, None, fence, False)
+        request = self._request(ttl, wait, renew=False, max_hold=None, fence=fence, fair=False)
         return batch.acquire_many(self._current(), request, names, keys) if keys else None
 
     def _plan_extend(
         self, locks: list[BaseLock], ttl: Milliseconds | None, many: bool
     ) -> Plan[list[bool]] | None:
         holds = self._holds(locks)
-        ms = None if ttl is None else self._request(ttl, None, False, None, False, False).ttl_ms
+        ms = (
+            None
+            if ttl is None
+            else self._request(
+                ttl, wait=None, renew=False, max_hold=None, fence=False, fair=False
+            ).ttl_ms
+        )
         return extend(self._session, holds, ms, many) if any(holds) else None
 
     def _plan_release(self, locks: list[BaseLock], confirm: bool | None) -> Plan[list[bool]] | None:
@@ -337,7 +343,7 @@ class BaseClient:
         self, resource: str | bytes, token: str | bytes, ttl: Milliseconds, fence: bool
     ) -> Plan[Hold | None]:
         key, checked = resource_key(resource, self._prefix), arguments.token(token)
-        request = self._request(ttl, 0, False, None, fence, False)
+        request = self._request(ttl, wait=0, renew=False, max_hold=None, fence=fence, fair=False)
         return by_token.adopt(self._current(), request, resource, key, checked)
 
     def _plan_release_token(self, resource: str | bytes, token: str | bytes) -> Plan[bool]:

@@ -342,4 +342,4 @@ def _pop_block(blocks: list[Block], in_task: bool) -> Block:
 
 
 def _base(lock: BaseLock) -> BaseLock:
-    return lock  # with its C fields, when compiled
+    return lock  # a cast, so that Cython reads the C fields directly

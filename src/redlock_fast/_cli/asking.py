@@ -83,15 +83,16 @@ def announced(
     """The settings of an announced server, with the name that its certificate has."""
     server = server_at(group, endpoint)
     names = tls_names(group, server, hostname)
-    for name in names if len(names) > 1 else ():
-        named = server_at(group, endpoint, name)
-        try:
-            peer_certificate(named)
-        except ValueError:  # `ssl.SSLCertVerificationError`; a Python may lack that module
-            continue
-        except OSError:
-            break
-        return named
+    if len(names) > 1:
+        for name in names:
+            named = server_at(group, endpoint, name)
+            try:
+                peer_certificate(named)
+            except ValueError:  # `ssl.SSLCertVerificationError`; a Python may lack that module
+                continue
+            except OSError:
+                break
+            return named
     return server
 
 

@@ -93,7 +93,7 @@ class _Support(NamedTuple):
     """How well an endpoint is supported. The fields are in the order of their weight."""
 
     majority: bool
-    connected: bool  # not all of its Sentinels are isolated
+    connected: bool  # at least one Sentinel that names it knows other Sentinels
     epoch: int
     sentinels: int
 

@@ -97,13 +97,14 @@ cdef class Reactor:
                 raised = exc
                 (<Connection> s.connection).end("closed", "interrupted")
         self.engine.parse_fed()
-        for i in range(sockets.end if failed else 0):
-            s = sockets.at[i]
-            if s != NULL and s.error and (<Connection> s.connection).state != ENDED:
-                text = "connection closed by the server"
-                if s.error != END_OF_FILE:
-                    text = error_text(s.error)
-                self.engine.broke(<Connection> s.connection, "closed", text, now)
+        if failed:
+            for i in range(sockets.end):
+                s = sockets.at[i]
+                if s != NULL and s.error and (<Connection> s.connection).state != ENDED:
+                    text = "connection closed by the server"
+                    if s.error != END_OF_FILE:
+                        text = error_text(s.error)
+                    self.engine.broke(<Connection> s.connection, "closed", text, now)
         return raised
 
     cdef inline int _feed(self, Socket* s, int64_t now) except -1:

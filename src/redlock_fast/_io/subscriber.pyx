@@ -76,13 +76,14 @@ cdef class Subscriber:
         self.idle_ns = FOREVER
         self.keys[channel] = key
         reactor = self.reactor
-        for master in reactor.engine.topology.masters if reactor is not None else ():
-            node = master.owner_of(key)
-            if node is not None and is_ready(node):
-                if node.connection.suspect or node.connection.pipeline.quiet_ns < quiet_ns:
-                    in_doubt = True
-                else:
-                    working |= <uint32_t> 1 << node.index
+        if reactor is not None:
+            for master in reactor.engine.topology.masters:
+                node = master.owner_of(key)
+                if node is not None and is_ready(node):
+                    if node.connection.suspect or node.connection.pipeline.quiet_ns < quiet_ns:
+                        in_doubt = True
+                    else:
+                        working |= <uint32_t> 1 << node.index
         self.confirmed[channel] = self.confirmed.get(channel, 0) & working
         if in_doubt:
             self._changed(channel)

@@ -87,6 +87,7 @@ class LockKind:
 
 
 PLAIN: Final = LockKind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
+# The same commands: a permit is told from a plain lock by the identity of its kind.
 PERMIT: Final = LockKind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
 READER: Final = LockKind(
     commands.SHARE, commands.SHARE_EXTEND, commands.SHARE_LOOK, commands.SHARE_RELEASE

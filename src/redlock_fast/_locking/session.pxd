@@ -14,7 +14,7 @@ from redlock_fast._protocol.round cimport Round, new_round, single_round
 from redlock_fast._protocol.rules cimport is_quorum, ns_of
 
 # Imported constants, as C values.
-cdef int64_t FOREVER, NS_PER_MS
+cdef int64_t FOREVER, NATIVE_RENEW_SHARE, NS_PER_MS
 cdef uint32_t ALL_MASTERS
 cdef int EXTEND, YES, NO, NO_QUORUM
 cdef int ACQUIRED, CONTENDED, RELEASES, EXTENDED, ACQUIRE_TIME, VALIDITY, MARGIN, WAITED
@@ -99,6 +99,8 @@ cdef class Session:
     cpdef end_repair(self, Hold hold, Round round, uint32_t unreached)
     cpdef inline cancel_repair(self, Hold hold)
     cdef _set_terms(self, Hold hold, Expiry expiry, int64_t ttl_ms, int64_t limit_ns, int64_t now)
+
+    @cython.locals(due_ns=int64_t)
     cdef _postpone(self, Hold hold, Expiry expiry, int64_t now)
 
     @cython.locals(entry=QueueEntry, age_ns=int64_t)

@@ -56,7 +56,16 @@ from redlock_fast._locking.waiting.wait_queue import TURN_NS, WaitQueues
 from redlock_fast._protocol.commands import RENEW
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.round import Round, new_round, single_round
-from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, NS_PER_MS, YES, is_quorum, ns_of
+from redlock_fast._protocol.rules import (
+    FOREVER,
+    NATIVE_RENEW_SHARE,
+    NO,
+    NO_QUORUM,
+    NS_PER_MS,
+    YES,
+    is_quorum,
+    ns_of,
+)
 from redlock_fast._protocol.wire import with_label
 from redlock_fast.errors import NoQuorum
 
@@ -486,7 +495,8 @@ class Session:
     def _postpone(self, hold: Hold, expiry: Expiry, now: int) -> None:
         """The native renewer steps in when half of what is left of the lock is over."""
         if expiry.handle is not None:
-            expiry.handle.postpone(now + (hold.deadline_ns - now) // 2, hold.voters())
+            due_ns = now + (hold.deadline_ns - now) // NATIVE_RENEW_SHARE
+            expiry.handle.postpone(due_ns, hold.voters())
 
     # -- ending
 

@@ -245,7 +245,7 @@ cdef class Cluster(Master):
         cdef ClusterNode node
         if not round.awaits_quorum and not round.parts[self.index].in_flight:
             return False
-        node = self._owner(round.key_of(max(round.verdicts().find(0), 0)))
+        node = self._owner(round.key_of(max(round.verdicts().find(rules.UNDECIDED), 0)))
         if node is None:
             round.explain(self.index, health.outcome, health.cause or "looking up its slots")
         elif is_ready(node) and now >= node.health.retry_ns:
@@ -326,10 +326,11 @@ cdef class Cluster(Master):
                 ):
                     self._remove(node, now)
         self.deletes.drop_expired(now)
-        for round, first, count in self.deletes.take() if self.by_endpoint else ():
-            if round.lapse_ns >= now:
-                for item in range(first, first + count):
-                    self.unrouted.append(park(round, self.index, item, now))
+        if self.by_endpoint:
+            for round, first, count in self.deletes.take():
+                if round.lapse_ns >= now:
+                    for item in range(first, first + count):
+                        self.unrouted.append(park(round, self.index, item, now))
         return 0
 
     cdef int _remove_all(self, int64_t now) except -1:

@@ -460,7 +460,7 @@ cdef class Connection:
         return 0
 
     cdef int _pending_step(self) noexcept:
-        """During the handshake: the index of the step whose reply is next, or -1."""
+        """During the handshake: the ID of the step whose reply is next, or -1."""
         cdef Tickets* tickets = &self.pipeline.tickets
         return -1 if tickets.head == tickets.tail else oldest(self.pipeline).item
 

@@ -33,9 +33,11 @@ from redlock_fast._protocol.rules cimport is_quorum
 from redlock_fast._protocol.topology cimport Master, node_of, parks_commands
 from redlock_fast._protocol.wire cimport buf_free
 
+from redlock_fast._protocol import rules
 
 include "overdue.pxi"
 
+cdef int64_t ROUND_SHARE = rules.ROUND_SHARE
 # A pending delete lapses when its key must have expired: after its ttl and a margin, or after this
 # long if the ttl is not known.
 cdef int64_t LAPSE_NS = 60_000_000_000
@@ -128,9 +130,10 @@ cdef class Engine:
         round.process = process_now()
         self.batches += round.item_count > 1
         # A renewal asks only the masters that have its key. The others must reconnect all the same.
-        for i in range(self.n if round.asked != (<uint64_t> 1 << self.n) - 1 else 0):
-            if not round.asked >> i & 1 and (<Master> self.topology.master_at[i]).needs_dial(now):
-                self.redials = True
+        if round.asked != (<uint64_t> 1 << self.n) - 1:
+            for i in range(self.n):
+                if not round.asked >> i & 1 and (<Master> self.topology.master_at[i]).needs_dial(now):
+                    self.redials = True
         if round.command == COUNTER:
             self.quarantine.forget_ended(now)
         if round.must_arrive or not self._awaits_connections(round, now):
@@ -193,7 +196,7 @@ cdef class Engine:
         cdef int64_t span_ns = min(round.patience_ns or self.timeouts.connect_ns, round.wait_ns)
         span_ns = min(max(span_ns, self.timeouts.slow_ns), round.until_ns - began_ns)
         if round.row.sets_expiry and not round.creates:     # an extension's lock is running out
-            span_ns = min(span_ns, round.ttl_ms * 1_000_000 // 3)
+            span_ns = min(span_ns, round.ttl_ms * 1_000_000 // ROUND_SHARE)
         if connecting & ~self.lingered:
             self.lingered |= connecting
             self.linger_ns = now + max(now - began_ns, min(LINGER_NS, self.timeouts.slow_ns))
@@ -251,9 +254,10 @@ cdef class Engine:
             if masters >> i & 1 and (<Master> self.topology.master_at[i]).submit(round, now):
                 away |= <uint32_t> 1 << i
         needed = not is_quorum(round.asked & ~away & ~round.unready_mask, self.n)
-        for i in range(self.n if away else 0):
-            if away >> i & 1:
-                (<Master> self.topology.master_at[i]).give_up(round, needed, now)
+        if away:
+            for i in range(self.n):
+                if away >> i & 1:
+                    (<Master> self.topology.master_at[i]).give_up(round, needed, now)
         return 0
 
     cpdef int refill(self, Round round, int64_t now) except -1:

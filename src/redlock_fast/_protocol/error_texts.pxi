@@ -65,6 +65,11 @@ cpdef str error_text(str kind, str text):
     Never a text of the server's own. A peer may send back what it got, whole or in pieces, and so
     put a password or a token into reports and logs; what is not looked for cannot be missed.
     """
+    withheld = f"{kind} in words that are not shown: they may repeat what was sent"
+    return _known_text(kind, text) or withheld
+
+
+cdef str _known_text(str kind, str text):
     cdef int64_t left = _ms_left(text) if kind == "QUARANTINED" else -1
     if left >= 0:       # our own script's words
         return f"the server may have lost keys, and has a vote again in {left // 1000 + 1} s"
@@ -73,7 +78,7 @@ cpdef str error_text(str kind, str text):
             return f"{kind} {phrase}"
     if kind == "NOPERM" and " script" in text:
         return "NOPERM an ACL refuses a command or key inside a script: run redlock-fast doctor"
-    return f"{kind} in words that are not shown: they may repeat what was sent"
+    return None
 
 
 cpdef str error_kind(str text):

@@ -5,14 +5,18 @@ from libc.stdint cimport int64_t
 from redlock_fast._protocol.dial cimport Dial
 from redlock_fast._protocol.wire cimport Buf, Replies, Reply
 
-cdef enum:          # indexes of STEPS
-    CLIENT_ID = 3
-    INFO = 4
-    QUARANTINE = 5
-    KILL = 6
-    ASKING = 8
-    NEW_LOGIN = 9
-    CLUSTER_SLOTS = 10
+cdef enum StepId:   # the keys of `STEPS`
+    AUTH
+    PING
+    SELECT
+    SET_NAME
+    CLIENT_ID
+    INFO
+    QUARANTINE
+    CLUSTER_SLOTS
+    KILL
+    ASKING
+    NEW_LOGIN
 
 cdef class Handshake:
     cdef object options

@@ -15,7 +15,7 @@ class Step(NamedTuple):
     answer: int
     optional: bool
 
-STEPS: tuple[Step, ...]
+STEPS: dict[int, Step]
 
 @final
 class Handshake:

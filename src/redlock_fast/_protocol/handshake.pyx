@@ -22,8 +22,13 @@ cdef enum:
     MAX_SLOTS = 16 << 20        # bytes of the reply to CLUSTER SLOTS
     INFO_HEAD = 8               # bytes of "$65536\r\n"
     TEXT = 100                  # answer of a step, beside those of `Reply`
-    QUARANTINE_PART = 3         # of STEPS
-    KILL_PART = 4               # ... before which the handshake is over
+
+cdef enum Part:                 # of `STEPS`, in the order of sending
+    LOGIN_PART
+    SETUP_PART
+    INFO_PART
+    CHECKS_PART                 # of the quarantine, or of the Cluster's identity
+    AFTER_HANDSHAKE             # sent on a connection that is ready
 
 # What is kept of INFO.
 FIELDS = frozenset((
@@ -104,26 +109,25 @@ def _quarantine(Handshake handshake):
 #           an error that says that the server does not work now, or that settings must be changed.
 Step = namedtuple("Step", ("name", "part", "words", "answer", "optional"))
 
-STEPS = (
-    Step("AUTH", 0, _auth, OK, False),
-    Step("SELECT", 1, _select, OK, False),
-    Step("CLIENT SETNAME", 1, _set_name, OK, True),
-    # The proof of life: any answer of a server that works proves it, an error too.
-    Step("CLIENT ID", 1, lambda handshake: (b"CLIENT", b"ID"), INTEGER, True),
-    # The server's run id. With the connection's id it tells connections and servers apart.
-    Step("INFO", 2, _info, TEXT, True),
-    # Begins a quarantine if the server's run is a new one, where clients want that.
-    Step("EVAL", QUARANTINE_PART, _quarantine, INTEGER, False),
-    # No greeting: it is the first command of a connection whose predecessor left SETs unanswered.
-    Step("CLIENT KILL", KILL_PART, None, INTEGER, True),
+STEPS = {
+    AUTH: Step("AUTH", LOGIN_PART, _auth, OK, optional=False),
     # Tells a proxy that closes at some commands from a peer that closes at any; see `may_retry`.
-    Step("PING", 0, _ping, STATUS, True),
-    # These two are sent on a connection that is ready, too.
-    Step("ASKING", KILL_PART, None, OK, False),
-    Step("AUTH again", KILL_PART, None, OK, True),
+    PING: Step("PING", LOGIN_PART, _ping, STATUS, optional=True),
+    SELECT: Step("SELECT", SETUP_PART, _select, OK, optional=False),
+    SET_NAME: Step("CLIENT SETNAME", SETUP_PART, _set_name, OK, optional=True),
+    # Any reply shows that the server works, an error too.
+    CLIENT_ID: Step("CLIENT ID", SETUP_PART, lambda _: (b"CLIENT", b"ID"), INTEGER, optional=True),
+    # The server's run id. With the connection's id it tells connections and servers apart.
+    INFO: Step("INFO", INFO_PART, _info, TEXT, optional=True),
+    # Begins a quarantine if the server's run is a new one, where clients want that.
+    QUARANTINE: Step("EVAL", CHECKS_PART, _quarantine, INTEGER, optional=False),
     # The node IDs show to which Cluster the server belongs. MYID would need another permission.
-    Step("CLUSTER SLOTS", QUARANTINE_PART, _cluster_slots, TEXT, False),
-)
+    CLUSTER_SLOTS: Step("CLUSTER SLOTS", CHECKS_PART, _cluster_slots, TEXT, optional=False),
+    # The first command of a connection whose predecessor left SETs unanswered.
+    KILL: Step("CLIENT KILL", AFTER_HANDSHAKE, None, INTEGER, optional=True),
+    ASKING: Step("ASKING", AFTER_HANDSHAKE, None, OK, optional=False),
+    NEW_LOGIN: Step("AUTH again", AFTER_HANDSHAKE, None, OK, optional=True),
+}
 
 
 @cython.final
@@ -139,15 +143,15 @@ cdef class Handshake:
         self.members = frozenset()
 
     cdef list next_commands(self):
-        """The next part, as (index of the step, words); empty if it is over, or has failed."""
+        """The next part, as (`StepId`, words); empty if it is over, or has failed."""
         cdef list commands = []
-        while self.part < KILL_PART and not commands:
-            if self.part == QUARANTINE_PART and self.quarantine is not None:
+        while self.part < AFTER_HANDSHAKE and not commands:
+            if self.part == CHECKS_PART and self.quarantine is not None:
                 cause = self._unfit_for_quarantine()
                 if cause:
                     self.failure = ("CONFIG", cause)
                     break
-            for number, step in enumerate(STEPS):
+            for number, step in STEPS.items():
                 if step.part == self.part:
                     words = step.words(self)
                     if words is not None and words[0] not in (self.dial.avoided or ()):
@@ -204,7 +208,7 @@ cdef class Handshake:
         return ""
 
     cdef int replied(self, int number, Reply reply, Replies replies) except -1:
-        """Take the one-line reply to the step with this index."""
+        """Take the one-line reply to the step with this ID."""
         cdef str kind = replies.kind
         step = STEPS[number]
         if reply == ERROR:
@@ -215,7 +219,7 @@ cdef class Handshake:
             if kind in PASSING or kind == "MAXCLIENTS":
                 self.failure = (kind, replies.text)
             elif not step.optional or kind in CONFIG and kind != "NOPERM":
-                where = f" (at {step.name})" if replies.text.startswith("ERR in words") else ""
+                where = f" (at {step.name})" if kind == "ERR" and replies.is_withheld else ""
                 self.failure = ("CONFIG", replies.text + where)
         elif reply != step.answer:
             self.failure = ("PROTO", f"unexpected answer to {step.name}")

@@ -203,7 +203,7 @@ cdef class Node:
             return 0
         if connection.state != CONNECTING or connection.dial.addresses is not None:
             return NEVER
-        # A dial is without a lookup if an interrupt kept that from starting.
+        # Due when its lookup is done, or if a signal handler raised before the lookup began.
         if self.locator.lookup is None or self.locator.result() is not None:
             return 0
         return self.locator.repeat_ns()

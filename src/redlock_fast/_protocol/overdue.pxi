@@ -20,7 +20,7 @@ cdef inline bint _is_patient(Round round) noexcept:
 cdef int64_t _ttl_share_ns(Round round, Timeouts timeouts) noexcept:
     """The patience that leaves a lock most of its validity."""
     if round.row.sets_expiry and not round.row.advisory and not timeouts.uniform:
-        return round.ttl_ms * 1_000_000 // 3
+        return round.ttl_ms * 1_000_000 // ROUND_SHARE
     return timeouts.patience_ns
 
 

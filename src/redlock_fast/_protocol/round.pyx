@@ -21,6 +21,8 @@ from redlock_fast._protocol.wire cimport INTEGER, OK, put_script, put_set
 
 from redlock_fast._protocol import rules
 
+cdef enum:
+    UNDECIDED = 0       # as in `rules`, and as a new `Tally` has it
 cdef int NO_QUORUM = rules.NO_QUORUM
 
 # Outcome words by the number of `Outcome`.
@@ -202,10 +204,10 @@ cdef class Round:
             tally.failed[item] += 1
         if now:
             self.parts[master].heard_ns = now
-        if tally.verdict[item] == 0:
+        if tally.verdict[item] == UNDECIDED:
             still_open = self.master_count - tally.yes[item] - tally.no[item] - tally.failed[item]
             tally.verdict[item] = self._judge(item, still_open)
-            if tally.verdict[item] != 0:
+            if tally.verdict[item] != UNDECIDED:
                 tally.undecided -= 1
                 if tally.undecided == 0:
                     self._end()
@@ -260,7 +262,7 @@ cdef class Round:
         """End without the masters that have not answered. BLOCKED needs no client's lock."""
         cdef int item
         for item in range(self.item_count):
-            if self.tally.verdict[item] == 0:
+            if self.tally.verdict[item] == UNDECIDED:
                 self.tally.verdict[item] = self._judge(item, 0)
         self.tally.undecided = 0
         self.ending = ending

@@ -3,6 +3,8 @@
 cimport cython
 from libc.stdint cimport uint32_t
 
+cdef int _UNDECIDED, _YES, _NO, _NO_QUORUM
+
 cpdef int quorum(int n) noexcept
 cpdef long long ns_of(long long ms) noexcept
 

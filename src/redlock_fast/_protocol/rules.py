@@ -26,6 +26,16 @@ UNDECIDED = 0
 YES = 1
 NO = 2
 NO_QUORUM = 3
+# The same as C integers, which other modules cannot import.
+_UNDECIDED, _YES, _NO, _NO_QUORUM = UNDECIDED, YES, NO, NO_QUORUM
+
+# Shares of a ttl, as divisors. A lock is renewed after the first; the native renewer steps in after
+# the second; and a caller's round waits for the third at most. They affect no lock's safety, but:
+#   1 / RENEW < 1 / NATIVE_RENEW < 1, or the native renewer runs for every lock, or too late;
+#   1 / RENEW + 1 / ROUND < 1, so that a holder whose `extend` fails at that pace has time to stop.
+RENEW_SHARE = 3
+NATIVE_RENEW_SHARE = 2
+ROUND_SHARE = 3
 
 
 def quorum(n: int) -> int:
@@ -50,14 +60,14 @@ def acquire_verdict(yes: int, no: int, still_open: int, n: int) -> int:
     """
     q = quorum(n)
     if yes >= q:
-        return 1
+        return _YES
     if yes + still_open >= q:
-        return 0
+        return _UNDECIDED
     if yes + no >= q:
-        return 2
+        return _NO
     if yes + no + still_open < q:
-        return 3
-    return 0
+        return _NO_QUORUM
+    return _UNDECIDED
 
 
 def holder_verdict(yes: int, no: int, still_open: int, n: int) -> int:
@@ -68,19 +78,19 @@ def holder_verdict(yes: int, no: int, still_open: int, n: int) -> int:
     """
     q = quorum(n)
     if yes >= q:
-        return 1
+        return _YES
     if no > n - q:
-        return 2
+        return _NO
     if yes + still_open < q and no + still_open <= n - q:
-        return 3
-    return 0
+        return _NO_QUORUM
+    return _UNDECIDED
 
 
 def drift_ns(ttl_ns: int, factor: float) -> int:
     """What to allow for the error of the client's and of a server's clock over `ttl_ns`.
 
-    `factor` of it, rounded up, and 2 ms: the page's allowance for the resolution of a server's
-    expiry (1 ms) and of a client's clock, as the clients in the field have it too.
+    `factor` of it, rounded up, and 2 ms for the resolution of a server's
+    expiry (1 ms) and of a client's clock, as other Redlock clients allow.
     """
     share = ttl_ns * factor
     whole = int(share)

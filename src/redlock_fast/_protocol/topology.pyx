@@ -27,6 +27,7 @@ from redlock_fast._protocol.slots cimport SLOTS, is_same_cluster, slot_of
 from redlock_fast._protocol.stats cimport NodeStats
 from redlock_fast._protocol.wire cimport buf_free
 
+from redlock_fast._protocol import rules
 from redlock_fast.errors import ConfigurationError
 
 cdef str NO_REPLY = "no answer in time"
@@ -142,9 +143,10 @@ cdef class Topology:
     cdef bint is_idle(self, int64_t now) noexcept:
         """Is every node ready and prompt, with nothing to send?"""
         cdef int i
-        for i in range(self.n if self.sharded else 0):
-            if (<Master> self.master_at[i]).has_waiting():
-                return False
+        if self.sharded:
+            for i in range(self.n):
+                if (<Master> self.master_at[i]).has_waiting():
+                    return False
         for i in range(self.node_count):
             if _needs_tick(<Node> self.node_at[i], now):
                 return False
@@ -156,9 +158,10 @@ cdef class Topology:
         for i in range(self.node_count):
             if _is_deleting(<Node> self.node_at[i]):
                 return True
-        for i in range(self.n if self.sharded else 0):
-            if (<Master> self.master_at[i]).has_waiting():
-                return True
+        if self.sharded:
+            for i in range(self.n):
+                if (<Master> self.master_at[i]).has_waiting():
+                    return True
         return False
 
     cpdef uint32_t ready(self, int64_t now) noexcept:

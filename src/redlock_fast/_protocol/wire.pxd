@@ -58,6 +58,7 @@ cdef class Replies:
     cdef bytes status               # text of the last STATUS
     cdef readonly str kind          # kind of the last ERROR
     cdef readonly str text          # what to tell of the last ERROR or ODD
+    cdef bint is_withheld           # that ERROR has no known phrase, so `text` says little
     cdef int begin(self) except -1
     cdef int add(self, const char* p, size_t n) except -1
     cdef int parse(self) except -1

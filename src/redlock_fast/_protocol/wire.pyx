@@ -191,6 +191,7 @@ cdef class Replies:
             text = (text if type(text) is str else str(value))[:MAX_TEXT]
             self.kind = error_kind(text)
             self.text = error_text(self.kind, text)
+            self.is_withheld = _known_text(self.kind, text) is None
             self.redirect = text if self.kind in ("MOVED", "ASK") else None
             self.integer = _ms_left(text) + 1 if self.kind == "QUARANTINED" else 0
             return ERROR

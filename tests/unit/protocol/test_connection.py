@@ -446,7 +446,9 @@ def test_each_state_is_followed_by_what_the_table_says(state: int) -> None:
 
 
 # The others are not sent to a standalone server; integration/topologies has them.
-USUAL = STEPS[: [step.name for step in STEPS].index("CLIENT KILL")]
+USUAL = [
+    step for step in STEPS.values() if step.words and step.name not in ("PING", "CLUSTER SLOTS")
+]
 
 
 def greet_until(part: int) -> Engine:

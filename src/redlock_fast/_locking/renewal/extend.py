@@ -110,10 +110,11 @@ def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
     finally:
         end_turn(holds, turn)
     _retry_rest(session, holds, outcomes)
-    for hold in holds if session.settings.servers_decide else ():
-        is_overdue = hold.state is HELD and session.expiry_of(hold).overdue
-        if is_overdue and may_warn(session.warned, _OVERDUE, session.driver.now()):
-            log_lock(hold.name, _OVERDUE)
+    if session.settings.servers_decide:
+        for hold in holds:
+            is_overdue = hold.state is HELD and session.expiry_of(hold).overdue
+            if is_overdue and may_warn(session.warned, _OVERDUE, session.driver.now()):
+                log_lock(hold.name, _OVERDUE)
 
 
 def _retry_rest(

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from redlock_fast._locking.plan import AnyRound, Plan, Wait
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.rules import FOREVER, UNDECIDED
 
 
 class Jobs:
@@ -52,7 +52,7 @@ class Jobs:
     def undecided(self, plan: Plan[None]) -> int:
         """How many items of the round that a plan waits for have no verdict yet."""
         step = self.running.get(plan)
-        return step.verdicts().count(0) if isinstance(step, Round) else 0
+        return step.verdicts().count(UNDECIDED) if isinstance(step, Round) else 0
 
     def end_if_partly_decided(self, plan: Plan[None]) -> None:
         """Abandon the round of a plan if only some items have a verdict. `resume` then goes on."""

@@ -74,7 +74,8 @@ class Renewals:
             if batch.deadline_ns <= now:
                 batch.deadline_ns = _report_expired(session, batch.holds, now)
             if batch.plan is not None:
-                if batch.check_ns <= now:  # a lock without a quorum must not cost the others theirs
+                # Confirmed locks would expire if they waited for one that gets no quorum.
+                if batch.check_ns <= now:
                     jobs.end_if_partly_decided(batch.plan)
                     batch.check_ns = _next_check_ns(batch, now)
                 in_flight[batch.group] += jobs.undecided(batch.plan)

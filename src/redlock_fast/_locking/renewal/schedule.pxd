@@ -6,7 +6,7 @@ from redlock_fast._locking.hold cimport Hold
 from redlock_fast._protocol.round cimport Round
 from redlock_fast._protocol.rules cimport ns_of
 
-cdef int64_t FOREVER, _EARLY, _REPAIR_NS
+cdef int64_t FOREVER, RENEW_SHARE, _EARLY, _REPAIR_NS
 cdef uint32_t ALL_MASTERS
 
 cdef class Row:
@@ -24,7 +24,7 @@ cdef class Schedule:
 
     cpdef int64_t add(self, Hold hold, Expiry expiry, int64_t now) except? -1
 
-    @cython.locals(third=int64_t, left=int64_t, pause=int64_t, due=int64_t)
+    @cython.locals(reserve=int64_t, left=int64_t, pause=int64_t, due=int64_t)
     cpdef extended(self, Hold hold, int64_t now)
     cpdef retry(self, Hold hold, int64_t now)
 

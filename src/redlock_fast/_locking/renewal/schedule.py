@@ -15,7 +15,7 @@ import cython
 from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.renewal.expiry import Expiry
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, ns_of
+from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, RENEW_SHARE, ns_of
 
 # A renewal is made earlier by up to this share of the ttl, together with others.
 _EARLY: Final = 48
@@ -64,7 +64,7 @@ class Schedule:
 
     def add(self, hold: Hold, expiry: Expiry, now: int) -> int:
         """Look at a lock when a third of what is left of it is over. Returns when to wake up."""
-        expiry.due_ns = now + (hold.deadline_ns - now) // 3
+        expiry.due_ns = now + (hold.deadline_ns - now) // RENEW_SHARE
         self.young[hold] = expiry
         self.young_ns = min(self.young_ns, expiry.due_ns)
         # The last replies to its grant may still be to come, so one later check serves all locks.
@@ -79,10 +79,10 @@ class Schedule:
 
     def extended(self, hold: Hold, now: int) -> None:
         """Set the next renewal of a lock whose extension was confirmed `now`."""
-        third = ns_of(hold.ttl_ms) // 3
+        reserve = ns_of(hold.ttl_ms) // RENEW_SHARE * (RENEW_SHARE - 1)  # left at the next renewal
         left = hold.deadline_ns - now
         # Counted from when the extension began: slow masters must not make the next one late, too.
-        pause = left - 2 * third if left > 2 * third else left // 8
+        pause = left - reserve if left > reserve else left // 8
         # Locks that were acquired together are spread out, by up to an eighth of that.
         due = now + pause - pause // 512 * (self.serial * 37 % 64)
         self.serial += 1
@@ -157,7 +157,9 @@ class Schedule:
                 if hold.expiry is not None and hold.expiry.due_ns > now:
                     self.put(hold, now, now)
                 age = now - hold.granted_ns
-                if age >= ns_of(hold.ttl_ms) // 3:  # ordinary renewals are as frequent from here on
+                if (
+                    age >= ns_of(hold.ttl_ms) // RENEW_SHARE
+                ):  # ordinary renewals are as frequent now
                     self.partial.pop(hold, None)
                     continue
                 due = self.partial[hold] = now + age

@@ -64,9 +64,10 @@ def _pass_on(session: Session, hold: Hold) -> None:
 
 def check_deadlock(session: Session, name: str | bytes, key: bytes, now: int) -> None:
     """Raise, or warn, if the caller is about to wait without a limit for its own renewed lock."""
-    for owner in (session.driver.caller(), current_owner()) if session.owners else ():
-        if is_reading(session, owner, key):
-            warn_of_deadlock(session, name, now)
+    if session.owners:
+        for owner in (session.driver.caller(), current_owner()):
+            if is_reading(session, owner, key):
+                warn_of_deadlock(session, name, now)
     hold: Hold | None = session.queues.holds.get(key)
     if hold is None or hold.holder is None or hold.expiry is None or not hold.expiry.renewed:
         return

@@ -206,7 +206,7 @@ class Position:
     def _make_entry(self, number: int, early: bool, now: int) -> None:
         servers = self.servers
         servers.client_id = servers.client_id or servers.settings.token()[-24:]
-        # Readers have an id of their own, and so a channel: a local writer may wait too.
+        # A writer of this client may be queued too, so readers need another ID and channel.
         client_id = servers.client_id[::-1] if self.shared else servers.client_id
         if early and now < servers.short_holds.get(self.key, 0):
             client_id = EARLY + client_id[len(EARLY) :]

@@ -243,7 +243,7 @@ class Waiter(QueueEntry):
         if self.ready:
             self.offer = self.ready.pop()
             return TRYING
-        # While the queue fails, all its clients would race at each release.
+        # If the servers' queue has failed, do not subscribe: each release would wake all clients.
         if remote and not (position.entry and position.state is FAILED):
             self.listens = True
             self.session.driver.subscriber.pipelined(partial(queue.subscribe, now))
@@ -353,8 +353,9 @@ class Waiter(QueueEntry):
                 watch.begin_attempt()
             now = yield round
         finally:
-            for watch in watches if now >= self.call.limit_ns else ():
-                watch.due_ns = 0  # for the next caller
+            if now >= self.call.limit_ns:
+                for watch in watches:
+                    watch.due_ns = 0  # for the next caller
         if now >= self.call.limit_ns:
             return
         free = []
@@ -428,10 +429,11 @@ class Waiter(QueueEntry):
         if queue.failure is not None or queue.position.state is FAILED:
             return False
         now = self.session.driver.now()
-        for watch in queue.watches if queue.position.state is not BEHIND else ():
-            hold = self.session.queues.local_hold(watch.key, now)
-            if not watch.remote and (hold is None or hold.state is not HELD):
-                return False
+        if queue.position.state is not BEHIND:
+            for watch in queue.watches:
+                hold = self.session.queues.local_hold(watch.key, now)
+                if not watch.remote and (hold is None or hold.state is not HELD):
+                    return False
         return True
 
     def _on_grant(self, hold: Hold, now: cython.longlong) -> None:
