@@ -12,6 +12,7 @@ cdef class TaskDriver(Driver):
     cdef readonly AsyncioRunner io
     cdef readonly object loop   # kept after the close, to report losses
     cdef readonly MaintenanceThread maintenance
+    cdef object background      # runs that thread's rounds
     cdef object session         # a weak reference
     cdef set plans              # those that run
     cdef set waits              # what tasks wait for

@@ -29,6 +29,7 @@ from redlock_fast._protocol.round cimport Round
 
 from redlock_fast._drivers.connections import connecting, draining
 from redlock_fast._drivers.providers import start_providers
+from redlock_fast._io.asyncio_runner import BackgroundRounds
 from redlock_fast._io.resolver import ask
 from redlock_fast._locking.by_token import await_delete
 from redlock_fast._locking.waiting.contend import contend
@@ -90,6 +91,7 @@ cdef class TaskDriver(Driver):
     def __init__(self, Engine engine not None):
         self.engine = engine
         self.io = AsyncioRunner(engine, ref(self))
+        self.background = BackgroundRounds(self.io)
         self.subscriber = Subscriber(engine)
         self.maintenance = MaintenanceThread(self)
         self.plans = set()
@@ -342,8 +344,8 @@ cdef class TaskDriver(Driver):
                 if step is None:
                     self.io.catch_up()
                 else:
-                    step.wake = self.io.interrupt
-                    self.io.run_any(step.new, step.open, 0 if step.notified else step.until_ns)
+                    step.wake = self.background.interrupt
+                    self.background.run(step.new, step.open, 0 if step.notified else step.until_ns)
                     step.wake, step.notified = None, False
                 step = advance(plan, clock_ns(), &ended)
         finally:
@@ -371,7 +373,7 @@ cdef class TaskDriver(Driver):
         session.close()
         try:
             self.io.shutdown()
-            self.io.interrupt()
+            self.background.interrupt()
             self.maintenance.join()
             for wait in list(self.waits):
                 wait.notify()

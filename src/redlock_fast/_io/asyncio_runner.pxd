@@ -60,7 +60,7 @@ cdef class AsyncioRunner:
     cdef readonly bint closed       # new rounds are refused
     cdef RoundQueue queue
     cdef set listeners              # asyncio futures that the next run of the reactor resolves
-    cdef Parker parker              # of the thread in `run_any`
+    cdef Parker parker              # of the thread in `BackgroundRounds.run`
     # the event loop
     cdef object loop                # None: not bound yet
     cdef int epoch                  # counts the changes of `loop`

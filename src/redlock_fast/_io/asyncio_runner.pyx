@@ -26,15 +26,12 @@ from redlock_fast.errors import ClosedError
 
 include "round_future.pxi"
 include "round_queue.pxi"
+include "background_rounds.pxi"
 
 cdef enum:
     MAX_RESUMED = 256       # tasks per callback, so that the loop's other work is not starved
 # How long to wait for the client's lock, which another thread holds for the length of a fork.
 cdef int64_t LOCK_NS = 5_000_000_000
-# The loop may be blocked, so `run_any` also reads the sockets itself, after a quarter of the time
-# that its latest round has lasted, and within these bounds.
-cdef int64_t POLL_LEAST_NS = 500_000
-cdef int64_t POLL_MOST_NS = 20_000_000
 
 
 def _throw(exc):
@@ -352,46 +349,6 @@ cdef class AsyncioRunner:
             self.reactor.sockets.send(False)
             self.reactor.sockets.set_alarm()
         return 0
-
-    # -- rounds of the maintenance thread ----------------------------------------------------------
-
-    def run_any(self, list new, dict started, int64_t until_ns):
-        """Start the `new` rounds, move them to `started`, wait once, and remove the ended ones.
-
-        For one thread other than the loop's. The wait also ends at `until_ns`, or by `interrupt`.
-        The caller must abandon the rounds that it leaves open.
-        """
-        cdef Round round
-        cdef int64_t now, latest = 0
-        if new:
-            self._lock()
-            try:
-                while new:
-                    started[new[0]] = None
-                    self.engine.start(new.pop(0), clock_ns())
-            finally:
-                self.reactor.lock.give()
-            self.catch_up()
-        now = clock_ns()
-        for round in started:
-            latest = max(latest, round.start_ns, round.asked_ns)
-            if round.ended:
-                until_ns = now
-        if until_ns > now:
-            pause_ns = min(max((now - latest) // 4, POLL_LEAST_NS), POLL_MOST_NS)
-            self.parker.park(min(pause_ns, until_ns - now))
-        self.catch_up()
-        self._lock()
-        try:
-            for round in [round for round in started if round.ended]:
-                self.engine.finish(round)
-                del started[round]
-        finally:
-            self.reactor.lock.give()
-
-    def interrupt(self):
-        """End the current or the next wait of `run_any`."""
-        self.parker.unpark()
 
     # -- without a round ---------------------------------------------------------------------------
 

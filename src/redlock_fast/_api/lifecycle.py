@@ -1,0 +1,228 @@
+"""The settings of a client, and its sessions: a new one follows a fork, and a reopening."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import Any, Self, SupportsIndex
+
+from redlock_fast._api import arguments
+from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._api.lock import BaseLock
+from redlock_fast._api.signatures import CONSTRUCTOR
+from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_masters
+from redlock_fast._locking import batch
+from redlock_fast._locking.label import check_owner, owner_field
+from redlock_fast._locking.plan import Plan
+from redlock_fast._locking.request import Settings
+from redlock_fast._locking.session import Session
+from redlock_fast._locking.traces import Traces
+from redlock_fast._platform.clock import wall_us
+from redlock_fast._platform.entropy import draw_jitter, draw_tokens
+from redlock_fast._platform.forks import generation, tell_of_forks
+from redlock_fast._protocol.engine import Engine
+from redlock_fast._protocol.rules import MAX_MS, NS_PER_MS
+from redlock_fast._protocol.timeouts import Timeouts
+
+
+def _timeouts(master: Milliseconds | Timeouts | None, connect: Milliseconds | None) -> Timeouts:
+    """Check the two timeouts. Drop-ins pass their own `Timeouts` for the first."""
+    if isinstance(master, Timeouts):
+        return master
+    connect_ms = None
+    if connect is not None:
+        connect_ms = arguments.milliseconds("connect_timeout", connect, least=1)
+    if master is None:
+        return Timeouts.adaptive(connect_ms)
+    return Timeouts.fixed(arguments.milliseconds("master_timeout", master, least=1), connect_ms)
+
+
+class ClientLifecycle:
+    """The part of a client that owns its `Session`. Arguments: see `redlock_fast.Redlock`."""
+
+    __signature__ = CONSTRUCTOR
+
+    _session: Session
+    _settings: Settings
+    _lock_type: type[BaseLock]
+    _group_type: Any
+    _options: Sequence[MasterOptions]
+    _inherited: list[Session]  # of parent processes: a fork may have come within their calls
+    _late: dict[Session, SimpleNamespace]  # for a closed one: a new `session`, and its `users`
+    _timeouts: Timeouts
+    _owner: bool | str
+    _prefix: bytes
+    _confirm: bool
+    _keep_gil: bool
+    _entries: int  # open with statements on the client
+    _quarantine: tuple[bytes, bytes, bytes] | None  # see `Quarantine`
+    _fence_from_clock: bool
+
+    def __init__(
+        self,
+        masters: MasterSpec | Sequence[MasterSpec],
+        *,
+        retries: SupportsIndex = 3,
+        retry_delay: Milliseconds = 200,
+        clock_drift_factor: float = 0.01,
+        master_timeout: Milliseconds | None = None,
+        connect_timeout: Milliseconds | None = None,
+        confirm_release: bool = True,
+        quarantine: bool = False,
+        max_ttl: Milliseconds = 60_000,
+        fence_from_clock: bool = False,
+        keep_gil: bool = True,
+        owner: bool | str | None = False,
+        prefix: str | bytes = "",
+    ) -> None:
+        self._options = parse_masters(masters)
+        self._timeouts = _timeouts(master_timeout, connect_timeout)
+        max_ttl_ms = arguments.milliseconds("max_ttl", max_ttl, least=1)
+        self._fence_from_clock = arguments.flag("fence_from_clock", fence_from_clock)
+        count_from = b"0" if fence_from_clock else b""
+        self._quarantine = None
+        if arguments.flag("quarantine", quarantine):
+            lasts_ms = max_ttl_ms + max_ttl_ms // 10  # clocks differ
+            self._quarantine = b"%d" % max_ttl_ms, b"%d" % lasts_ms, count_from
+        self._settings = Settings(
+            retries=arguments.count("retries", retries),
+            retry_delay_ns=arguments.milliseconds("retry_delay", retry_delay) * NS_PER_MS,
+            drift_factor=arguments.drift_factor(clock_drift_factor),
+            draw=draw_tokens,
+            jitter=draw_jitter,
+            max_ttl_ms=max_ttl_ms if quarantine else MAX_MS,
+        )
+        self._confirm = arguments.flag("confirm_release", confirm_release)
+        self._keep_gil = arguments.flag("keep_gil", keep_gil)
+        self._owner = check_owner(owner)
+        self._prefix = arguments.key_prefix(prefix)
+        self._inherited = []
+        self._late = {}
+        self._set_up(False)
+        tell_of_forks(self)
+
+    def _set_up(self, closed: bool, previous: Session | None = None) -> None:
+        """Make all that belongs to one process, and that ends when the client is closed.
+
+        Args:
+            previous: a closed session to continue, unless another thread replaces it first.
+        """
+        session = self._new_session(self._options, self._timeouts, closed)
+        if self._session is not None and self._session.traces is not None:
+            session.traces = Traces(self._session.traces.trace)
+        if previous is not None:
+            if previous is not self._session:
+                return
+            session.engine.counters = previous.engine.counters
+            session.handed, session.handed_ns = previous.handed, previous.handed_ns
+            session.notified, session.notified_ns = previous.notified, previous.notified_ns
+        self._keep_driver(session.driver)  # no Python code runs between the check and the end
+        self._session = session
+
+    def _new_session(
+        self, options: Sequence[MasterOptions], timeouts: Timeouts, closed: bool
+    ) -> Session:
+        engine = Engine(options, timeouts, draw_jitter, self._quarantine)
+        driver = self._make_driver(engine)
+        session = Session(engine, self._settings, driver, wall_us)
+        session.closed = closed
+        session.owner = owner_field(self._owner)
+        driver.serve(session)
+        return session
+
+    def _make_driver(self, engine: Engine) -> Any:
+        """Make a driver of the facade's type."""
+        raise NotImplementedError
+
+    def _keep_driver(self, driver: Any) -> None:
+        """Set `_driver`, `_lock_type` and `_group_type`."""
+        raise NotImplementedError
+
+    def _enter(self) -> None:
+        """Begin a with statement on the client, which opens a closed one again."""
+        session = self._current()
+        while session.closed:
+            self._set_up(False, session)
+            session = self._current()
+        self._entries += 1
+
+    def _leave(self) -> bool:
+        """End a with statement. Returns whether it was the last, which closes the client."""
+        self._entries = max(self._entries - 1, 0)
+        return not self._entries
+
+    def _after_fork(self) -> None:
+        """In a forked child: begin anew, and leave the parent's connections and locks to it."""
+        inherited = self._session
+        inherited.driver.close_after_fork()
+        self._inherited.append(inherited)
+        self._set_up(inherited.closed)
+
+    def _retarget(
+        self, options: Sequence[MasterOptions], timeouts: Timeouts, closed: bool
+    ) -> tuple[Sequence[MasterOptions], Timeouts]:
+        """Start anew on other masters, for `testing.redirect`. Returns the previous arguments."""
+        previous = self._options, self._timeouts
+        self._options, self._timeouts = options, timeouts
+        self._set_up(closed)
+        return previous
+
+    def _set_tracer(self, trace: Callable[..., object]) -> None:
+        """Have a tracer told of calls that acquire, and of locks that have ended: see `traces`."""
+        self._current().traces = Traces(trace)
+
+    def _current(self) -> Session:
+        """The session of this process. A child that C code has forked makes its own here."""
+        generation()
+        return self._session
+
+    def _client_per_master(self) -> list[Self]:
+        """A client like this one for each master.
+
+        Raises:
+            ValueError: this one has no quarantine.
+        """
+        if self._quarantine is None:
+            raise ValueError("enroll() is for clients with quarantine=True")
+        timeouts: Any = self._timeouts
+        if not timeouts.patience_ns:
+            longest_ms = max(timeouts.slow_ns, timeouts.connect_ns) // NS_PER_MS
+            timeouts = Timeouts.fixed(longest_ms, longest_ms)
+        clients = []
+        options: Any  # which the constructor takes in place of a URL
+        for options in self._options:
+            client = type(self).__new__(type(self))
+            ClientLifecycle.__init__(  # a subclass may have another constructor
+                client,
+                options,
+                master_timeout=timeouts,
+                quarantine=True,
+                max_ttl=self._settings.max_ttl_ms,
+                fence_from_clock=self._fence_from_clock,
+            )
+            clients.append(client)
+        return clients
+
+    def _plan_late_release(self, locks: list[BaseLock]) -> tuple[Any, Plan[list[bool]]]:
+        """Release the locks of a block that has outlasted `close`.
+
+        Returns:
+            A session whose driver is to run the plan, and which all such blocks share; and the
+            plan. `_end_late_release` must follow.
+        """
+        closed = locks[0]._session
+        options = [master.options for master in closed.engine.topology.masters]
+        plan = batch.release_many(closed, [lock._hold for lock in locks], True)
+        while (late := self._late.get(closed)) is None:  # other threads may come in meanwhile
+            session = self._new_session(options, closed.engine.timeouts, False)
+            self._late.setdefault(closed, SimpleNamespace(session=session, users=0))
+        late.users += 1
+        return late.session, plan
+
+    def _end_late_release(self, locks: list[BaseLock]) -> bool:
+        """Was that the last user of its session, which is then to be closed?"""
+        late = self._late[locks[0]._session]
+        late.users -= 1
+        if not late.users:
+            del self._late[locks[0]._session]
+        return not late.users
