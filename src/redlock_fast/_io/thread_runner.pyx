@@ -79,7 +79,7 @@ cdef class ThreadRunner:
         cdef int64_t now, checked, posts = -1, blocked_ns = 0
         cdef int64_t process = process_now()
         cdef object hub = main_hub()
-        cdef bint may_keep = self.keep_gil and round.item_count == 1     # a batch takes many round trips
+        cdef bint may_keep = self.keep_gil and round.item_count == 1    # a batch takes long
         self.enter()
         try:
             now = checked = self._start(round, hub is not None)
@@ -139,7 +139,7 @@ cdef class ThreadRunner:
         try:
             if not self._prepare(round, &now):
                 return now
-            if round.combined and self.engine.active_rounds and not green:      # greenlets post later
+            if round.combined and self.engine.active_rounds and not green:  # greenlets post later
                 self.reactor.sockets.dequeue()
             self.engine.start(round, now)
             (<Waiter*> round.waiter).notified = self.closed
@@ -304,7 +304,9 @@ cdef class ThreadRunner:
             self.reactor.sockets.send(False)
         elif self.reactor.sockets.pending:
             with nogil:
-                self.reactor.sockets.send(self.engine.active_rounds > 1 and self.greenlets.leader == NULL)
+                self.reactor.sockets.send(
+                    self.engine.active_rounds > 1 and self.greenlets.leader == NULL
+                )
 
     cdef int _wait(self, Waiter* w, int64_t until) except -1:
         """Send, and wait once, in a thread or in a greenlet."""

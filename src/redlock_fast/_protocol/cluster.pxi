@@ -227,8 +227,8 @@ cdef class Cluster(Master):
         """That of a single item's node; a batch waits for each node that has not failed."""
         cdef ClusterNode node
         if not self.by_endpoint:    # a seed that has failed before this round may be back
-            has_failed = self.health.failures and round.awaits_quorum and self.looked_ns >= round.start_ns
-            return UNAVAILABLE if has_failed else SOON
+            has_looked = round.awaits_quorum and self.looked_ns >= round.start_ns
+            return UNAVAILABLE if has_looked and self.health.failures else SOON
         if round.item_count == 1:
             node = self._owner(round.key_of(0))
             return UNAVAILABLE if node is None else node.readiness(now)

@@ -132,8 +132,8 @@ cdef class Engine:
         # A renewal asks only the masters that have its key. The others must reconnect all the same.
         if round.asked != (<uint64_t> 1 << self.n) - 1:
             for i in range(self.n):
-                if not round.asked >> i & 1 and (<Master> self.topology.master_at[i]).needs_dial(now):
-                    self.redials = True
+                if not round.asked >> i & 1:
+                    self.redials |= (<Master> self.topology.master_at[i]).needs_dial(now)
         if round.command == COUNTER:
             self.quarantine.forget_ended(now)
         if round.must_arrive or not self._awaits_connections(round, now):
@@ -496,7 +496,9 @@ cdef class Engine:
     cpdef int64_t next_ns(self) noexcept:
         """When a tick is due, even if nothing arrives."""
         cdef int64_t at = self.open.after.due_ns
-        cdef bint retries = self.unready_mask or self.active_rounds and parks_commands(self.topology)
+        cdef bint retries = self.unready_mask or (
+            self.active_rounds and parks_commands(self.topology)
+        )
         cdef int i
         for i in range(self.topology.node_count):
             at = min(at, _node_ns(self, <Node> self.topology.node_at[i], retries))

@@ -9,7 +9,7 @@ cdef inline bint _awaits(Round round, int i) noexcept:
     """May this master still vote in the round?"""
     if not (round.asked & ~round.closed) >> i & 1:
         return False
-    return round.unready_mask >> i & 1 or round.parts[i].in_flight or round.parts[i].queued < round.item_count
+    return round.unready_mask >> i & 1 or round.parts[i].in_flight or _has_more(round, i)
 
 
 cdef inline bint _is_patient(Round round) noexcept:
@@ -122,7 +122,9 @@ cdef int _time_out(Round round, list masters, Timeouts timeouts, int64_t now) ex
             continue
         readiness = master.readiness(round, now)
         round.interrupted |= round.must_arrive and readiness == SOON
-        if not (round.awaits_quorum and readiness == AVAILABLE) and master.explain_timeout(round, now):
+        if round.awaits_quorum and readiness == AVAILABLE:
+            continue
+        if master.explain_timeout(round, now):
             round.overdue |= <uint32_t> 1 << master.index
     round.unready_mask = 0
     round.give_up(round.ending)

@@ -171,7 +171,8 @@ cdef class Round:
         if self.script == NO_SCRIPT:
             return put_set(b, self.key_of(item), self.token_of(item), self.ttl_ms)
         return put_script(
-            b, call_of(self.script, full), self.key_of(item), self.token_of(item), number, self.min_fence
+            b, call_of(self.script, full), self.key_of(item), self.token_of(item), number,
+            self.min_fence,
         )
 
     cdef Meaning* note_count(self, int master, int item, int64_t count) except? NULL:
@@ -382,7 +383,9 @@ cpdef Round new_round(int command, int n, list keys, list tokens, int64_t ttl_ms
     return round
 
 
-cpdef Round single_round(int command, int n, bytes key, bytes token, int64_t ttl_ms, uint32_t asked):
+cpdef Round single_round(
+    int command, int n, bytes key, bytes token, int64_t ttl_ms, uint32_t asked
+):
     """A `Round` of one item."""
     cdef Round round = Round.__new__(Round)
     round.item_count = 1
@@ -411,7 +414,9 @@ cdef Round deletes_of(Round round, list items):
     if round.must_arrive:
         return round
     if round.item_count == 1:
-        return single_round(round.row.undone_by, round.master_count, round.key, round.token, -1, asked)
+        return single_round(
+            round.row.undone_by, round.master_count, round.key, round.token, -1, asked
+        )
     keys, tokens = round.keys, round.tokens
     if items is not None:
         keys = [keys[j] for j in items]
