@@ -47,7 +47,6 @@ Options.closure_freelist_size = 1024  # as many coroutines of one kind may well 
 
 DIRECTIVES = {
     "language_level": 3,
-    "embedsignature": True,
     "auto_pickle": False,  # no compiled class is pickled, and it is a quarter of the build time
     "annotation_typing": False,  # annotations are for type checkers; C types stand in the .pxd
     "linetrace": TRACE,

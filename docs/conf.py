@@ -39,12 +39,12 @@ html_show_sphinx = False
 
 
 def format_docstring(_app: Sphinx, *event: Any) -> None:
-    """Convert a docstring to reStructuredText, without the signature that Cython puts first.
+    """Convert a docstring to reStructuredText.
 
     As an extension, napoleon would take the text before a property's first colon for its type.
     """
     lines = event[-1]
-    text = re.sub(r"\A\w+\.\w+[(:].*\n+", "", "\n".join(lines))
+    text = "\n".join(lines)
     # Indented examples are left out: those of the guides are complete, and tests run them.
     text = re.sub(r"^(\S.*\n)\n(    .*\n)+", r"\1", text, flags=re.MULTILINE)
     style = Config(napoleon_use_ivar=True, napoleon_use_param=False, napoleon_use_rtype=False)

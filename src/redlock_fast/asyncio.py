@@ -86,11 +86,31 @@ class Lock(BaseLock):
     _cancellation: Cancellation | None
 
     async def release(self, *, confirm: bool | None = None) -> bool:
-        """Release the lock; see `Redlock.release`."""
+        """Release the lock on every master.
+
+        If masters do not reply, or the task is cancelled, the keys are deleted in the
+        background; see `Lock.release_pending`.
+
+        Args:
+            confirm: whether to wait for the replies; by default, the client's `confirm_release`.
+
+        Returns:
+            False if the lock was lost or already released.
+        """
         return await _redlock(self._client).release(self, confirm=confirm)
 
     async def extend(self, ttl: Milliseconds | None = None) -> bool:
-        """Extend the lock in one round; see `Redlock.extend`."""
+        """Let the lock expire `ttl` milliseconds from now, even if that is sooner than before.
+
+        Args:
+            ttl: by default, the lock's current ttl.
+
+        Returns:
+            False if the lock is lost or released.
+
+        Raises:
+            NoQuorum: no quorum of replies; the lock stays held until `remaining()` says 0.
+        """
         return await _redlock(self._client).extend(self, ttl)
 
     async def __aenter__(self) -> Self:
@@ -194,9 +214,26 @@ class _Redlock(BaseClient):
         fence: bool = False,
         fair: bool = False,
     ) -> Lock | None:
-        """Acquire the lock of a resource; None if another caller holds it.
+        """Acquire a lock.
 
-        Arguments and errors: see `redlock_fast.Redlock.acquire`.
+        Args:
+            resource: name of the lock and Redis key: str (UTF-8) or bytes, 1 byte to 64 KiB.
+            ttl: expiry of the key, in milliseconds or a `timedelta`. An int below 1000 gets a
+                `ShortTTLWarning`.
+            wait: how long to wait for the lock, in milliseconds; 0 for one attempt, `math.inf` for
+                no limit. By default the client's `retries` decide, which take up to 600 ms.
+            renew: renew the lock until it is released.
+            fence: get a fencing token, `Lock.fence`. The client needs `quarantine`.
+            fair: never pass a waiting client, at the cost of a round trip.
+
+        Returns:
+            The lock, or None if another caller holds it.
+
+        Raises:
+            NoQuorum: too few masters gave a usable reply in time to the last attempt.
+            ClosedError: the client is closed, or was closed meanwhile.
+            RuntimeError: an unlimited wait for this task's own lock would deadlock.
+            TypeError, ValueError: an argument is invalid. Nothing was sent.
         """
         key = resource_key(resource, self._prefix)
         request = self._request(ttl, wait, renew, max_hold=None, fence=fence, fair=fair)
@@ -204,19 +241,37 @@ class _Redlock(BaseClient):
         return lock
 
     async def extend(self, lock: Lock, ttl: Milliseconds | None = None) -> bool:
-        """Extend a lock to `ttl` ms from now, in one round; False: it is lost.
+        """Let a lock expire `ttl` milliseconds from now, even if that is sooner than before.
 
-        Arguments and errors: see `redlock_fast.Redlock.extend`.
+        Args:
+            ttl: by default, the lock's current ttl.
+
+        Returns:
+            False if the lock is lost or released.
+
+        Raises:
+            NoQuorum: no quorum of replies; the lock stays held until `remaining()` says 0.
+            ValueError: the lock is another client's, or the ttl is invalid.
+            ClosedError: the client is closed.
         """
         steps = self._plan_extend([lock], ttl, False)
         return steps is not None and (await self._driver.drive(steps))[0]
 
     async def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
-        """Release a lock on every master; True: it was ours until now.
+        """Release a lock on every master.
 
-        Once begun, the release is sent completely, even if the task is cancelled. With
-        `confirm=False` it leaves at the end of this turn of the loop.
-        Results and errors: see `redlock_fast.Redlock.release`.
+        If masters do not reply, or the task is cancelled, the keys are deleted in the
+        background; see `Lock.release_pending`.
+
+        Args:
+            confirm: whether to wait for the replies; by default, the client's `confirm_release`.
+
+        Returns:
+            False if the lock was lost or already released.
+
+        Raises:
+            ValueError: the lock is another client's.
+            ClosedError: the client was closed before.
         """
         own = self._own(lock)
         own._check_outermost()
@@ -255,10 +310,24 @@ class _Redlock(BaseClient):
     ) -> LockContext:
         """An async context manager that holds a lock while its block runs; also a decorator.
 
-        As `redlock_fast.Redlock.lock`, but a lost lock cancels the block and raises `LockLost`.
+        The lock is renewed in the background after each third of its ttl. Entering raises
+        `NotAcquired` if it is already held, and `NoQuorum` if too few masters reply. A lost lock
+        cancels the block and raises `LockLost`.
 
         Args:
+            resource: name of the lock and Redis key. For a decorator, it may be a function of the
+                call's arguments: `lambda order: f"order:{order.id}"`.
+            ttl: how long the key outlasts a holder that has died, in milliseconds or a `timedelta`.
+            wait: how long to wait for the lock, in milliseconds; 0 for one attempt, `math.inf` for
+                no limit. By default the client's `retries` decide, which take up to 600 ms.
+            renew: if False, the lock expires with its ttl, even inside the block.
+            on_lost: called once, in a task, with the lock and the reason if it is lost.
+            max_hold: milliseconds from the grant after which the lock ends; at least the ttl.
             cancel: if False, the block runs to its end before `LockLost` is raised.
+            fence: get a fencing token, `Lock.fence`. The client needs `quarantine`.
+            fair: never pass a waiting client, at the cost of a round trip.
+            reentrant: inside a reentrant block of the same task and name, share that block's lock
+                and settings. The last block to end releases it.
         """
         request = self._request(ttl, wait, renew, max_hold, fence, fair)
         if reentrant:
@@ -455,8 +524,8 @@ class _Redlock(BaseClient):
     async def aclose(self) -> None:
         """Disconnect; held locks are not released, and are not renewed any more. Idempotent.
 
-        Waiting tasks get `ClosedError`. It first waits for pending deletes, for at most 5 s.
-        A block that ends later still releases its lock. `async with client:` opens it again.
+        Waiting tasks get `ClosedError`. It first waits for pending deletes: 2 s without a reply,
+        5 s in all. A later end of a block still releases its lock. `async with client:` reopens it.
         """
         session = self._current()
         await self._driver.close(session)

@@ -40,12 +40,32 @@ class Lock(BaseLock):
     """
 
     def release(self, *, confirm: bool | None = None) -> bool:
-        """Release the lock; see `Redlock.release`."""
+        """Release the lock on every master.
+
+        If masters do not reply, or a signal handler interrupts the call, the keys are deleted in
+        the background; see `Lock.release_pending`.
+
+        Args:
+            confirm: whether to wait for the replies; by default, the client's `confirm_release`.
+
+        Returns:
+            False if the lock was lost or already released.
+        """
         client = _redlock(self._client)
         return client.release(self) if confirm is None else client.release(self, confirm=confirm)
 
     def extend(self, ttl: Milliseconds | None = None) -> bool:
-        """Extend the lock; see `Redlock.extend`."""
+        """Let the lock expire `ttl` milliseconds from now, even if that is sooner than before.
+
+        Args:
+            ttl: by default, the lock's current ttl.
+
+        Returns:
+            False if the lock is lost or released.
+
+        Raises:
+            NoQuorum: no quorum of replies; the lock stays held until `remaining()` says 0.
+        """
         return _redlock(self._client).extend(self, ttl)
 
     def __enter__(self) -> Self:
@@ -129,9 +149,10 @@ class _Redlock(BaseClient):
 
         Args:
             resource: name of the lock and Redis key: str (UTF-8) or bytes, 1 byte to 64 KiB.
-            ttl: expiry of the key, in ms; an int below 1000 gets a `ShortTTLWarning`.
-            wait: how long to keep trying; 0 for one attempt, `math.inf` for no limit. By default
-                the client's `retries` decide.
+            ttl: expiry of the key, in milliseconds or a `timedelta`. An int below 1000 gets a
+                `ShortTTLWarning`.
+            wait: how long to wait for the lock, in milliseconds; 0 for one attempt, `math.inf` for
+                no limit. By default the client's `retries` decide, which take up to 600 ms.
             renew: renew the lock until it is released.
             fence: get a fencing token, `Lock.fence`. The client needs `quarantine`.
             fair: never pass a waiting client, at the cost of a round trip.
@@ -152,7 +173,7 @@ class _Redlock(BaseClient):
         return lock
 
     def extend(self, lock: Lock, ttl: Milliseconds | None = None) -> bool:
-        """Let a lock expire `ttl` ms from now, even if that is sooner than before.
+        """Let a lock expire `ttl` milliseconds from now, even if that is sooner than before.
 
         Args:
             ttl: by default, the lock's current ttl.
@@ -176,7 +197,7 @@ class _Redlock(BaseClient):
         the background; see `Lock.release_pending`.
 
         Args:
-            confirm: overrides the client's `confirm_release`.
+            confirm: whether to wait for the replies; by default, the client's `confirm_release`.
 
         Returns:
             False if the lock was lost or already released.
@@ -206,14 +227,20 @@ class _Redlock(BaseClient):
         """A context manager that holds a lock while its block runs; also a decorator.
 
         The lock is renewed in the background after each third of its ttl. Entering raises
-        `NotAcquired` if it is already held, and whatever `acquire` raises. Leaving raises
+        `NotAcquired` if it is already held, and `NoQuorum` if too few masters reply. Leaving raises
         `LockLost` if the lock was lost; if the body raised, its exception gets a note instead.
 
         Args:
-            resource, ttl, wait, fence, fair: as for `acquire`. For a decorator, `resource` may be a
-                function of the call's arguments: `lambda order: f"order:{order.id}"`.
+            resource: name of the lock and Redis key. For a decorator, it may be a function of the
+                call's arguments: `lambda order: f"order:{order.id}"`.
+            ttl: how long the key outlasts a holder that has died, in milliseconds or a `timedelta`.
+            wait: how long to wait for the lock, in milliseconds; 0 for one attempt, `math.inf` for
+                no limit. By default the client's `retries` decide, which take up to 600 ms.
             renew: if False, the lock expires with its ttl, even inside the block.
-            on_lost, max_hold: as for `start_renewal`; `max_hold` counts from the grant.
+            on_lost: called once, in another thread, with the lock and the reason if it is lost.
+            max_hold: milliseconds from the grant after which the lock ends; at least the ttl.
+            fence: get a fencing token, `Lock.fence`. The client needs `quarantine`.
+            fair: never pass a waiting client, at the cost of a round trip.
             reentrant: inside a reentrant block of the same thread and name, share that block's lock
                 and settings. The last block to end releases it.
         """
@@ -482,8 +509,8 @@ class _Redlock(BaseClient):
     def close(self) -> None:
         """Disconnect; held locks are not released, and are not renewed any more. Idempotent.
 
-        Waiting callers get `ClosedError`. It first waits for pending deletes, for at most 5 s.
-        A block that ends later still releases its lock. `with client:` opens the client again.
+        Waiting callers get `ClosedError`. It first waits for pending deletes: 2 s without a reply,
+        5 s in all. A block that ends later still releases its lock. `with client:` opens it again.
         """
         session = self._current()
         self._driver.close(session)

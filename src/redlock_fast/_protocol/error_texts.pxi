@@ -72,7 +72,8 @@ cpdef str error_text(str kind, str text):
 cdef str _known_text(str kind, str text):
     cdef int64_t left = _ms_left(text) if kind == "QUARANTINED" else -1
     if left >= 0:       # our own script's words
-        return f"the server may have lost keys, and has a vote again in {left // 1000 + 1} s"
+        when = f"has a vote again in {left // 1000 + 1} s"
+        return f"the server may have lost keys, and {when}; for new servers, see enroll"
     for phrase in _PHRASES.get(kind, ()):
         if phrase in text:
             return f"{kind} {phrase}"
