@@ -48,6 +48,27 @@ ACQUIRING = [
         "deadline = now + self",
     ),
     Mutant(
+        "no repair of a partial grant",
+        "_locking/renewal/repair.py",
+        "yield from jobs.gather(repairs)",
+        "pass",
+        "Distances",
+    ),
+    Mutant(
+        "a repair with the whole ttl",
+        "_locking/session.py",
+        "(hold.deadline_ns + expiry.drift_ns - now) // NS_PER_MS",
+        "hold.ttl_ms",
+        "Distances",
+    ),
+    Mutant(
+        "a repair that follows its release",
+        "_locking/renewal/expiry.py",
+        "self.round.closed |= self.round.asked & ~self.round.reached(0)",
+        "pass",
+        "Distances",
+    ),
+    Mutant(
         "a token used again",
         "_locking/session.py",
         "  token = self.settings.token()",
@@ -424,8 +445,8 @@ TOPOLOGIES = [
     Mutant(
         "the fastest Sentinel decides",
         "_io/discovery.py",
-        "ask_next_address()\n            survey.hurry(True, _LATE_S)",
-        "ask_next_address()\n            survey.hurry(not report.isolated)",
+        "survey.hurry(True, STAGGER_S if stays else _LATE_S)",
+        "survey.hurry(not report.isolated)",
         "DisagreeingSentinels",
     ),
     Mutant(

@@ -282,6 +282,14 @@ def ready_engine(n: int = 1, **keywords: Any) -> Engine:
     return engine
 
 
+def end_lingering(engine: Engine, now: int = T0) -> None:
+    """Let an earlier round have had the one wait for the masters that are not connected."""
+    round = set_round(engine.n, b"earlier")
+    engine.start(round, now - 50 * MS)
+    assert round.awaits_quorum
+    engine.finish(round)
+
+
 def set_round(n: int, key: bytes = b"k", token: bytes = b"t", ttl_ms: int = 1000) -> Round:
     """A try for one lock."""
     return Round(ACQUIRE, n, [key], [token], ttl_ms)

@@ -1,14 +1,16 @@
 """Default timeouts on real sockets. `unit/locking/test_patience.py` has the exact times."""
 
 import socket
+import threading
 import time
 from functools import partial
 
 import pytest
 from support.fakes import RESET
-from support.helpers import HOUR, eventually
+from support.helpers import HOUR, SLACK_MS, Stopwatch, eventually, in_child, is_renewed
 
 from redlock_fast import NoQuorum
+from redlock_fast._protocol.probe import probe_hello
 
 DEFAULTS = {"master_timeout": None, "connect_timeout": None}
 
@@ -77,14 +79,16 @@ def test_a_paused_tls_server_has_one_handshake_to_compute(
     api, master, make_tls_front, make_proxy, certs, connected
 ):
     front = make_tls_front(master)
-    proxy = make_proxy(front)
+    proxy, sent = make_proxy(front), []
+    proxy.up.change = lambda data: sent.append(data) or data
     client = api.client([certs.url(proxy.port)], connect=connected, **DEFAULTS)
     proxy.up.holding = True
     call = api.start(client.acquire, "job", HOUR, wait=30_000)
     eventually(lambda: proxy.accepted >= (3 if connected else 5))  # the latter takes over 2 s
     proxy.heal()
     assert call.result(10)
-    assert len(front.server_names) == 1
+    hellos = [each for each in sent if each.startswith(b"\x16\x03\x01")]
+    assert len(hellos) - hellos.count(probe_hello("127.0.0.1")) == 1
 
 
 @pytest.mark.extra
@@ -169,3 +173,43 @@ def test_the_wrong_scheme_is_named_in_both_directions(api, master, make_tls_fron
         client = api.client([url], master_timeout=None, connect_timeout=300)
         with pytest.raises(NoQuorum, match=advice):
             api.call(client.acquire, "job", HOUR, wait=0)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("second_is_lost", [False, True])
+def test_a_look_up_is_repeated_once_and_either_result_counts(
+    api, master, monkeypatch, second_is_lost
+):
+    look_up, asked, over = socket.getaddrinfo, [], threading.Event()
+
+    def resolve(host, *rest):
+        if host == "redis.example":
+            asked.append(host)
+            if len(asked) == 1 + second_is_lost:
+                over.wait(30)
+            eventually(lambda: len(asked) > 1)
+        return look_up("127.0.0.1", *rest)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    try:
+        client = api.client([f"redis://redis.example:{master.port}"], connect=False)
+        assert api.call(client.acquire, "job", HOUR, wait=0)
+        assert len(asked) == 2
+    finally:
+        over.set()
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_fork_does_not_wait_for_an_unanswered_renewal(api, master, make_proxy):
+    proxy = make_proxy(master)
+    block = api.block(api.client([proxy]).lock("job", 4500))
+    assert block.lock
+    proxy.down.holding = True
+    eventually(is_renewed(master, "job", 4500))
+    with Stopwatch() as watch:
+        in_child(lambda: None)
+    proxy.heal()
+    assert watch.ms < 50 + SLACK_MS
+    eventually(is_renewed(master, "job", 4500))
+    block.leave()

@@ -176,3 +176,13 @@ with Redlock(sys.argv[1], quarantine=True, master_timeout=2000) as client:
 @pytest.mark.slow
 def test_a_view_is_kept_although_each_turn_of_the_gevent_hub_takes_a_second(servers):
     subprocess.run([sys.executable, "-c", BUSY_GREENLETS, servers.url], check=True, timeout=120)
+
+
+@pytest.mark.extra
+def test_one_hung_sentinel_of_two_does_not_delay_a_reconnect(servers):
+    good, hung = servers.sentinels[:2]
+    with Redlock(url_of(good.address, hung.address)) as client:
+        pair(client)
+        hung.pause()
+        servers.primary.command("CLIENT", "KILL", "TYPE", "normal")
+        pair(client, wait=1300)  # a first call waits 1.5 s for the hung one

@@ -99,7 +99,7 @@ def test_c29_many_locks_of_one_client() -> None:
 
 def test_release_asks_only_where_the_set_went() -> None:
     world = World(3, ready=False)
-    world.masters[2].connect_ns = 30 * MS
+    world.masters[2].connect_ns = 80 * MS
     hold = world.acquire()
     assert hold.reached == 0b011
     world.settle()

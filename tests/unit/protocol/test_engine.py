@@ -33,6 +33,7 @@ from support.world import (
     connect,
     connection_of,
     due,
+    end_lingering,
     lose,
     make_engine,
     many,
@@ -88,6 +89,7 @@ def test_a_master_that_becomes_ready_during_a_round_is_asked_then(kind: int) -> 
     engine = make_engine(3)
     for i in (0, 1):
         connect(engine, i)
+    end_lingering(engine)
     round = Round(kind, 3, [b"k"], [b"t"], 1000 if kind in (ACQUIRE, EXTEND) else -1)
     engine.start(round, T0)
     assert round.unready_mask == 0b100
@@ -108,6 +110,7 @@ def test_a_master_that_becomes_ready_after_the_round_gets_no_set() -> None:
     engine = make_engine(3)
     for i in (0, 1):
         connect(engine, i)
+    end_lingering(engine)
     decided, late = set_round(3, b"a"), set_round(3, b"b")
     engine.start(decided, T0)
     engine.start(late, T0)
@@ -272,6 +275,7 @@ def test_a_dead_master_is_hoped_for_when_its_back_off_ends_within_the_round() ->
 def test_a_connect_that_fails_during_the_round_settles_it() -> None:
     engine = ready_engine(3)
     lose(engine, 2, "closed", "reset", T0)
+    end_lingering(engine)
     round = set_round(3)
     engine.start(round, T0)
     receive(engine, 0, OK, T0)
@@ -452,6 +456,7 @@ def test_outcome_words_of_those_who_did_not_answer() -> None:
     engine = make_engine(7)
     for i in (0, 1, 2, 5, 6):
         connect(engine, i)
+    end_lingering(engine)
     make_suspect_of_two(engine)
     begin_dial(engine, 3, T0)
     begin_dial(engine, 4, T0)
@@ -517,7 +522,7 @@ def test_a_master_never_dialled_is_connecting() -> None:
 
 @pytest.mark.parametrize("third", ["comes", "fails", "is silent"])
 def test_the_first_round_waits_for_more_than_a_quorum(third: str) -> None:
-    """As long again as that took to connect: a lock is to stand on all masters."""
+    """For 50 ms: a lock is to stand on all masters."""
     engine = make_engine(3)
     round = set_round(3)
     engine.start(round, T0)
@@ -529,28 +534,42 @@ def test_the_first_round_waits_for_more_than_a_quorum(third: str) -> None:
     if third == "fails":
         lose(engine, 2, "refused", "connection refused", T0 + 15 * MS)
     elif third == "is silent":
-        assert engine.next_ns() == T0 + 20 * MS
-        engine.tick(T0 + 20 * MS)
+        assert engine.next_ns() == T0 + 60 * MS
+        engine.tick(T0 + 60 * MS)
     assert sent(engine) == [["SET"], ["SET"], ["SET"] if third == "comes" else []]
 
 
-def test_only_new_locks_wait_for_more_than_a_quorum() -> None:
-    engine = make_engine(3)
-    first, second = set_round(3), set_round(3, b"another")
-    engine.start(first, T0)
-    for i in range(3):
-        begin_dial(engine, i, T0)
-    connect(engine, 0, T0 + 10 * MS)
-    connect(engine, 1, T0 + 10 * MS)
+def test_each_connection_in_progress_delays_rounds_once():
+    engine = ready_engine(3)
+    for now in T0, T0 + 1000 * MS:
+        lose(engine, 2, "closed", "idle", now)
+        begin_dial(engine, 2, now)
+        engine.start(set_round(3), now)
+        engine.start(Round(EXTEND, 3, [b"held"], [b"t"], 9000), now + 49 * MS)
+        assert sent(engine) == [[]] * 3
+        engine.tick(now := now + 50 * MS)
+        engine.start(set_round(3), now)
+        assert sent(engine) == [["SET", "extend", "SET"]] * 2 + [[]]
+        for i in 0, 1:
+            receive(engine, i, OK + OURS + OK, now)
+        opened(engine, 2, now)
+        for reply in b":7\r\n", b"-ERR no\r\n":
+            receive(engine, 2, reply, now)
+        engine.start(set_round(3), now)
+        sent(engine)
+        for i in range(3):
+            receive(engine, i, OK, now)
+
+
+def test_a_short_round_waits_for_a_connection_for_half_of_its_time():
+    engine, round = ready_engine(3), Round(EXTEND, 3, [b"held"], [b"t"], 9000)
+    lose(engine, 2, "closed", "idle", T0)
+    begin_dial(engine, 2, T0)
+    round.until_ns = T0 + 20 * MS
+    engine.start(round, T0)
+    assert engine.next_ns() == T0 + 10 * MS
     engine.tick(T0 + 10 * MS)
-    engine.start(second, T0 + 12 * MS)
-    assert sent(engine) == [[]] * 3
-    look = Round(OWNED, 3, [b"held"], [b"t"], -1)
-    engine.start(look, T0 + 12 * MS)
-    assert sent(engine) == [["look"], ["look"], []]
-    lose(engine, 1, "closed", "reset", T0 + 13 * MS)  # there is no quorum any more
-    engine.tick(T0 + 20 * MS)
-    assert sent(engine) == [[]] * 3
+    assert sent(engine) == [["extend"], ["extend"], []]
 
 
 def test_a_connect_has_its_own_limit_that_outlives_rounds() -> None:
@@ -960,6 +979,7 @@ def test_a_clean_up_reaches_exactly_the_masters_the_set_went_to() -> None:
     engine = make_engine(5)
     for i in (0, 1, 2):
         connect(engine, i)
+    end_lingering(engine)
     begin_dial(engine, 3, T0)
     round = set_round(5)
     engine.start(round, T0)

@@ -3,6 +3,7 @@
 import pytest
 from support.world import (
     MS,
+    OK,
     OURS,
     READY,
     T0,
@@ -22,6 +23,7 @@ from support.world import (
     outcome,
     ready_engine,
     receive,
+    set_round,
     take,
 )
 
@@ -233,3 +235,23 @@ def test_what_a_server_refuses_to_a_release_is_not_tried_again():
             reply == 2,
             may,
         )
+
+
+def test_a_replica_that_answers_queries_has_not_recovered():
+    engine = ready_engine()
+    for now in range(T0, T0 + 60_000 * MS, 20_000 * MS):
+        engine.start(set_round(1), now)
+        receive(engine, 0, b"-READONLY no\r\n", now)
+        connect(engine, 0, now + 1000 * MS)
+        engine.start(Round(OWNED, 1, [b"k"], [b"t"]), now + 1000 * MS)
+        receive(engine, 0, OURS, now + 1000 * MS)
+    assert [word for _, word, _ in engine.events] == ["READONLY"]
+
+
+def test_a_server_that_refuses_now_and_then_recovers_after_ten_good_seconds():
+    engine = ready_engine()
+    for second, reply in enumerate([b"-OOM no\r\n", OK] * 20 + [OK] * 10):
+        assert len(engine.events) == min(second, 3)
+        engine.start(set_round(1), now := T0 + second * 1000 * MS)
+        receive(engine, 0, reply, now)
+    assert [word for _, word, _ in engine.events] == ["OOM", "recovered"] * 2

@@ -21,6 +21,7 @@ from support.world import (
     commands,
     connection_of,
     due,
+    end_lingering,
     lose,
     make_engine,
     opened,
@@ -196,6 +197,7 @@ def test_c28_an_alias_that_becomes_ready_in_a_round_is_not_asked() -> None:
     engine = make_engine(3)
     connected(engine, 0, run_id="same")
     connected(engine, 2, run_id="other")
+    end_lingering(engine)
     round = set_round(3)
     engine.start(round, T0)
     receive(engine, 0, OK, T0)
@@ -444,7 +446,7 @@ def test_a_paused_server_gets_no_second_spare_connection_at_once():
 
 def spare_after_ms(engine, now, round=None):
     """Send a command at `now` that gets no reply. Returns when a spare connection is due."""
-    engine.start(round or set_round(1), now)
+    engine.start(round or set_round(1, ttl_ms=10_000), now)
     take(engine, 0)
     at = now
     while not due(engine, at, spare=True):
@@ -471,7 +473,7 @@ def test_a_spare_connection_is_late_but_in_time(timeouts, renewed_ms, earliest_m
 
 
 def test_a_short_wait_hastens_the_spare_connection_only_for_its_own_silence():
-    engine, round = ready_engine(timeouts=Timeouts.adaptive()), set_round(1)
+    engine, round = ready_engine(timeouts=Timeouts.adaptive()), set_round(1, ttl_ms=10_000)
     round.wait_ns = 500 * MS
     assert spare_after_ms(engine, T0, round) == 250
     receive(engine, 0, OK, now := T0 + 250 * MS)
