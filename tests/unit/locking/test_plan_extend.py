@@ -222,7 +222,7 @@ def test_a_lock_that_is_released_while_it_heals_leaves_nothing() -> None:
     world.sleep(MS)  # the late answer
     healing = steps.send(world.now)
     assert isinstance(healing, Round)
-    assert healing.kind == ACQUIRE
+    assert healing.command == ACQUIRE
     assert world.release(hold) is True
     world.run_round(healing)
     with pytest.raises(StopIteration):
@@ -339,7 +339,7 @@ def test_extend_of_many() -> None:
     results = world.run(extend(world.session, holds, 2000))
     world.settle(0)
     assert results == [True, True, False, False, False]
-    assert [each.keys for each in world.rounds if each.kind == EXTEND] == [[b"0", b"1", b"2"]]
+    assert [each.keys for each in world.rounds if each.command == EXTEND] == [[b"0", b"1", b"2"]]
     assert [(hold.state, hold.reason) for hold in holds] == [
         (HELD, ""),
         (HELD, ""),
