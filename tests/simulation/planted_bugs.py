@@ -140,8 +140,8 @@ EXTENDING = [
     Mutant(
         "an extension by less than a quorum",
         "_protocol/rules.py",
-        "if yes >= q:\n        return 1\n    if no > n - q:",
-        "if yes >= 1:\n        return 1\n    if no > n - q:",
+        "if yes >= q:\n        return _YES\n    if no > n - q:",
+        "if yes >= 1:\n        return _YES\n    if no > n - q:",
         "Expiry",
     ),
     Mutant(

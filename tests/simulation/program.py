@@ -86,6 +86,7 @@ def draw_request(world, random, **fixed):
         "wait_ns": random.choice([0, BY_RETRIES, 99 * MS, 2000 * MS]),
         "renew": random.random() < 0.5,
         "fence": bool(world.quarantine) and random.random() < 0.5,
+        "poll_ns": random.choice([FOREVER, FOREVER, FOREVER, 100 * MS]),
         "fair": random.random() < 0.2,
     } | fixed
     options.setdefault("max_hold_ns", draw_max_hold_ns(random, options["ttl_ms"]))

@@ -236,7 +236,7 @@ def test_a_lock_that_got_old_while_it_was_taken_over_is_no_grant(make: Any) -> N
     now = client._driver.io.run(first)
     assert steps.send(now) is None
     second = steps.send(now + TTL * 1_000_000)
-    assert second.kind == first.kind
+    assert second.command == first.command
     assert second is not first
     steps.close()
 

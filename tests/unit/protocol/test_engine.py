@@ -544,8 +544,9 @@ def test_each_connection_in_progress_delays_rounds_once():
     for now in T0, T0 + 1000 * MS:
         lose(engine, 2, "closed", "idle", now)
         begin_dial(engine, 2, now)
-        engine.start(set_round(3), now)
-        engine.start(Round(EXTEND, 3, [b"held"], [b"t"], 9000), now + 49 * MS)
+        attempt, extension = set_round(3), Round(EXTEND, 3, [b"held"], [b"t"], 9000)
+        engine.start(attempt, now)
+        engine.start(extension, now + 49 * MS)
         assert sent(engine) == [[]] * 3
         engine.tick(now := now + 50 * MS)
         engine.start(set_round(3), now)
