@@ -24,8 +24,9 @@ class Threads:
         raise AssertionError("a blocking caller was suspended")
 
     def on_signal(self, wanted):
-        def handle(*_):
-            if wanted():
+        def handle(_, frame):
+            # A late signal can meet the program's own records, outside any `try`.
+            if wanted() and frame.f_globals["__name__"] != "__main__":
                 raise Interrupt
 
         signal.signal(signal.SIGUSR1, handle)
@@ -94,8 +95,10 @@ class Native:
         self._client = Redlock(urls)
         self.close = self._client.aclose if asynchronous else self._client.close
 
-    def block(self, kind, name, ttl, wait):
-        return getattr(self._client, kind)(name, ttl, **({"wait": wait} if wait else {}))
+    def block(self, kind, name, ttl, wait, **options):
+        if wait:
+            options["wait"] = wait
+        return getattr(self._client, kind)(name, ttl, **options)
 
     def extend(self, lock, ttl):
         return lock.extend(ttl)

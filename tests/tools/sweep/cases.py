@@ -1,12 +1,19 @@
 """The dimensions of the sweep, which of their combinations exist, and in which order they run."""
 
+import fnmatch
 import itertools
 import random
+import re
 from collections import Counter
 from typing import NamedTuple
 
-FIRST_CALLS = ("enter", "try_lock", "short_wait", "wait")
-NATIVE_ONLY = ("renewal", "detach", "late_detach")
+# These hold a lock, with or without renewal, until every server has its key.
+HOLDS = ("renewed", "unrenewed")
+FIRST_CALLS = ("enter", "try_lock", "short_wait", "wait", *HOLDS)
+# The fault meets a renewal. `loss` first deletes the lock's keys.
+BACKGROUND = ("renewal", "short_renewal", "loss", "late_detach")
+NATIVE_ONLY = ("short_extend", "detach", *BACKGROUND)
+SHORT = ("short_wait", "short_extend", "short_renewal", "loss")  # a short wait or a short ttl
 ENDINGS = ("close", "exit", "os_exit")
 OPERATIONS = (*FIRST_CALLS, "turns", "extend", *NATIVE_ONLY, "release", *ENDINGS)
 CONNECTING = ("dns", "connect", "handshake", "login")
@@ -24,20 +31,32 @@ CUTS = (*BREAKS, "silence")  # after these, each client needs a new connection
 CALLERS = ("threads", "asyncio", "gevent", "dropin")
 # The threads of a fresh process alternate often, and a cold one also imports from a slow disk.
 STATES = ("warm", "fresh", "cold")
-# Of three servers, one is dead or hung throughout, and the fault strikes another.
-THREE = ("three_dead", "three_hung")
-SERVERS = ("one", "distant", *THREE, "sentinel", "cluster")
+# The round trip to each server that runs. Faults strike the first.
+ROUND_TRIPS_MS = {
+    "one": (1,),
+    "distant": (40,),
+    "three_near": (1, 6, 30),
+    "three_far": (60, 6, 1),
+    "three_dead": (1, 6),
+    "three_hung": (6, 1),
+    "sentinel": (1,),
+    "cluster": (1,),
+}
+SERVERS = tuple(ROUND_TRIPS_MS)
+ALL_UP = ("three_near", "three_far")
+ONE_DOWN = ("three_dead", "three_hung")
+TRANSPORTS = ("tls", "tcp")
 # The callers, operations and servers of each load.
 LOADS = {
     "alone": (CALLERS, OPERATIONS, SERVERS),
     # The client is idle for seconds before its next call.
     "seldom": (CALLERS, FIRST_CALLS, ("one",)),
     # It has another caller, and holds another lock.
-    "beside": (CALLERS, OPERATIONS[: -len(ENDINGS)], ("one", "three_hung")),
+    "beside": (CALLERS, OPERATIONS[: -len(ENDINGS)], ("one", "three_far", "three_hung")),
     # The work under the lock blocks the event loop.
     "blocked": (("asyncio", "gevent"), ("renewal", "late_detach"), ("one", "distant")),
     # Three more clients want one name at the same instant.
-    "rivals": (CALLERS[:3], ("enter",), ("one", *THREE)),
+    "rivals": (CALLERS[:3], ("enter",), ("one", *ONE_DOWN)),
     # 40 threads that compute; 5,000 tasks at once; 300 clients.
     "busy": (("threads", "dropin"), ("enter", "renewal"), ("one",)),
     "tasks": (("asyncio",), ("enter", "renewal"), ("one",)),
@@ -53,6 +72,7 @@ class Case(NamedTuple):
     state: str
     load: str
     servers: str
+    transport: str
     faults: tuple[tuple[str, str], ...]  # (fault, moment); each is armed by the one before
 
     def __str__(self):
@@ -69,7 +89,7 @@ class Case(NamedTuple):
 
     @property
     def round_trip_s(self):
-        return 0.04 if self.servers == "distant" else 0.001
+        return max(ROUND_TRIPS_MS[self.servers]) / 1000
 
     @property
     def reply_limit_s(self):
@@ -90,21 +110,32 @@ class Case(NamedTuple):
         return self.load == "clients" and (self.reconnects or fault in CUTS)
 
 
-def why_not(case):
-    """Return why a case is left out, or None."""
-    operation, caller, state, load, servers, faults = case
-    fault, moment = faults[-1]
+def why_no_program(operation, caller, state, load, servers, transport):
+    """Return why a combination is left out whatever its faults, or None."""
     callers, operations, topologies = LOADS[load]
     if caller not in callers or operation not in operations:
         return "the load is for other callers or operations"
     if state != "warm" and (operation not in FIRST_CALLS or load not in FRESH_LOADS):
         return "a fresh process has no lock or load yet"
-    if state == "cold" and (load != "alone" or moment != "idle" or operation == "short_wait"):
-        return "a cold process differs only in how its first call starts"
     if state == "warm" and servers in ("sentinel", "cluster"):
         return "Sentinel and Cluster are for fresh processes"
     if caller == "dropin" and (servers not in ("one", "distant") or operation in NATIVE_ONLY):
         return "the drop-in lacks it"
+    if operation in HOLDS and servers not in ALL_UP:
+        return "the quorum needs every server that runs"
+    if servers not in topologies or (load, transport) == ("clients", "tcp"):
+        return "the load meets only some servers, to save time"
+    return None
+
+
+def why_not(case):
+    """Return why a case's last fault is left out, or None."""
+    operation, _, state, load, _, transport, faults = case
+    fault, moment = faults[-1]
+    if state == "cold" and (load != "alone" or moment != "idle" or operation == "short_wait"):
+        return "a cold process differs only in how its first call starts"
+    if (transport, moment) == ("tcp", "handshake"):
+        return "only TLS has that handshake"
     if (fault == "none" and moment != "idle") or (fault == "refuse" and moment in CONNECTED):
         return "the moment makes no difference"
     unconnected = moment == "dns" or (moment == "idle" and state != "warm")
@@ -112,10 +143,10 @@ def why_not(case):
         return "no connection is there to break"
     if moment == "subscribed" and not case.waits:
         return "only a waiter subscribes"
-    if fault == "interrupt" and (moment == "idle" or operation in ("renewal", "late_detach")):
+    if fault == "interrupt" and (moment == "idle" or operation in BACKGROUND):
         return "no call is there to interrupt"
-    if servers not in topologies or (load in HEAVY and moment not in ("idle", "handshake", "sent")):
-        return "the load meets only some servers and moments, to save time"
+    if load in HEAVY and moment not in ("idle", "handshake", "sent"):
+        return "the load meets only some moments, to save time"
     return None
 
 
@@ -123,11 +154,15 @@ def singles():
     """Return all cases with one fault, and a count of the others by reason."""
     faults = [(fault,) for fault in itertools.product(FAULTS, MOMENTS)]
     cases, left_out = [], Counter()
-    for values in itertools.product(OPERATIONS, CALLERS, STATES, LOADS, SERVERS, faults):
-        if reason := why_not(case := Case(*values)):
-            left_out[reason] += 1
-        else:
-            cases.append(case)
+    for values in itertools.product(OPERATIONS, CALLERS, STATES, LOADS, SERVERS, TRANSPORTS):
+        if reason := why_no_program(*values):
+            left_out[reason] += len(faults)
+            continue
+        for fault in faults:
+            if reason := why_not(case := Case(*values, fault)):
+                left_out[reason] += 1
+            else:
+                cases.append(case)
     return cases, left_out
 
 
@@ -145,6 +180,14 @@ def pairs(cases, seed):
             if (breaks or second[1] not in CONNECTING) and not why_not(pair):
                 yield pair
                 break
+
+
+def named(cases, patterns):
+    """Return the cases that match a pattern, and the pairs that are named in full."""
+    matches = re.compile("|".join(map(fnmatch.translate, patterns))).match
+    chosen = [case for case in cases if matches(str(case))]
+    chosen += [Case.parse(name) for name in patterns if re.fullmatch(r"[^*]+\+[^*]+", name)]
+    return list(dict.fromkeys(chosen))
 
 
 def spread(cases, seed):

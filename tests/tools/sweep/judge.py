@@ -5,10 +5,10 @@ import re
 import statistics
 from collections import defaultdict
 
-from cases import BREAKS, CUTS, ENDINGS, FAULTS, HEAVY
+from cases import ALL_UP, BREAKS, CUTS, ENDINGS, FAULTS, HEAVY, HOLDS, NATIVE_ONLY, SHORT
 
 # These count at once. Any other verdict may be the machine's fault, and has to repeat.
-CERTAIN = ("two-holders", "hang")
+CERTAIN = ("two-holders", "hang", "crash")
 
 CLOSE_LIMIT = 5
 EXIT_LIMIT = 1
@@ -16,6 +16,9 @@ EXIT_LIMIT = 1
 ROOM = 0.7
 # What a silent connection may take of a call's limit, until it is replaced.
 SILENCE = 1.2
+LONGEST_BACKOFF = 0.5
+# An uncontended lock must be on a server without faults at this age.
+REPAIR = 1
 # How late a call may end. Threads that compute make each other wait for the interpreter.
 SLACK = {"tasks": 1.5, "clients": 1, "busy": 30}
 LIGHT_SLACK = 0.6
@@ -27,13 +30,56 @@ def verdicts(trial):
         return {"hang": f"the program did not end\n{trial.errors[:4000]}"}
     if trial.status or trial.errors or trial.reported_at is None:
         return {"crash": f"exit status {trial.status}\n{trial.errors[:4000]}"}
+    for call in trial.calls:
+        if call.get("unexpected"):
+            return {"crash": f"{call['role']}'s {call['what']} raised {call['outcome']}"}
     if trial.armed_at is None:
         return {"failed": f"before any fault: {[call['outcome'] for call in trial.calls]}"}
     found = {}
-    for judge in (holders, outcomes, durations, keys, rate, connections, handshakes):
+    for judge in (
+        holders,
+        outcomes,
+        losses,
+        durations,
+        repairs,
+        keys,
+        rate,
+        connections,
+        handshakes,
+    ):
         for kind, text in judge(trial):
             found.setdefault(kind, text)
     return found
+
+
+def is_struck(trial):
+    """Did every fault come, and did a refusal meet a connection, and a signal a call?"""
+    faults = [strike.fault for strike in trial.path.strikes]
+    interrupted = sum(call["outcome"] == "interrupted" for call in trial.calls)
+    return (
+        len(faults) == len(trial.case.faults)
+        and interrupted >= faults.count("interrupt")
+        and ("refuse" not in faults or bool(trial.path.refused))
+    )
+
+
+def failures(trial):
+    """Return what went wrong, even if the faults excuse it: each role's first call, and keys."""
+    found = {}
+    for call in trial.calls:
+        if not is_good(trial.case, call):
+            found.setdefault(call["role"], describe(trial, call))
+    if left := set().union(*trial.left.values()):
+        found["key-left"] = f"{len(left)} left on the server, such as {min(left)}"
+    return found
+
+
+def is_good(case, call):
+    if (case.operation, call["role"], call["what"]) == ("loss", "subject", "hold"):
+        return call["outcome"].startswith("LockLost")
+    if (call["role"], call["outcome"]) == ("rival", "taken"):
+        return True
+    return call["outcome"] in ("ok", "interrupted")
 
 
 def needs_reference(case, kind):
@@ -41,7 +87,7 @@ def needs_reference(case, kind):
     if case.caller == "dropin" and kind in ("failed", "late"):
         return True  # it has redis-py's timeouts, one for each step, and redis-py's retries
     beyond = len(case.faults) > 1 or case.load in ("busy", "clients") or case.operation == "os_exit"
-    comparable = case.operation not in ("detach", "late_detach")
+    comparable = case.operation == "renewal" or case.operation not in (*NATIVE_ONLY, *HOLDS)
     return beyond and comparable and kind in ("failed", "key-left", "rate")
 
 
@@ -52,6 +98,8 @@ def limit_of(case, call):
         return CLOSE_LIMIT
     if case.caller == "dropin":
         return case.reply_limit_s + (call["wait"] or 0) / 1000
+    if call["what"] == "extend":
+        return min(case.reply_limit_s, call["ttl"] / 1000 / 3)
     return call["wait"] / 1000 if call["wait"] else case.reply_limit_s
 
 
@@ -69,12 +117,30 @@ def outlasted(trial, start, end, limit, patient):
         return True
     taken = sum(strike.end - max(strike.start, start) for strike in current)
     taken += SILENCE * sum(strike.fault == "silence" for strike in strikes)
-    taken += 0.5 * refused  # the longest backoff
+    taken += LONGEST_BACKOFF * refused
     return taken > max(0, limit - ROOM)
 
 
+def must_survive(case):
+    """Are the faults no excuse for any call, however short its limit?"""
+    if case.servers in ALL_UP:  # the other two are a quorum, unless callers split their votes
+        return not case.waits
+    is_simple = (case.state, case.load, case.servers) == ("warm", "alone", "one")
+    return is_simple and case.faults == (("silence", "idle"),)
+
+
+def repair_limit(trial, server, granted_at):
+    """Return the age at which a lock must be on a server. Repairs come when the age has doubled."""
+    healthy_at = granted_at
+    for strike in trial.path.strikes if server == 0 else ():
+        if strike.fault != "none":
+            recovery = SILENCE if strike.fault == "silence" else LONGEST_BACKOFF
+            healthy_at = max(healthy_at, strike.end + recovery)
+    return 2 * (healthy_at - granted_at) + REPAIR
+
+
 def describe(trial, call):
-    start, took = call["start"] - trial.armed_at, call["end"] - call["start"]
+    start, took = call["start"] - (trial.armed_at or call["start"]), call["end"] - call["start"]
     wait = f"(wait={call['wait']})" if call["wait"] else ""
     return (
         f"{call['role']}'s {call['what']}{wait} at {start:.2f} s "
@@ -115,17 +181,15 @@ def outcomes(trial):
     for call in trial.calls:
         limit = limit_of(case, call)
         patient = bool(call["wait"]) or call["what"] in ("hold", "release", "close")
-        if outlasted(trial, call["start"], call["end"], limit, patient):
+        if not must_survive(case) and outlasted(trial, call["start"], call["end"], limit, patient):
             continue
-        good = call["outcome"] in ("ok", "interrupted")
+        good = is_good(case, call)
         if call["role"] == "other":  # it may wait behind a key that the faults keep alive
             continue
-        if call["role"] == "rival":
-            good = good or call["outcome"] == "taken"
-            if call["wait"]:
-                hurried.append(None if good else call)
-                continue
-        if call["wait"] == 300 and (case.state != "warm" or case.servers == "distant"):
+        if call["role"] == "rival" and call["wait"]:
+            hurried.append(None if good else call)
+            continue
+        if call["wait"] == 500 and (case.state != "warm" or case.servers == "distant"):
             continue  # connecting may take all of that
         if call["role"] == "task":  # time in the queue counts against the limit
             good = good or call["end"] - call["start"] >= 0.9 * limit
@@ -134,6 +198,19 @@ def outcomes(trial):
     # A stall of the machine can fail a wait of a few milliseconds, but not one in five.
     if len(failed := [call for call in hurried if call]) > max(3, len(hurried) / 5):
         yield "failed", f"{len(failed)} of {len(hurried)} like this: {describe(trial, failed[0])}"
+
+
+def losses(trial):
+    if trial.uncancelled:
+        yield "not-cancelled", "the block of a lost lock ran on"
+    for call in trial.calls if trial.case.operation == "loss" else ():
+        if call["role"] == "subject" and call["what"] != "lock" and call["outcome"] == "ok":
+            yield "not-reported", "the block of a lost lock raised no LockLost"
+
+
+def repairs(trial):
+    for server, age in trial.missing.items():
+        yield "key-missing", f"healthy server {server} lacks the key {age:.1f} s after the grant"
 
 
 def durations(trial):
@@ -160,6 +237,8 @@ def keys(trial):
         call["what"] == "detach" and call["outcome"] == "interrupted" for call in trial.calls
     ):
         left.discard("subject")  # it may have been detached
+    if case.operation == "os_exit" and case.servers in ALL_UP:
+        return  # a release waits only for a quorum
     if case.operation in ENDINGS:  # they need only wait for a server that can be reached
         limit = 0 if case.operation == "os_exit" else ROOM + 0.4
         interrupted = any(call["outcome"] == "interrupted" for call in trial.calls)
@@ -188,7 +267,9 @@ def connections(trial):
     case, strikes = trial.case, trial.path.strikes
     clients = 1 + {"rivals": 3, "clients": 300}.get(case.load, 0)
     opened = sum(at >= trial.armed_at for at in trial.path.opened)
-    brief = sum(FAULTS[strike.fault] for strike in strikes) <= 0.3
+    # A round with little time cannot wait to tell a pause from a silent drop.
+    patience = 0 if case.operation in SHORT else 0.3
+    brief = sum(FAULTS[strike.fault] for strike in strikes) <= patience
     harmless = brief and all(strike.fault.startswith(("none", "pause")) for strike in strikes)
     harmless = harmless and not any(case.crowds(strike.fault) for strike in strikes)
     if harmless and case.servers not in ("sentinel", "cluster") and case.load != "busy":
@@ -212,7 +293,7 @@ def connections(trial):
 
 def handshakes(trial):
     """Many clients may cost a server one handshake for each connection that they lost."""
-    losses = trial.case.reconnects + sum(strike.fault in CUTS for strike in trial.path.strikes)
+    cuts = trial.case.reconnects + sum(strike.fault in CUTS for strike in trial.path.strikes)
     signed = sum(at >= trial.armed_at for at in trial.path.signed)
-    if trial.case.load == "clients" and signed > 301 * (losses + 0.1):
-        yield "handshakes", f"{signed} were computed, for {losses} lost connections of each client"
+    if trial.case.load == "clients" and signed > 301 * (cuts + 0.1):
+        yield "handshakes", f"{signed} were computed, for {cuts} lost connections of each client"

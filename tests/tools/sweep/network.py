@@ -1,4 +1,4 @@
-"""A network path that ends TLS in front of real servers, and fails at a chosen moment."""
+"""A network path to real servers, with or without TLS, that fails at a chosen moment."""
 
 import asyncio
 import time
@@ -10,9 +10,14 @@ from support.tls_front import TlsFront
 
 # A server does nothing else while it signs a handshake, and a large RSA key takes this long.
 SIGNING_S = 0.003
-SHORTEST_HELLO = 50  # bytes; a server rejects a shorter one before it signs
 # The path stands still for so long after a signal, so that this arrives at the chosen moment.
 SIGNAL_S = 0.03
+
+
+def is_probe(hello):
+    """Is this ClientHello empty, or its only cipher 0x0000? A server rejects it before it signs."""
+    rest = hello[43:]  # after the headers, the version and the random bytes: the session ID
+    return not rest or rest[1 + rest[0] :].startswith(b"\0\2\0\0")
 
 
 @dataclass
@@ -27,7 +32,7 @@ class Link:
     """One connection of a client."""
 
     writer: asyncio.StreamWriter
-    sealed: object = None  # its TLS end, after the handshake
+    sealed: object = None  # its TLS end after the handshake, or its `PlainEnd`
     silent: bool = False
     cut: bool = False
     asked: bool = False  # a command for the watched key awaits its reply
@@ -74,7 +79,8 @@ class Path:
         self.strikes.append(Strike(fault, now, end))
         if fault in BREAKS:
             self.cut(orderly=fault == "close")
-            if moment == "handshake" and self.refused:  # no client can tell it from those
+            first_write = "handshake" if self.case.transport == "tls" else "login"
+            if moment == first_write and self.refused:  # no client can tell it from those
                 self.refused.append(now)
         if fault in ("refuse", "outage"):
             self.refusing_until = max(self.refusing_until, end)
@@ -129,14 +135,22 @@ class Path:
         return [data for link in self.links if link.cut or link.silent for data in link.unanswered]
 
 
-class Front(TlsFront):
-    """The TLS port of one server, which tells its `Path` what moment a connection has reached."""
+class PlainEnd:
+    """A TCP connection with the interface of `TlsFront`'s end of a TLS connection."""
 
-    def __init__(self, net, master, certs, identity, path):
+    def __init__(self, reader, writer):
+        self.read, self.seal, self.close = reader.read, bytes, writer.close
+        self.transport, self.get_extra_info = writer.transport, writer.get_extra_info
+
+
+class Front(TlsFront):
+    """The port of one server, which tells its `Path` what moment a connection has reached."""
+
+    def __init__(self, net, master, certs, identity, path, round_trip_ms):
         self._path = path
         self._links = {}  # by either writer
         super().__init__(net, master, certs, certs.server_context(identity))
-        self.up.delay_ms = path.case.round_trip_s * 1000
+        self.up.delay_ms = round_trip_ms
 
     async def _receive(self, reader, writer):
         path, link = self._path, Link(writer)
@@ -146,17 +160,31 @@ class Front(TlsFront):
         if link.cut or path.refuses():
             _abort(writer)
             return None
-        read, greeted = reader.read, False
+        is_plain = path.case.transport == "tcp"
+        end = PlainEnd(reader, writer) if is_plain else await self._shake_hands(reader, link)
+        if end is None:
+            return None
+        link.sealed, self._links[end], read = end, link, end.read
+
+        async def read_commands(size):
+            link.unanswered.append(data := await read(size))
+            return data
+
+        end.read = read_commands
+        return end, end
+
+    async def _shake_hands(self, reader, link):
+        path, read, greeted = self._path, reader.read, False
 
         async def read_handshake(size):
             nonlocal greeted
             data = await read(size)
             is_first, greeted = not greeted, True
-            signs = is_first and len(data) >= SHORTEST_HELLO
+            signs = is_first and not is_probe(data)
             if signs:
                 path.reach("handshake")
             if is_first:
-                await asyncio.sleep(path.case.round_trip_s)
+                await asyncio.sleep(self.up.delay_ms / 1000)
             if not await path.passes(link):
                 return b""
             if signs:
@@ -165,21 +193,11 @@ class Front(TlsFront):
 
         reader.read = read_handshake
         try:
-            ends = await super()._receive(reader, writer)
+            ends = await super()._receive(reader, link.writer)
         except asyncio.CancelledError:  # the case is over
             return None
         reader.read = read
-        if ends:
-            link.sealed = ends[1]
-            self._links[link.sealed] = link
-            read_plain = link.sealed.read
-
-            async def read_commands(size):
-                link.unanswered.append(data := await read_plain(size))
-                return data
-
-            link.sealed.read = read_commands
-        return ends
+        return ends and ends[1]
 
     async def _carry(self, reader, writer, way):
         link = self._links[writer] = self._links[reader if way is self.up else writer]

@@ -7,6 +7,7 @@ import _socket
 import _thread
 import faulthandler
 import json
+import math
 import os
 import signal
 import sys
@@ -18,13 +19,18 @@ now = time.monotonic
 
 TTL = 10_000
 RENEWED_TTL = 3000
+SHORT_TTL = 1000
 WAIT = 6000
+CANCEL_S = 1  # in which a lost asyncio block must be cancelled
+EXPECTED_ERRORS = {"NoQuorum", "LockLost", "RedisError"}
 
 
 def ask(*question):
     with ASKING:
-        sys.stdout.buffer.write(json.dumps(question).encode() + b"\n")
-        sys.stdout.buffer.flush()
+        # Unbuffered, because Python aborts if a thread holds the lock of `sys.stdout` at exit.
+        line = json.dumps(question).encode() + b"\n"
+        while line:
+            line = line[os.write(1, line) :]
         return json.loads(os.read(0, 4096))
 
 
@@ -42,12 +48,23 @@ def read_from_cold_disk(event, args):
         real_sleep(0.01)
 
 
+def switch_on_logging():
+    """Format every record of the library. Errors go to stderr, where any text fails the case."""
+    import logging  # after gevent's patch
+
+    errors = logging.StreamHandler()
+    errors.setLevel(logging.ERROR)
+    logging.basicConfig(handlers=[logging.FileHandler(os.devnull), errors])
+    logging.getLogger("redlock_fast").setLevel(logging.DEBUG)
+
+
 class Program:
     def __init__(self, case, caller, connect):
         self.case, self.caller, self.connect = case, caller, connect
         self.client = connect(SETUP["urls"])
         self.others = []  # clients
         self.calls, self.holds = [], []
+        self.deadlines = {}  # the last that each role has seen of its lock
         self.running = []
         self.stopping = False
         self.interruptible = False
@@ -67,11 +84,13 @@ class Program:
             outcome = "interrupted"
         elif isinstance(outcome, Exception):
             taken = type(outcome).__name__ in ("NotAcquired", "LockError")
+            classes = {each.__name__ for each in type(outcome).__mro__}
+            call["unexpected"] = not (taken or classes & EXPECTED_ERRORS)
             outcome = "taken" if taken else f"{type(outcome).__name__}: {outcome}"
         self.calls.append({**call, "end": now(), "outcome": outcome})
 
-    async def call(self, role, what, function, *args):
-        call = self.begin(role, what)
+    async def call(self, role, what, function, *args, ttl=TTL):
+        call = {**self.begin(role, what), "ttl": ttl}
         try:
             result = await self.caller.result(function(*args))
         except (Exception, self.caller.interruption) as error:  # noqa: BLE001 - for the judge
@@ -79,22 +98,27 @@ class Program:
         self.end(call, "returned False" if result is False else "ok")
         return result
 
-    async def block(self, role, body=None, name=None, client=None, kind="lock", ttl=TTL, wait=None):
+    async def block(
+        self, role, body=None, name=None, client=None, kind="lock", ttl=TTL, wait=None, **options
+    ):
         name, client = name or role, client or self.client
-        context = client.block(kind, SETUP["prefix"] + name, ttl, wait)
+        context = client.block(kind, SETUP["prefix"] + name, ttl, wait, **options)
 
         async def inside(lock):
             nonlocal call
-            self.end(call, "ok" if lock else "taken")
-            if not lock:
+            self.end(call, "taken" if lock is None else "ok")
+            if lock is None:
                 call = None
                 return
             call = {**call, "what": "hold", "start": now(), "ttl": ttl}
             remaining = client.remaining(lock)
             valid_until = call["start"] + (ttl if remaining is None else remaining) / 1000
-            if body:
-                await body(lock)
-            self.holds.append((name, call["start"], min(now(), valid_until), role))
+            try:
+                if body:
+                    await body(lock)
+            finally:
+                valid_until = max(valid_until, self.deadlines.pop(role, 0))
+                self.holds.append((name, call["start"], min(now(), valid_until), role))
             if client.remaining(lock) != 0:  # otherwise an error is that of the hold
                 call = self.begin(role, "release")
 
@@ -109,7 +133,17 @@ class Program:
 
     async def probe(self, lock, name="subject", extended_since=None):
         """Have the key's expiry on the servers recorded beside the one that the holder believes."""
-        ask("probe", name, now(), self.client.remaining(lock), extended_since)
+        at, remaining = now(), self.client.remaining(lock)
+        if remaining:
+            self.deadlines[name] = at + remaining / 1000
+        ask("probe", name, at, remaining, extended_since)
+
+    async def expect_cancellation(self, seconds):
+        """Stay in the block of a lock that is lost within `seconds`."""
+        await self.caller.sleep(seconds)
+        if self.case.caller == "asyncio":
+            await self.caller.sleep(CANCEL_S)
+            ask("uncancelled")
 
     async def extend(self, role, lock):
         start = now()
@@ -155,10 +189,22 @@ class Program:
         await self.block("subject", self.probe, kind=kind, wait=wait)
 
     async def do_short_wait(self):
-        await self.do_enter(wait=300)
+        await self.do_enter(wait=500)
 
     async def do_try_lock(self):
         await self.do_enter("try_lock")
+
+    async def do_renewed(self, renew=True):
+        await self.arm()
+        await self.block(
+            "subject",
+            lambda _: self.until("everywhere", now(), limit_s=math.inf),
+            ttl=SETUP["long_ttl"],
+            renew=renew,
+        )
+
+    async def do_unrenewed(self):
+        await self.do_renewed(renew=False)
 
     async def do_wait(self):
         """Wait for a lock that another client holds, whose own path to the servers is sound."""
@@ -200,18 +246,46 @@ class Program:
 
         await self.block("subject", body)
 
-    async def do_renewal(self):
+    async def do_short_extend(self):
+        async def body(lock):
+            await self.arm()
+            await self.call("subject", "extend", lock.extend, SHORT_TTL, ttl=SHORT_TTL)
+            await self.probe(lock)
+
+        await self.block("subject", body, ttl=SHORT_TTL, renew=False)
+
+    async def do_renewal(self, ttl=RENEWED_TTL):
         # Beside 40 threads that compute, a new TLS connection takes longer than a short ttl allows.
-        ttl = TTL if self.case.load == "busy" and self.case.loses_connection else RENEWED_TTL
+        if self.case.load == "busy" and self.case.loses_connection:
+            ttl = TTL
 
         async def body(lock):
             end = now() + 1.3 * ttl / 1000
             await self.arm()
-            while now() < end:
-                await self.work(0.2)
-                await self.probe(lock)
+            ask("start_rival")
+            try:
+                while now() < end:
+                    await self.work(0.2)
+                    await self.probe(lock)
+                if self.client.remaining(lock) == 0:
+                    await self.expect_cancellation(0)
+            finally:
+                ask("stop_rival")
 
         await self.block("subject", body, ttl=ttl)
+
+    async def do_short_renewal(self):
+        await self.do_renewal(SHORT_TTL)
+
+    async def do_loss(self):
+        """Lose a lock without looking at it, so that the client has to notice by itself."""
+
+        async def body(_lock):
+            await self.arm()
+            ask("delete")
+            await self.expect_cancellation(SHORT_TTL / 1000)
+
+        await self.block("subject", body, ttl=SHORT_TTL)
 
     async def do_detach(self, late=False):
         async def body(lock):
@@ -339,12 +413,10 @@ def main():
         from gevent import monkey
 
         monkey.patch_all()
-    import logging
-
     import callers
     from cases import Case
 
-    logging.disable()
+    switch_on_logging()
     case = Case.parse(SETUP["case"])
     asynchronous = case.caller == "asyncio"
 

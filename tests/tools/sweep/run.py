@@ -1,32 +1,37 @@
-"""Strike each operation with each fault at each moment, with default settings and over TLS.
+"""Strike each operation with each fault at each moment, with default settings.
 
-    python tests/tools/sweep/run.py                       all single faults, which takes hours
+    python tests/tools/sweep/run.py                       all single faults, which takes many hours
     python tests/tools/sweep/run.py --time 60             a well spread sample of them
     python tests/tools/sweep/run.py --time 600 --pairs --seed 7
     python tests/tools/sweep/run.py 'release/asyncio/*/reset@*'
 
-A case is named operation/caller/state/load/servers/fault@moment; `cases.py` has the values and
-`judge.py` the rules. The seed fixes the order of the cases, and the time says how far a run gets.
-Two holders and hangs always count. Any other verdict counts only if it repeats twice when the case
-runs alone and the machine does not stall.
+A case is named operation/caller/state/load/servers/transport/fault@moment; `cases.py` has the
+values and `judge.py` the rules. The seed fixes the order of the cases, and the time says how far a
+run gets. Each case has one outcome, and only the last gives exit status 1:
+
+    passed        every fault struck, every call succeeded, and no rule was broken
+    not struck    no rule was broken, but a fault's moment never came, or it met nothing
+    excused       something failed, but the faults exceeded its limits, or redis-py does no better
+    intermittent  a rule was broken, but not in each repetition
+    undecided     a rule was broken, but the machine was too busy to confirm it, or time was up
+    failed        two holders, a hang or a crash, even once; or a rule was broken twice more when
+                  the case ran alone. Any unexpected exception or text on stderr is a crash
 """
 
 import argparse
-import re
 import sys
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 sys.path.insert(1, str(Path(__file__).parents[2]))
 
 import judge
-from cases import HEAVY, Case, pairs, singles, spread
-from trial import Stage, Trial
+from cases import HEAVY, named, pairs, singles, spread
+from trial import Stage, Trial, run_each
 
+OUTCOMES = ("passed", "not struck", "excused", "intermittent", "undecided", "failed")
 STALL_S = 0.1  # a trial with a longer stall confirms nothing
 HEAVY_SHARE = 0.45  # of the time
 LIGHT_CASE_S, HEAVY_CASE_S = 4, 7  # no case starts with less time left
@@ -42,86 +47,60 @@ class Sweep:
         self._lock = threading.Lock()
 
     def run(self, cases, jobs, end):
-        """Run cases until `end`."""
-
-        def work():
-            while time.monotonic() < end:
-                with self._lock:
-                    case = next(cases, None)
-                if case is None:
-                    return
-                self.screen(case)
-
-        with ThreadPoolExecutor(jobs) as pool:
-            try:
-                for job in [pool.submit(work) for _ in range(jobs)]:
-                    job.result()
-            finally:
-                end = 0
+        """Run cases until `end`, and then the suspects, one at a time."""
+        run_each(self.screen, cases, jobs, end)
+        confirmed = Counter()
+        while self.suspects:
+            case, verdicts = self.suspects.pop(0)
+            outcome = "undecided"
+            if any(confirmed[kind] < 3 for kind in verdicts):  # a few of each kind are enough
+                outcome, verdicts = self.confirm(case, verdicts)
+            if outcome == "failed":
+                confirmed.update(list(verdicts))
+            self.record(case, outcome, verdicts)
 
     def screen(self, case):
         trial = Trial(self.stage, case)
-        verdicts = judge.verdicts(trial)
-        with self._lock:
-            if self.options.verbose:
-                print(f"{case}: {len(trial.path.strikes)} struck: {verdicts or 'ok'}", flush=True)
-            if verdicts:
-                self.suspects.append((case, verdicts))
-            elif trial.path.strikes:
-                self.counts["passed"] += 1
-            else:
-                self.counts["inapplicable, because their moment never came"] += 1
+        verdicts, failures = judge.verdicts(trial), judge.failures(trial)
+        if verdicts.keys() & judge.CERTAIN or (verdicts and self.options.once):
+            self.record(case, "failed", verdicts)
+        elif verdicts:
+            self.suspects.append((case, verdicts))
+        elif not judge.is_struck(trial):
+            self.record(case, "not struck", failures)
+        else:
+            self.record(case, "excused" if failures else "passed", failures)
 
     def confirm(self, case, verdicts):
-        """Return those verdicts that are certain, or that repeat and that redis-py avoids."""
-        certain = {kind: verdicts[kind] for kind in judge.CERTAIN if kind in verdicts}
+        """Repeat a suspect case. Return its outcome, and the verdicts that led to it."""
         calm = 0
         for _ in range(4):
-            if certain or not verdicts or calm == 2 or time.monotonic() > self._last_repetition:
+            if calm == 2 or time.monotonic() > self._last_repetition:
                 break
             trial = Trial(self.stage, case)
             again = judge.verdicts(trial)
-            certain = {kind: again[kind] for kind in judge.CERTAIN if kind in again}
+            if again.keys() & judge.CERTAIN:
+                return "failed", again
+            if not again.keys() & verdicts:
+                return "intermittent", verdicts | again
             verdicts = {kind: text for kind, text in again.items() if kind in verdicts}
             calm += trial.stall_s < STALL_S and not self.stage.is_crowded()
-        if certain or not verdicts:
-            return certain
         if calm < 2:
-            print(f"undecided, because the machine is busy or time is up: {case}: {verdicts}")
-            return None
-        if any(judge.needs_reference(case, kind) for kind in verdicts):
+            return "undecided", verdicts
+        if all(judge.needs_reference(case, kind) for kind in verdicts):
             theirs = judge.verdicts(Trial(self.stage, case, reference=True))
-            return {
-                kind: text
-                for kind, text in verdicts.items()
-                if not (judge.needs_reference(case, kind) and kind in theirs)
-            }
-        return verdicts
+            if verdicts.keys() <= theirs.keys():
+                return "excused", verdicts
+        return "failed", verdicts
 
-    def settle(self):
-        """Decide on the suspects, one at a time. A few failures of each kind are enough."""
-        confirmed = Counter()
-        suspects, self.suspects = self.suspects, []
-        for case, suspected in suspects:
-            if self.options.once:
-                self.fail(case, [f"{kind}: {text}" for kind, text in suspected.items()])
-            elif all(confirmed[kind] >= 3 and kind not in judge.CERTAIN for kind in suspected):
-                print(f"not repeated: {case}: {suspected}")
-                self.counts["suspect, but not repeated"] += 1
-            elif verdicts := self.confirm(case, suspected):
-                confirmed.update(list(verdicts))
-                self.fail(case, [f"{kind}: {text}" for kind, text in verdicts.items()])
-            elif verdicts is None:
-                self.counts["undecided"] += 1
-            else:
-                print(f"did not repeat, or redis-py does no better: {case}: {suspected}")
-                self.counts["passed"] += 1
-
-    def fail(self, case, lines):
+    def record(self, case, outcome, findings):
+        lines = [f"{kind}: {text}" for kind, text in findings.items()]
+        if outcome == "failed":
+            lines.append(f"repeat: python tests/tools/sweep/run.py {case}")
         with self._lock:
-            self.counts["failed"] += 1
-            command = f"repeat: python tests/tools/sweep/run.py {case}"
-            print(f"FAILED {case}", *lines, command, sep="\n    ", flush=True)
+            self.counts[outcome] += 1
+            if self.options.verbose or outcome in ("intermittent", "undecided", "failed"):
+                print(f"{outcome.upper()} {case}", *lines, sep="\n    ", flush=True)
 
 
 def select(options):
@@ -132,9 +111,7 @@ def select(options):
         for reason, count in left_out.most_common():
             print(f"inapplicable: {count:6} combinations: {reason}")
         return cases
-    chosen = [case for case in cases if any(fnmatchcase(str(case), p) for p in options.cases)]
-    named = [Case.parse(name) for name in options.cases if re.fullmatch(r"[^*]+\+[^*]+", name)]
-    return list(dict.fromkeys(chosen + named))
+    return named(cases, options.cases)
 
 
 def main():
@@ -158,14 +135,10 @@ def main():
         sweep = Sweep(stage, options)
         end = start + options.time * (1 - HEAVY_SHARE if heavy else 1) - LIGHT_CASE_S
         sweep.run(spread(light, options.seed), options.jobs, max(end, time.monotonic() + 1))
-        sweep.settle()
         sweep.run(spread(heavy, options.seed), 1, start + options.time - HEAVY_CASE_S)
-        sweep.settle()
     counts = sweep.counts
     print(f"ran {counts.total()} of {len(cases)} cases in {time.monotonic() - start:.0f} s")
-    for outcome in sorted(counts.keys() - {"passed", "failed"}):
-        print(f"{counts[outcome]} {outcome}")
-    print(f"sweep: {counts['passed']} passed, {counts['failed']} failed")
+    print("sweep:", ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES))
     return int(counts["failed"] > 0)
 
 

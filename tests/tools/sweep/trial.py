@@ -14,8 +14,10 @@ import sys
 import tempfile
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
-from cases import ENDINGS, HEAVY
+import judge
+from cases import ENDINGS, HEAVY, ONE_DOWN, ROUND_TRIPS_MS
 from network import Front, Path
 from support.certs import Certs
 from support.fakes import Net
@@ -23,9 +25,29 @@ from support.fakes import Net
 from redlock_fast.testing import LocalCluster, LocalMasters, LocalSentinel
 
 PASSWORD = "sweep"
-LONG_TTL = 30_000  # of an extension
+LONG_TTL = 30_000
 # A program hangs if it asks nothing for so long. On a crowded machine it gets ten times that.
 HANG_S, HEAVY_HANG_S = 25, 90
+
+
+def run_each(function, cases, jobs, end):
+    """Call `function` in `jobs` threads with each case of an iterator, but none after `end`."""
+    lock = threading.Lock()
+
+    def work():
+        while time.monotonic() < end:
+            with lock:
+                case = next(cases, None)
+            if case is None:
+                return
+            function(case)
+
+    with ThreadPoolExecutor(jobs) as pool:
+        try:
+            for job in [pool.submit(work) for _ in range(jobs)]:
+                job.result()
+        finally:
+            end = 0
 
 
 class Stage(contextlib.ExitStack):
@@ -35,8 +57,8 @@ class Stage(contextlib.ExitStack):
         super().__init__()
         self.folder = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.certs = Certs(self.folder)
-        self.plain = self.enter_context(LocalMasters(3, password=PASSWORD))
-        self.plain.pause(2)
+        self.plain = self.enter_context(LocalMasters(4, password=PASSWORD))
+        self.plain.pause(3)
         self.dead = self.enter_context(socket.socket())  # bound, but it does not listen
         self.dead.bind(("127.0.0.1", 0))
         if "sentinel" in topologies:
@@ -65,9 +87,12 @@ class Stage(contextlib.ExitStack):
 
 
 class Trial:
-    """One run of a case, by this library or, as the reference, by redis-py on one server."""
+    """One run of a case, by this library or, as the reference, by redis-py on one server.
 
-    def __init__(self, stage, case, reference=False):
+    `library` is a folder with another build of this library.
+    """
+
+    def __init__(self, stage, case, reference=False, library=None):
         self.case = (
             case._replace(servers="one") if reference and case.servers != "distant" else case
         )
@@ -75,7 +100,11 @@ class Trial:
         self.probe_s = 0  # the longest that a look at a key took
         self.left = {}  # the keys that the last look for each name found
         self.armed_at = self.reported_at = None
-        self._stage = stage
+        self.missing = {}  # for how long each server, by its index, lacked the key of a held lock
+        self.uncancelled = False
+        self._stage, self._library = stage, library
+        self._rival, self._rival_stops = None, threading.Event()
+        self._reporting = threading.Lock()
         self._prefix = f"{next(stage.numbers)}:"
         self._detached = False
         self._net = Net()
@@ -89,16 +118,19 @@ class Trial:
                     time.sleep(0.05)
         finally:
             self._net.close()
+            self.on_stop_rival()
         self.stall_s = stage.stall_since(start)
 
     def _addresses(self):
         stage, servers = self._stage, self.case.servers
+        round_trips = ROUND_TRIPS_MS[servers]
+        scheme = "rediss" if self.case.transport == "tls" else "redis"
 
-        def front(master, path=self.path, identity=stage.certs.names):
-            return Front(self._net, master, stage.certs, identity, path)
+        def front(master, index=0, identity=stage.certs.names):
+            path = Path(self.case) if index else self.path
+            return Front(self._net, master, stage.certs, identity, path, round_trips[index])
 
-        def url(port, scheme="rediss", rest=""):
-            host = "redis.example" if scheme.startswith("rediss") else "127.0.0.1"
+        def url(port, scheme=scheme, rest="", host="redis.example"):
             return f"{scheme}://:{PASSWORD}@{host}:{port}{rest}"
 
         if servers in ("sentinel", "cluster"):
@@ -111,23 +143,30 @@ class Trial:
                 seed, rest = front(node), ""
             real, announced = b"%d\r\n" % node.port, b"%d\r\n" % primary.port
             seed.down.change = primary.down.change = lambda data: data.replace(real, announced)
-            urls = [url(seed.port, f"rediss+{servers}", rest)]
+            urls = [url(seed.port, f"{scheme}+{servers}", rest)]
             return {"urls": urls, "direct_urls": [deployment.url]}
-        self._servers = [stage.plain[0]]
-        ports, direct = [front(stage.plain[0]).port], [stage.plain[0].port]
-        if servers.startswith("three"):
-            self._servers.append(stage.plain[1])
-            down = stage.dead.getsockname()[1] if servers == "three_dead" else stage.plain[2].port
-            ports += [front(stage.plain[1], Path(self.case)).port, down]
-            direct += [stage.plain[1].port, down]
-        return {"urls": [url(p) for p in ports], "direct_urls": [url(p, "redis") for p in direct]}
+        self._servers = list(stage.plain)[: len(round_trips)]
+        ports = [front(server, i).port for i, server in enumerate(self._servers)]
+        direct = [server.port for server in self._servers]
+        if servers in ONE_DOWN:
+            down = stage.dead.getsockname()[1] if servers == "three_dead" else stage.plain[3].port
+            ports.append(down)
+            direct.append(down)
+        # Only the first server's name is slow to resolve, or fails.
+        return {
+            "urls": [url(ports[0]), *(url(port, host="other.wild.example") for port in ports[1:])],
+            "direct_urls": [url(port, "redis", host="127.0.0.1") for port in direct],
+        }
 
     def _run(self, setup):
         setup |= {"case": str(self.case), "prefix": self._prefix, "long_ttl": LONG_TTL}
+        self._quorum = len(setup["urls"]) // 2 + 1
         program = pathlib.Path(__file__).with_name("program.py")
         # As the system's only authority, ours saves each client the loading of all others.
         env = {**os.environ, "SSL_CERT_FILE": self._stage.certs.ca}
         env.pop("PYTHONDONTWRITEBYTECODE", None)
+        if self._library:
+            env["PYTHONPATH"] = str(self._library)
         with (
             tempfile.TemporaryFile("w+") as errors,
             subprocess.Popen(
@@ -171,7 +210,19 @@ class Trial:
         return False
 
     def _interrupt(self):
-        self._process.send_signal(signal.SIGUSR1)
+        with self._reporting:
+            if self.reported_at is None:  # a process that exits has no handler any more
+                self._process.send_signal(signal.SIGUSR1)
+
+    def _compete(self):
+        """Try for the subject's lock at the servers, even while the program is blocked."""
+        key = self.path.key
+        while not self._rival_stops.wait(0.1):
+            won = [server for server in self._servers if server.command("SET", key, "rival", "NX")]
+            if len(won) >= self._quorum:
+                self.holds.append(("subject", at := time.monotonic(), at + 1e-6, "rival"))
+            for server in won:
+                server.command("DEL", key)
 
     # -- the program's questions
 
@@ -192,7 +243,8 @@ class Trial:
         return all(time.monotonic() >= strike.end + seconds for strike in self.path.strikes)
 
     def on_probe(self, name, at, remaining_ms, extended_since):
-        ttl_ms = min(server.command("PTTL", self._prefix + name) for server in self._servers)
+        ttls_ms = [server.command("PTTL", self._prefix + name) for server in self._servers]
+        ttl_ms = sorted(ttls_ms)[-self._quorum]
         expiry = time.monotonic() + ttl_ms / 1000 if ttl_ms >= 0 else 0
         self.probe_s = max(self.probe_s, time.monotonic() - at)
         # A lost renewal may still arrive, and would shorten the key again.
@@ -201,6 +253,31 @@ class Trial:
             extended_since = None
         if remaining_ms is not None and (remaining_ms or extended_since):
             self.probes.append((name, at, at + remaining_ms / 1000, expiry, extended_since))
+
+    def on_everywhere(self, granted_at):
+        """Has each server got the subject's key, or had its time for that?"""
+        age = time.monotonic() - granted_at
+        has_key = [server.command("EXISTS", self.path.key) for server in self._servers]
+        lacking = [i for i, has in enumerate(has_key) if not has]
+        self.missing |= {i: age for i in lacking if age > judge.repair_limit(self, i, granted_at)}
+        return all(i in self.missing for i in lacking)
+
+    def on_start_rival(self):
+        pool = ThreadPoolExecutor(1)
+        self._rival = pool.submit(self._compete)
+        pool.shutdown(wait=False)
+
+    def on_stop_rival(self):
+        self._rival_stops.set()
+        if self._rival:
+            self._rival.result()
+
+    def on_delete(self):
+        for server in self._servers:
+            server.command("DEL", self.path.key)
+
+    def on_uncancelled(self):
+        self.uncancelled = True
 
     def on_detached(self):
         self._detached = True
@@ -213,5 +290,7 @@ class Trial:
         return not names
 
     def on_report(self, calls, holds):
-        self.calls, self.holds = calls, holds
-        self.reported_at = time.monotonic()
+        self.calls = calls
+        self.holds.extend(map(tuple, holds))
+        with self._reporting:
+            self.reported_at = time.monotonic()
