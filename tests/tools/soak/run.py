@@ -11,9 +11,9 @@ of the clients have the default timeouts. With independent servers, half use TLS
 Exit status 1 if two held one name outside the documented windows, clients were back more than 5 s
 after the servers, a key outlived its ttl, memory or descriptors grew, a client ended by itself or
 had another error than `NoQuorum`, a lock was lost that no fault explains, or a healthy master did
-not get the key of a renewed lock back. A lock is "judged" if no fault would have explained its
-loss, and a long run also fails if too few were. The seed settles which faults come, but not what
-meets them. Ctrl-C ends it early, with a summary.
+not get the key of an uncontended lock, or that of a renewed lock back. A lock is "judged" if no
+fault would have explained its loss, and a long run also fails if too few were. The seed settles
+which faults come, but not what meets them. Ctrl-C ends it early, with a summary.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +73,7 @@ LONGEST_S = TTLS[-1] / 1000
 LATE_S = 0.2
 RECOVERY_S = 5
 REPAIR_S = 1  # until a master that is back gets renewals: the longest backoff, and a handshake
+EVERYWHERE_S = 2  # until an uncontended lock is on every healthy master
 # A long run must judge these shares of all locks, and of the checks that keepers make of theirs.
 LEAST_JUDGED = {"locks": 0.5, "keepers' checks": 0.05}
 LONG_RUN_S = 120
@@ -441,6 +442,7 @@ class Soak:
         self.masters = masters = topology.nodes
         topology.window = self.window
         self.slowest_s = 0.0  # until clients were back
+        self.new_locks: Counter[str] = Counter()
         self.seed = seed
         self.path = f"{masters.directory}/board"
         self.board = Board(self.path)
@@ -515,6 +517,38 @@ class Soak:
                     lock.release()
         return False
 
+    def check_new_locks(self) -> None:
+        """Take uncontended locks, renewed or not, with new clients and with a running one."""
+        if len(self.topology.urls) == 1:
+            return
+        kinds = product([False, True], [self.topology.urls, self.topology.tls_urls, None])
+        with Redlock(self.topology.urls) as running:
+            for i, (renew, urls) in enumerate(cycle(kinds)):
+                if self.over.wait(0.3):
+                    return
+                name = f"{'new' if urls else 'running'} client, {renew=}, {i}"
+                since_ns = now_ns() - REPAIR_S * 1e9
+                opened = Redlock(urls) if urls else contextlib.nullcontext(running)
+                with opened as client, contextlib.suppress(NoQuorum):
+                    if lock := client.acquire(name, TTLS[-1], renew=renew):
+                        self.check_everywhere(lock, since_ns)
+                        lock.release()
+
+    def check_everywhere(self, lock: Any, since_ns: float) -> None:
+        """Each master without a fault since `since_ns` must soon have the key, if most had none."""
+        ports = self.masters.ports
+        lacking, end = set(range(len(ports))), time.monotonic() + EVERYWHERE_S
+        while lacking and time.monotonic() < end:
+            time.sleep(0.1)
+            lacking = {i for i in lacking if lacks_key(ports[i], lock.resource)}
+        was_held = lock.held
+        time.sleep(2 * LATE_S)  # until all that was late has been noticed
+        healthy = {i for i in range(len(ports)) if self.board.faults_ns[i] < since_ns}
+        is_judged = was_held and len(healthy) > len(ports) / 2
+        self.new_locks["judged" if is_judged else "excused"] += 1
+        if is_judged and (missed := sorted(lacking & healthy)):
+            self.breaches.append(timed(f"masters {missed} did not get the key of {lock!r}"))
+
     def watch_masters(self) -> None:
         """Note which of them do not reply in time, for whatever reason, or cannot be found."""
 
@@ -557,7 +591,12 @@ class Soak:
         """Until the time is over, something is wrong, or Ctrl-C."""
         *threads, watcher = [
             threading.Thread(target=self.guarded, args=(work,))
-            for work in (self.disturb_masters, self.disturb_clients, self.watch_masters)
+            for work in (
+                self.disturb_masters,
+                self.disturb_clients,
+                self.check_new_locks,
+                self.watch_masters,
+            )
         ]
         for thread in *threads, watcher:
             thread.start()
@@ -616,6 +655,7 @@ class Soak:
     def tell(self) -> int:
         """Print the summary. Returns the exit status."""
         counts = self.board.counts()
+        counts |= {f"new locks {verdict}": count for verdict, count in self.new_locks.items()}
         for what, count in [*counts.items(), *sorted(self.faults.items())]:
             print(f"{count:10} {what}")
         print(f"{self.slowest_s:10.2f} s at most until clients were back")
@@ -626,8 +666,9 @@ class Soak:
             if share < least and len(self.usage[0]) >= LONG_RUN_S:
                 self.breaches.append(f"less than {least:.0%} of the {what} were judged")
         if complaints := self.complaints.read_text():
-            print(*self.log, complaints, sep="\n")
             self.breaches.append("clients complained")
+        if self.breaches:
+            print(*self.log, complaints, sep="\n")
         self.breaches += [f"{counts[what]} {what}" for what in BREACHES if counts[what]]
         print(f"FAILED: {'; '.join(self.breaches)}" if self.breaches else "all well")
         return bool(self.breaches)

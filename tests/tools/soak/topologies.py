@@ -19,7 +19,7 @@ from typing import Any
 
 import redis
 from support.certs import Certs
-from support.fakes import Net
+from support.fakes import Net, Proxy
 from support.tls_front import TlsFront
 
 from redlock_fast.testing import LocalCluster, LocalMaster, LocalMasters, LocalSentinel
@@ -28,6 +28,7 @@ from redlock_fast.testing._replication import replicates, wait_until
 # What a server was told is in its file before it replies, so a killed one comes back with it.
 DURABLE = ["--appendonly", "yes", "--appendfsync", "no", "--auto-aof-rewrite-min-size", "16mb"]
 SLOW_DNS_S = 2
+ROUND_TRIPS_MS = (0, 30, 0, 5, 0)  # of the independent servers
 
 Action = Callable[[Random], Iterator[None]]
 
@@ -55,7 +56,7 @@ class Topology:
 
     Attributes:
         nodes: the data servers.
-        hosts: the host names and ports in `urls`.
+        hosts: the host names in `urls`, with the ports of their servers.
         tls_urls: the same masters behind TLS, if the topology has that.
         window: encloses what may give two holders, by the documentation. Set by the soak.
         unreachable: the index of a node that runs, but to which clients cannot connect in time.
@@ -110,18 +111,24 @@ class Topology:
 
 
 class Servers(Topology):
-    """Five independent servers, each also behind a proxy that ends TLS."""
+    """Five independent servers at unequal distances, each also behind a proxy that ends TLS."""
 
     def start(self, stack: ExitStack) -> None:
         self.nodes = stack.enter_context(LocalMasters(5, args=DURABLE))
         self.name_hosts(self.nodes)
-        self.urls = [f"redis://{host}" for host in self.hosts]
         self.net, certs = Net(), Certs(Path(self.nodes.directory))
         stack.callback(self.net.close)
-        self.tls_urls = []
-        for node, host in zip(self.nodes, self.hosts, strict=True):
+        self.urls, self.tls_urls = [], []
+        for node, host, round_trip_ms in zip(self.nodes, self.hosts, ROUND_TRIPS_MS, strict=True):
+            name, port = host.partition(":")[0], node.port
             front = TlsFront(self.net, node, certs, certs.server_context(certs.names))
-            self.tls_urls.append(certs.url(front.port, host.partition(":")[0]))
+            if round_trip_ms:
+                proxy = Proxy(self.net, node)
+                for way in proxy.up, proxy.down, front.up, front.down:
+                    way.delay_ms = round_trip_ms / 2
+                port = proxy.port
+            self.urls.append(f"redis://{name}:{port}")
+            self.tls_urls.append(certs.url(front.port, name))
 
     def relay_delay_s(self) -> float:
         async def round_trip() -> None:
