@@ -5,12 +5,13 @@
     python tests/tools/regressions/run.py v0.4.0 'short_*/silence@*'   only these cases of the sweep
 
 Both builds get this tree's tests: the generated calls of `tools/ordinary`, and a sample of the
-sweep. The sample begins with each operation after each fault of an idle connection, and leaves out
-the heavy loads. A failed call counts here even if the sweep would excuse it. A case runs on the old
-build only if it fails on the new one, and a difference is repeated on both.
+sweep. The sample leaves out the heavy loads, and begins with the basic cases: each operation after
+an idle connection was closed, dropped or paused. A failed call counts here even if the sweep would
+excuse it. A case runs on the old build only if it fails on the new one, and a difference is
+repeated on both.
 
-Exit status 1 if there is a regression. A difference that comes only in some repetitions is listed
-as intermittent, but two holders, a hang or a crash count even once.
+Exit status 1 if there is a regression. A difference that may be chance is listed as intermittent,
+but two holders, a hang or a crash in the sweep count even once.
 """
 
 import argparse
@@ -22,7 +23,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -37,38 +38,39 @@ from trial import Stage, Trial, run_each
 
 CALLS = ROOT / "tests/tools/ordinary/run.py"
 OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
-RUNS = 4  # of a case that differs, on each build
+BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
+MOST_RUNS = 10  # of a case that differs, on each build
 LAST_CASE_S = 20  # no case starts with less time left
 
 
-def run_calls(library, long):
-    """Return "ok" or a failure for each generated call, by its name."""
+def run_calls(library, names):
+    """Return "ok" or a failure for each generated call, or only for the named ones."""
     with tempfile.TemporaryDirectory() as folder:
         results = Path(folder, "results.json")
         done = subprocess.run(
-            [sys.executable, CALLS, "--json", results, *["--long"] * long],
+            [sys.executable, CALLS, "--long", "--json", results, *names],
             env={**os.environ, "PYTHONPATH": str(library)},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
         )
         calls = json.loads(results.read_text()) if results.exists() else {}
-    if done.returncode not in (0, 1) or "ok" not in calls.values():
+    if done.returncode not in (0, 1) or not calls:
         sys.exit(f"{done.stdout[-4000:]}\nthe calls on {library} ended with {done.returncode}")
     return calls
 
 
 def is_basic(case):
     servers = "three_far" if case.operation in HOLDS else "one"
-    setting = (case.state, case.load, case.servers, case.faults[0][1])
-    return setting == ("warm", "alone", servers, "idle") and case.caller in ("threads", "asyncio")
+    is_simple = (case.state, case.load, case.servers) == ("warm", "alone", servers)
+    return is_simple and case.faults in BASIC_FAULTS and case.caller in ("threads", "asyncio")
 
 
 def sample(cases, seed):
-    """Return one basic case for each operation and fault, and an iterator over all the others."""
+    """Return the basic cases, each with one of the facades, and an iterator over the others."""
     chosen = {}
     for case in spread([case for case in cases if is_basic(case)], seed):
-        chosen.setdefault((case.operation, case.faults), case)
+        chosen.setdefault(case._replace(caller=None), case)
     basic = set(chosen.values())
     others = [case for case in cases if case.load not in HEAVY and case not in basic]
     return list(chosen.values()), spread(others, seed)
@@ -83,16 +85,21 @@ def problems(stage, case, library):
     return {kind: failures[kind] for kind in sorted(comparable)} | judge.verdicts(trial)
 
 
+def is_clear(kind, new, old):
+    """Is it unlikely to be chance that a problem came in `new` runs, against `old` before?"""
+    return new >= 3 * (old + 1) or (kind in judge.CERTAIN and not old)
+
+
 class Comparison:
     def __init__(self, old, new):
         self.old, self.new = old, new
         self.counts = {"calls": Counter(), "sweep": Counter()}
         self._lock = threading.Lock()
 
-    def compare_calls(self, long):
-        def run_both():
+    def compare_calls(self):
+        def run_both(names=()):
             with ThreadPoolExecutor(2) as pool:
-                return list(pool.map(run_calls, [self.old, self.new], [long, long]))
+                return list(pool.map(run_calls, [self.old, self.new], [names, names]))
 
         def differences(old, new):
             worse = [name for name in old if old[name] == "ok" != new.get(name)]
@@ -100,39 +107,42 @@ class Comparison:
 
         old, new = run_both()
         first = differences(old, new)
-        again = differences(*run_both()) if first else {}
-        worse = first | again
+        # Some results, such as errors in the background, are those of a whole run.
+        can_select = len(first) < 1000 and all("/" in name and name in new for name in first)
+        again = differences(*run_both(list(first) if can_select else ())) if first else {}
+        worse, alike = first | again, defaultdict(list)
         for name in new | worse:
             if name in worse:
                 outcome = "regressed" if name in first and name in again else "intermittent"
-                self.record("calls", name, outcome, [worse[name]])
+                alike[outcome, name.partition("(")[0], worse[name]].append(name)
             else:
-                self.record("calls", name, "work" if new[name] == "ok" else "work in neither")
+                outcome = "work" if new[name] == "ok" else "work in neither"
+            self.counts["calls"][outcome] += 1
+        for (outcome, _, failure), (name, *more) in alike.items():
+            others = f", and {len(more)} with other arguments" if more else ""
+            print(f"{outcome.upper()} {name}{others}\n    {failure}", flush=True)
 
     def compare_case(self, stage, case):
-        texts = problems(stage, case, self.new)
-        if not texts:
-            return self.record("sweep", case, "work")
-        new, old = Counter(list(texts)), Counter(list(problems(stage, case, self.old)))
-        if new <= old:
-            return self.record("sweep", case, "work in neither")
-        for _ in range(RUNS - 1):
-            texts |= (again := problems(stage, case, self.new))
-            new.update(list(again))
-            old.update(list(problems(stage, case, self.old)))
-        worse = new - old
-        # One run of all may go the other way, as on a machine that stalls.
-        is_clear = any(n >= (1 if k in judge.CERTAIN else RUNS - 1) for k, n in worse.items())
-        outcome = "regressed" if is_clear else "intermittent" if worse else "work in neither"
+        new, old, texts = Counter(), Counter(), {}
+        for runs in range(1, MOST_RUNS + 1):
+            texts |= (found := problems(stage, case, self.new))
+            new.update(list(found))
+            if new:
+                old.update(list(problems(stage, case, self.old)))
+            worse = new - old
+            regressed = any(is_clear(kind, new[kind], old[kind]) for kind in worse)
+            if regressed or max(worse.values(), default=0) <= runs / 5:
+                break
+        if worse:
+            outcome = "regressed" if regressed else "intermittent"
+        else:
+            outcome = "work in neither" if new else "work"
         kinds = {texts[kind]: kind for kind in worse}  # a failed call may be a verdict too
-        lines = [f"in {new[k]} of {RUNS} runs (old: {old[k]}): {text}" for text, k in kinds.items()]
-        return self.record("sweep", case, outcome, lines)
-
-    def record(self, part, name, outcome, lines=()):
+        lines = [f"in {new[k]} of {runs} runs (old: {old[k]}): {text}" for text, k in kinds.items()]
         with self._lock:
-            self.counts[part][outcome] += 1
-            if lines:
-                print(f"{outcome.upper()} {name}", *lines, sep="\n    ", flush=True)
+            self.counts["sweep"][outcome] += 1
+            if worse:
+                print(f"{outcome.upper()} {case}", *lines, sep="\n    ", flush=True)
 
 
 def main():
@@ -145,7 +155,6 @@ def main():
     parser.add_argument("--time", type=float, default=300, help="seconds; all basic cases run")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--jobs", type=int, default=8, help="cases that run at once")
-    parser.add_argument("--long", action="store_true", help="add the calls that wait for a minute")
     options = parser.parse_intermixed_args()
     cases, _ = singles()
     if not options.cases:
@@ -157,7 +166,7 @@ def main():
     comparison = Comparison(library_of(options.old), library_of(options.new))
     start = time.monotonic()
     if not options.cases:
-        comparison.compare_calls(options.long)
+        comparison.compare_calls()
     with Stage({case.servers for case in cases}) as stage:
         compare = partial(comparison.compare_case, stage)
         run_each(compare, iter(basic), options.jobs, math.inf)

@@ -72,9 +72,11 @@ class Path:
         now = time.monotonic()
         end = now + FAULTS[fault]
         # No probe finds a silent handshake of discovery or of a spare, which may only be slow.
+        # Without TLS there is no probe.
         is_spare = any(strike.fault == "silence" for strike in self.strikes)
         discovers = self.case.servers in ("sentinel", "cluster")
-        if fault == "silence" and moment in CONNECTING and (is_spare or discovers):
+        is_plain = self.case.transport == "tcp"
+        if fault == "silence" and moment in CONNECTING and (is_spare or discovers or is_plain):
             end += self.case.reply_limit_s
         self.strikes.append(Strike(fault, now, end))
         if fault in BREAKS:
