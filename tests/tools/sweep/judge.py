@@ -280,6 +280,8 @@ def connections(trial):
             4 + 20 * FAULTS[strike.fault] ** 0.5 * (strike.fault in ("refuse", "outage"))
             for strike in strikes
         )
+        if case.waits and case.transport == "tls":  # the subscriber has probes of its own
+            allowed += sum(FAULTS[strike.fault] for strike in strikes)
         allowed *= 3 if case.servers in ("sentinel", "cluster") or case.load in HEAVY else 1
     # Like redis-py, each new call dials a server that refuses, since it may be back.
     allowed = allowed * clients + sum(

@@ -391,6 +391,7 @@ class Program:
             self.caller.on_signal(lambda: self.interruptible and not ASKING.locked())
         for _ in range(5 if self.case.state == "warm" else 0):
             await self.block("warm-up")
+            await self.caller.sleep(self.case.round_trip_s)  # a call waits only for a quorum
         if self.case.state == "warm" and self.case.load not in ("alone", "seldom", "blocked"):
             await self.block("bystander", self.operate)
         else:
