@@ -179,11 +179,17 @@ def repair_start_ns(lock: Any, now: int) -> float:
     return now - 2 * lock.ttl * 1e6 - REPAIR_S * 1e9
 
 
-def lacks_key(port: int, name: str) -> bool:
+def connect(port: int) -> socket.socket:
+    """A socket for `lacks_key`, which is unconnected if the server is down."""
+    connection = socket.socket()
+    connection.settimeout(LATE_S)
+    connection.connect_ex(("127.0.0.1", port))
+    return connection
+
+
+def lacks_key(connection: socket.socket, name: str) -> bool:
     """Does this server reply that it has no such key?"""
-    with contextlib.suppress(OSError), socket.socket() as connection:
-        connection.settimeout(LATE_S)
-        connection.connect(("127.0.0.1", port))
+    with contextlib.suppress(OSError):
         connection.sendall(f'EXISTS "{name}"\r\n'.encode())
         return connection.recv(100) == b":0\r\n"
     return False
@@ -263,7 +269,11 @@ class Crowd:
         if until_ns - lock.ttl * 1e6 > since_ns:
             return
         for i, port in enumerate(self.ports):
-            if self.board.faults_ns[i] < since_ns and lacks_key(port, lock.resource):
+            if self.board.faults_ns[i] >= since_ns:
+                continue
+            with connect(port) as connection:
+                is_missing = lacks_key(connection, lock.resource)
+            if is_missing:
                 await self.sleep(2 * LATE_S)  # until all that was late has been noticed
                 is_due = self.board.faults_ns[i] < since_ns and not lock.lost
                 if is_due and not self.is_excused(lock, until_ns, now, True):
@@ -528,23 +538,24 @@ class Soak:
                     return
                 name = f"{'new' if urls else 'running'} client, {renew=}, {i}"
                 since_ns = now_ns() - REPAIR_S * 1e9
-                opened = Redlock(urls) if urls else contextlib.nullcontext(running)
-                with opened as client, contextlib.suppress(NoQuorum):
+                with contextlib.ExitStack() as stack, contextlib.suppress(NoQuorum):
+                    # A cut or a quick restart, which `watch_masters` misses, breaks these too.
+                    servers = [stack.enter_context(connect(port)) for port in self.masters.ports]
+                    client = stack.enter_context(Redlock(urls)) if urls else running
                     if lock := client.acquire(name, TTLS[-1], renew=renew):
-                        self.check_everywhere(lock, since_ns)
+                        self.check_everywhere(lock, servers, since_ns)
                         lock.release()
 
-    def check_everywhere(self, lock: Any, since_ns: float) -> None:
+    def check_everywhere(self, lock: Any, servers: list[socket.socket], since_ns: float) -> None:
         """Each master without a fault since `since_ns` must soon have the key, if most had none."""
-        ports = self.masters.ports
-        lacking, end = set(range(len(ports))), time.monotonic() + EVERYWHERE_S
+        lacking, end = set(range(len(servers))), time.monotonic() + EVERYWHERE_S
         while lacking and time.monotonic() < end:
             time.sleep(0.1)
-            lacking = {i for i in lacking if lacks_key(ports[i], lock.resource)}
+            lacking = {i for i in lacking if lacks_key(servers[i], lock.resource)}
         was_held = lock.held
         time.sleep(2 * LATE_S)  # until all that was late has been noticed
-        healthy = {i for i in range(len(ports)) if self.board.faults_ns[i] < since_ns}
-        is_judged = was_held and len(healthy) > len(ports) / 2
+        healthy = {i for i in range(len(servers)) if self.board.faults_ns[i] < since_ns}
+        is_judged = was_held and len(healthy) > len(servers) / 2
         self.new_locks["judged" if is_judged else "excused"] += 1
         if is_judged and (missed := sorted(lacking & healthy)):
             self.breaches.append(timed(f"masters {missed} did not get the key of {lock!r}"))
