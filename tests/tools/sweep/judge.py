@@ -237,8 +237,8 @@ def keys(trial):
         call["what"] == "detach" and call["outcome"] == "interrupted" for call in trial.calls
     ):
         left.discard("subject")  # it may have been detached
-    if case.operation == "os_exit" and case.servers in ALL_UP:
-        return  # a release waits only for a quorum
+    if case.operation in ENDINGS and case.servers in ALL_UP and trial.unclean_servers == 1:
+        return  # a release and `close` wait only until the lock is free on a quorum
     if case.operation in ENDINGS:  # they need only wait for a server that can be reached
         limit = 0 if case.operation == "os_exit" else ROOM + 0.4
         interrupted = any(call["outcome"] == "interrupted" for call in trial.calls)

@@ -99,6 +99,7 @@ class Trial:
         self.calls, self.holds, self.probes = [], [], []
         self.probe_s = 0  # the longest that a look at a key took
         self.left = {}  # the keys that the last look for each name found
+        self.unclean_servers = 0  # how many had keys at the last look
         self.armed_at = self.reported_at = None
         self.missing = {}  # for how long each server, by its index, lacked the key of a held lock
         self.uncancelled = False
@@ -283,7 +284,9 @@ class Trial:
         self._detached = True
 
     def on_clean(self, name):
-        keys = [key for s in self._servers for key in s.command("KEYS", f"{self._prefix}{name}*")]
+        found = [server.command("KEYS", f"{self._prefix}{name}*") for server in self._servers]
+        self.unclean_servers = sum(map(bool, found))
+        keys = itertools.chain(*found)
         names = {key.decode(errors="replace").removeprefix(self._prefix) for key in keys}
         names = {n for n in names if n.isalnum() and not (n == "subject" and self._detached)}
         self.left[name] = names
