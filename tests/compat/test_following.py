@@ -284,3 +284,12 @@ def test_a_failed_attempt_deletes_a_chosen_token_only_behind_its_set(server, pro
         proxy.heal()
         time.sleep(0.05)
         assert subject.locked()
+
+
+def test_a_thread_that_assigns_the_same_lock_key_leaves_the_lock_to_its_holder(server):
+    with scene_of(dropins.Glasslion) as scene, ThreadPoolExecutor(1) as pool:
+        lock = scene.subject(scene.client(server)).lock
+        assert lock.acquire()
+        pool.submit(setattr, lock, "lock_key", lock.lock_key).result()
+        lock.release()
+        assert not server.keys()

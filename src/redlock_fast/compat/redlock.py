@@ -186,7 +186,9 @@ class RedLock(DropIn):
 
     @lock_key.setter
     def lock_key(self, token: str | None) -> None:
-        self._taken.take(token, current_thread())
+        # The token that it has already must not take the lock from the thread that holds it.
+        if token is None or token_of(token) != token_of(self._held()):
+            self._taken.take(token, current_thread())
 
     def acquire_node(self, node: Any) -> Any:
         """Acquire on one server. If this is overridden, servers are asked through it."""

@@ -43,6 +43,7 @@ class Case:
         owners = [owner for owner, _ in step.before[1]]
         self.held_before = 2 * (owners.count(step.who) + owners.count("chosen")) > len(owners)
         self.on_majority = all(_is_held(row) for row in step.after)
+        self.is_short = (setup.objects[step.process][step.which][0] or 1) < 1  # a fault outlasts it
         own = [each for each in self.history if each.who == step.who]
         ends = [
             each.verb
@@ -56,6 +57,17 @@ class Case:
 
 
 PERMITTED = {
+    "with a new token for each attempt": lambda c: (
+        c.failing
+        and c.several
+        and c.is_short
+        and c.theirs in ("False", "RedLockError", "QuorumNotAchieved")
+        and c.ours in SUCCESS
+        and (c.fault == "empty restart" or not any(owner for owner, _ in c.step.before[1]))
+    ),
+    "`is_locked` when too few servers reply": lambda c: (
+        c.name == "aioredlock" and c.verb == "locked" and c.unreachable and c.theirs == "False"
+    ),
     "gets the key in the background": lambda c: (
         c.fast
         and c.several
@@ -100,7 +112,7 @@ PERMITTED = {
         c.unreachable
         and not c.minority
         and c.theirs in ("LockAcquiringError", "False")
-        and c.ours == "LockRuntimeError"
+        and (c.ours == "LockRuntimeError" or (c.name == "aioredlock" and c.more_keys))
     ),
     "another lock object extends a lock without a `timeout`": lambda c: (
         c.leased

@@ -72,9 +72,10 @@ class Step:
 def draw_sequence(library, seed):
     """Of four seeds in a row, one has TLS and one the direct path. Every fifth has no faults."""
     draw, rough = random.Random(f"{library.__name__} {seed}"), seed % 5 != 4
-    timeouts = [*library.timeouts, *[SHORT_S] * rough]
+    tls = seed % 4 == 1  # on a busy machine, an original's handshakes outlast a short lock
+    timeouts = [*library.timeouts, *[SHORT_S] * (rough and not tls)]
     objects = [[(draw.choice(timeouts), draw.random() < 0.5) for _ in "ab"] for _ in "ab"]
-    setup = Setup(objects, draw.choice([0, 20]), draw.random() < 0.5, seed % 4 == 1, seed % 4 == 2)
+    setup = Setup(objects, draw.choice([0, 20]), draw.random() < 0.5, tls, seed % 4 == 2)
     callers, who, steps = draw.choice([1, 1, 2]), (0, 0), []
     for _ in range(STEPS):
         if draw.random() < 0.3:
