@@ -45,10 +45,11 @@ demo-picture: $(call has,demo) ## docs/demo.svg, a picture of what make demo pri
 # Tests marked `timing` run afterwards, one at a time. Status 5 says that a pass has no test.
 SELECTED = ($(or $(MARKS),not (slow or twin or extra)))
 test: setup $(VENV)/collected ## the quick tests; MARKS='...' selects others by their markers
-	$(PY) -m pytest $(SIDE_BY_SIDE) -m '$(SELECTED) and not timing'; first=$$?; \
+	$(PY) -m pytest $(SIDE_BY_SIDE) -m '$(SELECTED) and not timing' --junitxml=build/tests.xml; first=$$?; \
 	[ $$first = 0 ] || [ $$first = 5 ] || exit $$first; \
-	$(PY) -m pytest -q -m '$(SELECTED) and timing' || [ $$?$$first = 50 ]
+	$(PY) -m pytest -q -m '$(SELECTED) and timing' --junitxml=build/timing.xml || [ $$?$$first = 50 ]
 	@$(if $(MARKS),,echo 'These were the quick tests; "make test-all" runs all, also on the other loops.')
+	@$(PY) tests/tools/total.py build/tests.xml build/timing.xml
 
 ci: ## what must pass before a change lands, on the last commit in a fresh clone (20 minutes)
 	bash .ci/run
@@ -156,6 +157,7 @@ lint: $(call has,test bench lint) ## style, types and workflows
 docs: $(call has,docs) ## the documentation, as build/docs/index.html
 	@rm -rf build/docs
 	$(PY) -m sphinx -W --keep-going -q -E -b html docs build/docs
+	@echo build/docs/index.html
 
 # PICTURES=/tmp/pictures: also a picture of each page.
 site-check: docs ## the documentation as readers see it: widths, links, search; needs chromium
