@@ -123,7 +123,7 @@ cdef class Node:
     cdef bint redial_early(self, Round round, int64_t now) except -1
     cdef int check_handshake(self, int64_t now) except -1
     cdef int accept(self, Connection connection, int64_t now) except -1
-    cdef int need_spare(self, int64_t by_ns) except -1
+    cdef int need_spare(self, int64_t by_ns, bint saves_lock) except -1
     cdef int check_spare(self, int64_t now) except -1
     cdef bint close_if_leaving(self, int64_t now) except -1
     cdef bint handle_end(self, Connection connection, int64_t now) except -1

@@ -286,10 +286,15 @@ cdef class Node:
         self.orphans.kill_all(connection, now)
         return self.deletes.send(connection, now)
 
-    cdef int need_spare(self, int64_t by_ns) except -1:
-        """A round needs the silent connection's reply, or a spare one that is begun by then."""
+    cdef int need_spare(self, int64_t by_ns, bint saves_lock) except -1:
+        """A round needs the silent connection's reply, or a spare one that is begun by then.
+
+        Only one that `saves_lock` may leave too little time for a probe.
+        """
         cdef Connection silent = self.connection
         cdef int64_t silence_ns = max(by_ns - silent.pipeline.quiet_ns, 1)
+        if silent.options.tls is not None and not saves_lock:
+            silence_ns = max(silence_ns, PROBE_SHARE * PROBE_TRIPS * silent.trip_ns)
         if silence_ns < _silence_ns(self, silent):
             silent.silence_ns = silence_ns
             _plan_spare(self, silent)

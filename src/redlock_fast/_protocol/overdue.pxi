@@ -62,11 +62,12 @@ cdef int _need_spares(Round round, list nodes, int64_t until_ns) except -1:
     """Have the silent connections that a round awaits replaced by half of its time."""
     cdef Node node
     cdef int64_t span_ns = until_ns - round.active_ns
-    if round.row.sets_expiry and not round.creates:     # a drop-in's round may outlast its lock
+    cdef bint extends = round.row.sets_expiry and not round.creates
+    if extends:     # a drop-in's round may outlast its lock
         span_ns = min(span_ns, round.ttl_ms * 1_000_000 // 2)
     for node in nodes:
         if is_suspect(node) and _awaits(round, node.index):
-            node.need_spare(round.active_ns + span_ns // 2)
+            node.need_spare(round.active_ns + span_ns // 2, extends)
     return 0
 
 

@@ -9,6 +9,9 @@ is running, and rejecting it costs next to nothing.
 # probes. Jitter takes up to a third off each.
 cdef int64_t SILENCE_NS = 600_000_000
 cdef int64_t PROBE_NS = 1_000_000_000
+# A probe gets the last quarter of that silence, and takes two round trips.
+cdef int PROBE_SHARE = 4
+cdef int PROBE_TRIPS = 2
 # After so many unanswered probes a spare follows all the same, because a firewall may drop them.
 cdef int MAX_PROBES = 5
 # Less than `HANDSHAKE_NS`, because no probe finds out whether a spare's handshake was dropped.
@@ -39,10 +42,9 @@ cdef int64_t _probe_ns(Node node, Connection silent) except -1:
 
     If that is too short for a probe's two round trips, it would delay the spare, and lose locks.
     """
-    cdef int64_t probe_ns = _silence_ns(node, silent) // 4
-    if silent.options.tls is None or silent.state == READY and probe_ns < 2 * silent.trip_ns:
-        return 0
-    return probe_ns
+    cdef int64_t probe_ns = _silence_ns(node, silent) // PROBE_SHARE
+    cdef bint is_short = silent.state == READY and probe_ns < PROBE_TRIPS * silent.trip_ns
+    return 0 if silent.options.tls is None or is_short else probe_ns
 
 
 cdef int _plan_spare(Node node, Connection silent) except -1:
@@ -85,7 +87,7 @@ cdef int _end_spare(Node node, Connection spare, int64_t now) except -1:
     if was_open and _is_probe(spare) and spare.outcome != "timeout":
         if silent is not None and silent.probes:        # it has not replied since
             # If the server has only just resumed, that connection's reply is about to come.
-            node.spare_ns = now + _probe_ns(node, silent) - 2 * silent.trip_ns
+            node.spare_ns = now + _probe_ns(node, silent) - PROBE_TRIPS * silent.trip_ns
             silent.probes = MAX_PROBES
         return 0
     if was_open and spare.outcome == "timeout" and spare.options.tls is None:
