@@ -194,9 +194,8 @@ cdef class Engine:
         """
         cdef int64_t began_ns = round.start_ns if round.awaits_quorum else now
         cdef int64_t span_ns = min(round.patience_ns or self.timeouts.connect_ns, round.wait_ns)
-        span_ns = min(max(span_ns, self.timeouts.slow_ns), round.until_ns - began_ns)
-        if round.row.sets_expiry and not round.creates:     # an extension's lock is running out
-            span_ns = min(span_ns, round.ttl_ms * 1_000_000 // ROUND_SHARE)
+        cdef int64_t ends_ns = min(round.until_ns, round.deadline_ns)
+        span_ns = min(max(span_ns, self.timeouts.slow_ns), ends_ns - began_ns)
         if connecting & ~self.lingered:
             self.lingered |= connecting
             self.linger_ns = now + max(now - began_ns, min(LINGER_NS, self.timeouts.slow_ns))

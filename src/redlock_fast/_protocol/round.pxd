@@ -72,6 +72,7 @@ cdef class Round:
     cdef readonly int64_t active_ns     # when its commands left, or a batch got its last reply
     cdef public int64_t limit_ns    # when to decide whether it waits any longer, see overdue.pxi
     cdef public int64_t until_ns    # ... which is never later than this
+    cdef public int64_t deadline_ns     # of an extension: when the first of its locks ends
     cdef public bint ended          # every item has its verdict; later votes change nothing
     cdef Ending ending
     cdef str why                    # ... in words, for the causes of silent masters

@@ -18,6 +18,7 @@ class Round:
     start_ns: int
     limit_ns: int
     until_ns: int
+    deadline_ns: int
     wait_ns: int
     patience_ns: int
     recurs: bool

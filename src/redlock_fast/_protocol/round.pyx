@@ -99,7 +99,7 @@ cdef class Round:
         self.master_count = n
         self.ttl_ms = ttl_ms
         self.asked = asked & <uint32_t> ((<uint64_t> 1 << n) - 1)
-        self.until_ns = NEVER
+        self.until_ns = self.deadline_ns = NEVER
         self.wait_ns = 0 if self.row.must_arrive else NEVER     # deletes stay pending anyway
         self.parts = self.few_parts
         if n > FEW:

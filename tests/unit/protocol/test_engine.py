@@ -562,11 +562,12 @@ def test_each_connection_in_progress_delays_rounds_once():
             receive(engine, i, OK, now)
 
 
-def test_a_short_round_waits_for_a_connection_for_half_of_its_time():
+@pytest.mark.parametrize("limit", ["until_ns", "deadline_ns"])
+def test_a_short_round_waits_for_a_connection_for_half_of_its_time(limit):
     engine, round = ready_engine(3), Round(EXTEND, 3, [b"held"], [b"t"], 9000)
     lose(engine, 2, "closed", "idle", T0)
     begin_dial(engine, 2, T0)
-    round.until_ns = T0 + 20 * MS
+    setattr(round, limit, T0 + 20 * MS)
     engine.start(round, T0)
     assert engine.next_ns() == T0 + 10 * MS
     engine.tick(T0 + 10 * MS)

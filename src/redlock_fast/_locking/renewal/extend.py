@@ -216,6 +216,8 @@ def _extend(
             keys, tokens = [hold.key for hold in group], [hold.token for hold in group]
             round = new_round(command, engine.n, keys, tokens, max(ttls), voters)
             round.ttls = ttls
+            for hold in group:
+                round.deadline_ns = min(round.deadline_ns, hold.deadline_ns)
             if isinstance(caller, Call):
                 caller.limit(round)
             else:
