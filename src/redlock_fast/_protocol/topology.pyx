@@ -172,6 +172,17 @@ cdef class Topology:
             bits |= <uint32_t> (<Master> self.master_at[i]).takes_set(now) << i
         return bits
 
+    def ready_for(self, bytes key, int64_t now):
+        """As `ready`, for one key."""
+        cdef Master master
+        cdef Node node
+        cdef uint32_t bits = 0
+        for master in self.masters:
+            node = master.owner_of(key)
+            if node is not None and is_ready(node) and not is_suspect(node):
+                bits |= <uint32_t> (node.health.retry_ns <= now) << master.index
+        return bits
+
     cpdef uint32_t in_doubt(
         self, bytes key, bytes token, int64_t since_ns, int64_t below_ms
     ) except? 0xFFFFFFFF:

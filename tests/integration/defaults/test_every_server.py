@@ -3,7 +3,18 @@
 import time
 
 import pytest
-from support.helpers import HOUR, all_have, are_clean, eventually, in_child, pttls_of, values_of
+from support.helpers import (
+    HOUR,
+    all_have,
+    are_clean,
+    calls_of,
+    closed_port,
+    eventually,
+    in_child,
+    pttls_of,
+    refresh_stats,
+    values_of,
+)
 
 from redlock_fast import Redlock
 
@@ -68,3 +79,13 @@ def test_the_first_lock_after_a_fork_reaches_a_distant_server(masters, make_prox
     with Redlock([*masters.urls[:2], far.url]) as client:
         client.connect()
         in_child(work)
+
+
+@pytest.mark.parametrize("scheme", ["redis", "redis+cluster"])
+def test_a_dead_master_causes_no_queries_on_the_others(api, masters, scheme):
+    with closed_port() as port:
+        client = api.client([*masters.urls[:2], f"{scheme}://127.0.0.1:{port}"], connect=False)
+        assert api.call(client.acquire, "job", HOUR)
+        refresh_stats(masters)
+        time.sleep(0.35)
+        assert "get" not in calls_of(masters[0])

@@ -37,7 +37,7 @@ def complete_grants(session: Session, jobs: Jobs) -> Plan[None]:
     ready = session.engine.topology.ready(now)
     groups: dict[tuple[int, int], list[Hold]] = {}
     for hold in session.partial_grants.take_due(ready, now):
-        if _may_repair(hold) and is_quorum(hold.voters() & ready, session.engine.n):
+        if _to_repair(session, hold, now) and is_quorum(hold.voters() & ready, session.engine.n):
             groups.setdefault((hold.request.kind.look, hold.voters()), []).append(hold)
     for (command, voters), holds in groups.items():
         for first in range(0, len(holds), _MAX_BATCH):
@@ -57,17 +57,18 @@ def _confirm_and_repair(
     for item, hold in enumerate(holds):
         if round.verdict(item) == NO:
             session.partial_grants.discard(hold)
-        elif round.verdict(item) == YES and session.partial_grants.has(hold) and _may_repair(hold):
-            # A token that the caller has chosen may have a lost delete from its last lock (rule 3).
-            doubted = session.engine.topology.in_doubt(
-                hold.key, hold.token, now - STRAY_NS, FOREVER
-            )
-            missing = session.partial_grants.everyone & ~hold.reached & ~doubted
+        elif round.verdict(item) == YES and (missing := _to_repair(session, hold, now)):
             repairs.append(repair_key(session, hold, missing))
     yield from jobs.gather(repairs)
 
 
-def _may_repair(hold: Hold) -> bool:
-    """Not before it has its fence (rule 17), nor beside an extension, which repairs it too."""
-    is_being_extended = hold.expiry is not None and hold.expiry.turns
-    return not is_being_extended and (hold.fence > 0 or not hold.request.fence)
+def _to_repair(session: Session, hold: Hold, now: int) -> int:
+    """The bits of the masters that were never sent this lock, and can get it now."""
+    is_being_extended = hold.expiry is not None and hold.expiry.turns  # which repairs it too
+    lacks_fence = hold.request.fence and not hold.fence  # rule 17
+    if is_being_extended or lacks_fence or not session.partial_grants.has(hold):
+        return 0
+    topology = session.engine.topology
+    # A token that the caller has chosen may have a lost delete from its last lock (rule 3).
+    doubted = topology.in_doubt(hold.key, hold.token, now - STRAY_NS, FOREVER)
+    return topology.ready_for(hold.key, now) & ~hold.reached & ~doubted
