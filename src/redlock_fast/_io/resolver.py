@@ -33,6 +33,8 @@ _workers = Workers(MAX_THREADS)
 _discovery_workers = Workers(MAX_THREADS)
 # For masters that need only a check of their TLS files, and must not wait for DNS.
 _file_workers = Workers(MAX_THREADS)
+# Separate, so that a name that hangs takes only one of the threads that other names need.
+_repeat_workers = Workers(MAX_THREADS)
 
 
 def ask(
@@ -52,7 +54,7 @@ def ask(
     elif options.seeds and question.endpoint is None:
         workers = _discovery_workers
     else:
-        workers = _workers
+        workers = _repeat_workers if question.is_repeat else _workers
     try:
         workers.submit(partial(_reply, answer, question, wake, prepare))
     except RuntimeError as error:

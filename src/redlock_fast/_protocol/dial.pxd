@@ -16,6 +16,7 @@ cdef class LookupRequest:
     cdef readonly bint address
     cdef readonly bint login
     cdef readonly bint majority
+    cdef readonly bint is_repeat
     cdef readonly tuple endpoint
     cdef readonly str hostname
     cdef readonly frozenset members

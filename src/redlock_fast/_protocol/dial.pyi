@@ -8,6 +8,7 @@ class LookupRequest:
     address: bool
     login: bool
     majority: bool
+    is_repeat: bool
     endpoint: Endpoint | None
     hostname: str | None
     members: frozenset[bytes]

@@ -47,6 +47,7 @@ cdef class LookupRequest:
         timeout_ns: how long Sentinels or nodes may take.
         expected: the result in use, if it is not in doubt. Few seeds then suffice to repeat it.
         primary: the (epoch, endpoint) of the last connection, if this lookup is to replace it.
+        is_repeat: the same lookup is still waiting for DNS.
         turn: counts the lookups, so that the seeds take turns at that.
     """
 
@@ -144,6 +145,7 @@ cdef class Locator:
         request.login = login and self.options.credential_provider is not None
         request.majority = self.needs_view
         request.primary = self.primary if login else None       # only a dial asks for both
+        request.is_repeat = address and login and self.lookup is not None
         request.endpoint = self.endpoint
         request.hostname = self.hostname
         # Shorter than a dial, which can then report why the lookup has failed.
