@@ -32,11 +32,35 @@ cdef int64_t TICK_NS = 100_000_000
 cdef int64_t LOCK_NS = 10_000_000
 # The wait for an owner that is the native renewer or a fork; and that of `catch_up`, for any owner.
 cdef int64_t PATIENT_LOCK_NS = 500_000_000
+# How long a command may be left to other threads; see `_leaves_write`. With few callers, that would
+# cost more latency than it saves.
+cdef int64_t GATHER_NS = 500_000
+cdef enum:
+    FEW_ROUNDS = 8
 
 include "waiters.pxi"
 include "gil_policy.pxi"
 include "greenlet_waiters.pxi"
 include "any_round.pxi"
+
+
+cdef bint _leaves_write(ThreadRunner runner) except -1:
+    """With TLS: is the output left to a thread whose round has ended, and which is about to run?
+
+    Each call of `ssl` switches threads, so one call for many commands saves CPU time. The last of
+    those threads writes in any case.
+    """
+    cdef Engine engine = runner.engine
+    cdef Link* link = engine.open.after
+    cdef int returning = engine.active_rounds
+    if not engine.encrypted or engine.has_deferred or runner.closed:
+        return False
+    if clock_ns() - engine.unsent_ns >= GATHER_NS:
+        return False
+    while link != &engine.open:
+        returning -= 1
+        link = link.after
+    return returning > 0 and gevent_support() is None       # greenlets gather by themselves
 
 
 @cython.final
@@ -259,6 +283,8 @@ cdef class ThreadRunner:
         try:
             if self.run_wanted or self.unstarted:
                 self._work_for_others()
+            if self.engine.active_rounds > FEW_ROUNDS and _leaves_write(self):
+                return 0
             posted = self.reactor.post()
         finally:
             self._give()
