@@ -5,7 +5,18 @@ import re
 import statistics
 from collections import defaultdict
 
-from cases import ALL_UP, BREAKS, CUTS, ENDINGS, FAULTS, HEAVY, HOLDS, NATIVE_ONLY, SHORT
+from cases import (
+    ALL_UP,
+    BREAKS,
+    CONNECTING,
+    CUTS,
+    ENDINGS,
+    FAULTS,
+    HEAVY,
+    HOLDS,
+    NATIVE_ONLY,
+    SHORT,
+)
 
 # These count at once. Any other verdict may be the machine's fault, and has to repeat.
 CERTAIN = ("two-holders", "hang", "crash")
@@ -71,6 +82,8 @@ def failures(trial):
             found.setdefault(call["role"], describe(trial, call))
     if left := set().union(*trial.left.values()):
         found["key-left"] = f"{len(left)} left on the server, such as {min(left)}"
+    if trial.missing:
+        found["key-missing"] = f"on servers {sorted(trial.missing)}"
     return found
 
 
@@ -137,6 +150,13 @@ def repair_limit(trial, server, granted_at):
             recovery = SILENCE if strike.fault == "silence" else LONGEST_BACKOFF
             healthy_at = max(healthy_at, strike.end + recovery)
     return 2 * (healthy_at - granted_at) + REPAIR
+
+
+def may_stay_partial(case):
+    """May the struck server lack the key, by the limits under "A bare majority" in promises.md?"""
+    if case.operation == "unrenewed" and any(fault in CUTS for fault, _ in case.faults):
+        return True
+    return any(fault == "silence" and moment in CONNECTING for fault, moment in case.faults)
 
 
 def describe(trial, call):
@@ -210,7 +230,11 @@ def losses(trial):
 
 def repairs(trial):
     for server, age in trial.missing.items():
-        yield "key-missing", f"healthy server {server} lacks the key {age:.1f} s after the grant"
+        if server != 0 or not may_stay_partial(trial.case):
+            yield (
+                "key-missing",
+                f"healthy server {server} lacks the key {age:.1f} s after the grant",
+            )
 
 
 def durations(trial):
@@ -219,6 +243,8 @@ def durations(trial):
         if call["what"] == "hold" or call["role"] == "other":
             continue
         limit = limit_of(trial.case, call)
+        if call["what"] == "extend" and (trial.case.reconnects or trial.case.state != "warm"):
+            limit = max(limit, trial.case.reply_limit_s)  # its ttl does not limit connecting
         if call["wait"]:
             limit += 0.5  # a stall at the end of a wait is waited for
         # A drop-in retries, after up to 1 s. Each step of a slow handshake leaves a call 1 s.
