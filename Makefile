@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all ci tiers tiers-virtual tiers-real recipes cases \
     spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
-    compare smoke soak sweep test-lowest platforms test-servers pins canary clean pip FORCE
+    compare smoke soak sweep regressions test-lowest platforms test-servers pins canary clean pip FORCE
 
 MAIN_TARGETS := demo test lint docs bench ci
 help:
@@ -96,6 +96,8 @@ peer-suites: $(call has,test peers) ## the test suites of the packages that drop
 	$(PY) tests/compat/peers/run.py redis_lock_asyncio
 	$(PY) -m pytest -q tests/compat/peers/mixed.py
 	$(PY) tests/compat/peers/applications.py
+	$(PY) tests/compat/differential/run.py --seeds 3:28
+	$(PY) tests/compat/differential/run.py glasslion --fetch --seeds 0:25
 
 # PYTHONS='python3.11 python3.15' chooses interpreters, PYTHONS=--all takes every CPython found;
 # DIST=dist keeps what is built.
@@ -110,9 +112,13 @@ soak: setup ## many clients for TIME=300 seconds while servers and clients fail;
 	$(PY) tests/tools/soak/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(TOPOLOGY),--topology $(TOPOLOGY))
 
-sweep: setup ## each fault at each moment of each operation, over TLS (hours); TIME=60, SEED=..., PAIRS=1
+sweep: setup ## each fault at each moment of each operation (hours); TIME=60, SEED=..., PAIRS=1
 	$(PY) tests/tools/sweep/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(PAIRS),--pairs)
+
+regressions: setup ## what works in OLD=commit and fails here (5 minutes, after its build); TIME=..., SEED=...
+	$(PY) tests/tools/regressions/run.py '$(or $(OLD),$(error name a commit or a built tree: OLD=...))' \
+	    $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED))
 
 # Downloads servers, into build/servers; SERVERS='valkey-8.1 redis-7.0' chooses.
 test-servers: setup ## the integration tests on Valkey 8.1, Redis 6.2, 7.0 and 8.2, one after the other

@@ -204,7 +204,7 @@ def show() -> int:
             two_dead(client, masters)
         speed(masters.urls)
     print(f"\nAll of this was measured just now, in {time.monotonic() - start:.0f} s.")
-    print("More: make bench, docs/getting-started/quickstart.md")
+    print("More: make compare, docs/getting-started/quickstart.md")
     return 1 if failures else 0
 
 
