@@ -16,7 +16,8 @@ def check_locks(world):
     world.locks = [each for each in world.locks if each.hold.state is HELD and each.protected]
     held, expired = [], []
     for lock in world.locks:
-        (held if lock.client.now() < lock.hold.deadline_ns else expired).append(lock)
+        is_valid = lock.client.now() < lock.hold.deadline_ns and not lock.is_overdue()
+        (held if is_valid else expired).append(lock)
     for i, lock in enumerate(held):
         if any(world.conflict(lock, other) for other in held[:i]):
             world.fail(f"two callers hold {lock.name}")

@@ -61,7 +61,11 @@ class Lock(LockView):
         hold = self.hold
         held = hold.state is HELD and self.client.session.refresh_deadline(hold) < hold.deadline_ns
         self.over = self.over or not held
-        return held
+        return held and not self.is_overdue()
+
+    def is_overdue(self):
+        """Is it past its deadline, but may be held again? See `Settings.servers_decide`."""
+        return self.hold.expiry is not None and self.hold.expiry.overdue
 
     def watch(self, renew, max_hold_ns):
         self.watched = True

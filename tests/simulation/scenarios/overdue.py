@@ -1,0 +1,45 @@
+"""A drop-in's lock is renewed past its deadline, and is held again only if it was never free."""
+
+from support.world import MS
+
+from redlock_fast._locking.label import token_of
+from redlock_fast._protocol.rules import FOREVER
+from simulation import faults, program, verbs
+from simulation.world import World
+
+
+@verbs.verb
+def acquire_as_drop_in(client, random):
+    """The client's only way to a lock, so that one that replaces another gets the settings too."""
+    settings = client.session.settings
+    settings.local_state, settings.servers_decide = False, True
+    request = program.draw_request(client.world, random, fair=False, max_hold_ns=FOREVER)
+    if lock := (yield from program.acquire(client, request, b"a")):
+        client.locks.append(lock)
+        client.current.endless = True  # the work may begin just before the run ends
+        if request.renew:  # masters without the key may get it again
+            client.world.repeatable.add(token_of(lock.hold.token))
+        yield from program.work_under(lock, (2000 if request.renew else 20) * MS)
+
+
+class Overdue(World):
+    """Clients have `Settings.servers_decide`, and replies come later than the ttl."""
+
+    actions = (faults.PROCESSES | faults.CONNECTIONS | faults.SERVERS) | {
+        acquire_as_drop_in: 15,
+        verbs.extend: 3,
+        verbs.remaining: 3,
+        verbs.stop_renewal: 0.5,
+        verbs.release: 1,
+        faults.slow_down: 8,
+    }
+    reaches = ("script renew", "overdue lock that is held again", "reported loss")
+    keys = (b"a",)
+    ttls_ms = (300, 1000)
+    overdue = ()
+
+    def check(self):
+        super().check()
+        confirmed = sum(not lock.is_overdue() for lock in self.overdue)
+        self.counts["overdue lock that is held again"] += confirmed
+        self.overdue = [lock for lock in self.locks if lock.is_overdue()]
