@@ -293,3 +293,14 @@ def test_a_thread_that_assigns_the_same_lock_key_leaves_the_lock_to_its_holder(s
         pool.submit(setattr, lock, "lock_key", lock.lock_key).result()
         lock.release()
         assert not server.keys()
+
+
+def test_a_subclass_with_its_own_auto_renewal_gets_no_native_one(server):
+    class Watched(redis_lock.Lock):
+        def _auto_renewal(self):
+            self.reacquire()
+
+    with redis.from_url(server.url) as client:
+        lock = Watched(client, "res", 0.3)
+        assert lock.acquire()
+        eventually(lambda: not lock.locked())

@@ -102,7 +102,7 @@ class BaseLock(DropIn):
         lambda lock: lock.redis.register_script(lock.LUA_REACQUIRE_SCRIPT)
     )
 
-    _auto_renewal = False  # of python-redis-lock
+    _renews_despite_timeout = False  # of python-redis-lock
     _has_own_script = False  # see `LazyScript`
     _set_directly: object = None  # the last token that the direct path has set
     _interrupted: object = None  # the native lock whose release was interrupted

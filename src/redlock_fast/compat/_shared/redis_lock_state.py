@@ -121,7 +121,7 @@ def ttl_of(lock: BaseLock) -> Milliseconds:
 
 def is_renewed(lock: BaseLock) -> bool:
     """Is it renewed while it is held?"""
-    return not lock.timeout or lock._auto_renewal
+    return not lock.timeout or lock._renews_despite_timeout
 
 
 def wait_ms_of(lock: BaseLock, blocking: bool | None, blocking_timeout: float | None) -> float:
