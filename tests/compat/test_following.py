@@ -1,5 +1,6 @@
 """Drop-ins follow the settings of the user's client, and the server's word on their keys."""
 
+import threading
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -257,6 +258,7 @@ def test_a_locks_local_is_thread_local_and_ends_with_the_thread_or_the_lock(serv
         return weakref.ref(local.token)
 
     lock = redis_lock.Lock(redis.from_url(server.url), "res")
+    assert isinstance(lock.local, threading.local)
     mine = use(lock.local)
     with ThreadPoolExecutor(1) as pool:
         theirs = pool.submit(use, lock.local).result()

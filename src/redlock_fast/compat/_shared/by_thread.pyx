@@ -65,6 +65,11 @@ cdef class HeldByThread:
         held = self.get()
         return (<BaseLock> held)._hold.token if isinstance(held, BaseLock) else held
 
+    @property
+    def __class__(self):
+        """For `isinstance`, by which programs tell whether a lock is thread-local."""
+        return type(self._threads)
+
     cdef _local(self):
         if self._others is None:
             others = type(self._threads)()      # which may let another thread in
