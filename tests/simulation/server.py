@@ -101,7 +101,9 @@ class Server(Master):
             if reply == OK:
                 self.stored.add((key, token))
                 self.world.stored.add(key)
-        elif name.endswith(("extend", "adopt")):  # masters without the key may get it again
+        elif name.endswith(
+            ("extend", "adopt", "renew")
+        ):  # masters without the key may get it again
             self.world.repeatable.add(token)
         return reply
 

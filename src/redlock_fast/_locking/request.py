@@ -31,7 +31,7 @@ class Settings:
             handed over locally, does not keep another caller from asking the masters, and is not
             deleted when it is lost.
         servers_decide: other code may use this client's tokens, and its holders check no deadline.
-            So renewal never shortens a key, and goes on until the masters say that it is gone. Only
+            So renewal never shortens a key, and with one master goes on until the key is gone. Only
             for plain locks without a quarantine or `max_hold`.
     """
 

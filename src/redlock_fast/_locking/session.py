@@ -306,7 +306,9 @@ class Session:
         if expiry.handle is not None:
             expiry.handle.postpone(now, hold.voters())
         until = self._renewed_until_ns(hold, expiry)
-        if until <= now and expiry.renewed and self.settings.servers_decide and not self.closed:
+        # Of several masters, one may have got the key late, after a rival had the lock in between.
+        may_go_on = self.settings.servers_decide and self.engine.n == 1 and not self.closed
+        if until <= now and expiry.renewed and may_go_on:
             expiry.overdue = True
             until = expiry.bound_ns(now)
         if until > now:
@@ -447,8 +449,6 @@ class Session:
         """The round that gives masters the key of a held or dropped lock, for the time left."""
         expiry = self.expiry_of(hold)
         if now >= hold.deadline_ns or not (hold.state is HELD or self.partial_grants.has(hold)):
-            return None
-        if expiry.overdue:
             return None
         ttl_ms = (hold.deadline_ns + expiry.drift_ns - now) // NS_PER_MS
         command = hold.request.kind.acquire

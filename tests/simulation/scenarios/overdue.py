@@ -2,7 +2,6 @@
 
 from support.world import MS
 
-from redlock_fast._locking.label import token_of
 from redlock_fast._protocol.rules import FOREVER
 from simulation import faults, program, verbs
 from simulation.world import World
@@ -17,8 +16,6 @@ def acquire_as_drop_in(client, random):
     if lock := (yield from program.acquire(client, request, b"a")):
         client.locks.append(lock)
         client.current.endless = True  # the work may begin just before the run ends
-        if request.renew:  # masters without the key may get it again
-            client.world.repeatable.add(token_of(lock.hold.token))
         yield from program.work_under(lock, (2000 if request.renew else 20) * MS)
 
 
@@ -37,6 +34,10 @@ class Overdue(World):
     keys = (b"a",)
     ttls_ms = (300, 1000)
     overdue = ()
+
+    def configure(self, random):
+        super().configure(random)
+        self.n = random.choice([1, 1, 3])
 
     def check(self):
         super().check()

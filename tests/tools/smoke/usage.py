@@ -88,8 +88,7 @@ def other_blocks(client: Redlock) -> redlock_fast.Context[Lock]:
 def habits(client: Redlock) -> None:
     client.lock("name").acquire()  # type: ignore[attr-defined]
     client.lock("name", timeout=10)  # type: ignore[call-arg]
-    if client.try_lock("name"):  # pyright: ignore[reportGeneralTypeIssues]
-        client.lock(7)  # type: ignore[arg-type]
+    client.lock(7)  # type: ignore[arg-type]
 
 
 def contexts(client: Redlock) -> int:

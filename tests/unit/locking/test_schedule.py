@@ -102,10 +102,20 @@ def test_a_lock_is_extended_each_third_of_its_ttl(keeper: MaintenanceThread) -> 
     assert keeper.told == []
 
 
-@pytest.mark.parametrize("n", [1, 3])
+def test_with_several_servers_a_drop_ins_lock_is_lost_at_its_deadline():
+    keeper = MaintenanceThread(world := World(3))
+    world.settings.local_state, world.settings.servers_decide = False, True
+    keeper.add(lock := world.acquire(ttl_ms=3000))
+    for i in 1, 2:
+        world.masters[i].up = False
+        world.cut(i)
+    keeper.work(3000)
+    assert keeper.told == [(lock, "expired")]
+
+
 @pytest.mark.parametrize("survives", [True, False])
-def test_if_servers_decide_renewal_goes_on_past_the_deadline(n, survives):
-    keeper = MaintenanceThread(world := World(n))
+def test_if_one_server_decides_renewal_goes_on_past_the_deadline(survives):
+    keeper = MaintenanceThread(world := World(1))
     world.settings.local_state, world.settings.servers_decide = False, True
     keeper.add(lock := world.acquire(ttl_ms=3000))
     ends_ns = world.now + (60_000 if survives else 3000) * MS

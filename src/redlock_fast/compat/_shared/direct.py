@@ -227,10 +227,14 @@ class AsyncDirect(Direct):
         return grant.released
 
     def start_renewal(self, grant: Grant, *, on_lost: Callable[[Any, str], object]) -> None:
-        """Extend a grant in a task, until it is released or the servers lack its key."""
+        """Extend a grant in a task, until it is released or lost."""
+
+        def may_go_on() -> bool:
+            # Of several servers, one may have got the key after a rival had the lock in between.
+            return grant.held or len(self._clients) == 1
 
         async def renew() -> None:
-            while True:
+            while may_go_on():
                 least_ms = arguments.ttl_ms(grant.ttl, self._drift_factor) / 24
                 await asyncio.sleep(max(grant.remaining() / 3, least_ms) / 1000)
                 ttl = grant.ttl
@@ -239,7 +243,7 @@ class AsyncDirect(Direct):
                 with suppress(ClientErrors):
                     if not await self._vote(self._script, "renew", grant.resource, grant.token, ms):
                         break
-                    if grant.ttl == ttl:
+                    if grant.ttl == ttl and may_go_on():
                         grant.deadline_ns = deadline_ns
             reason = "foreign" if grant.held else "expired"
             grant.deadline_ns = 0
