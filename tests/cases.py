@@ -47,8 +47,7 @@ def read_tests() -> dict[str, set[str]]:
         ]
         for node in module:
             if isinstance(node, ast.FunctionDef) and node.name.startswith("test_"):
-                named = re.findall(r"(?<=_)c\d+(?=_)", node.name)
-                for number in [*map(str.upper, named), *_marks(for_all + node.decorator_list)]:
+                for number in _marks(for_all + node.decorator_list):
                     tests[number].add(f"{path.relative_to(TESTS.parent)}::{node.name}")
     return tests
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 from support.bridge import Bridge, Runner
-from support.helpers import MakeClient, eventually, keys_of, taught
+from support.helpers import MakeClient, eventually, keys_of, with_scripts_loaded
 from support.pool import make_local_masters, server_pool
 
 from redlock_fast import Redlock
@@ -144,7 +144,7 @@ def make_client(
 @pytest.fixture
 def masters(make_local_masters: MakeLocalMasters) -> LocalMasters:
     """Three empty masters that know the scripts."""
-    return taught(make_local_masters(3))
+    return with_scripts_loaded(make_local_masters(3))
 
 
 @pytest.fixture

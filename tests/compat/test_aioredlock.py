@@ -64,7 +64,7 @@ async def _manager(places: Any, retry_count: int = 1, **settings: Any) -> AsyncI
 
 @pytest.mark.case("C34")
 @pytest.mark.case("C164")
-def test_c34_c164_a_lock(masters: LocalMasters, run: Run) -> None:
+def test_a_lock(masters: LocalMasters, run: Run) -> None:
     async def main() -> None:
         async with _manager(masters) as manager:
             lock = await manager.lock("res", lock_timeout=1.5)
@@ -113,7 +113,7 @@ def test_blocks(masters: LocalMasters, run: Run) -> None:
 
 @pytest.mark.case("C166")
 @pytest.mark.timing
-def test_c166_without_a_timeout_it_is_renewed(
+def test_without_a_timeout_it_is_renewed(
     masters: LocalMasters, run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -155,7 +155,7 @@ def test_forms_of_masters(masters: LocalMasters, run: Run) -> None:
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
-def test_c126_c135_tries(masters: LocalMasters, run: Run) -> None:
+def test_tries(masters: LocalMasters, run: Run) -> None:
     async def main() -> None:
         occupy(masters, "res")
         async with _manager(masters, 1, retry_delay_min=5, retry_delay_max=5) as manager:
@@ -259,9 +259,7 @@ def test_a_lock_that_another_process_has_acquired(masters: LocalMasters, run: Ru
 
 @pytest.mark.case("C30")
 @pytest.mark.case("C31")
-def test_c30_c31_a_late_task_does_not_release_the_next_ones_lock(
-    masters: LocalMasters, run: Run
-) -> None:
+def test_a_late_task_does_not_release_the_next_ones_lock(masters: LocalMasters, run: Run) -> None:
     async def main() -> None:
         async with _manager(masters, 100) as manager:  # an attempt may outlast its ttl
             late = await manager.lock("res", 0.1)
@@ -323,9 +321,7 @@ def test_a_coroutine_that_is_thrown_away(masters: LocalMasters, run: Run) -> Non
 
 
 @pytest.mark.case("C167")
-def test_c167_too_few_masters(
-    masters: LocalMasters, run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_too_few_masters(masters: LocalMasters, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Aioredlock, "master_timeout", SLACK_MS / 1000)
 
     async def main() -> None:

@@ -44,7 +44,7 @@ def test_settings() -> None:
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
-def test_c122_c123_c125_timeouts() -> None:
+def test_timeouts() -> None:
     """Raised before anything is awaited."""
     manager = Aioredlock(ONE)
     odd: list[Any] = [0, -1, 0.0005, 0.002, "10", True, math.nan, math.inf, 2**53, 10**30]

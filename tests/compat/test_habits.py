@@ -50,7 +50,7 @@ def test_an_acquired_lock_without_a_timeout_outlives_its_object(kind, server, ma
 @SYNC
 @pytest.mark.case("C166")
 @pytest.mark.usefixtures("brief")
-def test_c166_a_block_in_an_abandoned_generator_ends(kind, server, masters):
+def test_a_block_in_an_abandoned_generator_ends(kind, server, masters):
     def rows():
         with kind(server, "res"):
             yield

@@ -102,7 +102,7 @@ def _lock(clients: Any, auto_release_time: float = LONG, **settings: Any) -> Red
 
 @pytest.mark.case("C34")
 @pytest.mark.case("C167")
-def test_c34_c167_a_lock(clients: Any, masters: LocalMasters) -> None:
+def test_a_lock(clients: Any, masters: LocalMasters) -> None:
     lock, other = _lock(clients, 1.5), _lock(clients)
     assert lock.locked() == 0
     assert lock.acquire() is True
@@ -174,7 +174,7 @@ def test_with_blocks(clients: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C135")
-def test_c135_waiting(clients: Any, masters: LocalMasters, caplog: Any) -> None:
+def test_waiting(clients: Any, masters: LocalMasters, caplog: Any) -> None:
     caplog.set_level(logging.INFO, "pottery")
     lock = _lock(clients)
     occupy(masters, KEY)
@@ -197,7 +197,7 @@ def test_c135_waiting(clients: Any, masters: LocalMasters, caplog: Any) -> None:
 
 
 @pytest.mark.case("C135")
-def test_c135_a_timeout_of_zero_is_one_try(clients: Any) -> None:
+def test_a_timeout_of_zero_is_one_try(clients: Any) -> None:
     assert not original.Redlock(key="res", masters=clients).acquire(timeout=0)  # without a try
     assert _lock(clients).acquire(timeout=0)
 
@@ -215,7 +215,7 @@ def test_what_one_thread_acquires_another_may_release(clients: Any, kind: Any) -
 
 
 @pytest.mark.case("C31")
-def test_c31_a_second_acquire_does_not_lose_the_first(clients: Any, masters: LocalMasters) -> None:
+def test_a_second_acquire_does_not_lose_the_first(clients: Any, masters: LocalMasters) -> None:
     theirs = original.Redlock(key="theirs", masters=clients, auto_release_time=LONG)
     assert theirs.acquire()
     assert not theirs.acquire(blocking=False)
@@ -232,7 +232,7 @@ def test_c31_a_second_acquire_does_not_lose_the_first(clients: Any, masters: Loc
 
 @pytest.mark.case("C30")
 @pytest.mark.parametrize("kind", [Redlock, original.Redlock])
-def test_c30_a_late_thread_does_not_release_the_next_ones_lock(clients: Any, kind: Any) -> None:
+def test_a_late_thread_does_not_release_the_next_ones_lock(clients: Any, kind: Any) -> None:
     lock = kind(key="res", masters=clients, auto_release_time=0.1)
     assert lock.acquire()
     time.sleep(0.12)
@@ -413,7 +413,7 @@ def aio_clients(masters: LocalMasters) -> frozenset[Any]:
 
 @pytest.mark.case("C34")
 @pytest.mark.case("C167")
-def test_c34_c167_asyncio(aio_clients: Any, masters: LocalMasters, run: Run, caplog: Any) -> None:
+def test_asyncio(aio_clients: Any, masters: LocalMasters, run: Run, caplog: Any) -> None:
     caplog.set_level(logging.INFO, "pottery")
 
     async def main() -> None:
@@ -447,7 +447,7 @@ def test_c34_c167_asyncio(aio_clients: Any, masters: LocalMasters, run: Run, cap
 
 
 @pytest.mark.case("C30")
-def test_c30_a_late_task_does_not_release_the_next_ones_lock(aio_clients: Any, run: Run) -> None:
+def test_a_late_task_does_not_release_the_next_ones_lock(aio_clients: Any, run: Run) -> None:
     async def main() -> None:
         lock = AIORedlock(key="res", masters=aio_clients, auto_release_time=0.1)
 

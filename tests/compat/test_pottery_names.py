@@ -70,7 +70,7 @@ class Seconds(enum.IntEnum):
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
 @pytest.mark.parametrize("kind", KINDS)
-def test_c122_c123_c125_auto_release_times(kind: Any) -> None:
+def test_auto_release_times(kind: Any) -> None:
     lock = kind(key="x", masters=ONE)
     for good in (1, 1.5, 0.001, Seconds.TEN, numpy.int64(2), numpy.float64(2.5)):
         lock.auto_release_time = good
@@ -86,7 +86,7 @@ def test_c122_c123_c125_auto_release_times(kind: Any) -> None:
 
 
 @pytest.mark.case("C122")
-def test_c122_too_short_for_any_lock() -> None:
+def test_too_short_for_any_lock() -> None:
     lock = Redlock(key="x", masters=ONE, auto_release_time=0.002)
     assert lock.acquire(blocking=False) is False
     assert lock.acquire(timeout=10) is False

@@ -27,7 +27,7 @@ from support.helpers import (
     is_renewed,
     occupy,
     refresh_stats,
-    taught,
+    with_scripts_loaded,
 )
 
 from redlock_fast.compat import redis_lock
@@ -53,7 +53,7 @@ BOTH = pytest.mark.parametrize("kind", [original.Lock, Lock])
 
 @pytest.fixture
 def master(make_local_masters: MakeLocalMasters) -> LocalMaster:
-    return taught(make_local_masters(1))[0]
+    return with_scripts_loaded(make_local_masters(1))[0]
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def _in_thread(work: Callable[[], Any]) -> threading.Thread:
 @pytest.mark.case("C165")
 @pytest.mark.case("C34")
 @BOTH
-def test_c164_c165_c34_one_lock(server: redis.Redis, master: LocalMaster, kind: Any) -> None:
+def test_one_lock(server: redis.Redis, master: LocalMaster, kind: Any) -> None:
     lock = kind(server, "res", expire=9)
     assert not lock.locked()
     assert lock.get_owner_id() is None
@@ -139,7 +139,7 @@ def test_an_id_that_was_asked_for_before(server: redis.Redis, kind: Any) -> None
 
 @pytest.mark.case("C167")
 @BOTH
-def test_c167_others_see_the_lock_and_may_reset_it(
+def test_others_see_the_lock_and_may_reset_it(
     server: redis.Redis, master: LocalMaster, kind: Any
 ) -> None:
     locks = [kind(server, name, expire=9) for name in ("res", "other", "ä")]
@@ -161,7 +161,7 @@ def test_c167_others_see_the_lock_and_may_reset_it(
 
 @pytest.mark.case("C31")
 @BOTH
-def test_c31_an_object_that_holds_already(server: redis.Redis, kind: Any) -> None:
+def test_an_object_that_holds_already(server: redis.Redis, kind: Any) -> None:
     lock = kind(server, "res", expire=9)
     assert lock.acquire()
     for arguments in ({}, {"blocking": False}):
@@ -173,7 +173,7 @@ def test_c31_an_object_that_holds_already(server: redis.Redis, kind: Any) -> Non
 
 @pytest.mark.case("C30")
 @BOTH
-def test_c30_threads_share_an_object(server: redis.Redis, kind: Any) -> None:
+def test_threads_share_an_object(server: redis.Redis, kind: Any) -> None:
     lock = kind(server, "res", expire=1)
     assert lock.acquire()
     server.delete(KEY)  # it has expired, say
@@ -207,7 +207,7 @@ def test_clients_that_decode_and_those_of_valkey_py(master: LocalMaster) -> None
 
 @pytest.mark.case("C166")
 @pytest.mark.parametrize("expire", [None, 0])
-def test_c166_a_lock_without_an_expiry_is_renewed(
+def test_a_lock_without_an_expiry_is_renewed(
     server: redis.Redis, master: LocalMaster, monkeypatch: pytest.MonkeyPatch, expire: Any
 ) -> None:
     monkeypatch.setattr(redis_lock.Lock, "default_timeout", 0.9)
@@ -238,7 +238,7 @@ def test_auto_renewal(server: redis.Redis, master: LocalMaster) -> None:
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
-def test_c122_c123_c125_expiries(server: redis.Redis, master: LocalMaster) -> None:
+def test_expiries(server: redis.Redis, master: LocalMaster) -> None:
     lock = Lock(server, "res", 10)
     assert lock.acquire()
     refresh_stats([master])
@@ -271,7 +271,7 @@ def test_timeouts_that_make_no_sense(server: redis.Redis, kind: Any) -> None:
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
 @pytest.mark.parametrize("way", [{"blocking": False}, {"timeout": 0}])
-def test_c126_c135_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
+def test_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
     """(With a timeout of 0 the original waits without a limit.)"""
     occupy([master], KEY)
     lock = Lock(server, "res", 10)

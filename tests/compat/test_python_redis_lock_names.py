@@ -18,7 +18,7 @@ original: Any = import_module("redis_lock")  # mypy would take a file in bench f
 
 
 @pytest.mark.case("C164")
-def test_c164_names_and_defaults_of_the_original() -> None:
+def test_names_and_defaults_of_the_original() -> None:
     # Scripts, which the drop-in has no use for.
     scripts = {name for name in dir(original.Lock) if name.endswith(("_script", "_scripts"))}
     names = {name for name in dir(original.Lock) if not name.startswith("_")} - scripts

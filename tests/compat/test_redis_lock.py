@@ -40,7 +40,7 @@ from support.helpers import (
     is_renewed,
     occupy,
     refresh_stats,
-    taught,
+    with_scripts_loaded,
 )
 
 from redlock_fast.compat import redis_lock
@@ -54,7 +54,7 @@ pytestmark = pytest.mark.extra
 
 @pytest.fixture
 def master(make_local_masters: MakeLocalMasters) -> LocalMaster:
-    return taught(make_local_masters(1))[0]
+    return with_scripts_loaded(make_local_masters(1))[0]
 
 
 @contextmanager
@@ -73,7 +73,7 @@ def server(master: LocalMaster) -> Iterator[redis.Redis]:
 
 def _runs(make_local_masters: MakeLocalMasters, run: Runner, main: Callable[..., Any]) -> None:
     """Run `main(client, master)` with an asyncio client of redis-py."""
-    master = taught(make_local_masters(1))[0]
+    master = with_scripts_loaded(make_local_masters(1))[0]
 
     async def with_client() -> None:
         async with redis.asyncio.Redis(port=master.port) as client:
@@ -91,7 +91,7 @@ def _is_lasting(master: LocalMaster, ms: float, key: str = "res") -> bool:
 
 @pytest.mark.case("C165")
 @pytest.mark.case("C34")
-def test_c165_c34_one_lock(server: redis.Redis, master: LocalMaster) -> None:
+def test_one_lock(server: redis.Redis, master: LocalMaster) -> None:
     lock = server.lock("res", timeout=9.5, lock_class=Lock)
     assert not lock.locked()
     assert not lock.owned()
@@ -118,7 +118,7 @@ def test_c165_c34_one_lock(server: redis.Redis, master: LocalMaster) -> None:
 
 @pytest.mark.case("C165")
 @pytest.mark.case("C34")
-def test_c165_c34_one_lock_under_asyncio(make_local_masters: MakeLocalMasters, run: Runner) -> None:
+def test_one_lock_under_asyncio(make_local_masters: MakeLocalMasters, run: Runner) -> None:
     async def main(client: Any, master: LocalMaster) -> None:
         lock = client.lock("res", timeout=9.5, lock_class=AioLock)
         assert not await lock.locked()
@@ -149,7 +149,7 @@ def test_c165_c34_one_lock_under_asyncio(make_local_masters: MakeLocalMasters, r
 
 @pytest.mark.case("C165")
 @pytest.mark.parametrize(("decode", "token"), [(False, "mine"), (True, b"mine")])
-def test_c165_tokens_of_the_caller(master: LocalMaster, decode: bool, token: Any) -> None:
+def test_tokens_of_the_caller(master: LocalMaster, decode: bool, token: Any) -> None:
     with _client(master.port, decode_responses=decode) as server:
         lock = Lock(server, "res", 10)
         assert lock.acquire(token=token)
@@ -162,7 +162,7 @@ def test_c165_tokens_of_the_caller(master: LocalMaster, decode: bool, token: Any
 
 
 @pytest.mark.case("C165")
-def test_c165_locks_of_other_threads(server: redis.Redis) -> None:
+def test_locks_of_other_threads(server: redis.Redis) -> None:
     def elsewhere(work: Callable[[], Any]) -> list[Exception]:
         errors: list[Exception] = []
 
@@ -192,7 +192,7 @@ def test_c165_locks_of_other_threads(server: redis.Redis) -> None:
 
 
 @pytest.mark.case("C165")
-def test_c165_locks_that_are_lost(server: redis.Redis, master: LocalMaster) -> None:
+def test_locks_that_are_lost(server: redis.Redis, master: LocalMaster) -> None:
     lock = Lock(server, "res", 10)
     for verb in (lambda: lock.extend(1), lock.reacquire, lock.release):
         assert lock.acquire()
@@ -252,7 +252,7 @@ def test_clients_of_valkey_py_get_its_errors(master: LocalMaster) -> None:
 
 
 @pytest.mark.case("C30")
-def test_c30_threads_share_an_object(server: redis.Redis) -> None:
+def test_threads_share_an_object(server: redis.Redis) -> None:
     lock = Lock(server, "res", 0.1)
     assert lock.acquire()
     lock.timeout = 60  # of the second one
@@ -271,7 +271,7 @@ def test_c30_threads_share_an_object(server: redis.Redis) -> None:
 
 
 @pytest.mark.case("C30")
-def test_c30_tasks_share_an_object(make_local_masters: MakeLocalMasters, run: Runner) -> None:
+def test_tasks_share_an_object(make_local_masters: MakeLocalMasters, run: Runner) -> None:
     async def share(client: Any, kind: Any) -> bool:
         """Whether the first task's release has left the second one's lock alone."""
         lock = kind(client, "res", 0.1, sleep=0.01)
@@ -303,7 +303,7 @@ def test_c30_tasks_share_an_object(make_local_masters: MakeLocalMasters, run: Ru
 
 
 @pytest.mark.case("C165")
-def test_c165_a_lock_that_a_child_task_acquired(
+def test_a_lock_that_a_child_task_acquired(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
     """As `asyncio.wait_for` does, before CPython 3.12."""
@@ -322,7 +322,7 @@ def test_c165_a_lock_that_a_child_task_acquired(
 
 @pytest.mark.case("C31")
 @pytest.mark.parametrize("seconds", [None, 30, 29.9995])
-def test_c31_an_object_that_holds_already(
+def test_an_object_that_holds_already(
     server: redis.Redis, monkeypatch: pytest.MonkeyPatch, seconds
 ) -> None:
     lock = Lock(server, "res")
@@ -351,7 +351,7 @@ class Brief(Lock):
 
 @pytest.mark.case("C166")
 @pytest.mark.parametrize("timeout", [None, pytest.param(0, marks=pytest.mark.extra)])
-def test_c166_a_lock_without_a_timeout_is_renewed(
+def test_a_lock_without_a_timeout_is_renewed(
     server: redis.Redis, master: LocalMaster, timeout: Any
 ) -> None:
     with Brief(server, "res", timeout) as lock:
@@ -370,7 +370,7 @@ def test_c166_a_lock_without_a_timeout_is_renewed(
 
 
 @pytest.mark.case("C166")
-def test_c166_a_lock_with_a_token_of_the_caller_is_renewed(
+def test_a_lock_with_a_token_of_the_caller_is_renewed(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
     class Brief(AioLock):
@@ -393,7 +393,7 @@ def test_c166_a_lock_with_a_token_of_the_caller_is_renewed(
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
-def test_c122_c123_c125_timeouts(server: redis.Redis, master: LocalMaster) -> None:
+def test_timeouts(server: redis.Redis, master: LocalMaster) -> None:
     lock = Lock(server, "res", 10)
     assert lock.acquire()
     refresh_stats([master])
@@ -416,7 +416,7 @@ def test_c122_c123_c125_timeouts(server: redis.Redis, master: LocalMaster) -> No
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
 @pytest.mark.parametrize("way", [{"blocking": False}, {"blocking_timeout": 0}])
-def test_c126_c135_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
+def test_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
     occupy([master], "res")
     locks = [(Lock(server, "res", 10, **way), {}), (Lock(server, "res", 10), way)]
     for lock, arguments in locks:
@@ -494,7 +494,7 @@ def test_a_key_that_was_taken_over_is_not_handed_to_a_local_waiter(server, maste
     assert not tokens
     master.command("DEL", "res")
     thread.join(20)
-    assert (tokens, stats()["handed_on"]) == ([True], 0)
+    assert (tokens, stats()["handovers"]) == ([True], 0)
 
 
 def test_a_deleted_key_is_free_without_a_wait(server, master):

@@ -83,7 +83,7 @@ def _reentrant(factory: RedLockFactory, ttl: int = HOUR) -> ReentrantRedLock:
 
 @pytest.mark.case("C34")
 @pytest.mark.case("C164")
-def test_c34_c164_a_lock(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_a_lock(factory: RedLockFactory, masters: LocalMasters) -> None:
     lock, other = _lock(factory, 1500), _lock(factory)
     assert lock.release() is None
     assert lock.lock_key is None
@@ -122,7 +122,7 @@ def test_an_exception_of_a_block_comes_out(factory: RedLockFactory, masters: Loc
 
 
 @pytest.mark.case("C167")
-def test_c167_whether_anyone_holds_it(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_whether_anyone_holds_it(factory: RedLockFactory, masters: LocalMasters) -> None:
     lock, other = _lock(factory), _lock(factory)
     assert other.locked() is False
     with lock:
@@ -133,7 +133,7 @@ def test_c167_whether_anyone_holds_it(factory: RedLockFactory, masters: LocalMas
 
 
 @pytest.mark.case("C164")
-def test_c164_forms_of_masters(masters: LocalMasters) -> None:
+def test_forms_of_masters(masters: LocalMasters) -> None:
     client = redis.Redis.from_url(masters.urls[2])
     details: list[Any] = [
         {"url": masters.urls[0], "socket_timeout": 1},
@@ -155,7 +155,7 @@ def test_c164_forms_of_masters(masters: LocalMasters) -> None:
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
-def test_c126_c135_tries(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_tries(factory: RedLockFactory, masters: LocalMasters) -> None:
     """As in the repository: 0 is one try. (Release 1.2.0 makes none.)"""
     lock = factory.create_lock("res", retry_times=0, retry_delay=5000)
     lock._route().connect()
@@ -182,7 +182,7 @@ def test_c126_c135_tries(factory: RedLockFactory, masters: LocalMasters) -> None
 
 
 @pytest.mark.case("C31")
-def test_c31_a_second_acquire_does_not_lose_the_first(
+def test_a_second_acquire_does_not_lose_the_first(
     factory: RedLockFactory, masters: LocalMasters
 ) -> None:
     lock = _lock(factory)
@@ -194,7 +194,7 @@ def test_c31_a_second_acquire_does_not_lose_the_first(
 
 @pytest.mark.case("C30")
 @pytest.mark.parametrize("make", [_lock, _reentrant])
-def test_c30_a_late_thread_does_not_release_the_next_ones_lock(
+def test_a_late_thread_does_not_release_the_next_ones_lock(
     factory: RedLockFactory, make: Any
 ) -> None:
     lock = make(factory, 100)

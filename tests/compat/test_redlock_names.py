@@ -43,7 +43,7 @@ def test_a_subclass_with_its_own_constructor() -> None:
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
-def test_c122_c123_c125_ttls() -> None:
+def test_ttls() -> None:
     """Nothing listens there, so what is sent comes to `False`."""
     lock = RedLock("name", ONE, retry_times=0)
     # (2: not above its own drift; the original never gets such a lock.)
@@ -54,7 +54,7 @@ def test_c122_c123_c125_ttls() -> None:
 
 
 @pytest.mark.case("C126")
-def test_c126_tries_and_pauses() -> None:
+def test_tries_and_pauses() -> None:
     lock = RedLock("name", ONE, retry_times=0, retry_delay=0)
     settings = native.settings(lock._route())
     assert (settings.retries, settings.retry_delay_ns) == (0, 0)

@@ -100,7 +100,7 @@ def _locked(dlm: Redlock, masters: Any, name: Any = "res", ttl: int = HOUR) -> L
 
 @pytest.mark.case("C164")
 @pytest.mark.case("C34")
-def test_c164_lock_and_unlock(dlm: Redlock, masters: LocalMasters) -> None:
+def test_lock_and_unlock(dlm: Redlock, masters: LocalMasters) -> None:
     lock = _locked(dlm, masters, ttl=1500)
     assert all(1500 - SLACK_MS < pttl <= 1500 for pttl in pttls_of(masters, "res"))
     assert type(lock) is Lock
@@ -118,7 +118,7 @@ def test_c164_lock_and_unlock(dlm: Redlock, masters: LocalMasters) -> None:
 
 @pytest.mark.case("C180")
 @pytest.mark.parametrize("hooked", [False, True])
-def test_c180_short_ttls_are_milliseconds_as_in_the_original(
+def test_short_ttls_are_milliseconds_as_in_the_original(
     make_dlm: MakeDlm, masters: LocalMasters, hooked: bool
 ) -> None:
     dlm = make_dlm(masters, kind=Hooked if hooked else Patient)
@@ -140,7 +140,7 @@ class Ttl(enum.IntEnum):
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.parametrize("hooked", [False, True])
-def test_c164_c122_c123_ttls(make_dlm: MakeDlm, masters: LocalMasters, hooked: bool) -> None:
+def test_ttls(make_dlm: MakeDlm, masters: LocalMasters, hooked: bool) -> None:
     dlm = make_dlm(masters, 1, kind=Hooked if hooked else Patient)
     lock = dlm.lock("res", HOUR)
     assert lock
@@ -163,7 +163,7 @@ def test_c164_c122_c123_ttls(make_dlm: MakeDlm, masters: LocalMasters, hooked: b
 
 
 @pytest.mark.case("C164")
-def test_c164_masters_as_urls_dicts_and_clients(make_dlm: MakeDlm, masters: LocalMasters) -> None:
+def test_masters_as_urls_dicts_and_clients(make_dlm: MakeDlm, masters: LocalMasters) -> None:
     client = redis.Redis(port=masters[2].port)
     connection = client.client_id()
     dicts = [{"host": "localhost", "port": port} for port in masters.ports]
@@ -202,7 +202,7 @@ def test_names_that_make_no_sense(dlm: Redlock) -> None:
 
 
 @pytest.mark.case("C164")
-def test_c164_the_original_and_the_drop_in_unlock_each_others_locks(
+def test_the_original_and_the_drop_in_unlock_each_others_locks(
     dlm: Redlock, original: redlock.Redlock, masters: LocalMasters
 ) -> None:
     original.unlock(_locked(dlm, masters))
@@ -223,9 +223,7 @@ with Redlock(sys.argv[2:]) as dlm:
 
 @pytest.mark.case("C164")
 @pytest.mark.case("C99")
-def test_c164_c99_another_process_unlocks_what_was_pickled(
-    dlm: Redlock, masters: LocalMasters
-) -> None:
+def test_another_process_unlocks_what_was_pickled(dlm: Redlock, masters: LocalMasters) -> None:
     lock = _locked(dlm, masters)
     data = pickle.dumps(lock).hex()
     subprocess.run([sys.executable, "-c", _UNLOCK, data, *masters.urls], check=True, timeout=60)
@@ -338,7 +336,7 @@ def test_a_daemon_thread_in_a_call_prints_nothing_at_exit(masters: LocalMasters)
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
 @pytest.mark.parametrize(("count", "delay"), [(0, 5), (1, 5), (0, 0)])
-def test_c126_c135_one_try_and_no_pause(
+def test_one_try_and_no_pause(
     make_dlm: MakeDlm, masters: LocalMasters, count: int, delay: float
 ) -> None:
     dlm = make_dlm(masters, count, delay)
@@ -369,7 +367,7 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
 
 @pytest.mark.case("C174")
 @pytest.mark.parametrize("hooked", [False, True])
-def test_c174_the_users_random_numbers_stay_as_they_are(
+def test_the_users_random_numbers_stay_as_they_are(
     make_dlm: MakeDlm, masters: LocalMasters, hooked: bool
 ) -> None:
     random.seed(1)

@@ -153,7 +153,7 @@ print({replaced}.__module__)
 
 
 @pytest.mark.case("C164")
-def test_c164_names_and_defaults_of_the_original() -> None:
+def test_names_and_defaults_of_the_original() -> None:
     for name in ("default_retry_count", "default_retry_delay", "clock_drift_factor"):
         assert getattr(Redlock, name) == getattr(redlock.Redlock, name)
     assert Lock._fields == redlock.Lock._fields
@@ -172,7 +172,7 @@ def test_c164_names_and_defaults_of_the_original() -> None:
 
 
 @pytest.mark.case("C164")
-def test_c164_a_lock_is_a_tuple() -> None:
+def test_a_lock_is_a_tuple() -> None:
     lock = Lock(987, "name", b"key")
     assert lock == redlock.Lock(987, "name", b"key")
     assert repr(lock) == repr(redlock.Lock(987, "name", b"key"))
@@ -238,7 +238,7 @@ SECRET = "S3cr3tPassw0rd"
         [UserDict({"host": "127.0.0.1"}), 1],
     ],
 )
-def test_c164_bad_connection_info(masters: Any) -> None:
+def test_bad_connection_info(masters: Any) -> None:
     with pytest.raises(Warning, match="masters") as caught:
         Redlock(masters)
     error = caught.value
@@ -268,7 +268,7 @@ def test_what_redis_py_alone_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.case("C171")
-def test_c171_one_master_needs_no_list() -> None:
+def test_one_master_needs_no_list() -> None:
     server = redis.Redis("127.0.0.1")
     for master in ("redis://127.0.0.1", {"host": "127.0.0.1"}, server):
         with Redlock(master) as dlm:  # type: ignore[arg-type]
@@ -285,7 +285,7 @@ def test_no_master_at_all() -> None:
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C127")
-def test_c126_c127_retry_count_and_delay() -> None:
+def test_retry_count_and_delay() -> None:
     dlm = Redlock(ONE, 0, 0)
     assert (dlm.retry_count, dlm.retry_delay) == (1, 0)
     assert (
@@ -328,7 +328,7 @@ def test_pauses_are_random_and_not_shorter_than_asked() -> None:
 
 
 @pytest.mark.case("C126")
-def test_c126_zeros_where_the_original_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zeros_where_the_original_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(redlock_py, "strict", True)
     for kind in (Redlock, redlock.Redlock):
         thing = kind(ONE, retry_count=0, retry_delay=0)
@@ -353,7 +353,7 @@ def test_defaults_of_a_subclass() -> None:
 
 
 @pytest.mark.case("C99")
-def test_c99_the_client_is_not_copied() -> None:
+def test_the_client_is_not_copied() -> None:
     dlm = Redlock(ONE)
     for duplicate in (copy.copy, copy.deepcopy, pickle.dumps):
         with pytest.raises(TypeError, match="pickled or copied"):
@@ -370,7 +370,7 @@ LOCKS: list[Any] = [
 
 @pytest.mark.case("C165")
 @pytest.mark.parametrize(("ours", "theirs", "client"), LOCKS)
-def test_c165_names_and_defaults_of_the_original(ours: Any, theirs: Any, client: Any) -> None:
+def test_names_and_defaults_of_redis_pys_lock(ours: Any, theirs: Any, client: Any) -> None:
     lock, original = ours(client(), "name"), theirs(client(), "name")
     scripts = {name for name in dir(theirs) if name.lower().startswith("lua_")}
     scripts.add("register_scripts")

@@ -223,7 +223,7 @@ def test_the_links_of_the_readme_lead_somewhere() -> None:
 
 
 @pytest.mark.case("C183")
-def test_c183_a_job_runs_once(make_client: MakeClient, masters: LocalMasters) -> None:
+def test_a_job_runs_once(make_client: MakeClient, masters: LocalMasters) -> None:
     """Of ten workers that follow the recipe, one does the job, and a late one does not."""
     recipe = next(
         b for b in _blocks(ROOT / "docs" / "guides/recipes.md") if "def run_once" in b.text

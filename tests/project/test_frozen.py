@@ -28,7 +28,8 @@ asyncio.run(main())
 """
 
 
-def test_c175_a_frozen_program_runs(masters: LocalMasters, tmp_path: Path) -> None:
+@pytest.mark.case("C175")
+def test_a_frozen_program_runs(masters: LocalMasters, tmp_path: Path) -> None:
     """Frozen without any option that concerns this library."""
     (tmp_path / "program.py").write_text(_PROGRAM)
     freeze = [sys.executable, "-m", "PyInstaller", "--log-level=WARN", "program.py"]

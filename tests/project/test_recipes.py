@@ -250,7 +250,7 @@ def test_flask(recipe: Recipe, listener: socket.socket, server: str) -> None:
 
 
 @pytest.mark.case("C183")
-def test_c183_celery(recipe: Recipe) -> None:
+def test_celery(recipe: Recipe) -> None:
     recipe.write("tasks.py", "desk.work()")
     worker = recipe.start("celery", "--concurrency=2", "--without-mingle")
 

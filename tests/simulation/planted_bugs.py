@@ -324,7 +324,7 @@ DURATIONS = [
         "_locking/call.py",
         "since_ns + span_ns, FOREVER)",
         "since_ns + span_ns + (400 * NS_PER_MS if span_ns else 0), FOREVER)",
-        _RETRY_TESTS + "test_c128_wait_decides_whatever_retries_says",
+        _RETRY_TESTS + "test_wait_decides_whatever_retries_says",
     ),
     Mutant(
         "a wait that ends without a last attempt",
@@ -338,21 +338,21 @@ DURATIONS = [
         "_locking/call.py",
         "int(self._settings.retry_delay_ns *",
         "int(3 * self._settings.retry_delay_ns *",
-        _RETRY_TESTS + "test_c126_retries_after_the_first_try",
+        _RETRY_TESTS + "test_retries_after_the_first_try",
     ),
     Mutant(
         "a waiter that polls too rarely",
         "_locking/waiting/waiter.py",
         "retry_delay_ns * share)",
         "retry_delay_ns * share * 3)",
-        "unit/locking/test_plan_acquire.py::test_c08_validity_counts_from_the_try_that_won",
+        "unit/locking/test_plan_acquire.py::test_validity_counts_from_the_try_that_won",
     ),
     Mutant(
         "a waiter that polls without its least pause",
         "_locking/waiting/position.py",
         "max(pause_ns, slow_ns, MIN_PAUSE_NS)",
         "max(pause_ns, slow_ns, MIN_PAUSE_NS // 5)",
-        _RETRY_TESTS + "test_c136_for_ever_goes_on_until_it_is_granted",
+        _RETRY_TESTS + "test_for_ever_goes_on_until_it_is_granted",
     ),
     Mutant(
         "a batch that waits 400 ms too long",
@@ -373,21 +373,21 @@ DURATIONS = [
         "_protocol/timeouts.pyx",
         "slow_ns = reply_ms *",
         "slow_ns = (reply_ms + 400) *",
-        "unit/locking/test_plan_acquire.py::test_c38_hung_masters",
+        "unit/locking/test_plan_acquire.py::test_hung_masters",
     ),
     Mutant(
         "a backoff that does not grow",
         "_protocol/rules.py",
         "BACKOFF_FIRST_NS << (failures - 1)",
         "BACKOFF_FIRST_NS",
-        "unit/protocol/test_connection.py::test_c54_failed_greetings_back_off",
+        "unit/protocol/test_connection.py::test_failed_greetings_back_off",
     ),
     Mutant(
         "a grant without any validity",
         "_locking/session.py",
         "!= YES or now >= deadline:",
         "!= YES or now > deadline:",
-        "unit/locking/test_plan_acquire.py::test_c06_acquire_at_the_very_end_of_the_validity",
+        "unit/locking/test_plan_acquire.py::test_acquire_at_the_very_end_of_the_validity",
     ),
 ]
 DATA_LOSS = [

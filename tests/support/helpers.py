@@ -36,7 +36,7 @@ MakeClient = Callable[..., Redlock]  # the fixture `make_client`
 # bound it by what the library promises plus this. (The catalogue of cases proposes 50 to 100.)
 SLACK_MS = 600
 # `master_timeout` of clients that meet hung masters, in ms.
-NT = 150
+SHORT_TIMEOUT_MS = 150
 # A long `master_timeout`, for tests whose subject needs a fixed limit that a stall does not reach.
 PATIENT = 1000
 
@@ -109,7 +109,7 @@ def names(text: str) -> frozenset[str]:
 # -- preparing masters -------------------------------------------------------------------------
 
 
-def taught(masters: LocalMasters) -> LocalMasters:
+def with_scripts_loaded(masters: LocalMasters) -> LocalMasters:
     """Let these masters know all scripts, as they do once any client has used them.
 
     So each command is one round trip. What happens on a master that does not know a script is

@@ -9,7 +9,15 @@ from typing import Any
 import pytest
 from support.bridge import Run, ready, soon
 from support.fakes import PASS, FakeMaster, MakeFake, MakeProxy
-from support.helpers import HOUR, NT, SLACK_MS, are_clean, clients_of, eventually, keys_of
+from support.helpers import (
+    HOUR,
+    SHORT_TIMEOUT_MS,
+    SLACK_MS,
+    are_clean,
+    clients_of,
+    eventually,
+    keys_of,
+)
 
 from redlock_fast import asyncio as aio
 from redlock_fast.testing import LocalMasters
@@ -34,7 +42,7 @@ async def cancelled_after(ms: float, coroutine: Any) -> Any:
 @pytest.mark.sampled
 @pytest.mark.case("C104")
 @pytest.mark.parametrize("verb", ["acquire", "acquire_many", "wait", "context"])
-def test_c104_an_acquire_cancelled_at_any_time(run: Run, make_fake: MakeFake, verb: str) -> None:
+def test_an_acquire_cancelled_at_any_time(run: Run, make_fake: MakeFake, verb: str) -> None:
     """While it connects, greets, asks, pauses before a retry; and then all is as if it never was.
 
     Each step takes 10 ms here: connecting is over after two, a try after one, a pause is any.
@@ -79,7 +87,7 @@ def test_c104_an_acquire_cancelled_at_any_time(run: Run, make_fake: MakeFake, ve
 
 @pytest.mark.case("C104")
 @pytest.mark.parametrize("turns", range(12))
-def test_c104_an_acquire_cancelled_after_so_many_turns(
+def test_an_acquire_cancelled_after_so_many_turns(
     run: Run, masters: LocalMasters, turns: int
 ) -> None:
     async def main() -> None:
@@ -103,7 +111,7 @@ def test_c104_an_acquire_cancelled_after_so_many_turns(
 
 @pytest.mark.case("C105")
 @pytest.mark.parametrize("turns", [*range(8), 1000])
-def test_c105_a_release_cancelled_after_so_many_turns(
+def test_a_release_cancelled_after_so_many_turns(
     run: Run, masters: LocalMasters, turns: int
 ) -> None:
     """Before it has begun nothing has happened; afterwards it is not stopped any more."""
@@ -155,7 +163,7 @@ def test_a_cancelled_extend_never_claims_more(
 
 
 @pytest.mark.case("C107")
-def test_c107_a_storm_of_cancellations(run: Run, masters: LocalMasters) -> None:
+def test_a_storm_of_cancellations(run: Run, masters: LocalMasters) -> None:
     """Five hundred tasks, a cold client, everything cancelled within 30 ms."""
     chance = random.Random(107)
 
@@ -189,7 +197,7 @@ def test_what_a_hung_master_was_sent_is_cleaned_up_when_it_goes_on(
     """In the background: no call comes along, and there is no thread for it."""
 
     async def main() -> None:
-        async with ready(masters, master_timeout=NT) as client:
+        async with ready(masters, master_timeout=SHORT_TIMEOUT_MS) as client:
             masters[2].pause()
             lock = await client.acquire("res", HOUR, wait=5000)
             assert lock

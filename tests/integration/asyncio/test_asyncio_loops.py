@@ -45,7 +45,7 @@ async def until_a_caller_pauses(client: aio.Redlock) -> None:
 
 @pytest.mark.case("C108")
 @pytest.mark.parametrize("kind", LOOPS)
-def test_c108_one_client_for_one_loop_after_the_other(masters: LocalMasters, kind: str) -> None:
+def test_one_client_for_one_loop_after_the_other(masters: LocalMasters, kind: str) -> None:
     clients = [aio.Redlock(masters.urls)]
     before = len(descriptors())
 
@@ -69,7 +69,7 @@ def test_c108_one_client_for_one_loop_after_the_other(masters: LocalMasters, kin
 
 
 @pytest.mark.case("C108")
-def test_c108_not_from_two_loops_at_once(masters: LocalMasters) -> None:
+def test_not_from_two_loops_at_once(masters: LocalMasters) -> None:
     async def use(client: aio.Redlock, other: aio.Lock) -> None:
         here = [clients_of(master) for master in masters]
         calls: list[Any] = [
@@ -112,7 +112,7 @@ def test_c108_not_from_two_loops_at_once(masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C108")
-def test_c108_callers_of_a_closed_loop_are_not_waited_for(masters: LocalMasters) -> None:
+def test_callers_of_a_closed_loop_are_not_waited_for(masters: LocalMasters) -> None:
     client = aio.Redlock(masters.urls, retry_delay=60_000)
     held: list[Any] = []
 
@@ -138,7 +138,7 @@ def test_c108_callers_of_a_closed_loop_are_not_waited_for(masters: LocalMasters)
 
 
 @pytest.mark.case("C108")
-def test_c108_what_a_closed_loop_left_is_cleaned_up_on_the_next(masters: LocalMasters) -> None:
+def test_what_a_closed_loop_left_is_cleaned_up_on_the_next(masters: LocalMasters) -> None:
     client = aio.Redlock(masters.urls, master_timeout=1000)
     held: list[aio.Lock] = []
 
@@ -168,7 +168,7 @@ def test_c108_what_a_closed_loop_left_is_cleaned_up_on_the_next(masters: LocalMa
 
 
 @pytest.mark.case("C108")
-def test_c108_an_unconfirmed_release_finds_new_connections(masters: LocalMasters) -> None:
+def test_an_unconfirmed_release_finds_new_connections(masters: LocalMasters) -> None:
     """The next loop sees to the connections, though no call waits for an answer."""
     client = aio.Redlock(masters.urls)
 
@@ -190,7 +190,7 @@ def test_c108_an_unconfirmed_release_finds_new_connections(masters: LocalMasters
 
 
 @pytest.mark.case("C108")
-def test_c108_a_task_that_its_loop_left_behind(masters: LocalMasters) -> None:
+def test_a_task_that_its_loop_left_behind(masters: LocalMasters) -> None:
     """The loop is closed with a task inside; it is thrown away without a sound."""
     client = aio.Redlock(masters.urls)
     loop = asyncio.new_event_loop()
@@ -256,7 +256,7 @@ async def wait():
         ("pass", "loop = asyncio.new_event_loop(); loop.run_until_complete(use()); loop.close()"),
     ],
 )
-def test_c108_no_noise_at_exit(masters: LocalMasters, kind: str, more: str, go: str) -> None:
+def test_no_noise_at_exit(masters: LocalMasters, kind: str, more: str, go: str) -> None:
     use_uvloop = ""
     if kind == "uvloop":
         pytest.importorskip("uvloop")

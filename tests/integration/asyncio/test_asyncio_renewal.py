@@ -26,7 +26,7 @@ async def _client(masters: LocalMasters, **settings: Any) -> Redlock:
 
 @pytest.mark.case("C181")
 @pytest.mark.timing
-def test_c181_a_long_await(run: Any, masters: LocalMasters) -> None:
+def test_a_long_await(run: Any, masters: LocalMasters) -> None:
     async def main() -> None:
         async with await _client(masters) as client, await _client(masters) as rival:
             before = threading.active_count(), len(asyncio.all_tasks())
@@ -43,7 +43,7 @@ def test_c181_a_long_await(run: Any, masters: LocalMasters) -> None:
 
 @pytest.mark.case("C139")
 @pytest.mark.timing
-def test_c139_a_loss_cancels_the_block(run: Any, masters: LocalMasters) -> None:
+def test_a_loss_cancels_the_block(run: Any, masters: LocalMasters) -> None:
     losses: list[Any] = []
 
     async def on_lost(lock: Any, reason: str) -> None:
@@ -238,7 +238,7 @@ def test_two_locks_are_lost_at_once(run: Any, masters: LocalMasters) -> None:
 
 @pytest.mark.case("C147")
 @pytest.mark.timing
-def test_c147_a_loop_that_stood_still(run: Any, masters: LocalMasters) -> None:
+def test_a_loop_that_stood_still(run: Any, masters: LocalMasters) -> None:
     """If the keys go meanwhile, that is told at the first chance, and leaving takes no time."""
 
     async def main() -> None:
@@ -257,7 +257,7 @@ def test_c147_a_loop_that_stood_still(run: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C142")
-def test_c142_cancelled_at_any_point(run: Any, masters: LocalMasters) -> None:
+def test_cancelled_at_any_point(run: Any, masters: LocalMasters) -> None:
     async def main() -> None:
         async with await _client(masters) as client:
 

@@ -16,7 +16,15 @@ from typing import Any
 import pytest
 from support.bridge import Run, ready, soon
 from support.fakes import SILENCE, MakeFake
-from support.helpers import HOUR, NT, Stopwatch, are_clean, black_hole, closed_port, keys_of
+from support.helpers import (
+    HOUR,
+    SHORT_TIMEOUT_MS,
+    Stopwatch,
+    are_clean,
+    black_hole,
+    closed_port,
+    keys_of,
+)
 
 from redlock_fast import NoQuorum
 from redlock_fast import asyncio as aio
@@ -28,7 +36,7 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 # Between two ticks that are meant to be 5 ms apart: twice the catalogue's bound, as some machines
 # are slow, for the time that the loop's thread has computed in between. In all it may take longer,
-# by what other processes add; a call that blocks takes `NT` or more.
+# by what other processes add; a call that blocks takes `SHORT_TIMEOUT_MS` or more.
 GAP_MS = 60
 WALL_GAP_MS = GAP_MS + 60
 
@@ -79,7 +87,7 @@ async def contend(client: aio.Redlock, tasks: int, seconds: float) -> None:
 @pytest.mark.case("C111")
 @pytest.mark.parametrize("fault", ["none", "hung", "dead", "black hole", "mute"])
 @pytest.mark.timing
-def test_c111_the_loop_is_never_blocked(
+def test_the_loop_is_never_blocked(
     run: Run, make_local_masters: MakeLocalMasters, make_fake: MakeFake, fault: str
 ) -> None:
     """Two hundred tasks while masters hang, are gone, take no connection, or say nothing.
@@ -99,7 +107,9 @@ def test_c111_the_loop_is_never_blocked(
         places = [make_fake(lambda _command, _talk: SILENCE) for _ in range(3)]
 
     async def main() -> None:
-        async with ready(places, warm=False, master_timeout=NT, connect_timeout=300) as client:
+        async with ready(
+            places, warm=False, master_timeout=SHORT_TIMEOUT_MS, connect_timeout=300
+        ) as client:
             if fault in ("none", "hung"):
                 await client.connect()
             if fault == "hung":
@@ -248,12 +258,12 @@ def test_a_stalled_loop_is_not_the_masters_fault(run: Run, masters: LocalMasters
     """Something else keeps the loop for longer than a round may take, at every point of one."""
 
     async def main() -> None:
-        async with ready(masters, master_timeout=NT) as client:
+        async with ready(masters, master_timeout=SHORT_TIMEOUT_MS) as client:
             for turns in range(8):
                 task = asyncio.ensure_future(client.acquire("res", HOUR))
                 for _ in range(turns):
                     await asyncio.sleep(0)
-                time.sleep(1.5 * NT / 1000)
+                time.sleep(1.5 * SHORT_TIMEOUT_MS / 1000)
                 lock = await task
                 assert lock
                 assert await lock.release()
@@ -267,7 +277,7 @@ def test_a_stalled_loop_is_not_the_masters_fault(run: Run, masters: LocalMasters
 
 
 @pytest.mark.case("C109")
-def test_c109_a_body_that_is_cancelled_or_thrown_away(run: Run, masters: LocalMasters) -> None:
+def test_a_body_that_is_cancelled_or_thrown_away(run: Run, masters: LocalMasters) -> None:
     async def main() -> None:
         async with ready(masters) as client:
             entered = asyncio.Event()

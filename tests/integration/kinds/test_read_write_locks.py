@@ -132,7 +132,7 @@ def test_readers_without_a_wait_are_not_refused_for_queued_readers(run, masters)
     run(main())
 
 
-def test_no_writer_is_beside_anyone(masters, make_client, hasty):
+def test_a_writer_excludes_readers_and_writers(masters, make_client, hasty):
     inside = []
 
     def work(client, kind):

@@ -14,7 +14,7 @@ import pytest
 from support.fakes import CLOSE, HALF, PASS, SILENCE, MakeFake
 from support.helpers import (
     HOUR,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Stopwatch,
@@ -37,7 +37,7 @@ from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 
 
 @pytest.mark.case("C41")
-def test_c41_a_black_hole_delays_nobody(
+def test_a_black_hole_delays_nobody(
     masters: LocalMasters, make_client: MakeClient, make_fake: MakeFake
 ) -> None:
     with black_hole() as hole:
@@ -51,16 +51,16 @@ def _use_beside(
     client = make_client(
         [*masters.urls[:2], f"redis://127.0.0.1:{port}"],
         warm=False,
-        master_timeout=NT,
+        master_timeout=SHORT_TIMEOUT_MS,
         connect_timeout=500,
     )
     with Stopwatch() as watch:
         pair(client, "first", wait=5000)
-    assert watch.ms < 2 * NT + SLACK_MS
+    assert watch.ms < 2 * SHORT_TIMEOUT_MS + SLACK_MS
     with Stopwatch() as watch:
         for turn in range(50):
             pair(client, f"res:{turn}", wait=5000)
-    assert watch.ms < 50 * NT / 4 + SLACK_MS
+    assert watch.ms < 50 * SHORT_TIMEOUT_MS / 4 + SLACK_MS
     # Noticed by whoever calls.
     eventually(lambda: fails_with(client, 2, "timeout"))
 
@@ -78,7 +78,7 @@ def _used(client: Redlock, fake: Any) -> bool:
 
 
 @pytest.mark.case("C44")
-def test_c44_the_end_of_a_half_closed_connection_is_noticed(
+def test_the_end_of_a_half_closed_connection_is_noticed(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     """At once, and without turning in circles while the other half stays open."""
@@ -131,7 +131,7 @@ def _is_refused(client: Redlock) -> None:
 
 
 @pytest.mark.case("C46")
-def test_c46_no_room_for_a_client(
+def test_no_room_for_a_client(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     masters = make_local_masters(3)
@@ -150,7 +150,7 @@ def test_c46_no_room_for_a_client(
 @pytest.mark.slow
 @pytest.mark.case("C46")
 @pytest.mark.parametrize("real", [True, False])
-def test_c46_a_thousand_refusals(
+def test_a_thousand_refusals(
     make_local_masters: MakeLocalMasters, make_fake: MakeFake, make_client: MakeClient, real: bool
 ) -> None:
     """A thousand connections that come to nothing: 20 of each of 50 clients, which take turns."""
@@ -243,7 +243,7 @@ class _Stubborn:
 @pytest.mark.parametrize(
     "count", [pytest.param(5000, id="short"), pytest.param(200_000, marks=pytest.mark.slow)]
 )
-def test_c82_both_sides_write(
+def test_both_sides_write(
     make_client: MakeClient, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     """A batch of releases whose answers, longer than the commands, fill the way back."""
@@ -272,7 +272,7 @@ def test_c82_both_sides_write(
 
 
 @pytest.mark.case("C157")
-def test_c157_no_script_but_ours_is_ever_cached(
+def test_no_script_but_ours_is_ever_cached(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     masters = make_local_masters(3)

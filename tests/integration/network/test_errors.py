@@ -11,7 +11,7 @@ from support.fakes import MakeFake
 from support.helpers import (
     HOUR,
     LATE,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Stopwatch,
@@ -22,7 +22,7 @@ from support.helpers import (
     occupy,
     outcomes,
     state_of,
-    taught,
+    with_scripts_loaded,
 )
 
 from redlock_fast import (
@@ -65,11 +65,11 @@ def test_a_wrong_password_is_a_matter_of_configuration(
         places = [{"host": "127.0.0.1", "port": p, "password": WRONG} for p in masters.ports]
     texts = []
     with caplog.at_level(logging.DEBUG):
-        client = make_client(places, warm=False, master_timeout=NT)
+        client = make_client(places, warm=False, master_timeout=SHORT_TIMEOUT_MS)
         for _ in range(5):
             with Stopwatch() as watch, pytest.raises(NoQuorum) as caught:
                 client.acquire("res", HOUR)
-            assert watch.ms < NT + SLACK_MS
+            assert watch.ms < SHORT_TIMEOUT_MS + SLACK_MS
             error = caught.value
             assert set(outcomes(error)) <= {"CONFIG", "unanswered"}
             assert outcomes(error).count("CONFIG") >= 2
@@ -128,7 +128,7 @@ def test_a_token_is_nowhere_to_be_read(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
-        client = make_client(masters, master_timeout=NT)
+        client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
         lock = client.acquire("res\r\n", HOUR, wait=5000)
         assert lock
         texts = [repr(lock), str(lock), repr(client), str(client.stats())]
@@ -151,7 +151,7 @@ def test_a_token_is_nowhere_to_be_read(
 
 
 @pytest.mark.case("C62")
-def test_c62_a_port_that_speaks_http(
+def test_a_port_that_speaks_http(
     masters: LocalMasters, make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     fake = make_fake(lambda *_: HTTP)
@@ -189,12 +189,12 @@ def test_a_hung_peer_is_left_after_connect_timeout(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     fake = make_fake(lambda *_: b"")
-    client = make_client([fake], warm=False, master_timeout=NT, connect_timeout=300)
+    client = make_client([fake], warm=False, master_timeout=SHORT_TIMEOUT_MS, connect_timeout=300)
     words = set()
     for _ in range(6):
         with Stopwatch() as watch, pytest.raises(NoQuorum) as caught:
             client.acquire("res", HOUR)
-        assert watch.ms <= NT + SLACK_MS
+        assert watch.ms <= SHORT_TIMEOUT_MS + SLACK_MS
         words |= set(outcomes(caught.value))
     assert outcomes(caught.value) == ["timeout"]  # not "connecting", once the cause is known
     assert words <= {"connecting", "timeout"}
@@ -258,16 +258,17 @@ def _sockets(found: dict[str, str]) -> list[str]:
 
 
 @pytest.mark.case("C163")
-def test_c163_every_master_says_why(
+def test_every_master_says_why(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
-    masters = taught(make_local_masters(3))
+    masters = with_scripts_loaded(make_local_masters(3))
     locked_up = make_local_masters(1, password=SECRET)
     wrong = f"redis://:{WRONG_ESCAPED}@127.0.0.1:{locked_up[0].port}/0"
     with closed_port() as port:
         refused = f"redis://127.0.0.1:{port}"
         client = make_client(
-            [masters[0], masters[1], refused, masters[2], wrong], master_timeout=3 * NT
+            [masters[0], masters[1], refused, masters[2], wrong],
+            master_timeout=3 * SHORT_TIMEOUT_MS,
         )
         occupy([masters[1]], "res")
         masters.pause(2)

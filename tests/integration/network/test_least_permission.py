@@ -46,7 +46,7 @@ def modest(fresh: LocalMasters, make_client: MakeClient) -> Redlock:
 
 
 @pytest.mark.case("C56")
-def test_c56_a_full_life(
+def test_a_full_life(
     modest: Redlock, fresh: LocalMasters, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(3):
@@ -77,7 +77,7 @@ def test_c56_a_full_life(
 
 
 @pytest.mark.case("C56")
-def test_c56_losses_are_noticed(modest: Redlock, fresh: LocalMasters) -> None:
+def test_losses_are_noticed(modest: Redlock, fresh: LocalMasters) -> None:
     lock = modest.acquire("lock:a", HOUR)
     assert lock
     all_have(fresh, "lock:a", lock.token)
@@ -93,7 +93,7 @@ def test_c56_losses_are_noticed(modest: Redlock, fresh: LocalMasters) -> None:
 
 
 @pytest.mark.case("C56")
-def test_c56_it_works_after_a_reconnection(modest: Redlock, fresh: LocalMasters) -> None:
+def test_it_works_after_a_reconnection(modest: Redlock, fresh: LocalMasters) -> None:
     lock = modest.acquire("lock:a", HOUR)
     assert lock
     all_have(fresh, "lock:a", lock.token)
@@ -112,9 +112,7 @@ def _works(client: Redlock, lock: Any) -> bool:
 
 
 @pytest.mark.case("C58")
-def test_c58_only_the_locks_own_keys_are_touched(
-    fresh: LocalMasters, make_client: MakeClient
-) -> None:
+def test_only_the_locks_own_keys_are_touched(fresh: LocalMasters, make_client: MakeClient) -> None:
     places = _let_in(fresh, *RULES)
     with Monitor(fresh[0]) as monitor:
         client = make_client(places, retry_delay=5)
@@ -147,7 +145,7 @@ def test_c58_only_the_locks_own_keys_are_touched(
 
 
 @pytest.mark.case("C58")
-def test_c58_another_key_is_refused(modest: Redlock, fresh: LocalMasters) -> None:
+def test_another_key_is_refused(modest: Redlock, fresh: LocalMasters) -> None:
     with pytest.raises(NoQuorum) as caught:
         modest.acquire("other:a", HOUR)
     assert set(outcomes(caught.value)) <= {"NOPERM", "unanswered"}
@@ -201,7 +199,7 @@ def test_one_right_less_inside_a_script(
 
 @pytest.mark.extra
 @pytest.mark.case("C55")
-def test_c55_without_scripts_a_hundred_times(fresh: LocalMasters, make_client: MakeClient) -> None:
+def test_without_scripts_a_hundred_times(fresh: LocalMasters, make_client: MakeClient) -> None:
     """Locks are granted, and end with their ttl; no call asks twice for what is forbidden."""
     rules = [rule for rule in RULES if "eval" not in rule]
     client = make_client([*_let_in(fresh, *rules)])

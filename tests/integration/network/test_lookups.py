@@ -11,7 +11,7 @@ import pytest
 from support.fakes import MakeFake, Talk
 from support.helpers import (
     HOUR,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Stopwatch,
@@ -103,14 +103,14 @@ def test_the_system_resolver_is_asked(masters: LocalMasters, make_client: MakeCl
 
 
 @pytest.mark.case("C66")
-def test_c66_a_name_that_is_not_found(
+def test_a_name_that_is_not_found(
     masters: LocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     places = [*masters.urls[:2], f"redis://gone.test:{masters[2].port}"]
     client = make_client(places, warm=False)
     with Stopwatch() as watch:
         pair(client)
-    assert watch.ms < 2 * NT + SLACK_MS
+    assert watch.ms < 2 * SHORT_TIMEOUT_MS + SLACK_MS
     client.connect()  # or nothing looks at an answer that came after the last call
     assert state_of(client, 2)["errors"]["unresolved"]
     cause = state_of(client, 2)["cause"]
@@ -132,7 +132,7 @@ class _Forbidden(BaseException):
 
 
 @pytest.mark.case("C66")
-def test_c66_a_look_up_that_raises_anything(
+def test_a_look_up_that_raises_anything(
     masters: LocalMasters, make_client: MakeClient, resolver: Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forbid(*args: Any, **keywords: Any) -> Any:
@@ -156,7 +156,7 @@ def _fails(client: Redlock) -> bool:
 
 
 @pytest.mark.case("C68")
-def test_c68_a_name_that_moves(
+def test_a_name_that_moves(
     make_local_masters: MakeLocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     first, second = make_local_masters(2)
@@ -170,7 +170,7 @@ def test_c68_a_name_that_moves(
 
 
 @pytest.mark.case("C69")
-def test_c69_the_first_of_several_addresses_is_a_black_hole(
+def test_the_first_of_several_addresses_is_a_black_hole(
     masters: LocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     with black_hole(socket.AF_INET6, "::1") as hole, closed_port() as closed:
@@ -219,7 +219,7 @@ def test_a_look_up_that_hangs_delays_nobody(
         pair(client)
         for _ in range(20):
             pair(client)
-    assert watch.ms < 3 * NT + SLACK_MS
+    assert watch.ms < 3 * SHORT_TIMEOUT_MS + SLACK_MS
     eventually(lambda: fails_with(client, 2, "timeout"))
     assert "look-up" in state_of(client, 2)["cause"]
     assert len(resolver.asked) == 1  # however often it is dialled
@@ -235,8 +235,8 @@ def test_look_ups_have_few_threads(make_client: MakeClient, resolver: Names) -> 
         make_client(
             [f"redis://m{i}-{j}.test:1" for j in range(3)],
             warm=False,
-            master_timeout=NT,
-            connect_timeout=NT,
+            master_timeout=SHORT_TIMEOUT_MS,
+            connect_timeout=SHORT_TIMEOUT_MS,
         )
         for i in range(8)
     ]
@@ -251,7 +251,7 @@ def test_look_ups_have_few_threads(make_client: MakeClient, resolver: Names) -> 
 
 def test_a_hanging_look_up_does_not_hold_up_close(make_client: MakeClient, resolver: Names) -> None:
     resolver.hanging = True
-    client = make_client(["redis://m.test:1"], warm=False, master_timeout=NT)
+    client = make_client(["redis://m.test:1"], warm=False, master_timeout=SHORT_TIMEOUT_MS)
     with pytest.raises(NoQuorum):
         client.acquire("res", HOUR, wait=0)
     with Stopwatch() as watch:
@@ -311,7 +311,7 @@ def test_a_forked_child_looks_up_for_itself(
 ) -> None:
     for i, master in enumerate(masters):
         resolver.places[f"m{i}.test"] = [v4(master.port)]
-    hanging = make_client(["redis://m0.test:1"], warm=False, master_timeout=NT)
+    hanging = make_client(["redis://m0.test:1"], warm=False, master_timeout=SHORT_TIMEOUT_MS)
     client = make_client(
         [f"redis://m{i}.test:{master.port}" for i, master in enumerate(masters)], warm=False
     )
@@ -421,7 +421,7 @@ def test_a_provider_that_hangs_delays_nobody(
         with Stopwatch() as watch:
             for _ in range(20):
                 pair(client)
-        assert watch.ms < 3 * NT + SLACK_MS
+        assert watch.ms < 3 * SHORT_TIMEOUT_MS + SLACK_MS
         eventually(lambda: fails_with(client, 2, "timeout"))
         assert "credential provider" in state_of(client, 2)["cause"]
         assert hung.calls == 1

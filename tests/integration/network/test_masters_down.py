@@ -10,8 +10,8 @@ from support.fakes import PASS, RESET, SILENCE, Answer, MakeFake
 from support.helpers import (
     HOUR,
     LATE,
-    NT,
     PATIENT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Monitor,
@@ -42,7 +42,7 @@ def _acquire_soon(client: Redlock, name: str = "res") -> Lock:
 
 
 @pytest.mark.case("C36")
-def test_c36_one_master_down(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_one_master_down(masters: LocalMasters, make_client: MakeClient) -> None:
     with closed_port() as port:
         client = make_client([*masters.urls[:2], f"redis://127.0.0.1:{port}"])
         for _ in range(20):
@@ -60,7 +60,7 @@ def test_c36_one_master_down(masters: LocalMasters, make_client: MakeClient) -> 
 
 
 @pytest.mark.case("C37")
-def test_c37_two_of_three_down_is_no_quorum(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_two_of_three_down_is_no_quorum(masters: LocalMasters, make_client: MakeClient) -> None:
     masters.kill(1)
     masters.kill(2)
     client = make_client(masters)
@@ -109,7 +109,7 @@ def test_a_broken_idle_connection_costs_nothing(
 
 
 @pytest.mark.case("C43")
-def test_c43_the_end_of_a_connection_that_was_only_opened_is_no_news(
+def test_the_end_of_a_connection_that_was_only_opened_is_no_news(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = make_client(masters)
@@ -125,7 +125,7 @@ def test_c43_the_end_of_a_connection_that_was_only_opened_is_no_news(
 
 
 @pytest.mark.case("C38")
-def test_c38_one_hung_master_delays_nobody(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_one_hung_master_delays_nobody(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters)
     assert client.release(_acquire_soon(client))
     masters.pause(2)
@@ -139,16 +139,16 @@ def test_c38_one_hung_master_delays_nobody(masters: LocalMasters, make_client: M
         with Stopwatch() as watch:
             assert client.release(lock)
         times.append(watch.ms)
-    assert max(times) <= NT + SLACK_MS
-    assert sorted(times)[len(times) // 2] < NT / 2  # nobody waits for it
+    assert max(times) <= SHORT_TIMEOUT_MS + SLACK_MS
+    assert sorted(times)[len(times) // 2] < SHORT_TIMEOUT_MS / 2  # nobody waits for it
     masters.resume(2)
     # What it was sent is carried out, in order.
     eventually(lambda: are_clean(masters))
 
 
 @pytest.mark.case("C40")
-def test_c40_all_masters_hung(masters: LocalMasters, make_client: MakeClient) -> None:
-    client = make_client(masters, master_timeout=NT)
+def test_all_masters_hung(masters: LocalMasters, make_client: MakeClient) -> None:
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     held = _acquire_soon(client, "held")
     all_have(masters, "held", held.token)
     for i in range(3):
@@ -156,15 +156,15 @@ def test_c40_all_masters_hung(masters: LocalMasters, make_client: MakeClient) ->
 
     with Stopwatch() as watch, pytest.raises(NoQuorum) as caught:
         client.acquire("res", HOUR, wait=0)
-    assert watch.ms <= NT + SLACK_MS
+    assert watch.ms <= SHORT_TIMEOUT_MS + SLACK_MS
     assert set(outcomes(caught.value)) <= LATE
     with Stopwatch() as watch, pytest.raises(NoQuorum) as caught:
         client.acquire("res", HOUR, wait=1000)
-    assert 990 <= watch.ms <= 1000 + NT + SLACK_MS
+    assert 990 <= watch.ms <= 1000 + SHORT_TIMEOUT_MS + SLACK_MS
     assert set(outcomes(caught.value)) == {"suspect"}
     with Stopwatch() as watch:
         assert client.release(held) is True
-    assert watch.ms <= NT + SLACK_MS
+    assert watch.ms <= SHORT_TIMEOUT_MS + SLACK_MS
     assert not held
 
     for i in range(3):
@@ -176,8 +176,8 @@ def test_c40_all_masters_hung(masters: LocalMasters, make_client: MakeClient) ->
 
 
 @pytest.mark.case("C65")
-def test_c65_writes_are_paused(masters: LocalMasters, make_client: MakeClient) -> None:
-    client = make_client(masters, master_timeout=NT)
+def test_writes_are_paused(masters: LocalMasters, make_client: MakeClient) -> None:
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     held = client.acquire("held", HOUR, wait=5000, renew=True)
     assert held
     all_have(masters, "held", held.token)
@@ -185,10 +185,10 @@ def test_c65_writes_are_paused(masters: LocalMasters, make_client: MakeClient) -
         master.command("CLIENT", "PAUSE", 1500, "WRITE")
     with Stopwatch() as watch, pytest.raises(NoQuorum):
         client.acquire("res", ms(300), wait=500, renew=True)
-    assert watch.ms <= 500 + NT + SLACK_MS
+    assert watch.ms <= 500 + SHORT_TIMEOUT_MS + SLACK_MS
     with Stopwatch() as watch:
         assert client.release(held)
-    assert watch.ms <= NT + SLACK_MS
+    assert watch.ms <= SHORT_TIMEOUT_MS + SLACK_MS
 
     eventually(lambda: are_clean(masters) and not client._session.engine.has_deletes(), 5)
     with Monitor(masters[0]) as monitor:
@@ -237,12 +237,14 @@ def test_every_outcome_has_its_word(
 ) -> None:
     sound = make_fake()
     fakes = [make_fake(lambda c, _: answer if c[0] == b"SET" else PASS) for _ in range(2)]
-    client = make_client([sound, *fakes], master_timeout=3 * NT if word == "late" else PATIENT)
+    client = make_client(
+        [sound, *fakes], master_timeout=3 * SHORT_TIMEOUT_MS if word == "late" else PATIENT
+    )
 
     with Stopwatch() as watch, pytest.raises(NoQuorum) as caught:
         client.acquire("res", HOUR)
 
-    assert watch.ms < NT + SLACK_MS
+    assert watch.ms < SHORT_TIMEOUT_MS + SLACK_MS
     # Two failures settle it; who had not answered by then is "unanswered".
     expected = LATE if word == "late" else {word}
     words = outcomes(caught.value)
@@ -261,7 +263,7 @@ def test_one_bad_answer_is_outvoted(
     masters: LocalMasters, make_fake: MakeFake, make_client: MakeClient, answer: Answer
 ) -> None:
     fake = make_fake(lambda c, _: answer if c[0] == b"SET" else PASS)
-    client = make_client([masters[0], masters[1], fake], master_timeout=NT)
+    client = make_client([masters[0], masters[1], fake], master_timeout=SHORT_TIMEOUT_MS)
     for _ in range(5):
         lock = _acquire_soon(client)
         assert client.extend(lock)

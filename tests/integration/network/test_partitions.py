@@ -18,7 +18,16 @@ from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
-from support.helpers import NT, MakeClient, Stopwatch, are_clean, eventually, in_time, ms, pair
+from support.helpers import (
+    SHORT_TIMEOUT_MS,
+    MakeClient,
+    Stopwatch,
+    are_clean,
+    eventually,
+    in_time,
+    ms,
+    pair,
+)
 
 from redlock_fast import LockLost, NoQuorum
 from redlock_fast.testing import LocalMasters
@@ -119,7 +128,7 @@ def network() -> Iterator[Network]:
 def test_locks_go_on_while_a_minority_is_cut_off(
     network: Network, make_client: MakeClient, ways: tuple[bool, bool]
 ) -> None:
-    client = make_client(network.urls, master_timeout=NT)
+    client = make_client(network.urls, master_timeout=SHORT_TIMEOUT_MS)
     with client.lock("long", 1000) as lock:
         for i in (1, 3):
             network.cut(i, ways)
@@ -127,7 +136,7 @@ def test_locks_go_on_while_a_minority_is_cut_off(
             while time.monotonic() < end:
                 with Stopwatch() as watch:
                     pair(client)
-                assert watch.ms < in_time(2 * NT) * 1000
+                assert watch.ms < in_time(2 * SHORT_TIMEOUT_MS) * 1000
                 assert lock.held
         for i in (1, 3):
             network.cut(i, HEALED)
@@ -138,8 +147,8 @@ def test_locks_go_on_while_a_minority_is_cut_off(
 def test_a_lock_is_lost_at_its_deadline_when_a_majority_is_cut_off(
     network: Network, make_client: MakeClient, ways: tuple[bool, bool]
 ) -> None:
-    client = make_client(network.urls, master_timeout=NT)
-    rival = make_client(network.rivals_urls, master_timeout=NT)
+    client = make_client(network.urls, master_timeout=SHORT_TIMEOUT_MS)
+    rival = make_client(network.rivals_urls, master_timeout=SHORT_TIMEOUT_MS)
     told: list[tuple[str, float]] = []
 
     def tell(lock: Any, reason: str) -> None:
@@ -159,7 +168,7 @@ def test_a_lock_is_lost_at_its_deadline_when_a_majority_is_cut_off(
         assert when - began < in_time(1000)
         with Stopwatch() as watch, pytest.raises(NoQuorum):
             client.acquire("other", 5000)
-        assert watch.ms < in_time(NT) * 1000
+        assert watch.ms < in_time(SHORT_TIMEOUT_MS) * 1000
         assert other.release()
     for i in (0, 2, 4):
         network.cut(i, HEALED)
@@ -181,7 +190,7 @@ def test_nobody_holds_what_another_holds_while_the_network_breaks_and_heals(
     """REDLOCK_SEED says what happens."""
     seed = int(os.environ.get("REDLOCK_SEED", "1"))
     places = [network.urls, network.urls, network.rivals_urls]
-    clients = [make_client(urls, master_timeout=NT) for urls in places]
+    clients = [make_client(urls, master_timeout=SHORT_TIMEOUT_MS) for urls in places]
     over = threading.Event()
     guard = threading.Lock()
     holders: list[Any] = []

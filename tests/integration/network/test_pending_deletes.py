@@ -8,8 +8,8 @@ import pytest
 from support.fakes import RESET, Action, MakeProxy, Proxy
 from support.helpers import (
     HOUR,
-    NT,
     PATIENT,
+    SHORT_TIMEOUT_MS,
     MakeClient,
     all_have,
     are_clean,
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.both_facades, pytest.mark.extra]
 
 
 @pytest.mark.case("C11")
-def test_c11_a_failed_acquire_cleans_up_where_no_reply_came_from(
+def test_a_failed_acquire_cleans_up_where_no_reply_came_from(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxy = make_proxy(masters[2])
@@ -46,7 +46,7 @@ def test_c11_a_failed_acquire_cleans_up_where_no_reply_came_from(
     assert client.acquire("res", HOUR) is None
 
     eventually(lambda: "set" in calls_of(masters[2]))
-    eventually(lambda: are_clean([masters[2]]), in_time(NT + 100))
+    eventually(lambda: are_clean([masters[2]]), in_time(SHORT_TIMEOUT_MS + 100))
     assert values_of([masters[0], masters[1]], "res") == [b"rival"] * 2
     proxy.heal()
     proxy.reset()  # or closing waits for the lost replies
@@ -54,7 +54,7 @@ def test_c11_a_failed_acquire_cleans_up_where_no_reply_came_from(
 
 @pytest.mark.case("C12")
 @pytest.mark.parametrize("verb", ["release", "acquire"])
-def test_c12_on_a_late_master_that_does_not_know_the_script(
+def test_on_a_late_master_that_does_not_know_the_script(
     make_local_masters: MakeLocalMasters,
     make_proxy: MakeProxy,
     make_client: MakeClient,
@@ -95,7 +95,7 @@ def _break_after_the_set(proxy: Proxy, broken: list[Proxy]) -> None:
 
 @pytest.mark.case("C15")
 @pytest.mark.parametrize("how_many", [1, 2, 3])
-def test_c15_reset_after_the_set_was_applied(
+def test_reset_after_the_set_was_applied(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, how_many: int
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -115,7 +115,7 @@ def test_c15_reset_after_the_set_was_applied(
         assert outcomes(caught.value).count("closed") >= 2
 
     eventually(lambda: len(broken) == how_many)
-    eventually(lambda: are_clean(masters), in_time(NT + 100))
+    eventually(lambda: are_clean(masters), in_time(SHORT_TIMEOUT_MS + 100))
 
 
 def _lose_deletes(proxy: Proxy) -> threading.Event:

@@ -8,8 +8,8 @@ import pytest
 from support.fakes import PASS, RESET, MakeFake, MakeProxy, Proxy, Talk
 from support.helpers import (
     HOUR,
-    NT,
     PATIENT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Stopwatch,
@@ -62,11 +62,11 @@ def is_settled(client: Redlock) -> bool:
 
 
 @pytest.mark.case("C42")
-def test_c42_half_open_connections_are_replaced(
+def test_half_open_connections_are_replaced(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
-    client = make_client(proxies, master_timeout=NT, retries=0)
+    client = make_client(proxies, master_timeout=SHORT_TIMEOUT_MS, retries=0)
     pair(client, "warm", wait=5000)
     eventually(lambda: is_settled(client))
     accepted = [proxy.accepted for proxy in proxies]
@@ -75,7 +75,7 @@ def test_c42_half_open_connections_are_replaced(
 
     with Stopwatch() as watch, pytest.raises(NoQuorum):
         client.acquire("res", HOUR)
-    assert watch.ms < NT + 600
+    assert watch.ms < SHORT_TIMEOUT_MS + 600
 
     lock = client.acquire("res:2", HOUR, wait=5000)
 
@@ -89,7 +89,7 @@ def test_c42_half_open_connections_are_replaced(
 def test_the_silent_connection_carries_on_if_it_answers_first(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    client = make_client(masters, master_timeout=3 * NT)
+    client = make_client(masters, master_timeout=3 * SHORT_TIMEOUT_MS)
     pair(client, "warm", wait=5000)
     masters.pause(2)
     for i in range(5):
@@ -110,7 +110,7 @@ def test_debts_of_the_silent_connection_go_to_the_second_one(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxy = make_proxy(masters[2])
-    client = make_client([masters[0], masters[1], proxy], master_timeout=3 * NT)
+    client = make_client([masters[0], masters[1], proxy], master_timeout=3 * SHORT_TIMEOUT_MS)
     lock = client.acquire("res", HOUR)
     assert lock
     eventually(lambda: keys_of(masters) == [[b"res"]] * 3)
@@ -121,7 +121,7 @@ def test_debts_of_the_silent_connection_go_to_the_second_one(
     assert masters[2].keys() == [b"res"]
     proxy.refusing = False
     # The janitor sees to the rest: suspicion, a second connection, the deletion.
-    eventually(lambda: not masters[2].keys(), in_time(NT + 2000))
+    eventually(lambda: not masters[2].keys(), in_time(SHORT_TIMEOUT_MS + 2000))
 
 
 # -- killing what a broken connection has left -----------------------------------------------------
@@ -156,7 +156,7 @@ def test_what_is_unanswered_is_killed_before_anything_else_is_sent(
 
 
 @pytest.mark.case("C28")
-def test_c28_one_server_under_two_addresses_is_never_two_votes(
+def test_one_server_under_two_addresses_is_never_two_votes(
     make_local_masters: MakeLocalMasters,
     make_proxy: MakeProxy,
     make_client: MakeClient,

@@ -83,7 +83,8 @@ def _assert_silent(texts: list[str], fakes: list[FakeMaster]) -> None:
 @pytest.mark.sampled
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize("names", ["AUTH", "SET", "EVAL EVALSHA"])
-def test_c178_what_a_peer_sends_back_is_not_repeated(
+@pytest.mark.case("C178")
+def test_what_a_peer_sends_back_is_not_repeated(
     make_fake: MakeFake,
     make_tls_front: MakeTlsFront,
     certs: Certs,
@@ -122,7 +123,8 @@ def test_c178_what_a_peer_sends_back_is_not_repeated(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("names", ["AUTH", "SET", "EVAL EVALSHA"])
-def test_c178_the_drop_in_does_not_repeat_it_either(
+@pytest.mark.case("C178")
+def test_the_drop_in_does_not_repeat_it_either(
     make_fake: MakeFake, caplog: pytest.LogCaptureFixture, names: str
 ) -> None:
     caplog.set_level(logging.DEBUG)

@@ -10,14 +10,14 @@ from urllib.parse import quote
 import pytest
 from support.helpers import (
     HOUR,
-    NT,
+    SHORT_TIMEOUT_MS,
     MakeClient,
     all_have,
     are_clean,
     eventually,
     outcomes,
     state_of,
-    taught,
+    with_scripts_loaded,
 )
 
 from redlock_fast import NoQuorum, Redlock
@@ -26,7 +26,7 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 pytestmark = pytest.mark.both_facades
 
 
-def _live_a_life(client: Redlock, masters: LocalMasters) -> None:
+def assert_lock_cycle(client: Redlock, masters: LocalMasters) -> None:
     for _ in range(3):
         lock = client.acquire("res", HOUR)
         assert lock
@@ -55,14 +55,14 @@ def test_unix_sockets(
         places = [redis.Redis(**place) for place in places]
     client = make_client(places)
     assert state_of(client, 0)["address"] == f"unix:{masters.addresses[0]}"
-    _live_a_life(client, taught(masters))
+    assert_lock_cycle(client, with_scripts_loaded(masters))
 
 
 def test_unix_sockets_go_and_come_back(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
-    masters = taught(make_local_masters(3, unix=True))
-    client = make_client(masters, master_timeout=NT)
+    masters = with_scripts_loaded(make_local_masters(3, unix=True))
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     masters.kill(0)
     masters.pause(1)
     with pytest.raises(NoQuorum) as caught:
@@ -101,14 +101,14 @@ def _has_ipv6() -> bool:
 @pytest.mark.skipif(not _has_ipv6(), reason="this machine has no ::1")
 @pytest.mark.parametrize("form", ["url", "dict"])
 def test_ipv6(make_local_masters: MakeLocalMasters, make_client: MakeClient, form: str) -> None:
-    masters = taught(make_local_masters(3, args=["--bind", "127.0.0.1", "::1"]))
+    masters = with_scripts_loaded(make_local_masters(3, args=["--bind", "127.0.0.1", "::1"]))
     places: list[Any] = [f"redis://[::1]:{port}/0" for port in masters.ports]
     if form == "dict":
         places = [{"host": "::1", "port": port} for port in masters.ports]
     client = make_client(places)
     assert state_of(client, 0)["address"] == f"[::1]:{masters.ports[0]}"
-    _live_a_life(client, masters)
-    client = make_client(places, master_timeout=NT)
+    assert_lock_cycle(client, masters)
+    client = make_client(places, master_timeout=SHORT_TIMEOUT_MS)
     masters.kill(0)
     masters.kill(1)
     with pytest.raises(NoQuorum, match=r"\[::1\]:"):
@@ -138,7 +138,7 @@ def test_a_user_of_an_acl(masters: LocalMasters, make_client: MakeClient, form: 
         redis = pytest.importorskip("redis")
         places = [redis.Redis(**place) for place in places]
     client = make_client(places)
-    _live_a_life(client, masters)
+    assert_lock_cycle(client, masters)
     assert b"user=app" in masters[0].command("CLIENT", "LIST")
 
 
@@ -148,7 +148,7 @@ def test_a_password_of_bytes_that_are_no_text(
     for master in masters:
         master.command("ACL", "SETUSER", "app", "on", b">\xff\xfe", "~*", "+@all")
     client = make_client([f"redis://app:%FF%FE@127.0.0.1:{port}" for port in masters.ports])
-    _live_a_life(client, masters)
+    assert_lock_cycle(client, masters)
 
 
 @pytest.mark.parametrize("form", ["path", "query", "dict"])
@@ -204,5 +204,5 @@ def test_a_client_name_is_set(masters: LocalMasters, make_client: MakeClient) ->
     client = make_client(
         [f"redis://127.0.0.1:{port}/0?client_name=locks" for port in masters.ports]
     )
-    _live_a_life(client, masters)
+    assert_lock_cycle(client, masters)
     assert b"name=locks" in masters[0].command("CLIENT", "LIST")

@@ -158,7 +158,7 @@ def _stopped_while(
 
 @pytest.mark.extra
 @pytest.mark.case("C27")
-def test_c27_a_client_that_is_stopped_for_longer_than_the_ttl(
+def test_a_client_that_is_stopped_for_longer_than_the_ttl(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
     _stopped_while(
@@ -186,7 +186,7 @@ def test_c27_a_client_that_is_stopped_for_longer_than_the_ttl(
 
 
 @pytest.mark.case("C27")
-def test_c27_suspended_during_an_acquire(
+def test_suspended_during_an_acquire(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
     """The masters' clocks went on as the machine's own monotonic clock did not."""
@@ -205,7 +205,7 @@ def test_c27_suspended_during_an_acquire(
 
 
 @pytest.mark.case("C27")
-def test_c27_suspended_while_a_lock_is_held(puppet: Puppet, masters: LocalMasters) -> None:
+def test_suspended_while_a_lock_is_held(puppet: Puppet, masters: LocalMasters) -> None:
     puppet.do("lock = client.acquire('res', 20_000)")
     all_have(masters, "res", puppet.do("lock.token"))
     assert puppet.do("lock.held") is True
@@ -220,7 +220,7 @@ def test_c27_suspended_while_a_lock_is_held(puppet: Puppet, masters: LocalMaster
 
 
 @pytest.mark.case("C27")
-def test_c27_suspended_during_an_extension(
+def test_suspended_during_an_extension(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
     """Every master has extended it, but the old deadline has passed when that is read."""
@@ -245,7 +245,7 @@ def test_c27_suspended_during_an_extension(
 @pytest.mark.sampled
 @pytest.mark.case("C26")
 @pytest.mark.parametrize("jump_ns", [HOUR_NS, -HOUR_NS], ids=["forth", "back"])
-def test_c26_the_wall_clock_decides_nothing(
+def test_the_wall_clock_decides_nothing(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters, jump_ns: int
 ) -> None:
     wall = puppet.do("time.time()")

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from support.bridge import ready, soon
-from support.helpers import HOUR, MakeClient, are_clean, clients_of, eventually, taught
+from support.helpers import HOUR, MakeClient, are_clean, clients_of, eventually, with_scripts_loaded
 
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast import asyncio as aio
@@ -133,7 +133,7 @@ def _settled(client: Any, masters: Iterable[LocalMaster] = ()) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.case("C154")
-def test_c154_a_million_pairs(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_million_pairs(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters)
 
     def pairs(name: str, count: int) -> None:
@@ -151,7 +151,7 @@ def test_c154_a_million_pairs(masters: LocalMasters, make_client: MakeClient) ->
 
 @pytest.mark.slow
 @pytest.mark.case("C154")
-def test_c154_few_threads_and_batches(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_few_threads_and_batches(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters)
 
     def eight(name: str, count: int) -> None:
@@ -174,7 +174,7 @@ def test_c154_few_threads_and_batches(masters: LocalMasters, make_client: MakeCl
 
 @pytest.mark.slow
 @pytest.mark.case("C154")
-def test_c154_a_million_pairs_of_tasks(masters: LocalMasters) -> None:
+def test_a_million_pairs_of_tasks(masters: LocalMasters) -> None:
     async def pairs(client: aio.Redlock, name: str, count: int) -> None:
         for turn in range(count):
             lock = await client.acquire(f"{name}:{turn}", HOUR)
@@ -201,7 +201,7 @@ def test_c154_a_million_pairs_of_tasks(masters: LocalMasters) -> None:
 
 @pytest.mark.slow
 @pytest.mark.case("C154")
-def test_c154_50_000_renewals(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_50_000_renewals(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters)
     locks = client.acquire_many([f"res:{i}" for i in range(1000)], 3000)
 
@@ -222,7 +222,7 @@ def test_c154_50_000_renewals(masters: LocalMasters, make_client: MakeClient) ->
 @pytest.mark.slow
 @pytest.mark.case("C154")
 @BOTH_FACADES
-def test_c154_50_000_reconnections(
+def test_50_000_reconnections(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL, "redlock_fast")  # its records would be what grows
@@ -279,7 +279,7 @@ def _all_ready(client: Any) -> bool:
 @pytest.mark.slow
 @pytest.mark.case("C154")
 @BOTH_FACADES
-def test_c154_10_000_clients(masters: LocalMasters, facade: Any) -> None:
+def test_10_000_clients(masters: LocalMasters, facade: Any) -> None:
     def lives(count: int) -> None:
         for turn in range(count):
             with facade(masters.urls, master_timeout=1000) as client:
@@ -365,7 +365,7 @@ def _errors_of(client: Redlock, kind: str) -> int:
     ],
     ids=["errors", "halves", "refusals"],
 )
-def test_c155_failures_leave_no_object(
+def test_failures_leave_no_object(
     make_client: MakeClient,
     caplog: pytest.LogCaptureFixture,
     what: str,
@@ -417,7 +417,7 @@ def test_c155_failures_leave_no_object(
 @pytest.mark.slow
 def test_a_batch_of_200_000(make_local_masters: MakeLocalMasters, make_client: MakeClient) -> None:
     """Memory is that of the locks themselves: commands and replies pass through in chunks."""
-    masters = taught(make_local_masters(3))
+    masters = with_scripts_loaded(make_local_masters(3))
     client = make_client(masters)
     count = 200_000
     names = [f"res:{i}" for i in range(count)]

@@ -95,7 +95,7 @@ def _ends(body: str, *urls: str, code: int = 0, within_s: float = 5.0) -> str:
         ("client.me = client", 0),  # a cycle
     ],
 )
-def test_c114_a_lock_is_held(masters: LocalMasters, how: str, code: int) -> None:
+def test_a_lock_is_held(masters: LocalMasters, how: str, code: int) -> None:
     body = f"""
 client.connect()
 lock = client.acquire("res", timedelta(milliseconds=300))
@@ -108,7 +108,7 @@ assert lock
 
 
 @pytest.mark.case("C114")
-def test_c114_a_lock_is_held_and_masters_hang(masters: LocalMasters) -> None:
+def test_a_lock_is_held_and_masters_hang(masters: LocalMasters) -> None:
     body = """
 client = Redlock(urls, retries=0, master_timeout=100)
 client.connect()
@@ -142,7 +142,7 @@ with client.lock("res", 60_000):
 @pytest.mark.sampled
 @pytest.mark.case("C115")
 @pytest.mark.parametrize("close", ["", "client.close()"])
-def test_c115_the_janitor_is_at_work(masters: LocalMasters, close: str) -> None:
+def test_the_janitor_is_at_work(masters: LocalMasters, close: str) -> None:
     body = f"""
 client.connect()
 lock = client.acquire("res", 60_000)
@@ -167,7 +167,7 @@ assert client._driver.deleting
         ("long_round", "slow.close()"),
     ],
 )
-def test_c115_daemon_threads_inside(masters: LocalMasters, work: str, close: str) -> None:
+def test_daemon_threads_inside(masters: LocalMasters, work: str, close: str) -> None:
     occupy(masters, "rival")
     body = f"slow = Redlock(urls, master_timeout=60_000)\ndaemons(16, {work})\n{close}\n"
     if work == "long_round":
@@ -185,7 +185,7 @@ def test_c115_daemon_threads_inside(masters: LocalMasters, work: str, close: str
 
 
 @pytest.mark.case("C115")
-def test_c115_daemon_threads_against_closed_ports() -> None:
+def test_daemon_threads_against_closed_ports() -> None:
     with closed_port() as one, closed_port() as two:
         _ends("daemons(16, refused)", *(f"redis://127.0.0.1:{port}" for port in (one, two)))
 
@@ -193,7 +193,7 @@ def test_c115_daemon_threads_against_closed_ports() -> None:
 @pytest.mark.slow
 @pytest.mark.case("C115")
 @pytest.mark.parametrize("work", ["pairs", "forever", "refused"])
-def test_c115_exits_at_random_moments(masters: LocalMasters, work: str) -> None:
+def test_exits_at_random_moments(masters: LocalMasters, work: str) -> None:
     occupy(masters, "rival")
     draw = random.Random(1)
     with closed_port() as one, closed_port() as two:
@@ -266,7 +266,7 @@ threading.Thread(target=lambda _: time.sleep(60), args=[sys.modules[__name__]], 
 
 
 @pytest.mark.case("C113")
-def test_c113_a_dropped_client_closes_its_connections(masters: LocalMasters) -> None:
+def test_a_dropped_client_closes_its_connections(masters: LocalMasters) -> None:
     """Without close(), and with a lock of it dropped: nothing stays but the key, for its ttl."""
     body = """
 import gc, warnings

@@ -38,9 +38,9 @@ from support.helpers import (
     occupy,
     run_script,
     state_of,
-    taught,
     vacate,
     values_of,
+    with_scripts_loaded,
 )
 
 from redlock_fast import Lock, LockLost, Redlock
@@ -95,7 +95,7 @@ def _descriptors_to(masters: LocalMasters) -> set[str]:
 
 @pytest.mark.case("C93")
 @pytest.mark.case("C94")
-def test_c94_child_of_an_idle_client(client: Redlock, masters: LocalMasters) -> None:
+def test_child_of_an_idle_client(client: Redlock, masters: LocalMasters) -> None:
     lock = client.acquire("res", HOUR)
     assert lock
     all_have(masters, "res", lock.token)
@@ -151,7 +151,7 @@ def test_tokens_of_parent_and_child_differ(client: Redlock, masters: LocalMaster
 
 @pytest.mark.case("C94")
 @pytest.mark.parametrize("works", [False, True])
-def test_c94_close_in_a_child(client: Redlock, masters: LocalMasters, works: bool) -> None:
+def test_close_in_a_child(client: Redlock, masters: LocalMasters, works: bool) -> None:
     lock = client.acquire("res", HOUR)
     assert lock
     all_have(masters, "res", lock.token)
@@ -200,7 +200,7 @@ with client.lock(f"after {os.getpid()}", 60_000):
 @pytest.mark.parametrize(
     ("how", "code"), [("_exit", 3), ("exit", 3), ("delete", 3), ("fall", 1), ("pass", 0)]
 )
-def test_c94_a_child_leaves_a_with_block(masters: LocalMasters, how: str, code: int) -> None:
+def test_a_child_leaves_a_with_block(masters: LocalMasters, how: str, code: int) -> None:
     done = run_script(_PARENT, how, *masters.urls)
     # (The child that passes has connections and counters of its own.)
     told = ["0"] * (how == "pass") + [f"{code} True True", "0"]
@@ -277,10 +277,10 @@ def _busy(client: Redlock, count: int) -> Iterator[list[int]]:
 @pytest.mark.extra
 @pytest.mark.case("C93")
 @pytest.mark.parametrize("times", [12, pytest.param(200, marks=pytest.mark.slow)])
-def test_c93_forks_under_busy_threads(
+def test_forks_under_busy_threads(
     make_local_masters: MakeLocalMasters, make_client: MakeClient, times: int
 ) -> None:
-    masters = taught(make_local_masters(5))
+    masters = with_scripts_loaded(make_local_masters(5))
     client = make_client(masters, retry_delay=5)
     lock = client.acquire("parent", HOUR)
     assert lock
@@ -309,7 +309,7 @@ def test_c93_forks_under_busy_threads(
 
 @pytest.mark.case("C93")
 @pytest.mark.parametrize("children", [4, pytest.param(8, marks=pytest.mark.slow)])
-def test_c93_nobody_overlaps(
+def test_nobody_overlaps(
     masters: LocalMasters, make_client: MakeClient, tmp_path: Path, children: int
 ) -> None:
     client = make_client(masters, retry_delay=5)
@@ -521,7 +521,7 @@ def _use(urls: list[str], client: Redlock | None) -> None:
 @pytest.mark.sampled
 @pytest.mark.case("C99")
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_c99_multiprocessing(client: Redlock, masters: LocalMasters, method: str) -> None:
+def test_multiprocessing(client: Redlock, masters: LocalMasters, method: str) -> None:
     context: Any = multiprocessing.get_context(method)
     lock = client.acquire("res", HOUR)
     assert lock

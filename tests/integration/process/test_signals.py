@@ -235,7 +235,7 @@ def _storm(
 @pytest.mark.case("C101")
 @pytest.mark.case("C102")
 @pytest.mark.parametrize("verb", VERBS)
-def test_c102_interrupted_anywhere(
+def test_interrupted_anywhere(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, verb: str
 ) -> None:
     client = make_client(masters, retry_delay=3)
@@ -253,7 +253,7 @@ def test_c102_interrupted_anywhere(
 
 
 @pytest.mark.case("C102")
-def test_c102_interrupted_while_masters_are_slow(
+def test_interrupted_while_masters_are_slow(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, alarm: Alarm
 ) -> None:
     """Almost every exception hits in the middle of a round, with SETs on their way."""
@@ -271,7 +271,7 @@ def test_c102_interrupted_while_masters_are_slow(
 @pytest.mark.slow
 @pytest.mark.case("C102")
 @pytest.mark.parametrize("verb", ["pair", "with"])
-def test_c102_ten_thousands_of_interrupted_calls(
+def test_ten_thousands_of_interrupted_calls(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, verb: str
 ) -> None:
     client = make_client(masters)
@@ -342,7 +342,7 @@ def _reconnected(client: Redlock) -> bool:
 
 @pytest.mark.case("C84")
 @pytest.mark.parametrize("cycles", [300, pytest.param(5000, marks=pytest.mark.slow)])
-def test_c84_signals_without_an_exception_change_nothing(
+def test_signals_without_an_exception_change_nothing(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, cycles: int
 ) -> None:
     client = make_client(masters)
@@ -384,7 +384,7 @@ def _in_a_sleep(masters: LocalMasters) -> None:
 @pytest.mark.case("C101")
 @pytest.mark.parametrize("to_another", [False, True])
 @pytest.mark.parametrize("where", [_in_a_round, _in_a_sleep])
-def test_c101_a_waiting_thread_wakes_for_signals(
+def test_a_waiting_thread_wakes_for_signals(
     masters: LocalMasters,
     make_client: MakeClient,
     alarm: Alarm,

@@ -19,8 +19,8 @@ from support.helpers import (
     clients_of,
     eventually,
     occupy,
-    taught,
     vacate,
+    with_scripts_loaded,
 )
 
 from redlock_fast import Lock, Redlock
@@ -73,7 +73,7 @@ def _in_threads(count: int, work: Callable[[int], Any], seconds: float = 60.0) -
 
 
 def test_distinct_names(make_local_masters: MakeLocalMasters, make_client: MakeClient) -> None:
-    masters = taught(make_local_masters(5))
+    masters = with_scripts_loaded(make_local_masters(5))
     client = make_client(masters)
 
     def work(i: int) -> None:
@@ -188,9 +188,7 @@ def test_no_wake_up_is_lost_while_connections_open(
 
 
 @pytest.mark.case("C159")
-def test_c159_200_threads_share_one_connection(
-    masters: LocalMasters, make_client: MakeClient
-) -> None:
+def test_200_threads_share_one_connection(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters, warm=False, master_timeout=5000)
 
     locks: list[Lock | None] = [None] * 200
@@ -303,7 +301,7 @@ def test_no_thread_starves(masters: LocalMasters, make_client: MakeClient) -> No
 @pytest.mark.parametrize(
     "seconds", [pytest.param(3, id="short"), pytest.param(30, id="long", marks=pytest.mark.slow)]
 )
-def test_c132_no_waiter_starves(
+def test_no_waiter_starves(
     masters: LocalMasters, make_client: MakeClient, shared: bool, seconds: float
 ) -> None:
     """Ten that hold it for 5 ms, and want it again at once."""
@@ -332,14 +330,14 @@ def test_c132_no_waiter_starves(
 @pytest.mark.parametrize(
     "rounds", [pytest.param(4, id="short"), pytest.param(100, id="long", marks=pytest.mark.slow)]
 )
-def test_c131_split_votes(
+def test_split_votes(
     make_local_masters: MakeLocalMasters,
     make_proxy: MakeProxy,
     make_client: MakeClient,
     rounds: int,
 ) -> None:
     """20 that start at once, each with its own order of the five masters."""
-    masters = taught(make_local_masters(5))
+    masters = with_scripts_loaded(make_local_masters(5))
     draw = random.Random(1)
     clients = []
     for _ in range(20):

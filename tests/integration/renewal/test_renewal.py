@@ -60,7 +60,7 @@ def _await_renewals(client: Redlock, count: int) -> None:
 
 @pytest.mark.case("C181")
 @pytest.mark.timing
-def test_c181_nobody_gets_in_before_the_body_has_ended(
+def test_nobody_gets_in_before_the_body_has_ended(
     client: Redlock, masters: LocalMasters, make_client: MakeClient
 ) -> None:
     rival = make_client(masters)
@@ -92,7 +92,7 @@ def test_two_threads_that_are_there_while_they_are_needed(client: Redlock) -> No
 
 @pytest.mark.case("C139")
 @pytest.mark.parametrize("how", ["gone", "taken"])
-def test_c139_a_loss_is_told(client: Redlock, masters: LocalMasters, how: str) -> None:
+def test_a_loss_is_told(client: Redlock, masters: LocalMasters, how: str) -> None:
     losses, on_lost = _losses()
     with pytest.raises(LockLost) as caught, client.lock("res", ms(900), on_lost=on_lost) as lock:
         all_have(masters, "res", lock.token)
@@ -138,9 +138,7 @@ def test_the_loss_comes_at_the_deadline_without_an_answer(
 @pytest.mark.extra
 @pytest.mark.case("C140")
 @pytest.mark.parametrize("how", ["hung", "cut"])
-def test_c140_it_goes_on_after_a_fault(
-    masters: LocalMasters, make_client: MakeClient, how: str
-) -> None:
+def test_it_goes_on_after_a_fault(masters: LocalMasters, make_client: MakeClient, how: str) -> None:
     client = make_client(masters, master_timeout=50)
     with client.lock("res", 1500, wait=5000) as lock:
         for _ in range(3):
@@ -160,7 +158,7 @@ def test_c140_it_goes_on_after_a_fault(
 
 @pytest.mark.extra
 @pytest.mark.case("C143")
-def test_c143_a_process_that_stood_still(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_process_that_stood_still(masters: LocalMasters, make_client: MakeClient) -> None:
     """The old holder knows at its first look, and leaves the new one alone."""
     code = """
 import signal, sys
@@ -195,7 +193,7 @@ print(lock.held, lock.lost, client.release(lock), flush=True)
 
 
 @pytest.mark.case("C142")
-def test_c142_an_interrupted_acquire_renews_nothing(
+def test_an_interrupted_acquire_renews_nothing(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters)
@@ -228,7 +226,7 @@ def test_c142_an_interrupted_acquire_renews_nothing(
 
 @pytest.mark.case("C145")
 @pytest.mark.timing
-def test_c145_a_stuck_holder(client: Redlock, masters: LocalMasters) -> None:
+def test_a_stuck_holder(client: Redlock, masters: LocalMasters) -> None:
     losses, on_lost = _losses()
     began_ns = now_ns()
     with pytest.raises(LockLost) as caught, client.lock(
@@ -249,7 +247,7 @@ def test_c145_a_stuck_holder(client: Redlock, masters: LocalMasters) -> None:
 @pytest.mark.extra
 @pytest.mark.case("C148")
 @pytest.mark.parametrize("count", [500, pytest.param(5000, marks=pytest.mark.slow)])
-def test_c148_many_locks_and_a_master_that_hangs(
+def test_many_locks_and_a_master_that_hangs(
     masters: LocalMasters, make_client: MakeClient, count: int
 ) -> None:
     client = make_client(masters, master_timeout=None)  # slow after 50 ms, but not down
@@ -292,7 +290,7 @@ def test_no_renewal_follows_a_release(client: Redlock, masters: LocalMasters) ->
 
 @pytest.mark.case("C150")
 @pytest.mark.timing
-def test_c150_forks(client: Redlock) -> None:
+def test_forks(client: Redlock) -> None:
     """Both renew their own."""
     lock = client.acquire("parent", ms(300), wait=5000, renew=True)
     assert lock
@@ -329,7 +327,7 @@ with client.lock("res", 3000, wait=5000):
 
 @pytest.mark.case("C150")
 @pytest.mark.linux("/proc")
-def test_c150_no_thread_of_ours_is_there_at_a_fork(masters: LocalMasters) -> None:
+def test_no_thread_of_ours_is_there_at_a_fork(masters: LocalMasters) -> None:
     done = run_script(_FORKING, *masters.urls)
     assert done.stdout.split() == ["3", "1", "3"]
 
@@ -392,7 +390,7 @@ print(time.time())
 @pytest.mark.case("C114")
 @pytest.mark.case("C115")
 @pytest.mark.parametrize("times", [5, pytest.param(200, marks=pytest.mark.slow)])
-def test_c115_the_end_of_a_program(masters: LocalMasters, times: int) -> None:
+def test_the_end_of_a_program(masters: LocalMasters, times: int) -> None:
     for i in range(times):
         done = run_script(_ENDING, str(i), *masters.urls)
         assert (done.returncode, done.stderr) == (0, "")

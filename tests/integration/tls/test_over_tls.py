@@ -19,8 +19,8 @@ from support.certs import Certs
 from support.fakes import PASS, RESET, MakeFake, MakeProxy, Talk
 from support.helpers import (
     HOUR,
-    NT,
     PATIENT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     Child,
     MakeClient,
@@ -92,7 +92,7 @@ def test_a_batch_over_tls(make_fronts: Any, masters: LocalMasters, make_client: 
 
 @pytest.mark.case("C92")
 @pytest.mark.parametrize("shape", ["tiny records", "bytes", "one record", "ticket"])
-def test_c92_records_of_any_shape(
+def test_records_of_any_shape(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient, shape: str
 ) -> None:
     fronts = make_fronts(version=TLS13, tickets=2)
@@ -127,7 +127,7 @@ def test_c92_records_of_any_shape(
 
 @pytest.mark.case("C92")
 @pytest.mark.parametrize("first", range(1, 5))
-def test_c92_the_rest_of_a_reply_in_a_later_record(
+def test_the_rest_of_a_reply_in_a_later_record(
     make_tls_front: MakeTlsFront, make_fake: MakeFake, first: int
 ) -> None:
     """However little it is, who waits is woken; not by the regular tick, which is off here."""
@@ -146,7 +146,7 @@ def test_c92_the_rest_of_a_reply_in_a_later_record(
 
 
 @pytest.mark.case("C92")
-def test_c92_an_answer_of_40_kilobytes(
+def test_an_answer_of_40_kilobytes(
     make_tls_front: MakeTlsFront, make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     def answer(command: list[bytes], talk: Talk) -> Any:
@@ -191,7 +191,7 @@ def test_every_form_of_a_master(
 
 @pytest.mark.case("C64")
 @pytest.mark.parametrize("who", ["other", "expired", "stranger"])
-def test_c64_certificates_are_checked(
+def test_certificates_are_checked(
     make_tls_front: MakeTlsFront,
     masters: LocalMasters,
     make_client: MakeClient,
@@ -237,7 +237,7 @@ def test_client_certificates(
 
 @pytest.mark.case("C63")
 @pytest.mark.parametrize("what", ["plain", "silent", "half way", "http"])
-def test_c63_tls_is_expected_and_does_not_come(
+def test_tls_is_expected_and_does_not_come(
     masters: LocalMasters,
     make_tls_front: MakeTlsFront,
     make_fake: MakeFake,
@@ -256,7 +256,7 @@ def test_c63_tls_is_expected_and_does_not_come(
     with Stopwatch() as watch:
         for _ in range(20):
             pair(client)
-    assert watch.ms < 3 * NT + SLACK_MS
+    assert watch.ms < 3 * SHORT_TIMEOUT_MS + SLACK_MS
     kind = "PROTO" if what == "http" else "timeout"
     eventually(lambda: fails_with(client, 2, kind))
     assert "TLS" in state_of(client, 2)["cause"]
@@ -264,7 +264,7 @@ def test_c63_tls_is_expected_and_does_not_come(
 
 @pytest.mark.case("C158")
 @pytest.mark.parametrize("what", ["certificate", "version", "plain"])
-def test_c158_200_failed_handshakes_leave_nothing(
+def test_200_failed_handshakes_leave_nothing(
     masters: LocalMasters,
     make_tls_front: MakeTlsFront,
     make_fake: MakeFake,
@@ -431,7 +431,7 @@ def test_a_fork_in_the_middle_of_a_handshake(
     fronts = make_fronts()
     for front in fronts:
         front.silent_after = 100
-    client = make_client(fronts, warm=False, master_timeout=NT)
+    client = make_client(fronts, warm=False, master_timeout=SHORT_TIMEOUT_MS)
     with pytest.raises(NoQuorum):
         client.acquire("res", HOUR)
     for front in fronts:
@@ -459,7 +459,7 @@ asyncio.run(use())
 
 
 @pytest.mark.case("C151")
-def test_c151_secrets_stay_secret(
+def test_secrets_stay_secret(
     make_local_masters: MakeLocalMasters,
     make_tls_front: MakeTlsFront,
     make_client: MakeClient,

@@ -19,7 +19,7 @@ import pytest
 from support.bridge import Runner, ready
 from support.helpers import (
     HOUR,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Stopwatch,
@@ -139,7 +139,7 @@ def test_a_handler_that_waits_for_another_thread(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
     """As one does that ends a program: it tells all threads to end, and joins them."""
-    client = make_client(fronts, master_timeout=NT)
+    client = make_client(fronts, master_timeout=SHORT_TIMEOUT_MS)
     call = Call(client, fronts)
     ended = False
 
@@ -153,7 +153,7 @@ def test_a_handler_that_waits_for_another_thread(
     with Stopwatch() as watch:
         lock = client.acquire("res", HOUR, wait=5000)
     assert ended
-    assert watch.ms < 4 * NT + SLACK_MS
+    assert watch.ms < 4 * SHORT_TIMEOUT_MS + SLACK_MS
     assert call.error is None or isinstance(call.error, NoQuorum)
     assert lock
     lock.release()
@@ -202,7 +202,7 @@ def test_a_handler_that_uses_the_client(
 
 
 @pytest.mark.case("C94")
-def test_c94_a_fork_waits_until_nobody_is_inside(
+def test_a_fork_waits_until_nobody_is_inside(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
     """Or the child has OpenSSL's locks for ever as another thread has left them."""
@@ -241,7 +241,7 @@ def test_c94_a_fork_waits_until_nobody_is_inside(
 
 @pytest.mark.case("C94")
 @pytest.mark.parametrize("verb", ["write", "read"])
-def test_c94_a_handler_that_forks(
+def test_a_handler_that_forks(
     fronts: list[TlsFront],
     masters: LocalMasters,
     make_client: MakeClient,

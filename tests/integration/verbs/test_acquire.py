@@ -22,8 +22,8 @@ from support.helpers import (
     outcomes,
     pttls_of,
     state_of,
-    taught,
     values_of,
+    with_scripts_loaded,
 )
 
 from redlock_fast import NoQuorum, NotAcquired, Redlock
@@ -49,7 +49,7 @@ def test_a_lock_stands_on_every_master(client: Redlock, masters: LocalMasters) -
 
 @pytest.mark.case("C34")
 @pytest.mark.parametrize("verb", ["acquire", "extend", "many", "adopt"])
-def test_c34_a_ttl_is_milliseconds(client: Redlock, masters: LocalMasters, verb: str) -> None:
+def test_a_ttl_is_milliseconds(client: Redlock, masters: LocalMasters, verb: str) -> None:
     lock = client.acquire("res", 30_000 if verb != "acquire" else 15_000)
     assert lock
     all_have(masters, "res", lock.token)
@@ -87,10 +87,10 @@ def test_a_second_client_is_refused_until_the_release(
 
 @pytest.mark.case("C01")
 @pytest.mark.parametrize("down_before", [True, False])
-def test_c01_the_quorum_counts_configured_masters(
+def test_the_quorum_counts_configured_masters(
     make_local_masters: MakeLocalMasters, make_client: MakeClient, down_before: bool
 ) -> None:
-    masters = taught(make_local_masters(5))
+    masters = with_scripts_loaded(make_local_masters(5))
     occupy([masters[2]], "res", 60_000)
     if down_before:
         masters.kill(3)
@@ -126,7 +126,7 @@ def test_a_key_of_another_type_is_taken(client: Redlock, masters: LocalMasters) 
 
 
 @pytest.mark.case("C04")
-def test_c04_validity_is_ttl_less_elapsed_less_drift(
+def test_validity_is_ttl_less_elapsed_less_drift(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -145,7 +145,7 @@ def test_c04_validity_is_ttl_less_elapsed_less_drift(
 
 
 @pytest.mark.case("C05")
-def test_c05_a_grant_that_comes_after_its_ttl_is_none(
+def test_a_grant_that_comes_after_its_ttl_is_none(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -167,7 +167,7 @@ def test_c05_a_grant_that_comes_after_its_ttl_is_none(
 
 @pytest.mark.case("C35")
 @pytest.mark.parametrize("ttl", [2**31, 30 * 24 * HOUR, 365 * 24 * HOUR, 2**42])
-def test_c35_a_ttl_beyond_32_bits(client: Redlock, masters: LocalMasters, ttl: int) -> None:
+def test_a_ttl_beyond_32_bits(client: Redlock, masters: LocalMasters, ttl: int) -> None:
     lock = client.acquire("res", ttl)
 
     assert lock is not None
@@ -183,7 +183,7 @@ def test_c35_a_ttl_beyond_32_bits(client: Redlock, masters: LocalMasters, ttl: i
 
 
 @pytest.mark.case("C33")
-def test_c33_one_command_sets_token_and_expiry(client: Redlock, masters: LocalMasters) -> None:
+def test_one_command_sets_token_and_expiry(client: Redlock, masters: LocalMasters) -> None:
     with Monitor(masters[0]) as one, Monitor(masters[1]) as two, Monitor(masters[2]) as three:
         lock = client.acquire("res", 60_000)
         assert lock is not None

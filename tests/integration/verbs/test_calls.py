@@ -26,7 +26,7 @@ from support.helpers import (
     ms,
     pttls_of,
     refresh_stats,
-    taught,
+    with_scripts_loaded,
 )
 
 from redlock_fast import Lock, NoQuorum, Redlock, ShortTTLWarning
@@ -39,7 +39,7 @@ pytestmark = pytest.mark.both_facades
 def trio() -> Iterator[LocalMasters]:
     """Three masters for all tests of this module: there are many, and none harms a server."""
     with LocalMasters(3) as masters:
-        yield taught(masters)
+        yield with_scripts_loaded(masters)
 
 
 @pytest.fixture
@@ -87,7 +87,7 @@ def _held(client: Redlock, masters: LocalMasters) -> Lock:
 
 
 @pytest.mark.case("C118")
-def test_c118_text_is_its_utf8(client: Redlock, masters: LocalMasters) -> None:
+def test_text_is_its_utf8(client: Redlock, masters: LocalMasters) -> None:
     name = "k\u00e4se"
     lock = client.acquire(name, HOUR)
     assert lock
@@ -102,7 +102,7 @@ def test_c118_text_is_its_utf8(client: Redlock, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C119")
-def test_c119_hostile_names_are_exact_keys(client: Redlock, masters: LocalMasters) -> None:
+def test_hostile_names_are_exact_keys(client: Redlock, masters: LocalMasters) -> None:
     names: list[str | bytes] = [
         "a\r\nSET pwn 1\r\n",
         "a\0b",
@@ -152,7 +152,7 @@ def test_c119_hostile_names_are_exact_keys(client: Redlock, masters: LocalMaster
         ("", ValueError),
     ],
 )
-def test_c120_other_types_are_refused(
+def test_other_types_are_refused(
     client: Redlock, masters: LocalMasters, name: Any, error: type[Exception]
 ) -> None:
     for call in (
@@ -171,7 +171,7 @@ def test_c120_other_types_are_refused(
 
 
 @pytest.mark.case("C121")
-def test_c121_64_kib_and_not_a_byte_more(client: Redlock, masters: LocalMasters) -> None:
+def test_64_kib_and_not_a_byte_more(client: Redlock, masters: LocalMasters) -> None:
     for name in ("x" * 65536, b"y" * 65536, "\u00e9" * 32768):
         lock = client.acquire(name, HOUR)
         assert lock
@@ -200,7 +200,7 @@ def test_c121_64_kib_and_not_a_byte_more(client: Redlock, masters: LocalMasters)
 
 @pytest.mark.case("C171")
 @pytest.mark.parametrize("name", ["stock", b"stock", "", b"", Text("stock"), Data(b"stock")])
-def test_c171_a_name_is_no_list_of_names(client: Redlock, masters: LocalMasters, name: Any) -> None:
+def test_a_name_is_no_list_of_names(client: Redlock, masters: LocalMasters, name: Any) -> None:
     before = _sent(masters)
     calls = [
         lambda: client.acquire_many(name, HOUR),
@@ -215,7 +215,7 @@ def test_c171_a_name_is_no_list_of_names(client: Redlock, masters: LocalMasters,
 
 @pytest.mark.case("C171")
 @pytest.mark.parametrize("kind", [tuple, set, frozenset, iter, dict.fromkeys, deque])
-def test_c171_any_other_iterable_of_names_will_do(client: Redlock, kind: Any) -> None:
+def test_any_other_iterable_of_names_will_do(client: Redlock, kind: Any) -> None:
     names = kind(["a", b"b", "c"])
     order = ["a", b"b", "c"] if kind is iter else list(names)
     locks = client.acquire_many(names, HOUR)
@@ -239,7 +239,7 @@ _BAD_TTLS: list[tuple[Any, type[Exception]]] = [
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
 @pytest.mark.parametrize(("ttl", "error"), [*_BAD_TTLS, (None, TypeError)])
-def test_c122_c123_c125_refused_ttls(
+def test_refused_ttls(
     client: Redlock, masters: LocalMasters, ttl: Any, error: type[Exception]
 ) -> None:
     lock = _held(client, masters)
@@ -280,7 +280,7 @@ def test_c122_c123_c125_refused_ttls(
         (2**42, 2**42),
     ],
 )
-def test_c123_accepted_ttls(client: Redlock, masters: LocalMasters, ttl: Any, count: int) -> None:
+def test_accepted_ttls(client: Redlock, masters: LocalMasters, ttl: Any, count: int) -> None:
     lock = client.acquire("res", ttl)
     assert lock
     assert lock.ttl == count
@@ -292,7 +292,7 @@ def test_c123_accepted_ttls(client: Redlock, masters: LocalMasters, ttl: Any, co
 
 @pytest.mark.case("C180")
 @pytest.mark.parametrize("ttl", [10, 30, 60, 100, 999])
-def test_c180_an_int_that_may_be_seconds_is_warned_of(
+def test_an_int_that_may_be_seconds_is_warned_of(
     client: Redlock, masters: LocalMasters, ttl: int
 ) -> None:
     lock = _held(client, masters)
@@ -315,7 +315,7 @@ def test_c180_an_int_that_may_be_seconds_is_warned_of(
 
 
 @pytest.mark.case("C180")
-def test_c180_a_timedelta_may_be_short(client: Redlock) -> None:
+def test_a_timedelta_may_be_short(client: Redlock) -> None:
     lock = client.acquire("res", timedelta(milliseconds=999), wait=5000)
     assert lock
     assert lock.ttl == 999
@@ -325,7 +325,7 @@ def test_c180_a_timedelta_may_be_short(client: Redlock) -> None:
 
 
 @pytest.mark.case("C180")
-def test_c180_other_durations_may_be_short(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_other_durations_may_be_short(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters, master_timeout=999, connect_timeout=999, retry_delay=1)
     assert client.acquire("res", 1000, wait=999)
 
@@ -341,7 +341,7 @@ def test_the_shortest_ttl_leaves_something(client: Redlock) -> None:
 
 @pytest.mark.case("C127")
 @pytest.mark.parametrize(("wait", "error"), [(-1, ValueError), (0.0, TypeError), (True, TypeError)])
-def test_c127_refused_waits(
+def test_refused_waits(
     client: Redlock, masters: LocalMasters, wait: Any, error: type[Exception]
 ) -> None:
     for call in (
@@ -375,13 +375,13 @@ def test_c127_refused_waits(
         ("connect_timeout", 1.0, TypeError),
     ],
 )
-def test_c127_refused_settings(setting: str, value: Any, error: type[Exception]) -> None:
+def test_refused_settings(setting: str, value: Any, error: type[Exception]) -> None:
     with pytest.raises(error, match=setting):
         Redlock(["redis://127.0.0.1:1"], **{setting: value})
 
 
 @pytest.mark.case("C127")
-def test_c127_accepted_settings(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_accepted_settings(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(
         masters,
         retries=Index(2),

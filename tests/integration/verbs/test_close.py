@@ -23,7 +23,7 @@ from support.helpers import (
     in_time,
     keys_of,
     occupy,
-    taught,
+    with_scripts_loaded,
 )
 
 from redlock_fast import ClosedError, NoQuorum, Redlock
@@ -272,7 +272,7 @@ def test_a_look_up_that_ends_after_close_opens_no_connection(
 def test_closing_at_any_moment(
     make_local_masters: MakeLocalMasters, fault: str, seeds: range
 ) -> None:
-    masters = taught(make_local_masters(3))
+    masters = with_scripts_loaded(make_local_masters(3))
     first = int(os.environ.get("REDLOCK_SEED", "1"))
     for seed in (first + each for each in seeds):
         print(f"REDLOCK_SEED={seed}")  # noqa: T201 - to be seen when it fails

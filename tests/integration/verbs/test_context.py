@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from support.helpers import (
     HOUR,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Stopwatch,
@@ -75,7 +75,7 @@ def test_the_context_is_not_entered_twice_at_once(client: Redlock) -> None:
 
 
 @pytest.mark.case("C30")
-def test_c30_nor_by_a_second_thread_while_the_first_one_waits(
+def test_nor_by_a_second_thread_while_the_first_one_waits(
     client: Redlock, masters: LocalMasters
 ) -> None:
     """It would leave with the lock of the one that came later."""
@@ -163,7 +163,7 @@ def test_a_decorated_function_raises_its_own(client: Redlock, masters: LocalMast
 
 
 @pytest.mark.case("C162")
-def test_c162_the_body_never_runs_when_it_is_taken(client: Redlock, masters: LocalMasters) -> None:
+def test_the_body_never_runs_when_it_is_taken(client: Redlock, masters: LocalMasters) -> None:
     occupy(masters, "res")
     ran = []
 
@@ -185,7 +185,7 @@ def test_c162_the_body_never_runs_when_it_is_taken(client: Redlock, masters: Loc
 
 
 @pytest.mark.case("C162")
-def test_c162_the_body_never_runs_without_a_quorum(
+def test_the_body_never_runs_without_a_quorum(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters)
@@ -215,7 +215,7 @@ def test_c162_the_body_never_runs_without_a_quorum(
     "error", [ValueError("body"), SystemExit(3), KeyboardInterrupt(), GeneratorExit()]
 )
 @pytest.mark.parametrize("of_lock", [False, True])
-def test_c109_the_key_is_gone_and_the_error_comes_out(
+def test_the_key_is_gone_and_the_error_comes_out(
     client: Redlock, masters: LocalMasters, error: BaseException, of_lock: bool
 ) -> None:
     context: Any = client.acquire("res", HOUR) if of_lock else client.lock("res", HOUR)
@@ -231,7 +231,7 @@ def test_c109_the_key_is_gone_and_the_error_comes_out(
 
 @pytest.mark.case("C110")
 @pytest.mark.parametrize("error", [ValueError("body"), SystemExit(3)])
-def test_c110_a_loss_does_not_hide_the_bodys_error(
+def test_a_loss_does_not_hide_the_bodys_error(
     client: Redlock, masters: LocalMasters, error: BaseException
 ) -> None:
     with pytest.raises(type(error)) as caught, client.lock("res", HOUR) as lock:
@@ -243,10 +243,10 @@ def test_c110_a_loss_does_not_hide_the_bodys_error(
 
 
 @pytest.mark.case("C110")
-def test_c110_masters_that_are_down_do_not_touch_the_bodys_error(
+def test_masters_that_are_down_do_not_touch_the_bodys_error(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    client = make_client(masters, master_timeout=NT)
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     with pytest.raises(ValueError, match="body") as caught, client.lock("res", HOUR, wait=5000):
         for i in range(3):
             masters.kill(i)
@@ -256,7 +256,7 @@ def test_c110_masters_that_are_down_do_not_touch_the_bodys_error(
 
 @pytest.mark.case("C110")
 @pytest.mark.parametrize("of_lock", [False, True])
-def test_c110_a_client_that_was_closed_in_the_body(
+def test_a_client_that_was_closed_in_the_body(
     client: Redlock, masters: LocalMasters, of_lock: bool
 ) -> None:
     context: Any = client.acquire("res", HOUR) if of_lock else client.lock("res", HOUR)
@@ -266,7 +266,7 @@ def test_c110_a_client_that_was_closed_in_the_body(
 
 
 @pytest.mark.case("C110")
-def test_c110_without_an_error_the_loss_is_raised(client: Redlock, masters: LocalMasters) -> None:
+def test_without_an_error_the_loss_is_raised(client: Redlock, masters: LocalMasters) -> None:
     with pytest.raises(LockLost, match="res") as caught, client.lock("res", HOUR) as lock:
         all_have(masters, "res", lock.token)
         vacate(masters, "res")
@@ -277,11 +277,11 @@ def test_c110_without_an_error_the_loss_is_raised(client: Redlock, masters: Loca
 @pytest.mark.case("C110")
 @pytest.mark.case("C179")
 @pytest.mark.parametrize("how", ["hung", "killed", "cut"])
-def test_c179_the_work_was_done_and_a_majority_is_gone(
+def test_the_work_was_done_and_a_majority_is_gone(
     masters: LocalMasters, make_client: MakeClient, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A caller that is told "no quorum" would do the work again."""
-    client = make_client(masters, master_timeout=NT)
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     charges = []
 
     @client.lock("res", HOUR, wait=5000)
@@ -298,7 +298,7 @@ def test_c179_the_work_was_done_and_a_majority_is_gone(
 
     with Stopwatch() as watch:
         assert charge() == "receipt"
-    assert watch.ms < 2 * NT + SLACK_MS
+    assert watch.ms < 2 * SHORT_TIMEOUT_MS + SLACK_MS
     assert caplog.text.count("not confirmed by a quorum") <= 1
     if how == "hung":
         assert "timeout" in caplog.text

@@ -92,35 +92,39 @@ def refuses(kind: type[Any], function: Any, match: str) -> None:
         Generating().method,
     ],
 )
-def test_c170_generator_functions_are_refused(kind: type[Any], function: Any) -> None:
+def test_generator_functions_are_refused(kind: type[Any], function: Any) -> None:
     refuses(kind, function, "with client.lock")
 
 
 @pytest.mark.case("C170")
 @pytest.mark.parametrize("function", [coroutine, functools.partial(coroutine), Called()])
-def test_c170_a_sync_lock_refuses_coroutine_functions(function: Any) -> None:
+def test_a_sync_lock_refuses_coroutine_functions(function: Any) -> None:
     refuses(Redlock, function, "coroutine function .* with client.lock")
 
 
 @pytest.mark.parametrize("function", [plain, functools.partial(plain), passes_on(plain)])
-def test_c170_an_asyncio_lock_refuses_plain_functions(function: Any) -> None:
+@pytest.mark.case("C170")
+def test_an_asyncio_lock_refuses_plain_functions(function: Any) -> None:
     refuses(aio.Redlock, function, "no coroutine function.* with client.lock")
 
 
 @pytest.mark.parametrize("kind", [Redlock, aio.Redlock])
-def test_c170_what_is_no_function_is_refused(kind: type[Any]) -> None:
+@pytest.mark.case("C170")
+def test_what_is_no_function_is_refused(kind: type[Any]) -> None:
     refuses(kind, "report", "no function")
 
 
 @pytest.mark.parametrize("kind", [Redlock, aio.Redlock])
-def test_c170_a_decorator_without_a_call_is_refused(kind: type[Any]) -> None:
+@pytest.mark.case("C170")
+def test_a_decorator_without_a_call_is_refused(kind: type[Any]) -> None:
     client = kind(["redis://127.0.0.1:1"])
     with pytest.raises(TypeError, match=r"write @client\.lock\(name, ttl\)"):
         client.lock(plain)
 
 
 @pytest.mark.parametrize("function", [passes_on(coroutine), generator, async_generator])
-def test_c170_a_sync_lock_refuses_what_has_yet_to_run(
+@pytest.mark.case("C170")
+def test_a_sync_lock_refuses_what_has_yet_to_run(
     client: Redlock, masters: LocalMasters, function: Any
 ) -> None:
     decorated = client.lock("res", HOUR)(lambda: function())
@@ -130,7 +134,8 @@ def test_c170_a_sync_lock_refuses_what_has_yet_to_run(
     eventually(lambda: are_clean(masters))
 
 
-def test_c170_a_sync_lock_stops_a_task_that_would_run_without_it(client: Redlock) -> None:
+@pytest.mark.case("C170")
+def test_a_sync_lock_stops_a_task_that_would_run_without_it(client: Redlock) -> None:
     async def main() -> None:
         decorated = client.lock("res", HOUR)(lambda: asyncio.ensure_future(coroutine()))
         with pytest.raises(TypeError, match="with client.lock"):
@@ -152,7 +157,8 @@ def test_c170_a_sync_lock_stops_a_task_that_would_run_without_it(client: Redlock
         functools.wraps(coroutine)(lambda: asyncio.ensure_future(coroutine())),
     ],
 )
-def test_c170_an_asyncio_lock_awaits_what_comes_back(
+@pytest.mark.case("C170")
+def test_an_asyncio_lock_awaits_what_comes_back(
     run: Run, masters: LocalMasters, function: Any
 ) -> None:
     async def main() -> None:
@@ -170,7 +176,7 @@ def test_c170_an_asyncio_lock_awaits_what_comes_back(
 
 @pytest.mark.case("C170")
 @pytest.mark.parametrize("function", [coroutine, generator, async_generator])
-def test_c170_an_asyncio_lock_refuses_what_has_yet_to_run(
+def test_an_asyncio_lock_refuses_what_has_yet_to_run(
     run: Run, masters: LocalMasters, function: Any
 ) -> None:
     async def forgets_to_await() -> Any:
@@ -186,9 +192,7 @@ def test_c170_an_asyncio_lock_refuses_what_has_yet_to_run(
 
 
 @pytest.mark.case("C172")
-def test_c172_a_decorated_coroutine_function_gives_coroutines(
-    run: Run, masters: LocalMasters
-) -> None:
+def test_a_decorated_coroutine_function_gives_coroutines(run: Run, masters: LocalMasters) -> None:
     """What their types promise; `make lint` checks these, with tests/tools/smoke/usage.py."""
 
     async def main() -> None:
@@ -250,14 +254,14 @@ ONE = Order(1)
         (functools.partial(pay, ONE), (5,), {}, lambda amount: f"{amount}", "5"),
     ],
 )
-def test_c184_a_name_for_each_call(
+def test_a_name_for_each_call(
     function: Any, args: tuple[Any, ...], keywords: dict[str, Any], make: Any, name: str
 ) -> None:
     assert namer(make, function)(args, keywords) == name
 
 
 @pytest.mark.case("C184")
-def test_c184_one_lock_for_each_name(client: Redlock, masters: LocalMasters) -> None:
+def test_one_lock_for_each_name(client: Redlock, masters: LocalMasters) -> None:
     seen: list[Any] = []
 
     class Desk:
@@ -280,7 +284,7 @@ def test_c184_one_lock_for_each_name(client: Redlock, masters: LocalMasters) -> 
 
 
 @pytest.mark.case("C184")
-def test_c184_coroutine_functions(run: Run, masters: LocalMasters) -> None:
+def test_coroutine_functions(run: Run, masters: LocalMasters) -> None:
     async def main() -> None:
         async with ready(masters) as client:
 
@@ -297,9 +301,7 @@ def test_c184_coroutine_functions(run: Run, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C184")
-def test_c184_errors_come_out_before_anything_is_sent(
-    client: Redlock, masters: LocalMasters
-) -> None:
+def test_errors_come_out_before_anything_is_sent(client: Redlock, masters: LocalMasters) -> None:
     refresh_stats(masters)
     calls: list[tuple[Any, type[Exception], str]] = [
         (lambda order: order.id, AttributeError, "id"),
@@ -318,7 +320,7 @@ def test_c184_errors_come_out_before_anything_is_sent(
 
 @pytest.mark.case("C184")
 @pytest.mark.parametrize("kind", [Redlock, aio.Redlock])
-def test_c184_what_cannot_name_is_refused_when_decorating(kind: type[Any]) -> None:
+def test_what_cannot_name_is_refused_when_decorating(kind: type[Any]) -> None:
     client = kind(["redis://127.0.0.1:1"])
 
     async def work(order: int) -> None:
@@ -337,7 +339,7 @@ def test_c184_what_cannot_name_is_refused_when_decorating(kind: type[Any]) -> No
 
 
 @pytest.mark.case("C184")
-def test_c184_a_block_has_no_arguments(run: Run, client: Redlock) -> None:
+def test_a_block_has_no_arguments(run: Run, client: Redlock) -> None:
     context = client.lock(lambda order: f"order:{order}")
     for _ in range(2):
         with pytest.raises(TypeError, match="in a with-block, give lock\\(\\) the name"), context:

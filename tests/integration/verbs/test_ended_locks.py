@@ -50,7 +50,7 @@ def test_after_a_local_hand_over(api, masters, how):
             old = api.call(client.acquire, "job", HOUR)
             end = lambda: api.call(old.release, confirm=how == "release")  # noqa: E731
         new = pass_on(api, client, old, end)
-        if api.call(client.stats)["handed_on"]:
+        if api.call(client.stats)["handovers"]:
             return old, new
         api.call(new.release)  # only young locks are handed over, and this one was too slow
         return None

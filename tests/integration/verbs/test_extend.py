@@ -17,9 +17,9 @@ from support.helpers import (
     eventually,
     occupy,
     pttls_of,
-    taught,
     vacate,
     values_of,
+    with_scripts_loaded,
 )
 
 from redlock_fast import LockLost, NoQuorum, Redlock
@@ -47,7 +47,7 @@ def test_the_same_object_stays_good(client: Redlock, masters: LocalMasters) -> N
 
 
 @pytest.mark.case("C19")
-def test_c19_a_lost_key_is_not_made_again(client: Redlock, masters: LocalMasters) -> None:
+def test_a_lost_key_is_not_made_again(client: Redlock, masters: LocalMasters) -> None:
     lock = client.acquire("res", 5000)
     assert lock is not None
     all_have(masters, "res", lock.token)
@@ -106,7 +106,7 @@ def test_extensions_of_one_lock_are_serialised(
 
 
 @pytest.mark.case("C59")
-def test_c59_all_verbs_survive_a_script_flush(client: Redlock, masters: LocalMasters) -> None:
+def test_all_verbs_survive_a_script_flush(client: Redlock, masters: LocalMasters) -> None:
     for _ in range(3):
         lock = client.acquire("res", HOUR, wait=2000)
         assert lock is not None
@@ -124,10 +124,10 @@ def test_c59_all_verbs_survive_a_script_flush(client: Redlock, masters: LocalMas
 
 
 @pytest.mark.case("C59")
-def test_c59_a_missing_script_costs_one_more_round_trip(
+def test_a_missing_script_costs_one_more_round_trip(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
-    masters = taught(make_local_masters(1))
+    masters = with_scripts_loaded(make_local_masters(1))
     client = make_client(masters)
     with client.lock("res", HOUR) as first:  # the first use on a connection is another matter
         assert client.extend(first)

@@ -15,7 +15,7 @@ import pytest
 from support.fakes import PASS, MakeFake
 from support.helpers import (
     HOUR,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Stopwatch,
@@ -114,7 +114,7 @@ def test_what_a_lock_tells_past_its_deadline(client: Redlock) -> None:
 
 
 @pytest.mark.case("C99")
-def test_c99_neither_is_pickled_or_copied(client: Redlock, masters: LocalMasters) -> None:
+def test_neither_is_pickled_or_copied(client: Redlock, masters: LocalMasters) -> None:
     lock = _held(client, masters)
     things: list[Any] = [client, lock]
     for thing in things:
@@ -230,7 +230,7 @@ def test_closing_ends_waiting_callers(
     masters: LocalMasters, make_client: MakeClient, verb: str
 ) -> None:
     """One in the middle of a round with hung masters, or between two tries, also of dead ones."""
-    limit = {"round": 60_000, "pause": None, "outage": NT}[verb]
+    limit = {"round": 60_000, "pause": None, "outage": SHORT_TIMEOUT_MS}[verb]
     client = make_client(masters, master_timeout=limit, retry_delay=60_000)
     for i in range(3):
         if verb == "round":
@@ -279,7 +279,7 @@ def test_closing_ends_waiting_callers(
 def test_closing_is_bounded_when_masters_hang(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    client = make_client(masters, master_timeout=NT)
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     lock = client.acquire("res", HOUR, wait=5000)
     assert lock
     for i in range(3):
@@ -288,7 +288,7 @@ def test_closing_is_bounded_when_masters_hang(
         client.acquire("other", HOUR)
     with Stopwatch() as watch:
         client.close()
-    assert watch.ms < NT + SLACK_MS
+    assert watch.ms < SHORT_TIMEOUT_MS + SLACK_MS
     for i in range(3):
         masters.resume(i)
     eventually(lambda: keys_of(masters) == [[b"res"]] * 3)  # clean-ups were sent
@@ -381,7 +381,7 @@ def test_the_shape_of_stats(client: Redlock, masters: LocalMasters) -> None:
 
 
 def test_counters(masters: LocalMasters, make_client: MakeClient) -> None:
-    client = make_client(masters, master_timeout=3 * NT)
+    client = make_client(masters, master_timeout=3 * SHORT_TIMEOUT_MS)
     counters = ["acquired", "contended", "no_quorum", "too_late", "released", "extended", "lost"]
     lock = client.acquire("res", HOUR, wait=5000)
     assert lock
@@ -489,7 +489,7 @@ def test_verbs_without_a_quorum(masters: LocalMasters, make_client: MakeClient) 
     ):
         with Stopwatch() as watch, pytest.raises(NoQuorum) as caught:
             call()
-        assert watch.ms < NT + SLACK_MS
+        assert watch.ms < SHORT_TIMEOUT_MS + SLACK_MS
         assert len(outcomes(caught.value)) == 3
     assert lock.held  # by our own clock
 
@@ -542,7 +542,7 @@ def test_release_token(masters: LocalMasters, make_client: MakeClient) -> None:
 
 
 @pytest.mark.case("C113")
-def test_c113_a_dropped_lock_ends_with_its_ttl(client: Redlock, masters: LocalMasters) -> None:
+def test_a_dropped_lock_ends_with_its_ttl(client: Redlock, masters: LocalMasters) -> None:
     """Also one in a cycle, or in a thread that is gone; dropping it sends nothing."""
     refresh_stats(masters)
     lock = client.acquire("one", ms(400))

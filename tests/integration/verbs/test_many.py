@@ -7,7 +7,7 @@ from support.fakes import RESET, MakeProxy
 from support.helpers import (
     HOUR,
     LATE,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Stopwatch,
@@ -206,7 +206,7 @@ def test_a_quorum_that_breaks_half_way(
 def test_results_say_which_locks_had_no_quorum(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    client = make_client(masters, master_timeout=NT)
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     locks = _all(client.acquire_many(_names(10), HOUR, wait=5000))
     assert client.release(locks[4])
     masters.pause(0)

@@ -8,7 +8,7 @@ import pytest
 from support.fakes import MakeProxy
 from support.helpers import (
     HOUR,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Monitor,
@@ -59,7 +59,7 @@ def test_a_released_lock_says_false_without_io(client: Redlock, masters: LocalMa
 
 
 @pytest.mark.case("C17")
-def test_c17_a_quorum_without_the_key_is_a_loss(client: Redlock, masters: LocalMasters) -> None:
+def test_a_quorum_without_the_key_is_a_loss(client: Redlock, masters: LocalMasters) -> None:
     lock = client.acquire("res", HOUR)
     assert lock is not None
     all_have(masters, "res", lock.token)
@@ -92,10 +92,10 @@ def test_a_foreign_value_is_never_deleted(client: Redlock, masters: LocalMasters
 
 @pytest.mark.case("C18")
 @pytest.mark.case("C179")
-def test_c18_what_is_not_confirmed_is_deleted_in_the_background(
+def test_what_is_not_confirmed_is_deleted_in_the_background(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client = make_client(masters, master_timeout=NT)
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     lock = client.acquire("res", HOUR, wait=5000)
     assert lock is not None
     all_have(masters, "res", lock.token)
@@ -105,7 +105,7 @@ def test_c18_what_is_not_confirmed_is_deleted_in_the_background(
     with Stopwatch() as watch:
         assert client.release(lock) is True
 
-    assert watch.ms < 1000 * in_time(NT)
+    assert watch.ms < 1000 * in_time(SHORT_TIMEOUT_MS)
     assert not lock.held
     assert lock.release_pending
     assert client.release(lock) is False  # released before
@@ -149,14 +149,14 @@ def test_without_confirmation_no_answer_is_waited_for(
 
 
 def test_the_call_overrides_the_client(masters: LocalMasters, make_client: MakeClient) -> None:
-    client = make_client(masters, master_timeout=NT, confirm_release=False)
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS, confirm_release=False)
     lock = client.acquire("res", HOUR, wait=5000)
     assert lock
     for i in range(3):
         masters.pause(i)
     with Stopwatch() as watch:
         assert lock.release(confirm=True) is True
-    assert watch.ms >= NT
+    assert watch.ms >= SHORT_TIMEOUT_MS
     for i in range(3):
         masters.resume(i)
 
@@ -180,11 +180,11 @@ def test_an_unconfirmed_release_is_no_silence_of_a_master(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """Nothing was sent for longer than `master_timeout`: that is not held against the masters."""
-    client = make_client(masters, master_timeout=NT)
+    client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     for _ in range(3):
         lock = client.acquire("res", HOUR, wait=5000)
         assert lock
-        time.sleep(2 * NT / 1000)
+        time.sleep(2 * SHORT_TIMEOUT_MS / 1000)
         assert lock.release(confirm=False)
         states = [row["state"] for row in client.stats()["masters"]]
         assert states == ["ready"] * 3
@@ -213,7 +213,7 @@ def test_closing_waits_for_unconfirmed_releases(
 
 @pytest.mark.case("C176")
 @pytest.mark.parametrize("key", ["gone", "taken", "there"])
-def test_c176_past_the_deadline_the_reason_is_expired(
+def test_past_the_deadline_the_reason_is_expired(
     masters: LocalMasters, make_client: MakeClient, key: str
 ) -> None:
     """Whatever the masters say of the key: a server's clock may be slow."""

@@ -203,7 +203,7 @@ def test_a_fair_lock_is_never_handed_over_locally(api, masters, first, second):
     eventually(lambda: api.call(client.stats)["waiting"])
     api.call(lock.release)
     assert waiter.result(HANG_S) is not None
-    assert api.call(client.stats)["handed_on"] == 0
+    assert api.call(client.stats)["handovers"] == 0
 
 
 @FAIR

@@ -78,13 +78,13 @@ def test_another_client_hears_of_a_release(masters: LocalMasters, make_client: M
 
     assert lock
     assert watch.ms < SLACK_MS
-    assert client.stats()["told"] == 1
-    assert client.stats()["told_ms"] > 0
+    assert client.stats()["notified"] == 1
+    assert client.stats()["notified_total_ms"] > 0
     eventually(lambda: listeners(masters) == [0, 0, 0])
 
 
 @pytest.mark.case("C137")
-def test_c137_a_release_before_the_subscription_is_noticed(
+def test_a_release_before_the_subscription_is_noticed(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """The lock is asked for again when masters begin to tell."""
@@ -100,7 +100,7 @@ def test_c137_a_release_before_the_subscription_is_noticed(
 
 
 @pytest.mark.case("C137")
-def test_c137_connections_that_are_cut_while_a_caller_waits(
+def test_connections_that_are_cut_while_a_caller_waits(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """They are made anew. The lock may have been released meanwhile, so it is asked for again."""
@@ -116,7 +116,7 @@ def test_c137_connections_that_are_cut_while_a_caller_waits(
 
 
 @pytest.mark.case("C137")
-def test_c137_a_client_that_may_not_subscribe_asks_now_and_then(
+def test_a_client_that_may_not_subscribe_asks_now_and_then(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     rules = ["on", ">secret", "~*", "resetchannels", "+@all"]
@@ -133,7 +133,7 @@ def test_c137_a_client_that_may_not_subscribe_asks_now_and_then(
         lock = waiter.end()
     assert lock
     assert watch.ms < 50 + SLACK_MS
-    assert client.stats()["told"] == 0
+    assert client.stats()["notified"] == 0
     assert client.release(lock)
     eventually(lambda: are_clean(masters))
 
@@ -221,14 +221,14 @@ def test_a_lock_is_handed_on_without_a_word_to_the_masters(
         refresh_stats(masters)
         assert client.release(held)
         lock = waiter.end()
-        if client.stats()["handed_on"]:
+        if client.stats()["handovers"]:
             break
         assert client.release(lock)
 
     assert held is not None
     assert [calls_of(master).get("set", 0) for master in masters] == [0, 0, 0]
     stats = client.stats()
-    assert stats["handed_on"] == 1
+    assert stats["handovers"] == 1
     assert stats["released"] == stats["acquired"] - 1
     assert lock is not held
     assert lock.held
@@ -259,7 +259,7 @@ def test_a_lock_that_is_not_handed_on(
     assert client.release(held)
     lock = waiter.end()
     assert lock
-    assert client.stats()["handed_on"] == 0
+    assert client.stats()["handovers"] == 0
     assert lock.token != token
     assert client.release(lock)
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from support.helpers import (
     HOUR,
-    NT,
+    SHORT_TIMEOUT_MS,
     SLACK_MS,
     MakeClient,
     Monitor,
@@ -54,7 +54,7 @@ def _tries(masters: LocalMasters) -> list[int]:
         ({"retries": 5, "retry_delay": 0}, timedelta(0)),
     ],
 )
-def test_c126_exactly_one_try(
+def test_exactly_one_try(
     masters: LocalMasters, make_client: MakeClient, settings: dict[str, Any], wait: Any
 ) -> None:
     client = make_client(masters, **{"retry_delay": 5000, **settings})
@@ -104,7 +104,7 @@ def test_the_pause_is_drawn_from_zero_to_retry_delay(
 
 
 @pytest.mark.case("C174")
-def test_c174_the_users_random_numbers_stay_as_they_are(
+def test_the_users_random_numbers_stay_as_they_are(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     random.seed(1)
@@ -119,7 +119,7 @@ def test_c174_the_users_random_numbers_stay_as_they_are(
 
 
 @pytest.mark.case("C174")
-def test_c174_pauses_of_processes_that_are_seeded_alike_differ(
+def test_pauses_of_processes_that_are_seeded_alike_differ(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters)
@@ -143,9 +143,7 @@ def test_c174_pauses_of_processes_that_are_seeded_alike_differ(
 
 @pytest.mark.case("C128")
 @pytest.mark.parametrize("retries", [0, 3, 10_000])
-def test_c128_the_calls_wait_wins(
-    masters: LocalMasters, make_client: MakeClient, retries: int
-) -> None:
+def test_the_calls_wait_wins(masters: LocalMasters, make_client: MakeClient, retries: int) -> None:
     client = make_client(masters, retries=retries, retry_delay=50)
     occupy(masters, "res")
 
@@ -159,7 +157,7 @@ def test_c128_the_calls_wait_wins(
 
 
 @pytest.mark.case("C138")
-def test_c138_a_key_without_expiry(client: Redlock, masters: LocalMasters) -> None:
+def test_a_key_without_expiry(client: Redlock, masters: LocalMasters) -> None:
     for master in masters:
         master.command("SET", "res", "rival")
     with Stopwatch() as watch:
@@ -178,7 +176,7 @@ def test_c138_a_key_without_expiry(client: Redlock, masters: LocalMasters) -> No
 def test_for_ever_without_a_quorum_warns_once(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client = make_client(masters, retry_delay=10, master_timeout=NT)
+    client = make_client(masters, retry_delay=10, master_timeout=SHORT_TIMEOUT_MS)
     masters.kill(0)
     masters.kill(1)
     got: list[Any] = []

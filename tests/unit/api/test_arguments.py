@@ -64,7 +64,7 @@ class Bytes(bytes):
 
 @pytest.mark.case("C118")
 @pytest.mark.parametrize("name", [Text("name"), Bytes(b"name"), "name", b"name"])
-def test_c118_subclasses_are_what_they_hold(name: Any) -> None:
+def test_subclasses_are_what_they_hold(name: Any) -> None:
     key = arguments.resource_key(name)
     assert key == b"name"
     assert type(key) is bytes
@@ -94,7 +94,7 @@ def test_c118_subclasses_are_what_they_hold(name: Any) -> None:
     ],
     ids=lambda name: type(name).__name__,
 )
-def test_c120_other_types(name: Any) -> None:
+def test_other_types(name: Any) -> None:
     with pytest.raises(TypeError, match="expected a resource of type str or bytes, not ") as info:
         arguments.resource_key(name)
     assert str(info.value).endswith(type(name).__name__)
@@ -102,7 +102,7 @@ def test_c120_other_types(name: Any) -> None:
 
 @pytest.mark.case("C120")
 @pytest.mark.parametrize("name", ["\ud800", "a\udfffb"])
-def test_c120_lone_surrogates(name: str) -> None:
+def test_lone_surrogates(name: str) -> None:
     with pytest.raises(ValueError, match="resource cannot be encoded as UTF-8") as info:
         arguments.resource_key(name)
     str(info.value).encode()
@@ -110,14 +110,14 @@ def test_c120_lone_surrogates(name: str) -> None:
 
 @pytest.mark.case("C121")
 @pytest.mark.parametrize("name", ["", b"", Text(""), Bytes(b"")])
-def test_c121_empty(name: Any) -> None:
+def test_empty(name: Any) -> None:
     with pytest.raises(ValueError, match="resource is empty"):
         arguments.resource_key(name)
 
 
 @pytest.mark.case("C121")
 @pytest.mark.parametrize("unit", ["x", b"x", "é", "\U0001f512", "\0"])
-def test_c121_64_kib_and_no_byte_more(unit: Any) -> None:
+def test_64_kib_and_no_byte_more(unit: Any) -> None:
     size = len(arguments.resource_key(unit))
     assert len(arguments.resource_key(unit * (65536 // size))) == 65536
     with pytest.raises(ValueError, match="resource is too long"):
@@ -126,7 +126,7 @@ def test_c121_64_kib_and_no_byte_more(unit: Any) -> None:
 
 @pytest.mark.case("C121")
 @pytest.mark.parametrize("make", [lambda: "x" * 2**20, lambda: bytes(2**20), lambda: bytes(2**26)])
-def test_c121_huge(make: Callable[[], Any]) -> None:
+def test_huge(make: Callable[[], Any]) -> None:
     with pytest.raises(ValueError, match="too long") as info:
         arguments.resource_key(make())
     assert len(str(info.value)) < 100
@@ -165,7 +165,7 @@ def test_any_text_is_its_utf8_or_refused(name: str) -> None:
         (timedelta(days=365), 365 * 86_400_000),
     ],
 )
-def test_c123_what_is_a_duration(value: Any, ms: int) -> None:
+def test_what_is_a_duration(value: Any, ms: int) -> None:
     found = arguments.milliseconds("ttl", value)
     assert found == ms
     assert type(found) is int
@@ -198,14 +198,14 @@ def test_c123_what_is_a_duration(value: Any, ms: int) -> None:
     ],
     ids=lambda each: re.sub(" object at 0x.*", "", repr(each)),
 )
-def test_c123_what_is_none(value: Any, error: type[Exception]) -> None:
+def test_what_is_none(value: Any, error: type[Exception]) -> None:
     with pytest.raises(error, match="^ttl: expected ") as info:
         arguments.milliseconds("ttl", value)
     assert type(info.value) is error
 
 
 @pytest.mark.case("C123")
-def test_c123_a_float_is_told_about_the_unit() -> None:
+def test_a_float_is_told_about_the_unit() -> None:
     with pytest.raises(TypeError, match="seconds"):
         arguments.milliseconds("ttl", 0.5)  # type: ignore[arg-type]
 
@@ -217,7 +217,7 @@ def test_what_an_index_raises_comes_out() -> None:
 
 @pytest.mark.extra
 @pytest.mark.case("C123")
-def test_c123_numpy_integers_are_integers() -> None:
+def test_numpy_integers_are_integers() -> None:
     # Apart, since numpy brings threads, which tests that fork would be warned of.
     code = """
 import numpy
@@ -254,7 +254,7 @@ for odd in (numpy.float64(10_000), numpy.bool_(True), numpy.array([10_000, 1])):
         pytest.param(10**5000, id="huge"),
     ],
 )
-def test_c125_too_long(value: Any) -> None:
+def test_too_long(value: Any) -> None:
     with pytest.raises(ValueError, match="expected at most 2\\*\\*42 ms") as info:
         arguments.ttl_ms(value, 0.01)
     assert len(str(info.value)) < 100
@@ -268,7 +268,7 @@ def test_c125_too_long(value: Any) -> None:
 @pytest.mark.parametrize(
     "value", [-(2**63), -(2**64), -(10**30), pytest.param(-(10**5000), id="huge")]
 )
-def test_c125_too_negative(value: int) -> None:
+def test_too_negative(value: int) -> None:
     with pytest.raises(ValueError, match="expected at least 1 ms") as info:
         arguments.ttl_ms(value, 0.01)
     assert len(str(info.value)) < 100
@@ -276,7 +276,7 @@ def test_c125_too_negative(value: int) -> None:
 
 @pytest.mark.case("C122")
 @pytest.mark.parametrize("value", [0, -1, -5, Index(0), timedelta(0), timedelta(seconds=-1)])
-def test_c122_ttl_of_nothing(value: Any) -> None:
+def test_ttl_of_nothing(value: Any) -> None:
     with pytest.raises(ValueError, match="^ttl: expected at least 1 ms"):
         arguments.ttl_ms(value, 0.01)
 
@@ -285,7 +285,7 @@ def test_c122_ttl_of_nothing(value: Any) -> None:
 @pytest.mark.parametrize(
     ("factor", "least"), [(0.0, 3), (0.01, 3), (0.1, 3), (0.5, 5), (0.9, 21), (0.99, 201)]
 )
-def test_c122_a_ttl_is_above_its_own_drift(factor: float, least: int) -> None:
+def test_a_ttl_is_above_its_own_drift(factor: float, least: int) -> None:
     assert arguments.ttl_ms(timedelta(milliseconds=least), factor) == least
     for ms in range(1, least):
         with pytest.raises(ValueError, match=f"^ttl: {ms} ms is not above its own drift"):
@@ -294,7 +294,7 @@ def test_c122_a_ttl_is_above_its_own_drift(factor: float, least: int) -> None:
 
 @pytest.mark.case("C180")
 @pytest.mark.parametrize("value", [10, 999, Index(10)])
-def test_c180_a_short_int_is_warned_of(value: Any) -> None:
+def test_a_short_int_is_warned_of(value: Any) -> None:
     with pytest.warns(ShortTTLWarning, match=r"^ttl=(\d+) is \1 ms: write \1_000 or timedelta"):
         assert arguments.ttl_ms(value, 0.01) == int(value)
 
@@ -332,7 +332,7 @@ def test_a_duration_is_whole_milliseconds_or_refused(value: Any) -> None:
         (Index(5), 5 * MS),
     ],
 )
-def test_c127_waits(value: Any, ns: int | None) -> None:
+def test_waits(value: Any, ns: int | None) -> None:
     assert arguments.wait_ns(value) == ns
 
 
@@ -352,7 +352,7 @@ def test_c127_waits(value: Any, ns: int | None) -> None:
     ],
     ids=repr,
 )
-def test_c127_no_waits(value: Any, error: type[Exception]) -> None:
+def test_no_waits(value: Any, error: type[Exception]) -> None:
     with pytest.raises(error, match="^wait: expected "):
         arguments.wait_ns(value)
 
@@ -369,7 +369,7 @@ def test_for_ever_is_longer_than_any_wait() -> None:
     ("value", "number"),
     [(0, 0), (3, 3), (2**31 - 1, 2**31 - 1), (Index(4), 4), (Thousand.MS, 1000)],
 )
-def test_c126_counts(value: Any, number: int) -> None:
+def test_counts(value: Any, number: int) -> None:
     found = arguments.count("retries", value)
     assert found == number
     assert type(found) is int
@@ -395,7 +395,7 @@ def test_c126_counts(value: Any, number: int) -> None:
     ],
     ids=repr,
 )
-def test_c127_no_counts(value: Any, error: type[Exception]) -> None:
+def test_no_counts(value: Any, error: type[Exception]) -> None:
     with pytest.raises(error, match="^retries: expected ") as info:
         arguments.count("retries", value)
     assert len(str(info.value)) < 100
@@ -462,7 +462,7 @@ def test_tokens(value: Any) -> None:
         TOKEN[:-1] + "?",
     ],
 )
-def test_c153_no_tokens_and_no_message_repeats_them(value: Any) -> None:
+def test_no_tokens_and_no_message_repeats_them(value: Any) -> None:
     with pytest.raises(ValueError, match="^expected a token of 40 lower-case hex digits$"):
         arguments.token(value)
 

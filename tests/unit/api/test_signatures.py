@@ -65,7 +65,8 @@ def shape(signature: inspect.Signature) -> list[tuple[Any, ...]]:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("cls", COMPILED)
-def test_c173_methods_take_what_the_sources_say(cls: type) -> None:
+@pytest.mark.case("C173")
+def test_methods_take_what_the_sources_say(cls: type) -> None:
     assert len(methods(cls)) > 5
     for name in methods(cls):
         found, expected = inspect.signature(getattr(cls, name)), written(cls, name)
@@ -74,12 +75,14 @@ def test_c173_methods_take_what_the_sources_say(cls: type) -> None:
 
 
 @pytest.mark.parametrize("cls", [redlock_fast.Redlock, aio.Redlock])
-def test_c173_clients_are_made_from_what_the_sources_say(cls: type) -> None:
+@pytest.mark.case("C173")
+def test_clients_are_made_from_what_the_sources_say(cls: type) -> None:
     assert shape(inspect.signature(cls)) == shape(written(cls, "__init__"))[1:]
 
 
 @pytest.mark.parametrize("cls", PUBLIC)
-def test_c173_there_is_help(cls: type) -> None:
+@pytest.mark.case("C173")
+def test_there_is_help(cls: type) -> None:
     assert inspect.signature(cls)
     assert cls.__name__ in pydoc.render_doc(cls)
     for name in methods(cls):
@@ -88,7 +91,8 @@ def test_c173_there_is_help(cls: type) -> None:
 
 
 @pytest.mark.parametrize("cls", [redlock_fast.Redlock, aio.Redlock])
-def test_c173_mocks_refuse_what_clients_refuse(cls: Any) -> None:
+@pytest.mark.case("C173")
+def test_mocks_refuse_what_clients_refuse(cls: Any) -> None:
     async def call(verb: Any, *args: Any, **keywords: Any) -> None:
         result = verb(*args, **keywords)
         if inspect.isawaitable(result):

@@ -76,7 +76,7 @@ def test_several_masters_must_be_a_sequence(masters: Any) -> None:
         redis.asyncio.Redis(host="127.0.0.1"),
     ],
 )
-def test_c171_one_master_needs_no_list(master: Any) -> None:
+def test_one_master_needs_no_list(master: Any) -> None:
     assert parse_masters(master) == parse_masters([master])
     assert [options.address for options in parse_masters(master)] == ["127.0.0.1:6379"]
 
@@ -800,7 +800,7 @@ def test_ports_that_are_refused(port: Any) -> None:
         ("tcp://10.0.0.1:6379", "begins with redis://"),
     ],
 )
-def test_c177_a_url_in_the_wrong_place_is_told(master: Any, why: str) -> None:
+def test_a_url_in_the_wrong_place_is_told(master: Any, why: str) -> None:
     message = refused(["redis://127.0.0.1", master], "S3cr3t!")
     assert message.startswith("masters[1]: ")
     assert why in message

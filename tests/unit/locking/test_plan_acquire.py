@@ -35,7 +35,7 @@ from redlock_fast.errors import NoQuorum
 @pytest.mark.case("C01")
 @pytest.mark.case("C02")
 @pytest.mark.parametrize("n", range(1, 8))
-def test_c02_acquired_if_half_and_one_can_grant_else_clean(n: int) -> None:
+def test_acquired_if_half_and_one_can_grant_else_clean(n: int) -> None:
     for k in range(n + 1):
         world = taken(n, n - k)
         hold = world.acquire()
@@ -66,7 +66,7 @@ def test_c02_acquired_if_half_and_one_can_grant_else_clean(n: int) -> None:
         (1, [0], [], NoQuorum),
     ],
 )
-def test_c01_masters_that_are_down(
+def test_masters_that_are_down(
     n: int, down: list[int], held: list[int], expected: Any, since: str
 ) -> None:
     world = World(n, ready=since == "after")
@@ -92,7 +92,7 @@ def test_c01_masters_that_are_down(
 
 
 @pytest.mark.case("C37")
-def test_c37_an_outage_is_not_contention() -> None:
+def test_an_outage_is_not_contention() -> None:
     world = World(3)
     for i in (1, 2):
         world.masters[i].up = False
@@ -114,7 +114,7 @@ def test_c37_an_outage_is_not_contention() -> None:
 
 @pytest.mark.case("C163")
 @pytest.mark.case("C54")
-def test_c163_every_masters_own_reason() -> None:
+def test_every_masters_own_reason() -> None:
     world = World(5, patience_ms=50)
     world.plant(1)
     world.masters[2].up = False
@@ -138,7 +138,7 @@ def test_c163_every_masters_own_reason() -> None:
 
 
 @pytest.mark.case("C153")
-def test_c153_no_token_in_an_error() -> None:
+def test_no_token_in_an_error() -> None:
     world = taken(3, 1)
     world.masters[1].answers["SET"] = b"-OOM no\r\n"
     world.masters[0].answers["SET"] = b"-MISCONF no\r\n"
@@ -151,7 +151,7 @@ def test_c153_no_token_in_an_error() -> None:
 
 @pytest.mark.case("C50")
 @pytest.mark.parametrize("n", [1, 3])
-def test_c50_misconf(n: int) -> None:
+def test_misconf(n: int) -> None:
     world = World(n)
     world.masters[-1].answers["SET"] = (
         b"-MISCONF Redis is configured to save RDB snapshots, but it's currently unable to persist "
@@ -166,7 +166,7 @@ def test_c50_misconf(n: int) -> None:
 
 @pytest.mark.case("C38")
 @pytest.mark.case("C40")
-def test_c38_hung_masters() -> None:
+def test_hung_masters() -> None:
     world = World(3, patience_ms=50)
     world.masters[2].stopped = True
     for j in range(20):
@@ -197,7 +197,7 @@ def test_c38_hung_masters() -> None:
 @pytest.mark.case("C11")
 @pytest.mark.case("C12")
 @pytest.mark.parametrize("granted", [True, False])
-def test_c11_c12_a_master_whose_reply_is_lost_is_cleaned_too(granted: bool) -> None:
+def test_a_master_whose_reply_is_lost_is_cleaned_too(granted: bool) -> None:
     world = World(3) if granted else taken(3, 2)
     lossy = world.masters[0]
     lossy.mute = True  # it executes, nobody hears
@@ -216,7 +216,7 @@ def test_c11_c12_a_master_whose_reply_is_lost_is_cleaned_too(granted: bool) -> N
 @pytest.mark.parametrize(
     ("ttl_ms", "elapsed_ms", "validity"), [(10_000, 300, 9598), (100, 20, 77), (1000, 0, 988)]
 )
-def test_c04_validity(ttl_ms: int, elapsed_ms: int, validity: int) -> None:
+def test_validity(ttl_ms: int, elapsed_ms: int, validity: int) -> None:
     world = World(3, patience_ms=1000)
     for master in world.masters:
         master.delay_ns = elapsed_ms * MS
@@ -236,7 +236,7 @@ def test_c04_validity(ttl_ms: int, elapsed_ms: int, validity: int) -> None:
     st.sampled_from([0.0, 0.01, 0.1]),
 )
 @QUICK
-def test_c09_never_longer_than_a_quorum_of_servers_grants(
+def test_never_longer_than_a_quorum_of_servers_grants(
     delays: list[int], ttl_ms: int, drift_factor: float
 ) -> None:
     world = World(3, patience_ms=100, drift_factor=drift_factor)
@@ -252,7 +252,7 @@ def test_c09_never_longer_than_a_quorum_of_servers_grants(
 
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
-def test_c06_acquire_at_the_very_end_of_the_validity(left_ms: int) -> None:
+def test_acquire_at_the_very_end_of_the_validity(left_ms: int) -> None:
     world = World(3, patience_ms=1000)
     for master in world.masters:
         master.delay_ns = (300 - 5 - left_ms) * MS  # drift of 300 ms: 5 ms
@@ -268,7 +268,7 @@ def test_c06_acquire_at_the_very_end_of_the_validity(left_ms: int) -> None:
 
 
 @pytest.mark.case("C05")
-def test_c05_grants_that_come_too_late() -> None:
+def test_grants_that_come_too_late() -> None:
     world = World(3, patience_ms=1000)
     for master in world.masters:
         master.delay_ns = 400 * MS
@@ -284,7 +284,7 @@ def test_c05_grants_that_come_too_late() -> None:
 
 
 @pytest.mark.case("C05")
-def test_c05_too_late_is_tried_again_within_the_wait() -> None:
+def test_too_late_is_tried_again_within_the_wait() -> None:
     world = World(3, patience_ms=1000, retry_delay_ms=1000, jitter=0.5)
     slow_tries(world, 400 * MS, 0)
     hold = world.acquire(ttl_ms=300, wait_ns=2000 * MS)
@@ -317,7 +317,7 @@ def test_calls_are_timed_from_their_beginning() -> None:
 
 
 @pytest.mark.case("C08")
-def test_c08_validity_counts_from_the_try_that_won() -> None:
+def test_validity_counts_from_the_try_that_won() -> None:
     world = World(3, retry_delay_ms=50, jitter=0.99)
     for i in range(3):
         world.plant(i, ms=800)

@@ -106,7 +106,7 @@ def test_acquire_many_without_a_quorum_releases_everything(when: str) -> None:
 
 
 @pytest.mark.case("C163")
-def test_c163_acquire_many_says_why_an_item_failed() -> None:
+def test_acquire_many_says_why_an_item_failed() -> None:
     world = World(3)
     for master in world.masters:
         master.answers["SET"] = lambda w: b"-OOM no\r\n" if w[1] == b"b" else None
@@ -134,7 +134,7 @@ def test_acquire_many_too_late() -> None:
 
 
 @pytest.mark.case("C05")
-def test_c05_acquire_many_never_returns_a_lock_that_has_run_out() -> None:
+def test_acquire_many_never_returns_a_lock_that_has_run_out() -> None:
     world = World(3, patience_ms=1000, retry_delay_ms=10, jitter=0.5)
     for i in range(3):
         world.plant(i, b"b", ms=3)

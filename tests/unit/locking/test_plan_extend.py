@@ -24,7 +24,7 @@ from redlock_fast.errors import NoQuorum
 
 @pytest.mark.case("C07")
 @pytest.mark.case("C23")
-def test_c23_a_fast_extend_moves_the_deadline_of_the_same_object() -> None:
+def test_a_fast_extend_moves_the_deadline_of_the_same_object() -> None:
     world, hold = acquired(ttl_ms=1000)
     for _ in range(3):
         world.sleep(500 * MS)
@@ -37,7 +37,7 @@ def test_c23_a_fast_extend_moves_the_deadline_of_the_same_object() -> None:
 
 
 @pytest.mark.case("C07")
-def test_c07_a_slow_extend_is_a_lost_lock() -> None:
+def test_a_slow_extend_is_a_lost_lock() -> None:
     world, hold = acquired(ttl_ms=300, patience_ms=1000)
     slow(world, 400 * MS)
     assert world.extend(hold, 300) is False
@@ -51,9 +51,7 @@ def test_c07_a_slow_extend_is_a_lost_lock() -> None:
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
 @pytest.mark.parametrize("new_ttl_ms", [60_000, 400])
-def test_c06_extend_answered_at_the_very_end_of_the_old_deadline(
-    left_ms: int, new_ttl_ms: int
-) -> None:
+def test_extend_answered_at_the_very_end_of_the_old_deadline(left_ms: int, new_ttl_ms: int) -> None:
     world, hold = acquired(ttl_ms=400, patience_ms=1000)
     slow(world, hold.deadline_ns - left_ms * MS - world.now)
     began = world.now
@@ -68,7 +66,7 @@ def test_c06_extend_answered_at_the_very_end_of_the_old_deadline(
 
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
-def test_c06_extend_answered_at_the_very_end_of_the_new_deadline(left_ms: int) -> None:
+def test_extend_answered_at_the_very_end_of_the_new_deadline(left_ms: int) -> None:
     world, hold = acquired(ttl_ms=60_000, patience_ms=1000)
     slow(world, (300 - 5 - left_ms) * MS)
     result = world.extend(hold, 300)
@@ -79,7 +77,7 @@ def test_c06_extend_answered_at_the_very_end_of_the_new_deadline(left_ms: int) -
 
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
-def test_c06_extend_begun_at_the_very_end_of_the_deadline(left_ms: int) -> None:
+def test_extend_begun_at_the_very_end_of_the_deadline(left_ms: int) -> None:
     world, hold = acquired(ttl_ms=400)
     world.sleep(hold.deadline_ns - left_ms * MS - world.now)
     assert world.extend(hold, 400) is (left_ms > 0)
@@ -133,7 +131,7 @@ def test_before_it_is_sent_the_deadline_is_the_earlier_of_both(
 
 
 @pytest.mark.case("C22")
-def test_c22_a_shorter_extension_counts_everywhere() -> None:
+def test_a_shorter_extension_counts_everywhere() -> None:
     world, hold = acquired(ttl_ms=5000)
     assert world.extend(hold, 100) is True
     assert hold.deadline_ns == world.now + 97 * MS
@@ -141,7 +139,7 @@ def test_c22_a_shorter_extension_counts_everywhere() -> None:
 
 
 @pytest.mark.case("C19")
-def test_c19_extend_never_makes_a_key() -> None:
+def test_extend_never_makes_a_key() -> None:
     world, hold = acquired(ttl_ms=5000)
     for master in world.masters:
         master.keys.clear()
@@ -152,7 +150,7 @@ def test_c19_extend_never_makes_a_key() -> None:
 
 
 @pytest.mark.case("C20")
-def test_c20_a_minority_cannot_be_extended() -> None:
+def test_a_minority_cannot_be_extended() -> None:
     world, hold = acquired(5, ttl_ms=5000)
     for i in (2, 3, 4):
         world.masters[i].keys.clear()
@@ -166,7 +164,7 @@ def test_c20_a_minority_cannot_be_extended() -> None:
 
 
 @pytest.mark.case("C20")
-def test_c20_the_clean_up_of_a_lost_extension_lasts_as_long_as_its_key() -> None:
+def test_the_clean_up_of_a_lost_extension_lasts_as_long_as_its_key() -> None:
     world, hold = acquired(ttl_ms=1000)
     for i in (1, 2):
         world.masters[i].keys.clear()
@@ -186,7 +184,7 @@ def test_c20_the_clean_up_of_a_lost_extension_lasts_as_long_as_its_key() -> None
 
 
 @pytest.mark.case("C21")
-def test_c21_masters_that_restart_empty_one_after_the_other() -> None:
+def test_masters_that_restart_empty_one_after_the_other() -> None:
     world, hold = acquired(3, ttl_ms=5000)
     for i in (2, 1, 0, 2):
         world.masters[i].keys.clear()
@@ -232,7 +230,7 @@ def test_a_lock_that_is_released_while_it_heals_leaves_nothing() -> None:
 
 
 @pytest.mark.case("C24")
-def test_c24_a_quorum_that_changed_under_us_is_noticed() -> None:
+def test_a_quorum_that_changed_under_us_is_noticed() -> None:
     world = World(3)
     world.masters[2].up = False
     world.cut(2)
@@ -249,7 +247,7 @@ def test_c24_a_quorum_that_changed_under_us_is_noticed() -> None:
 
 
 @pytest.mark.case("C28")
-def test_c28_an_alias_is_never_two_votes() -> None:
+def test_an_alias_is_never_two_votes() -> None:
     """Masters 0 and 1 are one server; 2 loses the key. One server is no quorum of three."""
     world = World(3)
     world.masters[1].keys = world.masters[0].keys
@@ -261,7 +259,7 @@ def test_c28_an_alias_is_never_two_votes() -> None:
 
 
 @pytest.mark.case("C28")
-def test_c28_an_alias_is_never_two_votes_in_a_batch_either() -> None:
+def test_an_alias_is_never_two_votes_in_a_batch_either() -> None:
     """Masters 0 and 1 are one server: 0 granted `a`, 1 granted `b`. 2 loses both."""
     world = World(3, patience_ms=50)
     world.masters[1].keys = world.masters[0].keys

@@ -110,7 +110,7 @@ def failing(world: World, reply: bytes) -> World:
 @pytest.mark.case("C101")
 @pytest.mark.case("C104")
 @pytest.mark.parametrize("name", WORLDS)
-def test_c104_acquire_closed_at_every_point_leaves_no_key(name: str) -> None:
+def test_acquire_closed_at_every_point_leaves_no_key(name: str) -> None:
     reached = 0
     for stop_at, point in product(range(5), POINTS):
         world = WORLDS[name]()
@@ -130,7 +130,7 @@ def test_c104_acquire_closed_at_every_point_leaves_no_key(name: str) -> None:
 
 @pytest.mark.case("C104")
 @pytest.mark.parametrize("name", WORLDS)
-def test_c104_acquire_many_closed_at_every_point_leaves_no_key(name: str) -> None:
+def test_acquire_many_closed_at_every_point_leaves_no_key(name: str) -> None:
     for stop_at, point in product(range(5), POINTS):
         world = WORLDS[name]()
         keys = [b"k", b"a", b"b"]
@@ -142,7 +142,7 @@ def test_c104_acquire_many_closed_at_every_point_leaves_no_key(name: str) -> Non
 
 
 @pytest.mark.case("C104")
-def test_c104_the_plan_itself_sees_to_it_that_no_set_goes_out_later() -> None:
+def test_the_plan_itself_sees_to_it_that_no_set_goes_out_later() -> None:
     """`finish` is the driver's courtesy; what closing achieves stands in plan's contract."""
     world = World(3, ready=False)
     for master in world.masters:
@@ -180,7 +180,7 @@ def test_connections_that_break_at_the_interruption_keep_their_debts(
 
 @pytest.mark.case("C105")
 @pytest.mark.parametrize("point", POINTS[:-1])
-def test_c105_release_closed_at_any_point_is_sent_all_the_same(point: str) -> None:
+def test_release_closed_at_any_point_is_sent_all_the_same(point: str) -> None:
     world, hold = acquired()
     assert drive_to(world, release(world.session, hold), 0, point)
     assert hold.state == RELEASED

@@ -28,7 +28,7 @@ def test_release() -> None:
 
 
 @pytest.mark.case("C16")
-def test_c16_of_a_lock_that_somebody_else_holds_now() -> None:
+def test_of_a_lock_that_somebody_else_holds_now() -> None:
     world, hold = acquired(ttl_ms=200)
     world.sleep(300 * MS)
     rival = World(world.masters, now=world.now)
@@ -44,7 +44,7 @@ def test_c16_of_a_lock_that_somebody_else_holds_now() -> None:
 @pytest.mark.case("C17")
 @pytest.mark.case("C25")
 @pytest.mark.parametrize("lost", [1, 2, 3])
-def test_c17_keys_that_are_gone(lost: int) -> None:
+def test_keys_that_are_gone(lost: int) -> None:
     world, hold = acquired()
     for i in range(lost):
         del world.masters[i].keys[b"k"]
@@ -58,7 +58,7 @@ def test_c17_keys_that_are_gone(lost: int) -> None:
 @pytest.mark.case("C18")
 @pytest.mark.parametrize("how", ["errors", "silence", "away"])
 @pytest.mark.case("C179")
-def test_c18_a_release_that_no_master_confirms(how: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_release_that_no_master_confirms(how: str, caplog: pytest.LogCaptureFixture) -> None:
     world, hold = acquired(ttl_ms=60_000, patience_ms=50)
     for i, master in enumerate(world.masters):
         if how == "errors":
@@ -88,7 +88,7 @@ def test_c18_a_release_that_no_master_confirms(how: str, caplog: pytest.LogCaptu
 
 
 @pytest.mark.case("C29")
-def test_c29_many_locks_of_one_client() -> None:
+def test_many_locks_of_one_client() -> None:
     world = World(3)
     holds = {key: world.acquire(key) for key in (b"r1", b"r2", b"r3")}
     for key in (b"r2", b"r1", b"r3"):
@@ -145,7 +145,7 @@ def test_release_many_without_a_quorum_for_some() -> None:
 
 @pytest.mark.case("C60")
 @pytest.mark.parametrize("k", [500, 3000])
-def test_c60_releases_of_many_after_script_flush_on_one(k: int) -> None:
+def test_releases_of_many_after_script_flush_on_one(k: int) -> None:
     world = World(3)
     holds = world.acquire_many([b"%d" % j for j in range(k)], ttl_ms=60_000)
     assert all(holds)
@@ -161,7 +161,7 @@ def test_c60_releases_of_many_after_script_flush_on_one(k: int) -> None:
 
 
 @pytest.mark.case("C59")
-def test_c59_script_flush_everywhere() -> None:
+def test_script_flush_everywhere() -> None:
     world = forgetful(World(3))
     hold = world.acquire()
     assert world.extend(hold, 2000) is True
@@ -175,7 +175,7 @@ def test_c59_script_flush_everywhere() -> None:
 
 
 @pytest.mark.case("C55")
-def test_c55_without_scripts_extend_has_no_quorum_and_release_leaves_the_keys() -> None:
+def test_without_scripts_extend_has_no_quorum_and_release_leaves_the_keys() -> None:
     world, hold = acquired(ttl_ms=1000)
     refusal = b"-NOPERM User lock has no permissions to run the 'evalsha' command\r\n"
     for master in world.masters:

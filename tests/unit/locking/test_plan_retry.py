@@ -38,7 +38,7 @@ from redlock_fast.errors import NoQuorum
 @pytest.mark.case("C135")
 @pytest.mark.parametrize("retry_delay_ms", [0, 200, 2000])
 @pytest.mark.parametrize(("retries", "wait_ns"), [(0, None), (0, 0), (3, 0)])
-def test_c126_exactly_one_try_and_no_sleep(
+def test_exactly_one_try_and_no_sleep(
     retries: int, wait_ns: int | None, retry_delay_ms: int
 ) -> None:
     world = taken(3, retries=retries, retry_delay_ms=retry_delay_ms)
@@ -53,7 +53,7 @@ def test_c126_exactly_one_try_and_no_sleep(
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C130")
-def test_c126_retries_after_the_first_try() -> None:
+def test_retries_after_the_first_try() -> None:
     world = taken(3, retries=3, retry_delay_ms=200, jitter=iter([0.5, 0.0, 0.999, 0.1]))
     assert world.acquire(wait_ns=None) is None
     assert world.pauses == [100 * MS, int(199.8 * MS)]  # the second draw is none
@@ -62,7 +62,7 @@ def test_c126_retries_after_the_first_try() -> None:
 
 
 @pytest.mark.case("C126")
-def test_c126_retries_without_a_delay() -> None:
+def test_retries_without_a_delay() -> None:
     world = taken(3, retries=5, retry_delay_ms=0)
     assert world.acquire(wait_ns=None) is None
     assert len(world.rounds) == 6
@@ -72,7 +72,7 @@ def test_c126_retries_without_a_delay() -> None:
 
 @pytest.mark.case("C128")
 @pytest.mark.parametrize("retries", [0, 1, 1000])
-def test_c128_wait_decides_whatever_retries_says(retries: int) -> None:
+def test_wait_decides_whatever_retries_says(retries: int) -> None:
     world = taken(3, retries=retries, retry_delay_ms=100, jitter=0.5)
     assert world.acquire(wait_ns=200 * MS) is None
     assert starts(world) == [0, 50, 100, 150, 199]
@@ -136,7 +136,7 @@ def test_waiting_for_a_turn_counts_as_waiting() -> None:
 
 
 @pytest.mark.case("C37")
-def test_c37_the_last_try_decides() -> None:
+def test_the_last_try_decides() -> None:
     """Down at first, held by a rival at the end: contention; and the reverse: no quorum."""
     world = taken(3, retries=1, retry_delay_ms=100, jitter=0.5)
     for master in world.masters:
@@ -175,7 +175,7 @@ def test_c37_the_last_try_decides() -> None:
 
 @pytest.mark.case("C136")
 @pytest.mark.case("C133")
-def test_c136_for_ever_goes_on_until_it_is_granted() -> None:
+def test_for_ever_goes_on_until_it_is_granted() -> None:
     world = World(3, retry_delay_ms=0)
     for i in range(3):
         world.plant(i, ms=5_000)
@@ -187,7 +187,7 @@ def test_c136_for_ever_goes_on_until_it_is_granted() -> None:
 
 
 @pytest.mark.case("C136")
-def test_c136_for_ever_without_masters_warns_once_a_minute(
+def test_for_ever_without_masters_warns_once_a_minute(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     world = World(3, retry_delay_ms=100, ready=False)
@@ -251,7 +251,7 @@ def test_an_outage_during_an_endless_wait_is_logged_with_its_end(caplog):
 
 
 @pytest.mark.case("C156")
-def test_c156_an_error_carries_the_last_round_only() -> None:
+def test_an_error_carries_the_last_round_only() -> None:
     world = World(3, retries=50)
     for master in world.masters:
         master.answers["SET"] = b"-OOM no\r\n"
@@ -274,7 +274,7 @@ def test_every_try_has_a_token_of_its_own() -> None:
 
 
 @pytest.mark.case("C14")
-def test_c14_a_lost_reply_of_the_first_try_does_not_block_the_second() -> None:
+def test_a_lost_reply_of_the_first_try_does_not_block_the_second() -> None:
     world = World(3, retry_delay_ms=50, jitter=0.9, patience_ms=50)
     world.plant(2, ms=100)
     world.masters[1].mute = True
@@ -294,7 +294,7 @@ def test_c14_a_lost_reply_of_the_first_try_does_not_block_the_second() -> None:
 
 
 @pytest.mark.case("C15")
-def test_c15_connections_that_break_after_the_set_was_executed() -> None:
+def test_connections_that_break_after_the_set_was_executed() -> None:
     world = World(3, retries=1)
     steps = acquire(world.session, Request(10_000), b"k")
     round = next(steps)

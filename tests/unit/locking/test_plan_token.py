@@ -49,7 +49,7 @@ def test_adopt_of_what_is_gone_or_foreign_is_none() -> None:
 
 
 @pytest.mark.case("C20")
-def test_c20_adopt_of_a_lost_lock_cleans_up_what_is_left_of_it() -> None:
+def test_adopt_of_a_lost_lock_cleans_up_what_is_left_of_it() -> None:
     world, hold = acquired(5, ttl_ms=1000)
     for i in (2, 3, 4):
         world.masters[i].keys.clear()
@@ -151,7 +151,7 @@ def test_an_interrupted_try_with_a_chosen_token_is_cleaned_up() -> None:
 
 @pytest.mark.case("C167")
 @pytest.mark.parametrize(("held", "expected"), [(0, False), (1, False), (2, True), (3, True)])
-def test_c167_locked_whoever_holds_it(held: int, expected: bool) -> None:
+def test_locked_whoever_holds_it(held: int, expected: bool) -> None:
     world = taken(3, held)
     found = world.run(look(world.session, LOCKED, b"k", b"", ALL_MASTERS))
     assert found is expected

@@ -151,7 +151,7 @@ def test_renewals_dial_a_server_that_is_away_ten_times_a_second():
 @pytest.mark.extra
 @pytest.mark.case("C146")
 @pytest.mark.parametrize("seed", range(5))
-def test_c146_masters_that_are_slow_now_and_then(seed: int) -> None:
+def test_masters_that_are_slow_now_and_then(seed: int) -> None:
     draw = random.Random(seed)
 
     class Slow(Master):
@@ -174,7 +174,7 @@ def test_c146_masters_that_are_slow_now_and_then(seed: int) -> None:
 
 @pytest.mark.extra
 @pytest.mark.case("C148")
-def test_c148_many_are_extended_together_and_no_server_is_busy_for_long(
+def test_many_are_extended_together_and_no_server_is_busy_for_long(
     keeper: MaintenanceThread,
 ) -> None:
     locks = _taken(keeper.world, 2000)
@@ -207,7 +207,7 @@ def test_locks_share_rows_and_only_those_that_have_ended_are_dropped(keeper):
 
 
 @pytest.mark.case("C149")
-def test_c149_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> None:
+def test_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> None:
     (held,) = _taken(keeper.world, ttl_ms=600_000)
     keeper.add(held)
     for i in range(1000):
@@ -221,7 +221,7 @@ def test_c149_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> 
 
 
 @pytest.mark.case("C145")
-def test_c145_the_last_renewal_asks_for_what_is_left(keeper: MaintenanceThread) -> None:
+def test_the_last_renewal_asks_for_what_is_left(keeper: MaintenanceThread) -> None:
     (lock,) = _taken(keeper.world)
     began = keeper.world.now
     keeper.add(lock, max_hold_ns=5000 * MS)
@@ -247,9 +247,7 @@ def test_a_lock_that_is_only_watched(keeper: MaintenanceThread) -> None:
 
 @pytest.mark.case("C140")
 @pytest.mark.parametrize("gone_ms", [1500, 2500, 10_000])
-def test_c140_silence_is_tried_again_until_the_deadline(
-    keeper: MaintenanceThread, gone_ms: int
-) -> None:
+def test_silence_is_tried_again_until_the_deadline(keeper: MaintenanceThread, gone_ms: int) -> None:
     world = keeper.world
     (lock,) = _taken(world)
     keeper.add(lock)
@@ -435,7 +433,7 @@ def test_a_loss_that_masters_tell_of(keeper: MaintenanceThread) -> None:
 
 
 @pytest.mark.case("C113")
-def test_c113_a_dropped_lock_is_not_renewed(keeper: MaintenanceThread) -> None:
+def test_a_dropped_lock_is_not_renewed(keeper: MaintenanceThread) -> None:
     (lock,) = _taken(keeper.world)
     keeper.add(lock)
     keeper.session.dropped(lock)

@@ -162,7 +162,7 @@ def silent(engine: Engine, now: int, *places: Any) -> list[int]:
 
 
 @pytest.mark.case("C69")
-def test_c69_the_limit_is_shared(engine: Engine) -> None:
+def test_the_limit_is_shared(engine: Engine) -> None:
     # connect_timeout is 1000 ms.
     assert silent(engine, T0, A, B, C) == [334, 333, 333]
     assert silent(engine, T0, A, B) == [500, 500]

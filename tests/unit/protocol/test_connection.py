@@ -86,7 +86,7 @@ def test_greeting_of_a_master_without_settings_is_the_proof_of_life() -> None:
 
 
 @pytest.mark.case("C53")
-def test_c53_nothing_goes_out_before_auth_was_answered() -> None:
+def test_nothing_goes_out_before_auth_was_answered() -> None:
     engine = greet(password=PASSWORD, db=3, client_name="me")
     round = set_round(1)
     engine.start(round, T0)
@@ -120,7 +120,7 @@ def test_c53_nothing_goes_out_before_auth_was_answered() -> None:
         ({"password": "a\r\nFLUSHALL\r\n"}, ["AUTH", "a\r\nFLUSHALL\r\n"]),
     ],
 )
-def test_c91_words_of_auth(options: dict[str, Any], words: list[str]) -> None:
+def test_words_of_auth(options: dict[str, Any], words: list[str]) -> None:
     assert take(greet(**options), 0) == resp(*words)
 
 
@@ -241,7 +241,7 @@ def test_a_refusal_of_what_is_optional_is_silent(step: str, reply: bytes) -> Non
     ],
 )
 @pytest.mark.parametrize("options", [{}, {"password": PASSWORD}])
-def test_c46_c47_banners(banner: bytes, word: str, options: dict[str, Any]) -> None:
+def test_banners(banner: bytes, word: str, options: dict[str, Any]) -> None:
     engine = greet(**options)
     round = set_round(1)
     engine.start(round, T0)
@@ -270,7 +270,7 @@ def test_c46_c47_banners(banner: bytes, word: str, options: dict[str, Any]) -> N
         (b"\xff\xfe\n", "not a Redis reply"),
     ],
 )
-def test_c62_other_protocols(data: bytes, hint: str, when: str) -> None:
+def test_other_protocols(data: bytes, hint: str, when: str) -> None:
     engine = greet() if when == "greeting" else ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -283,7 +283,7 @@ def test_c62_other_protocols(data: bytes, hint: str, when: str) -> None:
 
 
 @pytest.mark.case("C63")
-def test_c63_tls_alert_is_a_breach_at_once() -> None:
+def test_tls_alert_is_a_breach_at_once() -> None:
     engine = greet()
     round = set_round(1)
     engine.start(round, T0)
@@ -298,7 +298,7 @@ def test_c63_tls_alert_is_a_breach_at_once() -> None:
 @pytest.mark.parametrize(
     "reply", [b"-WRONGPASS no\r\n", b"-LOADING wait\r\n", b"HTTP/1.0 400 no\r\n", b"+QUEUED\r\n"]
 )
-def test_c54_failed_greetings_back_off(reply: bytes) -> None:
+def test_failed_greetings_back_off(reply: bytes) -> None:
     engine = greet(password=PASSWORD)
     master = engine.topology.nodes[0]
     now = T0
@@ -318,7 +318,7 @@ def test_c54_failed_greetings_back_off(reply: bytes) -> None:
 
 
 @pytest.mark.case("C161")
-def test_c161_news_of_trouble_and_of_recovery_once() -> None:
+def test_failure_and_recovery_are_each_reported_once() -> None:
     engine = make_engine()
     now = T0
     for _ in range(20):
@@ -336,7 +336,7 @@ def test_c161_news_of_trouble_and_of_recovery_once() -> None:
 
 
 @pytest.mark.case("C151")
-def test_c151_a_server_that_repeats_the_password() -> None:
+def test_a_server_that_repeats_the_password() -> None:
     engine = greet(password=PASSWORD)
     round = set_round(1)
     engine.start(round, T0)
@@ -352,7 +352,7 @@ def test_c151_a_server_that_repeats_the_password() -> None:
 
 
 @pytest.mark.case("C153")
-def test_c153_a_server_that_repeats_the_token() -> None:
+def test_a_server_that_repeats_the_token() -> None:
     engine = ready_engine()
     round = one_round(RELEASE)
     engine.start(round, T0)
@@ -369,7 +369,7 @@ def test_c153_a_server_that_repeats_the_token() -> None:
 
 @pytest.mark.case("C153")
 @pytest.mark.parametrize("token", [TOKEN, b"22LettersDigitsRandom0"], ids=["ours", "redlock-py's"])
-def test_c153_a_server_with_words_of_its_own(token: bytes) -> None:
+def test_a_server_with_words_of_its_own(token: bytes) -> None:
     engine = ready_engine()
     round = one_round(RELEASE, token)
     engine.start(round, T0)
@@ -572,7 +572,7 @@ STREAMS: dict[str, tuple[list[int], bytes]] = {
 @pytest.mark.case("C72")
 @pytest.mark.case("C73")
 @pytest.mark.parametrize("name", STREAMS)
-def test_c71_whole_split_and_byte_by_byte_are_the_same(name: str) -> None:
+def test_whole_split_and_byte_by_byte_are_the_same(name: str) -> None:
     kinds, data = STREAMS[name]
     whole = feed(kinds, [data])
     assert feed(kinds, [bytes([byte]) for byte in data]) == whole
@@ -597,7 +597,7 @@ ROUNDS = st.sampled_from(list(ANSWERS)).flatmap(
 @pytest.mark.case("C72")
 @given(st.lists(ROUNDS, min_size=1, max_size=12), st.data())
 @QUICK
-def test_c71_any_cut_of_any_pipeline(rounds: list[tuple[int, bytes]], data: st.DataObject) -> None:
+def test_any_cut_of_any_pipeline(rounds: list[tuple[int, bytes]], data: st.DataObject) -> None:
     kinds = [kind for kind, _ in rounds]
     stream = b"".join(answer for _, answer in rounds)
     cuts = sorted(data.draw(st.sets(st.integers(1, len(stream) - 1), max_size=8)))
@@ -740,7 +740,7 @@ def must_break(kind: int, data: bytes) -> None:
 
 @pytest.mark.case("C76")
 @pytest.mark.parametrize("reply", BAD_INTEGERS)
-def test_c76_bad_integers(reply: bytes) -> None:
+def test_bad_integers(reply: bytes) -> None:
     for kind in (RELEASE, EXTEND, OWNED, LOCKED):
         must_break(kind, reply + b"\r\n")
 
@@ -748,27 +748,27 @@ def test_c76_bad_integers(reply: bytes) -> None:
 @pytest.mark.case("C76")
 @pytest.mark.case("C77")
 @pytest.mark.parametrize("reply", WRONG_FOR_SCRIPTS)
-def test_c77_wrong_types_for_scripts(reply: bytes) -> None:
+def test_wrong_types_for_scripts(reply: bytes) -> None:
     for kind in (RELEASE, EXTEND):
         must_break(kind, reply + b"\r\n")
 
 
 @pytest.mark.case("C77")
 @pytest.mark.parametrize("reply", WRONG_FOR_SET)
-def test_c77_wrong_types_for_set(reply: bytes) -> None:
+def test_wrong_types_for_set(reply: bytes) -> None:
     must_break(ACQUIRE, reply + b"\r\n")
 
 
 @pytest.mark.case("C75")
 @pytest.mark.parametrize("reply", HUGE)
-def test_c75_giant_counts(reply: bytes) -> None:
+def test_giant_counts(reply: bytes) -> None:
     for kind in (ACQUIRE, RELEASE):
         must_break(kind, reply + b"\r\n")
 
 
 @pytest.mark.case("C74")
 @pytest.mark.parametrize("depth", [1, 9, 100_000, 1_000_000])
-def test_c74_deep_nesting(depth: int) -> None:
+def test_deep_nesting(depth: int) -> None:
     must_break(ACQUIRE, b"*1\r\n" * depth)
 
 
@@ -782,12 +782,12 @@ def test_c74_deep_nesting(depth: int) -> None:
         b">0\r\n",
     ],
 )
-def test_c79_pushes_are_a_breach(data: bytes) -> None:
+def test_pushes_are_a_breach(data: bytes) -> None:
     must_break(ACQUIRE, data)
 
 
 @pytest.mark.case("C79")
-def test_c79_push_behind_an_answer_never_is_one() -> None:
+def test_push_behind_an_answer_never_is_one() -> None:
     engine = ready_engine()
     first, second = set_round(1), set_round(1)
     engine.start(first, T0)
@@ -802,7 +802,7 @@ def test_c79_push_behind_an_answer_never_is_one() -> None:
 @pytest.mark.case("C80")
 @pytest.mark.parametrize("start", [b"-ERR ", b"+", b":", b"$-", b"$", b"*", b"x"])
 @pytest.mark.parametrize("step", [1000, 16_384, 65_536, 300_000])
-def test_c80_endless_line_is_bounded(start: bytes, step: int) -> None:
+def test_endless_line_is_bounded(start: bytes, step: int) -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -817,7 +817,7 @@ def test_c80_endless_line_is_bounded(start: bytes, step: int) -> None:
 
 
 @pytest.mark.case("C80")
-def test_c80_long_line_that_ends() -> None:
+def test_long_line_that_ends() -> None:
     for size, state in ((65_000, READY), (65_535, DOWN), (200_000, DOWN)):
         data = b"-ERR " + b"x" * (size - 5) + b"\r\n"
         for parts in ([data], [data[:30_000], data[30_000:60_000], data[60_000:]]):
@@ -831,7 +831,7 @@ def test_c80_long_line_that_ends() -> None:
 
 
 @pytest.mark.case("C80")
-def test_c80_many_whole_lines_and_an_endless_one() -> None:
+def test_many_whole_lines_and_an_endless_one() -> None:
     engine = ready_engine()
     round = many(ACQUIRE, 1, 200, 1000)
     engine.start(round, T0)
@@ -1020,7 +1020,7 @@ NAMES = [(RELEASE, "release"), (EXTEND, "extend"), (OWNED, "look"), (LOCKED, "lo
 
 @pytest.mark.case("C59")
 @pytest.mark.parametrize(("kind", "name"), NAMES)
-def test_c59_a_connection_needs_the_text_once(kind: int, name: str) -> None:
+def test_a_connection_needs_the_text_once(kind: int, name: str) -> None:
     """Whether by NOSCRIPT or ahead of it, by then the text was sent, and the hash is enough."""
     engine = ready_engine()
     seen = []
@@ -1041,7 +1041,7 @@ def test_c59_a_connection_needs_the_text_once(kind: int, name: str) -> None:
 
 @pytest.mark.case("C59")
 @pytest.mark.parametrize(("kind", "name"), NAMES)
-def test_c59_text_after_noscript_and_the_hash_again_afterwards(kind: int, name: str) -> None:
+def test_text_after_noscript_and_the_hash_again_afterwards(kind: int, name: str) -> None:
     engine = warm(ready_engine())
     round = one_round(kind)
     engine.start(round, T0)
@@ -1063,7 +1063,7 @@ def test_c59_text_after_noscript_and_the_hash_again_afterwards(kind: int, name: 
 
 
 @pytest.mark.case("C60")
-def test_c60_what_was_under_way_follows_by_hash() -> None:
+def test_what_was_under_way_follows_by_hash() -> None:
     engine = warm(ready_engine())
     rounds = [Round(RELEASE, 1, [b"k%d" % j], [b"t"]) for j in range(4)]
     granted = set_round(1)
@@ -1083,7 +1083,7 @@ def test_c60_what_was_under_way_follows_by_hash() -> None:
 
 
 @pytest.mark.case("C60")
-def test_c60_batch_of_500() -> None:
+def test_batch_of_500() -> None:
     engine = warm(ready_engine())
     round = many(RELEASE, 1, 500)
     engine.start(round, T0)

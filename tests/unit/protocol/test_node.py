@@ -67,7 +67,7 @@ LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
         (b"-DENIED Redis is running in protected mode", "CONFIG"),
     ],
 )
-def test_c49_errors_that_end_the_connection(reply: bytes, word: str) -> None:
+def test_errors_that_end_the_connection(reply: bytes, word: str) -> None:
     engine = ready_engine()
     round, behind = set_round(1), one_round(EXTEND)
     engine.start(round, T0)
@@ -83,7 +83,7 @@ def test_c49_errors_that_end_the_connection(reply: bytes, word: str) -> None:
 
 
 @pytest.mark.case("C49")
-def test_c49_a_connection_that_served_is_dialled_again_at_once_but_not_for_ever() -> None:
+def test_a_connection_that_served_is_dialled_again_at_once_but_not_for_ever() -> None:
     engine = ready_engine()
     engine.start(set_round(1), T0)
     receive(engine, 0, OK, T0)
@@ -105,7 +105,7 @@ def test_c49_a_connection_that_served_is_dialled_again_at_once_but_not_for_ever(
     "word",
     ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "OOM", "MISCONF", "ERR"],
 )
-def test_c48_errors_that_pass_keep_the_connection_and_back_off(word: str) -> None:
+def test_errors_that_pass_keep_the_connection_and_back_off(word: str) -> None:
     engine = ready_engine()
     master = engine.topology.nodes[0]
     now = T0
@@ -158,7 +158,7 @@ def test_errors_are_counted_by_kind() -> None:
 
 @pytest.mark.case("C61")
 @pytest.mark.parametrize("reply", [b"-MOVED 15784 10.9.9.9:7003\r\n", b"-CROSSSLOT Keys\r\n"])
-def test_c61_cluster_errors_are_failures_and_lead_nowhere_else(reply: bytes) -> None:
+def test_cluster_errors_are_failures_and_lead_nowhere_else(reply: bytes) -> None:
     engine = ready_engine()
     for round in (set_round(1), one_round(RELEASE)):
         engine.start(round, T0)
@@ -169,7 +169,7 @@ def test_c61_cluster_errors_are_failures_and_lead_nowhere_else(reply: bytes) -> 
 
 
 @pytest.mark.case("C61")
-def test_c61_says_that_this_is_cluster_mode() -> None:
+def test_says_that_this_is_cluster_mode() -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -183,7 +183,7 @@ def test_c61_says_that_this_is_cluster_mode() -> None:
 
 @pytest.mark.case("C45")
 @pytest.mark.parametrize("part", [b"", b"+O", b"+OK\r", b"$", b"$-"])
-def test_c45_half_a_reply_is_forgotten_with_its_connection(part: bytes) -> None:
+def test_half_a_reply_is_forgotten_with_its_connection(part: bytes) -> None:
     engine = ready_engine()
     round = set_round(1, ttl_ms=1000)
     engine.start(round, T0)
@@ -202,7 +202,7 @@ def test_c45_half_a_reply_is_forgotten_with_its_connection(part: bytes) -> None:
 
 
 @pytest.mark.case("C15")
-def test_c15_a_set_is_never_sent_twice() -> None:
+def test_a_set_is_never_sent_twice() -> None:
     engine = ready_engine()
     round = set_round(1, b"k", b"first")
     engine.start(round, T0)
@@ -350,7 +350,7 @@ def test_a_clean_up_that_a_busy_master_refused_is_sent_again(word: bytes) -> Non
 
 
 @pytest.mark.case("C52")
-def test_c52_a_release_that_a_busy_master_refused_is_asked_again_in_its_round() -> None:
+def test_a_release_that_a_busy_master_refused_is_asked_again_in_its_round() -> None:
     engine = ready_engine()
     round = one_round(RELEASE)
     engine.start(round, T0)
@@ -365,7 +365,7 @@ def test_c52_a_release_that_a_busy_master_refused_is_asked_again_in_its_round() 
 
 
 @pytest.mark.case("C43")
-def test_c43_an_idle_connection_that_was_closed_is_no_trouble() -> None:
+def test_an_idle_connection_that_was_closed_is_no_trouble() -> None:
     engine = ready_engine()
     engine.start(set_round(1), T0)
     receive(engine, 0, OK, T0)
@@ -472,7 +472,7 @@ def _refusals(engine: Engine, now: int) -> None:
 @pytest.mark.parametrize("collector", [True, False])
 @pytest.mark.parametrize("fail", [_errors, _half_replies, _refusals])
 @pytest.mark.parametrize("count", [3000, pytest.param(50_000, marks=pytest.mark.slow)])
-def test_c155_failures_leave_no_object(
+def test_failures_leave_no_object(
     fail: Callable[[Engine, int], None], collector: bool, count: int
 ) -> None:
     """Also no cycle, which only the collector would find. (`_errors` are four replies each.)"""

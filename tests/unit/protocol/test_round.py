@@ -307,7 +307,7 @@ def test_rounds_are_neither_pickled_nor_copied() -> None:
 
 
 @pytest.mark.case("C163")
-def test_c163_outcomes_say_what_each_master_did_and_when() -> None:
+def test_outcomes_say_what_each_master_did_and_when() -> None:
     engine = ready_engine(5)
     round = set_round(5)
     engine.start(round, T0)

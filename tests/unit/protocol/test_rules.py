@@ -107,7 +107,7 @@ def test_verdicts_by_brute_force(rules: Any, name: str, n: int) -> None:
 @pytest.mark.case("C02")
 @pytest.mark.parametrize("n", range(1, 8))
 @both
-def test_c02_acquired_with_half_and_one(rules: Any, n: int) -> None:
+def test_acquire_needs_a_majority(rules: Any, n: int) -> None:
     for k in range(n + 1):
         expected = YES if k >= n // 2 + 1 else NO
         assert rules.acquire_verdict(k, n - k, 0, n) == expected
@@ -119,14 +119,14 @@ def test_c02_acquired_with_half_and_one(rules: Any, n: int) -> None:
     ("n", "up", "expected"), [(2, 1, NO_QUORUM), (4, 2, NO_QUORUM), (4, 3, YES), (5, 2, NO_QUORUM)]
 )
 @both
-def test_c03_quorum_counts_the_configured(rules: Any, n: int, up: int, expected: int) -> None:
+def test_quorum_counts_the_configured(rules: Any, n: int, up: int, expected: int) -> None:
     assert rules.acquire_verdict(up, 0, 0, n) == expected
     assert rules.holder_verdict(up, 0, 0, n) == expected
 
 
 @pytest.mark.case("C37")
 @both
-def test_c37_contention_is_not_an_outage(rules: Any) -> None:
+def test_contention_is_not_an_outage(rules: Any) -> None:
     assert rules.acquire_verdict(1, 0, 0, 3) == NO_QUORUM  # two are down
     assert rules.acquire_verdict(0, 3, 0, 3) == NO
     assert rules.acquire_verdict(1, 1, 0, 3) == NO  # one is down, one is held, one grants
@@ -180,7 +180,7 @@ def test_drift_is_rounded_up_by_example(rules: Any, ttl_ns: int, factor: float, 
 
 @pytest.mark.case("C04")
 @both
-def test_c04_drift_and_elapsed_are_taken_off_once(rules: Any) -> None:
+def test_drift_and_elapsed_are_taken_off_once(rules: Any) -> None:
     for ttl_ms, elapsed_ms, most_ms in ((10_000, 300, 9598), (100, 20, 77)):
         start = 123_456_789
         ttl = ttl_ms * MS
@@ -199,7 +199,7 @@ def test_a_quorum_of_bits(rules: Any) -> None:
 @pytest.mark.case("C35")
 @pytest.mark.parametrize("ttl_ms", [2**31 - 1, 2**31, 2**32, 30 * DAY_MS, 365 * DAY_MS, 2**42])
 @both
-def test_c35_long_ttls_do_not_overflow(rules: Any, ttl_ms: int) -> None:
+def test_long_ttls_do_not_overflow(rules: Any, ttl_ms: int) -> None:
     ttl = ttl_ms * MS
     start = 100 * 365 * DAY_MS * MS  # a machine that is up for a century
     drift = rules.drift_ns(ttl, 0.01)

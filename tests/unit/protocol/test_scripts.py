@@ -24,7 +24,7 @@ def test_the_hash_is_the_sha1_of_the_text(script: scripts.Script) -> None:
 
 
 @pytest.mark.case("C157")
-def test_c157_texts_are_constants() -> None:
+def test_texts_are_constants() -> None:
     """Pinned, so that a change is meant: every text stays in the masters' caches for ever."""
     assert {name: script.sha.decode() for name, script in ALL.items()} == {
         "release": "aad28a30ccb478a1df0cde236b27c050657ab765",
@@ -65,7 +65,7 @@ def test_c157_texts_are_constants() -> None:
 
 @pytest.mark.case("C58")
 @each_plain
-def test_c58_only_keys_1_is_touched(script: scripts.Script) -> None:
+def test_only_keys_1_is_touched(script: scripts.Script) -> None:
     text = script.text.decode("ascii")
     calls = re.findall(r"redis\.p?call\((.*?)\)", text)
     assert calls
@@ -77,7 +77,7 @@ def test_c58_only_keys_1_is_touched(script: scripts.Script) -> None:
 
 @pytest.mark.case("C81")
 @each_plain
-def test_c81_the_comparison_is_done_on_the_server(script: scripts.Script) -> None:
+def test_the_comparison_is_done_on_the_server(script: scripts.Script) -> None:
     lines = script.text.decode("ascii").replace(scripts.PUBLISH, "").split("\n")
     returned = {
         line.rpartition("return ")[2].removesuffix(" end") for line in lines if "return" in line

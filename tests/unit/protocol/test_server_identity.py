@@ -129,7 +129,7 @@ def test_info_is_optional(reply: bytes) -> None:
         b"$ 3\r\nabc\r\n",
     ],
 )
-def test_c77_other_answers_to_info(reply: bytes) -> None:
+def test_other_answers_to_info(reply: bytes) -> None:
     for parts in ([reply], [bytes([byte]) for byte in reply]):
         engine = make_engine()
         master = greeted(engine)
@@ -163,7 +163,7 @@ def test_more_than_the_answer_to_info(more: bytes) -> None:
         b"$60000\r\n",
     ],
 )
-def test_c80_endless_answer_to_info_is_bounded(start: bytes) -> None:
+def test_endless_answer_to_info_is_bounded(start: bytes) -> None:
     engine = make_engine()
     master = greeted(engine)
     receive(engine, 0, start, T0)
@@ -176,7 +176,7 @@ def test_c80_endless_answer_to_info_is_bounded(start: bytes) -> None:
 
 
 @pytest.mark.case("C28")
-def test_c28_one_server_under_two_addresses_never_votes_twice() -> None:
+def test_one_server_under_two_addresses_never_votes_twice() -> None:
     engine = make_engine(3)
     connected(engine, 0, run_id="same")
     alias = connected(engine, 1, run_id="same")
@@ -193,7 +193,7 @@ def test_c28_one_server_under_two_addresses_never_votes_twice() -> None:
 
 
 @pytest.mark.case("C28")
-def test_c28_an_alias_that_becomes_ready_in_a_round_is_not_asked() -> None:
+def test_an_alias_that_becomes_ready_in_a_round_is_not_asked() -> None:
     engine = make_engine(3)
     connected(engine, 0, run_id="same")
     connected(engine, 2, run_id="other")
@@ -211,7 +211,7 @@ def test_c28_an_alias_that_becomes_ready_in_a_round_is_not_asked() -> None:
 
 
 @pytest.mark.case("C28")
-def test_c28_of_two_that_become_ready_together_the_first_one_stays() -> None:
+def test_of_two_that_become_ready_together_the_first_one_stays() -> None:
     engine = make_engine(3)
     for i in (0, 1):
         greeted(engine, i)
@@ -223,7 +223,7 @@ def test_c28_of_two_that_become_ready_together_the_first_one_stays() -> None:
 
 
 @pytest.mark.case("C28")
-def test_c28_an_alias_is_not_hammered() -> None:
+def test_an_alias_is_not_hammered() -> None:
     engine = make_engine(2)
     connected(engine, 0, run_id="same")
     now, pauses = T0, []
@@ -236,7 +236,7 @@ def test_c28_an_alias_is_not_hammered() -> None:
 
 
 @pytest.mark.case("C28")
-def test_c28_two_databases_of_one_server_are_worth_one_warning() -> None:
+def test_two_databases_of_one_server_are_worth_one_warning() -> None:
     engine = make_engine(masters=["redis://127.0.0.1:7001/0", "redis://127.0.0.1:7001/1"])
     now = T0
     for _ in range(3):
@@ -392,7 +392,7 @@ def silent(engine: Engine) -> None:
 
 
 @pytest.mark.case("C42")
-def test_c42_a_second_connection_is_tried_beside_a_silent_one() -> None:
+def test_a_second_connection_is_tried_beside_a_silent_one() -> None:
     engine = ready_engine(3)
     assert due(engine, T0) == due(engine, T0, spare=True) == 0
     silent(engine)
@@ -413,7 +413,7 @@ def test_c42_a_second_connection_is_tried_beside_a_silent_one() -> None:
 
 
 @pytest.mark.case("C42")
-def test_c42_a_second_connection_that_fails_backs_off_and_disturbs_nobody() -> None:
+def test_a_second_connection_that_fails_backs_off_and_disturbs_nobody() -> None:
     engine = ready_engine(3)
     silent(engine)
     round = set_round(3)

@@ -140,7 +140,7 @@ def test_a_round_over_tls(engine_of: Any, certs: Certs, version: Any, cut: Any) 
 
 
 @pytest.mark.case("C92")
-def test_c92_replies_in_one_record_and_one_in_many(engine_of: Any, certs: Certs) -> None:
+def test_replies_in_one_record_and_one_in_many(engine_of: Any, certs: Certs) -> None:
     engine, server = engine_of(), Server(certs.server_context())
     greet(engine, server)
     first, second = acquire(engine), acquire(engine)
@@ -160,7 +160,7 @@ def test_c92_replies_in_one_record_and_one_in_many(engine_of: Any, certs: Certs)
 
 
 @pytest.mark.case("C92")
-def test_c92_a_ticket_right_before_the_reply(engine_of: Any, certs: Certs) -> None:
+def test_a_ticket_right_before_the_reply(engine_of: Any, certs: Certs) -> None:
     context = certs.server_context(version=ssl.TLSVersion.TLSv1_3, tickets=2)
     engine, server = engine_of(), Server(context)
     # The tickets are written when the server has the client's last word; they go out only with
@@ -184,7 +184,7 @@ def test_c92_a_ticket_right_before_the_reply(engine_of: Any, certs: Certs) -> No
         ({"ssl_check_hostname": True}, False),
     ],
 )
-def test_c64_a_certificate_for_another_host(
+def test_a_certificate_for_another_host(
     engine_of: Any, certs: Certs, keywords: Any, accepted: bool
 ) -> None:
     engine = engine_of(**keywords)
@@ -201,7 +201,7 @@ def test_c64_a_certificate_for_another_host(
 
 
 @pytest.mark.case("C64")
-def test_c64_a_certificate_of_unknown_origin(engine_of: Any, certs: Certs) -> None:
+def test_a_certificate_of_unknown_origin(engine_of: Any, certs: Certs) -> None:
     engine = engine_of(ssl_ca_certs=None)
     meet(engine, Server(certs.server_context()))
     assert engine.topology.nodes[0].health.outcome == "CONFIG"
@@ -226,7 +226,7 @@ def test_a_server_that_wants_a_certificate(engine_of: Any, certs: Certs) -> None
 
 @pytest.mark.case("C63")
 @pytest.mark.parametrize("answer", [b"-ERR unknown command\r\n", b"HTTP/1.1 400 Bad Request\r\n"])
-def test_c63_a_port_that_speaks_no_tls(engine_of: Any, answer: bytes) -> None:
+def test_a_port_that_speaks_no_tls(engine_of: Any, answer: bytes) -> None:
     engine = engine_of()
     begin_dial(engine, 0, T0)
     opened(engine, 0, T0)
@@ -238,7 +238,7 @@ def test_c63_a_port_that_speaks_no_tls(engine_of: Any, answer: bytes) -> None:
 
 
 @pytest.mark.case("C63")
-def test_c63_a_port_that_is_silent(engine_of: Any) -> None:
+def test_a_port_that_is_silent(engine_of: Any) -> None:
     engine = engine_of()
     begin_dial(engine, 0, T0)
     opened(engine, 0, T0)

@@ -88,7 +88,7 @@ def test_numbers(ttl_ms: int) -> None:
 
 @pytest.mark.case("C119")
 @hostile
-def test_c119_a_name_is_its_exact_bytes(name: bytes) -> None:
+def test_a_name_is_its_exact_bytes(name: bytes) -> None:
     assert wire.build_set(name, TOKEN, 1) == resp("SET", name, TOKEN, "NX", "PX", 1)
     for full in (False, True):
         words = commands(wire.build_script(scripts.RELEASE, full, name, TOKEN))
@@ -96,7 +96,7 @@ def test_c119_a_name_is_its_exact_bytes(name: bytes) -> None:
 
 
 @pytest.mark.case("C119")
-def test_c119_names_that_differ_behind_a_nul_stay_two() -> None:
+def test_names_that_differ_behind_a_nul_stay_two() -> None:
     assert wire.build_set(b"a\0b", TOKEN, 1) != wire.build_set(b"a\0c", TOKEN, 1)
 
 
@@ -185,12 +185,12 @@ def test_error_kind(text: str, kind: str) -> None:
         ("OOM S3cr3t!", "OOM in words that are not shown: they may repeat what was sent"),
     ],
 )
-def test_c178_only_known_words_are_told(text: str, told: str) -> None:
+def test_only_known_words_are_told(text: str, told: str) -> None:
     assert wire.error_text(wire.error_kind(text), text) == told
 
 
 @pytest.mark.case("C49")
-def test_c49_error_wrapped_by_the_script_engine() -> None:
+def test_error_wrapped_by_the_script_engine() -> None:
     text = (  # redis 6, from `redis.call('del', ...)` on a replica
         "ERR Error running script (call to f_cd4d41cc936df6deb6be1aaa7979150b317b0b9e): "
         "@user_script:2: @user_script: 2: -READONLY You can't write against a read only replica."
