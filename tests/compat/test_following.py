@@ -306,3 +306,29 @@ def test_a_subclass_with_its_own_auto_renewal_gets_no_native_one(server):
         lock = Watched(client, "res", 0.3)
         assert lock.acquire()
         eventually(lambda: not lock.locked())
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("n", [1, 3])
+def test_direct_renewal_outlasts_its_deadline_only_on_one_server(masters, caplog, n):
+    class Failing:
+        is_down = False
+
+        async def execute_command(self, *args, **options):
+            if self.is_down:
+                raise redis.ConnectionError
+            return await super().execute_command(*args, **options)
+
+    with scene_of(dropins.Aioredlock) as scene:
+        subject = scene.subject(
+            *[scene.client(each, Failing) for each in masters[:n]], seconds=None
+        )
+        subject.lock.internal_lock_timeout = 0.5
+        assert subject.acquire()
+        for master in masters[:n]:
+            assert master.command("PEXPIRE", "res", HOUR)
+        Failing.is_down = True
+        eventually(lambda: not subject.held.valid)
+        Failing.is_down = False
+        eventually(lambda: subject.held.valid or "was lost" in caplog.text)
+        assert subject.held.valid == (n == 1)

@@ -231,7 +231,7 @@ class AsyncDirect(Direct):
 
         def may_go_on() -> bool:
             # Of several servers, one may have got the key after a rival had the lock in between.
-            return grant.held or len(self._clients) == 1
+            return grant.held or len(self.servers) == 1
 
         async def renew() -> None:
             while may_go_on():
