@@ -79,6 +79,7 @@ cdef class ThreadRunner:
     cdef GilPolicy gil
     cdef bint greenlet_flushes      # a greenlet is about to send what all have queued
     # left to the owner of the client's lock
+    cdef int waiting_threads        # in the wait of `run`, or about to get the GIL after it
     cdef list unstarted
     cdef bint run_wanted
 

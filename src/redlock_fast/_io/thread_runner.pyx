@@ -44,7 +44,7 @@ include "greenlet_waiters.pxi"
 include "any_round.pxi"
 
 
-cdef bint _leaves_write(ThreadRunner runner) except -1:
+cdef bint _leaves_write(ThreadRunner runner) noexcept:
     """With TLS: is the output left to a thread whose round has ended, and which is about to run?
 
     Each call of `ssl` switches threads, so one call for many commands saves CPU time. The last of
@@ -52,7 +52,7 @@ cdef bint _leaves_write(ThreadRunner runner) except -1:
     """
     cdef Engine engine = runner.engine
     cdef Link* link = engine.open.after
-    cdef int returning = engine.active_rounds
+    cdef int returning = runner.waiting_threads
     if not engine.encrypted or engine.has_deferred or runner.closed:
         return False
     if clock_ns() - engine.unsent_ns >= GATHER_NS:
@@ -60,7 +60,7 @@ cdef bint _leaves_write(ThreadRunner runner) except -1:
     while link != &engine.open:
         returning -= 1
         link = link.after
-    return returning > 0 and gevent_support() is None       # greenlets gather by themselves
+    return returning > 0
 
 
 @cython.final
@@ -116,7 +116,9 @@ cdef class ThreadRunner:
             while not round.ended:
                 w = <Waiter*> round.waiter
                 if hub is None:
+                    self.waiting_threads += 1
                     wait_by_policy(&self.gil, self.waiters, w, now + self.tick_ns, may_keep)
+                    self.waiting_threads -= 1
                     may_keep = False
                 else:
                     self._wait_in_greenlet(w, now + self.tick_ns, hub)
