@@ -176,7 +176,7 @@ cdef class Engine:
                 if readiness == SOON and not round.closed >> i & 1:
                     soon |= <uint32_t> 1 << i
                     view_ns = max(view_ns, (<Master> self.topology.master_at[i]).view_ns())
-        self.lingered &= unready
+        self.lingered &= unready | self.topology.sharded    # whose readiness depends on the key
         if not unready or round.ended:
             return False
         ready = ((<uint64_t> 1 << self.n) - 1) & ~unready
