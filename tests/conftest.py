@@ -124,7 +124,7 @@ def make_client(
 
     Takes masters, fakes, proxies, and what `Redlock` takes. Settings have their defaults, except
     for `retries=0`. The client has tried to connect, unless `warm=False`: a cold one may be granted
-    its first lock by a quorum before the other connections are there, so the others never get it.
+    its first lock by a quorum before the other connections are there, so those get it only later.
     (The fixture needs the other ones so that clients are closed before servers.)
     """
     with ExitStack() as stack:

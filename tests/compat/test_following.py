@@ -16,7 +16,7 @@ from support.helpers import HOUR, calls_of, eventually, refresh_stats
 
 from redlock_fast import ClosedError
 from redlock_fast.compat import path_of, redis_lock, redlock_py
-from redlock_fast.compat._shared import fast, pools, retries
+from redlock_fast.compat._shared import fast, kept, pools, retries
 from redlock_fast.compat._shared.redis_lock_base import BaseLock
 
 pytestmark = pytest.mark.extra
@@ -144,14 +144,17 @@ def test_renewal_outlasts_an_outage_and_shortens_no_key(server, proxy, caplog, m
         assert not server.command("EXISTS", kind.key)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("kind", RENEWED)
 def test_renewal_ends_when_the_server_lacks_the_key(server, proxy, caplog, monkeypatch, kind):
     with scene_of(kind) as scene:
+        others = set(kept._kept)
         renewed(scene, scene.client(proxy), monkeypatch)
         cut(proxy)
         eventually(lambda: not server.keys())
         proxy.heal()
         eventually(lambda: "was lost" in caplog.text)
+        eventually(lambda: set(kept._kept) <= others)  # or its client would outlast the loop
         assert not server.keys()
 
 
@@ -297,6 +300,7 @@ def test_a_thread_that_assigns_the_same_lock_key_leaves_the_lock_to_its_holder(s
         assert not server.keys()
 
 
+@pytest.mark.timing
 def test_a_subclass_with_its_own_auto_renewal_gets_no_native_one(server):
     class Watched(redis_lock.Lock):
         def _auto_renewal(self):

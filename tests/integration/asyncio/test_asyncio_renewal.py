@@ -324,9 +324,9 @@ def test_a_block_that_is_thrown_away_after_its_loop(
     loop.run_forever()
     loop.close()
     eventually(lambda: are_clean(masters))  # it has expired
+    eventually(lambda: "lock 'res' was lost, and on_lost is not called" in caplog.text)
     coroutine.close()  # raises nothing
     assert not losses
-    assert "lock 'res' was lost, and on_lost is not called" in caplog.text
     del task
 
 

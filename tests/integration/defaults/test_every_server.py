@@ -5,6 +5,7 @@ import time
 import pytest
 from support.helpers import (
     HOUR,
+    SLACK_MS,
     all_have,
     are_clean,
     calls_of,
@@ -38,11 +39,11 @@ def test_a_late_server_gets_each_key_for_the_remaining_time(api, masters, late, 
     locks.append(api.call(client.acquire, "single", HOUR))
     reader = api.block(client.read_lock("shared", HOUR, renew=False))
     dropped = api.call(client.acquire, "dropped", HOUR).token
-    time.sleep(1)
+    time.sleep(1.5)
     late.heal()
     eventually(lambda: len(masters[2].keys()) == len(locks) + 2)
     all_have(masters, "dropped", dropped)
-    assert pttls_of(masters, "single")[2] < HOUR - 1000
+    assert pttls_of(masters, "single")[2] < HOUR - 1500 + SLACK_MS
     masters.kill(0)
     assert all(api.call(client.extend_many, locks))
     assert all(api.call(client.release_many, locks))

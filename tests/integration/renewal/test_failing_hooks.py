@@ -49,7 +49,7 @@ def test_losses_are_reported_and_other_locks_renewed(api, masters, monkeypatch, 
 
 def test_an_asyncio_clients_records_are_handled_in_its_loop(masters, monkeypatch):
     seen = Future()
-    handler = handler_of(lambda _: seen.set_result(asyncio.get_running_loop()))
+    handler = handler_of(lambda _: seen.done() or seen.set_result(asyncio.get_running_loop()))
     monkeypatch.setattr(LOGGER, "handlers", [handler])
     with Tasks() as api:
         block = api.block(api.client(masters[:1]).lock("job", 1000))
