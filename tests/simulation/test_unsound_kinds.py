@@ -7,8 +7,8 @@ from support.world import NIL
 
 from redlock_fast._locking.kinds import group, semaphore
 from redlock_fast._locking.request import READER
-from simulation import run
-from simulation.scenarios.kinds import LIMIT, PERMITS, Kinds
+from simulation import faults, run
+from simulation.scenarios.kinds import LIMIT, PERMITS, Kinds, lock_all, write_lock
 from simulation.server import Server
 
 pytestmark = pytest.mark.extra
@@ -19,8 +19,15 @@ def _quiet(caplog):
     caplog.set_level(logging.CRITICAL, "redlock_fast")
 
 
-def is_found(*symptoms):
-    failures = (run.failure(Kinds, seed, n=3) for seed in range(200))
+class WaitingGroups(Kinds):
+    """Groups wait with short locks, while their process or a server stops."""
+
+    actions = {lock_all: 6, write_lock: 4} | dict.fromkeys([faults.stop, faults.hang], 2)
+    ttls_ms = (300,)
+
+
+def is_found(*symptoms, scenario=Kinds):
+    failures = (run.failure(scenario, seed, n=3) for seed in range(200))
     return any(symptom in why for why in failures for symptom in symptoms)
 
 
@@ -51,5 +58,6 @@ def test_a_refused_group_keeps_what_it_got(monkeypatch):
 
 
 def test_a_group_is_granted_though_a_lock_was_lost_during_the_wait(monkeypatch):
+    assert not run.failure(WaitingGroups, 0, n=3)
     monkeypatch.setattr(group._Acquisition, "_first_lost", lambda _: None)
-    assert is_found("held in part")
+    assert is_found("held in part", scenario=WaitingGroups)
