@@ -28,7 +28,7 @@ import atheris
 ROOT = Path(__file__).resolve().parents[3]
 FOLDER = ROOT / "build" / "fuzz"
 CORE = ROOT / "build" / "cython" / "src" / "redlock_fast" / "_protocol"  # as `make setup` leaves it
-ENGINE = ["wire", "round", "lease", "connection", "node", "topology", "engine"]
+ENGINE = ["wire", "round", "renewal_handle", "connection", "node", "topology", "engine"]
 GCC = ["gcc", "-O1", "-g", "-fPIC", "-shared", "-pthread", f"-I{sysconfig.get_path('include')}"]
 GCC += [f"-I{ROOT}/src/redlock_fast/_platform/include"]
 CHECKS = ["-fsanitize=address,undefined", "-fsanitize-coverage=trace-pc", "-fno-omit-frame-pointer"]
