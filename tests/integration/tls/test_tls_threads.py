@@ -6,15 +6,18 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.helpers import HOUR, eventually, pair, state_of
+from support.helpers import HOUR, eventually, keys_of, pair, pttls_of, state_of
 
 from redlock_fast import Redlock
 
 NO_TICK_NS = 10**12
+MANY = 24  # with more than eight rounds, a thread may leave its write to another
 
 
-@pytest.mark.parametrize(("encrypted", "hung"), [(1, False), (3, False), (3, True)])
-def test_no_wake_up_is_lost(make_tls_front, masters, make_client, encrypted, hung):
+@pytest.mark.parametrize(
+    ("encrypted", "hung", "threads"), [(1, False, 8), (3, False, 8), (3, True, 8), (1, False, MANY)]
+)
+def test_no_wake_up_is_lost(make_tls_front, masters, make_client, encrypted, hung, threads):
     """With the tick and the timeouts out of reach, only replies can end a wait."""
     fronts = [make_tls_front(masters[i]) for i in range(encrypted)]
     client = make_client([*fronts, *list(masters)[encrypted:]], master_timeout=600_000)
@@ -26,14 +29,36 @@ def test_no_wake_up_is_lost(make_tls_front, masters, make_client, encrypted, hun
         for _ in range(20):
             assert client.acquire(f"res {i}", HOUR, wait=0).release()
 
-    with ThreadPoolExecutor(8) as pool:
-        calls = [pool.submit(work, i) for i in range(8)]
+    with ThreadPoolExecutor(threads) as pool:
+        calls = [pool.submit(work, i) for i in range(threads)]
         try:
             for call in calls:
                 call.result(20)
         finally:
             fronts[0].heal()
             client.close()
+
+
+def test_all_commands_of_many_threads_reach_the_server(make_tls_front, masters, make_client):
+    """The threads stop together, so no later call sends what the last ones have left."""
+    server = [masters[0]]
+    client = make_client([make_tls_front(masters[0])])
+    names = [f"res {i}" for i in range(MANY)]
+
+    def acquire_and_extend(name):
+        lock = client.acquire(name, HOUR, wait=0)
+        lock.extend(2 * HOUR)
+        return lock
+
+    def check_and_release(name, lock):
+        return client.locked(name) and lock.release()
+
+    with ThreadPoolExecutor(MANY) as pool:
+        for _ in range(5):
+            locks = list(pool.map(acquire_and_extend, names))
+            assert all(pttls_of(server, name)[0] > HOUR for name in names)
+            assert all(pool.map(check_and_release, names, locks))
+            eventually(lambda: keys_of(server) == [[]])
 
 
 def test_the_gil_is_released_when_encrypted_replies_are_late(make_tls_front, masters, make_client):

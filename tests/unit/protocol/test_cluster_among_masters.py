@@ -1,0 +1,85 @@
+"""How long rounds wait for a Cluster that is one of several masters (rule 6)."""
+
+import socket
+
+from support.world import (
+    MS,
+    OK,
+    READY,
+    T0,
+    YES,
+    begin_dial,
+    connect,
+    info,
+    make_engine,
+    opened,
+    receive,
+    set_round,
+    take,
+    verbs,
+)
+
+from redlock_fast._protocol.dial import LookupResult
+from redlock_fast._protocol.timeouts import Timeouts
+
+MASTERS = ["redis://127.0.0.1:7001", "redis://127.0.0.1:7002", "redis+cluster://127.0.0.1:7003"]
+SLOTS = (0, 8191, ("127.0.0.1", 7003)), (8192, 16383, ("127.0.0.1", 7004))
+TABLE = b"*2\r\n" + b"".join(
+    b"*3\r\n:%d\r\n:%d\r\n*3\r\n$9\r\n127.0.0.1\r\n:%d\r\n$4\r\n%d\r\n" % (first, last, port, port)
+    for first, last, (_, port) in SLOTS
+)
+# Nodes 0 and 1 are the single servers. These keys belong to the shards, nodes 2 and 3.
+ON_2, ON_3 = b"b", b"a"
+
+
+def look_up(request):
+    result = LookupResult()
+    result.places, result.slots = ((socket.AF_INET, SLOTS[0][2]),), SLOTS
+    result.members, result.hostnames, result.done = frozenset([b"7003", b"7004"]), {}, True
+    return result
+
+
+def connect_shard(engine, i, now):
+    begin_dial(engine, i, now)
+    opened(engine, i, now)
+    for reply in b":7\r\n", info(f"run {i}", redis_mode="cluster"), TABLE:
+        take(engine, i)
+        receive(engine, i, reply, now)
+    assert engine.topology.nodes[i].state == READY
+
+
+def engine_without_node_3():
+    engine = make_engine(masters=MASTERS, timeouts=Timeouts.adaptive())
+    engine.topology.resolve, engine.warming = look_up, True
+    for i in (0, 1):
+        connect(engine, i)
+    connect_shard(engine, 2, T0)
+    begin_dial(engine, 3, T0)
+    return engine
+
+
+def grant(engine, round, now):
+    """Reply OK to the SETs that are queued. Returns the nodes that had one."""
+    asked = [i for i in range(4) if verbs(take(engine, i)) == ["SET"]]
+    for i in asked:
+        receive(engine, i, OK, now)
+    if round.ended:
+        assert round.verdict() == YES
+        engine.finish(round)
+    return asked
+
+
+def test_a_hung_shard_delays_only_its_first_lock():
+    """Although the Cluster is ready in between, for the locks of another shard."""
+    engine = engine_without_node_3()
+    first = set_round(3, ON_3)
+    engine.start(first, T0)
+    assert grant(engine, first, T0) == []
+    now = T0 + 50 * MS
+    engine.tick(now)
+    assert grant(engine, first, now) == [0, 1]
+    for key, nodes in [(ON_2, [0, 1, 2]), (ON_3, [0, 1])] * 2:
+        round = set_round(3, key)
+        engine.start(round, now)
+        assert grant(engine, round, now) == nodes
+        assert round.ended
