@@ -181,6 +181,7 @@ cdef class Engine:
             return False
         ready = ((<uint64_t> 1 << self.n) - 1) & ~unready
         if not is_quorum(ready, self.n):
+            self.lingered &= ~self.topology.sharded     # the client connects anew
             return is_quorum(ready | soon, self.n)
         if view_ns:
             return self._awaits_view(round, view_ns, now)

@@ -11,6 +11,7 @@ from support.world import (
     begin_dial,
     connect,
     info,
+    lose,
     make_engine,
     opened,
     receive,
@@ -83,3 +84,21 @@ def test_a_hung_shard_delays_only_its_first_lock():
         engine.start(round, now)
         assert grant(engine, round, now) == nodes
         assert round.ended
+
+
+def test_a_shard_is_waited_for_again_after_all_connections_were_closed():
+    engine = engine_without_node_3()
+    first = set_round(3, ON_3)
+    engine.start(first, T0)
+    connect_shard(engine, 3, T0)
+    assert grant(engine, first, T0) == [0, 1, 3]
+    now = T0 + 300_000 * MS
+    for i in range(4):
+        lose(engine, i, "closed", "idle", now)
+    second = set_round(3, ON_3)
+    engine.start(second, now)
+    for i in (0, 1):
+        connect(engine, i, now + 10 * MS)
+    assert grant(engine, second, now + 11 * MS) == []
+    connect_shard(engine, 3, now + 13 * MS)
+    assert grant(engine, second, now + 14 * MS) == [0, 1, 3]
