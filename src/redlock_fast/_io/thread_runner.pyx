@@ -11,6 +11,8 @@ Signal handlers run between waits, when their thread has no lock and is not the 
 run inside `ssl`, with the client's lock held; calls of the client are then refused.
 """
 
+import sys
+
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from libc.stdlib cimport free
@@ -38,13 +40,15 @@ cdef int64_t GATHER_NS = 500_000
 cdef enum:
     FEW_ROUNDS = 8
 
+cdef object is_finalizing = sys.is_finalizing     # outlives the module's dictionary
+
 include "waiters.pxi"
 include "gil_policy.pxi"
 include "greenlet_waiters.pxi"
 include "any_round.pxi"
 
 
-cdef bint _leaves_write(ThreadRunner runner) noexcept:
+cdef bint _leaves_write(ThreadRunner runner) except -1:
     """With TLS: is the output left to a thread whose round has ended, and which is about to run?
 
     Each call of `ssl` switches threads, so one call for many commands saves CPU time. The last of
@@ -60,7 +64,7 @@ cdef bint _leaves_write(ThreadRunner runner) noexcept:
     while link != &engine.open:
         returning -= 1
         link = link.after
-    return returning > 0
+    return returning > 0 and not is_finalizing()    # daemon threads no longer return then
 
 
 @cython.final

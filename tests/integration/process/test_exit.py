@@ -255,6 +255,32 @@ sys.modules["extra"].holder = Holder()
         eventually(lambda: keys_of(masters) == [[b"rival"]] * 3)
 
 
+def test_a_finalizer_leaves_no_tls_write_to_dead_threads(masters, make_tls_front):
+    """The daemon threads die in their wait. No tick or timeout can send a write that is left."""
+    body = f"""
+client = Redlock(urls, master_timeout=600_000)
+client._driver.io.tick_ns = 10**12
+
+class Holder:
+    def __del__(self, kill=os.kill, resume=int(signal.SIGCONT), sleep=time.sleep):
+        kill({masters[0].pid}, resume)
+        sleep(0.1)
+        for lock in self.locks:
+            lock.release()
+
+sys.modules["extra"] = type(sys)("extra")
+sys.modules["extra"].holder = Holder()
+sys.modules["extra"].holder.locks = [client.acquire(name, 60_000) for name in "abc"]
+os.kill({masters[0].pid}, signal.SIGSTOP)
+daemons(16, lambda i: client.locked(str(i)))
+"""
+    try:
+        _ends(body, make_tls_front(masters[0]).url)
+    finally:
+        os.kill(masters[0].pid, signal.SIGCONT)
+    assert are_clean(masters)
+
+
 def test_an_unclosed_asyncio_client_outlives_the_modules(masters):
     body = """
 import asyncio, redlock_fast.asyncio
