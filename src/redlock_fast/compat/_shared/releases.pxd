@@ -2,7 +2,7 @@ from redlock_fast._protocol.round cimport Round
 from redlock_fast.compat._shared.kept cimport forget
 from redlock_fast.compat._shared.native cimport client_of, is_open, release_round
 
-cdef int NO_QUORUM, YES
+cdef int NO_QUORUM, UNDECIDED, YES
 
 cdef int _verdict(Round round) except -1
 cpdef bint release_now(servers, held) except -1

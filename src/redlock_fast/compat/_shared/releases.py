@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import NO_QUORUM, YES, is_quorum
+from redlock_fast._protocol.rules import NO_QUORUM, UNDECIDED, YES, is_quorum
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.backend import Name
 from redlock_fast.compat._shared.kept import forget
@@ -97,7 +97,7 @@ def stop_background(held: object) -> None:
 
 
 def _verdict(round: Round | None) -> int:
-    return 0 if round is None else round.verdict(0)
+    return UNDECIDED if round is None else round.verdict(0)
 
 
 def _was_held(servers: Iterable[Any], held: native.Lock) -> Steps[bool]:
