@@ -117,6 +117,8 @@ class Comparison:
                 alike[outcome, name.partition("(")[0], worse[name]].append(name)
             else:
                 outcome = "work" if new[name] == "ok" else "work in neither"
+                if outcome != "work":
+                    alike[outcome, name.partition("(")[0], new[name]].append(name)
             self.counts["calls"][outcome] += 1
         for (outcome, _, failure), (name, *more) in alike.items():
             others = f", and {len(more)} with other arguments" if more else ""
