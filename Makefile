@@ -63,18 +63,18 @@ test-all: $(call has,test slow recipes) ## all tests, and the quick ones with sa
 
 tiers: tiers-virtual tiers-real ## a few seconds of simulate, spec, soak, fuzz and the mixed fleets
 
-# That the mutants' patches apply is a quick test.
+# That the mutants' patches apply is a quick test. The fuzzer has no wheel after CPython 3.13.
 tiers-virtual: setup
 	$(PY) tests/simulation/run.py --first 200 --steps 300000
 	$(PY) spec/run.py brief
-
-# This seed of the soak begins by killing two masters. The fuzzer has no wheel after CPython 3.13.
-tiers-real: setup
-	$(PY) tests/tools/soak/run.py --time 6 --seed 37
-	$(PY) -m pytest -q tests/compat/peers/mixed.py
 	if $(PY) -c 'import sys; sys.exit(sys.version_info >= (3, 14))'; then \
 	    $(MAKE) $(VENV)/has-fuzz && $(PY) tests/tools/fuzz/run.py 4 --brief; \
 	else echo 'fuzz: not run, it needs CPython 3.13 or earlier'; fi
+
+# This seed of the soak begins by killing two masters.
+tiers-real: setup
+	$(PY) tests/tools/soak/run.py --time 6 --seed 37
+	$(PY) -m pytest -q tests/compat/peers/mixed.py
 
 recipes: $(call has,test recipes) ## what docs/guides/recipes.md shows, with FastAPI, Flask, Celery and Django
 	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py \

@@ -194,7 +194,8 @@ PLATFORMS = {
 
 
 def main():
-    known = {**PLATFORMS, "portable-core": lambda: portable(*CORE_TESTS)}
+    parts = {"portable-build": build_portable, "portable-core": lambda: portable(*CORE_TESTS)}
+    known = PLATFORMS | parts
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("platforms", nargs="*", default=PLATFORMS, help=", ".join(known))
     names = parser.parse_args().platforms
