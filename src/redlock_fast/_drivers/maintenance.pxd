@@ -2,8 +2,12 @@
 
 from libc.stdint cimport int64_t
 
+from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.background cimport Daemon
 from redlock_fast._platform.threads cimport Semaphore
+
+cdef enum:
+    LATE_NS = 30_000_000        # see `pause_if_late`
 
 cdef class MaintenanceThread:
     cdef object __weakref__
@@ -14,11 +18,14 @@ cdef class MaintenanceThread:
     cdef bint ending            # it is to end,
     cdef bint halting           # ... and no other one to start
     cdef int64_t wake_ns        # when it wakes by itself; 0: it is awake
+    cdef int64_t stepped_ns     # when `maintain` took its last step
+    cdef int64_t starts         # how many threads there have been
 
     cpdef start(self)
     cpdef wake(self, int64_t due_ns)
     cpdef halt(self)
     cpdef join(self, object is_stuck=*)
+    cdef int64_t pause_if_late(self, Session session, int64_t now) except -1
     cdef gone(self)
     cdef int _sleep(self, int64_t pause_ns) except -1
     cdef _ring(self)

@@ -9,13 +9,15 @@ beside an event loop, so that locks are renewed while those are blocked.
 """
 
 import sys
+from functools import partial
 from weakref import ref
 
 from libc.stdint cimport int64_t
 
 from redlock_fast._platform.background cimport Daemon, has_ended, may_start
-from redlock_fast._platform.clock cimport clock_ns
+from redlock_fast._platform.clock cimport FOREVER, clock_ns, nap
 from redlock_fast._platform.forks cimport may_sleep, stay_awake
+from redlock_fast._platform.parking cimport gevent_support
 from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
 from redlock_fast._protocol.engine cimport is_stalled
 
@@ -24,13 +26,18 @@ from redlock_fast.errors import ClosedError
 
 # What it rests after an unexpected error.
 cdef int64_t REST_NS = 100_000_000
+# While the thread is late, an event loop or hub pauses this long in each such period.
+cdef int64_t PAUSE_NS = 500_000
+cdef int64_t PAUSE_PERIOD_NS = 5_000_000
+# A hub is not told when a renewal becomes due earlier, so it checks at least this often.
+cdef int64_t HUB_CHECK_NS = 100_000_000
 
 
 cdef class MaintenanceThread:
     """The background thread of one client.
 
     Args:
-        driver: has `run_maintenance`, and is held weakly.
+        driver: has `run_maintenance` and `pause_for_maintenance`, and is held weakly.
     """
 
     def __init__(self, driver):
@@ -52,6 +59,10 @@ cdef class MaintenanceThread:
         except RuntimeError as exc:     # no more threads
             log.warning("no background thread, so locks are not renewed, and deletions wait "
                         "for the next call: %s", exc)
+        self.starts += 1
+        green = gevent_support()
+        if green is not None:
+            green.spawn_in_main(partial(self._pause_hub, green.sleep, self.starts))
 
     cpdef wake(self, int64_t due_ns):
         """Something is to be done at that time."""
@@ -100,6 +111,38 @@ cdef class MaintenanceThread:
         driver = self.driver()
         if driver is not None:
             driver.at_exit()
+
+    cdef int64_t pause_if_late(self, Session session, int64_t now) except -1:
+        """In an event loop or hub: let the thread get the GIL if it is `LATE_NS` late.
+
+        A busy loop releases the GIL too briefly for the thread, and so often that CPython never
+        forces a switch. With TLS no native renewer steps in.
+
+        Returns:
+            When to call this again.
+        """
+        cdef int64_t due
+        if session is None or session.closed or not session.engine.encrypted:
+            return FOREVER
+        due = session.due_ns() if session.driver.maintenance_wait is None else self.stepped_ns
+        if now < due + LATE_NS:
+            return due + LATE_NS
+        if self.running:
+            with nogil:
+                nap(PAUSE_NS)
+        return now + (PAUSE_PERIOD_NS if self.running else LATE_NS)
+
+    def _pause_hub(self, sleep, int64_t start):
+        """In a greenlet: call `pause_if_late` for as long as the thread of that start runs."""
+        cdef int64_t now, left
+        while self.running and self.starts == start:
+            driver = self.driver()
+            if driver is None or not driver.engine.encrypted:
+                break
+            now = clock_ns()
+            left = driver.pause_for_maintenance(now) - now
+            driver = None   # so that the client can be freed meanwhile
+            sleep(max(min(left, HUB_CHECK_NS), PAUSE_PERIOD_NS) / 1e9, ref=False)
 
     cdef gone(self):
         """End the thread without joining it, because its driver is being freed."""

@@ -18,7 +18,6 @@ cdef class TaskDriver(Driver):
     cdef set waits              # what tasks wait for
     cdef object timer
     cdef int64_t timer_ns
-    cdef int64_t stepped_ns     # when `maintain` took its last step
 
     cpdef start_release(self, Session session, Hold hold, bint confirm)
     cpdef finish_release(self, Session session, Hold hold, future)

@@ -15,14 +15,14 @@ from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.weakref cimport PyWeakref_NewRef
 from libc.stdint cimport int64_t
 
-from redlock_fast._drivers.maintenance cimport MaintenanceThread
+from redlock_fast._drivers.maintenance cimport LATE_NS, MaintenanceThread
 from redlock_fast._io.subscriber cimport Subscriber
 from redlock_fast._io.asyncio_runner cimport AsyncioRunner, RoundFuture
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport AnyRound, Driver, Wait, advance
 from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
-from redlock_fast._platform.clock cimport FOREVER, clock_ns, nap
+from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.forks cimport process_now
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport Round
@@ -43,12 +43,6 @@ from redlock_fast.errors import ClosedError
 cdef int64_t TIMER_MOST_NS = 3_600_000_000_000
 # While a connection is being made, the maintenance thread reads the sockets this often.
 cdef int64_t LOOK_NS = 20_000_000
-# A busy loop releases the GIL too briefly for that thread, and so often that CPython never forces a
-# switch. With TLS no native renewer steps in, so once the thread is this late, the loop pauses for
-# it, in each such period.
-cdef int64_t LATE_NS = 30_000_000
-cdef int64_t PAUSE_NS = 500_000
-cdef int64_t PAUSE_PERIOD_NS = 5_000_000
 
 cdef object is_finalizing = sys.is_finalizing     # outlives the module's dictionary
 
@@ -292,7 +286,7 @@ cdef class TaskDriver(Driver):
         self.timer = None
         self.timer_ns = FOREVER
         self.subscriber.disconnect_if_idle()
-        due = min(self.subscriber.idle_ns, self._pause_for_maintenance(now))
+        due = min(self.subscriber.idle_ns, self.pause_for_maintenance(now))
         for wait in list(self.waits):
             if wait.until_ns <= now:
                 wait.notify()
@@ -302,19 +296,9 @@ cdef class TaskDriver(Driver):
 
     # -- the maintenance thread
 
-    def _pause_for_maintenance(self, int64_t now):
-        """In the loop: let the thread get the GIL if it is late. Returns when to check again."""
-        cdef Session session = self.session()
-        cdef int64_t due
-        if session is None or session.closed or not self.engine.encrypted:
-            return FOREVER
-        due = session.due_ns() if self.maintenance_wait is None else self.stepped_ns
-        if now < due + LATE_NS:
-            return due + LATE_NS
-        if self.maintenance.running:
-            with nogil:
-                nap(PAUSE_NS)
-        return now + (PAUSE_PERIOD_NS if self.maintenance.running else LATE_NS)
+    def pause_for_maintenance(self, int64_t now):
+        """See `MaintenanceThread.pause_if_late`."""
+        return self.maintenance.pause_if_late(self.session(), now)
 
     def run_maintenance(self):
         """Do what is due. Returns how long the thread may sleep, in ns; -1: it may end."""
@@ -340,7 +324,7 @@ cdef class TaskDriver(Driver):
         try:
             step = advance(plan, None, &ended)
             while not ended and not session.closed:
-                self.stepped_ns = clock_ns()
+                self.maintenance.stepped_ns = clock_ns()
                 if step is None:
                     self.io.catch_up()
                 else:

@@ -210,6 +210,7 @@ cdef class ThreadDriver(Driver):
         return now
 
     def _run_any(self, AnyRound step):
+        self.maintenance.stepped_ns = clock_ns()
         # `maintain` may run for as long as locks are renewed, so these cannot wait for its end.
         self._leave()
         self.subscriber.disconnect_if_idle()
@@ -289,6 +290,10 @@ cdef class ThreadDriver(Driver):
             self._quiet_ns = 0
             self.call_at(0)
             self.deleting = self.maintenance.running
+
+    def pause_for_maintenance(self, int64_t now):
+        """See `MaintenanceThread.pause_if_late`."""
+        return self.maintenance.pause_if_late(self.session(), now)
 
     def run_maintenance(self):
         """Do what is due. Returns how long the thread may sleep, in ns; -1: it may end."""
