@@ -183,13 +183,15 @@ coverage: setup ## line coverage of Python and Cython by the quick tests
 	{ python -m coverage run -m pytest; status=$$?; python -m coverage report && exit $$status; }
 
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
+UNSANITIZED := --deselect tests/integration/process/test_gevent.py \
+    --deselect tests/integration/testing/test_local_masters.py
 sanitize: setup ## the quick tests, except those of gevent, with AddressSanitizer and UBSan
 	$(FRESH_COPY)
 	export REDLOCK_SANITIZE=address,undefined && $(IN_COPY) && python setup.py -q build_ext --inplace && \
 	export LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 && \
 	export UBSAN_OPTIONS=halt_on_error=1 && \
-	python -m pytest $(SIDE_BY_SIDE) --deselect tests/integration/testing/test_local_masters.py \
-	    --deselect tests/integration/process/test_gevent.py
+	python -m pytest $(SIDE_BY_SIDE) $(UNSANITIZED) -m '$(SELECTED) and not timing' && \
+	python -m pytest -q $(UNSANITIZED) -m '$(SELECTED) and timing'
 
 STEPS := 10000000
 simulate: setup ## clients and masters in virtual time, with faults; STEPS=10000000

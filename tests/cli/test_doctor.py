@@ -399,6 +399,7 @@ def test_a_server_that_cannot_be_asked_is_named(
     assert (status, set(findings)) == (1, {"not-checked", "eviction-unknown"})
 
 
+@pytest.mark.timing
 def test_a_long_way_is_found(doctor: Doctor, good: LocalMasters, make_proxy: MakeProxy) -> None:
     proxy = make_proxy(good[0])
     proxy.down.delay_ms = 30

@@ -253,6 +253,7 @@ def test_interrupted_anywhere(
 
 
 @pytest.mark.case("C102")
+@pytest.mark.timing
 def test_interrupted_while_masters_are_slow(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, alarm: Alarm
 ) -> None:
