@@ -12,12 +12,13 @@ import sys
 from functools import partial
 from weakref import ref
 
+from cpython.pythread cimport PyThread_get_thread_ident
 from libc.stdint cimport int64_t
 
 from redlock_fast._platform.background cimport Daemon, has_ended, may_start
 from redlock_fast._platform.clock cimport FOREVER, clock_ns, nap
 from redlock_fast._platform.forks cimport may_sleep, stay_awake
-from redlock_fast._platform.parking cimport gevent_support
+from redlock_fast._platform.parking cimport gevent_support, main_hub
 from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
 from redlock_fast._protocol.engine cimport is_stalled
 
@@ -31,6 +32,20 @@ cdef int64_t PAUSE_NS = 500_000
 cdef int64_t PAUSE_PERIOD_NS = 5_000_000
 # A hub is not told when a renewal becomes due earlier, so it checks at least this often.
 cdef int64_t HUB_CHECK_NS = 100_000_000
+
+# When the last pause began, and in which thread.
+cdef int64_t _paused_ns = 0
+cdef long _paused_thread = 0
+
+
+cdef void _pause(int64_t now) noexcept:
+    """Release the GIL briefly, unless this thread has just done so for another client."""
+    global _paused_ns, _paused_thread
+    cdef long thread = PyThread_get_thread_ident()
+    if thread != _paused_thread or now - _paused_ns >= PAUSE_PERIOD_NS - PAUSE_NS:
+        _paused_ns, _paused_thread = now, thread
+        with nogil:
+            nap(PAUSE_NS)
 
 
 cdef class MaintenanceThread:
@@ -60,9 +75,10 @@ cdef class MaintenanceThread:
             log.warning("no background thread, so locks are not renewed, and deletions wait "
                         "for the next call: %s", exc)
         self.starts += 1
-        green = gevent_support()
-        if green is not None:
-            green.spawn_in_main(partial(self._pause_hub, green.sleep, self.starts))
+        green, driver = gevent_support(), self.driver()
+        if green is not None and driver is not None and driver.engine.encrypted:
+            if (hub := main_hub()) is not None:
+                green.repeat(hub, LATE_NS / 1e9, partial(self._pause_hub, self.starts))
 
     cpdef wake(self, int64_t due_ns):
         """Something is to be done at that time."""
@@ -128,21 +144,17 @@ cdef class MaintenanceThread:
         if now < due + LATE_NS:
             return due + LATE_NS
         if self.running:
-            with nogil:
-                nap(PAUSE_NS)
+            _pause(now)
         return now + (PAUSE_PERIOD_NS if self.running else LATE_NS)
 
-    def _pause_hub(self, sleep, int64_t start):
-        """In a greenlet: call `pause_if_late` for as long as the thread of that start runs."""
-        cdef int64_t now, left
-        while self.running and self.starts == start:
-            driver = self.driver()
-            if driver is None or not driver.engine.encrypted:
-                break
-            now = clock_ns()
-            left = driver.pause_for_maintenance(now) - now
-            driver = None   # so that the client can be freed meanwhile
-            sleep(max(min(left, HUB_CHECK_NS), PAUSE_PERIOD_NS) / 1e9, ref=False)
+    def _pause_hub(self, int64_t start):
+        """For `green.repeat`: `pause_if_late`, for as long as the thread of that start runs."""
+        cdef int64_t left, now = clock_ns()
+        driver = self.driver()
+        if driver is None or not self.running or self.starts != start:
+            return 0
+        left = driver.pause_for_maintenance(now) - now
+        return max(min(left, HUB_CHECK_NS), PAUSE_PERIOD_NS) / 1e9
 
     cdef gone(self):
         """End the thread without joining it, because its driver is being freed."""

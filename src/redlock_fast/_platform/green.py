@@ -140,6 +140,21 @@ def _end_probe() -> None:
     _probed_s = 0.0
 
 
+def repeat(hub: Any, seconds: float, step: Callable[[], float]) -> None:
+    """Call `step` in the hub after this delay, and again after each that it returns, until 0.
+
+    No greenlet is used, because programs may join all of those.
+    """
+    timer = hub.loop.timer(seconds, ref=False)
+
+    def fire() -> None:
+        timer.close()
+        if delay := step():
+            repeat(hub, delay, step)
+
+    timer.start(fire)
+
+
 def wait_readable(hub: Any, fd: int, seconds: float) -> None:
     """Yield to the hub until the descriptor is readable or the time is over."""
     waiter = Waiter(hub)

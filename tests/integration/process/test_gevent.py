@@ -314,3 +314,13 @@ def test_local_masters_can_be_paused():
     """
     done = run_script(PATCH + textwrap.dedent(body))
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_renewed_tls_lock_leaves_no_greenlet_to_join(masters, make_tls_front):
+    body = f"""
+    import gc
+    with Redlock({make_tls_front(masters[0]).url!r}) as secure, secure.lock("res"):
+        time.sleep(0.05)
+        assert not [each for each in gc.get_objects() if type(each) is gevent.Greenlet and each]
+    """
+    check(masters, body)
