@@ -386,7 +386,7 @@ AIOREDLOCK = both_paths(
     "aioredlock",
     {
         "redis_connections": (*v.CLIENTS, v.URLS, v.DICTS, PAIRS),
-        "retry_count": (1, 2, 100),
+        "retry_count": (1, 2, 20),  # with the longest delay, still below HANG_S
         "retry_delay_min": (0.001, 0.2),
         "retry_delay_max": (0.2, 1),
         "internal_lock_timeout": TTLS,
