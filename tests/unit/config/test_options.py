@@ -22,7 +22,7 @@ from unittest import mock
 from urllib.parse import quote
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from support.settings import CLIENTS, LIBRARIES, one, refused
 
@@ -201,6 +201,7 @@ def test_what_is_not_the_same() -> None:
         ("unix://?path=/run/r.sock", "unix:/run/r.sock", 0),
         ("unix:///a?path=/b", "unix:/a", 0),
         ("unix:///run/a@b;c=1,d", "unix:/run/a@b;c=1,d", 0),
+        ("unix://:0000@/@nowhere:x/y", "unix:/@nowhere:x/y", 0),
     ],
 )
 def test_url_forms(url: str, address: str, db: int) -> None:
@@ -650,6 +651,7 @@ def test_a_duplicate_keeps_the_secret() -> None:
 @settings(deadline=None)
 @given(secret=st.text(min_size=6), scheme=st.sampled_from(["redis", "rediss", "unix", "http"]))
 def test_a_raw_secret_of_any_kind_stays_inside(secret: str, scheme: str) -> None:
+    assume(scheme != "unix" or "@/" not in secret)  # that makes a valid URL: a path may have "@"
     secret = f"\u2620{secret}"  # so that it is not by chance part of a message
     for url in (f"{scheme}://:{secret}@nowhere:x/y", f"{scheme}://{secret}:0/y", secret):
         refused([url], *([secret] if secret.isprintable() else []))
