@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import dataclasses
 import importlib
@@ -22,7 +23,7 @@ from unittest import mock
 from urllib.parse import quote
 
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.settings import CLIENTS, LIBRARIES, one, refused
 
@@ -650,10 +651,15 @@ def test_a_duplicate_keeps_the_secret() -> None:
 @case("C151")
 @settings(deadline=None)
 @given(secret=st.text(min_size=6), scheme=st.sampled_from(["redis", "rediss", "unix", "http"]))
+@example(secret="0000@/", scheme="unix")
+@example(secret="00/0@/", scheme="unix")
 def test_a_raw_secret_of_any_kind_stays_inside(secret: str, scheme: str) -> None:
-    assume(scheme != "unix" or "@/" not in secret)  # that makes a valid URL: a path may have "@"
     secret = f"\u2620{secret}"  # so that it is not by chance part of a message
     for url in (f"{scheme}://:{secret}@nowhere:x/y", f"{scheme}://{secret}:0/y", secret):
+        if scheme == "unix" and "@/" in secret:  # may be a valid URL, since a path may have "@"
+            with contextlib.suppress(ConfigurationError):
+                assert secret not in one(url).address
+                continue
         refused([url], *([secret] if secret.isprintable() else []))
 
 
