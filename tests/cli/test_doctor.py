@@ -50,6 +50,12 @@ def good(make_local_masters: MakeLocalMasters) -> LocalMasters:
     return make_local_masters(3, args=GOOD)
 
 
+@pytest.fixture
+def diskless(make_local_masters: MakeLocalMasters) -> LocalMasters:
+    """Good but for persistence: on a busy disk, an fsync can outlast a short `master_timeout`."""
+    return make_local_masters(3, args=["--maxmemory", "256mb"])
+
+
 # -- a good set-up ---------------------------------------------------------------------------------
 
 
@@ -81,10 +87,6 @@ def _fill(master: LocalMaster) -> None:
     master.command("CONFIG", "SET", "maxmemory", int(int(used[1]) / 0.95))
 
 
-def _compute(master: LocalMaster) -> None:
-    master.command("EVAL", "for i = 1, 5e7 do end", 0)
-
-
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("check", "plant", "found"),
@@ -99,12 +101,6 @@ def _compute(master: LocalMaster) -> None:
         ("no-locks", _set("min-replicas-to-write", "1"), "NOREPLICAS"),
         ("replica", lambda master: master.command("REPLICAOF", "127.0.0.1", 1), "it is a replica"),
         ("promoted", _promote, "it was a replica, or has restarted and "),
-        pytest.param(
-            "slow-commands",
-            _compute,
-            "1 took longer than master_timeout, up to ",
-            marks=pytest.mark.timing,
-        ),
         (
             "other-settings",
             lambda master: master.command("SET", scripts.RUN_KEY, "run 60000"),
@@ -120,11 +116,26 @@ def test_a_setting_is_found(
     found: str,
 ) -> None:
     plant(good[1])
-    status, findings = doctor(good.urls, master_timeout=50 if plant is _compute else PATIENT)
+    status, findings = doctor(good.urls)
     assert findings.keys() == {check}
     assert findings[check]["found"].startswith(found)
     assert findings[check]["masters"] == [good[1].address]
     assert status == (findings[check]["severity"] != "note")
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+def test_a_slow_command_is_found(doctor: Doctor, diskless: LocalMasters) -> None:
+    # A script's clock stands still, so double its work until the server has logged 300 ms.
+    steps = 10**7
+    while all(entry[2] < 300_000 for entry in diskless[1].command("SLOWLOG", "GET")):
+        diskless[1].command("EVAL", f"for i = 1, {steps} do end", 0)
+        steps *= 2
+    status, findings = doctor(diskless.urls, "--ignore", "persistence", master_timeout=300)
+    assert (status, set(findings)) == (1, {"slow-commands"})
+    finding = findings["slow-commands"]
+    assert finding["found"].startswith("1 took longer than master_timeout, up to ")
+    assert finding["masters"] == [diskless[1].address]
 
 
 @pytest.mark.parametrize(
@@ -400,10 +411,11 @@ def test_a_server_that_cannot_be_asked_is_named(
 
 
 @pytest.mark.timing
-def test_a_long_way_is_found(doctor: Doctor, good: LocalMasters, make_proxy: MakeProxy) -> None:
-    proxy = make_proxy(good[0])
-    proxy.down.delay_ms = 30
-    status, findings = doctor([proxy.url, good[1].url, good[2].url], master_timeout=50)
+def test_a_long_way_is_found(doctor: Doctor, diskless: LocalMasters, make_proxy: MakeProxy) -> None:
+    proxy = make_proxy(diskless[0])
+    proxy.down.delay_ms = 160  # just over half of the timeout
+    urls = [proxy.url, diskless[1].url, diskless[2].url]
+    status, findings = doctor(urls, "--ignore", "persistence", master_timeout=300)
     assert (status, set(findings)) == (1, {"latency"})
 
 
