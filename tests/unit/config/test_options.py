@@ -26,6 +26,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.settings import CLIENTS, LIBRARIES, one, refused
+from support.world import QUICK
 
 from redlock_fast._config import keywords as keywords_module
 from redlock_fast._config import urls as urls_module
@@ -347,7 +348,7 @@ PIECES += ["?", "db=", "&", "port=", "host=", "password=", "username=", "#", "@"
 PIECES += ["%25", "1", "0", "00", "+", " ", "a", "::1", "ü", ";", "=", "path=/x", "-"]
 
 
-@settings(deadline=None)
+@settings(QUICK, max_examples=100)
 @given(st.sampled_from(PIECES[:2]), st.lists(st.sampled_from(PIECES), max_size=9).map("".join))
 def test_where_it_is_accepted_redis_py_means_the_same(scheme: str, rest: str) -> None:
     try:
@@ -408,7 +409,7 @@ def test_special_characters_in_credentials() -> None:
 
 
 @case("C91")
-@settings(deadline=None)
+@settings(QUICK, max_examples=100)
 @given(
     password=st.text(st.characters(exclude_categories=["Cs"]), min_size=1),
     username=st.text(st.characters(exclude_categories=["Cs"])),
@@ -432,7 +433,7 @@ def test_password_round_trip(password: str, username: str, safe: str) -> None:
 
 
 @case("C91")
-@settings(deadline=None)
+@settings(QUICK, max_examples=100)
 @given(password=st.binary(min_size=1))
 def test_password_round_trip_of_bytes(password: bytes) -> None:
     escaped = quote(password, safe="")
@@ -649,7 +650,7 @@ def test_a_duplicate_keeps_the_secret() -> None:
 
 
 @case("C151")
-@settings(deadline=None)
+@settings(QUICK, max_examples=100)
 @given(secret=st.text(min_size=6), scheme=st.sampled_from(["redis", "rediss", "unix", "http"]))
 @example(secret="0000@/", scheme="unix")
 @example(secret="00/0@/", scheme="unix")
@@ -1043,7 +1044,7 @@ def test_names_that_two_standards_encode_differently(host: str) -> None:
     assert "use xn--" in refused([{"host": host}])
 
 
-@settings(deadline=None)
+@settings(QUICK, max_examples=100)
 @given(st.text(max_size=30))
 def test_any_text_as_a_host(host: str) -> None:
     try:
@@ -1063,7 +1064,7 @@ def test_ipv4_mapped_ipv6() -> None:
     assert options.address == "10.0.0.7:7"
 
 
-@settings(deadline=None)
+@settings(QUICK, max_examples=100)
 @given(packed=st.binary(min_size=16, max_size=16), port=st.integers(1, 65535))
 @case("C90")
 def test_ipv6_in_general(packed: bytes, port: int) -> None:

@@ -3,6 +3,7 @@
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from support.world import QUICK
 
 from redlock_fast import ConfigurationError
 from redlock_fast._config.masters import parse_masters
@@ -25,6 +26,7 @@ URLS = st.sampled_from(
 )
 
 
+@settings(QUICK, max_examples=100)
 @given(st.lists(URLS, max_size=4), st.sampled_from([",", ", ", " ", "\n", " ,\t", ",,"]))
 def test_a_list_is_split_into_its_urls(urls, separator):
     assert split_masters(f" {separator.join(urls)}\n") == urls
@@ -35,6 +37,7 @@ def test_splitting_drops_only_separators():
     assert split_masters("redis://a?password=p,") == ["redis://a?password=p,"]
 
 
+@settings(QUICK, max_examples=100)
 @given(st.lists(URLS, min_size=2, max_size=3), st.sampled_from([",", ", ", " ", ";", "", '","']))
 def test_a_list_is_never_one_master(urls, separator):
     with pytest.raises(ConfigurationError):
@@ -55,7 +58,7 @@ TEMPLATES = [
 
 
 @pytest.mark.extra
-@settings(max_examples=500)
+@settings(QUICK, max_examples=500)
 @given(st.sampled_from(TEMPLATES), st.lists(st.sampled_from(PIECES), max_size=6).map("".join))
 @example(TEMPLATES[0], "k?tulip=")
 @example(TEMPLATES[0], "4711?retry=")
