@@ -290,18 +290,19 @@ from {module} import Redlock
 from redlock_fast import NoQuorum
 async def use():
     client = Redlock(["redis://m.test:1"], retries=0, connect_timeout=200)
-    try:
-        found = client.acquire("res", 1000)
-        if hasattr(found, "__await__"):
-            await found
-    except NoQuorum:
-        print("no quorum")
+    for _ in range(2):  # the first call may time out just before its connection does
+        try:
+            found = client.acquire("res", 1000)
+            if hasattr(found, "__await__"):
+                await found
+        except NoQuorum:
+            print("no quorum")
 import asyncio
 asyncio.run(use())
 """,
         limit_s=20,
     )
-    assert (done.stdout, done.returncode) == ("no quorum\n", 0)
+    assert (done.stdout, done.returncode) == ("no quorum\n" * 2, 0)
     assert done.stderr.strip().endswith("the look-up took longer than 200 ms")
 
 
