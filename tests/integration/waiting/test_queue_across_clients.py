@@ -327,6 +327,8 @@ def test_a_client_outside_the_queue_excludes_and_gets_turns(api, make_local_mast
                     work(i)
             else:
                 api.call(api.within, client.lock(NAME, wait=math.inf), lambda: work(i))
+            if client is outsider:
+                time.sleep(0.001)  # it notifies nobody, so only a poll finds the lock free
 
     with redis.Redis.from_url(masters[0].url) as outsider:
         if rival != "redis-py":
