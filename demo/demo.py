@@ -94,7 +94,7 @@ def want(urls: list[str], pipe: Connection) -> None:
         while True:
             wait = pipe.recv()
             start = time.monotonic()
-            lock = client.acquire("invoice:17", TTL, wait=wait)
+            lock = client.acquire("lock:invoice:17", TTL, wait=wait)
             got = time.monotonic()
             if lock:
                 lock.release()
@@ -123,8 +123,8 @@ def other_process(urls: list[str]) -> Iterator[Connection]:
 def one_holder(client: Redlock, other: Connection) -> None:
     """A lock is taken, refused, and handed over."""
     title("Only one process holds the lock")
-    lock, ms = timed(client.acquire, "invoice:17", TTL)
-    tell('This process takes the lock "invoice:17"', f"{ms:.1f} ms", lock is not None)
+    lock, ms = timed(client.acquire, "lock:invoice:17", TTL)
+    tell('This process acquires "lock:invoice:17"', f"{ms:.1f} ms", lock is not None)
     other.send(0)
     granted, start, end = other.recv()
     result = "got it, too" if granted else f"refused after {(end - start) * 1e3:.1f} ms"
@@ -139,7 +139,7 @@ def one_holder(client: Redlock, other: Connection) -> None:
         granted, _, got = other.recv()
         if granted:
             took.append((got - released) * 1e3)
-        lock = client.acquire("invoice:17", TTL)
+        lock = client.acquire("lock:invoice:17", TTL)
     good = len(took) == HAND_OVERS
     result = f"{statistics.median(took):.1f} ms after the release" if took else "never got it"
     tell("It waits instead, and gets the lock", f"{result} (median of {len(took)})", good)
@@ -156,7 +156,7 @@ def two_dead(client: Redlock, masters: LocalMasters) -> None:
         lock = client.acquire(name, TTL)
         return lock is not None and lock.release()
 
-    with client.lock("invoice:17") as lock:
+    with client.lock("lock:invoice:17") as lock:
         masters.kill(0)
         masters.kill(1)
         done = measure(pair, DEAD_S, names, errors=(RedlockError,), warm_up=0, rate_too=False)

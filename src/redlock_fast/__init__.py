@@ -3,7 +3,7 @@
     from redlock_fast import Redlock
 
     client = Redlock(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"])
-    with client.lock("invoice:17", ttl=10_000):
+    with client.lock("lock:invoice:17", ttl=10_000):
         ...
 
 Durations are whole milliseconds. See `Redlock` for every verb, `redlock_fast.errors` for what is

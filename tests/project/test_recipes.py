@@ -205,7 +205,7 @@ pytest_plugins = ["redlock_fast.testing"]
 def test_report(web, local_masters, year):
     assert web.post(f"/reports/{year}").json() == {"made": year}
     for master in local_masters:
-        master.command("SET", f"report:{year}", "another client")
+        master.command("SET", f"lock:report:{year}", "another client")
     assert web.post(f"/reports/{year}").status_code == 409
 """
 
@@ -280,7 +280,7 @@ def test_celery(recipe: Recipe) -> None:
     eventually(lambda: results()[2:] == ["skipped", "done"], PATIENCE_S)
     send("send_newsletter.delay()")
     eventually(lambda: results()[2:] == ["skipped", "done", "skipped"], PATIENCE_S)
-    assert recipe.locks.command("PTTL", "newsletter") <= 12 * 3600 * 1000  # so it runs tomorrow
+    assert 0 < recipe.locks.command("PTTL", "lock:newsletter") <= 12 * 3600_000  # it runs tomorrow
 
 
 FAILING_TASKS = """
@@ -445,7 +445,7 @@ def test_a_leader_steps_down_on_sigterm(recipe):
     os.kill(successor.pid, signal.SIGTERM)
     recipe.let_work_end()
     assert successor.wait() == 0
-    assert not recipe.locks.command("EXISTS", "leader")
+    assert not recipe.locks.command("EXISTS", "lock:leader")
 
 
 def test_a_leader_is_elected_after_a_crash_and_after_an_outage(recipe):

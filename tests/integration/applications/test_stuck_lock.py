@@ -24,7 +24,7 @@ WORKER = """
 import sys, threading
 from redlock_fast import Redlock
 
-with Redlock(sys.argv[1], owner=True, prefix="shop:").lock("import:north", int(sys.argv[2])):
+with Redlock(sys.argv[1], owner=True, prefix="lock:").lock("import:north", int(sys.argv[2])):
     print("working", flush=True)
     threading.Event().wait()
 """
@@ -62,7 +62,7 @@ def hang(server):
 
 @pytest.fixture
 def shell(server, tmp_path):
-    (tmp_path / "locks.toml").write_text(f'masters = "{server.url}"\nprefix = "shop:"')
+    (tmp_path / "locks.toml").write_text(f'masters = "{server.url}"\nprefix = "lock:"')
     program = REDIS_CLI.format(python=shlex.quote(sys.executable), port=server.port)
     (tmp_path / "redis-cli").write_text(program)
     (tmp_path / "redis-cli").chmod(0o755)
@@ -82,8 +82,8 @@ def shape(output):
 
 def test_a_hung_worker_is_found_and_stopped(hang, shell, server, make_client):
     worker = hang(3000)
-    client = make_client([server], prefix="shop:")
-    assert make_client([server], prefix="shop:", owner=True).acquire("report:monday", HOUR)
+    client = make_client([server], prefix="lock:")
+    assert make_client([server], prefix="lock:", owner=True).acquire("report:monday", HOUR)
     assert shape(shell(LIST[0])) == shape(LIST[1])
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(client.acquire, "import:north", 10_000, wait=timedelta(minutes=1))
@@ -99,7 +99,7 @@ def test_a_hung_worker_is_found_and_stopped(hang, shell, server, make_client):
 
 def test_its_lock_is_released_by_hand(hang, shell, server, make_client):
     worker = hang(3_600_000)
-    client = make_client([server], prefix="shop:")
+    client = make_client([server], prefix="lock:")
     assert client.holder("import:north").owner.endswith(f":{worker.pid}")
     shell(RELEASE[0])
     assert client.acquire("import:north", 10_000, wait=0)
