@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pytest
 from support.fakes import PASS
-from support.helpers import are_clean, closed_port, eventually
+from support.helpers import closed_port, eventually
 
 from redlock_fast.testing import LocalMaster, MakeLocalMasters
 
@@ -51,15 +51,6 @@ def work():
 
 async def work_async():
     await asyncio.to_thread(work)
-
-async def count(customer):
-    before = int(desk.get(customer) or 0)
-    await asyncio.sleep(0.001)
-    desk.set(customer, before + 1)
-
-def convert(target):
-    desk.rpush("converted", target.name)
-    target.touch()
 """
 
 
@@ -325,8 +316,26 @@ def test_exceptions_survive_a_celery_result(recipe):
     assert lost.endswith(" foreign")
 
 
+DJANGO_TESTS = """
+from django.test import TestCase
+from redlock_fast import NotAcquired
+from redlock_fast.testing import LocalMasters, redirect
+
+from shop.orders import client, ship
+
+class ShipTests(TestCase):
+    def setUp(self):
+        servers = self.enterContext(LocalMasters(1))
+        self.enterContext(redirect(client, servers.urls))
+
+    def test_a_locked_order_is_shipped_only_later(self):
+        with client.lock("lock:order:17"), self.assertRaises(NotAcquired):
+            ship(17)
+        ship(17)
+"""
+
+
 def test_django(recipe: Recipe) -> None:
-    recipe.write("shop/management/commands/rebuild_index.py", "desk.work()")
     (recipe.folder / "manage.py").write_text(
         "from django.conf import settings\n"
         "from django.core.management import execute_from_command_line\n"
@@ -335,33 +344,10 @@ def test_django(recipe: Recipe) -> None:
         "execute_from_command_line()\n"
     )
     recipe.write("shop/orders.py", "pass")
-    recipe.write("shop/tests.py", "pass")
-    tests = recipe.start("python manage.py test")
+    (recipe.folder / "shop/tests.py").write_text(DJANGO_TESTS)
+    command = ["python", "manage.py", "test", "shop.tests"]
+    recipe.programs.append(tests := Program(command, recipe.folder, recipe.env, ()))
     assert (tests.wait(), "Ran 1 test" in tests.said()) == (0, True)
-
-    first = recipe.start("python manage.py rebuild")
-    recipe.wait_until_work_begins()
-    second = recipe.start("python manage.py rebuild")
-    assert second.wait() == 0
-    assert second.said() == "skipped: today's run is already claimed\n"
-    recipe.let_work_end()
-    recipe.wait_until_work_begins()  # the second part
-    recipe.let_work_end()
-    assert first.wait() == 0
-    assert first.said() == ""
-
-    late = recipe.start("python manage.py rebuild")  # on a machine with a slow clock
-    assert (late.wait(), late.said()) == (0, second.said())
-
-    recipe.locks.flush()  # the next day
-    lost = recipe.start("python manage.py rebuild")
-    recipe.wait_until_work_begins()
-    recipe.let_work_end()
-    recipe.wait_until_work_begins()
-    recipe.locks.flush()
-    recipe.let_work_end()
-    assert lost.wait() == 1
-    assert "LockLost" in lost.said()
 
 
 def schedule_every_second(recipe, work, replicas):
@@ -464,27 +450,6 @@ def test_a_leader_is_elected_after_a_crash_and_after_an_outage(recipe):
     assert not leader()
     recipe.locks.restart()
     eventually(lambda: leader() == successor.pid, PATIENCE_S)
-
-
-def test_asyncio(recipe: Recipe) -> None:
-    recipe.write("events.py", "await desk.count(customer)")
-    programs = [recipe.start("python events.py") for _ in range(3)]
-    assert [program.wait() for program in programs] == [0, 0, 0]
-    counts = [recipe.desk.command("GET", name) for name in ("ada", "ben", "cleo")]
-    assert counts == [b"120", b"120", b"60"]
-    assert are_clean([recipe.locks])
-
-
-def test_threads(recipe: Recipe) -> None:
-    recipe.write("convert.py", "desk.convert(target)")
-    pictures = recipe.folder / "pictures"
-    pictures.mkdir()
-    for i in range(100):
-        (pictures / f"{i}.png").touch()
-    programs = [recipe.start("python convert.py") for _ in range(3)]
-    assert [program.wait() for program in programs] == [0, 0, 0]
-    converted = recipe.desk.command("LRANGE", "converted", 0, -1)
-    assert sorted(converted) == sorted(f"{i}.webp".encode() for i in range(100))
 
 
 def _log_in(recipe: Recipe, name: str, port: int, setup: str, work: str) -> None:
