@@ -292,7 +292,7 @@ def test_a_lock_that_was_deleted(call: Any) -> None:
     script = '"$0" -m redlock_fast release job --token-fd $REDLOCK_TOKEN_FD; sleep 60'
     status, _, errors = call("run", "job", "--ttl=2s", "--", "sh", "-c", script, sys.executable)
     assert status == 79
-    assert "the masters do not hold our token" in errors
+    assert "its key was deleted or overwritten" in errors
 
 
 @pytest.mark.extra

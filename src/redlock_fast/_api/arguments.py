@@ -151,7 +151,7 @@ def max_hold_ns(value: Milliseconds | float | None, ttl_ms: int) -> int:
         return FOREVER
     ms = milliseconds("max_hold", value)  # type: ignore[arg-type]
     if ms < ttl_ms:
-        seconds = not isinstance(value, timedelta) and ms * 1000 >= ttl_ms
+        seconds = not isinstance(value, timedelta) and ms < 1000 and ms * 1000 >= ttl_ms
         remedy = f"write {ms}_000 if you mean {ms} seconds" if seconds else "raise it"
         raise ValueError(
             f"max_hold={ms} ms is shorter than the ttl, {ttl_ms} ms: {remedy}, or lower the ttl"

@@ -1,6 +1,6 @@
-"""Say of each server whether it grants locks, its answer time, version and quarantine.
+"""Show each server's state, latency and version.
 
-It takes and releases a lock on each, under a name of its own.
+It acquires and releases a test lock on each, and also shows any quarantine.
 """
 
 from __future__ import annotations

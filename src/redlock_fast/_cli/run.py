@@ -1,4 +1,4 @@
-"""Run a command while holding a lock, so that it runs once at a time on all machines.
+"""Run a command while holding a lock, so that it runs on one machine at a time.
 
 The lock is renewed while the command runs, and released when it has ended. If the servers are away
 for too long, the command gets SIGTERM, and SIGKILL before another client can have the lock. So do

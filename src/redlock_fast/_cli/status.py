@@ -1,4 +1,4 @@
-"""Say who holds a lock, since when, for how long still, and how many clients wait.
+"""Show a lock's holder, its age, the time left and the number of waiting clients.
 
 Holders are told apart by the first digits of their tokens. Owner and age are known if the holder's
 client has the setting `owner`.

@@ -20,8 +20,8 @@ _WARN_EVERY_NS = 60_000_000_000
 
 
 def shown(resource: str | bytes) -> str:
-    """A resource for messages: quoted, escaped, bounded."""
-    text = ascii(resource)
+    """A lock's name for messages: quoted, bounded, and with unprintable characters escaped."""
+    text = repr(resource)
     return text if len(text) <= 80 else text[:77] + "..."
 
 
@@ -32,7 +32,7 @@ def log_lock(name: str | bytes, what: str, error: BaseException | None = None) -
 
 def loss_text(reason: str) -> str:
     """What follows the name of a lost lock in messages."""
-    why = "its validity is over" if reason == "expired" else "the masters do not hold our token"
+    why = "its validity is over" if reason == "expired" else "its key was deleted or overwritten"
     return f"was lost: {why}"
 
 

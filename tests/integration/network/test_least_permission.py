@@ -72,7 +72,7 @@ def test_a_full_life(
     with modest.lock("lock:a", HOUR) as lock:
         assert lock.held
     # What it may not do degrades silently. The lock that was adopted from its holder is lost.
-    assert set(caplog.messages) == {"lock 'lock:a' was lost: the masters do not hold our token"}
+    assert set(caplog.messages) == {"lock 'lock:a' was lost: its key was deleted or overwritten"}
     assert all(row["errors"] == {} for row in modest.stats()["masters"])
 
 

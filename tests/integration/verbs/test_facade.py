@@ -74,15 +74,18 @@ def test_repr_of_a_client_whose_constructor_has_raised(kind: Any) -> None:
     assert repr(kind.__new__(kind)) == "<Redlock>"
 
 
-def test_repr_of_hostile_names(client: Redlock) -> None:
-    for name in ("a\r\nb", b"\xff", "x" * 1000, "\u00e4"):
+def test_a_name_is_shown_as_typed_unless_it_is_unprintable_or_long(client: Redlock) -> None:
+    for name, shown in {
+        "größe": "'größe'",
+        "a\r\nb": r"'a\r\nb'",
+        "\x1b\x85\u2028\u202e": r"'\x1b\x85\u2028\u202e'",
+        b"\xff": r"b'\xff'",
+        "x" * 1000: f"'{'x' * 76}...",
+    }.items():
         lock = client.acquire(name, HOUR)
         assert lock
         assert lock.resource == name
-        text = repr(lock)
-        assert text.isascii()
-        assert text.isprintable()
-        assert len(text) < 150
+        assert re.fullmatch(rf"<Lock {re.escape(shown)}, \d+ ms left>", repr(lock))
 
 
 def test_what_a_lock_tells(client: Redlock) -> None:

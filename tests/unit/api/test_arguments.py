@@ -357,6 +357,22 @@ def test_no_waits(value: Any, error: type[Exception]) -> None:
         arguments.wait_ns(value)
 
 
+@pytest.mark.parametrize(
+    ("value", "remedy"),
+    [
+        (10, "write 10_000 if you mean 10 seconds"),
+        (999, "write 999_000 if you mean 999 seconds"),
+        (9, "raise it"),
+        (1000, "raise it"),
+        (5000, "raise it"),
+        (timedelta(milliseconds=60), "raise it"),
+    ],
+)
+def test_a_short_max_hold_suggests_seconds_only_if_they_are_likely(value: Any, remedy: str) -> None:
+    with pytest.raises(ValueError, match=f"than the ttl, 10000 ms: {remedy}, or lower the ttl$"):
+        arguments.max_hold_ns(value, 10_000)
+
+
 def test_for_ever_is_longer_than_any_wait() -> None:
     assert MAX_MS * MS < FOREVER < 2**63
 
