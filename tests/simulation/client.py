@@ -20,6 +20,8 @@ from simulation.subscriber import Subscriber
 
 # A client that takes more steps without any time passing is in a busy loop.
 MOST_STEPS = 5000
+# A reactor reads the clock for its tick this long before it reads the sockets.
+READ_NS = 20_000
 
 
 class Call:
@@ -88,6 +90,7 @@ class Client(Driver):
         self.resumed_ns = 0
         self._upkeep_ns = FOREVER
         self._alarms = {}
+        self._seen_ns = self._tick_ns = 0
 
     def _draw(self, count):
         tokens = [b"%040x" % next(self.world.serials) for _ in range(count)]
@@ -105,7 +108,8 @@ class Client(Driver):
     # -- `Driver`
 
     def now(self):
-        return self.clock.read(self.world.now)
+        self._seen_ns = self.clock.read(self.world.now)
+        return self._seen_ns
 
     def caller(self):
         return self.current
@@ -118,7 +122,8 @@ class Client(Driver):
         return self.now() // (200 * MS) % 4 == 0  # as before a fork
 
     def catch_up(self):
-        now = self.now()
+        seen_ns, now = self._seen_ns, self.now()
+        self._tick_ns = max(seen_ns, now - READ_NS)
         for connection, link in self.links.items():
             if link.arrived and connection.state != DOWN:
                 data, link.arrived = link.arrived, b""
@@ -127,7 +132,7 @@ class Client(Driver):
         for connection, link in self.links.items():
             if link.ended and connection.state != DOWN:
                 self.engine.broke(connection, "closed", "connection closed by the server", now)
-        self.engine.tick(now)
+        self.engine.tick(self._tick_ns)
         return True
 
     def renewal_handle(self, *terms):
@@ -139,12 +144,12 @@ class Client(Driver):
         """Read, let calls go on, send, and set the timers."""
         if self.stopped or (self.away and not self.has_loop):
             return
-        now = self.now()
         if self.connected:
             self.catch_up()
-            self._dial(now)
+            self._dial(self._tick_ns)
             if not self.away:
-                self.subscriber.deliver(now)
+                self.subscriber.deliver(self.now())
+        now = self.now()
         due_ns = self._run_calls(now)
         if self.connected:
             self.engine.do_deferred()
@@ -152,7 +157,14 @@ class Client(Driver):
             self._send()
             due_ns = min(due_ns, self.engine.next_ns())
             self._set_alarm(self._renew_natively, self.native_renewer.look(0) or FOREVER, 5 * MS)
-        self._set_alarm(self.turn, due_ns, 1000)
+        self._set_alarm(self.turn, due_ns, self.world.wake_ns or 1000)
+
+    def wake(self):
+        """Bytes have arrived."""
+        if self.world.wake_ns:
+            self._set_alarm(self.turn, 0, self.world.wake_ns)
+        else:
+            self.turn()
 
     def _dial(self, now):
         for connection in [each for each in self.links if each.state == DOWN]:

@@ -67,7 +67,7 @@ class Link:
     def _at_client(self, data):
         if not self.lossy:
             self.arrived += data
-            self.client.turn()
+            self.client.wake()
 
     def close_by_client(self):
         """If the reset is lost, the server still executes what it has not read."""

@@ -55,6 +55,13 @@ ACQUIRING = [
         "Distances",
     ),
     Mutant(
+        "a backoff that ends at the time of a read",
+        "_protocol/node.pyx",
+        "self.health.retry_ns = 0",
+        "self.health.retry_ns = now",
+        "Distances",
+    ),
+    Mutant(
         "a repair with the whole ttl",
         "_locking/session.py",
         "(hold.deadline_ns + expiry.drift_ns - now) // NS_PER_MS",

@@ -50,6 +50,7 @@ class World:
     keys = (b"a", b"b")
     ttls_ms = (300, 1000, 5000, 60_000)
     guarded = False  # clients have a quarantine
+    wake_ns = 0  # how long a client takes to notice bytes, or a timer that is due at once
     story = None
     verbose = False
 

@@ -491,9 +491,10 @@ cdef class Connection:
         self.slow_ns = max(self.slow_ns, _slow_ns(self, took_ns, self.timeouts.connect_ns))
         self.trip_ns = min(self.trip_ns or took_ns, took_ns)
         self.probes = 0
-        self.pipeline.quiet_ns = now
         if took_ns > self.timeouts.connect_ns and self.endpoint is None and may_move(self.options):
-            self.view.until_ns = now    # there was time for a failover, so look the server up again
+            # There was time for a failover, so look the server up again.
+            self.view.until_ns = self.pipeline.quiet_ns
+        self.pipeline.quiet_ns = now
 
     # -- time limits -------------------------------------------------------------------------------
 

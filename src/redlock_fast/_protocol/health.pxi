@@ -41,11 +41,9 @@ cdef class Health:
         self.note(outcome, cause)
         self.failed_ns = now
         if was_well:
-            self.failures = 0
-        else:
-            self.fail()
-        self.retry_ns = now + self.shared.backoff_ns(self.failures)
-        return 0
+            self.failures = self.retry_ns = 0
+            return 0
+        return self.back_off(False, now)
 
     cdef int served(self, bint was_set, int64_t now) except -1:
         """The server has given a usable reply; `was_set`: to a SET."""

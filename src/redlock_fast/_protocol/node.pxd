@@ -50,7 +50,7 @@ cdef class Health:
     cdef Locator locator
     cdef Shared shared
     cdef int failures                   # in a row
-    cdef readonly int64_t retry_ns      # before this, no connection is made and no SET is sent
+    cdef readonly int64_t retry_ns      # until then no dial and no SET; 0: there is no backoff
     cdef int64_t failed_ns              # when the last connection ended
     cdef bint refuses_sets              # so replies to other commands are no recovery
     cdef readonly str outcome           # of the last failure

@@ -278,7 +278,7 @@ cdef class Node:
     cdef int _begin(self, int64_t now) except -1:
         """Begin to use the connection. What an earlier one has left undone goes out first."""
         cdef Connection connection = self.connection
-        self.health.retry_ns = now
+        self.health.retry_ns = 0
         connection.pipeline.combines = (
             connection.handshake.is_standalone() and not self.broke_at_combined
         )

@@ -11,6 +11,7 @@ from simulation.world import World
 
 SOON_NS = 1500 * MS
 MAX_DISTANCE_MS = 60  # one way
+NEAR_MS = 3  # such a server connects while a round waits for it
 
 
 def first_locks(world, random):
@@ -43,7 +44,10 @@ def _use_locks(client, random):
     else:
         request = program.draw_request(world, random, wait_ns=0, **verbs.PLAIN)
         holds = yield from batch.acquire_many(session, request, keys, keys)
-    world.counts["partial grant"] += holds[0].reached != 2**world.n - 1
+    if holds[0].reached != 2**world.n - 1:
+        world.counts["partial grant"] += 1
+        if max(world.distances_ms) <= NEAR_MS:
+            world.fail(f"{keys[0].decode()} was not sent to a near server")
     is_dropped = random.random() < 0.3
     for hold in holds:
         if is_dropped:
@@ -84,6 +88,7 @@ class Distances(World):
     length = 8
     pauses_ms = (6000,)
     ttls_ms = (5000,)
+    wake_ns = MS  # as in an event loop, which reads the replies of near servers together
 
     def configure(self, random):
         super().configure(random)
@@ -92,7 +97,8 @@ class Distances(World):
         self.acl = "all"
         self.timeouts = Timeouts.adaptive()
         self.guarded = random.random() < 0.3
-        self.distances_ms = random.choices([0, 0, 3, 20, MAX_DISTANCE_MS], k=self.n)
+        distances_ms = random.choice([[0, NEAR_MS], [0, 0, NEAR_MS, 20, MAX_DISTANCE_MS]])
+        self.distances_ms = random.choices(distances_ms, k=self.n)
 
     def __init__(self, seed, **settings):
         super().__init__(seed, **settings)

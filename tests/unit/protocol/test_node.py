@@ -92,8 +92,8 @@ def test_a_connection_that_served_is_dialled_again_at_once_but_not_for_ever() ->
     for _ in range(4):
         engine.start(set_round(1), now)
         receive(engine, 0, b"-READONLY x\r\n", now)
-        pauses.append((engine.topology.nodes[0].health.retry_ns - now) // MS)
-        now = engine.topology.nodes[0].health.retry_ns
+        pauses.append(max(engine.topology.nodes[0].health.retry_ns - now, 0) // MS)
+        now += pauses[-1] * MS
         connect(engine, 0, now)
     assert pauses == [0, 10, 20, 40]
 

@@ -13,6 +13,7 @@ from support.world import (
     begin_dial,
     connect,
     connection_of,
+    due,
     forms,
     greet,
     info,
@@ -255,3 +256,30 @@ def test_a_server_that_refuses_now_and_then_recovers_after_ten_good_seconds():
         engine.start(set_round(1), now := T0 + second * 1000 * MS)
         receive(engine, 0, reply, now)
     assert [word for _, word, _ in engine.events] == ["OOM", "recovered"] * 2
+
+
+def receive_ahead_of_the_tick(engine, i, data):
+    """As in a reactor, which reads the clock for its tick before it reads the sockets."""
+    engine.feed(connection_of(engine, i), data, len(data), T0 + 20_000)
+    engine.parse_fed()
+    engine.tick(T0)
+
+
+def test_a_round_reaches_the_server_whose_handshake_it_has_awaited():
+    engine = make_engine(3)
+    connect(engine, 0)
+    connect(engine, 1)
+    begin_dial(engine, 2, T0)
+    opened(engine, 2, T0)
+    receive(engine, 2, b":7\r\n", T0)
+    engine.start(round := set_round(3), T0)
+    receive_ahead_of_the_tick(engine, 2, info("run"))
+    assert round.reached() == 0b111
+
+
+def test_a_connection_that_was_well_is_dialled_in_the_tick_after_its_last_read():
+    engine = ready_engine()
+    for _ in range(2):
+        engine.start(set_round(1), T0)
+    receive_ahead_of_the_tick(engine, 0, OK + b"-READONLY no\r\n")
+    assert due(engine, T0) == 1
