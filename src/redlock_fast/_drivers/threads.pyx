@@ -197,6 +197,8 @@ cdef class ThreadDriver(Driver):
             self._run_any(step)
         else:
             self.io.flush()
+            if self.engine.events:
+                log_events(self.engine)
             if not self.io.closed:
                 self.wait(step)
             if self.io.closed:

@@ -32,7 +32,8 @@ cdef class Health:
     cdef int back_off(self, bint refused_set, int64_t now) except -1:
         """As `fail`, and no SET or dial follows for a time that grows with the failures."""
         self.fail()
-        self.refuses_sets |= refused_set
+        if refused_set:
+            self.refusal = self.outcome
         self.retry_ns = now + self.shared.backoff_ns(self.failures)
         return 0
 
@@ -45,10 +46,14 @@ cdef class Health:
             return 0
         return self.back_off(False, now)
 
-    cdef int served(self, bint was_set, int64_t now) except -1:
-        """The server has given a usable reply; `was_set`: to a SET."""
-        self.refuses_sets &= not was_set
-        return 0 if self.refuses_sets else self.recover(now)
+    cdef int served(self, bint stored, bint extended, int64_t now) except -1:
+        """The server has given a usable reply: to a SET if `stored`, or it has `extended` a key.
+
+        A server that refuses locks still replies to queries, so only a write shows its recovery.
+        """
+        if stored or extended and self.refusal in _REFUSES_WRITES:
+            self.refusal = None
+        return self.recover(now) if self.refusal is None else 0
 
     cdef int recover(self, int64_t now) except -1:
         """End the backoff. Soon after another recovery, this one is reported only if it lasts."""
@@ -63,6 +68,9 @@ cdef class Health:
 
     cdef int report(self, str outcome, str cause) except -1:
         self.is_failing = True
+        if self.refusal is not None and outcome in _AWAY:       # that is a different failure
+            self.refusal = None
+            self.reported = False
         if not self.reported:
             self.reported = True
             self.shared.events.append((self.locator.options.address, outcome, cause))

@@ -52,7 +52,7 @@ cdef class Health:
     cdef int failures                   # in a row
     cdef readonly int64_t retry_ns      # until then no dial and no SET; 0: there is no backoff
     cdef int64_t failed_ns              # when the last connection ended
-    cdef bint refuses_sets              # so replies to other commands are no recovery
+    cdef str refusal                    # the error with which it refuses locks; None: it does not
     cdef readonly str outcome           # of the last failure
     cdef readonly str cause
     cdef bint reported                  # its trouble is among the events, and no recovery yet
@@ -63,7 +63,7 @@ cdef class Health:
     cdef int fail(self) except -1
     cdef int back_off(self, bint refused_set, int64_t now) except -1
     cdef int disconnected(self, str outcome, str cause, bint was_well, int64_t now) except -1
-    cdef int served(self, bint was_set, int64_t now) except -1
+    cdef int served(self, bint stored, bint extended, int64_t now) except -1
     cdef int recover(self, int64_t now) except -1
     cdef int report(self, str outcome, str cause) except -1
     cdef bint needs_change(self) noexcept

@@ -12,7 +12,7 @@ cimport cython
 from libc.stdint cimport uint64_t
 
 from redlock_fast._platform.clock cimport FOREVER, NEVER
-from redlock_fast._protocol.commands cimport FAIL
+from redlock_fast._protocol.commands cimport FAIL, OURS
 from redlock_fast._protocol.connection cimport (
     CONNECTING, ENDED, HANDSHAKE, KILLED, NOTHING, REFUSED, SERVED, UNSURE, Pipeline, Result,
     Ticket, enqueue, is_silent, oldest, replies_due, replies_of, ticket_at,
@@ -37,6 +37,8 @@ include "spare.pxi"
 _FATAL = frozenset(("READONLY", "NOAUTH", "MAXCLIENTS", "DENIED", "UNMARKED"))
 # Errors after which a delete may succeed later.
 _TRANSIENT = _PASSING | _FATAL | frozenset(("MISCONF", "OOM"))
+# Errors for any write. A full server, for example, refuses a SET but still extends a key.
+_REFUSES_WRITES = _TRANSIENT - {"OOM"}
 # Errors of one SET that say nothing about the next one.
 _HARMLESS = frozenset(("NOPERM", "NOSCRIPT", "UNCOUNTED"))
 # Errors that only a Cluster's node sends.
@@ -142,7 +144,11 @@ cdef class Node:
             else:
                 if uses_quarantine and not round.must_arrive and not round.row.advisory:
                     self.shared.quarantine.note_vote(self.index, round.counts is not None, now)
-                self.health.served(round.creates and not round.row.advisory, now)
+                self.health.served(
+                    round.creates and not round.row.advisory,
+                    round.row.sets_expiry and round.parts[self.index].outcome == OURS,
+                    now,
+                )
 
     cdef int handle_error(
         self, Connection connection, Round round, int item, int resends, int64_t now
@@ -180,8 +186,11 @@ cdef class Node:
             self.fail_items(round, item, 1)
             if kind in _FATAL and not round.parts[i].in_flight:     # else `fail_in_flight` does it
                 self.skip_rest(round)
+        if kind == "READONLY":
+            # Reported here: a replica replies to other commands, so each connection seems well.
+            self.health.refusal = kind
+            self.health.report(kind, self.health.describe())
         if kind in _FATAL:
-            self.health.refuses_sets |= kind == "READONLY"      # a replica still answers queries
             return connection.end("CONFIG" if kind in _CONFIG else kind, text)
         if round.creates and kind not in _HARMLESS or kind in _TRANSIENT:
             self.health.back_off(round.creates, now)
@@ -289,11 +298,13 @@ cdef class Node:
     cdef int need_spare(self, int64_t by_ns, bint saves_lock) except -1:
         """A round needs the silent connection's reply, or a spare one that is begun by then.
 
-        Only one that `saves_lock` may leave too little time for a probe.
+        Only one that `saves_lock` may come early without a probe, which needs TLS and some time.
         """
         cdef Connection silent = self.connection
         cdef int64_t silence_ns = max(by_ns - silent.pipeline.quiet_ns, 1)
-        if silent.options.tls is not None and not saves_lock:
+        if not saves_lock:
+            if silent.options.tls is None:
+                return 0
             silence_ns = max(silence_ns, PROBE_SHARE * PROBE_TRIPS * silent.trip_ns)
         if silence_ns < _silence_ns(self, silent):
             silent.silence_ns = silence_ns
@@ -315,7 +326,7 @@ cdef class Node:
                 self.health.note(silent.outcome, silent.cause)
                 self._count_end(silent)
                 self.fail_in_flight(silent, now)
-            self.health.served(False, now)
+            self.health.served(False, False, now)
             return self._begin(now)
         if not _may_be_dropped(self):
             self.spare.end("closed", "the first connection has answered, or failed")

@@ -103,10 +103,11 @@ cdef int64_t _silent_since_ns(Round round, list masters) except -1:
 
 cdef Ending _ending(Round round, list masters, Timeouts timeouts, int64_t now) except *:
     """Why a round ends whose time is up."""
+    cdef int64_t patience_ends_ns = round.active_ns + _patience_ns(round, timeouts)
     if not timeouts.patience_ns or not _is_patient(round):
         return TIMED_OUT
-    if _wait_ends_ns(round, timeouts) >= round.active_ns + _patience_ns(round, timeouts):
-        return OUTAGE
+    if _wait_ends_ns(round, timeouts) >= patience_ends_ns:
+        return OUTAGE if round.until_ns >= patience_ends_ns else TIMED_OUT
     if now - _silent_since_ns(round, masters) < timeouts.patience_ns // 4:
         return CUT_SHORT
     return TIMED_OUT

@@ -326,3 +326,11 @@ def test_trouble_and_recovery_are_logged_once_each(
     assert len(about) == 2
     assert "fails" in about[0]
     assert "answers again" in about[1]
+
+
+def test_a_caller_logs_a_failed_server_while_it_waits(api, caplog):
+    with closed_port() as port:
+        client = api.client([f"redis://127.0.0.1:{port}"], connect=False)
+        waiting = api.start(client.acquire, "res", HOUR, wait=HOUR)
+        eventually(lambda: "fails: refused" in caplog.text)
+        assert not waiting.done()

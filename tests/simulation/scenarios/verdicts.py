@@ -54,7 +54,7 @@ def brief_call(client, random):
 
 
 class Healthy(kinds.Kinds):
-    """Nothing fails. So no call raises `NoQuorum`, and each waiter is served in bounded turns.
+    """Nothing fails. So there is no `NoQuorum` and no log, and waiters are served in bounded turns.
 
     Attributes:
         waits: for each caller that waits without a limit: its keys, how often another caller may
@@ -84,6 +84,12 @@ class Healthy(kinds.Kinds):
         if max_entries < self.processes:  # a client that is not stored may miss one refresh
             self.most_passes += REFRESH_NS // (20 * MS)
         return servers
+
+    def check(self):
+        super().check()
+        for client in self.clients:
+            for _, outcome, _ in client.engine.events:
+                self.fail(f"{client.name} logs a healthy server: {outcome}")
 
     def no_quorum(self, client, error):
         self.fail(f"{client.name} is told of an outage: {error}")

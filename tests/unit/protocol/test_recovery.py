@@ -42,6 +42,7 @@ from redlock_fast._protocol.commands import (
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.scripts import COUNT_KEY
+from redlock_fast._protocol.timeouts import Timeouts
 
 NOSCRIPT = b"-NOSCRIPT No matching script.\r\n"
 QUARANTINE = (b"1000", b"1100", b"")
@@ -283,3 +284,76 @@ def test_a_connection_that_was_well_is_dialled_in_the_tick_after_its_last_read()
         engine.start(set_round(1), T0)
     receive_ahead_of_the_tick(engine, 0, OK + b"-READONLY no\r\n")
     assert due(engine, T0) == 1
+
+
+def logged(engine):
+    return [word for _, word, _ in engine.events]
+
+
+def exchange(engine, kind, reply, now=T0):
+    """Send one command, on a new connection if there is none, and reply to it."""
+    if connection_of(engine, 0) is None:
+        connect(engine, 0, now)
+    engine.start(one_round(kind), now)
+    take(engine, 0)
+    receive(engine, 0, reply, now)
+
+
+@pytest.mark.parametrize(
+    ("error", "reply", "recovers"),
+    [
+        ("READONLY", OURS, True),
+        ("MISCONF", OURS, True),
+        ("NOREPLICAS", OURS, True),
+        ("READONLY", b":-1\r\n", False),  # the script has written nothing
+        ("OOM", OURS, False),
+    ],
+)
+def test_an_extension_shows_a_recovery_if_the_error_would_have_refused_it(error, reply, recovers):
+    engine = ready_engine()
+    exchange(engine, ACQUIRE, f"-{error} no\r\n".encode())
+    exchange(engine, EXTEND, reply, T0 + 1000 * MS)
+    assert logged(engine) == [error] + ["recovered"] * recovers
+
+
+@pytest.mark.parametrize(("until_ms", "events"), [(5, []), (1999, []), (2000, ["timeout"])])
+def test_a_round_that_its_callers_limit_ends_says_nothing_of_the_server(until_ms, events):
+    engine, round = ready_engine(timeouts=Timeouts.adaptive()), one_round(OWNED)
+    round.until_ns = T0 + until_ms * MS
+    engine.start(round, T0)
+    engine.tick(round.until_ns)
+    assert (round.ended, logged(engine)) == (True, events)
+
+
+def test_a_replica_is_logged_although_each_connection_gets_a_usable_reply():
+    engine = ready_engine()
+    for _ in range(3):
+        exchange(engine, RELEASE, b":-1\r\n")
+        exchange(engine, ACQUIRE, b"-READONLY no\r\n")
+    assert logged(engine) == ["READONLY"]
+
+
+@pytest.mark.parametrize("error", ["READONLY", "OOM"])
+def test_the_crash_of_a_server_that_refuses_locks_is_logged_once(error):
+    engine = ready_engine()
+    exchange(engine, ACQUIRE, f"-{error} no\r\n".encode())
+    for _ in range(3):
+        lose(engine, 0, "refused", "connection refused", T0)
+    exchange(engine, EXTEND, OURS, T0 + 1000 * MS)
+    assert logged(engine) == [error, "refused", "recovered"]
+
+
+@pytest.mark.parametrize(("reply", "waits"), [(b"-READONLY no\r\n", False), (OK, True)])
+def test_no_round_waits_for_the_next_connection_to_a_replica(reply, waits):
+    engine = ready_engine(3)
+    for _ in range(3):
+        for kind, answer in (OWNED, OURS), (ACQUIRE, reply):
+            engine.start(round := Round(kind, 3, [b"k"], [b"t"], 1000), T0)
+            receive(engine, 2, answer, T0)
+            engine.finish(round)
+        if waits:
+            lose(engine, 2, "closed", "connection closed by the server", T0)
+        engine.start(round := set_round(3), T0)
+        assert round.awaits_quorum == waits
+        engine.finish(round)
+        connect(engine, 2)

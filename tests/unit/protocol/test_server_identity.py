@@ -472,11 +472,17 @@ def test_a_spare_connection_is_late_but_in_time(timeouts, renewed_ms, earliest_m
         assert ms <= spare_after_ms(engine, T0, round) <= ms + 10
 
 
-def test_a_short_wait_hastens_the_spare_connection_only_for_its_own_silence():
-    engine, round = ready_engine(timeouts=Timeouts.adaptive()), set_round(1, ttl_ms=10_000)
-    round.wait_ns = 500 * MS
-    assert spare_after_ms(engine, T0, round) == 250
-    receive(engine, 0, OK, now := T0 + 250 * MS)
+@pytest.mark.parametrize(("ttl_ms", "wait_ms"), [(10_000, 500), (1500, 5000)])
+def test_a_short_acquire_hastens_no_plain_spare_connection(ttl_ms, wait_ms):
+    engine, round = ready_engine(timeouts=Timeouts.adaptive()), set_round(1, ttl_ms=ttl_ms)
+    round.wait_ns = wait_ms * MS
+    assert spare_after_ms(engine, T0, round) == 600
+
+
+def test_a_short_lock_hastens_the_spare_connection_only_for_its_own_silence():
+    engine = ready_engine(timeouts=Timeouts.adaptive())
+    assert spare_after_ms(engine, T0, Round(EXTEND, 1, [b"res"], [b"0" * 40], 1500)) == 250
+    receive(engine, 0, b":1\r\n", now := T0 + 250 * MS)
     assert spare_after_ms(engine, now) == 600
 
 
