@@ -30,6 +30,7 @@ cdef class LockKind:
 @cython.final
 cdef class Request:
     cdef readonly LockKind kind
+    cdef readonly Settings settings
     cdef readonly int64_t ttl_ms, wait_ns, max_hold_ns, poll_ns
     cdef readonly bint renew, fence, fair
 

@@ -106,6 +106,7 @@ class Request:
         fair: never pass a client that waits in the servers' queue.
         kind: a plain lock, a semaphore's permit, or a read lock.
         poll_ns: the longest pause between two polls of a waiter, unless servers are slow.
+        settings: the retries, pauses and tokens of one plain lock, if they are not the client's.
     """
 
     def __init__(
@@ -118,6 +119,7 @@ class Request:
         fair: bool = False,
         kind: LockKind = PLAIN,
         poll_ns: int = FOREVER,
+        settings: Settings | None = None,
     ) -> None:
         self.ttl_ms = ttl_ms
         self.wait_ns = wait_ns
@@ -127,6 +129,7 @@ class Request:
         self.fair = fair
         self.kind = kind
         self.poll_ns = poll_ns
+        self.settings = settings
 
     def of_kind(self, kind: LockKind) -> Request:
         """The same options for another kind of lock."""

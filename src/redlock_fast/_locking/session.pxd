@@ -39,7 +39,10 @@ cdef class Session:
     cdef public int64_t highest_fence, restore_ns, restore_after_ns
     cdef readonly int64_t handed, handed_ns, notified, notified_ns
 
-    cpdef Call call(self, int64_t wait_ns=*, bint counts_retries=*, int64_t since_ns=*)
+    cpdef Call call(
+        self, int64_t wait_ns=*, bint counts_retries=*, int64_t since_ns=*, Settings settings=*
+    )
+    cpdef inline Settings settings_of(self, Request request)
     cpdef Hold first_attempt(self, Request request, object name, bytes key)
 
     @cython.locals(command=int)

@@ -118,10 +118,21 @@ class Session:
         self.owners: dict[object, Any] = {}
         self.restore_ns = FOREVER
 
-    def call(self, wait_ns: int = 0, counts_retries: bool = True, since_ns: int = 0) -> Call:
+    def call(
+        self,
+        wait_ns: int = 0,
+        counts_retries: bool = True,
+        since_ns: int = 0,
+        settings: Settings | None = None,
+    ) -> Call:
         """The time limit of a call that begins now, or began at `since_ns`. See `Call`."""
         since_ns = since_ns or self.driver.now()
-        return Call(self.engine, self.settings, self.driver, wait_ns, since_ns, counts_retries)
+        settings = self.settings if settings is None else settings
+        return Call(self.engine, settings, self.driver, wait_ns, since_ns, counts_retries)
+
+    def settings_of(self, request: Request) -> Settings:
+        """The settings whose retries, pauses and tokens apply to a request."""
+        return self.settings if request.settings is None else request.settings
 
     # -- acquiring
 
@@ -136,7 +147,7 @@ class Session:
         """
         self.flush_traces()
         busy = self.queues.is_busy(key)
-        if request.fair or (busy and self.settings.longest_wait_ns(request.wait_ns)):
+        if request.fair or (busy and self.settings_of(request).longest_wait_ns(request.wait_ns)):
             return None
         hold = self.attempt(request, name, key)
         if not busy:
@@ -145,7 +156,7 @@ class Session:
 
     def attempt(self, request: Request, name: str | bytes, key: bytes) -> Hold:
         """An attempt with a fresh token."""
-        token = self.settings.token()
+        token = self.settings_of(request).token()
         if self.owner is not None:
             token = self.labelled(token)
         command = request.kind.acquire

@@ -28,7 +28,7 @@ from support.world import (
 )
 
 from redlock_fast._locking.plan import Wait
-from redlock_fast._locking.request import Request
+from redlock_fast._locking.request import Request, Settings
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, NO, YES
 from redlock_fast.errors import NoQuorum
@@ -59,6 +59,17 @@ def test_retries_after_the_first_try() -> None:
     assert world.pauses == [100 * MS, int(199.8 * MS)]  # the second draw is none
     assert len(world.rounds) == 4
     assert counted(world) == {"contended": 1}
+
+
+@pytest.mark.parametrize("retries", [0, 2])
+def test_a_request_with_settings_has_their_retries_pauses_and_tokens(retries: int) -> None:
+    world = taken(3, retries=7, retry_delay_ms=1)
+    tokens = [b"first", b"second", b"third"]
+    left = iter(tokens)
+    own = Settings(retries, 100 * MS, 0, lambda count: [next(left)], lambda: 0.25)
+    assert world.run(acquire(world.session, Request(1000, settings=own), b"k")) is None
+    assert world.pauses == [25 * MS] * retries
+    assert [round.token_of(0) for round in world.rounds] == tokens[: retries + 1]
 
 
 @pytest.mark.case("C126")

@@ -113,7 +113,9 @@ class Waiter(QueueEntry):
         self.hold = first
         self.since_ns = session.driver.now() if first is None else began_ns(first)
         self.last = None if first is None else first.acquire_round
-        self.call = call or session.call(request.wait_ns, first is not None, self.since_ns)
+        self.call = call or session.call(
+            request.wait_ns, first is not None, self.since_ns, request.settings
+        )
 
     # -- rounds that only say when to try
 
@@ -471,8 +473,9 @@ class Waiter(QueueEntry):
         queue.failure = round if failed else None
         if round.item_count == len(queue.watches):
             servers = session.queues.servers
-            share = 1 if self.call.counts_retries else session.settings.jitter()
-            pause_ns = int(session.settings.retry_delay_ns * share)
+            settings = session.settings_of(self.request)
+            share = 1 if self.call.counts_retries else settings.jitter()
+            pause_ns = int(settings.retry_delay_ns * share)
             if servers.can_notify() or session.queues.local_hold(round.key_of(0), now) is not None:
                 pause_ns = max(pause_ns, min((now - self.since_ns) // POLL_SHARE, POLL_NS))
             pause_ns = min(pause_ns, self.request.poll_ns)
