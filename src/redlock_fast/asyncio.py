@@ -37,7 +37,6 @@ from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.holder import Holder
 from redlock_fast._locking.renewal.maintenance import enroll, need_enrolling, standing
 from redlock_fast._locking.request import Request
-from redlock_fast._locking.split_vote import may_be_split, retry_split
 from redlock_fast._locking.telemetry import log_lock
 from redlock_fast._protocol.engine import Engine
 from redlock_fast.errors import (
@@ -568,12 +567,9 @@ class TaskContext(BaseContext):
         try:
             client = _redlock(self._client)
             hold = await client._acquire(self._request, name, self._key)
-            if skips:
-                if hold is not None and hold.state is not HELD and may_be_split(hold):
-                    hold = await client._driver.drive(retry_split(client._session, hold))
-                if hold is None or hold.state is not HELD:
-                    self._skip()
-                    return None
+            if skips and (hold is None or hold.state is not HELD):
+                self._skip()
+                return None
             lock = _lock(self._entered(name, hold))
             lock._begin_block(self._cancel)
             return lock

@@ -24,7 +24,6 @@ from redlock_fast._locking.by_token import detach
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.holder import Holder
 from redlock_fast._locking.renewal.maintenance import enroll, need_enrolling, standing
-from redlock_fast._locking.split_vote import may_be_split, retry_split
 from redlock_fast._platform.pool import in_thread
 from redlock_fast._protocol.engine import Engine
 from redlock_fast.errors import ClosedError
@@ -267,7 +266,7 @@ class _Redlock(BaseClient):
 
         Entering gives the lock or None, and the body runs in both cases: begin it with `if lock:`.
         A decorated function is not called then, and its result is None. An outage still raises
-        `NoQuorum`. Of several simultaneous callers, one wins: a split vote is retried.
+        `NoQuorum`. Of several simultaneous callers, one wins.
         """
         request = self._request(ttl, wait, renew, max_hold, fence, fair=False)
         context = TryContext.__new__(TryContext)
@@ -574,12 +573,9 @@ class ThreadContext(BaseContext):
             client = _redlock(self._client)
             session = client._current()
             hold = client._driver.acquire(session, self._request, name, self._key)
-            if skips:
-                if hold is not None and hold.state is not HELD and may_be_split(hold):
-                    hold = client._driver.drive(retry_split(session, hold))
-                if hold is None or hold.state is not HELD:
-                    self._skip()
-                    return None
+            if skips and (hold is None or hold.state is not HELD):
+                self._skip()
+                return None
             return self._entered(name, hold)
         except BaseException:
             self._end()

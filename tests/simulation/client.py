@@ -54,6 +54,7 @@ class Client(Driver):
     """A process with one client of the library.
 
     Attributes:
+        zone: decides its distance to each server.
         locks: the program's locks that any of its callers may use.
         stopped: the process does not run.
         away: plans do not, but the native renewer does.
@@ -67,6 +68,7 @@ class Client(Driver):
     def __init__(self, world, name, random):
         self.world = world
         self.name = name
+        self.zone = ord(name[0]) - ord("A")
         self.clock = Clock(random)
         self.random = Random(random.random())
         self.subscriber = Subscriber(self)

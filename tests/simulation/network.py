@@ -29,12 +29,12 @@ class Link:
         self.slow_ns = 0
         self.inbox = self.arrived = b""
         self._sent_ns = self._replied_ns = 0  # when the last bytes arrive
-        world.later(world.latency_to(self.server), self._accept)
+        world.later(world.latency_of(self), self._accept)
 
     def _accept(self):
         if self.server.up:
             self.server.links.append(self)
-        self.world.later(self.world.latency_to(self.server), self._connected, self.server.up)
+        self.world.later(self.world.latency_of(self), self._connected, self.server.up)
 
     def _connected(self, accepted):
         client = self.client
@@ -47,7 +47,7 @@ class Link:
         client.turn()
 
     def _arrival_ns(self, last_ns):
-        return max(last_ns, self.world.now + self.world.latency_to(self.server) + self.slow_ns)
+        return max(last_ns, self.world.now + self.world.latency_of(self) + self.slow_ns)
 
     def send(self, data):
         """Carry bytes to the server."""
@@ -73,13 +73,13 @@ class Link:
         """If the reset is lost, the server still executes what it has not read."""
         world = self.world
         if not self.lossy and world.random.random() < 0.8:
-            world.at(max(self._sent_ns, world.now + world.latency_to(self.server)), self._drop)
+            world.at(max(self._sent_ns, world.now + world.latency_of(self)), self._drop)
 
     def close_by_server(self):
         """What the server has not read is not executed."""
         self._drop()
         if not self.lossy:
-            self.world.later(self.world.latency_to(self.server), self.end_for_client)
+            self.world.later(self.world.latency_of(self), self.end_for_client)
 
     def end_for_client(self):
         self.ended = True

@@ -76,9 +76,23 @@ ACQUIRING = [
         "Distances",
     ),
     Mutant(
+        "a split vote that is not retried",
+        "_locking/hold.py",
+        "return is_refused and round.granted(self.item, FOREVER) != 0",
+        "return False",
+        "Races",
+    ),
+    Mutant(
+        "a rival's attempt that counts as a key that stays",
+        "_locking/split_vote.py",
+        "    if earlier is None:\n        return False",
+        "    earlier = query",
+        "Races",
+    ),
+    Mutant(
         "a token used again",
         "_locking/session.py",
-        "  token = self.settings.token()",
+        "  token = self.settings_of(request).token()",
         "  token = key * 40",
     ),
     Mutant(

@@ -9,8 +9,6 @@ from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.renewal import extend as extending
-from redlock_fast._locking.split_vote import may_be_split, retry_split
-from redlock_fast._locking.waiting.contend import contend
 from redlock_fast._protocol.commands import LOCKED, OWNED
 from redlock_fast._protocol.rules import FOREVER
 from simulation import program
@@ -107,12 +105,8 @@ def try_lock(client, random):
     key, request = random.choice(world.keys), draw_request(world, random, wait_ns=0, fair=False)
 
     def block(caller):
-        since_ns = world.now
-        hold = yield from contend(caller.session, request, key, key, None)
-        if may_be_split(hold):
-            hold = yield from retry_split(caller.session, hold)
-        if hold is not None and hold.state is HELD:
-            caller.locks.append(lock := Lock(caller, hold, since_ns))
+        if lock := (yield from program.acquire(caller, request, key)):
+            caller.locks.append(lock)
             yield from program.work_under(lock, 20 * MS)
 
     for caller in [each for each in world.clients if each.running]:

@@ -122,9 +122,9 @@ class World:
     def latency(self):
         return int(self.random.uniform(MS // 20, self.slowest_ns))
 
-    def latency_to(self, server):
-        """One way. The first server is the furthest."""
-        return self.latency() // (1 + server.index % 3)
+    def latency_of(self, link):
+        """One way. Each client has another server as its furthest."""
+        return self.latency() // (1 + (link.server.index + link.client.zone) % 3)
 
     def replace(self, client, random):
         """Start a new client in place of one that has ended."""

@@ -514,7 +514,7 @@ class Master:
         """The reply of the script that tells who holds a key."""
         if isinstance(held, Readers):
             held, mark = max(held, key=held.get), b"readers"
-        elif isinstance(held, bytes) and re.fullmatch(rb".{32}[0-9a-f]{8}", held):
+        elif isinstance(held, bytes) and re.fullmatch(rb"(?s).{8,}[0-9a-zA-Z]{8}", held):
             mark = held[-8:]
         else:
             held, mark = b"", b"other"

@@ -5,6 +5,10 @@ from redlock_fast._locking.renewal.expiry cimport Expiry, KeyRepair
 from redlock_fast._locking.request cimport Request
 from redlock_fast._protocol.round cimport Round
 
+cdef int64_t FOREVER
+cdef int NO
+
+
 cdef class LockView:
     cdef object __weakref__
 
@@ -25,6 +29,9 @@ cdef class Hold:
 
     @cython.locals(bits=uint32_t)
     cpdef uint32_t voters(self) except? 0xFFFFFFFF
+
+    @cython.locals(is_refused=bint)
+    cpdef bint may_be_split(self) except -1
 
     @cython.locals(bits=uint32_t, repair=KeyRepair)
     cpdef uint32_t witnesses(self, int64_t by_ns, uint32_t in_doubt) except? 0xFFFFFFFF

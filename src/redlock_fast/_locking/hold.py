@@ -13,6 +13,7 @@ from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.request import Request
 from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.rules import FOREVER, NO
 
 
 class State(Enum):
@@ -116,6 +117,16 @@ class Hold:
         if self.expiry is None or self.expiry.repair is None:
             return bits
         return self.expiry.repair.voters(bits)
+
+    def may_be_split(self) -> bool:
+        """Was this attempt refused although some master granted it, so that perhaps none has won?
+
+        Of simultaneous attempts, the first to reach any master gets that grant as its first reply.
+        So a caller without one can leave the retry to another. A positive `wait` allows none.
+        """
+        round = self.acquire_round
+        is_refused = round.verdict(self.item) == NO and self.request.wait_ns <= 0
+        return is_refused and round.granted(self.item, FOREVER) != 0
 
     def witnesses(self, by_ns: int, in_doubt: int) -> int:
         """Masters whose confirmation counts even if it is read after the deadline (rule 7).

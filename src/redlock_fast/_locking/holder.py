@@ -6,10 +6,10 @@ import math
 import re
 from collections import defaultdict
 from datetime import datetime
+from functools import partial
 from typing import Final, NamedTuple
 
 from redlock_fast._locking import label
-from redlock_fast._locking.call import Call
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
@@ -42,23 +42,11 @@ class Holder(NamedTuple):
 UNKNOWN: Final = Holder(None, None, None)
 
 
-def find_holder(
-    session: Session, name: str | bytes, key: bytes, split: Call | None = None
-) -> Plan[Holder | None]:
-    """The holder that a quorum names, or `UNKNOWN`; None if there is none. Raises `NoQuorum`.
-
-    Args:
-        split: a call whose vote was split. For that one, None is also the result if a quorum
-            replies, but silent masters would decide.
-    """
+def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder | None]:
+    """The holder that a quorum names, or `UNKNOWN`; None if there is none. Raises `NoQuorum`."""
     engine = session.engine
-
-    def make() -> Round:
-        round = single_round(HOLDER, engine.n, key, b"", -1, ALL_MASTERS)
-        round.split_is_no = split is not None
-        return round
-
-    round = yield from (split or session.call()).run(make)
+    make = partial(single_round, HOLDER, engine.n, key, b"", -1, ALL_MASTERS)
+    round = yield from session.call().run(make)
     if round.verdict(0) == NO_QUORUM:
         raise no_quorum(engine, round, "cannot tell who holds", name)
     if round.verdict(0) == NO:
@@ -72,14 +60,20 @@ def find_holder(
     return found
 
 
+def keys_by_token(round: Round) -> dict[bytes, dict[int, tuple[int, bytes]]]:
+    """The replies so far to a HOLDER round: by token and master, the ms left and the label."""
+    by_token: dict[bytes, dict[int, tuple[int, bytes]]] = defaultdict(dict)
+    for master, text in list(round.texts.items()):
+        if reply := _REPLY.fullmatch(text):
+            by_token[reply[2]][master] = int(reply[1]), reply[3]
+    return by_token
+
+
 def _agreed(round: Round) -> Holder | None:
     """What the replies so far say."""
     needed = quorum(round.master_count)
-    by_token: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
-    for text in round.texts.values():
-        if reply := _REPLY.fullmatch(text):
-            by_token[reply[2]].append((int(reply[1]), reply[3]))
-    replies = max(by_token.values(), key=len, default=[])
+    by_token = keys_by_token(round)
+    replies = max(by_token.values(), key=len, default={}).values()
     if len(replies) < needed:
         silent = round.master_count - sum(map(len, by_token.values())) - round.votes()[1]
         return UNKNOWN if len(replies) + silent >= needed else None

@@ -1,47 +1,81 @@
-"""The plan that makes sure that one of several simultaneous callers of `try_lock` wins."""
+"""The plan that makes sure that one of several simultaneous callers gets a free lock (rule 4).
+
+Each of them may win its nearest masters, and none a quorum. A refused caller that some master has
+granted therefore asks whose keys are in its way, and tries again unless they are there to stay.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
-from redlock_fast._locking.hold import HELD, Hold
-from redlock_fast._locking.holder import UNKNOWN, find_holder
+from redlock_fast._locking.hold import Hold
+from redlock_fast._locking.holder import keys_by_token
 from redlock_fast._locking.plan import Plan, Wait
-from redlock_fast._locking.session import Session, began_ns
-from redlock_fast._locking.waiting.contend import run
 from redlock_fast._locking.waiting.waiter import Waiter
-from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.commands import HOLDER
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.rules import FOREVER, NO, NS_PER_MS, is_quorum
 
 MAX_RETRIES: Final = 8
+# Attempts collide unless they are about a round trip apart. So a pause is drawn from this many
+# round trips, or from a range that doubles between these two if that is longer.
+_PAUSE_TRIPS: Final = 4
 _FIRST_PAUSE_NS: Final = 2 * NS_PER_MS
 _MAX_PAUSE_NS: Final = 100 * NS_PER_MS
 
 
-def may_be_split(hold: Hold | None) -> bool:
-    """Was a single attempt refused, but not by every master, so that perhaps no caller has won?"""
-    if hold is None or hold.state is HELD or hold.request.wait_ns != 0:
-        return False
-    return hold.acquire_round.refused(hold.item).bit_count() < hold.acquire_round.master_count
-
-
-def retry_split(session: Session, refused: Hold) -> Plan[Hold | None]:
-    """Retry such an attempt until a quorum has one holder. Returns and raises as `contend` does."""
-    name, key = refused.name, refused.key
-    hold: Hold | None = refused
-    call = session.call(since_ns=began_ns(refused))
+def retry_split(waiter: Waiter, refused: Hold) -> Plan[bool]:
+    """Go on with a call whose last attempt `may_be_split`. Returns whether it gets the lock."""
+    session, call = waiter.session, waiter.call
+    attempt = refused.acquire_round
+    earlier: Round | None = None
     for retry in range(MAX_RETRIES):
-        asked_ns = session.driver.now()
-        call.note_progress()
-        holder = yield from find_holder(session, name, key, call)
-        if holder is not None and holder is not UNKNOWN:
+        if not call.left_ns(session.driver.now()):
             break
-        # Attempts collide unless they are more than a round trip apart.
+        call.note_progress()
+        query = yield from waiter.query(HOLDER, [refused.key], b"")
+        if _is_taken(query, earlier, attempt):
+            break
         now = session.driver.now()
-        longest_ns = max(min(_FIRST_PAUSE_NS << retry, _MAX_PAUSE_NS), 4 * (now - asked_ns))
+        if not call.left_ns(now):
+            waiter.last = query if query.lacks_quorum() else attempt
+            break
+        longest_ns = max(min(_FIRST_PAUSE_NS << retry, _MAX_PAUSE_NS), _pause_ns(attempt))
         yield Wait(now + int(min(longest_ns, call.left_ns(now)) * session.settings.jitter()))
         call.note_progress()
-        waiter = Waiter(session, refused.request, name, key, None, call)
-        hold = yield from run(waiter, waiter.wait(key, (key,)))
-        if not may_be_split(hold) or not call.left_ns(session.driver.now()):
+        if (yield from waiter.attempt(refused.key)) and (yield from waiter.confirm_fence()):
+            return True
+        if waiter.last is None or waiter.last.verdict(0) != NO:
             break
-    return hold
+        attempt, earlier = waiter.last, query
+    return False
+
+
+def _is_taken(query: Round, earlier: Round | None, attempt: Round) -> bool:
+    """Has one token a quorum, or do keys that outlast an attempt leave none to be had?
+
+    Of two callers, only one can have an attempt that outlasts the other's. So the other goes on.
+
+    Args:
+        earlier: the query before `attempt`, if there was one.
+    """
+    found = keys_by_token(query)
+    if any(is_quorum(_bits(keys), query.master_count) for keys in found.values()):
+        return True
+    if earlier is None:
+        return False
+    usable = attempt.granted(0, FOREVER) | attempt.refused(0)
+    for token, keys in keys_by_token(earlier).items():
+        if token in found:
+            usable &= ~_bits(keys)
+    return not is_quorum(usable, query.master_count)
+
+
+def _bits(by_master: Mapping[int, object]) -> int:
+    return sum(1 << master for master in by_master)
+
+
+def _pause_ns(attempt: Round) -> int:
+    """`_PAUSE_TRIPS` round trips to the furthest master that has replied to an attempt."""
+    return int(_PAUSE_TRIPS * NS_PER_MS * max(ms or 0 for _, _, ms in attempt.outcomes()))

@@ -1,9 +1,7 @@
 """`try_lock`: work that is skipped if its lock is held."""
 
-import threading
-
 import pytest
-from support.helpers import HOUR, eventually
+from support.helpers import HOUR
 
 from redlock_fast import LockLost, NoQuorum, NotAcquired
 from redlock_fast.testing import lose
@@ -45,32 +43,3 @@ def test_an_outage_raises(api, masters):
     masters.kill(1)
     with pytest.raises(NoQuorum):
         api.call(api.within, client.try_lock("job"), int)
-
-
-def test_a_split_vote_is_retried(api, masters, make_proxy):
-    """Two rivals have one server each, and give them up once our attempt has been refused."""
-    rivals_left = threading.Event()
-
-    def leave_at_the_first_script(data):
-        if b"EVAL" in data and not rivals_left.is_set():
-            for master in masters[0], masters[1]:
-                master.command("DEL", "job")
-            rivals_left.set()
-        return data
-
-    proxies = [make_proxy(master) for master in masters]
-    client = api.client(proxies)
-    for i in 0, 1:
-        masters[i].command("SET", "job", f"{i}" * 40)
-    for proxy in proxies:
-        proxy.up.change = leave_at_the_first_script
-    assert api.block(client.try_lock("job")).lock.held
-
-
-def test_a_holder_with_a_bare_quorum_is_no_split_vote(api, masters):
-    for i in 0, 1:
-        masters[i].command("SET", "job", "a" * 40)
-    client = api.client(masters)
-    assert api.call(api.decorated, client.try_lock("job"), lambda: 7) is None
-    assert client.stats()["contended"] == 1
-    eventually(lambda: masters[2].keys() == [])

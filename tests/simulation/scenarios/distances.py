@@ -104,8 +104,8 @@ class Distances(World):
         super().__init__(seed, **settings)
         self.run(SOON_NS)  # the first clients connect
 
-    def latency_to(self, server):
-        return self.latency() + self.distances_ms[server.index] * MS
+    def latency_of(self, link):
+        return self.latency() + self.distances_ms[link.server.index - link.client.zone] * MS
 
     def no_quorum(self, client, error):
         self.fail(f"{client.name} has no quorum of healthy servers: {error}")

@@ -12,8 +12,6 @@ from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import BY_RETRIES, Request
-from redlock_fast._locking.split_vote import retry_split
-from redlock_fast._locking.waiting.contend import contend
 from redlock_fast._protocol.commands import LOCKED, OWNED
 from redlock_fast._protocol.timeouts import Timeouts
 from redlock_fast.errors import NoQuorum, NotAcquired
@@ -384,7 +382,9 @@ def test_a_split_vote_ends_when_the_third_server_is_slow(trip_ms, limit_ms):
     world.settle(1000)
     world.plant(0)
     world.masters[2].stopped = True
-    assert timed(world, lambda: world.acquire(ttl_ms=TTL)) == (None, limit_ms)
+    result, ms = timed(world, lambda: world.acquire(ttl_ms=TTL))
+    assert (result, (world.rounds[1].start_ns - world.rounds[0].start_ns) // MS) == (None, limit_ms)
+    assert ms <= 5 * limit_ms  # two attempts, two queries and a pause
 
 
 def test_a_release_waits_only_until_the_server_is_slow():
@@ -493,18 +493,13 @@ def test_silence_is_an_outage_for_every_kind_after_the_same_time(kind, wait_ns, 
     assert limit_ms - 1 <= ms <= limit_ms + 50
 
 
-def try_lock(world, _):
-    refused = world.run(contend(world.session, Request(TTL, 0), "k", b"k", None))
-    return world.run(retry_split(world.session, refused)).state is HELD
-
-
 def test_the_retry_of_a_split_vote_has_what_is_left_of_the_limit():
     world = default(3)
     world.plant(0)
     world.masters[2].stopped = True
     world.masters[1].delay_ns = 800 * MS
     after(world, 790, lambda: setattr(world.masters[0], "stopped", True))
-    error, ms = timed(world, lambda: try_lock(world, 0))
+    error, ms = timed(world, lambda: bool(world.acquire(ttl_ms=TTL)))
     assert (type(error), ms) == (NoQuorum, 2000)
 
 
@@ -513,12 +508,14 @@ def test_no_retry_of_a_split_vote_begins_after_the_limit():
     world.plant(0)
     world.masters[2].stopped = True
     world.masters[0].delay_ns = world.masters[1].delay_ns = 100 * MS
-    locked, ms = timed(world, lambda: try_lock(world, 0))
+    for ms in range(50, 3000, 100):  # a rival that keeps trying
+        after(world, ms, lambda ms=ms: world.plant(0, value=b"%040x" % ms))
+    locked, ms = timed(world, lambda: bool(world.acquire(ttl_ms=TTL)))
     assert locked is False
     assert 2000 <= ms <= 2600
 
 
-@pytest.mark.parametrize("kind", [*KINDS.args[1], try_lock])
+@KINDS
 @pytest.mark.parametrize("wait_ns", [0, 30 * MS])
 @pytest.mark.parametrize("hung", [False, True])
 def test_two_servers_of_three_that_disagree_are_no_outage(kind, wait_ns, hung):

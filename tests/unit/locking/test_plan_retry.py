@@ -29,6 +29,7 @@ from support.world import (
 
 from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.request import Request, Settings
+from redlock_fast._protocol.commands import ACQUIRE
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, NO, YES
 from redlock_fast.errors import NoQuorum
@@ -275,12 +276,12 @@ def test_an_error_carries_the_last_round_only() -> None:
 def test_every_try_has_a_token_of_its_own() -> None:
     world = taken(3, 2, retries=9)
     world.acquire(wait_ns=None)
-    tokens = [round.tokens[0] for round in world.rounds]
+    tokens = [round.tokens[0] for round in world.rounds if round.command == ACQUIRE]
     assert len(set(tokens)) == 10
     sent = [words[2] for words in world.masters[0].seen if words[0] == b"SET"]
     assert sent == tokens  # each SET once
     released = [words[4] for words in world.masters[0].seen if words[0] in (b"EVAL", b"EVALSHA")]
-    assert released == tokens  # and each try cleaned up
+    assert list(filter(None, released)) == tokens  # and each try cleaned up
     assert world.clean()
 
 
@@ -351,11 +352,23 @@ def test_two_clients_never_both_hold(orders: list[list[int]]) -> None:
     holds = []
     for world, round, steps in zip(worlds, rounds, plans, strict=True):
         assert round.ended
-        with pytest.raises(StopIteration) as stop:
+        try:
             steps.send(world.now)
-        holds.append(stop.value.value)
+        except StopIteration as stop:
+            holds.append(stop.value)
+        steps.close()  # it would retry a split vote
         world.flush()
     granted = [hold for hold in holds if hold is not None]
     assert len(granted) <= 1
     values = set(first.values())
     assert values <= {None, *(hold.token for hold in granted)}
+
+
+@pytest.mark.parametrize(("wait_ns", "last_pause_ms"), [(60_000 * MS, 100), (FOREVER, 1000)])
+def test_only_a_wait_without_a_limit_slows_its_polls(wait_ns: int, last_pause_ms: int) -> None:
+    world = World(1, retry_delay_ms=200)
+    world.session.driver.subscriber.is_refused = lambda: False
+    world.plant(0, ms=30_000)
+    assert world.acquire(wait_ns=wait_ns)
+    polls = [round.start_ns for round in world.rounds if round.command == ACQUIRE]
+    assert polls[-1] - polls[-2] == last_pause_ms * MS

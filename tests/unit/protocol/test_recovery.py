@@ -171,9 +171,9 @@ def test_a_round_redials_a_master_that_it_does_not_ask():
     connect(engine, 1)
     connect(engine, 2)
     lose(engine, 0, "refused", "refused", T0)
-    for now, due in (T0, False), (T0 + 20 * MS, True):
+    for now, is_due in (T0, False), (T0 + 20 * MS, True):
         engine.start(Round(EXTEND, 3, [b"k"], [b"t"], 1000, 0b110), now)
-        assert (engine.next_ns() <= now) == due
+        assert (engine.next_ns() <= now) == is_due
 
 
 def quarantined(n):

@@ -86,7 +86,7 @@ class _Acquisition:
             if refused is not None:
                 if self.call.repeats(refused[1], self.session.driver.now()):
                     continue
-                if self.is_over():
+                if self.is_over() and not refused[0].may_be_split():
                     raise self._failure(*refused)
             if len(self.held) < len(self.keys):
                 yield from self._wait_for(self.keys[len(self.held)])

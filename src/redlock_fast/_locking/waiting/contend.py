@@ -8,6 +8,7 @@ from redlock_fast._locking.kinds.ownership import is_reading
 from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.session import Session
+from redlock_fast._locking.split_vote import retry_split
 from redlock_fast._locking.telemetry import log_lock, may_warn, shown
 from redlock_fast._locking.waiting.waiter import Waiter
 from redlock_fast._platform.identity import current_owner
@@ -33,7 +34,7 @@ def contend(
 
 
 def run(waiter: Waiter, plan: Plan[bool]) -> Plan[Hold | None]:
-    """Run a plan that makes a waiter's attempts, and clean up after it however it ends.
+    """Run a plan that makes a waiter's attempts, retry a split vote, and clean up in any case.
 
     Returns:
         The lock; else the last attempt, which was refused; or None if there was none.
@@ -43,7 +44,12 @@ def run(waiter: Waiter, plan: Plan[bool]) -> Plan[Hold | None]:
     """
     session = waiter.session
     try:
-        if not (yield from plan):
+        is_held = yield from plan
+        hold: Hold | None = waiter.hold
+        if hold is not None and waiter.last is hold.acquire_round and hold.may_be_split():
+            session.queues.leave(waiter)
+            is_held = yield from retry_split(waiter, hold)
+        if not is_held:
             now = session.driver.now()
             give_up(session, waiter.name, waiter.key, waiter.last, waiter.since_ns, now)
     except BaseException:

@@ -39,8 +39,8 @@ from redlock_fast._protocol.queue_scripts import QUEUE, WRITERS_ONLY
 from redlock_fast._protocol.round import Round, new_round
 from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO, NO_QUORUM, NS_PER_MS, YES
 
-# A waiter that will be notified polls after this share of its wait so far, and at least this often.
-# That is for locks that expire, or that other libraries release.
+# Polls find locks that expire, or that other libraries release. A waiter that has no time limit and
+# will be notified polls after this share of its wait so far, and at least this often.
 POLL_SHARE: Final = 16
 POLL_NS: Final = 1_000 * NS_PER_MS
 # A fair caller that cannot wait gives the local callers before it this long to get a reply.
@@ -142,17 +142,15 @@ class Waiter(QueueEntry):
         now: cython.longlong = session.driver.now()
         while True:
             if hold is not None:
-                last: Round = hold.acquire_round
+                last: Round | None = hold.acquire_round
                 if hold.state is HELD and self.request.fence:
-                    if failed := (yield from fencing.confirm(session, [hold])):
-                        session.abandon(hold)
-                        last = self.last = failed if failed.lacks_quorum() else last
-                    now = session.driver.now()
+                    yield from self.confirm_fence()
+                    last, now = self.last, session.driver.now()
                 if hold.state is HELD:
                     if queue is not None:
                         self._on_grant(hold, now)
                     return True
-                if self.call.repeats(last, now):
+                if last is not None and self.call.repeats(last, now):
                     yield from self.attempt(hold.key)
                     hold, now = self.hold, session.driver.now()
                     continue
@@ -305,6 +303,16 @@ class Waiter(QueueEntry):
             granted = session.judge(hold, now, self.since_ns)
             if not self.call.repeats(hold.acquire_round, now):
                 return granted
+
+    def confirm_fence(self) -> Plan[bool]:
+        """Get a new lock its fencing token, if it needs one. False: it had to be given up."""
+        hold = self.hold
+        if hold is None or not self.request.fence:
+            return True
+        if failed := (yield from fencing.confirm(self.session, [hold])):
+            self.session.abandon(hold)
+            self.last = failed if failed.lacks_quorum() else hold.acquire_round
+        return hold.state is HELD
 
     def _try(self, queue: WaitQueue) -> Plan[bool]:
         """Try the key that was offered, or else the only one."""
@@ -476,7 +484,8 @@ class Waiter(QueueEntry):
             settings = session.settings_of(self.request)
             share = 1 if self.call.counts_retries else settings.jitter()
             pause_ns = int(settings.retry_delay_ns * share)
-            if servers.can_notify() or session.queues.local_hold(round.key_of(0), now) is not None:
+            is_standby = self.request.wait_ns == FOREVER and servers.can_notify()
+            if is_standby or session.queues.local_hold(round.key_of(0), now) is not None:
                 pause_ns = max(pause_ns, min((now - self.since_ns) // POLL_SHARE, POLL_NS))
             pause_ns = min(pause_ns, self.request.poll_ns)
             if position.entry and position.state is FAILED:

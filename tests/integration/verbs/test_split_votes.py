@@ -1,0 +1,94 @@
+"""Single attempts that some servers grant and others refuse, and what ordinary refusals cost."""
+
+import pytest
+from support.helpers import HOUR, Monitor, are_clean, eventually, occupy
+
+from redlock_fast import NotAcquired
+from redlock_fast._protocol import scripts
+
+BLOCKS = {
+    "try_lock": lambda client: client.try_lock("job"),
+    "lock": lambda client: client.lock("job", wait=0),
+    "without retries": lambda client: client.lock("job"),
+    "fair": lambda client: client.lock("job", wait=0, fair=True),
+    "lock_all": lambda client: client.lock_all(["job", "other"], wait=0),
+    "read_lock": lambda client: client.read_lock("job", wait=0),
+}
+QUERY = scripts.HOLDER.sha, scripts.HOLDER.text
+
+
+def enters(api, context):
+    try:
+        return api.block(context).lock is not None
+    except NotAcquired:
+        return False
+
+
+def commands_of(monitor):
+    """How many attempts and queries a server has got."""
+    queries = [words for words in monitor.commands("EVAL", "EVALSHA") if words[1] in QUERY]
+    return len(monitor.commands("SET")), len(queries)
+
+
+@pytest.fixture
+def zones(masters, make_proxy):
+    """The servers as a client beside the last one sees them."""
+    proxies = [make_proxy(master) for master in masters]
+    for proxy in proxies[:2]:
+        proxy.down.delay_ms = 30
+    return proxies
+
+
+@pytest.mark.parametrize("is_one_down", [False, True])
+@pytest.mark.parametrize("block", BLOCKS)
+def test_a_split_vote_is_retried(api, masters, zones, block, is_one_down):
+    """Rivals have one server each, and give them up once the attempt has been refused."""
+    for i in 0, 1:
+        masters[i].command("SET", "job", f"{i}" * 40)
+
+        def leave(data, master=masters[i]):
+            if any(text in data for text in QUERY) and master.command("TTL", "job") == -1:
+                master.command("DEL", "job")
+            return data
+
+        zones[i].up.change = leave
+    if is_one_down:
+        masters.kill(0)
+    client = api.client(zones, retries=0)
+    assert enters(api, BLOCKS[block](client))
+    assert client.stats()["contended"] == 0
+
+
+@pytest.mark.parametrize("is_one_down", [False, True])
+@pytest.mark.parametrize("block", ["try_lock", "lock"])
+def test_a_lock_on_all_live_servers_is_refused_in_one_round(api, masters, block, is_one_down):
+    occupy(masters, "job")
+    if is_one_down:
+        masters.kill(0)
+    client = api.client(masters)
+    with Monitor(masters[1]) as monitor:
+        assert not enters(api, BLOCKS[block](client))
+        api.close(client)
+        assert commands_of(monitor) == (1, 0)
+
+
+@pytest.mark.parametrize(("is_one_down", "commands"), [(False, (1, 1)), (True, (2, 2))])
+def test_a_holder_without_all_servers_is_found_soon(api, masters, zones, is_one_down, commands):
+    """Its keys are on a bare quorum, or on a minority once one of its servers is down."""
+    occupy([masters[0], masters[1]], "job")
+    if is_one_down:
+        masters.kill(0)
+    client = api.client(zones)
+    with Monitor(masters[2]) as monitor:
+        assert api.call(client.acquire, "job", HOUR, wait=0) is None
+        assert commands_of(monitor) == commands
+    stats = client.stats()
+    assert (stats["contended"], stats["acquire_ms"]["count"]) == (1, 1)
+    eventually(lambda: are_clean([masters[2]]))
+
+
+def test_a_refusal_stands_if_the_servers_cannot_tell_the_holder(api, masters, zones):
+    occupy([masters[0], masters[1]], "job")
+    for proxy in zones:
+        proxy.up.change = lambda data: data.replace(b"local held, id", b"local held; id")
+    assert api.call(api.client(zones).acquire, "job", HOUR, wait=0) is None
