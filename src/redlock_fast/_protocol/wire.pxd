@@ -44,15 +44,12 @@ cdef enum Reply:
 
 
 cdef class Replies:
-    cdef object _reader
-    cdef object _feed
-    cdef object _gets
-    cdef Buf _chunk             # room for the header of an array, then whole lines of all runs
-    cdef size_t _at             # in _chunk: the next reply's line, while they go one at a time
-    cdef int _count             # lines in _chunk
-    cdef int _taken             # of them, handed out
-    cdef bint _unusual          # some line is none of the constant ones: hiredis is needed
-    cdef list _values           # what hiredis made of them; None: one at a time
+    cdef object _feed, _gets        # the methods of a `hiredis.Reader`
+    cdef tuple _feed_arguments
+    cdef bytearray _lines           # those of this look, from all connections
+    cdef size_t _size               # of `_lines`; 0 until this look adds some
+    cdef int _count                 # how many they are
+    cdef int _unread                # how many of them the reader still has
     cdef readonly int64_t integer   # value of the last INTEGER; QUARANTINED: ms until it is over
     cdef str redirect               # text of the last MOVED or ASK; never to be shown
     cdef bytes status               # text of the last STATUS
@@ -64,8 +61,6 @@ cdef class Replies:
     cdef int parse(self) except -1
     cdef Reply next(self) except? ODD
     cdef int skip(self, int count) except -1
-    cdef Reply _next_parsed(self) except? ODD
-    cdef object _one(self, const char* p, size_t n)
     cdef int _renew(self) except -1
 
 
