@@ -114,8 +114,14 @@ DELETING = [
     Mutant(
         "no clean-up after an attempt that failed",
         "_locking/session.py",
-        "self.engine.clean_up(round, items)",
-        "pass",
+        "return hold.acquire_round.needs_delete(hold.item)",
+        "return False",
+    ),
+    Mutant(
+        "no delete after an unknown result from the only master",
+        "_protocol/round.pyx",
+        "self.master_count == 1 and self.refused(item)",
+        "self.master_count == 1 and not self.granted(item, NEVER)",
     ),
     Mutant(
         "clean-up only where the lock was granted",

@@ -68,6 +68,7 @@ class Server(Master):
         if words[0] == b"CLIENT":
             return b":%d\r\n" % link.number if words[1] == b"ID" else self._kill(words)
         reply = self(words, self.now())
+        self.world.counts["commands"] += 1
         script = BY_SHA.get(words[1]) or BY_TEXT.get(words[1])
         if reply.startswith(b"-"):
             self.world.counts[f"error {reply[1:].split()[0].decode()}"] += 1

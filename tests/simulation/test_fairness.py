@@ -136,10 +136,10 @@ def test_a_failing_server_is_not_asked_more_often_than_a_healthy_one():
     world.run(1000 * MS)
     world.counts.clear()
     world.run(6000 * MS)
-    before = world.counts["script join"] + world.counts["script release"]
+    before = world.counts.pop("commands")
     server.answers["script"] = b"-BUSY x\r\n"
     world.run(6000 * MS)
-    assert 0 < world.counts["error BUSY"] <= before
+    assert 0 < world.counts["error BUSY"] <= world.counts["commands"] <= before
 
 
 def test_a_semaphores_last_races_end_soon_after_a_positive_wait():

@@ -47,14 +47,13 @@ class ManualDriver(Driver):
 def acquire(session, request, key):
     """What the drivers do to acquire one lock, as a plan. Returns its hold, or None."""
     hold = session.first_attempt(request, key, key)
-    if hold is not None:
-        try:
-            if session.judge(hold, (yield hold.acquire_round), 0) and not request.fence:
-                return hold
-        except BaseException:
-            session.abandon(hold)
-            raise
-    hold = yield from contend(session, request, key, key, hold)
+    try:
+        is_over = hold is not None and session.judge_first(hold, (yield hold.acquire_round))
+    except BaseException:
+        session.abandon(hold)
+        raise
+    if not is_over:
+        hold = yield from contend(session, request, key, key, hold)
     return hold if hold is not None and hold.state is HELD else None
 
 

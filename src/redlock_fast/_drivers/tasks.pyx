@@ -176,7 +176,7 @@ cdef class TaskDriver(Driver):
             if hold is not None:
                 future = self.io.run(hold.acquire_round)
                 await future
-                if session.judge(hold, future.now_ns, 0) and not request.fence:
+                if session.judge_first(hold, future.now_ns):
                     return hold
             hold = await self.drive(contend(session, request, name, key, hold))
             return hold

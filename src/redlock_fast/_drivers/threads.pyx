@@ -112,10 +112,12 @@ cdef class ThreadDriver(Driver):
 
     cpdef Hold acquire(self, Session session, Request request, object name, bytes key):
         """Acquire one lock. Returns and raises what `contend` does."""
+        cdef int64_t now
         cdef Hold hold = session.first_attempt(request, name, key)
         if hold is not None:
             try:
-                if session.judge(hold, self._run(hold.acquire_round), 0) and not request.fence:
+                now = self._run(hold.acquire_round)
+                if session.judge_first(hold, now):
                     self._deliver()
                     return hold
             except BaseException:

@@ -60,7 +60,7 @@ def acquire_many(
             last, round = round, None
             if not rest:
                 break
-            engine.clean_up(last, rest)
+            engine.clean_up(last, [item for item in rest if last.needs_delete(item)])
             left = [left[item] for item in rest]
             next_ns = call.next_attempt_ns(last, now)
             if not 0 < next_ns <= deadline_ns - session.settings.lasting_ns(request.ttl_ms) // 2:

@@ -14,7 +14,7 @@ from redlock_fast._protocol.round cimport Round, new_round, single_round
 from redlock_fast._protocol.rules cimport is_quorum, ns_of
 
 # Imported constants, as C values.
-cdef int64_t FOREVER, NATIVE_RENEW_SHARE, NS_PER_MS
+cdef int64_t BY_RETRIES, FOREVER, NATIVE_RENEW_SHARE, NS_PER_MS
 cdef uint32_t ALL_MASTERS
 cdef int EXTEND, YES, NO, NO_QUORUM
 cdef int ACQUIRED, CONTENDED, RELEASES, EXTENDED, ACQUIRE_TIME, VALIDITY, MARGIN, WAITED
@@ -50,6 +50,9 @@ cdef class Session:
     cpdef bytes labelled(self, bytes token)
     cpdef list values(self, Py_ssize_t count)
     cpdef prepare(self, Round round, Request request)
+
+    @cython.locals(wait_ns=int64_t, may_retry=bint)
+    cpdef bint judge_first(self, Hold hold, int64_t now) except -1
     cpdef bint judge(self, Hold hold, int64_t now, int64_t since_ns) except -1
 
     @cython.locals(deadline=int64_t)
@@ -63,6 +66,7 @@ cdef class Session:
 
     @cython.locals(hold=Hold)
     cpdef abandon_all(self, object holds)
+    cdef bint _abandon(self, Hold hold) except -1
     cpdef bytes expose(self, Hold hold)
 
     @cython.locals(now=int64_t)

@@ -33,7 +33,7 @@ from redlock_fast._locking.plan import ALL_MASTERS, Driver, Wait
 from redlock_fast._locking.renewal.expiry import Expiry, new_expiry
 from redlock_fast._locking.renewal.partial import PartialGrants
 from redlock_fast._locking.renewal.schedule import Schedule
-from redlock_fast._locking.request import Request, Settings
+from redlock_fast._locking.request import BY_RETRIES, Request, Settings
 from redlock_fast._locking.telemetry import (
     ACQUIRE_TIME,
     ACQUIRED,
@@ -139,8 +139,8 @@ class Session:
     def first_attempt(self, request: Request, name: str | bytes, key: bytes) -> Hold | None:
         """Begin an acquisition. Most are granted at once, so this needs no plan.
 
-        The caller runs the round `acquire_round`, and then calls `judge`, or `abandon` if it was
-        interrupted. If there is no lock after that, or it needs a fence, `contend` follows.
+        The caller runs the round `acquire_round`, and then calls `judge_first`, or `abandon` if it
+        was interrupted.
 
         Returns:
             None if the caller is to wait behind others.
@@ -180,6 +180,22 @@ class Session:
             round.wait_ns = request.wait_ns
         if request.fence:
             self.highest_fence = round.min_fence = max(self.wall_us(), self.highest_fence + 1)
+
+    def judge_first(self, hold: Hold, now: int) -> bool:
+        """`judge` a call's first attempt. Returns whether the call is over; else `contend` follows.
+
+        It is over with a lock that needs no fence, or with a refusal that nothing is to follow.
+        """
+        request = hold.request
+        if self.judge(hold, now, 0):
+            return not request.fence
+        wait_ns = request.wait_ns
+        may_retry = self.settings_of(request).retries != 0 if wait_ns == BY_RETRIES else wait_ns > 0
+        if may_retry or hold.acquire_round.verdict(0) != NO or hold.may_be_split():
+            return False
+        self.count_refusal(hold.key, began_ns(hold), now)
+        self.flush_traces()
+        return True
 
     def judge(self, hold: Hold, now: int, since_ns: int) -> bool:
         """Grant or abandon an attempt whose round ended `now`. Returns whether it is held.
@@ -269,19 +285,28 @@ class Session:
 
     def abandon(self, hold: Hold) -> None:
         """Delete the keys of an attempt, or of a lock that its caller will not get."""
-        self.abandon_all([hold])
+        if self._abandon(hold):
+            self.engine.clean_up(hold.acquire_round, [hold.item])
 
     def abandon_all(self, holds: Iterable[Hold | None]) -> None:
-        """The same for a batch. An adopted lock stays, so that it can be adopted again."""
+        """The same for a batch."""
         rows: dict[Round, list[int]] = {}
         for hold in holds:
-            if hold is not None and (hold.state is TRYING or hold.state is HELD):
-                if hold.acquire_round.creates:
-                    rows.setdefault(hold.acquire_round, []).append(hold.item)
-                hold.context = None
-                self._end(hold, ABANDONED)
+            if hold is not None and self._abandon(hold):
+                rows.setdefault(hold.acquire_round, []).append(hold.item)
         for round, items in rows.items():
             self.engine.clean_up(round, items)
+
+    def _abandon(self, hold: Hold) -> bool:
+        """End it, unless it has ended. Returns whether it has keys to be deleted.
+
+        Those of an adopted lock stay, so that it can be adopted again.
+        """
+        if hold.state is not TRYING and hold.state is not HELD:
+            return False
+        hold.context = None
+        self._end(hold, ABANDONED)
+        return hold.acquire_round.needs_delete(hold.item)
 
     # -- holding
 

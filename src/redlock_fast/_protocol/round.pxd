@@ -121,6 +121,7 @@ cdef class Round:
     cpdef int verdict(self, int item=*) except -1
     cpdef bint lacks_quorum(self) noexcept
     cpdef bint pending(self, int item=*) except *
+    cpdef bint needs_delete(self, int item) except -1
     cpdef uint32_t reached(self, int item=*) noexcept
     cpdef uint32_t granted(self, int item, int64_t by_ns) except? 0xFFFFFFFF
     cpdef uint32_t refused(self, int item=*) except? 0xFFFFFFFF

@@ -315,6 +315,10 @@ cdef class Round:
         """The verdicts of all items, as bytes."""
         return (<char*> self.tally.verdict)[:self.item_count]
 
+    cpdef bint needs_delete(self, int item) except -1:
+        """Is a failed attempt to be undone? Not if its only master has refused it (rule 5)."""
+        return self.creates and not (self.master_count == 1 and self.refused(item))
+
     cpdef uint32_t reached(self, int item=0) noexcept:
         """Bits of the masters to which this item's command was queued."""
         cdef uint32_t bits = 0

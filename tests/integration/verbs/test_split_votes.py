@@ -92,3 +92,17 @@ def test_a_refusal_stands_if_the_servers_cannot_tell_the_holder(api, masters, zo
     for proxy in zones:
         proxy.up.change = lambda data: data.replace(b"local held, id", b"local held; id")
     assert api.call(api.client(zones).acquire, "job", HOUR, wait=0) is None
+
+
+@pytest.mark.parametrize("block", ["try_lock", "lock", "without retries", "batch"])
+def test_a_refusal_by_the_only_server_costs_one_command(api, masters, block):
+    occupy([masters[0]], "job")
+    client = api.client([masters[0]], retries=0)
+    with Monitor(masters[0]) as monitor:
+        if block == "batch":
+            assert api.call(client.acquire_many, ["job"], HOUR) == [None]
+        else:
+            assert not enters(api, BLOCKS[block](client))
+        api.close(client)
+        assert [words[0] for words in monitor.commands()] == [b"SET"]
+    assert client.stats()["contended"] == 1
