@@ -253,8 +253,8 @@ class _Redlock(BaseClient):
             ValueError: the lock is another client's, or the ttl is invalid.
             ClosedError: the client is closed.
         """
-        steps = self._plan_extend([lock], ttl, False)
-        return steps is not None and (await self._driver.drive(steps))[0]
+        steps = self._plan_extend(lock, ttl)
+        return steps is not None and await self._driver.drive(steps)
 
     async def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
         """Release a lock on every master.
@@ -445,7 +445,7 @@ class _Redlock(BaseClient):
         Results and errors: see `redlock_fast.Redlock.extend_many`.
         """
         batch: list[BaseLock] = several("locks", locks)
-        steps = self._plan_extend(batch, ttl, True)
+        steps = self._plan_extend_many(batch, ttl)
         return [False] * len(batch) if steps is None else await self._driver.drive(steps)
 
     async def release_many(

@@ -186,8 +186,8 @@ class _Redlock(BaseClient):
             ClosedError: the client is closed.
             RuntimeError: called by a signal handler in the middle of an extension of this lock.
         """
-        steps = self._plan_extend([lock], ttl, False)
-        return steps is not None and (self._driver.drive(steps))[0]
+        steps = self._plan_extend(lock, ttl)
+        return steps is not None and self._driver.drive(steps)
 
     def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
         """Release a lock on every master.
@@ -393,7 +393,7 @@ class _Redlock(BaseClient):
             ValueError: a lock is another client's.
         """
         batch: list[BaseLock] = several("locks", locks)
-        steps = self._plan_extend(batch, ttl, True)
+        steps = self._plan_extend_many(batch, ttl)
         return [False] * len(batch) if steps is None else self._driver.drive(steps)
 
     def release_many(self, locks: Iterable[Lock], *, confirm: bool | None = None) -> list[bool]:

@@ -19,7 +19,7 @@ from redlock_fast._locking.batch import release_many
 from redlock_fast._locking.hold import LockView
 from redlock_fast._locking.kinds.ownership import Ownership
 from redlock_fast._locking.plan import Wait
-from redlock_fast._locking.renewal.extend import take_turn
+from redlock_fast._locking.renewal.turns import take_turn
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.waiting.contend import contend
 from redlock_fast._protocol.round import single_round

@@ -107,7 +107,7 @@ def acquire(client, request, key):
     """Acquire one lock. Returns a `Lock`, or None."""
     world = client.world
     since_ns = world.now
-    limit_ns = client.now() + client.session.settings.longest_wait_ns(request.wait_ns)
+    limit_ns = client.now() + client.session.settings_of(request).longest_wait_ns(request.wait_ns)
     client.current.endless |= request.wait_ns == FOREVER
     world.note(f"{client.name} asks for {key.decode()}", request)
     world.asks(client, [key], request)

@@ -9,6 +9,7 @@ from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.renewal import extend as extending
+from redlock_fast._locking.request import Settings
 from redlock_fast._protocol.commands import LOCKED, OWNED
 from redlock_fast._protocol.rules import FOREVER
 from simulation import program
@@ -74,7 +75,12 @@ def _cancel(client, call):
 @verb
 def acquire(client, random):
     world = client.world
-    request = draw_request(world, random)
+    settings = None
+    if random.random() < 0.2:  # as a drop-in's manager, which shares its client with others
+        own = client.session.settings
+        retries, delay_ns = random.choice([0, 1, 4]), random.choice([0, 20, 200]) * MS
+        settings = Settings(retries, delay_ns, own.drift_factor, own.draw, own.jitter)
+    request = draw_request(world, random, settings=settings)
     if lock := (yield from program.acquire(client, request, random.choice(world.keys))):
         client.locks.append(lock)
 
@@ -138,7 +144,7 @@ def cancel(client, random):
 # -- holding
 
 
-def extend_locks(locks, ttl_ms):
+def extend_locks(locks, ttl_ms, as_batch=False):
     """The plan of a manual extension."""
     client = locks[0].client
     client.world.note(f"{client.name} extends {locks[0].name} to {ttl_ms} ms")
@@ -146,7 +152,10 @@ def extend_locks(locks, ttl_ms):
     for lock in locks:
         lock.extending += 1
     try:
-        yield from extending.extend(client.session, [lock.hold for lock in locks], ttl_ms)
+        if as_batch:
+            yield from extending.extend(client.session, [lock.hold for lock in locks], ttl_ms or 0)
+        else:
+            yield from extending.extend_one(client.session, locks[0].hold, ttl_ms or 0)
     finally:
         for lock in locks:
             lock.extending -= 1
@@ -164,7 +173,7 @@ def extend(lock, random):
 def extend_many(lock, random):
     client = lock.client
     locks = random.sample(client.locks, len(client.locks))
-    return extend_locks(locks, random.choice([None, *client.world.ttls_ms]))
+    return extend_locks(locks, random.choice([None, *client.world.ttls_ms]), as_batch=True)
 
 
 @lock_verb

@@ -20,7 +20,7 @@ from redlock_fast._config.masters import parse_masters
 from redlock_fast._locking import batch
 from redlock_fast._locking.label import token_of
 from redlock_fast._locking.plan import AnyRound
-from redlock_fast._locking.renewal.extend import extend
+from redlock_fast._locking.renewal.extend import extend_one
 from redlock_fast._locking.request import BY_RETRIES, Request, Settings
 from redlock_fast._locking.session import Session
 from redlock_fast._protocol import queue_scripts, scripts
@@ -720,7 +720,7 @@ class World:
     def extend(self, hold: Any, ttl_ms: int = 1000) -> bool | None:
         """Extend one lock; None if there was no quorum."""
         try:
-            return self.run(extend(self.session, [hold], ttl_ms))[0]
+            return self.run(extend_one(self.session, hold, ttl_ms or 0))
         except NoQuorum:
             return None
 

@@ -19,7 +19,7 @@ from redlock_fast._locking import batch, by_token
 from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.holder import Holder, find_holder
 from redlock_fast._locking.plan import ALL_MASTERS, Plan
-from redlock_fast._locking.renewal.extend import extend
+from redlock_fast._locking.renewal.extend import extend, extend_one
 from redlock_fast._locking.request import Request
 from redlock_fast._platform.threads import let_others_run
 from redlock_fast._protocol.commands import LOCKED
@@ -57,6 +57,12 @@ class BaseClient(ClientLifecycle):
             )
         last = self._last_request = Request(ms, waits, renew, limit, fence, fair)
         return last
+
+    def _new_ttl_ms(self, ttl: Milliseconds | None) -> int:
+        """Check the ttl of an extension. 0: each lock keeps its own."""
+        if ttl is None:
+            return 0
+        return ttl_ms(ttl, self._settings.drift_factor, self._settings.max_ttl_ms)
 
     def _own(self, lock: object) -> BaseLock:
         """Check that this is a lock of this client."""
@@ -98,18 +104,17 @@ class BaseClient(ClientLifecycle):
         request = self._request(ttl, wait, renew=False, max_hold=None, fence=fence, fair=False)
         return batch.acquire_many(self._current(), request, names, keys) if keys else None
 
-    def _plan_extend(
-        self, locks: list[BaseLock], ttl: Milliseconds | None, many: bool
+    def _plan_extend(self, lock: BaseLock, ttl: Milliseconds | None) -> Plan[bool] | None:
+        own = self._own(lock)
+        ms = self._new_ttl_ms(ttl)
+        return extend_one(self._session, own._hold, ms) if own._is_open() else None
+
+    def _plan_extend_many(
+        self, locks: list[BaseLock], ttl: Milliseconds | None
     ) -> Plan[list[bool]] | None:
         holds = self._holds(locks)
-        ms = (
-            None
-            if ttl is None
-            else self._request(
-                ttl, wait=None, renew=False, max_hold=None, fence=False, fair=False
-            ).ttl_ms
-        )
-        return extend(self._session, holds, ms, many) if any(holds) else None
+        ms = self._new_ttl_ms(ttl)
+        return extend(self._session, holds, ms) if any(holds) else None
 
     def _plan_release(self, locks: list[BaseLock], confirm: bool | None) -> Plan[list[bool]] | None:
         holds = self._holds(locks)

@@ -9,7 +9,8 @@ from redlock_fast._locking import fencing
 from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.label import token_of
 from redlock_fast._locking.plan import ALL_MASTERS, STRAY_NS, Plan, Wait
-from redlock_fast._locking.renewal.extend import end_turn, extend_in_turn, take_turn
+from redlock_fast._locking.renewal.extend import new_extension
+from redlock_fast._locking.renewal.turns import end_turn, take_turn
 from redlock_fast._locking.request import BY_RETRIES, PLAIN, LockKind, Request
 from redlock_fast._locking.session import Session, longest_ms
 from redlock_fast._locking.telemetry import (
@@ -102,7 +103,7 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
         yield from take_turn(session, [hold], turn)
         unanswered = session.is_unanswered(hold)
         while unanswered and hold.state is HELD:
-            failed = yield from extend_in_turn(session, [hold], None, turn, call, {}, True)
+            failed = yield from new_extension(session, [hold], 0, turn, call).run(is_patient=True)
             if failed is not None:
                 what = f"cannot hand over lock {shown(hold.name)}: its last extension is unanswered"
                 why = "could still undo another client's; extend it first"

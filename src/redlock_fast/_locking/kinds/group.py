@@ -142,7 +142,7 @@ class _Acquisition:
         aged = [hold for hold in self.held[: self.renewed] if hold.deadline_ns < fresh_ns]
         if aged:
             with suppress(NoQuorum):  # they are held until their deadlines all the same
-                yield from extend(session, aged, None)
+                yield from extend(session, aged, 0)
         for hold in self.held[: self.renewed]:
             session.refresh_deadline(hold)
             session.unwatch(hold)

@@ -1,9 +1,8 @@
 # cython: annotation_typing=True
 """Plans that extend locks: for their holders, and by the schedule.
 
-Extensions of one lock are made one after the other. Else their commands could overtake each other,
-and a longer one be believed that a shorter one has undone. The exception is a renewal that is late
-because the holder's own extension is stuck in a blocked loop or hub: it keeps that one's terms.
+One lock, a batch and a renewal all use the steps of `Extension`, which are rule 7's only callers of
+`Session.begin_extension` and `Session.extended`.
 """
 
 from __future__ import annotations
@@ -19,10 +18,11 @@ from redlock_fast._locking.plan import SLICE, Plan, Wait
 from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.renewal.repair import repair_key
+from redlock_fast._locking.renewal.turns import end_turn, go_ahead, has_turn, queue_turn, take_turn
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import log_lock, may_warn, no_quorum
 from redlock_fast._protocol.commands import RENEW
-from redlock_fast._protocol.round import Round, new_round
+from redlock_fast._protocol.round import Round, new_round, single_round
 from redlock_fast._protocol.rules import FOREVER, NO, YES
 
 _CAPPED: Final = (
@@ -32,84 +32,75 @@ _CAPPED: Final = (
 _OVERDUE: Final = "may be lost: no renewal was confirmed within its ttl. Renewal goes on"
 
 
-def extend(
-    session: Session, holds: Sequence[Hold | None], ttl_ms: int | None, many: object = True
-) -> Plan[list[bool]]:
-    """Extend locks to `ttl_ms` from now on, or each to its own ttl. False for each that is lost.
+def extend_one(session: Session, hold: Hold, ttl_ms: cython.longlong) -> Plan[bool]:
+    """`extend` for one lock. Most are confirmed at once, which needs no further plan."""
+    holds = [hold]
+    turn: Wait = Wait(FOREVER)
+    extension: Extension = new_extension(session, holds, ttl_ms, turn, session.call())
+    try:
+        queue_turn(session, holds, turn)
+        while not has_turn(hold, turn):
+            yield turn
+        extension.prepare()
+        now: cython.longlong = yield None
+        while not has_turn(hold, turn):  # a renewal has gone ahead
+            now = yield turn
+        if ms := extension.begin(hold, now):
+            command: cython.int = hold.request.kind.extend
+            round = single_round(command, session.engine.n, hold.key, hold.token, ms, hold.voters())
+            now = yield extension.limit(round, holds)
+            extension.judge(hold, round, 0, now)
+        if extension.failed is not None or extension.repairs:
+            yield from extension.go_on(False)
+    finally:
+        try:
+            extension.end()
+        finally:
+            end_turn(holds, turn)
+    if extension.failed is not None:
+        raise no_quorum(session.engine, extension.failed, "cannot extend", hold.name)
+    return hold in extension.outcomes and extension.outcomes[hold] is True
+
+
+def extend(session: Session, holds: Sequence[Hold | None], ttl_ms: int) -> Plan[list[bool]]:
+    """Extend locks to `ttl_ms` from now on, or if 0, each to its own. False for each that is lost.
 
     Raises:
-        NoQuorum: some had no quorum of replies, and are held until their deadlines. If `many`, it
-            has the result of each.
-        RuntimeError: see `take_turn`.
+        NoQuorum: some had no quorum of replies, and are held until their deadlines. It has the
+            result of each.
+        RuntimeError: see `queue_turn`.
     """
     held = [hold for hold in holds if hold is not None]
-    outcomes: dict[Hold | None, bool | None] = {}
     turn = Wait(FOREVER)
-    call = session.call()
+    extension: Extension = new_extension(session, held, ttl_ms, turn, session.call())
     try:
         yield from take_turn(session, held, turn)
-        failed = yield from extend_in_turn(session, held, ttl_ms, turn, call, outcomes)
+        failed = yield from extension.run(False)
     finally:
         end_turn(held, turn)
-    results = [outcomes.get(hold, False) for hold in holds]
+    results = [extension.outcomes.get(hold, False) for hold in holds]
     if failed is not None:
-        name = next(hold.name for hold in held if outcomes.get(hold, False) is None)
-        raise no_quorum(session.engine, failed, "cannot extend", name, results if many else None)
+        raise no_quorum(
+            session.engine, failed, "cannot extend", extension.unknown()[0].name, results
+        )
     return [result is True for result in results]
-
-
-def extend_in_turn(
-    session: Session,
-    holds: list[Hold],
-    ttl_ms: int | None,
-    turn: Wait,
-    call: Call,
-    outcomes: dict[Hold | None, bool | None],
-    is_patient: bool = False,
-) -> Plan[Round | None]:
-    """The part of a manual extension after `take_turn`. Arguments and result: see `_extend`.
-
-    Args:
-        is_patient: repeat a round that has waited for a third of the ttl. Not for a holder that is
-            at work, which needs the rest of its validity to stop.
-    """
-    try:
-        if any(map(_awaits_renewal, holds)):
-            session.driver.catch_up()  # new terms would discard the replies that are still unread
-        if any(session.expiry_of(hold).unanswered for hold in holds):
-            call.note_silence()
-        unknown = holds
-        while True:
-            failed = yield from _extend(session, unknown, ttl_ms, turn, call, outcomes)
-            if failed is None or (failed.outage and not is_patient):
-                return failed
-            if not call.repeats(failed, session.driver.now()):
-                return failed
-            unknown = [hold for hold in holds if outcomes.get(hold, False) is None]
-            outcomes.update(dict.fromkeys(unknown, False))
-    finally:
-        _retry_rest(session, holds, outcomes)
-        if session.due_ns() != FOREVER:
-            session.driver.call_at(session.due_ns())
-
-
-def _awaits_renewal(hold: Hold) -> bool:
-    """Is a reply to the native renewer due?"""
-    handle = None if hold.expiry is None else hold.expiry.handle
-    return handle is not None and handle.in_flight
 
 
 def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
     """Renew locks that are due, and put them back into the schedule."""
-    outcomes: dict[Hold | None, bool | None] = {}
     turn = Wait(FOREVER)
+    extension: Extension = new_extension(session, holds, 0, turn, None)
     try:
-        for turns in _turns_of(session, holds, turn):
-            turns.insert(0, turn)
-        yield from _extend(session, holds, None, turn, jobs, outcomes)
+        go_ahead(session, holds, turn)
+        try:
+            yield from extension.send(holds)
+        finally:
+            extension.report()
+        if extension.repairs:  # in a busy process, each step waits for the GIL or the event loop
+            yield from jobs.gather(extension.repairs)
     finally:
         end_turn(holds, turn)
-    _retry_rest(session, holds, outcomes)
+    extension.retry_rest()
     if session.settings.servers_decide:
         for hold in holds:
             is_overdue = hold.state is HELD and session.expiry_of(hold).overdue
@@ -117,151 +108,208 @@ def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
                 log_lock(hold.name, _OVERDUE)
 
 
-def _retry_rest(
-    session: Session, holds: list[Hold], outcomes: dict[Hold | None, bool | None]
-) -> None:
-    now = session.driver.now()
-    for hold in holds:
-        if not outcomes.get(hold):
-            session.schedule.retry(hold, now)
+class Extension:
+    """One extension of some locks, in a turn that its maker takes and ends.
 
-
-def take_turn(session: Session, holds: list[Hold], turn: Wait) -> Plan[None]:
-    """Wait until earlier extensions of these locks are over. `end_turn` must follow in any case.
-
-    Raises:
-        RuntimeError: a signal handler has interrupted one of them, in this very thread.
+    Attributes:
+        ttl_ms: the new ttl; 0: each lock's own.
+        call: the limit of a holder's own extension; None for a renewal.
+        outcomes: True for each lock that is extended, and None where that is not known.
+        failed: a round that had no quorum for some lock.
+        expired, foreign: locks that have turned out to be lost for that reason, until `report`.
+        capped: a lock that has not got its whole ttl, until `report`.
+        repairs: plans that give masters a key which they lack.
     """
-    queues = _turns_of(session, holds, turn)
-    for turns in queues:  # all at once, so that two batches cannot wait for each other
-        turns.append(turn)
-    for turns in queues:
-        while turns[0] is not turn:
-            yield turn
 
+    session: Session
+    holds: list[Hold]
+    ttl_ms: int
+    turn: Wait
+    call: Call | None
+    outcomes: dict[Hold | None, bool | None]
+    failed: Round | None
+    expired: list[Hold]
+    foreign: list[Hold]
+    capped: Hold | None
+    repairs: list[Plan[None]]
 
-def _turns_of(session: Session, holds: list[Hold], turn: Wait) -> list[list[Wait]]:
-    expiry: Expiry
-    turn.caller = session.driver.caller()
-    queues: list[list[Wait]] = []
-    for hold in holds:
-        expiry = session.expiry_of(hold)
-        if expiry.turns is None:
-            empty: list[Wait] = []
-            expiry.turns = empty if expiry.turns is None else expiry.turns
-        for other in expiry.turns:
-            if other.caller == turn.caller:
-                raise RuntimeError("cannot extend a lock from within an extension of it")
-        queues.append(expiry.turns)
-    return queues
+    # -- steps, which never wait
 
+    def prepare(self) -> None:
+        """Before a holder's own extension: take note of earlier ones that have no reply yet."""
+        hold: Hold
+        session = self.session
+        for hold in self.holds:
+            handle = session.expiry_of(hold).handle
+            if handle is not None and handle.in_flight:
+                session.driver.catch_up()  # new terms would discard the replies that are unread
+                break
+        for hold in self.holds:
+            if self.call is not None and session.expiry_of(hold).unanswered:
+                self.call.note_silence()
 
-def end_turn(holds: list[Hold], turn: Wait) -> None:
-    """Let the next extension of each lock go on."""
-    hold: Hold
-    for hold in holds:
-        turns = None if hold.expiry is None else hold.expiry.turns
-        if turns and turn in turns:
-            turns.remove(turn)
-            if turns:
-                turns[0].notify()
-
-
-def _extend(
-    session: Session,
-    holds: list[Hold],
-    ttl_ms: int | None,
-    turn: Wait,
-    caller: Call | Jobs,
-    outcomes: dict[Hold | None, bool | None],
-) -> Plan[Round | None]:
-    """Extend locks whose turn it is, and repair their keys. Returns a round without a quorum.
-
-    Args:
-        caller: the call of a manual extension; the jobs of `maintain` for a renewal.
-        outcomes: gets True for each lock that is extended, and None where that is not known.
-    """
-    hold: Hold
-    expiry: Expiry
-    round: Round
-    item: cython.int
-    manual: cython.bint = isinstance(caller, Call)
-    engine = session.engine
-    now: cython.longlong = yield None
-    # By command, and by who may vote: a master that refused one lock may well hold another.
-    groups: dict[tuple[int, int], tuple[list[Hold], list[int]]] = {}
-    expired: list[Hold] = []
-    for item, hold in enumerate(holds):
-        while (turns := session.expiry_of(hold).turns) and turns[0] is not turn:
-            now = yield turn  # a renewal has gone ahead, and the terms stay until it is over
+    def begin(self, hold: Hold, now: cython.longlong) -> int:
+        """Begin to extend a lock whose turn it is. Returns its command's ttl; 0 if it gets none."""
+        session = self.session
+        manual: cython.bint = self.call is not None
         if hold.state is not HELD or not (manual or session.expiry_of(hold).renewed):
-            continue
+            return 0
         if session.is_over(hold, now):
-            expired.append(hold)
-            continue
-        ms = session.begin_extension(hold, ttl_ms or hold.ttl_ms, manual, now)
-        only_longer = session.settings.servers_decide and not manual
-        alike = RENEW if only_longer else hold.request.kind.extend, hold.voters()
-        group, ttls = groups.get(alike) or groups.setdefault(alike, ([], []))
-        group.append(hold)
-        ttls.append(ms)
-        if item % SLICE == SLICE - 1:
-            now = yield Wait(0)
-    failed = None
-    foreign: list[Hold] = []
-    capped: list[Hold] = []
-    repairs: list[Plan[None]] = []
-    try:
+            self.expired.append(hold)
+            return 0
+        return session.begin_extension(hold, self.ttl_ms or hold.ttl_ms, manual, now)
+
+    def limit(self, round: Round, holds: list[Hold]) -> Round:
+        """Give the round of these locks its time limits. Returns it."""
+        hold: Hold
+        last_ns: cython.longlong = 0
+        for hold in holds:
+            round.deadline_ns = min(round.deadline_ns, hold.deadline_ns)
+            last_ns = max(last_ns, hold.deadline_ns)
+        if self.call is not None:
+            return self.call.limit(round)
+        round.until_ns = last_ns
+        round.recurs = True
+        return round
+
+    def judge(self, hold: Hold, round: Round, item: cython.int, now: cython.longlong) -> None:
+        """Apply the verdict on one lock of a round that has ended `now`."""
+        session = self.session
+        if hold.state is not HELD:
+            return
+        if session.is_over(hold, session.driver.now()):
+            self.expired.append(hold)
+        elif round.verdict(item) == NO:
+            self.foreign.append(hold)
+        elif round.verdict(item) == YES:
+            self.outcomes[hold] = True
+            expiry: Expiry = session.expiry_of(hold)
+            if _is_superseded(expiry, round):
+                return
+            missing: cython.uint = session.extended(hold, round, item, now)
+            if missing and missing & session.engine.topology.ready(now):
+                self.repairs.append(repair_key(session, hold, missing))
+            if self.call is not None and hold.deadline_ns < expiry.bound_ns(round.start_ns):
+                self.capped = hold
+        else:
+            self.outcomes[hold] = None
+            self.failed = round
+
+    def report(self) -> None:
+        """Report what the rounds so far have shown."""
+        session = self.session
+        if self.foreign or self.expired:
+            foreign, expired, self.foreign, self.expired = self.foreign, self.expired, [], []
+            try:
+                session.lose_all(foreign, "foreign")
+            finally:
+                session.lose_all(expired, "expired")
+        capped, self.capped = self.capped, None
+        if capped is not None and may_warn(session.warned, _CAPPED, session.driver.now()):
+            log_lock(capped.name, _CAPPED)
+        if session.engine.uses_quarantine:
+            session.check_counters(session.driver.now())
+
+    def retry_rest(self) -> None:
+        """Have the schedule look at the watched locks again soon that were not extended."""
+        hold: Hold
+        for hold in self.holds:
+            if self.outcomes.get(hold) is not True:
+                self.session.schedule.retry(hold, self.session.driver.now())
+
+    def end(self) -> None:
+        """End a holder's own extension, however far it has got."""
+        try:
+            self.report()
+        finally:
+            self.retry_rest()
+            due_ns: cython.longlong = self.session.due_ns()
+            if due_ns != FOREVER:
+                self.session.driver.call_at(due_ns)
+
+    def unknown(self) -> list[Hold]:
+        """The locks that had no quorum of replies."""
+        return [hold for hold in self.holds if self.outcomes.get(hold, False) is None]
+
+    # -- plans
+
+    def run(self, is_patient: bool) -> Plan[Round | None]:
+        """A holder's own extension, from when it is its turn. Returns `failed`; see `go_on`."""
+        try:
+            self.prepare()
+            yield from self.send(self.holds)
+            yield from self.go_on(is_patient)
+        finally:
+            self.end()
+        return self.failed
+
+    def go_on(self, is_patient: bool) -> Plan[None]:
+        """After a holder's own rounds: repair keys, and repeat rounds as its call allows.
+
+        Args:
+            is_patient: repeat a round that has waited for a third of the ttl. Not for a holder that
+                is at work, which needs the rest of its validity to stop.
+        """
+        while True:
+            self.report()
+            repairs, self.repairs = self.repairs, []
+            for repair in repairs:
+                yield from repair
+            failed = self.failed
+            if self.call is None or failed is None or (failed.outage and not is_patient):
+                return
+            if not self.call.repeats(failed, self.session.driver.now()):
+                return
+            unknown, self.failed = self.unknown(), None
+            self.outcomes.update(dict.fromkeys(unknown, False))
+            yield from self.send(unknown)
+
+    def send(self, holds: list[Hold]) -> Plan[None]:
+        """Begin and judge the extensions of these locks, in as few rounds as possible."""
+        hold: Hold
+        item: cython.int
+        session = self.session
+        only_longer: cython.bint = session.settings.servers_decide and self.call is None
+        now: cython.longlong = yield None
+        # By command, and by who may vote: a master that refused one lock may well hold another.
+        groups: dict[tuple[int, int], tuple[list[Hold], list[int]]] = {}
+        for item, hold in enumerate(holds):
+            while not has_turn(hold, self.turn):
+                now = yield self.turn  # a renewal has gone ahead; the terms stay until it is over
+            if ms := self.begin(hold, now):
+                alike = RENEW if only_longer else hold.request.kind.extend, hold.voters()
+                group, ttls = groups.get(alike) or groups.setdefault(alike, ([], []))
+                group.append(hold)
+                ttls.append(ms)
+            if item % SLICE == SLICE - 1:
+                now = yield Wait(0)
         for (command, voters), (group, ttls) in groups.items():
             keys, tokens = [hold.key for hold in group], [hold.token for hold in group]
-            round = new_round(command, engine.n, keys, tokens, max(ttls), voters)
+            round = new_round(command, session.engine.n, keys, tokens, max(ttls), voters)
             round.ttls = ttls
-            for hold in group:
-                round.deadline_ns = min(round.deadline_ns, hold.deadline_ns)
-            if isinstance(caller, Call):
-                caller.limit(round)
-            else:
-                round.until_ns = max([hold.deadline_ns for hold in group])
-                round.recurs = True
-            now = yield round
+            now = yield self.limit(round, group)
             for item, hold in enumerate(group):
                 if item % SLICE == SLICE - 1:
                     now = yield Wait(0)
-                if hold.state is not HELD:
-                    continue
-                if session.is_over(hold, session.driver.now()):
-                    expired.append(hold)
-                elif round.verdict(item) == NO:
-                    foreign.append(hold)
-                elif round.verdict(item) == YES:
-                    outcomes[hold] = True
-                    expiry = session.expiry_of(hold)
-                    if _is_superseded(expiry, round):
-                        continue
-                    missing = session.extended(hold, round, item, now)
-                    if missing and missing & engine.topology.ready(now):
-                        repairs.append(repair_key(session, hold, missing))
-                    if manual and hold.deadline_ns < expiry.bound_ns(round.start_ns):
-                        capped.append(hold)
-                else:
-                    outcomes[hold] = None
-                    failed = round
-    finally:
-        session.lose_all(foreign, "foreign")
-        session.lose_all(expired, "expired")
-    if capped and may_warn(session.warned, _CAPPED, now):
-        log_lock(capped[0].name, _CAPPED)
-    if isinstance(caller, Call):
-        for repair in repairs:
-            yield from repair
-    elif repairs:  # in a busy process, each step waits for the GIL or the event loop
-        yield from caller.gather(repairs)
-    if engine.uses_quarantine:
-        session.check_counters(now)
-    return failed
+                self.judge(hold, round, item, now)
 
 
-def _is_superseded(expiry: Expiry, round: Round) -> bool:
+def new_extension(
+    session: Session, holds: list[Hold], ttl_ms: cython.longlong, turn: Wait, call: Call | None
+) -> Extension:
+    """An `Extension` that has not begun."""
+    extension: Extension = Extension.__new__(Extension)
+    extension.session = session
+    extension.holds = holds
+    extension.ttl_ms = ttl_ms
+    extension.turn = turn
+    extension.call = call
+    extension.outcomes = {}
+    extension.expired, extension.foreign, extension.repairs = [], [], []
+    return extension
+
+
+def _is_superseded(expiry: Expiry, round: Round) -> cython.bint:
     """Has a later extension, which had the same terms, been confirmed already?"""
     last: Round | None = None if expiry.repair is None else expiry.repair.extension
     return last is not None and last.start_ns > round.start_ns

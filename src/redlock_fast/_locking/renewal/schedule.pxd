@@ -42,6 +42,8 @@ cdef class Schedule:
 
     @cython.locals(hold=Hold, due=int64_t, age=int64_t)
     cpdef hasten_partial(self, int64_t now)
+
+    @cython.locals(row_ns=int64_t)
     cpdef int64_t next_ns(self) except? -1
 
     @cython.locals(hold=Hold, expiry=Expiry, row=Row, due=int64_t)

@@ -167,7 +167,8 @@ class Schedule:
 
     def next_ns(self) -> int:
         """When to call `hasten_partial` or `take_due`."""
-        return min(self.young_ns, self.repair_ns, self.heap[0] if self.heap else FOREVER)
+        row_ns = self.heap[0] if self.heap else FOREVER
+        return min(self.young_ns, self.repair_ns, row_ns)
 
     def take_due(self, now: int) -> list[Hold]:
         """Remove and return the locks that are due. The caller puts back those that go on."""
