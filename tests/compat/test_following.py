@@ -16,7 +16,7 @@ from support.fakes import RESET
 from support.helpers import HOUR, calls_of, eventually, refresh_stats
 
 from redlock_fast import ClosedError
-from redlock_fast.compat import path_of, redis_lock, redlock_py
+from redlock_fast.compat import path_of, redis_lock, redlock, redlock_py
 from redlock_fast.compat._shared import fast, pools, retries
 from redlock_fast.compat._shared.redis_lock_base import BaseLock
 
@@ -248,6 +248,44 @@ def test_managers_share_a_connection_but_not_their_tokens_or_their_end(server, p
             eventually(lambda: holder._route().stats()["waiting"])
         assert isinstance(waiter.exception(20), ClosedError)
         holder.unlock(lock)
+        assert not server.command("EXISTS", "res")
+
+
+def test_retry_settings_need_no_connection_of_their_own(server, proxy):
+    with redis.from_url(proxy.url) as client:
+        manager = redlock_py.Redlock([client])
+        for manager.retry_count in range(1, 10):
+            manager.unlock(manager.lock("res", HOUR))
+        assert proxy.accepted == 1
+        for count in range(10):
+            with redlock.RedLock("res", [client], count, 10 * count):
+                assert proxy.accepted == 2
+
+
+def test_managers_that_share_a_connection_keep_their_own_retries(server):
+    with redis.from_url(server.url) as client, ThreadPoolExecutor(1) as pool:
+        patient, hasty = (redlock_py.Redlock([client], count, 0.01) for count in (10**6, 2))
+        server.command("SET", "res", "rival")
+        waiter = pool.submit(patient.lock, "res", HOUR)
+        eventually(lambda: hasty._route().stats()["waiting"])
+        assert hasty.lock("res", HOUR) is False
+        assert not waiter.done()
+        server.command("DEL", "res")
+        assert waiter.result(20)
+
+
+@pytest.mark.parametrize("closed", ["maker", "borrower"])
+def test_close_spares_another_manager_on_the_same_clients(server, closed):
+    maker = redlock_py.Redlock([server.url], 10**6, 0.01)
+    borrower = redlock_py.Redlock(maker.servers, 10**6, 0.01)
+    ended, other = (maker, borrower) if closed == "maker" else (borrower, maker)
+    with maker, ThreadPoolExecutor(1) as pool:
+        lock = other.lock("res", HOUR)
+        waiter = pool.submit(other.lock, "res", HOUR)
+        eventually(lambda: other._route().stats()["waiting"])
+        ended.close()
+        other.unlock(lock)
+        other.unlock(waiter.result(20))
         assert not server.command("EXISTS", "res")
 
 

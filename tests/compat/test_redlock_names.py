@@ -13,7 +13,6 @@ from support.helpers import run_script
 
 from redlock_fast import ConfigurationError
 from redlock_fast.compat import redlock
-from redlock_fast.compat._shared import native
 from redlock_fast.compat.redlock import RedLock, RedLockFactory, ReentrantRedLock
 
 ONE = [redis.Redis("127.0.0.1", 7001)]
@@ -56,7 +55,7 @@ def test_ttls() -> None:
 @pytest.mark.case("C126")
 def test_tries_and_pauses() -> None:
     lock = RedLock("name", ONE, retry_times=0, retry_delay=0)
-    settings = native.settings(lock._route())
+    settings = lock._call_settings()
     assert (settings.retries, settings.retry_delay_ns) == (0, 0)
     for name in ("retry_times", "retry_delay"):
         for value in (-1, "3", 1.5, True, None):

@@ -288,22 +288,16 @@ def test_no_master_at_all() -> None:
 def test_retry_count_and_delay() -> None:
     dlm = Redlock(ONE, 0, 0)
     assert (dlm.retry_count, dlm.retry_delay) == (1, 0)
-    assert (
-        native.settings(dlm._route()).retries,
-        native.settings(dlm._route()).retry_delay_ns,
-    ) == (
-        0,
-        0,
-    )
+    assert (dlm._call_settings().retries, dlm._call_settings().retry_delay_ns) == (0, 0)
     dlm = Redlock(ONE, retry_count=5, retry_delay=1)
     assert (dlm.retry_count, dlm.retry_delay) == (5, 1)
-    assert native.settings(dlm._route()).retries == 4
+    assert dlm._call_settings().retries == 4
     many: list[Any] = [sys.maxsize, math.inf, 10**30]
     for forever in many:
         dlm.retry_count = forever
         assert dlm.retry_count == 2**31 - 1
     dlm.retry_delay = 0.5
-    assert 0.5e9 < native.settings(dlm._route()).retry_delay_ns < 1e9
+    assert 0.5e9 < dlm._call_settings().retry_delay_ns < 1e9
     for count in (-1, -2):
         with pytest.raises(ValueError, match="retry_count"):
             Redlock(ONE, count)
@@ -321,7 +315,7 @@ def test_retry_count_and_delay() -> None:
 
 def test_pauses_are_random_and_not_shorter_than_asked() -> None:
     """Two clients that took a part of the masters each must not meet again for ever."""
-    settings = native.settings(Redlock(ONE, retry_delay=1)._route())
+    settings = Redlock(ONE, retry_delay=1)._call_settings()
     pauses = [settings.retry_delay_ns * settings.jitter() / 1e9 for _ in range(1000)]
     assert 1 <= min(pauses) < 1.01
     assert 1.24 < max(pauses) <= 1.25

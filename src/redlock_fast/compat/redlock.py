@@ -31,6 +31,7 @@ from redis import exceptions
 
 from redlock_fast._api import arguments
 from redlock_fast._config.masters import listed
+from redlock_fast._locking.request import Settings
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
 from redlock_fast._protocol import rules
 from redlock_fast._protocol.scripts import RELEASE
@@ -44,7 +45,7 @@ from redlock_fast.compat._shared.plain import is_overridden
 from redlock_fast.compat._shared.pools import independent, shared, why_not_plain
 from redlock_fast.compat._shared.redis_errors import redis_error
 from redlock_fast.compat._shared.releases import release, release_now, stop_background
-from redlock_fast.compat._shared.retries import retried
+from redlock_fast.compat._shared.retries import acquire, retried
 from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.taken import Taken, is_live, token_of
 from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, retrying, timeouts_of
@@ -215,15 +216,12 @@ class RedLock(DropIn):
 
     def _acquire(self) -> tuple[bool, float]:
         client, name, ttl = self._fast(), name_of(self.resource), span(self.ttl)
+        settings = self._call_settings()
         try:
             if client is None:
                 hold = self._acquire_directly(name, ttl)
             else:
-                try:
-                    hold = client.acquire(name, ttl)
-                except NoQuorum as error:
-                    again = partial(client.acquire, name, ttl, wait=0)
-                    hold = run(retried(client, self._retrying(), again, error))
+                hold = acquire(client, self._retrying(), name, ttl, settings)
         except NoQuorum as error:
             log.warning("%s", str(error))
             return False, 0
@@ -283,16 +281,19 @@ class RedLock(DropIn):
     def _retrying(self) -> Iterable[Any]:
         return retrying(self.redis_nodes, self.master_timeout)
 
-    def _route(self) -> Fast | str:
+    def _call_settings(self) -> Settings:
         retries = arguments.count("retry_times", self.retry_times)
         delay = arguments.milliseconds("retry_delay", self.retry_delay)
+        return Settings(retries, delay * rules.NS_PER_MS, 0, draw_tokens, draw_jitter)
+
+    def _route(self) -> Fast | str:
         if is_overridden(self.acquire_node, _ACQUIRE_NODE):
             return "acquire_node is overridden"
         if is_overridden(self.release_node, _RELEASE_NODE):
             return "release_node is overridden"
         if self.quorum != len(self.redis_nodes) // 2 + 1:
             return "quorum is assigned"
-        settings = retries, delay, CLOCK_DRIFT_FACTOR, assigned(self.master_timeout)
+        settings = CLOCK_DRIFT_FACTOR, assigned(self.master_timeout)
         return shared(self.redis_nodes, _make_native, settings)
 
     def _acquire_directly(self, name: Name, ttl: arguments.Milliseconds) -> Granted | None:
@@ -346,18 +347,11 @@ def _delete(node: Any, name: Name, token: Token | None) -> Any:
     return run_script(node, RELEASE.text, (name,), (token,))
 
 
-def _make_native(
-    nodes: list[Any], retries: int, delay: int, drift: float, timeout: int | None
-) -> Fast:
+def _make_native(nodes: list[Any], drift: float, timeout: int | None) -> Fast:
     if any(hasattr(node, "_release_script") for node in nodes):
         raise NotPlain("a node has its own _release_script")
-    return Fast(
-        independent(nodes),
-        retries=retries,
-        retry_delay=delay,
-        clock_drift_factor=drift,
-        master_timeout=timeouts_of(nodes) if timeout is None else timeout,
-    )
+    limit = timeouts_of(nodes) if timeout is None else timeout
+    return Fast(independent(nodes), clock_drift_factor=drift, master_timeout=limit)
 
 
 class ReentrantRedLock(RedLock):

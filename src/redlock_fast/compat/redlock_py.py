@@ -24,15 +24,13 @@ from __future__ import annotations
 import logging
 import math
 import os
-import weakref
-from collections.abc import Callable, Sequence
-from contextvars import ContextVar
-from functools import lru_cache, partial
+from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple, NoReturn, Self
 
 from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import listed, parse_masters
+from redlock_fast._locking.request import Settings
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol import rules, scripts
@@ -45,7 +43,7 @@ from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.pools import independent, shared
 from redlock_fast.compat._shared.redis_errors import is_server_error, redis_errors
 from redlock_fast.compat._shared.releases import release, release_now, stop_background
-from redlock_fast.compat._shared.retries import retried
+from redlock_fast.compat._shared.retries import acquire
 from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.taken import is_live
 from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, retrying, timeouts_of
@@ -70,12 +68,7 @@ _KEY_LENGTH = 22
 _LONGEST_PAUSE = 1.25
 # Some ask for `sys.maxsize` or infinitely many tries.
 _FOREVER = 2**31 - 1
-# Native clients that stay connected without a manager, for the same servers.
-_MOST_IDLE = 4
 _CLOSED = "the client is closed"
-
-# The manager whose `lock` is running.
-_locking: ContextVar[Redlock] = ContextVar("locking")
 
 
 class CannotObtainLock(Exception):
@@ -126,7 +119,7 @@ class Lock(_Fields):
 
     # What the native client knows about it, where it was taken by this one.
     _hold: Any = None
-    _manager: object = None
+    _servers: object = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), tuple(self)
@@ -180,7 +173,6 @@ class Redlock(DropIn):
             raise CannotObtainLock("no master was named")
         self.retry_count = self.default_retry_count if retry_count is None else retry_count
         self.retry_delay = self.default_retry_delay if retry_delay is None else retry_delay
-        self._identity = _Identity()
         try:
             if all(isinstance(each, str) for each in connection_list):
                 parse_masters(connection_list)  # which says better what is wrong with a URL
@@ -207,7 +199,6 @@ class Redlock(DropIn):
         if strict:
             count = count or self.default_retry_count
         self._retries: int = max(count - 1, 0)
-        self._last = None, None
 
     @property
     def retry_delay(self) -> float:
@@ -223,7 +214,6 @@ class Redlock(DropIn):
         if strict:
             value = value or self.default_retry_delay
         self._retry_delay = value
-        self._last = None, None
 
     # -- locks -----------------------------------------------------------------------------------
 
@@ -248,15 +238,8 @@ class Redlock(DropIn):
         try:
             if client is None:
                 return self._lock_by_hooks(resource, name, duration)
-            outer = _locking.set(self)
-            try:
-                hold = client.acquire(name, duration)
-            except NoQuorum as error:
-                servers = retrying(self.servers, self.master_timeout)
-                again = partial(client.acquire, name, duration, wait=0)
-                hold = run(retried(client, servers, again, error))
-            finally:
-                _locking.reset(outer)
+            servers = retrying(self.servers, self.master_timeout)
+            hold = acquire(client, servers, name, duration, self._call_settings())
         except NoQuorum as error:
             granted = sum(report.outcome == "granted" for report in error.reports)
             if strict or granted >= self.quorum:  # a quorum, but too late for the ttl
@@ -276,7 +259,7 @@ class Redlock(DropIn):
         client = None
         if held is not None:
             lock._hold = None  # which would keep its client connected
-            if not held or lock._manager is not self._identity or self._is_hooked():
+            if not held or lock._servers is not self.servers or self._is_hooked():
                 stop_background(held)
                 held = None
         if held is None:
@@ -334,9 +317,9 @@ class Redlock(DropIn):
         Held locks are not released. Not in the original.
         """
         self._closed = True
-        if isinstance(self._route(), Fast) and isinstance(natives := self._natives(), _Natives):
-            natives.leave(self._identity, closes=bool(self._made))
-        self._last = None, None
+        is_private = any(server in self.servers for server in self._made)
+        if is_private and isinstance(client := self._route(), Fast):
+            client.close()
         for server in self._made:
             server.close()
 
@@ -349,14 +332,19 @@ class Redlock(DropIn):
     def __reduce__(self) -> NoReturn:
         raise TypeError("a Redlock cannot be pickled or copied; make one in each process")
 
-    # Which `_Natives` has the client that was configured last, and a weak reference to that client.
-    _last: tuple[object, Any]
     _set_directly = object()  # the last key that the direct path has set
     _closed = False
 
-    def _natives(self) -> _Natives | str:
-        settings = self.clock_drift_factor, assigned(self.master_timeout)
-        return shared(self.servers, _Natives, settings)
+    def _call_settings(self) -> Settings:
+        longest_ns = int(self._retry_delay * _LONGEST_PAUSE * 1e9)
+        return Settings(self._retries, longest_ns, 0, self._draw, _jitter)
+
+    def _draw(self, count: int) -> list[bytes]:
+        if self._closed:
+            raise ClosedError(_CLOSED)
+        key = self.get_unique_id()
+        self._text_keys = isinstance(key, str)
+        return [_bytes(key)]
 
     def _is_hooked(self) -> bool:
         return (
@@ -368,18 +356,14 @@ class Redlock(DropIn):
     def _route(self) -> Fast | str:
         if self._is_hooked() or self.quorum != len(self.servers) // 2 + 1:
             return "lock_instance, unlock_instance, unlock_script or quorum is overridden"
-        natives = self._natives()
-        if isinstance(natives, str):
-            return natives
-        last = self._last
-        if last[0] is not natives.mark:
-            last = self._last = natives.mark, weakref.ref(natives.client_for(self))
-        return last[1]() or natives.client_for(self)
+        # A manager that has made its clients shares with none that is given them; see `close`.
+        settings = self.clock_drift_factor, assigned(self.master_timeout), bool(self._made)
+        return shared(self.servers, _make_native, settings)
 
     def _granted(self, validity_ms: float, resource: object, hold: native.Lock) -> Lock:
         key = hold.token if self._text_keys else hold.token.encode()
         lock = tuple.__new__(Lock, (int(validity_ms), resource, key))
-        lock._hold, lock._manager = hold, self._identity
+        lock._hold, lock._servers = hold, self.servers
         return lock
 
     # -- what subclasses may override ----------------------------------------------------------
@@ -462,64 +446,15 @@ _UNLOCK_INSTANCE = Redlock.unlock_instance
 _UNLOCK_SCRIPT = Redlock.unlock_script
 
 
-class _Identity:
-    """Stands for a manager as a weak key, whatever equality a subclass defines."""
-
-
-class _Natives:
-    """The native clients of all managers on the same servers: one for each way to retry."""
-
-    def __init__(self, clients: list[Any], drift: float, timeout: int | None) -> None:
-        limit = timeouts_of(clients) if timeout is None else timeout
-        make = partial(Fast, independent(clients), clock_drift_factor=drift, master_timeout=limit)
-        self._recent = lru_cache(_MOST_IDLE)(partial(_new_client, make))
-        self._by_manager: weakref.WeakKeyDictionary[_Identity, Fast] = weakref.WeakKeyDictionary()
-        self.mark = object()
-
-    def client_for(self, manager: Redlock) -> Fast:
-        client = self._recent(manager.retry_count, manager.retry_delay)
-        self._by_manager[manager._identity] = client
-        return client
-
-    def leave(self, manager: _Identity, closes: bool) -> None:
-        """The last manager waits for the pending deletes, and disconnects if it `closes`."""
-        client = self._by_manager.pop(manager, None)
-        if client is not None and not self._by_manager:
-            if closes:
-                self._recent.cache_clear()
-                client.close()
-            else:
-                native.settle(client)
-
-
-def _new_client(make: Callable[[], Fast], retry_count: int, retry_delay: float) -> Fast:
-    client = make()
-    settings = native.settings(client)
-    settings.draw, settings.jitter = _draw, _jitter
-    settings.retries = retry_count - 1
-    settings.retry_delay_ns = int(retry_delay * _LONGEST_PAUSE * 1e9)
-    return client
+def _make_native(clients: list[Any], drift: float, timeout: int | None, _private: bool) -> Fast:
+    limit = timeouts_of(clients) if timeout is None else timeout
+    return Fast(independent(clients), clock_drift_factor=drift, master_timeout=limit)
 
 
 def _jitter() -> float:
     """The share of the longest pause to take: from just the retry delay on."""
     least = 1 / _LONGEST_PAUSE
     return least + (1 - least) * draw_jitter()
-
-
-def _draw(count: int) -> list[bytes]:
-    """Tokens from `get_unique_id` of the manager that is making an attempt."""
-    manager = _locking.get()
-    if manager._closed:
-        raise ClosedError(_CLOSED)
-    keys: list[bytes] = []
-    while len(keys) < count:
-        key = manager.get_unique_id()
-        if type(key) is not bytes:
-            manager._text_keys = isinstance(key, str)
-            key = _bytes(key)
-        keys.append(key)
-    return keys
 
 
 def _duration(ttl: int) -> Milliseconds:

@@ -73,6 +73,14 @@ def test_a_request_with_settings_has_their_retries_pauses_and_tokens(retries: in
     assert [round.token_of(0) for round in world.rounds] == tokens[: retries + 1]
 
 
+@pytest.mark.parametrize("retries", [0, 2])
+def test_a_request_with_settings_queues_only_if_they_let_it_wait(retries: int) -> None:
+    world = World(3, retries=2 - retries, retry_delay_ms=100)
+    assert world.acquire()
+    request = Request(1000, settings=Settings(retries, 100 * MS, 0, lambda count: [b"own"], float))
+    assert (world.session.first_attempt(request, b"k", b"k") is None) == bool(retries)
+
+
 @pytest.mark.case("C126")
 def test_retries_without_a_delay() -> None:
     world = taken(3, retries=5, retry_delay_ms=0)

@@ -4,13 +4,21 @@ from redlock_fast._api.arguments cimport resource_key
 from redlock_fast._api.client cimport BaseClient
 from redlock_fast._api.lock cimport BaseLock
 from redlock_fast._locking.hold cimport Hold
-from redlock_fast._locking.request cimport Request
+from redlock_fast._locking.request cimport Request, Settings
 from redlock_fast._platform.forks cimport generation
 from redlock_fast.client cimport _Redlock
 
 
 @cython.locals(checked=Request, request=Request, seconds=double)
 cdef Request _polling(BaseClient client, ttl, wait_ms, bint renew, poll_s)
+
+
+@cython.locals(new=Request)
+cdef Request _copy(Request old)
+
+
+@cython.locals(request=Request)
+cpdef acquire_with(_Redlock client, name, ttl, Settings own)
 
 
 @cython.locals(own=_Redlock)
