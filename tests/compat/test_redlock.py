@@ -153,11 +153,27 @@ def test_forms_of_masters(masters: LocalMasters) -> None:
     client.close()
 
 
+@pytest.mark.parametrize("hooked", [False, True])
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_loop_around_a_single_try_is_paced(factory, masters, monkeypatch, hooked, is_down):
+    monkeypatch.setattr("redlock_fast.compat.redlock.draw_jitter", lambda: 0.5)
+    lock = _lock(factory, retry_delay=100)
+    if hooked:
+        lock.acquire_node = lambda node: RedLock.acquire_node(lock, node)
+    occupy(masters, "res")
+    if is_down:
+        masters.kill(0)
+        masters.kill(1)
+    with Stopwatch() as watch:
+        assert not any(lock.acquire() for _ in range(6))
+    assert 300 <= watch.ms < 300 + SLACK_MS
+
+
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
 def test_tries(factory: RedLockFactory, masters: LocalMasters) -> None:
     """As in the repository: 0 is one try. (Release 1.2.0 makes none.)"""
-    lock = factory.create_lock("res", retry_times=0, retry_delay=5000)
+    lock = factory.create_lock("res", retry_times=0, retry_delay=0)
     lock._route().connect()
     occupy(masters, "res")
     refresh_stats(masters)

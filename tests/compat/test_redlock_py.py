@@ -76,7 +76,7 @@ def make_dlm(masters: LocalMasters, net: Any) -> Iterator[MakeDlm]:
 
 @pytest.fixture
 def dlm(masters: LocalMasters, make_dlm: MakeDlm) -> Redlock:
-    return make_dlm(masters, 1)
+    return make_dlm(masters, 1, 0.001)
 
 
 @pytest.fixture
@@ -335,8 +335,8 @@ def test_a_daemon_thread_in_a_call_prints_nothing_at_exit(masters: LocalMasters)
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
-@pytest.mark.parametrize(("count", "delay"), [(0, 5), (1, 5), (0, 0)])
-def test_one_try_and_no_pause(
+@pytest.mark.parametrize(("count", "delay"), [(0, 0.2), (1, 0.2), (0, 0)])
+def test_one_try_and_one_pause(
     make_dlm: MakeDlm, masters: LocalMasters, count: int, delay: float
 ) -> None:
     dlm = make_dlm(masters, count, delay)
@@ -344,7 +344,7 @@ def test_one_try_and_no_pause(
     refresh_stats(masters)
     with Stopwatch() as watch:
         assert dlm.lock("res", HOUR) is False
-    assert watch.ms < SLACK_MS
+    assert delay * 1000 <= watch.ms < delay * 1250 + SLACK_MS
     assert dlm._route().locked("res")  # behind the last SET
     assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
     vacate(masters, "res")
@@ -359,10 +359,26 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
     refresh_stats(masters)
     with Stopwatch() as watch:
         assert dlm.lock("res", HOUR) is False
-    assert 300 <= watch.ms < 3 * 125 + SLACK_MS
+    assert 400 <= watch.ms < 4 * 125 + SLACK_MS
     assert dlm._route().locked("res")
     # One more once masters tell of releases.
     assert {calls_of(master)["set"] for master in masters} <= {4, 5}
+
+
+@pytest.mark.parametrize("hooked", [False, True])
+@pytest.mark.parametrize("why", ["held", "outage", "strict outage"])
+def test_a_loop_around_a_single_try_is_paced(make_dlm, masters, monkeypatch, hooked, why):
+    monkeypatch.setattr(redlock_py, "strict", why == "strict outage")
+    dlm = make_dlm(masters, 1, 0.05, kind=Hooked if hooked else Patient)
+    occupy(masters, "res")
+    if why != "held":
+        masters.kill(0)
+        masters.kill(1)
+    with Stopwatch() as watch:
+        for _ in range(6):
+            with pytest.raises(MultipleRedlockException) if why == "outage" else ExitStack():
+                assert dlm.lock("res", HOUR) is False
+    assert watch.ms >= 300
 
 
 @pytest.mark.case("C174")

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import sys
+import time
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from functools import partial
@@ -130,7 +131,7 @@ class RedLock(DropIn):
         resource: name of the lock, and its Redis key.
         connection_details: as for `RedLockFactory`; None: the server on this machine.
         retry_times: tries after the first one.
-        retry_delay: upper bound of the random pause between two tries, in ms.
+        retry_delay: upper bound of the random pause after each failed try, in ms.
         ttl: the lock ends by itself after so many ms.
         created_by_factory: the factory sets the masters.
 
@@ -224,8 +225,9 @@ class RedLock(DropIn):
                 hold = acquire(client, self._retrying(), name, ttl, settings)
         except NoQuorum as error:
             log.warning("%s", str(error))
-            return False, 0
+            hold = None
         if hold is None:
+            time.sleep(self._retry_pause())  # programs' loops around `acquire` have no other pause
             return False, 0
         self._taken.take(hold, current_thread())
         return True, hold.validity

@@ -24,6 +24,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import time
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple, NoReturn, Self
 
@@ -138,7 +139,7 @@ class Redlock(DropIn):
         connection_list: URL texts, dicts of redis-py keywords, or `redis.Redis` clients, whose
             address, db and credentials are used; or a single one of them.
         retry_count: number of tries; None: 3; 0: one.
-        retry_delay: pause between two tries in seconds, up to a quarter is added; None: 0.2.
+        retry_delay: pause after each failed try in seconds, up to a quarter is added; None: 0.2.
 
     Attributes:
         servers: a `redis.Redis` client for each master, the caller's own where one was given.
@@ -202,7 +203,7 @@ class Redlock(DropIn):
 
     @property
     def retry_delay(self) -> float:
-        """Pause between two tries, in seconds."""
+        """Pause after each failed try, also the last, in seconds."""
         return self._retry_delay
 
     @retry_delay.setter
@@ -237,17 +238,20 @@ class Redlock(DropIn):
         client = self._fast()
         try:
             if client is None:
-                return self._lock_by_hooks(resource, name, duration)
-            servers = retrying(self.servers, self.master_timeout)
-            hold = acquire(client, servers, name, duration, self._call_settings())
+                lock = self._lock_by_hooks(resource, name, duration)
+            else:
+                servers = retrying(self.servers, self.master_timeout)
+                hold = acquire(client, servers, name, duration, self._call_settings())
+                lock = hold is not None and self._granted(hold.validity, resource, hold)
         except NoQuorum as error:
             granted = sum(report.outcome == "granted" for report in error.reports)
-            if strict or granted >= self.quorum:  # a quorum, but too late for the ttl
-                return False
-            raise _failed(error) from error
-        if hold is None:
-            return False
-        return self._granted(hold.validity, resource, hold)
+            if not strict and granted < self.quorum:  # else a quorum came too late for the ttl
+                time.sleep(self._retry_pause())
+                raise _failed(error) from error
+            lock = False
+        if not lock:
+            time.sleep(self._retry_pause())  # programs' loops around `lock` have no other pause
+        return lock
 
     def unlock(self, lock: Lock) -> None:
         """Release a lock. Silent when it has expired, was never held, or masters fail.

@@ -208,7 +208,7 @@ REDLOCK_PY = both_paths(
     },
     {
         "free": {"ttl": v.LONG_TTLS},
-        "held": {"retry_delay": (5.5, 25)},
+        "held": {"retry_delay": (5.5, 18)},
         "expiring": {"retry_count": (150,)},
     },
 )
@@ -217,16 +217,21 @@ REDLOCK_PY = both_paths(
 @scenario(REDLOCK_PY, "Redlock Redlock.lock", STATES, LONG_STATES)
 async def redlock_py_acquire(t):
     async def attempt(body):
+        started = time.monotonic()
         if lock := await t.call("Redlock.lock", manager):
             await body()
             manager.unlock(lock)
+        else:
+            t.expect_duration(started, wait + pause, longest)
 
     manager = await t.enter(t.start("Redlock"))
     count, delay = (t.arguments("Redlock")[name] for name in ("retry_count", "retry_delay"))
-    wait = (2 if count is None else max(count - 1, 0)) * (0.2 if delay is None else delay)
+    pause = 0.2 if delay is None else delay
+    wait = (2 if count is None else max(count - 1, 0)) * pause  # until the last attempt
+    longest = (wait + pause) * 1.25
     given = t.arguments("Redlock.lock")
     keys, ttl = [v.encoded(given["resource"])], t.seconds(given["ttl"] / 1000)
-    await t.contend(attempt, keys, wait=(wait, wait * 1.25), ttl=ttl)
+    await t.contend(attempt, keys, wait=(wait, longest), ttl=ttl)
 
 
 @scenario(REDLOCK_PY, "Redlock.extend Redlock.unlock Redlock.close Redlock.get_unique_id", STATES)
@@ -287,7 +292,7 @@ async def glasslion_acquire(t):
     await t.contend(
         holding(t, t.start(kind), f"{kind}.acquire"),
         [given["resource"]],
-        wait=(0, given["retry_times"] * given["retry_delay"] / 1000),
+        wait=(0, (given["retry_times"] + 1) * given["retry_delay"] / 1000),
         ttl=t.seconds(given["ttl"]),
         refusal=t.api.find("RedLockError") if t.member == kind else (),
     )
@@ -299,7 +304,7 @@ async def glasslion_factory(t):
     given.update(ttl=TTL_S * 1000, retry_times=1, retry_delay=10)
     lock = t.start("RedLockFactory.create_lock", t.start("RedLockFactory"))
     attempt, refusal = holding(t, lock, None), t.api.find("RedLockError")
-    await t.contend(attempt, [given["resource"]], wait=(0, 0.01), ttl=TTL_S, refusal=refusal)
+    await t.contend(attempt, [given["resource"]], wait=(0, 0.02), ttl=TTL_S, refusal=refusal)
 
 
 @scenario(GLASSLION, of_both_classes("release locked acquire_node release_node"), STATES)
