@@ -127,12 +127,22 @@ test-servers: setup ## the integration tests on Valkey 8.1, Redis 6.2, 7.0 and 8
 LOWEST := build/lowest
 LOWEST_VERSIONS := import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
     print("\n".join(project["dependencies"]).replace(">=", "=="))
-test-lowest: setup ## the tests that use redis-py or hiredis directly, with their lowest declared versions
+# Retries changed in redis-py 6.0 and 7.2.
+RETRY_VERSIONS := 6.4.0 7.1.1 7.4.0
+RETRY_TESTS := $(addprefix tests/compat/test_,retries.py following.py survival.py)
+test-lowest: setup ## tests that use redis-py or hiredis directly, with their lowest versions; retries with redis-py 5 to 7
 	rm -rf $(LOWEST) && mkdir -p $(LOWEST)
 	$(PY) -c '$(LOWEST_VERSIONS)' >$(LOWEST)/requirements.txt
 	$(PIP_INSTALL) --no-warn-conflicts --target $(LOWEST) -r $(LOWEST)/requirements.txt
 	PYTHONPATH='$(CURDIR)/$(LOWEST)' $(PY) -m pytest $(SIDE_BY_SIDE) -m 'not slow and not twin' \
 	    tests/cli tests/unit/config tests/unit/protocol tests/integration/verbs tests/compat/test_redis_lock.py
+	for version in $(RETRY_VERSIONS); do \
+	    $(PIP_INSTALL) --no-deps --target $(LOWEST)/$$version redis==$$version || exit 1; \
+	done
+	for folder in . $(RETRY_VERSIONS); do \
+	    PYTHONPATH="$(CURDIR)/$(LOWEST)/$$folder" $(PY) -m pytest -q $(SIDE_BY_SIDE) \
+	        -m 'not twin and not timing' $(RETRY_TESTS) || exit 1; \
+	done
 
 # Clients of Node.js are measured where there is npm.
 NODE_CLIENTS := $(if $(shell command -v npm),bench/node/node_modules)

@@ -11,9 +11,7 @@ from redlock_fast.errors import NoQuorum
 __all__ = ["ClientErrors", "exceptions_of", "is_server_error", "redis_error", "redis_errors"]
 
 # Outcome words of masters that did not fail.
-_NO_FAILURES = frozenset(
-    {"granted", "taken", "ours", "foreign", "missing", "unasked", "unanswered"}
-)
+NO_FAILURES = frozenset({"granted", "taken", "ours", "foreign", "missing", "unasked", "unanswered"})
 _NAMES = {
     "timeout": "TimeoutError",
     "suspect": "TimeoutError",
@@ -60,7 +58,7 @@ def redis_errors(failure: NoQuorum, exceptions: ModuleType) -> list[Exception]:
         return failure.errors
     errors: list[Exception] = []
     for report in failure.reports:
-        if report.outcome not in _NO_FAILURES:
+        if report.outcome not in NO_FAILURES:
             kind = error_kind(report.cause) if report.outcome == "CONFIG" else report.outcome
             # Words in lower case are about connections, kinds of errors are in upper case.
             other = "ConnectionError" if kind.islower() else "ResponseError"

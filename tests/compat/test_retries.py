@@ -1,0 +1,108 @@
+"""Drop-ins retry what the user's client retries, and no more. That depends on its version.
+
+`make test-lowest` runs this with redis-py 5, 6 and 7 too.
+"""
+
+import time
+
+import pytest
+import redis
+import redis.asyncio
+import valkey
+import valkey.asyncio
+from support import dropins
+from support.dropins import SEVERAL, SINGLE, scene_of
+from support.helpers import SLACK_MS, Stopwatch
+
+from redlock_fast.compat._shared import fast, pools
+from redlock_fast.testing import LocalCluster
+
+pytestmark = pytest.mark.extra
+
+
+@pytest.fixture(autouse=True)
+def _defaults(make_local_masters, monkeypatch):
+    monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
+    yield
+    pools._cache.clear()
+    for client in list(fast._open):
+        client.close()
+
+
+def counting(library, pauses):
+    """A `Retry` with two retries, which appends to `pauses` before each."""
+
+    class Backoff(redis.backoff.NoBackoff):
+        def compute(self, failures):
+            pauses.append(failures)
+            return 0
+
+    return library.retry.Retry(Backoff(), 2)
+
+
+@pytest.mark.parametrize("kind", SINGLE + SEVERAL)
+@pytest.mark.parametrize("package", [redis, valkey])
+@pytest.mark.parametrize("errors", [[], [OSError]], ids=["default", "OSError"])
+def test_a_refused_connection_is_retried_only_if_the_client_does(
+    make_local_masters, kind, package, errors
+):
+    servers, pauses = make_local_masters(1), []
+    library = package.asyncio if kind.library is redis.asyncio else package
+    with scene_of(kind) as scene:
+        retry = counting(library, pauses)
+        client = library.from_url(servers[0].url, retry=retry, retry_on_error=errors)
+        scene.clients.append(client)
+        subject = scene.subject(client)
+        assert subject.acquire()
+        servers.kill(0)
+        time.sleep(0.1)  # so that the connection is idle, and is checked before it is used
+        with pytest.raises(package.ConnectionError):
+            scene.call(client.ping)
+        theirs = pauses.copy()
+        pauses.clear()
+        subject.release()
+        assert bool(pauses) == bool(theirs)
+        assert len(pauses) <= len(theirs)
+
+
+@pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio])
+def test_an_acquire_raises_its_clients_error_after_as_many_retries(make_local_masters, kind):
+    servers, pauses = make_local_masters(1), []
+    with scene_of(kind) as scene:
+        client = scene.client(servers[0], retry=counting(kind.library, pauses))
+        servers.kill(0)
+        counts = []
+        for original in True, False:
+            with pytest.raises(redis.ConnectionError):
+                scene.subject(client, original=original).acquire()
+            counts.append(len(pauses))
+            pauses.clear()
+        assert counts[0] == counts[1]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(3, args=["--cluster-node-timeout", "30000"]) as servers:
+        yield servers
+
+
+@pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio])
+def test_each_clusterdown_is_followed_by_the_clients_pause(cluster, kind):
+    node = cluster.primary_of("res")
+    slot = node.command("CLUSTER", "KEYSLOT", "res")
+    retries = {"retry": counting(kind.library, [])}
+    if redis.VERSION < (6,):
+        retries = {"cluster_error_retry_attempts": 2}
+    with scene_of(kind) as scene:
+        make = kind.library.RedisCluster
+        scene.clients.append(scene.call(make, "127.0.0.1", node.port, **retries))
+        subject = scene.subject(scene.clients[0])
+        assert subject.acquire()
+        subject.release()
+        node.command("CLUSTER", "DELSLOTS", slot)
+        try:
+            with Stopwatch() as watch, pytest.raises(redis.exceptions.ClusterDownError):
+                subject.acquire()
+        finally:
+            node.command("CLUSTER", "ADDSLOTS", slot)
+        assert 500 <= watch.ms < 750 + SLACK_MS
