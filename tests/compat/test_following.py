@@ -1,10 +1,11 @@
 """Drop-ins follow the settings of the user's client, and the server's word on their keys."""
 
+import gc
 import threading
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import redis
@@ -16,9 +17,10 @@ from support.fakes import RESET
 from support.helpers import HOUR, calls_of, eventually, refresh_stats
 
 from redlock_fast import ClosedError
-from redlock_fast.compat import path_of, redis_lock, redlock, redlock_py
+from redlock_fast.compat import path_of, python_redis_lock, redis_lock, redlock, redlock_py
 from redlock_fast.compat._shared import fast, pools, retries
 from redlock_fast.compat._shared.redis_lock_base import BaseLock
+from redlock_fast.compat._shared.redis_lock_state import held_of
 
 pytestmark = pytest.mark.extra
 
@@ -46,7 +48,7 @@ def cut(proxy):
     time.sleep(0.1)  # so that the connection is idle, and is checked before it is used
 
 
-def healing(scene, proxy):
+def healing(scene, proxy, **options):
     """A client at whose second retry the proxy works again."""
 
     class Backoff(ConstantBackoff):
@@ -55,7 +57,11 @@ def healing(scene, proxy):
                 proxy.heal()
             return 0.02
 
-    return scene.client(proxy, retry=scene.kind.library.retry.Retry(Backoff(0), 5))
+    return scene.client(proxy, retry=scene.kind.library.retry.Retry(Backoff(0), 5), **options)
+
+
+def outage_of(subject):
+    return getattr(subject.module, "LockRuntimeError", redis.ConnectionError)
 
 
 def renewed(scene, client, monkeypatch):
@@ -122,11 +128,101 @@ def test_only_a_generated_token_is_deleted_after_its_release(
         subject = scene.subject(scene.client(proxy))
         assert subject.acquire_as() if is_chosen else subject.acquire()
         cut(proxy)
-        subject.release()
+        with pytest.raises(outage_of(subject)) if is_chosen else nullcontext():
+            subject.release()
         proxy.heal()
         time.sleep(0.05)
         assert subject.locked() == is_chosen  # a pending delete goes first
         assert ("is not repeated" in caplog.text) == is_chosen
+
+
+@pytest.mark.parametrize("kind", RENEWED)
+@pytest.mark.parametrize("seconds", [100, None])
+def test_the_failed_release_of_a_chosen_token_can_be_repeated(server, proxy, kind, seconds):
+    with scene_of(kind) as scene:
+        subject = scene.subject(scene.client(proxy), seconds=seconds)
+        assert subject.acquire_as()
+        assert server.command("PEXPIRE", kind.key, HOUR)
+        cut(proxy)
+        for _ in range(2):
+            with pytest.raises(outage_of(subject)):
+                subject.release()
+        proxy.heal()
+        time.sleep(0.05)  # the shortest time between two connects
+        subject.release()
+        signals = [b"lock-signal:res"] if kind is dropins.PythonRedisLock else []
+        assert server.keys() == signals
+
+
+@pytest.mark.parametrize("kind", RENEWED)
+@pytest.mark.parametrize("fault", ["cut", "stall"])
+def test_the_release_of_a_chosen_token_raises_only_after_its_retries(server, proxy, kind, fault):
+    with scene_of(kind) as scene:
+        subject = scene.subject(healing(scene, proxy, socket_timeout=0.5))
+        assert subject.acquire_as()
+        cut(proxy) if fault == "cut" else setattr(proxy.up, "holding", True)
+        subject.release()
+        assert not server.command("EXISTS", kind.key)
+
+
+def test_a_failed_release_does_not_replace_the_exception_of_a_block(server, proxy):
+    def block(error):
+        with python_redis_lock.Lock(client, repr(error), 100, id="chosen"):
+            cut(proxy)
+            if error:
+                raise error
+
+    with redis.from_url(proxy.url) as client:
+        with pytest.raises(KeyError) as caught:
+            block(KeyError)
+        assert "ConnectionError" in caught.value.__notes__[0]
+        proxy.heal()
+        with pytest.raises(redis.ConnectionError):
+            block(None)
+
+
+@pytest.mark.parametrize("kind", [*SINGLE, dropins.RedlockPy, dropins.Glasslion])
+@pytest.mark.parametrize("is_there", [True, False])
+def test_a_release_by_another_object_logs_only_a_true_loss(server, caplog, kind, is_there):
+    with scene_of(kind) as scene:
+        client = scene.client(server)
+        first, second = scene.subject(client), scene.subject(client)
+        assert first.acquire()
+        second.inherit(first)
+        if not is_there:
+            server.command("DEL", kind.key)
+        with nullcontext() if is_there else suppress(Exception):  # each kind has its own error
+            second.release()
+        assert not server.command("EXISTS", kind.key)
+        assert ("was lost" in caplog.text) != is_there
+
+
+@pytest.mark.parametrize("kind", SINGLE)
+def test_a_release_by_another_object_ends_the_renewal(server, caplog, kind):
+    with scene_of(kind) as scene:
+        client = scene.client(server)
+        first, second = (scene.subject(client, seconds=None) for _ in "ab")
+        assert first.acquire()
+        held = weakref.ref(scene.call(held_of, getattr(first.lock, "_lock", first.lock)))
+        second.inherit(first)
+        second.release()
+        with pytest.raises(Exception, match="no longer owned"):
+            first.release()
+        assert caplog.text == ""
+        gc.collect()
+        assert held() is None
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio])
+def test_a_lock_that_was_extended_past_its_timeout_is_released_without_a_loss(server, caplog, kind):
+    with scene_of(kind) as scene:
+        subject = scene.subject(scene.client(server), seconds=0.5)
+        assert subject.acquire()
+        assert subject.add()
+        time.sleep(0.5)
+        subject.release()
+        assert (server.keys(), caplog.text) == ([], "")
 
 
 @pytest.mark.timing

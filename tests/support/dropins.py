@@ -65,6 +65,9 @@ class RedisPy(Subject):
     def acquire_as(self):
         return self.call(self.lock.acquire, blocking=False, token="chosen")
 
+    def inherit(self, other):
+        self.call(lambda: setattr(self.lock.local, "token", other.lock.local.token))
+
     def owned(self):
         return self.call(self.lock.owned)
 
@@ -88,6 +91,13 @@ class PythonRedisLock(Subject):
 
     def make(self, clients):
         return self.module.Lock(clients[0], "res", self.seconds, strict=False)
+
+    def acquire_as(self):
+        self.lock = self.module.Lock(self.lock._client, "res", self.seconds, "chosen")
+        return self.acquire()
+
+    def inherit(self, other):
+        self.lock = self.module.Lock(self.lock._client, "res", self.seconds, other.lock.id)
 
     def extend(self):
         return self.lock.extend()
@@ -126,6 +136,9 @@ class RedlockPy(Subject):
         self.held = held or self.held
         return held and (held.resource, type(held.validity), type(held.key))
 
+    def inherit(self, other):
+        self.held = self.module.Lock(*other.held)
+
     def release(self):
         return self.held and self.lock.unlock(self.held)
 
@@ -138,10 +151,13 @@ class Glasslion(Subject):
 
     def make(self, clients):
         kind = patient(self.module.RedLock, 5000)
-        return kind("res", clients, retry_times=0, ttl=int(self.seconds * 1000))
+        return kind("res", clients, retry_times=0, retry_delay=0, ttl=int(self.seconds * 1000))
 
     def acquire(self):
         return self.lock.acquire()
+
+    def inherit(self, other):
+        self.lock.lock_key = other.lock.lock_key
 
 
 class Aioredlock(Subject):

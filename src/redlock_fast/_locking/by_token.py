@@ -62,16 +62,36 @@ def await_delete(session: Session, release: Round, kind: LockKind) -> Plan[None]
 
 def release_token(session: Session, key: bytes, token: bytes, name: str | bytes = "") -> Plan[bool]:
     """Release by token alone. A lock of this client with that token is lost. Raises `NoQuorum`."""
-    round = single_round(RELEASE, session.engine.n, key, token, -1, ALL_MASTERS)
-    return run_release(session, round, name)
-
-
-def run_release(session: Session, round: Round, name: str | bytes) -> Plan[bool]:
-    """As `release_token`, for a caller that reads its round afterwards."""
-    key, token = round.key_of(0), round.token_of(0)
-    hold = session.queues.holds.get(key)
-    if hold is not None and token_of(hold.token) == token:
+    if (hold := hold_with(session, key, token)) is not None:
         session.lose_all([hold], _loss(hold, session.refresh_deadline(hold)), False)
+    round = single_round(RELEASE, session.engine.n, key, token, -1, ALL_MASTERS)
+    return (yield from _run_release(session, round, name))
+
+
+def release_as_holder(session: Session, round: Round, name: str | bytes) -> Plan[bool]:
+    """As `release_token` for a drop-in, whose holders share tokens, and which reads the round.
+
+    A lock of this client with that token ends too, but is lost only if the masters lack its key.
+    """
+    hold = hold_with(session, round.key_of(0), round.token_of(0))
+    if hold is not None:
+        session.expose(hold)  # so that it keeps its token
+    if hold is None or session.detach(hold) is None:
+        return (yield from _run_release(session, round, name))
+    try:
+        return (yield from _run_release(session, round, name))
+    finally:
+        session.detached(hold, _loss(hold, round.start_ns) if round.verdict(0) == NO else "")
+
+
+def hold_with(session: Session, key: bytes, token: bytes) -> Hold | None:
+    """This client's lock or attempt with this key and token, if there is one."""
+    hold: Hold | None = session.queues.holds.get(key)
+    return hold if hold is not None and token_of(hold.token) == token else None
+
+
+def _run_release(session: Session, round: Round, name: str | bytes) -> Plan[bool]:
+    key, token = round.key_of(0), round.token_of(0)
     hold = session.partial_grants.holds.get(key)
     if hold is not None and token_of(hold.token) == token:
         session.cancel_repair(hold)

@@ -361,7 +361,8 @@ class Aioredlock(DropIn):
 
         Raises:
             LockAcquiringError: it was lost, and another client holds it.
-            LockRuntimeError: it was lost, and too few masters say who holds it.
+            LockRuntimeError: too few masters have replied, and it was lost or has a chosen
+                identifier. The call may be repeated.
         """
         lock._valid = False
         if self._locks.get(lock.resource) is lock:
@@ -373,7 +374,7 @@ class Aioredlock(DropIn):
     async def _release(self, lock: Lock) -> bool:
         """Delete a lock's keys. False: it was lost."""
         held, client = lock._held, self._client
-        if not isinstance(held, _HOLDS) or held.lost:
+        if not isinstance(held, _HOLDS) or held.lost or native.may_remain(held):
             self._stop_renewal(lock)
             held = lock.id.encode()
         elif not held.held:

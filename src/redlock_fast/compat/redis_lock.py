@@ -88,8 +88,8 @@ class Lock(BaseLock, redis.lock.Lock):
         """Release the lock. `LockError`: it was not ours any more, and the body raised nothing."""
         try:
             self.release()
-        except self._errors.LockError as error:
-            self._left_unowned(error, exc)
+        except self._any_error as error:
+            self._exit_failed(error, exc)
 
     def acquire(
         self,
@@ -155,6 +155,8 @@ class Lock(BaseLock, redis.lock.Lock):
             redis.exceptions.LockNotOwnedError: it has expired, or was released by another client.
                 (With a client of valkey-py, all errors come from `valkey.exceptions`.)
             redis.exceptions.LockError: this thread has not acquired it.
+            redis.exceptions.RedisError: the server has not confirmed the release of a chosen
+                token. The call may be repeated.
         """
         by_hook = getattr(self.do_release, "__func__", None) is not _DO_RELEASE
         if by_hook or not steps.released_at_once(self):

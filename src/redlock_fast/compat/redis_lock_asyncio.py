@@ -71,8 +71,8 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         """Release the lock. `LockError`: it was not ours any more, and the body raised nothing."""
         try:
             await self.release()
-        except self._errors.LockError as error:
-            self._left_unowned(error, exc)
+        except self._any_error as error:
+            self._exit_failed(error, exc)
 
     async def acquire(
         self,

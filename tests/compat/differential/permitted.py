@@ -140,7 +140,12 @@ PERMITTED = {
         c.leased and c.verb in ("exit", "fork", "freeze") and c.fewer_keys
     ),
     "A release without a reply is no error": lambda c: (
-        c.fast and c.verb == "release" and c.unreachable and c.ours == "None" and not c.more_keys
+        c.fast
+        and c.verb == "release"
+        and c.unreachable
+        and c.ours == "None"
+        and not c.more_keys
+        and c.step.before[1][0][0] != "chosen"
     ),
     "An outage raises `MultipleRedlockException`": lambda c: (
         c.unreachable

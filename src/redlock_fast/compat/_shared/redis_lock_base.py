@@ -105,7 +105,7 @@ class BaseLock(DropIn):
     _renews_despite_timeout = False  # of python-redis-lock
     _has_own_script = False  # see `LazyScript`
     _set_directly: object = None  # the last token that the direct path has set
-    _interrupted: object = None  # the native lock whose release was interrupted
+    _interrupted: object = None  # the native lock whose release was interrupted, or has raised
 
     # Set by the sync and the asyncio class.
     _native_type: type[Fast | AsyncFast]
@@ -210,11 +210,11 @@ class BaseLock(DropIn):
         if self.timeout is None or (not self.timeout and native.is_lock(held)):
             raise self._error("LockError", f"cannot {what} a lock without a timeout")
 
-    def _left_unowned(self, error: Exception, exc: BaseException | None) -> None:
-        """A with-block whose lock was lost has ended; `exc` is the body's exception."""
+    def _exit_failed(self, error: Exception, exc: BaseException | None) -> None:
+        """The release at the end of a with-block has raised; `exc` is the body's exception."""
         if exc is not None:
             native.add_note(exc, error)
-        elif self.raise_on_release_error:
+        elif self.raise_on_release_error or not isinstance(error, self._errors.LockError):
             raise error
         else:
             log.warning("at the end of a with-block: %s", str(error))
@@ -224,6 +224,12 @@ class BaseLock(DropIn):
     @property
     def _errors(self) -> ModuleType:
         return exceptions_of(self.redis)
+
+    @property
+    def _any_error(self) -> type[Exception]:
+        """The base class of the client's errors."""
+        errors: Any = self._errors
+        return getattr(errors, "ValkeyError", None) or errors.RedisError  # type: ignore[no-any-return]
 
     def _error(self, kind: str, message: str) -> Exception:
         error: Exception = getattr(self._errors, kind)(message)

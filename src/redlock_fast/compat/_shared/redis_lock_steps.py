@@ -187,15 +187,17 @@ def _delete(lock: BaseLock, held: Any, forgets: bool) -> Steps[None]:
             released = yield from releases.release(
                 None, (lock.redis,), held.resource, held, may_recur
             )
-        except BaseException:
+        except BaseException as error:
             lock._interrupted = held
+            if isinstance(error, NoQuorum):
+                raise lock._failure(error) from error
             raise
     elif held is lock._set_directly:
         released = yield lock._script("lua_release", held)
     elif native.is_local(held) and native.is_released(held):
         released = held is lock._interrupted  # else another caller is releasing it
-        if released and is_adopted(held) and held.release_pending:
-            yield from _delete_token(lock, held)  # the first delete was withdrawn
+        if native.may_remain(held):
+            released |= bool((yield from _delete_token(lock, held)))
         lock._interrupted = None
     else:
         released = yield from _delete_token(lock, held)

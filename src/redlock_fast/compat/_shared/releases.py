@@ -39,11 +39,13 @@ def release(
         may_recur: the program has chosen the token, so a later delete could end its next lock.
 
     Raises:
-        NoQuorum: for a token, if too few servers have replied.
+        NoQuorum: too few servers have replied, for a token or if it `may_recur`. The delete of the
+            latter is then withdrawn, so the program has to repeat the release.
     """
     is_token, error = isinstance(held, bytes), None
     if is_token:
         round = native.new_release(client, name, held)
+        forget(native.renewed_as(client, round))
     elif is_open(held):
         client = client_of(held)
     else:
@@ -62,7 +64,8 @@ def release(
                 yield from _reconnect(client, servers, name, round, error)
                 released = is_quorum(round.deleted, round.master_count)
             else:
-                released = (yield from _was_held(servers, held)) and released
+                error = native.release_error(held) if may_recur and round.pending(0) else None
+                released = (yield from _was_held(servers, held, error)) and released
         if may_recur and _verdict(round) == YES and round.master_count > 1:
             yield from _await_minority(client, round)
         return bool(released)
@@ -85,7 +88,7 @@ def release_now(servers: Iterable[Any], held: Any) -> bool:
     finally:
         forget(held)
     if released and _verdict(release_round(held)) == NO_QUORUM:
-        return run(_was_held(servers, held))
+        return run(_was_held(servers, held, None))
     return bool(released)
 
 
@@ -100,10 +103,10 @@ def _verdict(round: Round | None) -> int:
     return UNDECIDED if round is None else round.verdict(0)
 
 
-def _was_held(servers: Iterable[Any], held: native.Lock) -> Steps[bool]:
+def _was_held(servers: Iterable[Any], held: native.Lock, error: NoQuorum | None) -> Steps[bool]:
     """Follow up a valid lock's unanswered release. Only a delete that ran once proves a loss."""
     round = release_round(held)
-    yield from _reconnect(client_of(held), servers, held.resource, round, None)
+    yield from _reconnect(client_of(held), servers, held.resource, round, error)
     return not (
         is_quorum(round.absent & ~round.unheard, round.master_count) and native.is_in_time(held)
     )
