@@ -25,10 +25,21 @@ from redlock_fast._locking.telemetry import (
 from redlock_fast._locking.waiting.contend import give_up
 from redlock_fast._protocol.commands import ACQUIRE, ADOPT, OWNED, RELEASE, RETOKEN
 from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, YES, is_quorum
+from redlock_fast._protocol.rules import (
+    FOREVER,
+    MIN_PAUSE_NS,
+    NO,
+    NO_QUORUM,
+    NS_PER_MS,
+    YES,
+    is_quorum,
+)
 
 # Attempts to adopt a lock with a fence, which others may adopt at the same time.
 MOST_ATTEMPTS: Final = 20
+# A connection that has made no step for this long is not waited for.
+_STALL_NS: Final = 250 * NS_PER_MS
+_CONNECTING: Final = ("connecting", "greeting")
 
 
 def look(
@@ -58,6 +69,20 @@ def await_delete(session: Session, release: Round, kind: LockKind) -> Plan[None]
         yield from call.run(
             partial(single_round, kind.look, release.master_count, key, token, -1, ALL_MASTERS)
         )
+
+
+def await_minority(session: Session, release: Round) -> Plan[None]:
+    """Wait until a release has been sent to the masters that are connecting, unless they stall."""
+    seen, until_ns = None, 0
+    while due := release.asked & ~release.deleted & ~release.absent:
+        now = yield None
+        rows = [each.stats() for each in session.engine.topology.masters if due >> each.index & 1]
+        steps = [(row["state"], row["replies"]) for row in rows if row["state"] in _CONNECTING]
+        if steps != seen:
+            seen, until_ns = steps, now + _STALL_NS
+        if not steps or now >= until_ns:
+            return
+        yield Wait(now + MIN_PAUSE_NS)
 
 
 def release_token(session: Session, key: bytes, token: bytes, name: str | bytes = "") -> Plan[bool]:

@@ -8,6 +8,9 @@ from redlock_fast._locking.request cimport Request, Settings
 from redlock_fast._platform.forks cimport generation
 from redlock_fast.client cimport _Redlock
 
+# Finalizers need it after the interpreter has cleared the module.
+cdef object is_finalizing
+
 
 @cython.locals(checked=Request, request=Request, seconds=double)
 cdef Request _polling(BaseClient client, ttl, wait_ms, bint renew, poll_s)

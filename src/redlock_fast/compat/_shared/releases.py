@@ -5,22 +5,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
+from redlock_fast._platform.forks import generation
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import NO_QUORUM, UNDECIDED, YES, is_quorum
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.backend import Name
 from redlock_fast.compat._shared.kept import forget
 from redlock_fast.compat._shared.native import client_of, is_open, release_round
-from redlock_fast.compat._shared.retries import pause, retried
+from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import Steps, run
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["release", "release_now", "stop_background"]
-
-# Before a delete is withdrawn, a minority that is still connecting gets this many pauses of 10 ms.
-_GRACE_PAUSES: Final = 25
 
 log = logging.getLogger("redlock_fast")
 
@@ -66,8 +64,11 @@ def release(
             else:
                 error = native.release_error(held) if may_recur and round.pending(0) else None
                 released = (yield from _was_held(servers, held, error)) and released
-        if may_recur and _verdict(round) == YES and round.master_count > 1:
-            yield from _await_minority(client, round)
+        # A token is often all that a process came for, and it may end without `atexit`.
+        is_first = is_token and client.greeted_in != generation()
+        if (may_recur or is_first) and _verdict(round) == YES and round.master_count > 1:
+            yield native.await_minority(client, round)
+            client.greeted_in = generation()
         return bool(released)
     finally:
         # An interrupt may come before the first delete has begun, which is then still sent.
@@ -119,25 +120,10 @@ def _reconnect(
 
     The retries are queries: a new connection sends the delete first, and only once.
     """
-    if round.pending(0) and (error or any(row["pending_deletes"] for row in _rows(client))):
+    if round.pending(0) and (error or native.unsent_deletes(client)):
         try:
             yield from retried(client, servers, partial(client.locked, name), error)
         except NoQuorum as failure:
             error = error and failure
     if error and round.pending(0):
         raise error
-
-
-def _await_minority(client: Any, round: Round) -> Steps[None]:
-    for _ in range(_GRACE_PAUSES):
-        due = round.asked & ~round.deleted & ~round.absent
-        states = [
-            row["state"] for i, row in enumerate(_rows(client) if due else ()) if due >> i & 1
-        ]
-        if "connecting" not in states and "greeting" not in states:
-            return
-        yield pause(client)
-
-
-def _rows(client: Any) -> Any:
-    return client.stats()["masters"]

@@ -1,0 +1,144 @@
+"""Managers and processes that exist for one release, beside a distant, hung or dead server."""
+
+import gc
+import os
+import time
+
+import pytest
+import redis
+from support import dropins
+from support.dropins import scene_of
+from support.helpers import (
+    HOUR,
+    SLACK_MS,
+    Stopwatch,
+    are_clean,
+    descriptors,
+    eventually,
+    occupy,
+    thread_count,
+)
+
+from redlock_fast.compat._shared import fast, pools
+from redlock_fast.compat.redlock_py import Lock, Redlock
+
+pytestmark = pytest.mark.extra
+
+
+@pytest.fixture
+def servers(make_local_masters):
+    yield make_local_masters(3)
+    pools._cache.clear()
+    for client in list(fast._open):
+        client.close()
+
+
+@pytest.fixture
+def far(servers, make_proxy):
+    proxy = make_proxy(servers[2])
+    proxy.up.delay_ms = proxy.down.delay_ms = 15
+    return proxy
+
+
+@pytest.fixture
+def urls(servers, far):
+    return [*servers.urls[:2], far.url]
+
+
+def held(servers, name="res"):
+    """A lock of another process."""
+    occupy(servers, name)
+    return Lock(HOUR, name, b"rival")
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("delay_ms", [15, 70])
+def test_a_manager_that_is_dropped_at_once_unlocks_a_distant_server(servers, far, urls, delay_ms):
+    far.up.delay_ms = far.down.delay_ms = delay_ms
+    for name in "abc":
+        Redlock(urls).unlock(held(servers, name))
+    eventually(lambda: are_clean(servers))
+
+
+@pytest.mark.timing
+@pytest.mark.linux("fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_child_that_ends_without_atexit_unlocks_a_distant_server(servers, urls):
+    with Redlock(urls) as manager:
+        manager.unlock(held(servers, "parent's"))
+        lock = held(servers)
+        if not (pid := os.fork()):
+            try:
+                manager.unlock(lock)
+            finally:
+                os._exit(0)
+        os.waitpid(pid, 0)
+        eventually(lambda: are_clean(servers))
+
+
+@pytest.mark.timing
+def test_an_asyncio_manager_that_is_destroyed_at_once_unlocks_a_distant_server(servers, far):
+    far.up.delay_ms = far.down.delay_ms = 70
+    occupy(servers, "res")
+    with scene_of(dropins.Aioredlock) as scene:
+        subject = scene.subject(*map(scene.client, (servers[0], servers[1], far)))
+        scene.call(subject.module.Lock(subject.lock, "res", "rival").release)
+    eventually(lambda: are_clean(servers))
+
+
+@pytest.mark.parametrize("fault", ["kill", "pause"])
+def test_dropped_managers_leave_no_thread_for_a_failed_server(servers, fault):
+    locks = [held(servers, name) for name in "abc"]
+    getattr(servers, fault)(2)
+    threads, files = thread_count(), len(descriptors())
+    for lock in locks:
+        manager = Redlock(servers.urls)
+        manager.unlock(lock)
+        time.sleep(0.05)  # its thread has begun
+    del manager
+    gc.collect()
+    eventually(lambda: thread_count() <= threads and len(descriptors()) <= files)
+    assert are_clean([servers[0], servers[1]])
+    if fault == "pause":
+        servers.resume(2)
+
+
+def test_a_dropped_manager_goes_on_deleting_until_a_quorum_has_replied(servers, far):
+    manager = Redlock([far.url])
+    lock = manager.lock("own", HOUR)
+    far.refusing = True
+    far.reset()
+    manager.unlock(lock)
+    time.sleep(0.05)  # its thread has begun
+    del manager
+    gc.collect()
+    far.heal()
+    eventually(lambda: not servers[2].command("EXISTS", "own"))
+
+
+def test_a_manager_that_stays_deletes_on_a_server_that_returns(servers, far, urls):
+    far.refusing = True
+    with Redlock(urls) as manager:
+        manager.unlock(held(servers))
+        far.heal()
+        eventually(lambda: are_clean(servers))
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("fault", ["distant", "hung", "hung from the start"])
+def test_a_manager_that_stays_waits_for_a_slow_server_only_once(servers, far, urls, fault):
+    locks = [held(servers, f"res {i}") for i in range(41)]
+    clients = [redis.from_url(url) for url in urls]
+    far.down.holding = fault == "hung from the start"
+    manager = Redlock(clients)
+    manager.unlock(locks.pop())
+    far.down.holding = fault != "distant"
+    with Stopwatch() as watch:
+        for lock in locks:
+            manager.unlock(lock)
+            Redlock(clients).close()  # one for each request, on the same clients
+    assert watch.ms < SLACK_MS
+    far.heal()
+    eventually(lambda: are_clean(servers))
+    for client in clients:
+        client.close()
