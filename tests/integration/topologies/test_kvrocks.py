@@ -1,0 +1,22 @@
+"""A server that replies as Kvrocks 2.14 does: no run ID, and a script's status as a bulk string."""
+
+import re
+
+from support.helpers import HOUR, are_clean, eventually
+
+
+def as_kvrocks(replies):
+    replies = replies.replace(b"\r\nrun_id:", b"\r\nother_:")
+    return re.sub(rb"(?m)^\+(\d+)\r$", lambda m: b"$%d\r\n%s\r" % (len(m[1]), m[1]), replies)
+
+
+def test_releases_and_extensions_that_leave_together_keep_the_connection(api, masters, make_proxy):
+    proxy = make_proxy(masters[0])
+    proxy.down.change = as_kvrocks
+    client = api.client([proxy.url])
+    for _ in range(3):
+        locks = api.call(client.acquire_many, [f"res {i}" for i in range(10)], HOUR)
+        assert api.call(client.extend_many, locks) == [True] * 10
+        assert api.call(client.release_many, locks) == [True] * 10
+    assert proxy.accepted == 1
+    eventually(lambda: are_clean(masters))
