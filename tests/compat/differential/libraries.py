@@ -7,16 +7,23 @@ _BASIC = [("acquire",)] * 5 + [("release",)] * 4
 
 
 class Library:
-    """`variant` switches on what else a constructor can vary."""
+    """`variant` switches on what else a constructor can vary.
+
+    `refusals` are calls for a held lock, each after the number of times that it is measured.
+    """
 
     servers, prefix, is_async = 3, "", False
     timeouts = (100, 200)
+    refusals = ((5, "acquire"), (1, "wait", 1))
 
     def __getattr__(self, verb):
         return getattr(self.lock, verb)
 
     def acquire(self):
         return self.lock.acquire(blocking=False)
+
+    def wait(self, seconds):
+        return self.lock.acquire(timeout=seconds)
 
     def block(self):
         if self.is_async:
@@ -32,6 +39,7 @@ class Library:
 class RedisPy(Library):
     original, drop_in, servers = "redis.lock.Lock", "redis_lock", 1
     timeouts = (100, 200.5, 300, None)
+    refusals = ((5, "acquire"), (1, "wait", 0.3))
     calls = (
         *_BASIC,
         *[("acquire", "chosen")] * 2,
@@ -84,6 +92,7 @@ class PythonRedisLock(Library):
 class RedlockPy(Library):
     original, drop_in = "redlock.Redlock", "redlock_py"
     calls = (*_BASIC, ("inherit",))
+    refusals = ((4, "tries", 1), (2, "tries", 3))
 
     def __init__(self, module, clients, name, timeout, variant):
         self.lock, self.module = module.Redlock(clients, 1 + variant, 0.005), module
@@ -100,6 +109,10 @@ class RedlockPy(Library):
                 22,
             )
         return held and True
+
+    def tries(self, count):
+        self.lock.retry_count, self.lock.retry_delay = count, 0.05
+        return self.acquire()
 
     def release(self):
         return self.lock.unlock(self.held)
@@ -135,6 +148,7 @@ class PotteryAsyncio(Pottery):
 class Glasslion(Library):
     original, drop_in = "redlock.RedLock", "redlock"
     calls = (*_BASIC, ("block",), ("inherit",))
+    refusals = ((24, "tries", 1), (8, "tries", 3))
 
     def __init__(self, module, clients, name, timeout, variant):
         self.lock = module.RedLock(name, clients, 1, 5, int(timeout * 1000))
@@ -142,6 +156,11 @@ class Glasslion(Library):
 
     def acquire(self):
         return self.lock.acquire()
+
+    def tries(self, count):
+        counts_retries = hasattr(self.lock, "acquire_with_validity")  # unlike release 1.2.0
+        self.lock.retry_times, self.lock.retry_delay = count - counts_retries, 30
+        return self.acquire()
 
     def inherit(self, token):
         self.lock.lock_key = token.decode()
@@ -151,6 +170,7 @@ class Aioredlock(Library):
     original, drop_in, is_async = "aioredlock.Aioredlock", "aioredlock", True
     timeouts = (100, 200, None)
     calls = (*_BASIC, ("acquire", "chosen"), ("extend",), ("locked",))
+    refusals = ((4, "tries", 1), (2, "tries", 3))
 
     def __init__(self, module, clients, name, timeout, variant):
         self.lock = module.Aioredlock(clients, 1, 0.001, 0.002, 300)
@@ -159,6 +179,11 @@ class Aioredlock(Library):
     async def acquire(self, token=None):
         self.held = await self.lock.lock(self.name, self.timeout, token)
         return True
+
+    def tries(self, count):
+        self.lock.retry_count = count
+        self.lock.retry_delay_min, self.lock.retry_delay_max = 0.05, 0.06
+        return self.acquire()
 
     def release(self):
         return self.held and self.held.release()

@@ -1,5 +1,7 @@
 """Compare drop-ins with their originals: results, exception types, and each key's owner and ttl.
 
+Also how long a refused call takes, and how many attempts it makes.
+
     python run.py --seeds 0:50                   # all libraries
     python run.py redis_py --seeds 7:8 --trace   # every step of one sequence
     python run.py glasslion --fetch              # download it: it has redlock-py's module name
@@ -19,6 +21,7 @@ import warnings
 from collections import Counter
 from contextlib import ExitStack, closing
 from importlib import import_module
+from itertools import product
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
@@ -27,6 +30,7 @@ sys.path.append(str(Path(__file__).parents[1] / "peers"))
 import redis
 from compat.differential.libraries import LIBRARIES
 from compat.differential.permitted import permission
+from compat.differential.refusals import is_alike, measure
 from compat.differential.sequences import LEASE_S, Play, Side, draw_sequence
 from compat.differential.workers import Process, end_tls
 from redis.backoff import ConstantBackoff
@@ -103,6 +107,24 @@ class Comparison:
             print(f"  {count:4} {kind or 'NOT PERMITTED'}", flush=True)
         return counts["held"] > 0 and not counts["failed"]
 
+    def check_refusals(self, trace):
+        """Print the refused calls whose pace differs in three runs. Returns whether none does."""
+        # aioredlock's own attempts are scripts, which cannot be counted.
+        module = self.ours if self.name == "aioredlock" else self.theirs
+        original = Side(module, self.servers.urls, "held", module is self.ours)
+        passed = True
+        for call, direct in product(self.library.refusals, (False, True)):
+            sides = original, Side(self.ours, self.servers.urls, "held", direct)
+            for _ in range(3):
+                theirs, ours = (measure(self.library, each, self.admins, *call) for each in sides)
+                if alike := is_alike(theirs, ours, *call):
+                    break
+            passed &= alike
+            if trace or not alike:
+                verdict = "alike" if alike else "NOT ALIKE"
+                print(f"{self.name}, {call}, {direct=}: {verdict}", theirs, ours, sep="\n    ")
+        return passed
+
 
 def main():
     parser = argparse.ArgumentParser(
@@ -126,7 +148,9 @@ def main():
         certs = Certs(Path(folder))
         for name in args.libraries:
             with ExitStack() as stack:
-                passed &= Comparison(name, certs, stack).check(seeds, args.trace)
+                comparison = Comparison(name, certs, stack)
+                passed &= comparison.check(seeds, args.trace)
+                passed &= comparison.check_refusals(args.trace)
     return not passed
 
 

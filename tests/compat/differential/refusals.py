@@ -1,0 +1,55 @@
+"""Measures calls for a lock that a rival holds. Programs' loops depend on their pace."""
+
+import time
+from contextlib import closing
+from typing import NamedTuple
+
+from compat.differential.sequences import Setup
+from compat.differential.workers import Process, call_locks
+from support.dropins import PREFIX
+
+_SETUP = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=False)
+POLL_S = 0.025  # a waiter may always poll this often, also if its original is only notified
+
+
+class Refusal(NamedTuple):
+    results: set
+    seconds: float
+    attempts: int  # on one server
+
+
+def measure(library, side, admins, times, verb, *args):
+    """Make a call so many times, on open connections."""
+    key = PREFIX * side.direct + (library.prefix + side.name).encode()
+    for admin in admins:
+        admin.set(key, "rival")
+    with closing(Process(call_locks, library, side, _SETUP, 0)) as process:
+
+        def call(*words):
+            process.pipe.send((0, 0, *words))
+            return process.result()
+
+        call("acquire")
+        time.sleep(0.05)  # a call returns at a quorum
+        admins[0].config_resetstat()
+        began = time.monotonic()
+        results = {call(verb, *args) for _ in range(times)}
+        seconds = time.monotonic() - began
+        time.sleep(0.05)
+    attempts = admins[0].info("commandstats")["cmdstat_set"]["calls"]
+    for admin in admins:
+        admin.flushall()
+    return Refusal(results, round(seconds, 3), attempts)
+
+
+def is_alike(theirs, ours, times, verb, *args):
+    """The margins allow for random pauses, but not for a missing or doubled one."""
+    if verb == "wait":
+        least, most = theirs.attempts / 2, max(2 * theirs.attempts, ours.seconds / POLL_S)
+    else:  # a call that retries may make one more attempt, when it has subscribed to releases
+        least, most = theirs.attempts, theirs.attempts + times * (theirs.attempts > times)
+    return (
+        ours.results == theirs.results
+        and least <= ours.attempts <= most
+        and 0.6 * theirs.seconds - 0.03 <= ours.seconds <= 1.6 * theirs.seconds + 0.05
+    )
