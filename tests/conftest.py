@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import platform
 import sys
@@ -19,6 +18,7 @@ from support.bridge import Bridge, Runner
 from support.helpers import MakeClient, eventually, keys_of, with_scripts_loaded
 from support.pool import make_local_masters, server_pool
 
+import redlock_fast
 from redlock_fast import Redlock
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
@@ -34,10 +34,6 @@ pytest_plugins = [
 ]
 
 SOURCES = Path(__file__).resolve().parents[1] / "src" / "redlock_fast"
-# A compiled module has a .pxd beside its source.
-COMPILED = [
-    ".".join(path.relative_to(SOURCES).with_suffix("").parts) for path in SOURCES.rglob("*.pxd")
-]
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -63,17 +59,8 @@ def pytest_report_header() -> list[str]:
 
 
 def _describe_modules() -> str:
-    odd = []
-    for name in sorted(COMPILED):
-        file = Path(importlib.import_module(f"redlock_fast.{name}").__file__ or "")
-        source = next(SOURCES.glob(f"{name.replace('.', '/')}.py*"), None)
-        if not file.resolve().is_relative_to(SOURCES):
-            odd.append(f"{name} from {file}")
-        elif file.suffix != ".so":
-            odd.append(f"{name} not compiled")
-        elif source is not None and source.stat().st_mtime > file.stat().st_mtime:
-            odd.append(f"{name} older than its source")
-    return "in-tree modules" + (f", BUT {', '.join(odd)}" if odd else "")
+    folder = Path(redlock_fast.__file__).resolve().parent
+    return "in-tree modules" if folder == SOURCES else f"from {folder}"
 
 
 def _describe_server() -> str:
