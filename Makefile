@@ -83,7 +83,7 @@ recipes: $(call has,test recipes) ## what docs/guides/recipes.md shows, with Fas
 cases: setup ## the tests of reported failures (tests/cases.md), and which of them covers what
 	$(PY) tests/cases.py $(SIDE_BY_SIDE) -q -m 'not slow'
 
-# ROWS=all: also those that take longer; ROWS=marker: those with that word.
+# ROWS=all: also those that take longer; ROWS=quarantine: those with that word.
 spec: $(PY) ## which designs of the lock hold, by exhaustive search (spec/README.md); needs g++
 	$(PY) spec/run.py $(ROWS)
 

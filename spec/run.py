@@ -3,7 +3,7 @@
     python spec/run.py         # rows of less than 30 s
     python spec/run.py all     # all rows
     python spec/run.py brief   # of each model, the first row of 1 s
-    python spec/run.py marker  # rows with that word
+    python spec/run.py quarantine  # rows with that word
 
 Exit status 1 if a verdict differs from the table's; the shortest way there is shown then.
 """

@@ -138,6 +138,8 @@ def must_survive(case):
     """Are the faults no excuse for any call, however short its limit?"""
     if case.servers in ALL_UP:  # the other two are a quorum, unless callers split their votes
         return not case.waits
+    if (case.operation, case.transport) == ("short_wait", "tcp"):
+        return False  # rule 6: without a probe, only a held lock gets an early spare
     is_simple = (case.state, case.load, case.servers) == ("warm", "alone", "one")
     return is_simple and case.faults == (("silence", "idle"),)
 
@@ -153,7 +155,7 @@ def repair_limit(trial, server, granted_at):
 
 
 def may_stay_partial(case):
-    """May the struck server lack the key, by the limits under "A bare majority" in promises.md?"""
+    """May the struck server lack the key, by the limits on a bare majority in limits.md?"""
     if case.operation == "unrenewed" and any(fault in CUTS for fault, _ in case.faults):
         return True
     return any(fault == "silence" and moment in CONNECTING for fault, moment in case.faults)
