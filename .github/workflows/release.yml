@@ -12,13 +12,35 @@ concurrency:
   group: release-${{ github.ref }}
 
 jobs:
-  ci: # all tests, and the wheels
+  ci: # the tests that are not slow, on each interpreter, and the wheels
     uses: ./.github/workflows/ci.yml # zizmor: ignore[self-repository]
     permissions:
       contents: read
 
+  test-all: # also the slow tests, the lowest declared versions and the sanitizers
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.11" # later ones skip the tests of garbage collection in atomic sections
+      - name: Install the server
+        run: |
+          sudo apt-get update -qq
+          sudo apt-get install -qq redis-server
+          sudo systemctl stop redis-server
+          echo REDLOCK_SERVER=/usr/bin/redis-server >>"$GITHUB_ENV"
+      - run: make test-all PYTHON=python
+      - name: Run the partition tests, which are skipped without the right to make namespaces
+        run: sudo --preserve-env=REDLOCK_SERVER .venv/bin/python -m pytest -m '' tests/integration/network/test_partitions.py
+
   publish:
-    needs: ci
+    needs: [ci, test-all]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     environment: pypi
