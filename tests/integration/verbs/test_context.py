@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from typing import Any
 
 import pytest
@@ -138,6 +139,7 @@ def test_a_decorated_function_runs_one_at_a_time(client: Redlock) -> None:
     @client.lock("res", HOUR, wait=20_000)
     def work() -> None:
         inside.append(1)
+        time.sleep(0.05)  # lets the other threads in, unless the lock stops them
         most.append(len(inside))
         inside.pop()
 
