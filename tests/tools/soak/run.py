@@ -12,8 +12,11 @@ Exit status 1 if two held one name outside the documented windows, clients were 
 after the servers, a key outlived its ttl, memory or descriptors grew, a client ended by itself or
 had another error than `NoQuorum`, a lock was lost that no fault explains, or a healthy master did
 not get the key of an uncontended lock, or that of a renewed lock back. A lock is "judged" if no
-fault would have explained its loss, and a long run also fails if too few were. The seed settles
-which faults come, but not what meets them. Ctrl-C ends it early, with a summary.
+fault would have explained its loss, and a long run also fails if too few were. It also fails if a
+client logs a healthy master as failing, or does not log an outage or a recovery (`logs.py`).
+
+A run of more than 10 s has a healthy phase before and after that time. The seed settles which
+faults come, but not what meets them. Ctrl-C ends it early, with a summary.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import accumulate, cycle, product
@@ -51,6 +54,7 @@ from redlock_fast._protocol.rules import FOREVER
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
+from tools.soak import logs
 from tools.soak.topologies import TOPOLOGIES, Topology, imitate_dns
 
 MASTERS = 5  # at most
@@ -78,6 +82,8 @@ EVERYWHERE_S = 2  # until an uncontended lock is on every healthy master
 LEAST_JUDGED = {"locks": 0.5, "keepers' checks": 0.05}
 LONG_RUN_S = 120
 WARM_UP_S = 10  # clients still grow until then, so a shorter run does not judge their memory
+SETTLE_S = 2.5  # after a fault, until a connection attempt that it met has timed out
+CALM_S = SETTLE_S + logs.STABLE_S + logs.NOTICE_S + 1  # until each recovery must be logged
 COUNTED = [
     "locks held",
     *(f"blocks: {kind}" for kind in KINDS),
@@ -201,8 +207,18 @@ class Crowd:
     What they do is written once, as coroutines; with the sync client these never wait.
     """
 
-    def __init__(self, board: Board, client: Any, kind: str, seed: str, ports: list[int]) -> None:
+    def __init__(
+        self,
+        board: Board,
+        journal: logs.Journal,
+        client: Any,
+        kind: str,
+        seed: str,
+        ports: list[int],
+    ) -> None:
         self.board = board
+        self.journal = journal
+        self.failed_calls: list[float] = []
         self.ports = ports  # one for each vote
         self.votes = len(ports)
         self.client = client
@@ -221,6 +237,7 @@ class Crowd:
         for ttl in TTLS:
             if now_ns() > end + LATE_S * 1e9 * ttl / TTLS[0]:
                 self.late_ns[ttl] = now_ns()
+        self.journal.note_delay((now_ns() - end) / 1e9)
 
     async def work(self, number: int) -> None:
         draw = random.Random(f"{self.seed} {number}")
@@ -242,6 +259,7 @@ class Crowd:
                 self.board.count("found taken")
             except NoQuorum:
                 self.board.count("no quorum")
+                self.failed_calls.append(time.monotonic())
             except Exception:  # noqa: BLE001 - a breach, as all that is written to stderr
                 traceback.print_exc()
             await self.judge(terms, is_keeper)
@@ -404,41 +422,58 @@ class Crowd:
                 self.board.leave(name, lock, shared)
 
 
-def run_client(path: str, me: int, seed: str, urls: list[str], ports: list[int]) -> None:
-    """Lock until stdin is closed."""
-    logging.basicConfig(level=logging.ERROR)  # masters that fail are no news here
-    imitate_dns(os.path.dirname(path))
-    kind = CLIENTS[me]
-    facade: Any = Redlock if kind == "threads" else aio.Redlock
-    crowd = Crowd(Board(path, me), facade(urls, **SETTINGS[me]), kind, seed, ports[: len(urls)])
-    works: list[Coroutine[Any, Any, None]] = [crowd.work(i) for i in range(WORKERS[kind])]
+def run_workers(
+    kind: str, crowds: list[Crowd], works: list[Coroutine[Any, Any, None]]
+) -> tuple[float, float]:
+    """Run the workers of these crowds until stdin is closed. Returns from when to when."""
+    start, end = time.monotonic(), math.inf
+
+    def stop_at_end_of_input() -> None:
+        nonlocal end
+        sys.stdin.read()
+        end = time.monotonic()
+        for crowd in crowds:
+            crowd.stop = True
 
     def in_thread(work: Coroutine[Any, Any, None]) -> None:
         with contextlib.suppress(StopIteration):
             work.send(None)
 
     async def main() -> None:
-        async with crowd.client:
-            tasks = [asyncio.create_task(work) for work in works]
-            await asyncio.to_thread(sys.stdin.read)
-            crowd.stop = True
-            await asyncio.gather(*tasks)
+        async with contextlib.AsyncExitStack() as stack:
+            for crowd in crowds:
+                await stack.enter_async_context(crowd.entered(crowd.client))
+            if kind == "threads":
+                threads = [threading.Thread(target=in_thread, args=(work,)) for work in works]
+                for thread in threads:
+                    thread.start()
+                stop_at_end_of_input()
+                for thread in threads:
+                    thread.join()
+            else:
+                await asyncio.gather(*works, asyncio.to_thread(stop_at_end_of_input))
 
     if kind == "threads":
-        with crowd.client:
-            threads = [threading.Thread(target=in_thread, args=(work,)) for work in works]
-            for thread in threads:
-                thread.start()
-            sys.stdin.read()
-            crowd.stop = True
-            for thread in threads:
-                thread.join()
+        in_thread(main())
     elif kind == "uvloop":
         import uvloop
 
         uvloop.run(main())
     else:
         asyncio.run(main())
+    return start, end
+
+
+def run_client(path: str, me: int, seed: str, urls: list[str], ports: list[int]) -> None:
+    """Lock until stdin is closed. Then write what the client has logged beside the board."""
+    (journal := logs.Journal(Soak.stall_s)).attach()
+    imitate_dns(os.path.dirname(path))
+    kind = CLIENTS[me]
+    client = (Redlock if kind == "threads" else aio.Redlock)(urls, **SETTINGS[me])
+    crowd = Crowd(Board(path, me), journal, client, kind, seed, ports[: len(urls)])
+    span = run_workers(kind, [crowd], [crowd.work(i) for i in range(WORKERS[kind])])
+    witness = logs.Witness(*span, journal.records, journal.stalls, crowd.failed_calls)
+    Path(f"{path}.{me}").write_text(json.dumps(witness))
 
 
 # -- what starts and disturbs them -----------------------------------------------------------------
@@ -446,6 +481,9 @@ def run_client(path: str, me: int, seed: str, urls: list[str], ports: list[int])
 
 class Soak:
     """Masters, clients, and threads that disturb and watch them."""
+
+    processes = len(CLIENTS)
+    stall_s = LATE_S / 2  # a longer stall of the machine explains a failure in the log
 
     def __init__(self, topology: Topology, seed: int) -> None:
         self.topology = topology
@@ -458,22 +496,27 @@ class Soak:
         self.board = Board(self.path)
         self.faults: Counter[str] = Counter()
         self.log: list[str] = []
+        self.history = logs.History()
         self.breaches: list[str] = []
         self.complaints = Path(masters.directory, "complaints")
         self.over = threading.Event()  # no new fault begins
         self.clients_ended = threading.Event()
-        self.clients = [self.start(i) for i in range(len(CLIENTS))]
+        self.clients = [self.start(i) for i in range(self.processes)]
         self.usage: dict[int, list[tuple[float, int]]] = {0: [], 1: []}  # of those that last
 
     def start(self, i: int) -> subprocess.Popen[bytes]:
-        """Start a client process. It ends when its stdin is closed, so also with this process."""
         seed = f"{self.seed} {i} {self.faults['clients killed']}"
         tls_urls = self.topology.tls_urls if i in WITH_TLS[self.seed % 2] else None
         what = json.dumps([self.path, i, seed, tls_urls or self.topology.urls, self.masters.ports])
+        return self.spawn(__file__, "--client", what)
+
+    def spawn(self, *arguments: Any, env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
+        """Start a client process. It ends when its stdin is closed, so also with this process."""
         # A Ctrl-C of the terminal is not theirs.
         with self.complaints.open("ab") as stderr:
             return subprocess.Popen(
-                [sys.executable, "-X", "faulthandler", __file__, "--client", what],
+                [sys.executable, "-X", "faulthandler", *arguments],
+                env=env,
                 stdin=subprocess.PIPE,
                 stderr=stderr,
                 start_new_session=True,
@@ -490,6 +533,15 @@ class Soak:
         yield
         self.board.window_ns[0] = now_ns() + int(LONGEST_S * 1e9)
 
+    @contextlib.contextmanager
+    def trouble(self) -> Iterator[None]:
+        """Clients may log failures meanwhile, and shortly afterwards."""
+        start = time.monotonic()
+        try:
+            yield
+        finally:
+            self.history.troubles.append((start, time.monotonic() + SETTLE_S))
+
     def disturb_masters(self) -> None:
         """Take all actions in random order, again and again."""
         actions = list(self.topology.actions().items())
@@ -502,9 +554,10 @@ class Soak:
                     self.probe(running, "the last action")
                     self.faults[what] += 1
                     self.log.append(timed(what))
-                    for _ in action(draw):
-                        with Redlock(self.topology.urls) as new:
-                            self.probe(running, what, new)
+                    with self.trouble():
+                        for _ in action(draw):
+                            with Redlock(self.topology.urls) as new:
+                                self.probe(running, what, new)
 
     def probe(self, running: Redlock, after: str, *more: Redlock) -> None:
         """Check that these clients soon lock on the right servers, with names of all shards."""
@@ -565,12 +618,14 @@ class Soak:
 
         def watch(i: int) -> None:
             while not self.clients_ended.wait(LATE_S / 2):
-                answer = None
+                answer, asked = None, time.monotonic()
                 with contextlib.suppress(OSError):
                     answer = self.masters[i]._ask(("PING",), limit_s=LATE_S)
                 is_late = self.topology.relay_delay_s() > LATE_S
                 if answer != [b"PONG"] or is_late or i == self.topology.unreachable:
                     self.board.faults_ns[i % len(self.topology.urls)] = now_ns()
+                if (now := time.monotonic()) > asked + self.stall_s:
+                    self.history.troubles.append((asked - LATE_S, now + logs.FAILED_CALL_S))
 
         with ThreadPoolExecutor(len(self.masters)) as pool:
             list(pool.map(watch, range(len(self.masters))))
@@ -609,31 +664,45 @@ class Soak:
                 self.watch_masters,
             )
         ]
-        for thread in *threads, watcher:
-            thread.start()
+
+        def end_faults() -> None:
+            self.over.set()
+            for thread in threads:  # the last fault takes its time, and clients go on locking
+                if thread.is_alive():
+                    thread.join()
+
+        is_long = seconds > WARM_UP_S
+        watcher.start()
         try:
-            for second in range(1, int(seconds) + 1):
-                time.sleep(1)
-                if self.breaches or any(client.poll() is not None for client in self.clients[:2]):
-                    break
-                for i, rows in self.usage.items():
-                    rows.append(usage_of(self.clients[i].pid))
-                if second % 10 == 0:
-                    counts = self.board.counts()
-                    done = [f"{counts[what]} {what}" for what in ("locks held", *BREACHES)]
-                    done.append(f"{self.faults.total()} faults")
-                    print(f"{second:5} s: {', '.join(done)}", flush=True)
+            self.observe(WARM_UP_S * is_long)
+            for thread in threads:
+                thread.start()
+            self.observe(seconds)
+            end_faults()
+            self.observe(CALM_S * is_long)
         except KeyboardInterrupt:
             print("interrupted", flush=True)
         finally:
-            self.over.set()
             try:
-                for thread in threads:  # the last fault takes its time, and clients go on locking
-                    thread.join()
+                end_faults()
                 self.end_clients()
             finally:
                 self.clients_ended.set()
                 watcher.join()
+
+    def observe(self, seconds: float) -> None:
+        """Measure the clients each second, for so long or until something is wrong."""
+        for _ in range(int(seconds)):
+            if self.breaches or any(client.poll() is not None for client in self.clients[:2]):
+                return
+            for i, rows in self.usage.items():
+                rows.append(usage_of(self.clients[i].pid))
+            time.sleep(1)
+            if (second := len(self.usage[0])) % 10 == 0:
+                counts = self.board.counts()
+                done = [f"{counts[what]} {what}" for what in ("locks held", *BREACHES)]
+                done.append(f"{self.faults.total()} faults")
+                print(f"{second:5} s: {', '.join(done)}", flush=True)
 
     def end_clients(self) -> None:
         for client in self.clients:
@@ -655,13 +724,37 @@ class Soak:
             if keys := master.keys():
                 self.breaches.append(f"master {i} still has {len(keys)} keys, such as {keys[0]!r}")
         for i, rows in self.usage.items():
-            quarter = len(rows) // 4 + 1
-            for what, values in zip(("MB", "descriptors"), zip(*rows, strict=True), strict=False):
-                early = statistics.median(values[quarter : 2 * quarter] or values)
-                late = statistics.median(values[-quarter:])
-                print(f"client {i} ({CLIENTS[i]}): {early:.1f} {what}, later {late:.1f}")
-                if late > 1.1 * early + 2 and len(rows) > WARM_UP_S:
-                    self.breaches.append(f"client {i} has grown")
+            if len(rows) > 2 * WARM_UP_S:
+                self.check_growth(i, *zip(*rows, strict=True))
+
+    def check_growth(self, i: int, memory: Sequence[float], descriptors: Sequence[int]) -> None:
+        quarter = len(memory) // 4 + 1
+        # The subscriber's descriptors close when it is idle or refused, so a median may lack them.
+        # In the first healthy phase it has a connection to each server.
+        for what, early, values in (
+            ("MB", statistics.median(memory[quarter : 2 * quarter]), memory),
+            ("descriptors", max(descriptors[:WARM_UP_S]), descriptors),
+        ):
+            late = statistics.median(values[-quarter:])
+            print(f"client {i} ({CLIENTS[i]}): {early:.1f} {what}, later {late:.1f}")
+            if late > 1.1 * early + 2:
+                self.breaches.append(f"client {i} has grown")
+
+    def check_logs(self) -> None:
+        """Compare the logs of the clients that lived to the end with what happened."""
+        self.history.outages += self.topology.outages
+        found: Counter[str] = Counter()
+        for i in (i for i, client in enumerate(self.clients) if client.returncode == 0):
+            client = logs.Witness(*json.loads(Path(f"{self.path}.{i}").read_text()))
+            calm = logs.gaps([*self.history.troubles, *client.stalls], client.start, client.end)
+            print(
+                f"client {i} ({CLIENTS[i]}): {len(client.records)} log records, "
+                f"{sum(end - start for start, end in calm):.0f} s without a fault"
+            )
+            for what, at, text in logs.findings(self.history, client):
+                found[what] += 1
+                self.log.append(f"{at:.3f}: client {i}, {what}: {text}")
+        self.breaches += [f"{count} {what} in the logs" for what, count in found.items()]
 
     def tell(self) -> int:
         """Print the summary. Returns the exit status."""
@@ -674,7 +767,7 @@ class Soak:
             judged = counts[f"{what} judged"]
             share = judged / (judged + counts[f"{what} excused"] or 1)
             print(f"{share:10.1%} of the {what} were judged")
-            if share < least and len(self.usage[0]) >= LONG_RUN_S:
+            if share < least and len(self.usage[0]) >= WARM_UP_S + LONG_RUN_S + int(CALM_S):
                 self.breaches.append(f"less than {least:.0%} of the {what} were judged")
         if complaints := self.complaints.read_text():
             self.breaches.append("clients complained")
@@ -709,6 +802,7 @@ def main() -> int:
         soak = Soak(topology, args.seed)
         soak.run(args.time)
         soak.audit()
+        soak.check_logs()
         return soak.tell()
 
 

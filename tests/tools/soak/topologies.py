@@ -60,6 +60,7 @@ class Topology:
         tls_urls: the same masters behind TLS, if the topology has that.
         window: encloses what may give two holders, by the documentation. Set by the soak.
         unreachable: the index of a node that runs, but to which clients cannot connect in time.
+        outages: the host name, start and end of each time that an independent server was away.
     """
 
     nodes: LocalMasters
@@ -68,9 +69,11 @@ class Topology:
     tls_urls: list[str] | None = None
     window: Callable[[], AbstractContextManager[None]]
     unreachable: int | None = None
+    net: Net | None = None
 
     def __init__(self, stack: ExitStack, longest_s: float) -> None:
         self.longest_s = longest_s
+        self.outages: list[tuple[str, float, float]] = []
         self.start(stack)
 
     def start(self, stack: ExitStack) -> None:
@@ -85,7 +88,21 @@ class Topology:
 
     def relay_delay_s(self) -> float:
         """How long bytes now wait between clients and servers."""
-        return 0
+
+        async def round_trip() -> None:
+            for _ in range(6):  # as many loop iterations as a command and its reply need
+                await asyncio.sleep(0)
+
+        began = time.monotonic()
+        if self.net:
+            self.net.call(round_trip())
+        return time.monotonic() - began
+
+    def stay_away(self, some: list[int], seconds: float) -> None:
+        """Wait while these servers are dead or read-only, which every client has to log."""
+        start = time.monotonic()
+        time.sleep(seconds)
+        self.outages += [(f"host{i}", start, time.monotonic()) for i in some]
 
     def name_hosts(self, servers: LocalMasters) -> str:
         self.hosts = [f"host{i}.wild.example:{port}" for i, port in enumerate(servers.ports)]
@@ -130,15 +147,6 @@ class Servers(Topology):
             self.urls.append(f"redis://{name}:{port}")
             self.tls_urls.append(certs.url(front.port, name))
 
-    def relay_delay_s(self) -> float:
-        async def round_trip() -> None:
-            for _ in range(6):  # as many loop iterations as a command and its reply need
-                await asyncio.sleep(0)
-
-        began = time.monotonic()
-        self.net.call(round_trip())
-        return time.monotonic() - began
-
     def has(self, name: str) -> bool:
         return sum(node.command("EXISTS", name) for node in self.nodes) >= 3
 
@@ -167,7 +175,8 @@ class Servers(Topology):
         some = draw.sample(range(5), draw.choice([1, 1, 2, 2, 3, 5]))
         for i in some:
             begin(i)
-        time.sleep(draw.choice([0.05, 0.5, 1, 4]))
+        dead = [i for i in some if not self.nodes[i].running]
+        self.stay_away(dead, draw.choice([0.05, 0.5, 1, 4]))
         for i in some:
             end(i)
         yield
@@ -177,7 +186,7 @@ class Servers(Topology):
         some = draw.sample(range(5), draw.choice([1, 2]))
         for i in some:
             self.nodes.kill(i)
-        time.sleep(self.longest_s)
+        self.stay_away(some, self.longest_s)
         for i in some:
             self.nodes.restart(i)
         yield
@@ -194,6 +203,8 @@ class Sentinel(Topology):
     def start(self, stack: ExitStack) -> None:
         self.servers = stack.enter_context(LocalSentinel(args=DURABLE))
         self.unrelated = stack.enter_context(LocalMasters(1))[0]
+        # A stray Sentinel would make it a replica after 10 s, and then it runs the set's commands.
+        self.unrelated.command("ACL", "SETUSER", "default", "-replicaof", "-slaveof")
         self.nodes, self.sentinels = self.servers.nodes, self.servers.sentinels
         self.urls = [f"redis+sentinel://{self.name_hosts(self.sentinels)}/locks"]
         for sentinel in self.sentinels:  # a busy machine must cause no failover

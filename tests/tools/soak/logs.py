@@ -1,0 +1,119 @@
+"""Is what a client logs about its masters true? All times are seconds of `time.monotonic`.
+
+A healthy phase must log no failure, and each outage and each recovery must be logged. The rules are
+those of "Logging" in docs/operations/monitoring.md.
+"""
+
+import logging
+import math
+import time
+from typing import NamedTuple
+
+NOTICE_S = 2.5  # until a client that keeps calling has met a change: its backoff, and a call
+STABLE_S = 10  # after repeated failures, a recovery is logged only when it has lasted so long
+FAILED_CALL_S = 1  # between a failed call and its record, at most
+SILENCES = ("timeout", "suspect")
+FINDINGS = ("false failures", "unlogged outages", "unlogged recoveries")
+
+
+class Record(NamedTuple):
+    at: float
+    level: int
+    master: str  # "" if the record is about something else
+    outcome: str
+    text: str
+
+
+class Journal(logging.Handler):
+    """Collects the library's records in a client process, and when that process stood still."""
+
+    def __init__(self, stall_s):
+        super().__init__()
+        self.stall_s = stall_s
+        self.records = []
+        self.stalls = []
+
+    def attach(self):
+        logger = logging.getLogger("redlock_fast")
+        logger.setLevel(logging.INFO)
+        logger.addHandler(self)
+        logger.addHandler(errors := logging.StreamHandler())  # stderr counts as a complaint
+        errors.setLevel(logging.ERROR)
+        logger.propagate = False
+
+    def emit(self, record):
+        about = (getattr(record, f"redlock_{what}", "") for what in ("master", "outcome"))
+        self.records.append(Record(time.monotonic(), record.levelno, *about, record.getMessage()))
+
+    def note_delay(self, seconds):
+        """A sleeper has woken so much too late."""
+        if seconds > self.stall_s:
+            now = time.monotonic()
+            self.stalls.append((now - seconds, now + FAILED_CALL_S))
+
+
+class History:
+    """What really happened to the servers.
+
+    Attributes:
+        troubles: (start, end) of anything that may make a client log any master as failing.
+        outages: (host name, start, end) of a server that certainly refused all writes.
+    """
+
+    def __init__(self):
+        self.troubles = []
+        self.outages = []
+
+
+class Witness(NamedTuple):
+    """What one client has seen between `start` and `end`, while it kept calling."""
+
+    start: float
+    end: float
+    records: list[Record]
+    stalls: list[tuple[float, float]]
+    failed_calls: list[float]
+    notice_s: float = NOTICE_S
+
+
+def gaps(spans, start, end):
+    """Yield the parts of the time from `start` to `end` that none of the spans covers."""
+    for begins, ends in [*sorted(map(tuple, spans)), (math.inf, math.inf)]:
+        if start < min(begins, end):
+            yield start, min(begins, end)
+        start = max(start, ends)
+
+
+def is_failure(record):
+    return record.outcome not in ("", "recovered", "same server", "eviction")
+
+
+def findings(history, client):
+    """Yield one of `FINDINGS`, a time and a description for each untruth in a client's log."""
+    records = [record for record in map(Record._make, client.records) if record.master]
+    troubles = [*history.troubles, *client.stalls]
+    failed_calls = [(at - FAILED_CALL_S, at + FAILED_CALL_S) for at in client.failed_calls]
+
+    def is_failing(host, at):
+        told = [r for r in records if r.master.startswith(host) and r.at <= at]
+        return bool(told) and is_failure(told[-1])
+
+    for host, start, end in history.outages:
+        for begins, ends in gaps(client.stalls, max(start, client.start), min(end, client.end)):
+            if ends - begins >= client.notice_s and not is_failing(host, ends):
+                yield FINDINGS[1], ends, f"{host} had failed for {ends - start:.1f} s"
+                break
+
+    failed_before = set()
+    for record in filter(is_failure, records):
+        # A stall that is too brief for the history can still fail a call with a short wait.
+        excuses = troubles + failed_calls * (record.outcome in SILENCES)
+        if not any(start <= record.at <= end for start, end in excuses):
+            yield FINDINGS[0], record.at, record.text
+        due_s = client.notice_s + STABLE_S * (record.master in failed_before)
+        failed_before.add(record.master)
+        later = (r.at for r in records if r.master == record.master and r.at > record.at)
+        for begins, ends in gaps(troubles + failed_calls, record.at, next(later, client.end)):
+            if ends - begins >= due_s:
+                yield FINDINGS[2], ends, f"healthy for {ends - begins:.1f} s after: {record.text}"
+                break
