@@ -1,14 +1,19 @@
 """List what works in an earlier commit and fails in this tree.
 
-    python tests/tools/regressions/run.py v0.4.0          five minutes, after a build that is kept
+    python tests/tools/regressions/run.py v0.4.0          six minutes, after a build that is kept
     python tests/tools/regressions/run.py ../old --new ../new          trees that are built in place
     python tests/tools/regressions/run.py v0.4.0 'short_*/silence@*'   only these cases of the sweep
+    python tests/tools/regressions/run.py v0.4.0 --fleet  only the fleet: one minute, three at most
 
 Both builds get this tree's tests: the generated calls of `tools/ordinary`, and a sample of the
 sweep. The sample leaves out the heavy loads, and begins with the basic cases: each operation after
 an idle connection was closed, dropped or paused. A failed call counts here even if the sweep would
 excuse it. A case runs on the old build only if it fails on the new one, and a difference is
 repeated on both.
+
+Before those, a fleet of clients runs on both builds at the same time (`fleet.py`), and the costs of
+its work are compared (`figures.py`). A difference counts if three runs in a row show it. An untrue
+log does so whatever the old build logs.
 
 Exit status 1 if there is a regression. A difference that may be chance is listed as intermittent,
 but two holders, a hang or a crash in the sweep count even once.
@@ -31,15 +36,19 @@ from pathlib import Path
 sys.path.insert(1, str(Path(__file__).parents[1] / "sweep"))
 sys.path.insert(2, str(Path(__file__).parents[2]))
 
+import figures
 import judge
 from builds import ROOT, library_of
 from cases import HEAVY, HOLDS, named, singles, spread
 from trial import Stage, Trial, run_each
 
 CALLS = ROOT / "tests/tools/ordinary/run.py"
+FLEET = Path(__file__).with_name("fleet.py")
+SCENES = ("zones", "proxy")
 OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
 BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
-MOST_RUNS = 10  # of a case that differs, on each build
+MOST_RUNS = 30  # of a case that differs, on each build
+CHANCE = 0.001  # a difference is clear if equal builds would show it less often
 LAST_CASE_S = 20  # no case starts with less time left
 
 
@@ -85,16 +94,71 @@ def problems(stage, case, library):
     return {kind: failures[kind] for kind in sorted(comparable)} | judge.verdicts(trial)
 
 
-def is_clear(kind, new, old):
-    """Is it unlikely to be chance that a problem came in `new` runs, against `old` before?"""
-    return new >= 3 * (old + 1) or (kind in judge.CERTAIN and not old)
+def run_fleets(scene, *libraries):
+    """Return each build's report. They run at the same time, so other load meets them alike."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    fleets = [subprocess.Popen([sys.executable, FLEET, scene, each], **pipes) for each in libraries]
+    for fleet in fleets:
+        fleet.stdout.readline()
+    with ThreadPoolExecutor(len(fleets)) as pool:
+        outputs = [output for output, _ in pool.map(subprocess.Popen.communicate, fleets)]
+    for library, fleet in zip(libraries, fleets, strict=True):
+        if fleet.returncode:
+            sys.exit(f"the fleet on {library} ended with {fleet.returncode}")
+    return list(map(json.loads, outputs))
+
+
+def is_clear(kind, new, old, runs):
+    """Is it unlikely to be chance that a problem came in `new` of these runs, against `old`?
+
+    This is Fisher's exact test, one-sided.
+    """
+    splits = (
+        math.comb(runs, n) * math.comb(runs, old + new - n) for n in range(new, old + new + 1)
+    )
+    chance = sum(splits) / math.comb(2 * runs, old + new)
+    return chance < CHANCE or (kind in judge.CERTAIN and not old)
+
+
+def repeat_case(run_old, run_new):
+    """Run a case until the new build is clearly worse, or is not. Return outcome and findings."""
+    new, old, texts = Counter(), Counter(), {}
+    for runs in range(1, MOST_RUNS + 1):
+        texts |= (found := run_new())
+        new.update(list(found))
+        if new:
+            old.update(list(run_old()))
+        worse = new - old
+        regressed = any(is_clear(kind, new[kind], old[kind], runs) for kind in worse)
+        if regressed or max(worse.values(), default=0) <= runs / 5:
+            break
+    if not worse:
+        return "work in neither" if new else "work", []
+    kinds = {texts[kind]: kind for kind in worse}  # a failed call may be a verdict too
+    lines = [f"in {new[k]} of {runs} runs (old: {old[k]}): {text}" for text, k in kinds.items()]
+    return "regressed" if regressed else "intermittent", lines
 
 
 class Comparison:
     def __init__(self, old, new):
         self.old, self.new = old, new
-        self.counts = {"calls": Counter(), "sweep": Counter()}
+        self.counts = defaultdict(Counter)  # of the outcomes, for each part
         self._lock = threading.Lock()
+
+    def compare_fleet(self, scene):
+        runs, found = figures.judge(partial(run_fleets, scene, self.old, self.new))
+        with self._lock:
+            print(*figures.table(scene, *runs[-1]), sep="\n")
+            for what, (outcome, texts) in found.items():
+                title = f"{outcome.upper()} {scene}, {what} (in {len(texts)} of {len(runs)} runs)"
+                print(title, texts[-1], sep="\n    ")
+            sys.stdout.flush()
+            self.counts["fleet"].update(outcome for outcome, _ in found.values())
+            self.counts["fleet"]["work"] += sum(
+                f"{phase}: {figure}" not in found
+                for phase in runs[-1][0]["figures"]
+                for figure in figures.LIMITS
+            )
 
     def compare_calls(self):
         def run_both(names=()):
@@ -125,25 +189,11 @@ class Comparison:
             print(f"{outcome.upper()} {name}{others}\n    {failure}", flush=True)
 
     def compare_case(self, stage, case):
-        new, old, texts = Counter(), Counter(), {}
-        for runs in range(1, MOST_RUNS + 1):
-            texts |= (found := problems(stage, case, self.new))
-            new.update(list(found))
-            if new:
-                old.update(list(problems(stage, case, self.old)))
-            worse = new - old
-            regressed = any(is_clear(kind, new[kind], old[kind]) for kind in worse)
-            if regressed or max(worse.values(), default=0) <= runs / 5:
-                break
-        if worse:
-            outcome = "regressed" if regressed else "intermittent"
-        else:
-            outcome = "work in neither" if new else "work"
-        kinds = {texts[kind]: kind for kind in worse}  # a failed call may be a verdict too
-        lines = [f"in {new[k]} of {runs} runs (old: {old[k]}): {text}" for text, k in kinds.items()]
+        builds = (partial(problems, stage, case, library) for library in (self.old, self.new))
+        outcome, lines = repeat_case(*builds)
         with self._lock:
             self.counts["sweep"][outcome] += 1
-            if worse:
+            if lines:
                 print(f"{outcome.upper()} {case}", *lines, sep="\n    ", flush=True)
 
 
@@ -154,10 +204,15 @@ def main():
     parser.add_argument("old", help="a commit, or a built tree")
     parser.add_argument("cases", nargs="*", help="names of cases of the sweep, with * for any text")
     parser.add_argument("--new", default=ROOT, help="a commit or a built tree, instead of this one")
-    parser.add_argument("--time", type=float, default=300, help="seconds; all basic cases run")
+    parser.add_argument("--fleet", action="store_true", help="run only the fleet")
+    parser.add_argument(
+        "--time", type=float, default=300, help="seconds after the fleet; all basic cases run"
+    )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--jobs", type=int, default=8, help="cases that run at once")
     options = parser.parse_intermixed_args()
+    if options.fleet and options.cases:
+        parser.error("--fleet runs no case of the sweep")
     cases, _ = singles()
     if not options.cases:
         basic, others = sample(cases, options.seed)
@@ -168,12 +223,16 @@ def main():
     comparison = Comparison(library_of(options.old), library_of(options.new))
     start = time.monotonic()
     if not options.cases:
-        comparison.compare_calls()
-    with Stage({case.servers for case in cases}) as stage:
-        compare = partial(comparison.compare_case, stage)
-        run_each(compare, iter(basic), options.jobs, math.inf)
-        end = max(start + options.time - LAST_CASE_S, time.monotonic() + 1)
-        run_each(compare, others, options.jobs, end)
+        with ThreadPoolExecutor(len(SCENES)) as pool:
+            list(pool.map(comparison.compare_fleet, SCENES))
+    if not options.fleet:
+        end = time.monotonic() + options.time - LAST_CASE_S
+        if not options.cases:
+            comparison.compare_calls()
+        with Stage({case.servers for case in cases}) as stage:
+            compare = partial(comparison.compare_case, stage)
+            run_each(compare, iter(basic), options.jobs, math.inf)
+            run_each(compare, others, options.jobs, max(end, time.monotonic() + 1))
     print(f"compared {options.new} with {options.old} in {time.monotonic() - start:.0f} s")
     for part, counts in comparison.counts.items():
         print(f"{part}:", ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES))

@@ -1,0 +1,211 @@
+"""A client process of the fleet: the soak's workers, with default settings and with the drop-ins.
+
+It imports the build under test, locks until stdin is closed, and then writes a report.
+"""
+
+import json
+import math
+import os
+import random
+import sys
+import time
+from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+
+import redis.asyncio
+
+from redlock_fast import LockLost, NoQuorum, NotAcquired, Redlock
+from redlock_fast import asyncio as aio
+from redlock_fast.compat import (
+    aioredlock,
+    pottery,
+    python_redis_lock,
+    redis_lock,
+    redis_lock_asyncio,
+    redlock,
+    redlock_py,
+)
+
+sys.path.insert(1, str(Path(__file__).resolve().parents[2]))
+
+from tools.soak import logs
+from tools.soak.run import CLIENTS, Board, Crowd, result_of, run_workers
+from tools.soak.topologies import imitate_dns
+
+TTL_S = 10  # the default of `lock`
+SHARED_PAUSE_S = 1  # between two calls for a shared name, on average
+SHARED_NAMES = 2
+HOLDS_S = (0.01, 0.05, 1)  # of a shared name; the last outlasts each finite wait
+
+
+class Member(Crowd):
+    """One client. Worker 0 takes free names, and worker 1 names that other clients want too.
+
+    A call is noted as (is shared, start, seconds until its result, outcome).
+    """
+
+    def __init__(self, board, journal, kind, name, urls, wait, pause_s):
+        self.name, self.urls, self.wait, self.pause_s = name, urls, wait, pause_s
+        self.calls = []
+        super().__init__(board, journal, self.open(kind), kind, name, [])
+
+    @property
+    def notice_s(self):
+        """Until its log must be true. A thread may read a distant reply only in its next call."""
+        return max(logs.NOTICE_S, 3 * self.pause_s + 0.5)
+
+    def open(self, kind):
+        """Return the context manager that closes the client."""
+        return (Redlock if kind == "threads" else aio.Redlock)(self.urls)
+
+    def block(self, name):
+        return self.entered(self.client.lock(name, wait=self.wait))
+
+    async def work(self, number):
+        draw = random.Random(f"{self.seed} {number}")
+        await self.sleep(draw.uniform(0, 1))
+        is_shared = number == 1
+        pause_s = SHARED_PAUSE_S if is_shared else self.pause_s
+        while not self.stop:
+            await self.call(draw, is_shared)
+            await self.sleep(draw.uniform(0.5, 1.5) * pause_s)
+
+    async def call(self, draw, is_shared):
+        start, granted, outcome = time.monotonic(), math.inf, "ok"
+        shared = draw.randrange(SHARED_NAMES)
+        name = f"shared:{shared}" if is_shared else f"free:{start}:{self.name}"
+        try:
+            async with self.block(name) as lock:
+                granted = time.monotonic()
+                if is_shared and lock is not None:
+                    await self.hold({shared: lock}, draw.choice(HOLDS_S))
+                elif is_shared:
+                    await self.sleep(draw.choice(HOLDS_S))
+        except NotAcquired:
+            outcome = "refused"
+        except Exception as error:  # noqa: BLE001 - each drop-in has its own, and all are counted
+            outcome = f"{type(error).__name__}: {error}"
+            self.failed_calls.append(time.monotonic())
+        self.calls.append((is_shared, start, min(granted, time.monotonic()) - start, outcome))
+
+
+class Leader(Member):
+    """It only renews one lock, or waits without a limit while another leader has it."""
+
+    notice_s = TTL_S / 3 + 1
+
+    async def work(self, number):
+        while not self.stop:
+            with suppress(LockLost, NoQuorum):
+                async with self.entered(
+                    self.client.lock(f"leader:{self.kind}", wait=math.inf)
+                ) as lock:
+                    while not (self.stop or lock.lost):
+                        await self.sleep(self.pause_s)
+
+
+class DropIn(Member):
+    """A drop-in, with the arguments that come closest to `wait`."""
+
+    def open(self, kind):
+        module = redis if kind == "threads" else redis.asyncio
+        self.servers = [module.Redis.from_url(url) for url in self.urls]
+        self.blocking, self.timeout_s = self.wait != 0, self.wait / 1000 if self.wait else None
+        return nullcontext()
+
+    def verbs(self, name):
+        """Return a function that tries to acquire the lock, and one that releases it."""
+        raise NotImplementedError
+
+    @asynccontextmanager
+    async def block(self, name):
+        acquire, release = self.verbs(name)
+        if not await result_of(acquire()):
+            raise NotAcquired("taken")
+        try:
+            yield None
+        finally:
+            await result_of(release())
+
+
+class RedisPy(DropIn):
+    def verbs(self, name):
+        module = redis_lock if self.kind == "threads" else redis_lock_asyncio
+        lock = self.servers[0].lock(name, TTL_S, lock_class=module.Lock, thread_local=False)
+        options = {"blocking": self.blocking, "blocking_timeout": self.timeout_s}
+        return partial(lock.acquire, **options), lock.release
+
+
+class PythonRedisLock(DropIn):
+    def verbs(self, name):
+        lock = python_redis_lock.Lock(self.servers[0], name, TTL_S)
+        return partial(lock.acquire, self.blocking, self.timeout_s), lock.release
+
+
+class Pottery(DropIn):
+    def verbs(self, name):
+        facade = pottery.Redlock if self.kind == "threads" else pottery.AIORedlock
+        lock = facade(key=name, masters=self.servers)
+        options = {"blocking": self.blocking, "timeout": self.timeout_s or -1}
+        return partial(lock.acquire, **options), lock.release
+
+
+class RedlockPy(DropIn):
+    def open(self, kind):
+        self.manager = redlock_py.Redlock(self.urls, retry_count=1 if self.wait == 0 else None)
+        return nullcontext()
+
+    def verbs(self, name):
+        lock = self.manager.lock(name, TTL_S * 1000)
+        return lambda: lock, lambda: self.manager.unlock(lock)
+
+
+class Glasslion(DropIn):
+    def open(self, kind):
+        self.factory = redlock.RedLockFactory([{"url": url} for url in self.urls])
+        return nullcontext()
+
+    def verbs(self, name):
+        options = {"retry_times": 0} if self.wait == 0 else {}
+        lock = self.factory.create_lock(name, ttl=TTL_S * 1000, **options)
+        return lock.acquire, lock.release
+
+
+class Aioredlock(DropIn):
+    @asynccontextmanager
+    async def open(self, kind):
+        self.manager = aioredlock.Aioredlock(self.urls, retry_count=1 if self.wait == 0 else 3)
+        yield
+        await self.manager.destroy()
+
+    @asynccontextmanager
+    async def block(self, name):
+        try:
+            lock = await self.manager.lock(name, TTL_S)
+        except aioredlock.LockAcquiringError as error:
+            raise NotAcquired("taken") from error
+        async with lock:
+            yield None
+
+
+def main(path, me, stall_s, roster):
+    (journal := logs.Journal(stall_s)).attach()
+    imitate_dns(os.path.dirname(path))
+    board, kind = Board(path, me), CLIENTS[me]
+    members, works = [], []
+    for style, name, urls, wait, pause_s, workers in roster:
+        members.append(member := globals()[style](board, journal, kind, name, urls, wait, pause_s))
+        works += map(member.work, range(workers))
+    Path(f"{path}.{me}").touch()  # the phases may begin
+    span = run_workers(kind, members, works)
+    report = {"records": journal.records, "members": {}}
+    for member in members:
+        records = [r for r in journal.records if f"-{member.name}." in r.master]
+        witness = logs.Witness(*span, records, journal.stalls, member.failed_calls, member.notice_s)
+        report["members"][member.name] = witness, member.calls
+    Path(f"{path}.{me}").write_text(json.dumps(report))
+
+
+if __name__ == "__main__":
+    main(*json.loads(sys.argv[1]))
