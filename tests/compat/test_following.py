@@ -385,6 +385,18 @@ def test_close_spares_another_manager_on_the_same_clients(server, closed):
         assert not server.command("EXISTS", "res")
 
 
+def test_close_spares_other_managers_on_the_same_pool(server):
+    masters = [{"connection_pool": (pool := redis.ConnectionPool.from_url(server.url))}]
+    with redlock_py.Redlock(masters) as other:
+        lock = other.lock("res", HOUR)
+        redlock_py.Redlock(masters).close()
+        other.unlock(lock)
+    assert not server.command("EXISTS", "res")
+    with redlock_py.Redlock(masters) as later:
+        assert later.lock("res", HOUR)
+    pool.disconnect()
+
+
 def test_a_locks_local_is_thread_local_and_ends_with_the_thread_or_the_lock(server):
     class Token:
         pass

@@ -177,6 +177,8 @@ cdef class TaskDriver(Driver):
                 future = self.io.run(hold.acquire_round)
                 await future
                 if session.judge_first(hold, future.now_ns):
+                    if hold.state is not HELD:
+                        self.io.flush()     # its deletes
                     return hold
             hold = await self.drive(contend(session, request, name, key, hold))
             return hold

@@ -1,10 +1,13 @@
 """Single attempts that some servers grant and others refuse, and what ordinary refusals cost."""
 
+import asyncio
+
 import pytest
-from support.helpers import HOUR, Monitor, are_clean, eventually, occupy
+from support.helpers import HOUR, Monitor, are_clean, calls_of, eventually, occupy, refresh_stats
 
 from redlock_fast import NotAcquired
 from redlock_fast._protocol import scripts
+from redlock_fast.asyncio import Redlock
 
 BLOCKS = {
     "try_lock": lambda client: client.try_lock("job"),
@@ -106,3 +109,18 @@ def test_a_refusal_by_the_only_server_costs_one_command(api, masters, block):
         api.close(client)
         assert [words[0] for words in monitor.commands()] == [b"SET"]
     assert client.stats()["contended"] == 1
+
+
+def test_a_refused_task_sends_its_deletes_before_its_loop_is_blocked(masters):
+    async def main():
+        async with Redlock(masters.urls) as client:
+            await client.connect()
+            masters.pause(2)
+            assert await client.acquire("job", HOUR, wait=0) is None
+            await asyncio.sleep(0)
+            masters.resume(2)
+            eventually(lambda: {"set", "del"} <= calls_of(masters[2]).keys())
+
+    occupy([masters[0], masters[1]], "job")
+    refresh_stats(masters)
+    asyncio.run(main())

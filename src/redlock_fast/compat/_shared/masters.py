@@ -39,7 +39,9 @@ def servers(masters: Sequence[Any], asyncio: bool = False) -> tuple[str, list[An
             # No text of redis-py's, which may hold a piece of a URL.
             why = f"masters[{len(clients)}]: redis-py refuses it ({type(error).__name__})"
             return why, clients, made
-        if clients[-1] is not master:
+        # A client on the caller's pool has no connections of its own to be closed.
+        has_given_pool = isinstance(master, Mapping) and master.get("connection_pool")
+        if clients[-1] is not master and not has_given_pool:
             made.append(clients[-1])
     return "", clients, made
 
