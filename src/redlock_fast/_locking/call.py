@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-import cython
-
 from redlock_fast._locking.plan import Driver, Plan
 from redlock_fast._locking.request import BY_RETRIES, Settings
 from redlock_fast._protocol.engine import Engine
@@ -41,15 +39,14 @@ class Call:
     _is_repeat: bool  # the next round is one
     _noted: Round | None
 
-    @cython.annotation_typing(True)
     def __init__(
         self,
         engine: Engine,
         settings: Settings,
         driver: Driver,
-        wait_ns: cython.longlong,
-        since_ns: cython.longlong,
-        counts_retries: cython.bint,
+        wait_ns: int,
+        since_ns: int,
+        counts_retries: bool,
     ) -> None:
         self._settings = settings
         self._driver = driver
