@@ -216,9 +216,7 @@ class Fleet(Soak):
         watcher.start()
         try:
             with self.trouble():  # so many first connections are a load of their own
-                for i, client in enumerate(self.clients):
-                    while not Path(f"{self.path}.{i}").exists() and client.poll() is None:
-                        time.sleep(0.05)
+                self.wait_for_clients()
                 wait_for_other_build()
             for phase, seconds in PHASES.items():
                 if all(client.poll() is None for client in self.clients):

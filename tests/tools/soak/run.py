@@ -471,6 +471,7 @@ def run_client(path: str, me: int, seed: str, urls: list[str], ports: list[int])
     kind = CLIENTS[me]
     client = (Redlock if kind == "threads" else aio.Redlock)(urls, **SETTINGS[me])
     crowd = Crowd(Board(path, me), journal, client, kind, seed, ports[: len(urls)])
+    Path(f"{path}.{me}").touch()  # see `wait_for_clients`
     span = run_workers(kind, [crowd], [crowd.work(i) for i in range(WORKERS[kind])])
     witness = logs.Witness(*span, journal.records, journal.stalls, crowd.failed_calls)
     Path(f"{path}.{me}").write_text(json.dumps(witness))
@@ -521,6 +522,12 @@ class Soak:
                 stderr=stderr,
                 start_new_session=True,
             )
+
+    def wait_for_clients(self) -> None:
+        """On a busy machine, a process can take longer to start than a phase lasts."""
+        for i, client in enumerate(self.clients):
+            while not Path(f"{self.path}.{i}").exists() and client.poll() is None:
+                time.sleep(0.05)
 
     def note(self, what: str, some: list[int], seconds: float) -> None:
         self.faults[what] += len(some)
@@ -674,6 +681,7 @@ class Soak:
         is_long = seconds > WARM_UP_S
         watcher.start()
         try:
+            self.wait_for_clients()
             self.observe(WARM_UP_S * is_long)
             for thread in threads:
                 thread.start()
