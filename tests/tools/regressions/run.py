@@ -124,10 +124,14 @@ def repeat_case(run_old, run_new):
     """Run a case until the new build is clearly worse, or is not. Return outcome and findings."""
     new, old, texts = Counter(), Counter(), {}
     for runs in range(1, MOST_RUNS + 1):
-        texts |= (found := run_new())
-        new.update(list(found))
         if new:
+            with ThreadPoolExecutor(1) as pool:  # at the same time, so other load meets both alike
+                pending, found = pool.submit(run_old), run_new()
+            old.update(list(pending.result()))
+        elif found := run_new():
             old.update(list(run_old()))
+        texts |= found
+        new.update(list(found))
         worse = new - old
         regressed = any(is_clear(kind, new[kind], old[kind], runs) for kind in worse)
         if regressed or max(worse.values(), default=0) <= runs / 5:
