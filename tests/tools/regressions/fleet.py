@@ -19,6 +19,7 @@ from collections import Counter, defaultdict
 from contextlib import ExitStack
 from itertools import product
 from pathlib import Path
+from types import MappingProxyType
 from typing import NamedTuple
 
 import uvloop
@@ -69,6 +70,7 @@ class Scene(Topology):
 
     round_trips_ms: tuple[tuple[int, ...], ...]  # from each zone to each server
     proxy = Proxy
+    phases = PHASES
 
     def start(self, stack):
         self.nodes = stack.enter_context(LocalMasters(len(self.round_trips_ms[0]), args=DURABLE))
@@ -132,10 +134,7 @@ class Zones(Scene):
 
     def clients(self):
         for process, zone, wait in product((0, 1), range(3), WAITS):
-            is_busy = wait is None and zone < 2
-            yield Client(
-                process, "Member", zone, wait, 0.1 if is_busy else 1, 1 + (zone != process)
-            )
+            yield Client(process, "Member", zone, wait, 1, 1 + (zone != process))
         dropins = (
             (0, "RedlockPy"),
             (0, "Glasslion"),
@@ -148,6 +147,16 @@ class Zones(Scene):
                 yield Client(process, style, (i + j) % 3, wait, 1, 1 + (j == i % 3))
         for process, zone in product((0, 1), (0, 1)):
             yield Client(process, "Leader", zone, None, 0.5, 1)
+
+
+class Few(Zones):
+    """Two busy clients in those zones. The reconnects of many would delay calls on any build."""
+
+    phases = MappingProxyType({"start": 2, "healthy": 3, "read-only": 4, "writable": 2})
+
+    def clients(self):
+        for process in 0, 1:
+            yield Client(process, "Member", process, None, 0.05, 1)
 
 
 class BusyProxy(Proxy):
@@ -180,7 +189,7 @@ class Tunnel(Scene):
             yield Client(process, style, 0, wait, 1, 2)
 
 
-SCENES = {"zones": Zones, "proxy": Tunnel}
+SCENES = {"few": Few, "zones": Zones, "proxy": Tunnel}
 
 
 def wait_for_other_build():
@@ -218,7 +227,7 @@ class Fleet(Soak):
             with self.trouble():  # so many first connections are a load of their own
                 self.wait_for_clients()
                 wait_for_other_build()
-            for phase, seconds in PHASES.items():
+            for phase, seconds in self.topology.phases.items():
                 if all(client.poll() is None for client in self.clients):
                     self.run_phase(phase, seconds)
         finally:

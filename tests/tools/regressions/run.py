@@ -3,7 +3,7 @@
     python tests/tools/regressions/run.py v0.4.0          six minutes, after a build that is kept
     python tests/tools/regressions/run.py ../old --new ../new          trees that are built in place
     python tests/tools/regressions/run.py v0.4.0 'short_*/silence@*'   only these cases of the sweep
-    python tests/tools/regressions/run.py v0.4.0 --fleet  only the fleet: one minute, three at most
+    python tests/tools/regressions/run.py v0.4.0 --fleet  only the fleet: 80 s for each of its runs
 
 Both builds get this tree's tests: the generated calls of `tools/ordinary`, and a sample of the
 sweep. The sample leaves out the heavy loads, and begins with the basic cases: each operation after
@@ -44,7 +44,7 @@ from trial import Stage, Trial, run_each
 
 CALLS = ROOT / "tests/tools/ordinary/run.py"
 FLEET = Path(__file__).with_name("fleet.py")
-SCENES = ("zones", "proxy")
+SCENES = ("zones", "proxy")  # these run side by side
 OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
 BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
 MOST_RUNS = 30  # of a case that differs, on each build
@@ -227,6 +227,7 @@ def main():
     comparison = Comparison(library_of(options.old), library_of(options.new))
     start = time.monotonic()
     if not options.cases:
+        comparison.compare_fleet("few")  # alone, as it measures delays of some milliseconds
         with ThreadPoolExecutor(len(SCENES)) as pool:
             list(pool.map(comparison.compare_fleet, SCENES))
     if not options.fleet:
