@@ -9,6 +9,7 @@ given build. Each client has its own host names, which tell its log records from
 import asyncio
 import json
 import logging
+import math
 import os
 import re
 import socket
@@ -279,8 +280,10 @@ class Fleet(Soak):
                 for host, start, end in self.topology.outages
                 if record.master.startswith(host) and start <= record.at <= end
             }
+            # This one comes once a minute at most, so an early stall decides in which phase.
+            is_limited = record.text.startswith("released, but not confirmed")
             if due <= logged:
-                self.add(record.at, "warnings", record.text)
+                self.add(math.inf if is_limited else record.at, "warnings", record.text)
             logged |= due
 
     def report(self):

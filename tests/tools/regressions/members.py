@@ -93,7 +93,10 @@ class Member(Crowd):
 class Leader(Member):
     """It only renews one lock, or waits without a limit while another leader has it."""
 
-    notice_s = TTL_S / 3 + 1
+    @property
+    def notice_s(self):
+        renewals = 2 if self.kind == "threads" else 1  # as with the calls of a `Member`
+        return renewals * TTL_S / 3 + 1
 
     async def work(self, number):
         while not self.stop:
