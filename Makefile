@@ -116,7 +116,7 @@ sweep: setup ## each fault at each moment of each operation (hours); TIME=60, SE
 	$(PY) tests/tools/sweep/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(PAIRS),--pairs)
 
-regressions: setup ## what works in OLD=commit and fails here (5 minutes, after its build); TIME=..., SEED=...
+regressions: setup ## what works in OLD=commit and fails here (7 to 10 minutes, after its build); TIME=..., SEED=...
 	$(PY) tests/tools/regressions/run.py '$(or $(OLD),$(error name a commit or a built tree: OLD=...))' \
 	    $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED))
 
