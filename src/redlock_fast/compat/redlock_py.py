@@ -321,11 +321,9 @@ class Redlock(DropIn):
         Held locks are not released. Not in the original.
         """
         self._closed = True
-        if isinstance(client := self._route(), Fast):
-            if any(server in self.servers for server in self._made):
-                client.close()
-            else:  # other managers may share it
-                native.settle(client)
+        is_private = any(server in self.servers for server in self._made)
+        if is_private and isinstance(client := self._route(), Fast):
+            client.close()
         for server in self._made:
             server.close()
 
