@@ -45,6 +45,7 @@ def test_they_exclude_each_other_and_take_turns(make_local_masters, make_client)
     def work(label, lock):
         with lock:
             assert inside.acquire(blocking=False), "two holders"
+            time.sleep(0.02)  # lets another thread in, unless the lock stops it
             served.append(label)
             inside.release()
 
