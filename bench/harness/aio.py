@@ -13,7 +13,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from bench.harness import loads
-from bench.harness.clients import RELEASE, Contestant, glide_config, glide_nx_px
+from bench.harness.clients import (
+    RELEASE,
+    Contestant,
+    Vcache,
+    glide_config,
+    glide_nx_px,
+    vcache_backend,
+)
 from bench.harness.measure import TTL, Result, collect_garbage
 
 JOIN_S = 60.0
@@ -159,6 +166,23 @@ class AsyncRedisLock(AsyncContestant):
 
     async def end(self) -> None:
         await self.client.aclose()
+
+
+class AsyncVcache(AsyncContestant):
+    """django-vcache's, on the first master only."""
+
+    name, missing = Vcache.name, Vcache.missing
+    tag = "da"
+
+    async def start(self) -> None:
+        self.cache = vcache_backend(self.urls[0])
+
+    async def pair(self, name: str) -> bool:  # type: ignore[override]
+        async with self.cache.alock(name, timeout=TTL / 1000):
+            return True
+
+    async def end(self) -> None:
+        """The package keeps its connections until the process ends."""
 
 
 class AsyncGlide(AsyncContestant):

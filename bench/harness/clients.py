@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import importlib.util
 import secrets
 from collections.abc import Sequence
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from bench.harness.measure import TTL, WARM_UP, Names, Result, measure
 
@@ -22,6 +23,12 @@ class Contestant:
     """A failed call or a leftover key of this client fails the benchmark."""
     native = False
     """The constructor accepts the options of `redlock_fast.Redlock`."""
+    python = True
+    """False for a client in another language, which is no choice for a Python program."""
+    missing = ""
+    """Why this interpreter cannot run it, if so."""
+    key_prefix = ""
+    """What the library puts before a lock's name to make its key."""
     errors: tuple[type[Exception], ...] = ()
     """What a call may raise when masters fail; counted as a failed call."""
 
@@ -183,6 +190,7 @@ class Pottery(Contestant):
 
     name = "pottery"
     tag = "po"
+    key_prefix = "redlock:"
 
     def __init__(self, urls: Sequence[str]) -> None:
         super().__init__(urls)
@@ -291,6 +299,7 @@ class PythonRedisLock(Contestant):
 
     name = "python-redis-lock"
     tag = "pr"
+    key_prefix = "lock:"
 
     def __init__(self, urls: Sequence[str]) -> None:
         super().__init__(urls)
@@ -310,6 +319,35 @@ class PythonRedisLock(Contestant):
 
     def close(self) -> None:
         self.client.close()
+
+
+class Vcache(Contestant):
+    """django-vcache's lock, on one master through its Rust driver. `release` reports no result."""
+
+    name = "django-vcache"
+    tag = "dv"
+    key_prefix = ":1:"
+    if importlib.util.find_spec("django_vcache") is None:
+        missing = f"{name} is not installed; it has wheels for CPython 3.12 to 3.14"
+
+    def __init__(self, urls: Sequence[str]) -> None:
+        super().__init__(urls)
+        self.cache = vcache_backend(urls[0])
+
+    def pair(self, name: str) -> bool:
+        with self.cache.lock(name, timeout=TTL / 1000):
+            return True
+
+    def close(self) -> None:
+        """The package keeps its connections until the process ends."""
+
+
+def vcache_backend(url: str) -> Any:
+    """A cache of django-vcache. It takes the TLS settings as options, and not in the URL."""
+    from django_vcache.backend import ValkeyCache
+
+    location, _, query = url.partition("?")
+    return ValkeyCache(location, {"OPTIONS": dict(parse_qsl(query))})
 
 
 class Glide(Contestant):

@@ -6,6 +6,7 @@ from two runs of the same round.
 
 from __future__ import annotations
 
+import dataclasses
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -42,6 +43,8 @@ class Comparison:
     """The result of each row in each round. A `field` is an attribute of `Result`."""
 
     results: dict[str, list[Result]]
+    peers: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """For each row of another Python library, the name of that library."""
 
     def values(self, name: str, field: str = "pairs_per_s") -> list[float]:
         return [getattr(result, field) for result in self.results[name]]
@@ -69,9 +72,14 @@ class Comparison:
             rows.append([label, *(self.median(name, field) for field in fields)])
         return Table([title, "Locks/s", "p50 (µs)", "p99 (µs)", "CPU (µs)"], rows, published)
 
-    def headline(self, name: str, other: str, servers: str, callers: str, peer: str) -> Headline:
-        """One row beside another, with the words that the README has for them."""
-        return Headline(servers, callers, peer, self.values(name), self.ratio(name, other))
+    def best_peer(self) -> str:
+        """The row of the fastest other Python library."""
+        return max(self.peers, key=self.median)
+
+    def headline(self, name: str, servers: str, callers: str) -> Headline:
+        """One row beside the best peer, with the words that the README has for its setup."""
+        best = self.best_peer()
+        return Headline(servers, callers, self.peers[best], self.ratio(name, best))
 
     def plot(self, title: str) -> Plot:
         """The rate of every row."""
@@ -113,6 +121,8 @@ def compare(
 ) -> Comparison:
     """Measure the rows, and check that our clients failed no call and left no key.
 
+    A library that this interpreter lacks gets no row.
+
     Args:
         floor: the batch size of the C clients, or None to leave them out.
         urls: where the clients connect, if not directly to all `servers`.
@@ -125,7 +135,7 @@ def compare(
         runs[TEXTBOOK] = partial(run_floor, urls, batch=floor)
     with ExitStack() as stack:
         clients = {}
-        for row in rows:
+        for row in (row for row in rows if not row.client.missing):
             name = row.label or row.client.name
             options = effort.options if row.client.native else {}
             clients[name] = stack.enter_context(closing(row.client(urls, **options)))
@@ -139,4 +149,5 @@ def compare(
                 expect_no_keys(servers, client.names.prefix)
     if floor:
         expect_no_keys(servers, "fl:")
-    return found
+    peers = {name: one.name for name, one in clients.items() if one.python and not one.ours}
+    return replace(found, peers=peers)

@@ -1,4 +1,4 @@
-"""Loads in which processes compete for locks on one server. Each run checks mutual exclusion."""
+"""Loads in which processes compete for locks. Each run checks mutual exclusion."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import itertools
 import random
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -126,13 +126,20 @@ def outcome(holds: list[Hold], warm_up: float, seconds: float) -> Outcome:
     return Outcome(len(waits) / seconds, quantile(waits or [0], 0.99) * 1e6, idle * 1e6)
 
 
-def contend(worker: Callable[..., Any], processes: int, url: str, effort: Effort) -> Comparison:
-    """Run a worker in several processes, in turns with `OURS` and with `PEER`."""
-    runs = [name for i in range(effort.rounds) for name in (OURS, PEER)[:: -1 if i % 2 else 1]]
+def contend(
+    worker: Callable[..., Any], processes: int, where: Any, effort: Effort, peers: Mapping[str, str]
+) -> Comparison:
+    """Run a worker in several processes, in turns with `OURS` and with each peer.
+
+    Args:
+        where: the worker's first argument, which names the servers.
+        peers: as in `Comparison`.
+    """
+    results: dict[str, list[Any]] = {name: [] for name in (OURS, *peers)}
+    runs = [name for i in range(effort.rounds) for name in list(results)[:: -1 if i % 2 else 1]]
     warm_up = WARM_UP_SHARE * effort.seconds
-    work = partial(worker, url, effort, runs, warm_up + effort.seconds)
+    work = partial(worker, where, effort, runs, warm_up + effort.seconds)
     each = in_processes(2 if effort.smoke else processes, work, runs=len(runs))
-    results: dict[str, list[Any]] = {OURS: [], PEER: []}
     for name, *holds in zip(runs, *each, strict=True):
         results[name].append(outcome(list(itertools.chain(*holds)), warm_up, effort.seconds))
-    return Comparison(results)
+    return Comparison(results, peers)

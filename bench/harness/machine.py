@@ -15,7 +15,7 @@ from redlock_fast.testing import find_server
 
 PACKAGES = (
     "redlock_fast", "redis", "hiredis", "redlock-py", "pottery", "python-redis-lock",
-    "valkey-glide", "valkey-glide-sync", "uvicorn", "uvloop",
+    "valkey-glide", "valkey-glide-sync", "django-vcache", "uvicorn", "uvloop",
 )  # fmt: skip
 
 

@@ -42,6 +42,7 @@ class NodeClient(Contestant):
     """One of them."""
 
     package: str
+    python = False
 
     def run(self, seconds: float, warm_up: int = 0, *, rate_too: bool = True) -> Result:
         """One run; it warms itself up."""

@@ -1,4 +1,4 @@
-"""Simulate network latency with a process that forwards bytes and delays the replies."""
+"""Simulate network latency with a process that forwards bytes after a delay."""
 
 from __future__ import annotations
 
@@ -16,9 +16,16 @@ from urllib.parse import urlsplit
 
 
 @contextmanager
-def delayed(urls: Sequence[str], *delays_ms: float) -> Iterator[list[str]]:
-    """URLs that reach the same loopback servers later: by one delay for all, or one for each."""
-    targets = [f"{urlsplit(url).port}:{ms}" for url, ms in zip(urls, itertools.cycle(delays_ms))]
+def delayed(urls: Sequence[str], *delays_ms: float, outward: float = 0) -> Iterator[list[str]]:
+    """URLs that reach the same loopback servers later: by one delay for all, or one for each.
+
+    Args:
+        outward: the share of the delay that falls on the commands. It matters where clients race.
+    """
+    targets = [
+        f"{urlsplit(url).port}:{ms * outward}:{ms * (1 - outward)}"
+        for url, ms in zip(urls, itertools.cycle(delays_ms))
+    ]
     command = [sys.executable, "-I", __file__, *targets]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -33,7 +40,7 @@ def delayed(urls: Sequence[str], *delays_ms: float) -> Iterator[list[str]]:
 
 
 def serve(targets: Sequence[str]) -> None:
-    """Print a listening port for each "PORT:DELAY_MS", then forward until stdin is closed."""
+    """Print a listening port for each "PORT:OUT_MS:BACK_MS", then forward until stdin ends."""
     listeners = {socket.create_server(("127.0.0.1", 0), backlog=1024): each for each in targets}
     selector = selectors.DefaultSelector()
     selector.register(sys.stdin, selectors.EVENT_READ)
@@ -41,10 +48,10 @@ def serve(targets: Sequence[str]) -> None:
         selector.register(listener, selectors.EVENT_READ)
         print(listener.getsockname()[1], flush=True)
     routes: dict[socket.socket, tuple[socket.socket, float]] = {}
-    replies: list[tuple[float, int, socket.socket, bytes]] = []
+    held: list[tuple[float, int, socket.socket, bytes]] = []
     order = itertools.count()
     while True:
-        timeout = max(0, replies[0][0] - time.monotonic()) if replies else None
+        timeout = max(0, held[0][0] - time.monotonic()) if held else None
         # poll, epoll and asyncio would round the timeout up to a whole millisecond.
         events = selector.select(0) if select.select([selector], [], [], timeout)[0] else []
         for source in [key.fileobj for key, _ in events]:
@@ -52,12 +59,13 @@ def serve(targets: Sequence[str]) -> None:
                 return
             if source in listeners:
                 client = source.accept()[0]
-                port, delay_ms = listeners[source].split(":")
+                port, *delays_ms = listeners[source].split(":")
+                out, back = (float(ms) / 1000 for ms in delays_ms)
                 server = socket.create_connection(("127.0.0.1", int(port)))
                 for end in (client, server):
                     end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     selector.register(end, selectors.EVENT_READ)
-                routes |= {client: (server, 0), server: (client, float(delay_ms) / 1000)}
+                routes |= {client: (server, out), server: (client, back)}
             elif source in routes:
                 target, delay = routes[source]
                 data = b""
@@ -65,7 +73,7 @@ def serve(targets: Sequence[str]) -> None:
                     data = source.recv(65536)
                     if delay:
                         due = time.monotonic() + delay
-                        heapq.heappush(replies, (due, next(order), target, data))
+                        heapq.heappush(held, (due, next(order), target, data))
                     else:
                         target.sendall(data)
                 if not data:
@@ -73,8 +81,8 @@ def serve(targets: Sequence[str]) -> None:
                         del routes[end]
                         selector.unregister(end)
                         end.close()
-        while replies and replies[0][0] <= time.monotonic():
-            _, _, target, data = heapq.heappop(replies)
+        while held and held[0][0] <= time.monotonic():
+            _, _, target, data = heapq.heappop(held)
             with suppress(OSError):
                 target.sendall(data)
 

@@ -76,16 +76,22 @@ class Plot:
 
 @dataclass(frozen=True)
 class Headline:
-    """A row of the README's table: our locks per second, and their ratio to the peer's."""
+    """A row of the README's table: our rate divided by that of the run's fastest peer."""
 
     servers: str
     callers: str
     peer: str
-    rate: Value
     ratio: Value
 
 
-Item: TypeAlias = Figure | Table | Plot | Headline
+@dataclass(frozen=True)
+class Omitted:
+    """Why a library is missing from a section's results."""
+
+    reason: str
+
+
+Item: TypeAlias = Figure | Table | Plot | Headline | Omitted
 
 
 def median(value: Value) -> float:

@@ -8,8 +8,9 @@ from typing import Any
 from bench.report.plots import rounded
 
 LEGEND = """\
-A lock is acquire, extend if stated, and release. Relative: to the best other Python library.
-Spread: the interquartile range of a row's rounds. Rows run one by one, so use an idle machine."""
+A lock is acquire, extend if stated, and release; or one refused attempt on a held name.
+Relative: to the best other Python library. Spread: the interquartile range of a row's rounds.
+Rows run one by one, so use an idle machine."""
 
 
 def table(results: Sequence[Mapping[str, Any]]) -> str:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench import scenarios
-from bench.harness.section import Effort, Figure, Item, Plot, Table, Value, median
+from bench.harness.section import Effort, Figure, Item, Omitted, Plot, Table, Value, median
 from bench.report import plots
 from bench.report.results import ROOT, Section
 
@@ -96,8 +96,8 @@ def body(section: Section, *, details: bool = False) -> str:
     """The tables of a section, and the reason for any that are missing."""
     tables = [i for i in section.items if isinstance(i, Table) and (i.published or details)]
     parts = [markdown(table) for table in tables + figure_tables(section.items, details=details)]
-    if section.unavailable:
-        parts.append(f"Not measured: {section.unavailable}.")
+    reasons = [item.reason for item in section.items if isinstance(item, Omitted)]
+    parts += [f"Not measured: {reason}." for reason in (*reasons, section.unavailable) if reason]
     if section.error:
         parts.append(f"Failed: {section.error}")
     return "\n\n".join(parts)

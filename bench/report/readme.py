@@ -10,7 +10,8 @@ from bench.harness.section import Headline, median
 from bench.report.results import ROOT, Section
 
 README = ROOT / "README.md"
-HEAD = "| Servers | Callers | Locks/s | Compared with another library |\n|---|---|--:|---|\n"
+HEAD = "| Servers | Callers | Rate, beside the fastest other Python library |\n|---|---|---|\n"
+"""The rows come from different runs, whose absolute rates cannot be compared."""
 _TABLE = re.compile(r"(^## Speed\n(?:(?![|#]).*\n)*)(?:\|.*\n)+", re.MULTILINE)
 
 
@@ -19,9 +20,9 @@ def with_table(text: str, sections: Sequence[Section]) -> str:
     table = HEAD
     for item in (item for section in sections for item in section.items):
         if isinstance(item, Headline):
-            rate, ratio = float(f"{median(item.rate):.2g}"), median(item.ratio)
+            ratio = median(item.ratio)
             compared = f"{ratio:.{0 if ratio >= 10 else 1}f} times {item.peer}"
-            table += f"| {item.servers} | {item.callers} | {rate:,.0f} | {compared} |\n"
+            table += f"| {item.servers} | {item.callers} | {compared} |\n"
     text, found = _TABLE.subn(lambda match: match[1] + table, text, count=1)
     if not found:
         raise ValueError('README.md has no table under the heading "Speed"')

@@ -1,8 +1,8 @@
 """Beside a thread that computes
 
-A thread that runs Python code without blocking competes for the GIL. A single caller keeps its low
-latency, but slows that thread down if it locks nonstop. Several callers wait for the GIL. There are
-five servers unless stated.
+A thread that runs Python code without blocking competes for the GIL. On loopback, a single caller
+keeps its low latency, but slows that thread down if it locks nonstop. Several callers wait for the
+GIL. There are five servers unless stated.
 """
 
 from __future__ import annotations

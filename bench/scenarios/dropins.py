@@ -71,10 +71,7 @@ CASES = (
     (AsyncBlock, using(AsyncBlock, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
     (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
 )
-README = {
-    RedisBlock.name: ["one, loopback", "one thread, drop-in", "redis-py's `Lock`"],
-    RedlockPy.name: ["five, loopback", "one thread, drop-in", "redlock-py"],
-}
+README = {RedisBlock.name: "one, loopback", RedlockPy.name: "five, loopback"}
 TARGETS = {PythonRedisLock: 1.7}
 BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 
@@ -93,7 +90,7 @@ def run(effort: Effort) -> Iterator[Item]:
         rates.append([label, count, *map(found.median, found.results), ratio])
         ratios.append([label, count, ratio])
         if label in README:
-            headlines.append(found.headline("drop-in", "original", *README[label]))
+            headlines.append(found.headline("drop-in", README[label], "one thread, drop-in"))
         return ratio
 
     with LocalMasters(5) as servers:

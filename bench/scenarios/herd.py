@@ -1,10 +1,8 @@
-"""A thousand clients, or thousands of names
+"""A thousand clients on one name
 
 With hundreds of clients on one name, the queue costs the server more and the rate falls. Split such
 a lock into several names if you can. Each client holds the lock for 1 ms, and the figures include
 connecting.
-
-Waiting for many different names is cheap. In the last row, one client waits for 5,000 held names.
 """
 
 from __future__ import annotations
@@ -123,7 +121,7 @@ def run(effort: Effort) -> Iterator[Item]:
     yield Figure(f"{herd:,} clients: rate / python-redis-lock", ratio, at_least=0.85)
     with LocalMasters(1) as (server,):
         mine, theirs = (asyncio.run(wait_for_names(server, own, effort)) for own in (True, False))
-    yield Figure("Many names: client CPU time", mine[0], "% of a core", published=True)
+    yield Figure("Many names: client CPU time", mine[0], "% of a core")
     yield Figure("Many names: client CPU time / redis-py", mine[0] / theirs[0], at_most=0.2)
     yield Figure(
         "Many names: server CPU time / redis-py", mine[1] / max(theirs[1], 0.01), at_most=1

@@ -15,7 +15,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from bench.harness.clients import RedisBlock, Unconfirmed, WaitingBlock
+from bench.harness.aio import AsyncRedisLock
+from bench.harness.clients import PythonRedisLock, RedisBlock, Unconfirmed, Vcache, WaitingBlock
 from bench.harness.compare import Comparison, Row, compare
 from bench.harness.contended import OURS, PEER, contend, many_names, one_name
 from bench.harness.loads import Threads, beside_computing_thread
@@ -40,13 +41,14 @@ def run(effort: Effort) -> Iterator[Item]:
         version = server_version(servers[0])
         measure = partial(compare, servers, effort=effort.brief, floor=None, urls=urls)
         both = {OURS: WaitingBlock, PEER: RedisBlock}.items()
-        one = measure([*(Row(client, label=name) for name, client in both), Row(Unconfirmed)])
+        others = Row(Unconfirmed), Row(Vcache)
+        one = measure([*(Row(client, label=name) for name, client in both), *others])
         load = Threads(2 if effort.smoke else 32)
         threads = measure([Row(client, load, name) for name, client in both])
         busy = measure([Row(client, beside_computing_thread, name) for name, client in both])
         longer = replace(effort.brief, seconds=4 * effort.seconds)
-        mixed = contend(many_names, 4, urls[0], longer)
-        hot = contend(one_name, 8, urls[0], longer)
+        mixed = contend(many_names, 4, urls[0], longer, {PEER: AsyncRedisLock.name})
+        hot = contend(one_name, 8, urls[0], longer, {PEER: PythonRedisLock.name})
     rates = [
         row("One thread", one),
         row("One thread, `confirm_release=False`", one, ours=Unconfirmed.name),
@@ -62,12 +64,16 @@ def run(effort: Effort) -> Iterator[Item]:
     columns = ["redlock_fast", "Other library", "Gain"]
     yield Table([f"Locks/s on {version}", *columns], rates)
     yield Table(["Time (ms)", *columns], times)
+    if not Vcache.missing:
+        yield Figure(
+            f"One thread: rate / {Vcache.name}", one.ratio(OURS, Vcache.name), published=True
+        )
     for callers, found, ours in (
         ("one thread", one, OURS),
         ("one thread, `confirm_release=False`", one, Unconfirmed.name),
         ("400 tasks in 4 processes, 1,000 names", mixed, OURS),
     ):
-        yield found.headline(ours, PEER, README, callers, "redis-py's `Lock`")
+        yield found.headline(ours, README, callers)
     yield Figure("one thread: rate / peer", one.ratio(OURS, PEER), at_least=1)
     ideal = load.count * one.median(OURS)
     scaling = [rate / ideal for rate in threads.values(OURS)]

@@ -20,10 +20,11 @@ from bench.harness.clients import (
     RedisBlock,
     RedlockFast,
     RedlockPy,
+    Vcache,
     WaitingBlock,
 )
 from bench.harness.compare import TEXTBOOK, Row, compare
-from bench.harness.section import Effort, Figure, Item
+from bench.harness.section import Effort, Figure, Item, Omitted
 from redlock_fast.testing import LocalMasters
 
 ORDER = 10
@@ -32,13 +33,13 @@ OURS, BLOCK = RedlockFast.name, WaitingBlock.name
 
 def run(effort: Effort) -> Iterator[Item]:
     with LocalMasters(1) as servers:
-        one = [WaitingBlock, RedlockFast, Glide, RedisBlock, PythonRedisLock]
+        one = [WaitingBlock, RedlockFast, Glide, RedisBlock, PythonRedisLock, Vcache]
         found = compare(servers, [Row(client) for client in one], effort)
     yield found.table("1 server")
     yield Figure("1 server: with-block rate / C", found.ratio(BLOCK), at_least=0.75)
-    yield found.headline(BLOCK, RedisBlock.name, "one, loopback", "one thread", "redis-py's `Lock`")
-    ratio = found.ratio(BLOCK, RedisBlock.name)
-    yield Figure("1 server: with-block rate / redis-py Lock", ratio, published=True)
+    yield found.headline(BLOCK, "one, loopback", "one thread")
+    if Vcache.missing:
+        yield Omitted(Vcache.missing)
 
     with LocalMasters(5) as servers:
         five = [RedlockFast, WaitingBlock, Glide, RedlockPy, Pottery]
@@ -49,8 +50,6 @@ def run(effort: Effort) -> Iterator[Item]:
     yield Figure("5 servers: rate / C", found.ratio(OURS), at_least=0.8)
     yield Figure("5 servers: rate / redlock-py", found.ratio(OURS, RedlockPy.name), at_least=3.5)
     yield Figure("5 servers: rate / pottery", found.ratio(OURS, Pottery.name), at_least=20)
-    yield found.headline(BLOCK, RedlockPy.name, "five, loopback", "one thread", "redlock-py")
-    ratio = found.ratio(BLOCK, RedlockPy.name)
-    yield Figure("5 servers: with-block rate / redlock-py", ratio, published=True)
+    yield found.headline(BLOCK, "five, loopback", "one thread")
     extra = found.median(OURS, "cpu_us") - found.median(TEXTBOOK, "cpu_us")
     yield Figure("5 servers: CPU above C", extra, "µs", at_most=20)

@@ -18,7 +18,7 @@ from bench.harness.section import Effort, Item
 from bench.harness.tls import hosted
 from redlock_fast.testing import LocalMasters
 
-ORDER = 9
+ORDER = 12
 LOAD = Paced(200)
 
 
@@ -26,7 +26,8 @@ def run(effort: Effort) -> Iterator[Item]:
     measure = partial(compare, effort=replace(effort.brief, seconds=5 * effort.seconds), floor=None)
     ours = Row(WaitingBlock, LOAD)
     with LocalMasters(5) as servers:
-        yield measure(servers, [ours, Row(RedlockPy, LOAD)]).table("5 servers, loopback")
+        found = measure(servers, [ours, Row(RedlockPy, LOAD)])
+    yield found.table("5 servers, loopback", published=False)
     with hosted() as (servers, urls):
         found = measure(servers, [ours, Row(RedisBlock, LOAD)], urls=urls)
-    yield found.table("1 server, TLS, 1 ms away")
+    yield found.table("1 server, TLS, 1 ms away", published=False)

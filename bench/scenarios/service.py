@@ -1,7 +1,7 @@
 """A web service
 
 One uvicorn worker serves 32 connections and uses the same server. Each request locks a name of its
-own and does no other work, so this is the most that a lock can cost a service.
+own and does no other work, so this is the most that an uncontended lock can cost a service.
 """
 
 from __future__ import annotations

@@ -43,6 +43,6 @@ def run(effort: Effort) -> Iterator[Item]:
         yield Figure(f"{label}: slowest thread / mean", found.values(ours, "slowest"), at_least=0.5)
         yield Figure(f"{label}: socket reads by the servers per pair", reads, at_most=most_reads)
     peer = f"{RedlockPy.name}, 64 threads"
-    yield found.headline(BLOCKS, peer, "five, loopback", "64 threads", "redlock-py")
+    yield found.headline(BLOCKS, "five, loopback", "64 threads")
     ratio = found.ratio(BLOCKS, peer)
     yield Figure("64 threads: with-block rate / redlock-py", ratio, published=True)

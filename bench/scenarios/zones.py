@@ -25,4 +25,4 @@ def run(effort: Effort) -> Iterator[Item]:
     # A round has too few locks for percentiles.
     cells = [[name, found.values(name), found.median(name, "cpu_us")] for name in found.results]
     yield Table(["One thread", "Locks/s", "CPU (µs)"], cells)
-    yield found.headline(WaitingBlock.name, RedlockPy.name, README, "one thread", "redlock-py")
+    yield found.headline(WaitingBlock.name, README, "one thread")

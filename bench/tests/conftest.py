@@ -21,6 +21,11 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config):
+    if not config.pluginmanager.hasplugin("benchmark"):
+        raise pytest.UsageError(
+            "the benchmarks need pytest-benchmark: run make compare, "
+            "or pip install -r requirements/bench.txt"
+        )
     config.addinivalue_line("markers", "long: a comparison that runs with --long only")
     # pytest-benchmark's own tables are too wide, but it draws and profiles while it prints them.
     if not (config.option.benchmark_histogram or config.option.benchmark_cprofile):
@@ -39,17 +44,19 @@ def pytest_collection_modifyitems(config, items):
         items[:] = [item for item in items if not item.get_closest_marker("long")]
 
 
+@pytest.hookimpl(optionalhook=True)
 def pytest_benchmark_generate_machine_info():
     """What must be equal for --benchmark-compare. The default includes the CPU's current clock."""
     facts = machine.describe()
     return {name: facts[name] for name in ("Machine", "Python", "Server")}
 
 
+@pytest.hookimpl(optionalhook=True)
 def pytest_benchmark_update_json(output_json):
     output_json["packages"] = machine.describe()["Packages"]
 
 
-@pytest.hookimpl(wrapper=True)
+@pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_benchmark_group_stats(config, benchmarks):
     config.stash[RESULTS] = [dict(row) for row in benchmarks]
     return (yield)

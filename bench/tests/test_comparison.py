@@ -18,7 +18,7 @@ from functools import partial
 
 import pytest
 
-from bench.harness import aio, faults
+from bench.harness import aio, faults, refusals
 from bench.harness.clients import (
     CompatPottery,
     CompatRedisBlock,
@@ -33,6 +33,7 @@ from bench.harness.clients import (
     RedlockFast,
     RedlockPy,
     Unconfirmed,
+    Vcache,
     WaitingBlock,
 )
 from bench.harness.compare import COALESCING, TEXTBOOK
@@ -51,26 +52,30 @@ THREE, SEVEN, UNIX = "3 servers, loopback", "7 servers, loopback", "5 servers, U
 DISTANT, SLOW = "5 servers, 0.5 ms away", "5 servers, one 5 ms late"
 ZONES = "5 servers, TLS, 0.5-5 ms away"
 
-SINGLE = [WaitingBlock, RedisBlock, PythonRedisLock]
+SINGLE = [WaitingBlock, RedisBlock, PythonRedisLock, Vcache]
 REDLOCKS = [WaitingBlock, RedlockPy, Pottery]
 EXTENDING = [Extending, ExtendingRedisLock, ExtendingPottery]
 MAIN = [  # servers, callers, libraries
     (HOSTED, 1, SINGLE),
     (HOSTED, 1, [Extending, ExtendingRedisLock]),
-    (HOSTED, 32, [WaitingBlock, RedisBlock]),
-    (HOSTED, 100, [aio.AsyncWithBlock, aio.AsyncRedisLock]),
+    (HOSTED, 32, [WaitingBlock, RedisBlock, Vcache]),
+    (HOSTED, 100, [aio.AsyncWithBlock, aio.AsyncRedisLock, aio.AsyncVcache]),
     (ZONES, 1, REDLOCKS),
     (ZONES, 1, [Extending, ExtendingPottery]),
-    (ONE, 1, [WaitingBlock, RedisBlock, CompatRedisBlock, RedlockPy]),
+    (ONE, 1, [WaitingBlock, RedisBlock, CompatRedisBlock, RedlockPy, Vcache]),
+    (ONE, 1, [refusals.Ours, refusals.RedisLock, refusals.Vcache]),
     (FIVE, 1, [*REDLOCKS, CompatRedlockPy]),
+    (FIVE, 1, refusals.REDLOCKS),
     (FIVE, 32, [WaitingBlock, RedlockPy]),
     (FIVE, 100, [aio.AsyncWithBlock, aio.AsyncPottery, aio.AsyncGlide]),
 ]
 LONG = [
     (HOSTED, 1, [Unconfirmed]),
+    (HOSTED, 1, refusals.SINGLE),
     (HOSTED, 32, [PythonRedisLock]),
+    (ZONES, 1, refusals.REDLOCKS),
     (ZONES, 32, [WaitingBlock, RedlockPy]),
-    (ONE, 1, [PythonRedisLock, *EXTENDING]),
+    (ONE, 1, [PythonRedisLock, *EXTENDING, refusals.PythonRedisLock]),
     (ONE, 1, [RedlockFast, Glide, Pottery, aio.AsyncWithBlock, aio.AsyncRedisLock]),
     (FIVE, 1, [RedlockFast, CompatPottery, Glide]),
     (FIVE, 1, [aio.AsyncWithBlock, aio.OnUvloop, aio.AsyncGlide, aio.AsyncPottery]),
@@ -193,7 +198,7 @@ def cases(table, *marks):
         for library in libraries:
             kind = "task" if issubclass(library, aio.AsyncContestant) else "thread"
             load = "extend" if library in EXTENDING else f"{callers} {kind}{'s' * (callers > 1)}"
-            setup = f"{where}; {load}"
+            setup = f"{where}; {'refused' if issubclass(library, refusals.Refused) else load}"
             name = f"{setup}: {library.name}"
             yield pytest.param(setup, where, callers, library, id=name, marks=marks)
 
@@ -203,6 +208,8 @@ def cases(table, *marks):
 )
 def test_locks(benchmark, connect, servers, setup, where, callers, library):
     """Threads or tasks share one client, and lock different names."""
+    if library.missing:
+        pytest.skip(library.missing)
     running, urls = servers(where)
     client = connect(library, urls)
     with ThreadPoolExecutor(callers) as pool:

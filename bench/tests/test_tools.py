@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import time
+from contextlib import closing
 from urllib.parse import urlsplit
 
 import pytest
@@ -15,14 +16,15 @@ import redis
 
 from bench import __main__ as command
 from bench import builds, scenarios
-from bench.harness import callgrind, runner
-from bench.harness.clients import RedlockFast
+from bench.harness import callgrind, refusals, runner
+from bench.harness.clients import RedisLock, RedlockFast
 from bench.harness.compare import Row, compare
 from bench.harness.floor import FloorClock
 from bench.harness.loads import Paced
+from bench.harness.measure import Result
 from bench.harness.processes import in_processes
 from bench.harness.relay import delayed
-from bench.harness.section import EFFORTS, Effort, Figure, Headline
+from bench.harness.section import EFFORTS, Effort, Figure, Headline, Omitted
 from bench.harness.servers import info
 from bench.report import page, plots, readme
 from bench.report.results import ROOT, Section
@@ -53,7 +55,7 @@ def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeyp
     broken = {"batches"}
 
     def run_section(name, effort, folder):
-        row = Headline("one", name, "a peer", 18_241, 1.26)
+        row = Headline("one", name, "a peer", 1.26)
         figure = Figure(f"figure of {name}", 1.26, at_least=2, published=True)
         items = [figure, row, Figure("a detail", 1)]
         section = Section(name, items=items, error="x" * (name in broken))
@@ -76,7 +78,7 @@ def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeyp
     assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.names())
     assert not re.search("missed|a detail", page.PAGE.read_text())
     head, _, tail = readme.README.read_text().partition(readme.HEAD)
-    assert tail.count("| 18,000 | 1.3 times a peer |\n") == len(scenarios.names())
+    assert tail.count("| 1.3 times a peer |\n") == len(scenarios.names())
     assert before.startswith(head)
     assert before.endswith(tail.partition("\n\n")[2])
 
@@ -107,6 +109,40 @@ def test_a_failed_call_of_ours_is_an_error(masters):
         compare(masters, [Row(Refused)], EFFORTS["smoke"], floor=None)
 
 
+def test_a_headline_names_the_fastest_python_peer_and_a_missing_library_has_no_row(masters):
+    def row(name, rate, **traits):
+        client = type(name, (RedisLock,), {"name": name, **traits})
+        return Row(client, lambda *_: Result(1, 0, rate, 0, 0, 0, 0))
+
+    rows = [row("ours", 12, ours=True), row("slow", 2), row("fast", 4)]
+    rows += [row("in Node.js", 6, python=False), row("absent", 8, missing="not installed")]
+    found = compare(masters, rows, EFFORTS["smoke"], floor=None)
+    assert found.headline("ours", "one", "a thread") == Headline("one", "a thread", "fast", [3])
+    assert "absent" not in found.results
+
+
+def test_the_page_says_why_a_library_is_missing(tmp_path):
+    Section("latency", items=[Omitted("x is not installed")]).save(tmp_path)
+    assert page.body(Section.load(tmp_path, "latency")) == "Not measured: x is not installed."
+
+
+@pytest.mark.parametrize("library", dict.fromkeys(refusals.SINGLE + refusals.REDLOCKS))
+def test_only_a_refusal_counts_as_one(library):
+    if library.missing:
+        pytest.skip(library.missing)
+    with LocalMasters(1) as servers, closing(library(servers.urls)) as client:
+        assert client.pair("")
+        servers[0].flush()
+        assert not client.pair("")
+
+
+def test_without_pytest_benchmark_the_remedy_is_named():
+    command = [sys.executable, "-m", "pytest", "bench", "-p", "no:benchmark"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "pip install -r requirements/bench.txt" in done.stderr
+
+
 def test_a_failed_process_is_an_error():
     with pytest.raises(EOFError):
         in_processes(2, lambda ready: ready() / 0)
@@ -127,6 +163,20 @@ def test_the_relay_delays_replies(masters):
         start = time.monotonic()
         assert client.echo("hello") == b"hello"
         assert time.monotonic() - start >= 0.02
+
+
+def test_the_relay_can_delay_commands(masters):
+    with (
+        delayed(masters.urls[:1], 200, outward=0.5) as (url,),
+        socket.create_connection(("127.0.0.1", urlsplit(url).port)) as sender,
+        redis.Redis.from_url(masters.urls[0], socket_timeout=20) as direct,
+    ):
+        start = time.monotonic()
+        sender.sendall(b"RPUSH outward 1\r\n")
+        assert direct.blpop("outward", 10)
+        assert time.monotonic() - start >= 0.1
+        assert sender.recv(9) == b":1\r\n"
+        assert time.monotonic() - start >= 0.2
 
 
 def test_a_distant_server_does_not_delay_a_near_one(masters):

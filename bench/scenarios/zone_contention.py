@@ -1,0 +1,95 @@
+"""Contention across three zones
+
+Each zone has one server and two processes, and the other zones are 4 ms away. The 24 threads hold
+one of 20 names for 5 ms, and then pause for about 10 ms.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from multiprocessing.queues import SimpleQueue
+from typing import Any
+
+from bench.harness.clients import Pottery, RedlockFast, RedlockPy
+from bench.harness.contended import OURS, WAIT, Hold, contend
+from bench.harness.measure import TTL
+from bench.harness.processes import FORK, Ready
+from bench.harness.relay import delayed
+from bench.harness.section import Effort, Figure, Item, Table
+from redlock_fast.testing import LocalMasters
+
+ORDER = 9
+ZONES, PROCESSES, THREADS, NAMES = 3, 6, 4, 20
+ROUND_TRIP_MS, HOLD_S, PAUSE_S = 4, 0.005, 0.01
+PEERS = {Pottery.name: Pottery.name, RedlockPy.name: RedlockPy.name}
+
+
+@contextmanager
+def redlock_py_block(manager: Any, name: str) -> Iterator[None]:
+    """A with-block for redlock-py, which pauses by itself after each refusal."""
+    while not (lock := manager.lock(name, TTL)):
+        pass
+    yield
+    manager.unlock(lock)
+
+
+def take_turns(lock: Callable[[str], Any], run: int, end: float) -> list[Hold]:
+    """One thread's holds. Each run has its own names, because pottery can leave keys behind."""
+    holds: list[Hold] = []
+    while (asked := time.monotonic()) < end or not holds:
+        name = f"zone:{run}:{random.randrange(NAMES)}"
+        with lock(name):
+            granted = time.monotonic()
+            time.sleep(HOLD_S)
+            holds.append(Hold(name, granted, time.monotonic(), asked))
+        time.sleep(random.expovariate(1 / PAUSE_S))
+    return holds
+
+
+def in_a_zone(
+    zones: SimpleQueue[list[str]], effort: Effort, runs: Sequence[str], seconds: float, ready: Ready
+) -> list[list[Hold]]:
+    """One process, which takes the URLs of its zone from `zones`."""
+    urls, results = zones.get(), []
+    with (
+        closing(RedlockFast(urls, **effort.options)) as ours,
+        closing(Pottery(urls)) as pottery,
+        closing(RedlockPy(urls)) as redlock_py,
+        ThreadPoolExecutor(THREADS) as pool,
+    ):
+        ours.client.connect()
+        locks = {
+            OURS: partial(ours.client.lock, wait=WAIT),
+            Pottery.name: lambda name: pottery.factory(key=name, masters=pottery.masters),
+            RedlockPy.name: partial(redlock_py_block, redlock_py.client),
+        }
+        for number, library in enumerate(runs):
+            ends = [ready() + seconds] * THREADS
+            each = pool.map(partial(take_turns, locks[library], number), ends)
+            results.append(list(itertools.chain(*each)))
+    return results
+
+
+def run(effort: Effort) -> Iterator[Item]:
+    longer = replace(effort.brief, seconds=5 * effort.seconds)
+    with (
+        LocalMasters(ZONES) as servers,
+        delayed(servers.urls, ROUND_TRIP_MS, outward=0.5) as far,
+        closing(FORK.SimpleQueue()) as zones,
+    ):
+        for zone in (process % ZONES for process in range(PROCESSES)):
+            zones.put([*far[:zone], servers.urls[zone], *far[zone + 1 :]])
+        found = contend(in_a_zone, PROCESSES, zones, longer, PEERS)
+    rows = [
+        [label, found.values(name), found.median(name, "p99_us") / 1000]
+        for name, label in {OURS: RedlockFast.name, **PEERS}.items()
+    ]
+    yield Table(["Client", "Locks/s", "p99 wait (ms)"], rows)
+    yield Figure("rate / best peer", found.ratio(OURS, found.best_peer()), at_least=2)
