@@ -1,11 +1,10 @@
 """The rules by which the soak judges logs, and by which two builds are compared."""
 
 import random
-import sys
-from pathlib import Path
 
 import pytest
 from tools.regressions import figures
+from tools.regressions.repeats import repeat_case
 from tools.soak import logs
 
 MASTER = "host0.example:6379"
@@ -75,7 +74,6 @@ def test_two_holders_count_even_once():
 
 
 @pytest.mark.extra
-@pytest.mark.linux("the sweep's signals")
 @pytest.mark.parametrize(
     ("old", "new", "least", "most"),
     [
@@ -86,10 +84,7 @@ def test_two_holders_count_even_once():
         (0, 0.6, 0.5, 1),
     ],
 )
-def test_how_often_a_case_with_these_failure_rates_is_listed(monkeypatch, old, new, least, most):
-    monkeypatch.setattr(sys, "path", [str(Path(figures.__file__).parent), *sys.path])
-    from tools.regressions.run import repeat_case
-
+def test_how_often_a_case_with_these_failure_rates_is_listed(old, new, least, most):
     def case(rate, seed):
         draw = random.Random(seed)
         return lambda: {"subject": "failed"} if draw.random() < rate else {}

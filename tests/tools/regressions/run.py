@@ -40,6 +40,7 @@ import figures
 import judge
 from builds import ROOT, library_of
 from cases import HEAVY, HOLDS, named, singles, spread
+from repeats import repeat_case
 from trial import Stage, Trial, run_each
 
 CALLS = ROOT / "tests/tools/ordinary/run.py"
@@ -47,8 +48,6 @@ FLEET = Path(__file__).with_name("fleet.py")
 SCENES = ("zones", "proxy")  # these run side by side
 OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
 BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
-MOST_RUNS = 30  # of a case that differs, on each build
-CHANCE = 0.001  # a difference is clear if equal builds would show it less often
 LAST_CASE_S = 20  # no case starts with less time left
 
 
@@ -108,41 +107,6 @@ def run_fleets(scene, *libraries):
     return list(map(json.loads, outputs))
 
 
-def is_clear(kind, new, old, runs):
-    """Is it unlikely to be chance that a problem came in `new` of these runs, against `old`?
-
-    This is Fisher's exact test, one-sided.
-    """
-    splits = (
-        math.comb(runs, n) * math.comb(runs, old + new - n) for n in range(new, old + new + 1)
-    )
-    chance = sum(splits) / math.comb(2 * runs, old + new)
-    return chance < CHANCE or (kind in judge.CERTAIN and not old)
-
-
-def repeat_case(run_old, run_new):
-    """Run a case until the new build is clearly worse, or is not. Return outcome and findings."""
-    new, old, texts = Counter(), Counter(), {}
-    for runs in range(1, MOST_RUNS + 1):
-        if new:
-            with ThreadPoolExecutor(1) as pool:  # at the same time, so other load meets both alike
-                pending, found = pool.submit(run_old), run_new()
-            old.update(list(pending.result()))
-        elif found := run_new():
-            old.update(list(run_old()))
-        texts |= found
-        new.update(list(found))
-        worse = new - old
-        regressed = any(is_clear(kind, new[kind], old[kind], runs) for kind in worse)
-        if regressed or max(worse.values(), default=0) <= runs / 5:
-            break
-    if not worse:
-        return "work in neither" if new else "work", []
-    kinds = {texts[kind]: kind for kind in worse}  # a failed call may be a verdict too
-    lines = [f"in {new[k]} of {runs} runs (old: {old[k]}): {text}" for text, k in kinds.items()]
-    return "regressed" if regressed else "intermittent", lines
-
-
 class Comparison:
     def __init__(self, old, new):
         self.old, self.new = old, new
@@ -194,7 +158,7 @@ class Comparison:
 
     def compare_case(self, stage, case):
         builds = (partial(problems, stage, case, library) for library in (self.old, self.new))
-        outcome, lines = repeat_case(*builds)
+        outcome, lines = repeat_case(*builds, judge.CERTAIN)
         with self._lock:
             self.counts["sweep"][outcome] += 1
             if lines:
