@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 import redis.asyncio
 import valkey
-from support.helpers import HOUR, eventually, outcomes, pair
+from support.helpers import HOUR, calls_of, eventually, outcomes, pair
 
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast.testing import LocalSentinel
@@ -133,6 +133,24 @@ def test_without_a_majority_of_sentinels_only_releases_go(servers, make_client, 
             call()
     assert lock.release()
     assert idle.acquire("res", 1000, fence=True).fence > lock.fence
+
+
+@pytest.mark.timing
+def test_a_quiet_client_waits_for_a_new_view_so_that_its_lock_reaches_the_set(
+    servers, make_client, make_local_masters, make_proxy
+):
+    """Two plain masters are a quorum, and the Sentinels reply later than any connection would."""
+    proxies = [make_proxy(sentinel) for sentinel in servers.sentinels]
+    url = url_of(*[f"127.0.0.1:{proxy.port}" for proxy in proxies])
+    client = make_client([*make_local_masters(2), url], **QUARANTINE)
+    client.enroll()
+    client.connect()
+    for proxy in proxies:
+        proxy.down.delay_ms = 80
+    time.sleep(3.2)  # a view lasts 3 s
+    before = calls_of(servers.primary)["set"]
+    assert client.acquire("res", 60_000).release()  # at once, so that no repair can set the key
+    eventually(lambda: calls_of(servers.primary)["set"] > before)
 
 
 @pytest.mark.extra
