@@ -172,7 +172,7 @@ class Case:
         waiter.start()
         waiter.join()
         assert self.session.queues.successor(hold) is not None
-        return partial(self.session.hand_over, hold, hold.acquire_round.start_ns)
+        return partial(self.session.hand_over, hold, hold.acquire_round.started_at)
 
     def release(self):
         return partial(self.session.release, self._held())

@@ -44,7 +44,7 @@ ACQUIRING = [
     Mutant(
         "validity from the end of the round",
         "_locking/session.py",
-        "deadline = round.start_ns + self",
+        "deadline = round.started_at + self",
         "deadline = now + self",
     ),
     Mutant(

@@ -77,7 +77,7 @@ def outcomes(error: NoQuorum) -> list[str]:
 
 def starts(world: World) -> list[int]:
     """When each round began, in ms after T0."""
-    return [(round.start_ns - T0) // MS for round in world.rounds]
+    return [(round.started_at - T0) // MS for round in world.rounds]
 
 
 def counted(world: World) -> dict[str, int]:

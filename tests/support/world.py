@@ -624,7 +624,7 @@ class Master:
 def interrupt(engine: Engine, round: Round) -> None:
     """A round is cut short, begun or not: what the drivers do."""
     engine.finish(round)
-    if round.must_arrive and round.start_ns == 0:
+    if round.must_arrive and round.started_at == 0:
         engine.clean_up(round)
 
 

@@ -54,7 +54,7 @@ cdef class AnyRoundRunner:
         while new:
             started[new.pop(0)] = None
         self._attach(runner, started, False)
-        runner.unstarted.extend([round for round in started if not round.start_ns])
+        runner.unstarted.extend([round for round in started if not round.started_at])
         if runner.unstarted and runner._lock():
             try:
                 runner._work_for_others()

@@ -33,7 +33,7 @@ cdef class BackgroundRounds:
             runner.catch_up()
         now = clock_ns()
         for round in started:
-            latest = max(latest, round.start_ns, round.asked_ns)
+            latest = max(latest, round.started_at, round.requested_at)
             if round.ended:
                 until_ns = now
         if until_ns > now:

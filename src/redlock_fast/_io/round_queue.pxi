@@ -47,7 +47,7 @@ cdef class RoundQueue:
         """For how long a queued round has waited during an outage."""
         if self.failed is None or self.failed.ending != OUTAGE:
             return 0
-        return now - max(round.asked_ns, self.failed.active_ns)
+        return now - max(round.requested_at, self.failed.timer_started_at)
 
     cdef list take_overdue(self, Engine engine, int64_t now):
         """Dequeue the futures whose time is up, if the running rounds get no quorum of replies."""
@@ -61,7 +61,7 @@ cdef class RoundQueue:
             for _ in range(len(queue)):
                 future = queue.popleft()
                 round = future.round
-                is_overdue = now - round.asked_ns >= round.wait_ns or (
+                is_overdue = now - round.requested_at >= round.wait_ns or (
                     self.outage_ns(round, now) > (round.patience_ns or engine.timeouts.patience_ns)
                 )
                 (overdue if is_overdue else queue).append(future)

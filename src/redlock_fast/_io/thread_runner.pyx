@@ -116,7 +116,7 @@ cdef class ThreadRunner:
                 raise_pending()
                 check_process(process)
                 return clock_ns()
-            may_keep = may_keep and round.start_ns != 0
+            may_keep = may_keep and round.started_at != 0
             while not round.ended:
                 w = <Waiter*> round.waiter
                 if hub is None:
@@ -149,7 +149,7 @@ cdef class ThreadRunner:
                 check_process(process)
             return now
         finally:
-            if (round.waiter != NULL or round.start_ns == 0) and process_now() == process:
+            if (round.waiter != NULL or round.started_at == 0) and process_now() == process:
                 w = <Waiter*> round.waiter
                 self.waiters.detach(round)
                 free(w)
@@ -162,7 +162,7 @@ cdef class ThreadRunner:
         cdef int64_t now = clock_ns()
         round.waiter = self.waiters.allocate()
         if not self._lock():
-            round.asked_ns = now
+            round.requested_at = now
             self.waiters.set_marks(<Waiter*> round.waiter, round, False)
             self.unstarted.append(round)
             return now
@@ -256,7 +256,7 @@ cdef class ThreadRunner:
             self._run_once(True, None)
         while self.unstarted:
             round = self.unstarted.pop(0)
-            if round.waiter == NULL or round.start_ns:
+            if round.waiter == NULL or round.started_at:
                 continue        # its caller has stopped waiting, or has left it here twice
             now = clock_ns()
             if self.reactor.sockets.poller.fd >= 0 or self._prepare(round, &now):

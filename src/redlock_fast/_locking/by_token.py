@@ -106,7 +106,7 @@ def release_as_holder(session: Session, round: Round, name: str | bytes) -> Plan
     try:
         return (yield from _run_release(session, round, name))
     finally:
-        session.detached(hold, _loss(hold, round.start_ns) if round.verdict(0) == NO else "")
+        session.detached(hold, _loss(hold, round.started_at) if round.verdict(0) == NO else "")
 
 
 def hold_with(session: Session, key: bytes, token: bytes) -> Hold | None:
@@ -250,11 +250,11 @@ def adopt(
         now = session.driver.now()
         if round.verdict(0) == NO_QUORUM:
             raise no_quorum(engine, round, "cannot adopt", name)
-        round.asked_ns = call.since_ns - STRAY_NS  # earlier rounds may still reach a master
+        round.requested_at = call.since_ns - STRAY_NS  # earlier rounds may still reach a master
         if request.fence and round.verdict(0) == YES:
             yield from fencing.seed(session, round, 0)
             now = yield None
-            late = now >= round.start_ns + session.settings.lasting_ns(request.ttl_ms)
+            late = now >= round.started_at + session.settings.lasting_ns(request.ttl_ms)
             if not fencing.agree(session, hold) or late:
                 continue
         if not session.grant_adopted(hold, now):
@@ -304,7 +304,7 @@ def _acquire_as(
         first = yield from call.run(make)
         now = session.driver.now()
         if engine.n > 1:  # as long again: slower masters are to have the key, too
-            yield Wait(now + min(now - first.start_ns, engine.timeouts.slow_ns))
+            yield Wait(now + min(now - first.started_at, engine.timeouts.slow_ns))
         now = yield None  # masters that are ready were sent all deletions that they had refused
         settled = first.granted(0, now) | first.refused(0)  # they have answered all before it
         in_doubt = engine.topology.in_doubt(key, token, now - STRAY_NS, FOREVER)

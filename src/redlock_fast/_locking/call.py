@@ -85,9 +85,9 @@ class Call:
         if not round.lacks_quorum():
             self._patience_ends_ns = self._repeats = 0
         elif round is not self._noted:
-            own_delay_ns = max(now - round.limit_ns, 0)
+            own_delay_ns = max(now - round.next_check_at, 0)
             patience_ns = round.patience_ns or self._patience_ns
-            self._patience_ends_ns = round.active_ns + patience_ns + own_delay_ns
+            self._patience_ends_ns = round.timer_started_at + patience_ns + own_delay_ns
         self._noted = round
 
     def note_silence(self) -> None:
@@ -129,7 +129,7 @@ class Call:
 
     def ends_with(self, round: Round, now: int) -> bool:
         """Is this failed attempt the last one? If it is one of `retries`, count it."""
-        if not self.is_over(now) or (self.counts_retries and round.start_ns < self.limit_ns):
+        if not self.is_over(now) or (self.counts_retries and round.started_at < self.limit_ns):
             return False
         if not self.retries:
             return True

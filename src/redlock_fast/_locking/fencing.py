@@ -70,7 +70,7 @@ def seed(session: Session, round: Round, item: int) -> Plan[bool]:
         Whether there were any.
     """
     engine = session.engine
-    lost = engine.quarantine.uncounted(round.start_ns)
+    lost = engine.quarantine.uncounted(round.started_at)
     if lost:
         yield single_round(SEED, engine.n, COUNT_KEY, b"", max(round.counts[item].values()), lost)
         engine.quarantine.counted(lost)
@@ -80,7 +80,7 @@ def seed(session: Session, round: Round, item: int) -> Plan[bool]:
 def restore(session: Session, until_ns: int) -> Plan[bool]:
     """Restore counters though no caller asks for a fence. False: no quorum has told its own."""
     round = single_round(COUNTER, session.engine.n, COUNT_KEY, b"", -1, ALL_MASTERS)
-    round.until_ns = until_ns
+    round.give_up_at = until_ns
     yield round
     if round.verdict(0) == YES:
         yield from seed(session, round, 0)

@@ -52,7 +52,7 @@ def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder 
     if round.verdict(0) == NO:
         return None
     now = session.driver.now()
-    until_ns = now + max(now - round.start_ns, engine.timeouts.slow_ns)
+    until_ns = now + max(now - round.started_at, engine.timeouts.slow_ns)
     # The round has ended with the first quorum, which may include another client's failed attempt.
     while (found := _agreed(round)) is UNKNOWN and sum(round.votes()) < engine.n and now < until_ns:
         yield Wait(now + _POLL_NS)

@@ -214,7 +214,7 @@ class Session:
     def grant(self, hold: Hold, now: int) -> bool:
         """Make an attempt a lock, if a quorum has granted it and validity is left `now`."""
         round = hold.acquire_round
-        deadline = round.start_ns + self.settings.lasting_ns(hold.ttl_ms)
+        deadline = round.started_at + self.settings.lasting_ns(hold.ttl_ms)
         if hold.state is not TRYING or round.verdict(hold.item) != YES or now >= deadline:
             return False
         hold.state = HELD
@@ -373,7 +373,7 @@ class Session:
         if not doubted or is_quorum(round.granted(item, now) & ~doubted, round.master_count):
             return FOREVER
         lost_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
-        return round.start_ns + self.settings.lasting_ns(max(lost_ms, expiry.stale_ms))
+        return round.started_at + self.settings.lasting_ns(max(lost_ms, expiry.stale_ms))
 
     def _apply_renewals(self, hold: Hold, expiry: Expiry) -> None:
         """Raise the deadline by those replies before they are dropped.
@@ -470,7 +470,9 @@ class Session:
         """Note that a quorum has confirmed it in time. Returns the masters that lack the key."""
         expiry = self.expiry_of(hold)
         expiry.unanswered = False
-        until = min(expiry.bound_ns(round.start_ns), self._sure_ns(hold, expiry, round, item, now))
+        until = min(
+            expiry.bound_ns(round.started_at), self._sure_ns(hold, expiry, round, item, now)
+        )
         self.engine.counters.count(EXTENDED)
         self.engine.counters.time(MARGIN, hold.deadline_ns - now)
         hold.deadline_ns = until if expiry.overdue else max(hold.deadline_ns, until)
@@ -545,7 +547,7 @@ class Session:
         if not self.queues.waiting or not self.settings.local_state:
             return False
         entry = self.queues.successor(hold)
-        age_ns = now - hold.acquire_round.start_ns
+        age_ns = now - hold.acquire_round.started_at
         if (
             entry is None
             or age_ns > min(TURN_NS, ns_of(hold.ttl_ms) // HAND_OVER_SHARE)
@@ -765,7 +767,7 @@ class Session:
 
 def began_ns(hold: Hold) -> int:
     """When the first command of a lock may have been sent."""
-    return hold.acquire_round.asked_ns or hold.acquire_round.start_ns
+    return hold.acquire_round.requested_at or hold.acquire_round.started_at
 
 
 def longest_ms(hold: Hold) -> int:

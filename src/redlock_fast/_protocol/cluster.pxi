@@ -175,9 +175,9 @@ cdef class Cluster(Master):
             hopeless = node.health.failures > 0 and node.health.failed_ns >= command.since_ns
             # A hung node must not delay the renewal of other nodes' locks again and again.
             hopeless |= round.item_count > 1 and not round.creates and is_suspect(node) and (
-                round.until_ns != NEVER or not self.shared.timeouts.patience_ns
+                round.give_up_at != NEVER or not self.shared.timeouts.patience_ns
             )
-            if not hopeless and is_open(round) and node.health.retry_ns > round.limit_ns:
+            if not hopeless and is_open(round) and node.health.retry_ns > round.next_check_at:
                 hopeless = not node.redial_early(round, now)
             if is_open(round) and not (hopeless and self._is_fresh(now)):
                 break
@@ -227,13 +227,13 @@ cdef class Cluster(Master):
         """That of a single item's node; a batch waits for each node that has not failed."""
         cdef ClusterNode node
         if not self.by_endpoint:    # a seed that has failed before this round may be back
-            has_looked = round.awaits_quorum and self.looked_ns >= round.start_ns
+            has_looked = round.awaits_quorum and self.looked_ns >= round.started_at
             return UNAVAILABLE if has_looked and self.health.failures else SOON
         if round.item_count == 1:
             node = self._owner(round.key_of(0))
             return UNAVAILABLE if node is None else node.readiness(now)
         # One node that hangs must not use up the time of all items.
-        if not round.awaits_quorum or now < (round.start_ns + round.limit_ns) // 2:
+        if not round.awaits_quorum or now < (round.started_at + round.next_check_at) // 2:
             for node in self.by_endpoint.values():
                 if node.readiness(now) == SOON:
                     return SOON
@@ -328,7 +328,7 @@ cdef class Cluster(Master):
         self.deletes.drop_expired(now)
         if self.by_endpoint:
             for round, first, count in self.deletes.take():
-                if round.lapse_ns >= now:
+                if round.drop_delete_at >= now:
                     for item in range(first, first + count):
                         self.unrouted.append(park(round, self.index, item, now))
         return 0

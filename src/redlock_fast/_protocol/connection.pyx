@@ -72,7 +72,7 @@ cdef inline Status _handle_item(
     else:
         status = pipeline.handle_reply(round, result.reply, now, False, fragment, result)
     if status != INVALID:
-        connection.took_ns = now - round.start_ns
+        connection.took_ns = now - round.started_at
         connection.late = late
         if status != RESENT:
             time_reply(connection.counts, connection.took_ns, late, round.item_count == 1)

@@ -250,7 +250,7 @@ cdef class Node:
 
     cdef bint redial_early(self, Round round, int64_t now) except -1:
         """End the backoff if the server was merely away, and may be back. Returns whether."""
-        cdef bint has_time = min(round.wait_ns, round.until_ns - now) > RECURRING_REDIAL_NS
+        cdef bint has_time = min(round.wait_ns, round.give_up_at - now) > RECURRING_REDIAL_NS
         cdef int64_t gap_ns = RECURRING_REDIAL_NS if round.recurs and has_time else REDIAL_NS
         if (
             self.connection is not None or self.health.outcome not in _AWAY

@@ -2,6 +2,34 @@
 
 Slow is not down (rule 4). A round ends without its slow masters if that leaves it a result, as
 after a split vote. If it needs them for a quorum, it waits for `Timeouts.patience_ns`.
+
+The timeline of a `Round` follows. Fields that end in `_at` are instants, in their usual order.
+
+    requested_at        It began to wait: in a runner's queue, for the client's lock, or for
+      |                 connections. Set by `Round.note_request` or `Engine.start`. 0: no wait.
+    started_at          Its commands are about to be queued; a lock's validity counts from here.
+      |                 Set by `Engine._begin`, and provisionally by `Engine.start` while the round
+      |                 waits for connections. 0: not started.
+    timer_started_at    The masters' time to reply began. `restart_timer` sets it at the start, when
+      |                 the commands leave late, and at each reply to a batch. `_excuse_pause` moves
+      |                 it by a pause of this process. 0: not started.
+    next_check_at       The engine next decides whether the round ends or waits on. Set along with
+      |                 the timer, to `Timeouts.slow_ns` later or to the limit for connecting; then
+      |                 advanced in steps by `Engine._expire_all`. 0: not started.
+    give_up_at          Its result is useless from here on, so `next_check_at` is never later.
+      |                 Set by `Round.give_up_by`. NEVER: only the durations below limit it.
+    lock_expires_at     The first lock that it extends expires. This only shortens the wait for a
+      |                 minority. Set by `Round.note_lock_deadline`. NEVER: it extends no lock.
+    drop_delete_at      Its keys must have expired, so a pending delete is no longer retried.
+                        Set by `Engine._begin` and `Engine._delete`. 0: not started.
+
+Two durations limit its wait for a quorum. `_give_up_ns` takes the one that ends first.
+
+    wait_ns             What is left of its caller's `wait`, from `requested_at` or else from
+                        `started_at`. Set by `Round.apply_wait`. NEVER: no limit. 0, as a delete
+                        has by default: it waits only until the replies are overdue.
+    patience_ns         What its call has left of the client's patience, from `timer_started_at`.
+                        Set by `Round.share_patience`, and lowered by `spend_patience`. 0: all.
 """
 
 
@@ -35,7 +63,7 @@ cdef inline int64_t _wait_ends_ns(Round round, Timeouts timeouts) noexcept:
     """When its caller's `wait` is over. With uniform timeouts, a wait cuts no round short."""
     if timeouts.uniform and (round.must_arrive or round.wait_ns > 0):
         return FOREVER
-    return (round.asked_ns or round.start_ns) + min(round.wait_ns, FOREVER)
+    return (round.requested_at or round.started_at) + min(round.wait_ns, FOREVER)
 
 
 cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
@@ -43,7 +71,8 @@ cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
     cdef Node node
     cdef Connection connection
     cdef int64_t slow_ns = timeouts.slow_ns, patience_ns = _patience_ns(round, timeouts)
-    cdef int64_t until = round.active_ns + patience_ns, step_ns = min(patience_ns, timeouts.step_ns)
+    cdef int64_t until = round.timer_started_at + patience_ns
+    cdef int64_t step_ns = min(patience_ns, timeouts.step_ns)
     for node in nodes:
         connection = node.connection
         if connection is None or not _awaits(round, node.index):
@@ -55,30 +84,30 @@ cdef int64_t _give_up_ns(Round round, list nodes, Timeouts timeouts) except -1:
         ):
             until = max(until, connection.pipeline.quiet_ns + max(step_ns, connection.slow_ns))
     until = min(until, _wait_ends_ns(round, timeouts)) if _is_patient(round) else 0
-    return min(max(until, round.active_ns + slow_ns), round.until_ns)
+    return min(max(until, round.timer_started_at + slow_ns), round.give_up_at)
 
 
 cdef int _need_spares(Round round, list nodes, int64_t until_ns) except -1:
     """Have the silent connections that a round awaits replaced by half of its time."""
     cdef Node node
-    cdef int64_t span_ns = until_ns - round.active_ns
+    cdef int64_t span_ns = until_ns - round.timer_started_at
     cdef bint extends = round.row.sets_expiry and not round.creates
     if extends:     # a drop-in's round may outlast its lock
         span_ns = min(span_ns, round.ttl_ms * 1_000_000 // 2)
     for node in nodes:
         if is_suspect(node) and _awaits(round, node.index):
-            node.need_spare(round.active_ns + span_ns // 2, extends)
+            node.need_spare(round.timer_started_at + span_ns // 2, extends)
     return 0
 
 
 cdef str _why(Round round, Timeouts timeouts, int64_t now):
     """Which limit has ended a round, and the remedy: the end of a silent master's cause."""
-    if now >= round.until_ns:
+    if now >= round.give_up_at:
         return ""
     if not timeouts.patience_ns:
         return f": it took longer than master_timeout ({timeouts.slow_ns // 1_000_000} ms)"
     earlier_ns = timeouts.patience_ns - round.patience_ns if round.patience_ns else 0
-    waited_ns = earlier_ns + now - round.active_ns
+    waited_ns = earlier_ns + now - round.timer_started_at
     waited = f": waited {waited_ns // 1_000_000} ms"
     if round.ending != OUTAGE:
         if round.must_arrive or not _is_patient(round):
@@ -93,7 +122,7 @@ cdef int64_t _silent_since_ns(Round round, list masters) except -1:
     """When the masters that a round awaits fell silent, which may be before it began."""
     cdef Master master
     cdef Connection connection
-    cdef int64_t since_ns = round.active_ns
+    cdef int64_t since_ns = round.timer_started_at
     for master in masters:
         connection = master.only_connection()
         if _awaits(round, master.index) and connection is not None and connection.suspect:
@@ -103,11 +132,11 @@ cdef int64_t _silent_since_ns(Round round, list masters) except -1:
 
 cdef Ending _ending(Round round, list masters, Timeouts timeouts, int64_t now) except *:
     """Why a round ends whose time is up."""
-    cdef int64_t patience_ends_ns = round.active_ns + _patience_ns(round, timeouts)
+    cdef int64_t patience_ends_ns = round.timer_started_at + _patience_ns(round, timeouts)
     if not timeouts.patience_ns or not _is_patient(round):
         return TIMED_OUT
     if _wait_ends_ns(round, timeouts) >= patience_ends_ns:
-        return OUTAGE if round.until_ns >= patience_ends_ns else TIMED_OUT
+        return OUTAGE if round.give_up_at >= patience_ends_ns else TIMED_OUT
     if now - _silent_since_ns(round, masters) < timeouts.patience_ns // 4:
         return CUT_SHORT
     return TIMED_OUT
@@ -148,11 +177,11 @@ cdef int _excuse_pause(
     while at != rounds:
         round = <Round> at.round
         at = at.after
-        paused_ns = now - max(since_ns, round.active_ns)
+        paused_ns = now - max(since_ns, round.timer_started_at)
         if paused_ns > 0 and round.unready_mask:
-            round.active_ns += paused_ns
-            until = min(round.until_ns, max(_wait_ends_ns(round, timeouts), round.limit_ns))
-            round.limit_ns = min(round.limit_ns + paused_ns, until)
+            round.timer_started_at += paused_ns
+            until = min(round.give_up_at, max(_wait_ends_ns(round, timeouts), round.next_check_at))
+            round.next_check_at = min(round.next_check_at + paused_ns, until)
     for node in nodes:
         for connection in (node.connection, node.spare):
             if connection is not None and connection.state in (CONNECTING, HANDSHAKE):

@@ -162,7 +162,7 @@ cdef class Pipeline:
             self.deletes -= 1
         if t.done == t.k:
             drop_oldest(&self.tickets)
-        if round.item_count > 1 and not round.ended and now > round.active_ns:
+        if round.item_count > 1 and not round.ended and now > round.timer_started_at:
             restart_timer(round, now, self.batch_step_ns)
         if (resend or no_script) and self._may_resend(round, result, fragment):
             self._resend(round, item, result.resends + 1)

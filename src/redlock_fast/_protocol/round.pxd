@@ -63,16 +63,19 @@ cdef class Round:
     cdef readonly bint creates      # it may create a key
     cdef public bint split_is_no    # its verdict is NO if a quorum replies, but no quorum says yes
     cdef readonly bint must_arrive  # pending on each master until it has answered
-    cdef public int64_t asked_ns    # since when it waited to be started; 0: it did not
     cdef readonly bint awaits_quorum    # it waits for connections, and has sent nothing
-    cdef public int64_t wait_ns     # its caller's `wait`, which bounds that, and its patience
-    cdef public int64_t patience_ns     # what its call has left of the client's; 0: all
     cdef public bint recurs         # it is a renewal, or its call has already lacked a quorum
-    cdef public int64_t start_ns    # read before the first byte was queued
-    cdef readonly int64_t active_ns     # when its commands left, or a batch got its last reply
-    cdef public int64_t limit_ns    # when to decide whether it waits any longer, see overdue.pxi
-    cdef public int64_t until_ns    # ... which is never later than this
-    cdef public int64_t deadline_ns     # of an extension: when the first of its locks ends
+    # its times; overdue.pxi has the timeline
+    cdef public int64_t requested_at
+    cdef public int64_t started_at
+    cdef readonly int64_t timer_started_at
+    cdef public int64_t next_check_at
+    cdef public int64_t give_up_at
+    cdef public int64_t lock_expires_at
+    cdef int64_t drop_delete_at
+    cdef public int64_t wait_ns
+    cdef public int64_t patience_ns
+    # its result
     cdef public bint ended          # every item has its verdict; later votes change nothing
     cdef Ending ending
     cdef str why                    # ... in words, for the causes of silent masters
@@ -95,7 +98,6 @@ cdef class Round:
     cdef Tally tally
     cdef readonly int64_t process   # the generation that the round was started in
     cdef public int64_t lasts_ms    # of a release: the longest ttl of its keys; 0: unknown
-    cdef int64_t lapse_ns           # a delete that is older than this is void: the key has expired
     cdef Link link                  # among the open rounds, then among those that have ended
     cdef Link* ends                 # the list of the ended ones; NULL: the round is not waited for
     cdef void* waiter               # what waits for it; the driver's, borrowed
@@ -133,8 +135,8 @@ cdef Round deletes_of(Round round, list items)
 
 cdef inline void restart_timer(Round round, int64_t now, int64_t timeout_ns) noexcept:
     """The time that masters have to reply begins now."""
-    round.active_ns = now
-    round.limit_ns = min(now + timeout_ns, round.until_ns)
+    round.timer_started_at = now
+    round.next_check_at = min(now + timeout_ns, round.give_up_at)
 
 
 cdef inline void spend_patience(

@@ -14,15 +14,15 @@ class Round:
     def keys(self) -> list[bytes]: ...
     @property
     def tokens(self) -> list[bytes]: ...
-    asked_ns: int
-    start_ns: int
-    limit_ns: int
-    until_ns: int
-    deadline_ns: int
+    requested_at: int
+    started_at: int
+    next_check_at: int
+    give_up_at: int
+    lock_expires_at: int
     wait_ns: int
     patience_ns: int
     recurs: bool
-    active_ns: int
+    timer_started_at: int
     @property
     def cut_short(self) -> bool: ...
     @property

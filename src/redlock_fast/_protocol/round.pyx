@@ -99,7 +99,7 @@ cdef class Round:
         self.master_count = n
         self.ttl_ms = ttl_ms
         self.asked = asked & <uint32_t> ((<uint64_t> 1 << n) - 1)
-        self.until_ns = self.deadline_ns = NEVER
+        self.give_up_at = self.lock_expires_at = NEVER
         self.wait_ns = 0 if self.row.must_arrive else NEVER     # deletes stay pending anyway
         self.parts = self.few_parts
         if n > FEW:
@@ -365,7 +365,7 @@ cdef class Round:
         for i in range(self.master_count):
             ms = None
             if self.parts[i].heard_ns:
-                ms = (self.parts[i].heard_ns - self.start_ns) / 1e6
+                ms = (self.parts[i].heard_ns - self.started_at) / 1e6
             if self.parts[i].outcome == TROUBLE or self.overdue >> i & 1:
                 word, cause = self.troubles[i]      # a late reply was no vote
             elif self.parts[i].outcome == NOTHING and self.ending == BLOCKED:

@@ -195,9 +195,9 @@ def test_a_round_knows_since_when_it_waits_for_its_turn(run: Run, masters: Local
 
             await asyncio.gather(*map(wait_for, rounds))
             assert [attempt.round.verdict() for attempt in rounds] == [rules.YES] * 1100
-            waited = [attempt.round for attempt in rounds if attempt.round.asked_ns]
+            waited = [attempt.round for attempt in rounds if attempt.round.requested_at]
             assert waited == [attempt.round for attempt in rounds[1024:]]
-            assert all(round.asked_ns < round.start_ns for round in waited)
+            assert all(round.requested_at < round.started_at for round in waited)
         for master in masters:
             master.command("FLUSHALL")
 

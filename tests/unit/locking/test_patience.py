@@ -383,7 +383,10 @@ def test_a_split_vote_ends_when_the_third_server_is_slow(trip_ms, limit_ms):
     world.plant(0)
     world.masters[2].stopped = True
     result, ms = timed(world, lambda: world.acquire(ttl_ms=TTL))
-    assert (result, (world.rounds[1].start_ns - world.rounds[0].start_ns) // MS) == (None, limit_ms)
+    assert (result, (world.rounds[1].started_at - world.rounds[0].started_at) // MS) == (
+        None,
+        limit_ms,
+    )
     assert ms <= 5 * limit_ms  # two attempts, two queries and a pause
 
 

@@ -324,7 +324,7 @@ def test_validity_counts_from_the_try_that_won() -> None:
     hold = world.acquire(ttl_ms=1000, wait_ns=5000 * MS)
     assert 800 * MS <= world.now - T0 <= 850 * MS
     assert hold.validity_ns == 988 * MS
-    assert hold.deadline_ns == world.rounds[-1].start_ns + 988 * MS
+    assert hold.deadline_ns == world.rounds[-1].started_at + 988 * MS
 
 
 def test_rounds_begin_with_the_time_of_their_first_byte() -> None:
@@ -335,7 +335,7 @@ def test_rounds_begin_with_the_time_of_their_first_byte() -> None:
     assert round.tokens == world.tokens
     world.sleep(500 * MS)
     world.run_round(round)
-    assert round.start_ns == T0 + 500 * MS
+    assert round.started_at == T0 + 500 * MS
     with pytest.raises(StopIteration) as stop:
         steps.send(world.now)
     assert stop.value.value.deadline_ns == T0 + (500 + 988) * MS

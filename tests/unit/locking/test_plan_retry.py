@@ -114,7 +114,7 @@ def test_a_last_try_is_made_just_before_the_limit(
     slow(world, delay_ns)
     assert world.acquire(wait_ns=wait_ns) is None
     limit = T0 + wait_ns
-    begun = [round.start_ns for round in world.rounds]
+    begun = [round.started_at for round in world.rounds]
     assert begun[-1] < limit
     assert world.now >= limit - MS  # it did not give up early
     assert world.now <= limit + delay_ns
@@ -147,7 +147,7 @@ def test_waiting_for_a_turn_counts_as_waiting() -> None:
     world = taken(3)
     steps = acquire(world.session, Request(1000, 30 * MS), b"k")
     round = next(steps)
-    round.asked_ns = world.now
+    round.requested_at = world.now
     world.sleep(40 * MS)
     world.run_round(round)
     with pytest.raises(StopIteration) as stop:
@@ -378,5 +378,5 @@ def test_only_a_wait_without_a_limit_slows_its_polls(wait_ns: int, last_pause_ms
     world.session.driver.subscriber.is_refused = lambda: False
     world.plant(0, ms=30_000)
     assert world.acquire(wait_ns=wait_ns)
-    polls = [round.start_ns for round in world.rounds if round.command == ACQUIRE]
+    polls = [round.started_at for round in world.rounds if round.command == ACQUIRE]
     assert polls[-1] - polls[-2] == last_pause_ms * MS

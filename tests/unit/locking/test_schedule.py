@@ -50,7 +50,7 @@ class MaintenanceThread:
     def rounds(self):
         """Each round of extensions: when it began, its ttl in ms, and how many locks it had."""
         extensions = [each for each in self.world.rounds if each.command == EXTEND]
-        return [(each.start_ns, each.ttl_ms, each.item_count) for each in extensions]
+        return [(each.started_at, each.ttl_ms, each.item_count) for each in extensions]
 
     def add(self, lock, renew=True, max_hold_ns=FOREVER, mine=True):
         self.blocks.append(Block(self, lock, mine))

@@ -752,16 +752,16 @@ def test_a_batch_ends_so_long_after_its_last_reply() -> None:
     engine = ready_engine(1)
     round = many(ACQUIRE, 1, 3, 1000)
     engine.start(round, T0)
-    assert round.limit_ns == LIMIT
+    assert round.next_check_at == LIMIT
     receive(engine, 0, OK, T0 + 40 * MS)
-    assert round.limit_ns == T0 + 90 * MS
+    assert round.next_check_at == T0 + 90 * MS
     receive(engine, 0, b"+O", T0 + 80 * MS)  # no complete reply
-    assert round.limit_ns == T0 + 90 * MS
+    assert round.next_check_at == T0 + 90 * MS
     single = set_round(1)
     engine.start(single, T0 + 80 * MS)
     receive(engine, 0, b"K\r\n" + OK, T0 + 85 * MS)
     assert round.ended
-    assert single.limit_ns == T0 + 130 * MS
+    assert single.next_check_at == T0 + 130 * MS
 
 
 def test_a_single_round_is_not_prolonged() -> None:
@@ -769,7 +769,7 @@ def test_a_single_round_is_not_prolonged() -> None:
     round = set_round(3)
     engine.start(round, T0)
     receive(engine, 0, OK, T0 + 40 * MS)
-    assert round.limit_ns == LIMIT
+    assert round.next_check_at == LIMIT
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["stays away", "comes again"])

@@ -284,8 +284,8 @@ def test_attributes_of_a_round() -> None:
     assert round.reached() == 0
     engine = ready_engine(3, patience_ms=70)
     engine.start(round, T0)
-    assert round.start_ns == T0
-    assert round.limit_ns == T0 + 70 * MS
+    assert round.started_at == T0
+    assert round.next_check_at == T0 + 70 * MS
     assert round.reached(3) == bits(0, 1, 2)
 
 

@@ -424,7 +424,7 @@ def test_a_second_connection_that_fails_backs_off_and_disturbs_nobody() -> None:
         begin_dial(engine, 0, now, spare=True)
         lose(engine, 0, "refused", "no", now, spare=True)
         assert round.unready_mask == (
-            0b001 if now < round.limit_ns else 0
+            0b001 if now < round.next_check_at else 0
         )  # the first one may answer yet
         retry_ns = engine.topology.nodes[0].due_ns(True)
         pauses.append((retry_ns - now) // MS)

@@ -56,7 +56,7 @@ class KeyRepair:
         bits = round.refused(item)  # which includes masters that were not asked
         if self.extension is not None:
             since = 0
-            if self.round is not None and self.round.start_ns >= self.extension.start_ns:
+            if self.round is not None and self.round.started_at >= self.extension.started_at:
                 since = self.round.asked
             bits |= self.extension.refused(self.item) & ~since
             self.confirmed |= self.extension.granted(self.item, now) & ~since

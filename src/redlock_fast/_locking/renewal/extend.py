@@ -164,11 +164,11 @@ class Extension:
         hold: Hold
         last_ns: cython.longlong = 0
         for hold in holds:
-            round.deadline_ns = min(round.deadline_ns, hold.deadline_ns)
+            round.lock_expires_at = min(round.lock_expires_at, hold.deadline_ns)
             last_ns = max(last_ns, hold.deadline_ns)
         if self.call is not None:
             return self.call.limit(round)
-        round.until_ns = last_ns
+        round.give_up_at = last_ns
         round.recurs = True
         return round
 
@@ -189,7 +189,7 @@ class Extension:
             missing: cython.uint = session.extended(hold, round, item, now)
             if missing and missing & session.engine.topology.ready(now):
                 self.repairs.append(repair_key(session, hold, missing))
-            if self.call is not None and hold.deadline_ns < expiry.bound_ns(round.start_ns):
+            if self.call is not None and hold.deadline_ns < expiry.bound_ns(round.started_at):
                 self.capped = hold
         else:
             self.outcomes[hold] = None
@@ -312,4 +312,4 @@ def new_extension(
 def _is_superseded(expiry: Expiry, round: Round) -> cython.bint:
     """Has a later extension, which had the same terms, been confirmed already?"""
     last: Round | None = None if expiry.repair is None else expiry.repair.extension
-    return last is not None and last.start_ns > round.start_ns
+    return last is not None and last.started_at > round.started_at

@@ -225,7 +225,7 @@ class Position:
         servers = self.servers
         poll_ns = max(min(servers.settings.retry_delay_ns // 2, REFRESH_NS), MIN_PAUSE_NS)
         if round.verdict(0) == NO_QUORUM:
-            if now >= round.until_ns:
+            if now >= round.give_up_at:
                 return
             # Only clients that were not behind retry soon: all others would add to an overload.
             if self.state is FAILED:
@@ -241,7 +241,7 @@ class Position:
             self.pause_ns = poll_ns if state is BEHIND and not is_notified else REFRESH_NS
         self.state = state
         self.round = round
-        self.refresh_ns = servers.next_ns(self.pause_ns, now - round.start_ns, now)
+        self.refresh_ns = servers.next_ns(self.pause_ns, now - round.started_at, now)
         if self.is_denied():
             servers.denied_until_ns = now + _DENIED_NS
 

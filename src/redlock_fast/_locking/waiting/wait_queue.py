@@ -258,7 +258,7 @@ class WaitQueues:
             self.step_back(queue, now)
             queue.holder_leave = leave
             self.servers.round_trip_ns = min(
-                self.servers.round_trip_ns, now - hold.acquire_round.start_ns
+                self.servers.round_trip_ns, now - hold.acquire_round.started_at
             )
         if queue.entries or queue.holder_leave is not None:
             self._review_at(queue, now + min(REVIEW_NS, hold.ttl_ms * NS_PER_MS))
@@ -320,7 +320,7 @@ class WaitQueues:
         queue = self.queues.get(hold.key)
         if queue is not None:
             if queue.holder_leave is not None:
-                self.servers.note_hold(queue.position.key, hold.acquire_round.start_ns, now)
+                self.servers.note_hold(queue.position.key, hold.acquire_round.started_at, now)
             self.step_back(queue, now)
             self._close_if_idle(queue)
 

@@ -122,13 +122,13 @@ class Waiter(QueueEntry):
     def _prepare_optional(self, round: Round) -> None:
         """Have such a round end at the call's limit."""
         self.optional = self.call.limit(round)
-        round.until_ns = self.call.limit_ns
+        round.give_up_at = self.call.limit_ns
 
     def _note_optional(self, now: int) -> None:
         """Count the silence of masters in that round against the call's patience, but no errors."""
         round = self.optional
         self.optional = None
-        if round is not None and (now >= round.limit_ns or not round.lacks_quorum()):
+        if round is not None and (now >= round.next_check_at or not round.lacks_quorum()):
             self.call.note(round, now)
             self.call.is_over(now)
 
@@ -418,7 +418,7 @@ class Waiter(QueueEntry):
         round: Round = yield from self.query(NUMBER, [self.key + QUEUE], counted)
         if not round.lacks_quorum():
             return max(round.counts[0].values()) == 1
-        if shared and self.session.driver.now() < round.limit_ns:
+        if shared and self.session.driver.now() < round.next_check_at:
             return True
         self.last = round
         return False
@@ -490,7 +490,9 @@ class Waiter(QueueEntry):
             pause_ns = min(pause_ns, self.request.poll_ns)
             if position.entry and position.state is FAILED:
                 pause_ns = max(pause_ns, position.pause_ns)
-            queue.poll_ns = servers.next_ns(pause_ns, 0 if too_late else now - round.start_ns, now)
+            queue.poll_ns = servers.next_ns(
+                pause_ns, 0 if too_late else now - round.started_at, now
+            )
         if queue.entries and queue.entries[0] is not self:
             queue.entries[0].notify()
 

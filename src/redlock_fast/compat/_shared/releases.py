@@ -72,7 +72,7 @@ def release(
         return bool(released)
     finally:
         # An interrupt may come before the first delete has begun, which is then still sent.
-        if may_recur and round is not None and round.start_ns:
+        if may_recur and round is not None and round.started_at:
             round.withdrawn = True
             if round.pending(0):
                 log.warning(
