@@ -158,7 +158,7 @@ cdef class AsyncioRunner:
         if not self.queue.defer(future):
             return self._start(future)
         future.stage = QUEUED
-        future.round.requested_at = clock_ns()
+        future.round.note_request(clock_ns())
         return 0
 
     cdef int _start(self, RoundFuture future) except -1:

@@ -162,7 +162,7 @@ cdef class ThreadRunner:
         cdef int64_t now = clock_ns()
         round.waiter = self.waiters.allocate()
         if not self._lock():
-            round.requested_at = now
+            round.note_request(now)
             self.waiters.set_marks(<Waiter*> round.waiter, round, False)
             self.unstarted.append(round)
             return now

@@ -120,7 +120,7 @@ def _run_release(session: Session, round: Round, name: str | bytes) -> Plan[bool
     hold = session.partial_grants.holds.get(key)
     if hold is not None and token_of(hold.token) == token:
         session.cancel_repair(hold)
-    round.wait_ns = FOREVER  # unlike `release`, it has no result without the replies
+    round.apply_wait(FOREVER)  # unlike `release`, it has no result without the replies
     now = yield round
     yield from await_delete(session, round, PLAIN)
     if round.verdict(0) == NO:
@@ -250,7 +250,7 @@ def adopt(
         now = session.driver.now()
         if round.verdict(0) == NO_QUORUM:
             raise no_quorum(engine, round, "cannot adopt", name)
-        round.requested_at = call.since_ns - STRAY_NS  # earlier rounds may still reach a master
+        round.note_request(call.since_ns - STRAY_NS)  # earlier rounds may still reach a master
         if request.fence and round.verdict(0) == YES:
             yield from fencing.seed(session, round, 0)
             now = yield None

@@ -72,9 +72,9 @@ class Call:
     def limit(self, round: Round) -> Round:
         """Give the call's next round the time that is left. Returns the round."""
         if self._has_wait:
-            round.wait_ns = max(self.limit_ns + NS_PER_MS - self._driver.now(), 1)
+            round.apply_wait(max(self.limit_ns + NS_PER_MS - self._driver.now(), 1))
         if self._patience_ends_ns and (self._is_shared or self._is_repeat):
-            round.patience_ns = max(self._patience_ends_ns - self._driver.now(), 1)
+            round.share_patience(max(self._patience_ends_ns - self._driver.now(), 1))
         has_failed = self._noted is not None and self._patience_ends_ns > 0
         round.recurs = has_failed and not self._is_repeat
         self._is_repeat = False

@@ -49,7 +49,7 @@ def confirm(session: Session, holds: Sequence[Hold]) -> Plan[Round | None]:
         keys, tokens = [hold.key for hold in row], [hold.token for hold in row]
         round = new_round(RAISE, session.engine.n, keys, tokens, 0, counted)
         round.ttls = [hold.fence for hold in row]
-        round.wait_ns = hold.acquire_round.wait_ns
+        round.apply_wait(hold.acquire_round.wait_ns)
         yield round
         if round.verdicts().count(YES) < len(row):
             return round
@@ -80,7 +80,7 @@ def seed(session: Session, round: Round, item: int) -> Plan[bool]:
 def restore(session: Session, until_ns: int) -> Plan[bool]:
     """Restore counters though no caller asks for a fence. False: no quorum has told its own."""
     round = single_round(COUNTER, session.engine.n, COUNT_KEY, b"", -1, ALL_MASTERS)
-    round.give_up_at = until_ns
+    round.give_up_by(until_ns)
     yield round
     if round.verdict(0) == YES:
         yield from seed(session, round, 0)

@@ -177,7 +177,7 @@ class Session:
     def prepare(self, round: Round, request: Request) -> None:
         """Apply a request to a round that acquires or adopts."""
         if request.wait_ns > 0:
-            round.wait_ns = request.wait_ns
+            round.apply_wait(request.wait_ns)
         if request.fence:
             self.highest_fence = round.min_fence = max(self.wall_us(), self.highest_fence + 1)
 

@@ -66,15 +66,15 @@ cdef class Round:
     cdef readonly bint awaits_quorum    # it waits for connections, and has sent nothing
     cdef public bint recurs         # it is a renewal, or its call has already lacked a quorum
     # its times; overdue.pxi has the timeline
-    cdef public int64_t requested_at
-    cdef public int64_t started_at
+    cdef readonly int64_t requested_at
+    cdef readonly int64_t started_at
     cdef readonly int64_t timer_started_at
-    cdef public int64_t next_check_at
-    cdef public int64_t give_up_at
-    cdef public int64_t lock_expires_at
+    cdef readonly int64_t next_check_at
+    cdef readonly int64_t give_up_at
+    cdef readonly int64_t lock_expires_at
     cdef int64_t drop_delete_at
-    cdef public int64_t wait_ns
-    cdef public int64_t patience_ns
+    cdef readonly int64_t wait_ns
+    cdef readonly int64_t patience_ns
     # its result
     cdef public bint ended          # every item has its verdict; later votes change nothing
     cdef Ending ending
@@ -104,6 +104,11 @@ cdef class Round:
 
     cdef int _begin(self, int command, int n, int64_t ttl_ms, uint32_t asked) except -1
     cdef int _hold_many(self, list keys, list tokens) except -1
+    cpdef void note_request(self, int64_t at) noexcept
+    cpdef void apply_wait(self, int64_t wait_ns) noexcept
+    cpdef void share_patience(self, int64_t left_ns) noexcept
+    cpdef void give_up_by(self, int64_t at) noexcept
+    cpdef void note_lock_deadline(self, int64_t at) noexcept
     cpdef bytes key_of(self, int item)
     cpdef bytes token_of(self, int item)
     cdef int64_t ttl_of(self, int item) except? -2

@@ -129,6 +129,30 @@ cdef class Round:
             free(self.parts)
         _free_tally(&self.tally)
 
+    # -- its time limits; overdue.pxi has the timeline -----------------------------------------
+
+    cpdef void note_request(self, int64_t at) noexcept:
+        """Count its caller's time from `at`, because the round does not start then."""
+        self.requested_at = at
+
+    cpdef void apply_wait(self, int64_t wait_ns) noexcept:
+        """Wait for a quorum no longer than its caller still waits."""
+        self.wait_ns = wait_ns
+
+    cpdef void share_patience(self, int64_t left_ns) noexcept:
+        """Use only the patience that earlier rounds of its call have left."""
+        self.patience_ns = left_ns
+
+    cpdef void give_up_by(self, int64_t at) noexcept:
+        """End by `at`, because a later result is of no use."""
+        self.give_up_at = at
+
+    cpdef void note_lock_deadline(self, int64_t at) noexcept:
+        """Note when a lock that it extends expires, so that no wait for a minority loses it."""
+        self.lock_expires_at = min(self.lock_expires_at, at)
+
+    # -- its items and votes ---------------------------------------------------------------------
+
     @property
     def keys(self):
         """Resource of each item."""

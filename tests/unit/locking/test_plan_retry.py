@@ -147,7 +147,7 @@ def test_waiting_for_a_turn_counts_as_waiting() -> None:
     world = taken(3)
     steps = acquire(world.session, Request(1000, 30 * MS), b"k")
     round = next(steps)
-    round.requested_at = world.now
+    round.note_request(world.now)
     world.sleep(40 * MS)
     world.run_round(round)
     with pytest.raises(StopIteration) as stop:

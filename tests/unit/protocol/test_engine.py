@@ -562,12 +562,12 @@ def test_each_connection_in_progress_delays_rounds_once():
             receive(engine, i, OK, now)
 
 
-@pytest.mark.parametrize("limit", ["until_ns", "deadline_ns"])
+@pytest.mark.parametrize("limit", ["give_up_by", "note_lock_deadline"])
 def test_a_short_round_waits_for_a_connection_for_half_of_its_time(limit):
     engine, round = ready_engine(3), Round(EXTEND, 3, [b"held"], [b"t"], 9000)
     lose(engine, 2, "closed", "idle", T0)
     begin_dial(engine, 2, T0)
-    setattr(round, limit, T0 + 20 * MS)
+    getattr(round, limit)(T0 + 20 * MS)
     engine.start(round, T0)
     assert engine.next_ns() == T0 + 10 * MS
     engine.tick(T0 + 10 * MS)
@@ -579,7 +579,7 @@ def test_a_connect_has_its_own_limit_that_outlives_rounds() -> None:
     begin_dial(engine, 0, T0)
     for j in range(19):
         round = set_round(1)
-        round.wait_ns = 50 * MS
+        round.apply_wait(50 * MS)
         engine.start(round, T0 + j * 50 * MS)
         assert engine.next_ns() == T0 + (j + 1) * 50 * MS
         engine.tick(engine.next_ns())

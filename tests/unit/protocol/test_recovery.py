@@ -319,7 +319,7 @@ def test_an_extension_shows_a_recovery_if_the_error_would_have_refused_it(error,
 @pytest.mark.parametrize(("until_ms", "events"), [(5, []), (1999, []), (2000, ["timeout"])])
 def test_a_round_that_its_callers_limit_ends_says_nothing_of_the_server(until_ms, events):
     engine, round = ready_engine(timeouts=Timeouts.adaptive()), one_round(OWNED)
-    round.give_up_at = T0 + until_ms * MS
+    round.give_up_by(T0 + until_ms * MS)
     engine.start(round, T0)
     engine.tick(round.give_up_at)
     assert (round.ended, logged(engine)) == (True, events)

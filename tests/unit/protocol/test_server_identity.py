@@ -475,7 +475,7 @@ def test_a_spare_connection_is_late_but_in_time(timeouts, renewed_ms, earliest_m
 @pytest.mark.parametrize(("ttl_ms", "wait_ms"), [(10_000, 500), (1500, 5000)])
 def test_a_short_acquire_hastens_no_plain_spare_connection(ttl_ms, wait_ms):
     engine, round = ready_engine(timeouts=Timeouts.adaptive()), set_round(1, ttl_ms=ttl_ms)
-    round.wait_ns = wait_ms * MS
+    round.apply_wait(wait_ms * MS)
     assert spare_after_ms(engine, T0, round) == 600
 
 

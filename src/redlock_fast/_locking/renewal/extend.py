@@ -164,11 +164,11 @@ class Extension:
         hold: Hold
         last_ns: cython.longlong = 0
         for hold in holds:
-            round.lock_expires_at = min(round.lock_expires_at, hold.deadline_ns)
+            round.note_lock_deadline(hold.deadline_ns)
             last_ns = max(last_ns, hold.deadline_ns)
         if self.call is not None:
             return self.call.limit(round)
-        round.give_up_at = last_ns
+        round.give_up_by(last_ns)
         round.recurs = True
         return round
 

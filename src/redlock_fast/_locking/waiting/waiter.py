@@ -122,7 +122,7 @@ class Waiter(QueueEntry):
     def _prepare_optional(self, round: Round) -> None:
         """Have such a round end at the call's limit."""
         self.optional = self.call.limit(round)
-        round.give_up_at = self.call.limit_ns
+        round.give_up_by(self.call.limit_ns)
 
     def _note_optional(self, now: int) -> None:
         """Count the silence of masters in that round against the call's patience, but no errors."""
