@@ -434,7 +434,7 @@ def test_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
 
 
 @pytest.mark.timing
-def test_a_wait_ends_when_it_is_to(server: redis.Redis, master: LocalMaster) -> None:
+def test_blocking_timeout_is_waited_in_full(server: redis.Redis, master: LocalMaster) -> None:
     occupy([master], "res")
     with Stopwatch() as watch, pytest.raises(LockError, match="in time"):
         Lock(server, "res", 10, blocking_timeout=0.2).__enter__()

@@ -28,8 +28,8 @@ from redlock_fast.errors import ClosedError
 # What it rests after an unexpected error.
 cdef int64_t REST_NS = 100_000_000
 # While the thread is late, an event loop or hub pauses this long in each such period.
-cdef int64_t PAUSE_NS = 500_000
-cdef int64_t PAUSE_PERIOD_NS = 5_000_000
+cdef int64_t YIELD_NS = 500_000
+cdef int64_t YIELD_PERIOD_NS = 5_000_000
 # A hub is not told when a renewal becomes due earlier, so it checks at least this often.
 cdef int64_t HUB_CHECK_NS = 100_000_000
 
@@ -42,10 +42,10 @@ cdef void _pause(int64_t now) noexcept:
     """Release the GIL briefly, unless this thread has just done so for another client."""
     global _paused_ns, _paused_thread
     cdef long thread = PyThread_get_thread_ident()
-    if thread != _paused_thread or now - _paused_ns >= PAUSE_PERIOD_NS - PAUSE_NS:
+    if thread != _paused_thread or now - _paused_ns >= YIELD_PERIOD_NS - YIELD_NS:
         _paused_ns, _paused_thread = now, thread
         with nogil:
-            nap(PAUSE_NS)
+            nap(YIELD_NS)
 
 
 cdef class MaintenanceThread:
@@ -145,7 +145,7 @@ cdef class MaintenanceThread:
             return due + LATE_NS
         if self.running:
             _pause(now)
-        return now + (PAUSE_PERIOD_NS if self.running else LATE_NS)
+        return now + (YIELD_PERIOD_NS if self.running else LATE_NS)
 
     def _pause_hub(self, int64_t start):
         """For `green.repeat`: `pause_if_late`, for as long as the thread of that start runs."""
@@ -154,7 +154,7 @@ cdef class MaintenanceThread:
         if driver is None or not self.running or self.starts != start:
             return 0
         left = driver.pause_for_maintenance(now) - now
-        return max(min(left, HUB_CHECK_NS), PAUSE_PERIOD_NS) / 1e9
+        return max(min(left, HUB_CHECK_NS), YIELD_PERIOD_NS) / 1e9
 
     cdef gone(self):
         """End the thread without joining it, because its driver is being freed."""

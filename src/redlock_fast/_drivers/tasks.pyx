@@ -40,9 +40,9 @@ from redlock_fast._platform import log
 from redlock_fast.errors import ClosedError
 
 # A timer is set no further ahead; it looks again then.
-cdef int64_t TIMER_MOST_NS = 3_600_000_000_000
+cdef int64_t MAX_TIMER_NS = 3_600_000_000_000
 # While a connection is being made, the maintenance thread reads the sockets this often.
-cdef int64_t LOOK_NS = 20_000_000
+cdef int64_t CONNECT_POLL_NS = 20_000_000
 
 cdef object is_finalizing = sys.is_finalizing     # outlives the module's dictionary
 
@@ -272,7 +272,7 @@ cdef class TaskDriver(Driver):
             return
         if self.timer is not None:
             self.timer.cancel()
-        left = min(max(due_ns - clock_ns(), 0), TIMER_MOST_NS)
+        left = min(max(due_ns - clock_ns(), 0), MAX_TIMER_NS)
         self.timer_ns = due_ns
         # The caller's context could keep a lock alive that the program has dropped.
         self.timer = self.loop.call_later(left / 1e9, self._on_timer, context=Context())
@@ -317,7 +317,7 @@ cdef class TaskDriver(Driver):
         due = session.due_ns()
         if due == FOREVER:
             return -1
-        return max(min(due - clock_ns(), LOOK_NS if connects else FOREVER), 0)
+        return max(min(due - clock_ns(), CONNECT_POLL_NS if connects else FOREVER), 0)
 
     def _maintain(self, Session session):
         cdef AnyRound step

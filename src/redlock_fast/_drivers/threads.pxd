@@ -19,20 +19,20 @@ cdef class ThreadDriver(Driver):
     cdef list driving           # the threads that run a plan
     cdef set waits              # what threads wait for
     cdef bint joining           # close() waits for the maintenance thread: no other may start
-    cdef bint leaving           # close() is over; the last caller disconnects
+    cdef bint last_caller_disconnects           # close() is over; the last caller disconnects
     # of the maintenance thread
     cdef readonly bint deleting     # it handles pending deletes
-    cdef int64_t _pause_ns      # between two looks
+    cdef int64_t _poll_ns      # between two looks
     cdef int64_t _quiet_ns      # since when no deletion is pending
     cdef int64_t _runs
-    cdef object _answers
+    cdef object _replies
 
     cpdef Hold acquire(self, Session session, Request request, object name, bytes key)
     cpdef bint release(self, Session session, Hold hold, bint confirm) except -1
     cpdef drive(self, object plan)
     cpdef wait(self, Wait wait)
-    cdef int64_t _take(self, object step) except -1
+    cdef int64_t _run_step(self, object step) except -1
     cdef inline int64_t _run(self, Round round) except -1
     cdef int _deliver(self) except -1
-    cdef _disown(self, object result)
-    cdef int _leave(self) except -1
+    cdef _abandon_result(self, object result)
+    cdef int _finish_call(self) except -1

@@ -37,10 +37,10 @@ from redlock_fast._platform.interrupts import raise_pending
 from redlock_fast.errors import ClosedError
 
 # While deletions are not answered, the maintenance thread looks so often, at first and at least;
-cdef int64_t LOOK_NS = 20_000_000
-cdef int64_t LOOK_MOST_NS = 100_000_000
+cdef int64_t FIRST_POLL_NS = 20_000_000
+cdef int64_t MAX_POLL_NS = 100_000_000
 # and so long after, or every single release would start a thread.
-cdef int64_t LINGER_NS = 1_000_000_000
+cdef int64_t KEEP_THREAD_NS = 1_000_000_000
 # The end of the interpreter waits no longer for replies to deletions, for all clients together.
 cdef int64_t EXIT_NS = 1_000_000_000
 cdef int64_t _exit_ends_ns = 0
@@ -64,7 +64,7 @@ cdef class ThreadDriver(Driver):
         self.process = process_now()
         self.driving = []
         self.waits = set()
-        self._pause_ns = LOOK_NS
+        self._poll_ns = FIRST_POLL_NS
         engine.topology.resolve = partial(ask, wake=ref(self.io))
 
     def __dealloc__(self):
@@ -122,7 +122,7 @@ cdef class ThreadDriver(Driver):
                     return hold
             except BaseException:
                 session.abandon(hold)
-                self._leave()
+                self._finish_call()
                 raise
         try:
             hold = self.drive(contend(session, request, name, key, hold))
@@ -130,7 +130,7 @@ cdef class ThreadDriver(Driver):
         except BaseException:
             if hold is not None:    # the plan may not have begun
                 session.abandon(hold)
-            self._leave()
+            self._finish_call()
             raise
         finally:
             if session.traces is not None and (hold is None or hold.state is not HELD):
@@ -158,7 +158,7 @@ cdef class ThreadDriver(Driver):
             try:
                 ours = session.released(hold, round, now or clock_ns(), now != 0)
             finally:
-                self._leave()
+                self._finish_call()
         return ours
 
     cpdef drive(self, object plan):
@@ -174,7 +174,7 @@ cdef class ThreadDriver(Driver):
                     step = advance(plan, now, &ended)
                     if ended:
                         break
-                    now = self._take(step)
+                    now = self._run_step(step)
             finally:
                 try:
                     plan.close()
@@ -184,12 +184,12 @@ cdef class ThreadDriver(Driver):
                     self.call_at(self.subscriber.idle_ns)
             self._deliver()
         except BaseException:
-            self._disown(step)
-            self._leave()
+            self._abandon_result(step)
+            self._finish_call()
             raise
         return step
 
-    cdef int64_t _take(self, object step) except -1:
+    cdef int64_t _run_step(self, object step) except -1:
         """Carry out one step of a plan. Returns the time."""
         if type(step) is Round:
             return self._run(<Round> step)
@@ -216,7 +216,7 @@ cdef class ThreadDriver(Driver):
     def _run_any(self, AnyRound step):
         self.maintenance.stepped_ns = clock_ns()
         # `maintain` may run for as long as locks are renewed, so these cannot wait for its end.
-        self._leave()
+        self._finish_call()
         self.subscriber.disconnect_if_idle()
         step.wake = self.any_round.interrupt
         try:
@@ -255,11 +255,11 @@ cdef class ThreadDriver(Driver):
         What a signal handler raises here can still be cleaned up after; between here and the
         caller's assignment it cannot.
         """
-        self._leave()
+        self._finish_call()
         PyErr_CheckSignals()
         return check_process(self.process)
 
-    cdef _disown(self, object result):
+    cdef _abandon_result(self, object result):
         """Delete the locks in a result that the caller will not get."""
         cdef Session session = self.session()
         if session is not None:
@@ -270,14 +270,14 @@ cdef class ThreadDriver(Driver):
         """Other threads in a round or a plan. This one may be in a signal handler."""
         return self.engine.active_rounds + len(self.driving) - self.driving.count(self.caller())
 
-    cdef int _leave(self) except -1:
+    cdef int _finish_call(self) except -1:
         """A call has ended: send what it left to be sent."""
         self.io.flush()
         if self.engine.events or not self.deleting and self.engine.has_deletes():
-            self._follow_up()
-        if self.leaving and not self._callers():
+            self._log_and_start_polling()
+        if self.last_caller_disconnects and not self._callers():
             # The client was closed meanwhile, and close() could not wait for this call.
-            self.leaving = False
+            self.last_caller_disconnects = False
             try:
                 self._drain()
             finally:
@@ -286,11 +286,11 @@ cdef class ThreadDriver(Driver):
 
     # -- the maintenance thread
 
-    def _follow_up(self):
+    def _log_and_start_polling(self):
         """There are events for the log, or deletions that no further call may send."""
         log_events(self.engine)
         if self.engine.has_deletes() and not self.deleting and not self.io.closed:
-            self._pause_ns = LOOK_NS
+            self._poll_ns = FIRST_POLL_NS
             self._quiet_ns = 0
             self.call_at(0)
             self.deleting = self.maintenance.running
@@ -309,7 +309,7 @@ cdef class ThreadDriver(Driver):
                     next(maintain(session), None)
                 else:
                     self.drive(maintain(session))
-            self._look_after()
+            self._poll_background()
         except ClosedError:
             pass
         self.subscriber.disconnect_if_idle()
@@ -317,26 +317,26 @@ cdef class ThreadDriver(Driver):
         if self.deleting or (
             due != FOREVER and self.engine.topology.dialing and not self.io.closed
         ):
-            due = min(due, clock_ns() + self._pause_ns)
+            due = min(due, clock_ns() + self._poll_ns)
         return -1 if due == FOREVER else max(due - clock_ns(), 0)
 
-    def _look_after(self):
+    def _poll_background(self):
         """Turn the reactor while deletions are not answered, or a connection is being made."""
         cdef int64_t now = clock_ns()
         cdef bint deletes = self.engine.has_deletes()
         self._quiet_ns = 0 if deletes else self._quiet_ns or now
         self.deleting = not self.io.closed and (
-            deletes or self.deleting and now - self._quiet_ns < LINGER_NS
+            deletes or self.deleting and now - self._quiet_ns < KEEP_THREAD_NS
         )
         # Callers that are at work look as they go.
         if (deletes or self.engine.topology.dialing) and self.io.reactor.runs == self._runs:
             self.io.idle(0)
         # A master that hangs for long is not worth fifty looks a second.
-        if self.engine.topology.replies != self._answers:
-            self._pause_ns = LOOK_NS
+        if self.engine.topology.replies != self._replies:
+            self._poll_ns = FIRST_POLL_NS
         else:
-            self._pause_ns = min(2 * self._pause_ns, LOOK_MOST_NS)
-        self._answers = self.engine.topology.replies
+            self._poll_ns = min(2 * self._poll_ns, MAX_POLL_NS)
+        self._replies = self.engine.topology.replies
         self._runs = self.io.reactor.runs
 
     # -- the client
@@ -347,7 +347,7 @@ cdef class ThreadDriver(Driver):
         self.io.idle(0)
         for pause_ns in connecting(self.engine):
             self.io.idle(pause_ns)
-        self._leave()
+        self._finish_call()
 
     def close(self, Session session not None):
         """End waiting callers with `ClosedError`, have pending deletions answered, disconnect."""
@@ -368,8 +368,8 @@ cdef class ThreadDriver(Driver):
             self.subscriber.close()
             # A caller that a signal handler closes under has not been able to clean up yet: it
             # does so on its way out.
-            self.leaving = self.engine.active_rounds > 0 or len(self.driving) > 0
-            if not self.leaving:
+            self.last_caller_disconnects = self.engine.active_rounds > 0 or len(self.driving) > 0
+            if not self.last_caller_disconnects:
                 self.io.disconnect()
             if session.due_ns() != FOREVER:
                 self.call_at(0)

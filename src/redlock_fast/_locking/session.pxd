@@ -79,10 +79,10 @@ cdef class Session:
     cpdef add_watcher(self, Hold hold, Wait wait)
     cpdef remove_watcher(self, Hold hold, Wait wait)
     cpdef bint is_unanswered(self, Hold hold) except -1
-    cdef uint32_t _undercutting(self, Hold hold, Expiry expiry) except? 0xFFFFFFFF
+    cdef uint32_t _may_shorten(self, Hold hold, Expiry expiry) except? 0xFFFFFFFF
 
     @cython.locals(doubted=uint32_t, lost_ms=int64_t)
-    cdef int64_t _sure_ns(
+    cdef int64_t _guaranteed_until_ns(
         self, Hold hold, Expiry expiry, Round round, int item, int64_t now
     ) except? -1
 

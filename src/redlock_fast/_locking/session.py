@@ -235,10 +235,10 @@ class Session:
         """As `grant`, but this client's lost extensions of the same token count (rule 7)."""
         expiry = self.expiry_of(hold)
         expiry.stale_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
-        sure_ns = self._sure_ns(hold, expiry, hold.acquire_round, hold.item, now)
-        if now >= sure_ns or not self.grant(hold, now):
+        guaranteed_ns = self._guaranteed_until_ns(hold, expiry, hold.acquire_round, hold.item, now)
+        if now >= guaranteed_ns or not self.grant(hold, now):
             return False
-        hold.deadline_ns = min(hold.deadline_ns, sure_ns)
+        hold.deadline_ns = min(hold.deadline_ns, guaranteed_ns)
         hold.validity_ns = hold.deadline_ns - now
         return True
 
@@ -358,18 +358,20 @@ class Session:
         if expiry.handle is None:
             return 0
         in_doubt = self.engine.topology.in_doubt(hold.key, hold.token, began_ns(hold), FOREVER)
-        witnesses = hold.witnesses(hold.deadline_ns, in_doubt) & ~self._undercutting(hold, expiry)
+        witnesses = hold.witnesses(hold.deadline_ns, in_doubt) & ~self._may_shorten(hold, expiry)
         return min(expiry.handle.until_ns(witnesses), expiry.latest_ns())
 
-    def _undercutting(self, hold: Hold, expiry: Expiry) -> int:
+    def _may_shorten(self, hold: Hold, expiry: Expiry) -> int:
         """The masters that may still run a lost extension of this lock, of shorter terms."""
         if expiry.stale_ms >= expiry.ttl_ms:
             return 0
         return self.engine.topology.in_doubt(hold.key, hold.token, began_ns(hold), expiry.ttl_ms)
 
-    def _sure_ns(self, hold: Hold, expiry: Expiry, round: Round, item: int, now: int) -> int:
+    def _guaranteed_until_ns(
+        self, hold: Hold, expiry: Expiry, round: Round, item: int, now: int
+    ) -> int:
         """How long the keys that this round has extended last, even if those extensions follow."""
-        doubted = self._undercutting(hold, expiry)
+        doubted = self._may_shorten(hold, expiry)
         if not doubted or is_quorum(round.granted(item, now) & ~doubted, round.master_count):
             return FOREVER
         lost_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
@@ -471,7 +473,8 @@ class Session:
         expiry = self.expiry_of(hold)
         expiry.unanswered = False
         until = min(
-            expiry.bound_ns(round.started_at), self._sure_ns(hold, expiry, round, item, now)
+            expiry.bound_ns(round.started_at),
+            self._guaranteed_until_ns(hold, expiry, round, item, now),
         )
         self.engine.counters.count(EXTENDED)
         self.engine.counters.time(MARGIN, hold.deadline_ns - now)

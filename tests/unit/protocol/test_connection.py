@@ -1152,7 +1152,7 @@ def test_noscript_is_no_answer_to_set() -> None:
     assert take(engine, 0) == b""
 
 
-def test_an_answer_by_text_keeps_the_master_from_being_suspect() -> None:
+def test_a_noscript_reply_resets_the_silence_timer() -> None:
     engine = warm(ready_engine())
     round = one_round(RELEASE)
     engine.start(round, T0)
