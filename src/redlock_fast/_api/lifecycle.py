@@ -47,7 +47,7 @@ class ClientLifecycle:
     _lock_type: type[BaseLock]
     _group_type: Any
     _options: Sequence[MasterOptions]
-    _inherited: list[Session]  # of parent processes: a fork may have come within their calls
+    _inherited: list[Session]  # the parents'; kept alive, as a fork may interrupt a call on one
     _late: dict[Session, SimpleNamespace]  # for a closed one: a new `session`, and its `users`
     _timeouts: Timeouts
     _owner: bool | str

@@ -46,7 +46,7 @@ def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: time
             f"{outer}) until this command ends: remove one of the two, or use another name"
         )
         return statuses.TAKEN
-    others = descendants()  # of a shell that has become this process
+    others = descendants()  # inherited if a shell ran `exec redlock-fast`; not ours to stop
     front = os.getpid()
     if settings.get("owner") is True:
         # Name the front, which an operator can stop: the holder ignores signals sent to it.

@@ -40,7 +40,7 @@ _OCSP = (
 )
 
 
-# No slots: newer versions of `dataclass` then require a property's getter to be a function.
+# No `slots=True`: CPython 3.15 then reads the code of each getter, and `attrgetter` has none.
 @dataclass(frozen=True)
 class TlsOptions:
     """How to speak TLS to one master.

@@ -39,12 +39,12 @@ from redlock_fast._locking.renewal.maintenance import maintain
 from redlock_fast._platform import log
 from redlock_fast.errors import ClosedError
 
-# A timer is set no further ahead; it looks again then.
+# The longest delay of the loop's timer. For a later time, it is set again when it fires.
 cdef int64_t MAX_TIMER_NS = 3_600_000_000_000
 # While a connection is being made, the maintenance thread reads the sockets this often.
 cdef int64_t CONNECT_POLL_NS = 20_000_000
 
-cdef object is_finalizing = sys.is_finalizing     # outlives the module's dictionary
+cdef object is_finalizing = sys.is_finalizing     # a C global survives interpreter shutdown
 
 
 def _resolve(future):
@@ -61,8 +61,8 @@ def _wake(future, unsigned long thread):
 
 
 def _call_in_loop(loop, *call):
-    """From any thread. Returns False if the loop is closed."""
-    # Asked first: at exit, uvloop's debug mode fails in the call before it checks this.
+    """Schedule a call in a loop, from any thread. Returns False if the loop is closed."""
+    # Check first: at exit, uvloop's debug mode fails before it notices that the loop is closed.
     if loop is None or loop.is_closed():
         return False
     try:
@@ -80,7 +80,7 @@ cdef class TaskDriver(Driver):
     `RuntimeError` on another loop than the client's, while that is still open.
     """
 
-    deleting = False    # for `MaintenanceThread`: pending deletes are the loop's
+    deleting = False    # for `MaintenanceThread`: here the event loop retries pending deletes
 
     def __init__(self, Engine engine not None):
         self.engine = engine
@@ -124,7 +124,7 @@ cdef class TaskDriver(Driver):
             self.maintenance.wake(due_ns)
             self.wake_maintenance(due_ns)
             if self.engine.encrypted and due_ns + LATE_NS < self.timer_ns and not self.io.closed:
-                self.timer_ns = due_ns      # so that other locks need not ask again
+                self.timer_ns = due_ns      # so that other locks do not wake the loop again
                 _call_in_loop(self.loop, self._on_timer)
 
     def is_stopping(self):
@@ -143,10 +143,10 @@ cdef class TaskDriver(Driver):
         self.io.close_after_fork()
         self.subscriber.close_after_fork()
 
-    # -- what the `AsyncioRunner` tells
+    # -- callbacks of the `AsyncioRunner`
 
     def on_new_loop(self, loop):
-        """End the calls of the previous loop, whose tasks will never go on."""
+        """End the calls of the previous loop, whose tasks will never resume."""
         cdef Session session = self.session()
         self.loop = self.timer = None
         self.timer_ns = FOREVER
@@ -161,7 +161,7 @@ cdef class TaskDriver(Driver):
             self._set_timer(self.subscriber.idle_ns)
 
     def on_events(self):
-        """Log what has become of masters."""
+        """Log the masters' failures and recoveries."""
         log_events(self.engine)
 
     # -- calls
@@ -178,7 +178,7 @@ cdef class TaskDriver(Driver):
                 await future
                 if session.judge_first(hold, future.now_ns):
                     if hold.state is not HELD:
-                        self.io.flush()     # its deletes
+                        self.io.flush()     # send the refused attempt's deletes
                     return hold
             hold = await self.drive(contend(session, request, name, key, hold))
             return hold
@@ -202,7 +202,7 @@ cdef class TaskDriver(Driver):
         return None if round is None else self.io.run(round)
 
     async def await_delete(self, Session session, Hold hold):
-        """Follow a release whose round was interrupted, before `finish_release`."""
+        """Wait for the retried delete of a release whose connection broke."""
         with suppress(ClosedError):
             await self.drive(await_delete(session, hold.release_round, hold.request.kind))
 
@@ -266,7 +266,7 @@ cdef class TaskDriver(Driver):
             self.waits.discard(wait)
 
     cdef _set_timer(self, int64_t due_ns):
-        # All waits share this timer: most are notified long before their time, and timers are dear.
+        # All waits share one timer: most are notified early, and a timer for each is expensive.
         cdef int64_t left
         if due_ns >= self.timer_ns or self.loop is None or self.loop.is_closed():
             return
@@ -312,7 +312,7 @@ cdef class TaskDriver(Driver):
         log.event_loop.set(self.loop)
         if session.due_ns() <= clock_ns():
             self._maintain(session)
-        # Sends the deletes of lost locks, too.
+        # This also sends the deletes of lost locks.
         connects = self.io.catch_up() and self.engine.topology.dialing
         due = session.due_ns()
         if due == FOREVER:
@@ -340,7 +340,7 @@ cdef class TaskDriver(Driver):
                 _call_in_loop(self.loop, self._on_timer)
 
     def at_exit(self):
-        """The interpreter ends. Pending deletes need the loop, so none is waited for."""
+        """Do nothing at exit: pending deletes need the event loop, which has ended."""
 
     # -- the client
 
@@ -352,7 +352,7 @@ cdef class TaskDriver(Driver):
             self.io.enter()
 
     async def close(self, Session session not None):
-        """End waiting tasks with `ClosedError`, have pending deletions answered, disconnect."""
+        """Fail waiting tasks with `ClosedError`, wait for pending deletes, and disconnect."""
         if session.closed:
             return
         self.io.enter()
@@ -363,7 +363,7 @@ cdef class TaskDriver(Driver):
             self.maintenance.join()
             for wait in list(self.waits):
                 wait.notify()
-            await sleep(0)      # they clean up before anything is cut
+            await sleep(0)      # let those tasks queue their deletes first
             self.io.run_now()
             for pause_ns in draining(self.engine, self.plans.__len__):
                 await self.io.idle(pause_ns)
@@ -385,7 +385,7 @@ cdef class TaskDriver(Driver):
                 return not is_finalizing()
             self._disconnect()
         except Exception:
-            if not is_finalizing():     # which may have emptied any module by now
+            if not is_finalizing():     # at shutdown, any module may have been cleared
                 raise
         return False
 

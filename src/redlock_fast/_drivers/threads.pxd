@@ -17,15 +17,15 @@ cdef class ThreadDriver(Driver):
     cdef object session         # a weak reference
     cdef int64_t process
     cdef list driving           # the threads that run a plan
-    cdef set waits              # what threads wait for
+    cdef set waits              # the `Wait` of each waiting thread
     cdef bint joining           # close() waits for the maintenance thread: no other may start
-    cdef bint last_caller_disconnects           # close() is over; the last caller disconnects
+    cdef bint last_caller_disconnects   # close() has returned while calls were running
     # of the maintenance thread
     cdef readonly bint deleting     # it handles pending deletes
-    cdef int64_t _poll_ns      # between two looks
-    cdef int64_t _quiet_ns      # since when no deletion is pending
-    cdef int64_t _runs
-    cdef object _replies
+    cdef int64_t _poll_ns       # the current poll interval
+    cdef int64_t _quiet_ns      # since when no delete is pending
+    cdef int64_t _runs          # the reactor's runs at the last poll
+    cdef object _replies        # the count of replies at the last poll
 
     cpdef Hold acquire(self, Session session, Request request, object name, bytes key)
     cpdef bint release(self, Session session, Hold hold, bint confirm) except -1

@@ -1,7 +1,6 @@
 """Runs plans in the calling thread. All threads of a client share one driver and its connections.
 
-What has no caller, such as renewing locks and sending deletions again, is done by the client's
-maintenance thread.
+The client's maintenance thread does the background work: it renews locks and retries deletes.
 """
 
 from contextlib import suppress
@@ -36,12 +35,12 @@ from redlock_fast._locking.renewal.maintenance import maintain
 from redlock_fast._platform.interrupts import raise_pending
 from redlock_fast.errors import ClosedError
 
-# While deletions are not answered, the maintenance thread looks so often, at first and at least;
+# Initial and maximum interval at which the maintenance thread polls for unconfirmed deletes.
 cdef int64_t FIRST_POLL_NS = 20_000_000
 cdef int64_t MAX_POLL_NS = 100_000_000
-# and so long after, or every single release would start a thread.
+# Keep that thread this long after the last delete, so that later releases reuse it.
 cdef int64_t KEEP_THREAD_NS = 1_000_000_000
-# The end of the interpreter waits no longer for replies to deletions, for all clients together.
+# At interpreter exit, all clients together wait at most this long for replies to their deletes.
 cdef int64_t EXIT_NS = 1_000_000_000
 cdef int64_t _exit_ends_ns = 0
 
@@ -128,7 +127,7 @@ cdef class ThreadDriver(Driver):
             hold = self.drive(contend(session, request, name, key, hold))
             return hold
         except BaseException:
-            if hold is not None:    # the plan may not have begun
+            if hold is not None:    # a plan that has not begun cannot clean up
                 session.abandon(hold)
             self._finish_call()
             raise
@@ -190,7 +189,7 @@ cdef class ThreadDriver(Driver):
         return step
 
     cdef int64_t _run_step(self, object step) except -1:
-        """Carry out one step of a plan. Returns the time."""
+        """Run one step of a plan. Returns the time at which it ended."""
         if type(step) is Round:
             return self._run(<Round> step)
         if step is None:
@@ -215,7 +214,7 @@ cdef class ThreadDriver(Driver):
 
     def _run_any(self, AnyRound step):
         self.maintenance.stepped_ns = clock_ns()
-        # `maintain` may run for as long as locks are renewed, so these cannot wait for its end.
+        # `maintain` may run for as long as locks are renewed, so do this at each of its steps.
         self._finish_call()
         self.subscriber.disconnect_if_idle()
         step.wake = self.any_round.interrupt
@@ -250,10 +249,10 @@ cdef class ThreadDriver(Driver):
                 self.subscriber.resign(wait)
 
     cdef int _deliver(self) except -1:
-        """End a call whose result is about to be returned.
+        """End a call whose result is about to be returned, and run pending signal handlers.
 
-        What a signal handler raises here can still be cleaned up after; between here and the
-        caller's assignment it cannot.
+        If a handler raises here, the call can still delete its locks. Once it has returned, it
+        cannot.
         """
         self._finish_call()
         PyErr_CheckSignals()
@@ -267,11 +266,14 @@ cdef class ThreadDriver(Driver):
             session.abandon_all([each for each in results if type(each) is Hold])
 
     def _callers(self):
-        """Other threads in a round or a plan. This one may be in a signal handler."""
+        """Count the open rounds, and the plans of other threads.
+
+        A signal handler may have interrupted a plan of this thread, so that one cannot end.
+        """
         return self.engine.active_rounds + len(self.driving) - self.driving.count(self.caller())
 
     cdef int _finish_call(self) except -1:
-        """A call has ended: send what it left to be sent."""
+        """After a call, send its queued commands and log the masters' failures and recoveries."""
         self.io.flush()
         if self.engine.events or not self.deleting and self.engine.has_deletes():
             self._log_and_start_polling()
@@ -287,7 +289,7 @@ cdef class ThreadDriver(Driver):
     # -- the maintenance thread
 
     def _log_and_start_polling(self):
-        """There are events for the log, or deletions that no further call may send."""
+        """Log the events, and have pending deletes polled, because no further call may come."""
         log_events(self.engine)
         if self.engine.has_deletes() and not self.deleting and not self.io.closed:
             self._poll_ns = FIRST_POLL_NS
@@ -321,17 +323,17 @@ cdef class ThreadDriver(Driver):
         return -1 if due == FOREVER else max(due - clock_ns(), 0)
 
     def _poll_background(self):
-        """Turn the reactor while deletions are not answered, or a connection is being made."""
+        """Run the reactor while deletes are unconfirmed, or a connection is being made."""
         cdef int64_t now = clock_ns()
         cdef bint deletes = self.engine.has_deletes()
         self._quiet_ns = 0 if deletes else self._quiet_ns or now
         self.deleting = not self.io.closed and (
             deletes or self.deleting and now - self._quiet_ns < KEEP_THREAD_NS
         )
-        # Callers that are at work look as they go.
+        # Skip the poll if a caller has run the reactor meanwhile.
         if (deletes or self.engine.topology.dialing) and self.io.reactor.runs == self._runs:
             self.io.idle(0)
-        # A master that hangs for long is not worth fifty looks a second.
+        # Poll less often while no reply arrives, as from a hung master.
         if self.engine.topology.replies != self._replies:
             self._poll_ns = FIRST_POLL_NS
         else:
@@ -350,7 +352,7 @@ cdef class ThreadDriver(Driver):
         self._finish_call()
 
     def close(self, Session session not None):
-        """End waiting callers with `ClosedError`, have pending deletions answered, disconnect."""
+        """Fail waiting callers with `ClosedError`, wait for pending deletes, and disconnect."""
         if session.closed:
             return
         session.close()
@@ -364,10 +366,10 @@ cdef class ThreadDriver(Driver):
             finally:
                 self.joining = False
             self._drain()
-        finally:        # whatever a signal handler raises
+        finally:        # even if a signal handler raises
             self.subscriber.close()
-            # A caller that a signal handler closes under has not been able to clean up yet: it
-            # does so on its way out.
+            # If a signal handler calls close(), the interrupted call has yet to delete its keys.
+            # It needs the connections for that, and closes them afterwards.
             self.last_caller_disconnects = self.engine.active_rounds > 0 or len(self.driving) > 0
             if not self.last_caller_disconnects:
                 self.io.disconnect()
@@ -375,7 +377,7 @@ cdef class ThreadDriver(Driver):
                 self.call_at(0)
 
     def at_exit(self):
-        """The interpreter ends: have deletions answered. The client stays open for finalizers."""
+        """At exit, wait briefly for pending deletes. The client stays open for finalizers."""
         global _exit_ends_ns
         cdef int64_t left, end, start = clock_ns()
         _exit_ends_ns = _exit_ends_ns or start + EXIT_NS
@@ -389,6 +391,6 @@ cdef class ThreadDriver(Driver):
 
     def _drain(self):
         for pause_ns in draining(self.engine, self._callers):
-            if self._callers():     # one that was just about to wait has not heard of the close
+            if self._callers():     # one that was about to wait has missed the first shutdown
                 self.io.shutdown()
             self.io.drain(pause_ns)

@@ -172,7 +172,7 @@ def find_primary(
     (best, endpoint), *rivals = _rank(reports, named)
     if rivals and rivals[0][0] == best and any(each.epoch is not None for each in reports):
         raise survey.failure("the Sentinels name different primaries, and none has a majority")
-    # No other Sentinel has authorized the failovers of an isolated one.
+    # An isolated Sentinel fails over without the others' votes, so its epoch proves nothing.
     trusted = best.majority or best.connected
     return Primary(best.epoch if trusted else 0, endpoint, not best.majority)
 

@@ -1,7 +1,7 @@
 """The owner of a client's locks in one process: every change of a lock's state is made here.
 
 Plans, facades, drop-ins and the simulator all call these methods. None of them waits. They are
-compiled, so neither another thread nor a signal handler comes in half way. What may let one in
+compiled, so neither another thread nor a signal handler interrupts them. Whatever could allow that
 (Python code, or a new container, which can start a garbage collection) comes before the first check
 or after the last change. tests/project/test_atomic_sections.py checks that.
 """
@@ -69,7 +69,7 @@ from redlock_fast._protocol.rules import (
 from redlock_fast._protocol.wire import with_label
 from redlock_fast.errors import NoQuorum
 
-# A lock is handed over before this share of its ttl is over, so each holder has nearly all of it.
+# A lock is handed over only in the first tenth of its ttl, so each holder gets nearly all of it.
 HAND_OVER_SHARE: Final = 10
 
 
@@ -89,7 +89,7 @@ class Session:
         owners: the table of the module `ownership`.
         highest_fence: the largest fencing token or hint so far.
         restore_ns: when to restore the masters' fence counters; `FOREVER` if none needs it.
-        restore_after_ns: not before this, since it has failed.
+        restore_after_ns: the earliest time for that, after a failure.
         handed, handed_ns: local hand-overs, and their total latency.
         notified, notified_ns: grants that followed a notification, and their total latency.
     """
@@ -184,7 +184,7 @@ class Session:
     def judge_first(self, hold: Hold, now: int) -> bool:
         """`judge` a call's first attempt. Returns whether the call is over; else `contend` follows.
 
-        It is over with a lock that needs no fence, or with a refusal that nothing is to follow.
+        It is over with a lock that needs no fence, or with a refusal that is not retried.
         """
         request = hold.request
         if self.judge(hold, now, 0):
@@ -206,7 +206,7 @@ class Session:
         if not self.grant(hold, now):
             self.abandon(hold)
             return False
-        if not hold.request.kind.shared:  # from `holds`, it could be handed over to a writer
+        if not hold.request.kind.shared:  # a reader's lock must not be handed over to a writer
             self.queues.holds[hold.key] = hold
         self.count_grant(hold, since_ns or began_ns(hold), now)
         return True
@@ -289,7 +289,7 @@ class Session:
             self.engine.clean_up(hold.acquire_round, [hold.item])
 
     def abandon_all(self, holds: Iterable[Hold | None]) -> None:
-        """The same for a batch."""
+        """`abandon` the attempts or locks of a batch."""
         rows: dict[Round, list[int]] = {}
         for hold in holds:
             if hold is not None and self._abandon(hold):
@@ -298,7 +298,7 @@ class Session:
             self.engine.clean_up(round, items)
 
     def _abandon(self, hold: Hold) -> bool:
-        """End it, unless it has ended. Returns whether it has keys to be deleted.
+        """End an attempt or lock, unless it has ended. Returns whether its keys are to be deleted.
 
         Those of an adopted lock stay, so that it can be adopted again.
         """
@@ -311,7 +311,7 @@ class Session:
     # -- holding
 
     def expose(self, hold: Hold) -> bytes:
-        """The token, for the program. That of a lock that was handed over is on no master."""
+        """Return the token to the program. A lock that was handed over gets an unused one."""
         if not hold.token:
             hold.token = self.settings.token()
         elif hold.state is HELD and not hold.request.kind.shared:
@@ -322,7 +322,7 @@ class Session:
     def refresh_deadline(self, hold: Hold) -> int:
         """Bring the deadline of a held lock up to date, without waiting. Returns the time.
 
-        Python may have been late, and the native renewer has kept the lock meanwhile.
+        The native renewer may have extended the lock while no Python code could run.
         """
         now = self.driver.now()
         if now < hold.deadline_ns or hold.expiry is None:
@@ -333,7 +333,7 @@ class Session:
         return now
 
     def is_over(self, hold: Hold, now: int) -> bool:
-        """Has the deadline passed, for good? All that had arrived by `now` must have been read."""
+        """Is the lock finally expired? All replies that arrived by `now` must have been read."""
         if now < hold.deadline_ns:
             return False
         expiry = hold.expiry
@@ -362,7 +362,7 @@ class Session:
         return min(expiry.handle.until_ns(witnesses), expiry.latest_ns())
 
     def _may_shorten(self, hold: Hold, expiry: Expiry) -> int:
-        """The masters that may still run a lost extension of this lock, of shorter terms."""
+        """The masters that may still run a lost extension of this lock with a shorter ttl."""
         if expiry.stale_ms >= expiry.ttl_ms:
             return 0
         return self.engine.topology.in_doubt(hold.key, hold.token, began_ns(hold), expiry.ttl_ms)
@@ -370,7 +370,7 @@ class Session:
     def _guaranteed_until_ns(
         self, hold: Hold, expiry: Expiry, round: Round, item: int, now: int
     ) -> int:
-        """How long the keys that this round has extended last, even if those extensions follow."""
+        """Until when the keys that this round extended last, even if lost extensions run later."""
         doubted = self._may_shorten(hold, expiry)
         if not doubted or is_quorum(round.granted(item, now) & ~doubted, round.master_count):
             return FOREVER
@@ -378,16 +378,17 @@ class Session:
         return round.started_at + self.settings.lasting_ns(max(lost_ms, expiry.stale_ms))
 
     def _apply_renewals(self, hold: Hold, expiry: Expiry) -> None:
-        """Raise the deadline by those replies before they are dropped.
+        """Raise the deadline by the replies to the native renewer, before they are discarded.
 
-        It may have passed since the caller's check. If that loss is final, there is no handle.
+        The deadline may have passed since the caller's check. A lock whose loss is final has no
+        handle, and so is not revived.
         """
         if expiry.handle is not None:
             hold.deadline_ns = max(hold.deadline_ns, self._renewed_until_ns(hold, expiry))
 
     def watch(self, hold: Hold, holder: LockView, renew: bool, max_hold_ns: int) -> None:
-        """Report the loss of a lock by its deadline; and if `renew`, renew it for so long."""
-        reference = PyWeakref_NewRef(holder, None)  # first: a finalizer may let another thread in
+        """Report the loss of a lock by its deadline; if `renew`, renew it for `max_hold_ns`."""
+        reference = PyWeakref_NewRef(holder, None)  # first: allocating may switch threads
         self._read_renewals(hold)
         if hold.state is not HELD:
             return
@@ -398,13 +399,13 @@ class Session:
         expiry.renewed = renew
         if renew:
             limit = expiry.next_limit_ns = now + min(max_hold_ns, FOREVER - now)
-            if expiry.turns:  # an extension of the old terms may not have left yet
+            if expiry.turns:  # an extension with the old limit may still be unsent
                 limit = min(limit, expiry.limit_ns)
             self._set_terms(hold, expiry, expiry.ttl_ms, limit, now)
         self.driver.call_at(self.schedule.add(hold, expiry, now))
 
     def unwatch(self, hold: Hold) -> None:
-        """Let a lock end with its ttl, unreported."""
+        """Stop renewing a lock, and do not report its expiry."""
         expiry = hold.expiry
         if expiry is not None:
             self._read_renewals(hold)
@@ -415,7 +416,7 @@ class Session:
 
     def add_watcher(self, hold: Hold, wait: Wait) -> None:
         """Notify `wait` when the lock ends or its deadline falls, until `remove_watcher`."""
-        watchers = [wait]  # made first: a finalizer may let another thread in
+        watchers = [wait]  # first: allocating may switch threads
         watchers += hold.watchers or ()
         hold.watchers = watchers
 
@@ -433,7 +434,7 @@ class Session:
         return expiry.unanswered or (expiry.handle is not None and expiry.handle.in_flight)
 
     def _read_renewals(self, hold: Hold) -> None:
-        """Read the replies to the native renewer, if any are due. Another thread may come in."""
+        """Read the replies to the native renewer, if any are due. This may switch threads."""
         expiry = hold.expiry
         if expiry is not None and expiry.handle is not None and expiry.handle.in_flight:
             self.driver.catch_up()
@@ -452,24 +453,25 @@ class Session:
         if hold.expiry is None:
             expiry = new_expiry(hold.ttl_ms, self.settings.drift_factor)
             expiry.sent = not hold.acquire_round.creates
-            hold.expiry = hold.expiry or expiry  # a finalizer may have let another thread in
+            hold.expiry = hold.expiry or expiry  # another thread may have made one meanwhile
         return hold.expiry
 
     def begin_extension(self, hold: Hold, ttl_ms: int, manual: bool, now: int) -> int:
-        """Note that an extension is about to leave. Returns the ttl of its command.
+        """Note that an extension is about to be sent. Returns the ttl of its command.
 
         Args:
-            manual: it is the holder's own, and may pass `max_hold`.
+            manual: the holder has called `extend`, which may exceed `max_hold`.
         """
         expiry = self.expiry_of(hold)
         least_ns = now + ns_of(ttl_ms) if manual else 0
-        if manual or len(expiry.turns or ()) < 2:  # a renewal keeps the terms of one that it passes
+        # A renewal that overtakes a manual extension keeps that one's ttl and limit (rule 7).
+        if manual or len(expiry.turns or ()) < 2:
             self._set_terms(hold, expiry, ttl_ms, max(expiry.next_limit_ns, least_ns), now)
         expiry.sent = expiry.unanswered = True
         return expiry.command_ms(now)
 
     def extended(self, hold: Hold, round: Round, item: int, now: int) -> int:
-        """Note that a quorum has confirmed it in time. Returns the masters that lack the key."""
+        """Apply an extension that a quorum confirmed in time. Returns the masters without a key."""
         expiry = self.expiry_of(hold)
         expiry.unanswered = False
         until = min(
@@ -499,7 +501,7 @@ class Session:
         return round
 
     def end_repair(self, hold: Hold, round: Round, unreached: int) -> None:
-        """Note which masters that were `unreached` before have not taken that round either."""
+        """End a repair. Masters in `unreached` stay so unless its round was sent to them."""
         repair = self.expiry_of(hold).key_repair()
         if repair.round is round:
             repair.cancel()
@@ -534,7 +536,7 @@ class Session:
             self._postpone(hold, expiry, now)
 
     def _postpone(self, hold: Hold, expiry: Expiry, now: int) -> None:
-        """The native renewer steps in when half of what is left of the lock is over."""
+        """Schedule the native renewer for when half of the lock's remaining time has passed."""
         if expiry.handle is not None:
             due_ns = now + (hold.deadline_ns - now) // NATIVE_RENEW_SHARE
             expiry.handle.postpone(due_ns, hold.voters())
@@ -588,7 +590,7 @@ class Session:
         return round
 
     def releasing(self, hold: Hold, round: Round, item: int, now: int) -> None:
-        """End a lock that this round is to delete. It is judged by the time of the call."""
+        """End a lock that this round is to delete. It is lost if its deadline is before `now`."""
         hold.release_round = round
         hold.release_item = item
         holder = hold.holder
@@ -657,14 +659,14 @@ class Session:
             self._trace(hold)
 
     def lose(self, hold: Hold, reason: str) -> None:
-        """End a held lock as lost, for good: report it, and delete what is left of it.
+        """End a held lock as lost: report it, and delete its remaining keys.
 
         Without `Settings.local_state` its key stays, since its token may still be in use.
         """
         self.lose_all([hold], reason)
 
     def lose_all(self, holds: Sequence[Hold], reason: str, delete: bool = True) -> None:
-        """The same for several. Those that have ended meanwhile are skipped."""
+        """`lose` several locks. Those that have ended meanwhile are skipped."""
         lost = []
         rows: dict[int, tuple[list[bytes], list[bytes]]] = {}  # by the command that releases
         reached = lasts_ms = 0

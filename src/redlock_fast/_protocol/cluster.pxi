@@ -226,7 +226,9 @@ cdef class Cluster(Master):
     cdef int readiness(self, Round round, int64_t now) except -1:
         """That of a single item's node; a batch waits for each node that has not failed."""
         cdef ClusterNode node
-        if not self.by_endpoint:    # a seed that has failed before this round may be back
+        if not self.by_endpoint:
+            # No node is known. Only a lookup that failed during this round counts, because a seed
+            # may have recovered since an earlier one.
             has_looked = round.awaits_quorum and self.looked_ns >= round.started_at
             return UNAVAILABLE if has_looked and self.health.failures else SOON
         if round.item_count == 1:

@@ -7,21 +7,21 @@ from redlock_fast._protocol.wire cimport Buf
 
 cdef enum:
     MAX_MASTERS = 32
-    FEW = 8                     # masters that need no memory besides the round's own
-    CHUNK = 256                 # commands that leave a batch at once
-    CHUNK_BYTES = 256 * 1024    # or so many bytes, if that is less
+    FEW = 8                     # up to this many masters, a round needs no second allocation
+    CHUNK = 256                 # the most commands of a batch that are queued at once
+    CHUNK_BYTES = 256 * 1024    # and the most bytes
 
 cdef enum Ending:       # why a round has ended
-    BY_VOTES = 0        # or it has not
+    BY_VOTES = 0        # also while it has not ended
     TIMED_OUT           # its time was up, and none of the following applies
     CUT_SHORT           # without a quorum, because its caller's wait was over during a brief stall
     OUTAGE              # without a quorum, after all its patience
     BLOCKED             # another thread has kept the client's lock
-    ABANDONED           # its caller has gone on, and would not learn of further commands
+    ABANDONED           # its caller no longer waits, so no further command may be sent
 
-cdef struct Part:       # what one master has to do with a round
-    int64_t end         # the connection's count of answers when it has answered all
-    int64_t heard_ns    # when the last answer came, 0: never
+cdef struct Part:       # one master's state in a round
+    int64_t end         # the connection's count of replies once it has replied to all
+    int64_t heard_ns    # when the last reply came, 0: never
     int queued          # items whose command was queued
     int in_flight       # commands queued and not answered
     Outcome outcome
@@ -30,15 +30,15 @@ cdef struct Tally:      # the votes: arrays with an entry for each item
     uint8_t* yes
     uint8_t* no
     uint8_t* failed
-    uint8_t* verdict    # in the numbers of `rules`
+    uint8_t* verdict    # `rules.UNDECIDED`, `YES`, `NO` or `NO_QUORUM`
     uint8_t* gone       # of a delete: masters that no longer hold our token
     uint32_t* refused   # bits of the masters that voted no
     uint32_t* dropped   # as `Round.closed`, for one item; NULL until `Round.drop` is called
     int undecided       # items without a verdict
-    uint8_t one[5]      # the arrays of a single item
+    uint8_t one[5]      # storage of the five arrays above, for a single item
     uint32_t one_refused
 
-cdef struct Link:       # of a circular list of rounds, which needs no memory of its own
+cdef struct Link:       # a round's entry in a circular list; listing allocates nothing
     Link* before        # NULL: the round is in no list
     Link* after
     int64_t due_ns
@@ -46,23 +46,23 @@ cdef struct Link:       # of a circular list of rounds, which needs no memory of
 
 cdef class Round:
     cdef readonly int command       # a CommandId
-    cdef Row* row                   # of that command
+    cdef Row* row                   # that command's entry in the table of `commands`
     cdef readonly int master_count
     cdef readonly int item_count    # each has a key and a token
     cdef readonly int64_t ttl_ms    # of SET and PEXPIRE, else -1
     cdef public list ttls           # of each item, where they differ; else None
-    cdef bytes key                  # of a single item, which has no lists
+    cdef bytes key                  # of a single item; a batch uses the two lists
     cdef bytes token
     cdef list many_keys
     cdef list many_tokens
     cdef public int64_t min_fence   # the lowest fencing token to reply; 0: none is wanted
     cdef readonly list counts       # for each item, the numeric replies, by the master's index
     cdef readonly dict texts        # the replies to a textual command, by the master's index
-    cdef int script                 # its number; NO_SCRIPT: it is SET
+    cdef int script                 # the script's number; NO_SCRIPT: the command is SET
     cdef int combined               # the script for many items at once; NO_SCRIPT: there is none
     cdef readonly bint creates      # it may create a key
     cdef public bint split_is_no    # its verdict is NO if a quorum replies, but no quorum says yes
-    cdef readonly bint must_arrive  # pending on each master until it has answered
+    cdef readonly bint must_arrive  # a delete: retried on each master until it replies
     cdef readonly bint awaits_quorum    # it waits for connections, and has sent nothing
     cdef public bint recurs         # it is a renewal, or its call has already lacked a quorum
     # its times; overdue.pxi has the timeline
@@ -78,12 +78,12 @@ cdef class Round:
     # its result
     cdef public bint ended          # every item has its verdict; later votes change nothing
     cdef Ending ending
-    cdef str why                    # ... in words, for the causes of silent masters
+    cdef str why                    # which limit ended it, for error messages
     cdef readonly bint interrupted  # it has lost a connection, and a new round may get one
     cdef readonly bint wanted       # RELEASE: other clients wait for the lock
     cdef public bint withdrawn      # a delete that is not to be sent from now on
     # per master, as bits
-    cdef readonly uint32_t asked    # may hold our key, so is asked at all
+    cdef readonly uint32_t asked    # is asked, because it may have or get our key
     cdef public uint32_t unready_mask   # gets its commands if it becomes ready in time
     cdef public uint32_t closed     # given up on: later votes from there do not count
     cdef uint32_t overdue           # had not replied when its time was up
@@ -96,11 +96,11 @@ cdef class Round:
     cdef Part few_parts[FEW]
     cdef dict troubles              # index -> (outcome word, cause) where outcome is TROUBLE
     cdef Tally tally
-    cdef readonly int64_t process   # the generation that the round was started in
+    cdef readonly int64_t process   # `process_now()` at its start, to detect a fork
     cdef public int64_t lasts_ms    # of a release: the longest ttl of its keys; 0: unknown
     cdef Link link                  # among the open rounds, then among those that have ended
     cdef Link* ends                 # the list of the ended ones; NULL: the round is not waited for
-    cdef void* waiter               # what waits for it; the driver's, borrowed
+    cdef void* waiter               # the runner's record of its caller; borrowed
 
     cdef int _begin(self, int command, int n, int64_t ttl_ms, uint32_t asked) except -1
     cdef int _hold_many(self, list keys, list tokens) except -1
@@ -139,7 +139,7 @@ cdef Round deletes_of(Round round, list items)
 
 
 cdef inline void restart_timer(Round round, int64_t now, int64_t timeout_ns) noexcept:
-    """The time that masters have to reply begins now."""
+    """Restart the masters' time to reply."""
     round.timer_started_at = now
     round.next_check_at = min(now + timeout_ns, round.give_up_at)
 
@@ -147,14 +147,14 @@ cdef inline void restart_timer(Round round, int64_t now, int64_t timeout_ns) noe
 cdef inline void spend_patience(
     Round round, int64_t whole_ns, int64_t spent_ns, int64_t kept_ns
 ) noexcept:
-    """Take the time before its commands could be queued off its patience, down to `kept_ns`."""
+    """Subtract the time before its start from its patience, but leave at least `kept_ns`."""
     cdef int64_t left_ns = round.patience_ns or whole_ns
     if spent_ns and left_ns > kept_ns:
         round.patience_ns = max(left_ns - spent_ns, kept_ns)
 
 
 cdef inline void set_outcome(Round round, int master, Outcome outcome) noexcept:
-    """Note the outcome of a usable reply. In a batch, the trouble of one item stays."""
+    """Note the outcome of a usable reply. In a batch, it does not replace an earlier error."""
     if outcome == WANTED:
         round.wanted = True
         outcome = OURS

@@ -15,7 +15,7 @@ FOREVER = 1 << 62
 # The longest duration that is accepted, in ms (139 years): far from any overflow in int64
 # nanoseconds here and in the masters' own arithmetic.
 MAX_MS = 2**42
-# An open-ended wait without a retry delay still leaves the masters this long between two tries.
+# The shortest pause between two attempts of a wait, even with `retry_delay=0`.
 MIN_PAUSE_NS = 5 * NS_PER_MS
 # Back-off of a master that fails, doubling from the first to the second.
 BACKOFF_FIRST_NS = 10 * NS_PER_MS
@@ -53,7 +53,7 @@ def is_quorum(bits: int, n: int) -> bool:
 
 
 def acquire_verdict(yes: int, no: int, still_open: int, n: int) -> int:
-    """The verdict of a try with `yes` grants, `no` refusals ("taken") and `still_open` masters.
+    """The verdict of an attempt with `yes` grants, `no` refusals and `still_open` masters.
 
     Decided as soon as a quorum granted; or when no grant is possible any more and it is settled
     whether that is contention (a quorum gave a usable answer) or the lack of a quorum.

@@ -351,8 +351,8 @@ class LocalMaster:
                 raise RuntimeError(f"{what}: it is not running and saved nothing before it ended")
             return
         self.resume()
-        # One step, and not SAVE and then SIGKILL, between which a write would be lost.
-        # With `save ""` too, SAVE makes it save. The answer is the connection's end.
+        # SAVE followed by SIGKILL would lose the writes in between. SHUTDOWN SAVE saves even with
+        # `save ""`, and on success closes the connection without a reply.
         try:
             replies = self._ask(("SHUTDOWN", "SAVE"), limit_s=STOP_LIMIT_S)
         except ConnectionError:
