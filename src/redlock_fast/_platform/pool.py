@@ -82,7 +82,7 @@ def in_thread(on_lost: Callable[[Any, str], object]) -> Callable[[Any, str], obj
         try:
             _callbacks.submit(partial(on_lost, lock, reason))
         except RuntimeError as exc:  # no more threads
-            name = ascii(lock.resource)[:80]
+            name = repr(lock.resource)[:80]
             extra = {"redlock_resource": lock.resource}
             log.warning("lock %s was lost, and on_lost is not called: %s", name, exc, extra=extra)
 
