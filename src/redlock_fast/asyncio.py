@@ -7,7 +7,7 @@ lock is decided here: see `_locking`.
     from redlock_fast.asyncio import Redlock
 
     async with Redlock(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"]) as client:
-        async with client.lock("invoice:17", ttl=10_000):
+        async with client.lock("lock:invoice:17", ttl=10_000):
             ...
 """
 

@@ -4,7 +4,7 @@
     from redlock_fast.compat.aioredlock import Aioredlock
 
     manager = Aioredlock([("10.0.0.1", 6379), ("10.0.0.2", 6379), ("10.0.0.3", 6379)])
-    async with await manager.lock("invoice:17", lock_timeout=10):  # seconds
+    async with await manager.lock("lock:invoice:17", lock_timeout=10):  # seconds
         ...
     await manager.destroy()
 

@@ -2,9 +2,9 @@
 
     from redlock_fast.compat.redis_lock import Lock  # was: from redis.lock import Lock
 
-    with Lock(client, "invoice:17", timeout=10):  # seconds
+    with Lock(client, "lock:invoice:17", timeout=10):  # seconds
         ...
-    with client.lock("invoice:17", timeout=10, lock_class=Lock):  # the same
+    with client.lock("lock:invoice:17", timeout=10, lock_class=Lock):  # the same
         ...
 
 Same keys and values on the server, so both may run side by side. Clients are those of redis-py and

@@ -3,9 +3,9 @@
     # was: from redis.asyncio.lock import Lock
     from redlock_fast.compat.redis_lock_asyncio import Lock
 
-    async with Lock(client, "invoice:17", timeout=10):  # seconds
+    async with Lock(client, "lock:invoice:17", timeout=10):  # seconds
         ...
-    async with client.lock("invoice:17", timeout=10, lock_class=Lock):  # the same
+    async with client.lock("lock:invoice:17", timeout=10, lock_class=Lock):  # the same
         ...
 
 Arguments, results, errors and differences are those of `redlock_fast.compat.redis_lock`; the verbs

@@ -4,7 +4,7 @@
     from redlock_fast.compat.redlock import RedLock
 
     servers = [{"host": "10.0.0.1"}, {"host": "10.0.0.2"}, {"host": "10.0.0.3"}]
-    with RedLock("invoice:17", servers, ttl=10_000):  # ms
+    with RedLock("lock:invoice:17", servers, ttl=10_000):  # ms
         ...
 
 Names, milliseconds and results are those of the package's repository, which has more than its last

@@ -3,7 +3,7 @@
     from redlock_fast.compat.redlock_py import Redlock  # was: from redlock import Redlock
 
     dlm = Redlock([{"host": "10.0.0.1"}, {"host": "10.0.0.2"}, {"host": "10.0.0.3"}])
-    lock = dlm.lock("invoice:17", 1000)  # ms; a Lock, or False
+    lock = dlm.lock("lock:invoice:17", 1000)  # ms; a Lock, or False
     if lock:
         dlm.unlock(lock)
 

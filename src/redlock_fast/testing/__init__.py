@@ -21,7 +21,7 @@ application's own client at such servers, and `lose` makes a lock be lost at onc
     with LocalMasters(5) as masters:
         client = Redlock(masters.urls)
         masters.pause(0)
-        lock = client.acquire("invoices", 10_000)  # four of five are a quorum
+        lock = client.acquire("lock:invoices", 10_000)  # four of five are a quorum
 
 For pytest, `pytest_plugins = ["redlock_fast.testing"]` brings two fixtures:
 `local_masters` (five fresh masters) and `make_local_masters` (as many as you like).

@@ -34,9 +34,9 @@ class LocalCluster(Deployment):
     """A Cluster on this machine, with its slots spread evenly over the primaries.
 
         with LocalCluster(3, replicas=1) as servers, Redlock(servers.url) as client:
-            lock = client.acquire("invoices", 30_000)
-            servers.migrate("invoices")
-            servers.failover("invoices")
+            lock = client.acquire("lock:invoices", 30_000)
+            servers.migrate("lock:invoices")
+            servers.failover("lock:invoices")
 
     Args:
         primaries: how many primaries there are.

@@ -22,7 +22,7 @@ class LocalSentinel(Deployment):
     """A primary, its replicas and the Sentinels that monitor them, on this machine.
 
         with LocalSentinel() as servers, Redlock(servers.url) as client:
-            lock = client.acquire("invoices", 30_000)
+            lock = client.acquire("lock:invoices", 30_000)
             servers.failover()
 
     Args:
