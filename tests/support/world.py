@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import heapq
 import re
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count, takewhile
 from typing import Any
@@ -123,6 +124,8 @@ SCRIPTS = {
     "guarded adopt": scripts.GUARDED_ADOPT,
     "holder": scripts.HOLDER,
     "guarded holder": scripts.GUARDED_HOLDER,
+    "fingerprint": scripts.FINGERPRINT,
+    "guarded fingerprint": scripts.GUARDED_FINGERPRINT,
     "release many": scripts.RELEASE_MANY,
     "extend many": scripts.EXTEND_MANY,
     "guarded extend many": scripts.GUARDED_EXTEND_MANY,
@@ -492,6 +495,8 @@ class Master:
             return MISSING
         if name == "holder":
             return self.describe(key, held, now)
+        if name == "fingerprint":
+            return b":%d\r\n" % (zlib.crc32(held[:40]) + 2 if isinstance(held, bytes) else 1)
         if name == "retoken" and held in (token[:40], token[40:]):
             self.labels.pop((key, token[40:]), None)
             self.keys[key] = (token[40:], self.keys[key][1])
@@ -514,7 +519,7 @@ class Master:
         """The reply of the script that tells who holds a key."""
         if isinstance(held, Readers):
             held, mark = max(held, key=held.get), b"readers"
-        elif isinstance(held, bytes) and re.fullmatch(rb"(?s).{8,}[0-9a-zA-Z]{8}", held):
+        elif isinstance(held, bytes) and re.fullmatch(rb".{32}[0-9a-f]{8}", held):
             mark = held[-8:]
         else:
             held, mark = b"", b"other"

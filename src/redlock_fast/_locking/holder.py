@@ -60,20 +60,14 @@ def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder 
     return found
 
 
-def keys_by_token(round: Round) -> dict[bytes, dict[int, tuple[int, bytes]]]:
-    """The replies so far to a HOLDER round: by token and master, the ms left and the label."""
-    by_token: dict[bytes, dict[int, tuple[int, bytes]]] = defaultdict(dict)
-    for master, text in list(round.texts.items()):
-        if reply := _REPLY.fullmatch(text):
-            by_token[reply[2]][master] = int(reply[1]), reply[3]
-    return by_token
-
-
 def _agreed(round: Round) -> Holder | None:
     """What the replies so far say."""
     needed = quorum(round.master_count)
-    by_token = keys_by_token(round)
-    replies = max(by_token.values(), key=len, default={}).values()
+    by_token: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
+    for text in list(round.texts.values()):
+        if reply := _REPLY.fullmatch(text):
+            by_token[reply[2]].append((int(reply[1]), reply[3]))
+    replies = max(by_token.values(), key=len, default=[])
     if len(replies) < needed:
         silent = round.master_count - sum(map(len, by_token.values())) - round.votes()[1]
         return UNKNOWN if len(replies) + silent >= needed else None

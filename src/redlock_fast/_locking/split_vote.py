@@ -6,14 +6,12 @@ granted therefore asks whose keys are in its way, and tries again unless they ar
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
 from redlock_fast._locking.hold import Hold
-from redlock_fast._locking.holder import keys_by_token
 from redlock_fast._locking.plan import Plan, Wait
 from redlock_fast._locking.waiting.waiter import Waiter
-from redlock_fast._protocol.commands import HOLDER
+from redlock_fast._protocol.commands import FINGERPRINT
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, NO, NS_PER_MS, is_quorum
 
@@ -34,7 +32,7 @@ def retry_split(waiter: Waiter, refused: Hold) -> Plan[bool]:
         if not call.left_ns(session.driver.now()):
             break
         call.note_progress()
-        query = yield from waiter.query(HOLDER, [refused.key], b"")
+        query = yield from waiter.query(FINGERPRINT, [refused.key], b"")
         if _is_taken(query, earlier, attempt):
             break
         now = session.driver.now()
@@ -60,20 +58,24 @@ def _is_taken(query: Round, earlier: Round | None, attempt: Round) -> bool:
     Args:
         earlier: the query before `attempt`, if there was one.
     """
-    found = keys_by_token(query)
-    if any(is_quorum(_bits(keys), query.master_count) for keys in found.values()):
+    found = _masters_by_token(query)
+    if any(is_quorum(masters, query.master_count) for masters in found.values()):
         return True
     if earlier is None:
         return False
     usable = attempt.granted(0, FOREVER) | attempt.refused(0)
-    for token, keys in keys_by_token(earlier).items():
+    for token, masters in _masters_by_token(earlier).items():
         if token in found:
-            usable &= ~_bits(keys)
+            usable &= ~masters
     return not is_quorum(usable, query.master_count)
 
 
-def _bits(by_master: Mapping[int, object]) -> int:
-    return sum(1 << master for master in by_master)
+def _masters_by_token(query: Round) -> dict[int, int]:
+    """For each fingerprint, the bits of the masters that have replied with it so far."""
+    found: dict[int, int] = {}
+    for master, fingerprint in query.counts[0].copy().items():
+        found[fingerprint] = found.get(fingerprint, 0) | 1 << master
+    return found
 
 
 def _pause_ns(attempt: Round) -> int:

@@ -2,12 +2,14 @@
 
 import re
 
-from support.helpers import HOUR, are_clean, eventually
+from support.helpers import HOUR, are_clean, eventually, occupy
 
 
 def as_kvrocks(replies):
     replies = replies.replace(b"\r\nrun_id:", b"\r\nother_:")
-    return re.sub(rb"(?m)^\+(\d+)\r$", lambda m: b"$%d\r\n%s\r" % (len(m[1]), m[1]), replies)
+    return re.sub(
+        rb"(?m)^\+([-\d][^\r]*)\r$", lambda m: b"$%d\r\n%s\r" % (len(m[1]), m[1]), replies
+    )
 
 
 def test_releases_and_extensions_that_leave_together_keep_the_connection(api, masters, make_proxy):
@@ -20,3 +22,16 @@ def test_releases_and_extensions_that_leave_together_keep_the_connection(api, ma
         assert api.call(client.release_many, locks) == [True] * 10
     assert proxy.accepted == 1
     eventually(lambda: are_clean(masters))
+
+
+def test_a_refusal_that_may_be_a_split_vote_keeps_the_connections(api, masters, make_proxy):
+    proxies = [make_proxy(master) for master in masters]
+    for proxy in proxies:
+        proxy.down.change = as_kvrocks
+    for proxy in proxies[:2]:
+        proxy.down.delay_ms = 20  # so that the third server's grant comes first
+    occupy([masters[0], masters[1]], "res")
+    client = api.client([proxy.url for proxy in proxies])
+    for _ in range(2):
+        assert api.call(client.acquire, "res", HOUR, wait=0) is None
+    assert [proxy.accepted for proxy in proxies] == [1, 1, 1]

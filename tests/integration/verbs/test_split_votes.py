@@ -17,7 +17,7 @@ BLOCKS = {
     "lock_all": lambda client: client.lock_all(["job", "other"], wait=0),
     "read_lock": lambda client: client.read_lock("job", wait=0),
 }
-QUERY = scripts.HOLDER.sha, scripts.HOLDER.text
+QUERY = scripts.FINGERPRINT.sha, scripts.FINGERPRINT.text
 
 
 def enters(api, context):
@@ -93,7 +93,7 @@ def test_a_holder_without_all_servers_is_found_soon(api, masters, zones, is_one_
 def test_a_refusal_stands_if_the_servers_cannot_tell_the_holder(api, masters, zones):
     occupy([masters[0], masters[1]], "job")
     for proxy in zones:
-        proxy.up.change = lambda data: data.replace(b"local held, id", b"local held; id")
+        proxy.up.change = lambda data: data.replace(b"local held, hash", b"local held; hash")
     assert api.call(api.client(zones).acquire, "job", HOUR, wait=0) is None
 
 

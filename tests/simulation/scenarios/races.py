@@ -55,7 +55,7 @@ class Races(kinds.Kinds):
     """A minority of the servers may be down or hung. Each client has its own distances."""
 
     actions = dict.fromkeys([race], 1)
-    reaches = ("retried split", "script holder")
+    reaches = ("retried split", "script fingerprint")
     length = 10
     pauses_ms = (1000,)
     ttls_ms = (60_000,)
