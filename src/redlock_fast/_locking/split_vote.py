@@ -13,7 +13,7 @@ from redlock_fast._locking.plan import Plan, Wait
 from redlock_fast._locking.waiting.waiter import Waiter
 from redlock_fast._protocol.commands import FINGERPRINT
 from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NO, NS_PER_MS, is_quorum
+from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, is_quorum
 
 MAX_RETRIES: Final = 8
 # Attempts collide unless they are about a round trip apart. So a pause is drawn from this many
@@ -44,9 +44,10 @@ def retry_split(waiter: Waiter, refused: Hold) -> Plan[bool]:
         call.note_progress()
         if (yield from waiter.attempt(refused.key)) and (yield from waiter.confirm_fence()):
             return True
-        if waiter.last is None or waiter.last.verdict(0) != NO:
+        hold = waiter.hold
+        if hold is None or waiter.last is not hold.acquire_round or not hold.may_be_split():
             break
-        attempt, earlier = waiter.last, query
+        attempt, earlier = hold.acquire_round, query
     return False
 
 

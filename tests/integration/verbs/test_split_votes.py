@@ -90,6 +90,24 @@ def test_a_holder_without_all_servers_is_found_soon(api, masters, zones, is_one_
     eventually(lambda: are_clean([masters[2]]))
 
 
+def test_a_retry_that_no_server_grants_is_the_last(api, masters, zones):
+    """A rival was first on every server, so it is that one's turn to go on."""
+    for i in 0, 1:
+        masters[i].command("SET", "job", f"{i}" * 40)
+
+    def take(data):
+        if any(text in data for text in QUERY):
+            masters[2].command("SET", "job", "2" * 40)
+        return data
+
+    zones[0].up.change = take
+    with Monitor(masters[1]) as monitor:
+        client = api.client(zones)
+        assert api.call(client.acquire, "job", HOUR, wait=0) is None
+        api.close(client)
+        assert commands_of(monitor) == (2, 1)
+
+
 def test_a_refusal_stands_if_the_servers_cannot_tell_the_holder(api, masters, zones):
     occupy([masters[0], masters[1]], "job")
     for proxy in zones:
