@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import Any
 from unittest import mock
@@ -379,6 +380,23 @@ def test_a_loop_around_a_single_try_is_paced(make_dlm, masters, monkeypatch, hoo
             with pytest.raises(MultipleRedlockException) if why == "outage" else ExitStack():
                 assert dlm.lock("res", HOUR) is False
     assert watch.ms >= 300
+
+
+def test_a_manager_keeps_its_retry_delay_behind_one_with_a_longer_delay(masters):
+    clients = [redis.from_url(url) for url in masters.urls]
+    occupy(masters, "res")
+    refresh_stats(masters)
+    with ThreadPoolExecutor(1) as pool:
+        slow = Redlock(clients, 2, 30)
+        waiting = pool.submit(slow.lock, "res", 100)
+        eventually(lambda: "set" in calls_of(masters[0]))
+        threading.Timer(0.5, vacate, (masters, "res")).start()  # which notifies no waiter
+        with Stopwatch() as watch:
+            assert Redlock(clients, 1000, 0.01).lock("res", 100)
+        assert watch.ms < 700 + SLACK_MS
+        assert waiting.result()
+    for client in clients:
+        client.close()
 
 
 @pytest.mark.case("C174")

@@ -31,7 +31,9 @@ cdef class WaitQueue:
     cdef readonly Position position
     cdef bint contended
     cdef Round failure, holder_leave
-    cdef int64_t poll_ns, turn_ends_ns, review_ns
+    cdef int64_t poll_ns, max_pause_ns, turn_ends_ns, review_ns
+
+    cpdef poll_within(self, int64_t pause_ns, int64_t now)
 
     @cython.locals(entry=QueueEntry)
     cpdef offer(self, list watches)

@@ -64,6 +64,7 @@ class WaitQueue:
 
     Attributes:
         position: the client's place in the masters' queue.
+        max_pause_ns: the shortest `Request.poll_ns` of its callers, since the first polls for all.
         contended: other clients hold or want a key, so that queue is to be asked.
         failure: the last attempt or query, if it had no quorum.
         holder_leave: removes the entry that the local holder still has in the masters' queue.
@@ -83,9 +84,17 @@ class WaitQueue:
         self.key = key
         self.entries: deque[QueueEntry] = deque()
         self.poll_ns = poll_ns
+        self.max_pause_ns = FOREVER
         notify = partial(_notify_first, self.entries)
         self.watches = [ReleaseWatch(servers, each, notify) for each in keys]
         self.position = Position(servers, self.watches[0].key if shared else key, shared, notify)
+
+    def poll_within(self, pause_ns: int, now: int) -> None:
+        """Poll at least this often, until all callers have left."""
+        if pause_ns < self.max_pause_ns:
+            self.max_pause_ns = pause_ns
+            self.poll_ns = min(self.poll_ns, now + max(pause_ns, MIN_PAUSE_NS))
+            _notify_first(self.entries)
 
     def offer(self, watches: list[ReleaseWatch]) -> None:
         """Have each caller that has no offer try one of these keys, in the callers' order."""
@@ -191,6 +200,8 @@ class WaitQueues:
                 made.close_watches()
         elif not queue.entries:
             queue.reset_watches()  # no caller has watched the key since it was granted
+            queue.max_pause_ns = FOREVER
+        queue.poll_within(entry.request.poll_ns, now)
         entry.queue = queue
         # A caller that waits already is a signal handler, which must not wait for its own thread.
         if self.callers.setdefault(entry.caller, entry) is not entry or first:
@@ -250,7 +261,7 @@ class WaitQueues:
     def _keep_entry(self, queue: WaitQueue, hold: Hold, now: int) -> None:
         """Leave the client's entry at the head until the lock is released, or `REVIEW_NS`."""
         self.holds[queue.key] = hold
-        queue.poll_ns = self._later(now)
+        queue.poll_ns = min(self._later(now), now + max(queue.max_pause_ns, MIN_PAUSE_NS))
         queue.contended = False
         queue.failure = None
         leave = queue.position.detach()
