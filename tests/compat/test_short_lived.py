@@ -103,6 +103,25 @@ def test_dropped_managers_leave_no_thread_for_a_failed_server(servers, fault):
         servers.resume(2)
 
 
+@pytest.mark.parametrize("ending", ["unlocked and kept", "left to expire"])
+def test_a_lock_does_not_keep_its_dropped_manager_connected(servers, ending):
+    servers.kill(2)
+    threads, files = thread_count(), len(descriptors())
+    kept = []
+    for name in "abc":
+        manager = Redlock(servers.urls)
+        lock = manager.lock(name, HOUR)
+        assert lock
+        if ending == "unlocked and kept":
+            manager.unlock(lock)
+            kept.append(lock)
+    del manager, lock
+    gc.collect()
+    with Stopwatch() as watch:
+        eventually(lambda: thread_count() <= threads and len(descriptors()) <= files)
+    assert watch.ms < 3000
+
+
 def test_a_dropped_manager_goes_on_deleting_until_a_quorum_has_replied(servers, far):
     manager = Redlock([far.url])
     lock = manager.lock("own", HOUR)

@@ -262,8 +262,9 @@ class Redlock(DropIn):
         held: Any = getattr(lock, "_hold", None)
         client = None
         if held is not None:
-            lock._hold = None  # which would keep its client connected
-            if not held or lock._servers is not self.servers or self._is_hooked():
+            is_ours = lock._servers is self.servers
+            lock._hold = lock._servers = None  # either would keep its client connected
+            if not held or not is_ours or self._is_hooked():
                 stop_background(held)
                 held = None
         if held is None:
