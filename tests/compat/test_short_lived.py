@@ -77,6 +77,27 @@ def test_a_child_that_ends_without_atexit_unlocks_a_distant_server(servers, urls
 
 
 @pytest.mark.timing
+@pytest.mark.linux("fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_close_on_given_clients_reconnects_for_a_delete(servers, far, urls):
+    far.up.delay_ms = far.down.delay_ms = 2
+    if not (pid := os.fork()):
+        try:
+            with Redlock([redis.from_url(url) for url in urls]) as manager:
+                lock = manager.lock("res", HOUR)
+                server = redis.from_url(servers[2].url)
+                eventually(lambda: server.exists("res"))
+                server.client_kill_filter(_type="normal")
+                time.sleep(0.1)
+                manager.unlock(lock)
+            os._exit(0)
+        finally:
+            os._exit(1)
+    assert os.waitpid(pid, 0)[1] == 0
+    eventually(lambda: are_clean(servers))
+
+
+@pytest.mark.timing
 def test_an_asyncio_manager_that_is_destroyed_at_once_unlocks_a_distant_server(servers, far):
     far.up.delay_ms = far.down.delay_ms = 70
     occupy(servers, "res")

@@ -274,6 +274,7 @@ class Redlock(DropIn):
             held = _bytes(lock.key)
         if self._closed:
             raise ClosedError(_CLOSED)
+        self._has_unlocked = True
         servers = retrying(self.servers, self.master_timeout)
         may_recur = getattr(self.get_unique_id, "__func__", None) is not _GET_UNIQUE_ID
         if client is None and not may_recur:
@@ -322,9 +323,11 @@ class Redlock(DropIn):
         Held locks are not released. Not in the original.
         """
         self._closed = True
-        is_private = any(server in self.servers for server in self._made)
-        if is_private and isinstance(client := self._route(), Fast):
-            client.close()
+        if isinstance(client := self._route(), Fast):
+            if any(server in self.servers for server in self._made):
+                client.close()
+            elif self._has_unlocked and native.unsent_deletes(client):
+                native.settle(client)  # others share it, but the process may end without `atexit`
         for server in self._made:
             server.close()
 
@@ -338,7 +341,7 @@ class Redlock(DropIn):
         raise TypeError("a Redlock cannot be pickled or copied; make one in each process")
 
     _set_directly = object()  # the last key that the direct path has set
-    _closed = False
+    _closed = _has_unlocked = False
 
     def _call_settings(self) -> Settings:
         longest_ns = int(self._retry_delay * _LONGEST_PAUSE * 1e9)
