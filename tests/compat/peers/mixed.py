@@ -67,7 +67,8 @@ def _process(
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Lock in another process until the block ends: 0 with the original, 1 with the drop-in."""
     command = [sys.executable, __file__, json.dumps([pair, path, me, masters.urls])]
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
+    paths = filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")])
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment) as process:
         try:
