@@ -144,6 +144,7 @@ def test_a_lock_does_not_keep_its_dropped_manager_connected(servers, ending):
 
 
 def test_a_dropped_manager_goes_on_deleting_until_a_quorum_has_replied(servers, far):
+    threads = thread_count()
     manager = Redlock([far.url])
     lock = manager.lock("own", HOUR)
     far.refusing = True
@@ -154,6 +155,7 @@ def test_a_dropped_manager_goes_on_deleting_until_a_quorum_has_replied(servers, 
     gc.collect()
     far.heal()
     eventually(lambda: not servers[2].command("EXISTS", "own"))
+    eventually(lambda: thread_count() <= threads)  # the reply has passed the proxy
 
 
 def test_a_manager_that_stays_deletes_on_a_server_that_returns(servers, far, urls):
