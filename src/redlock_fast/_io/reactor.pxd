@@ -48,6 +48,7 @@ cdef class SocketSet:
     cdef bint timed                 # an event loop waits, and runs the reactor on any input
     cdef int64_t replies[MAX_MASTERS]   # at least each master's replies, as its connection counts
     cdef int64_t due_ns             # when the reactor must run even without input
+    cdef bint due_taken             # a leader has left for that run, so the next one need not
     cdef bint run_requested         # the reactor must run now
     cdef bint pending               # some socket has bytes to send
     cdef bint unblocked             # a blocked socket has become writable

@@ -184,9 +184,10 @@ cdef class SocketSet:
                     self._report(s, END_OF_FILE)
                 out.n = 0
                 self.pending = found = True
-        if due_ns < self.due_ns and self.pollers:
+        if (due_ns < self.due_ns or self.due_taken) and self.pollers:
             net.poller_wake(&self.poller)
         self.due_ns = due_ns
+        self.due_taken = False
         self.enqueues += 1
         mutex_unlock(&self.mutex)
         return found

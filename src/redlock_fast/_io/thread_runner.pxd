@@ -31,7 +31,6 @@ cdef class Waiters:
     cdef bint has_leader
     cdef Waiter* polling        # the leader, while it waits for the poller
     cdef Waiter* decrypter      # the waiter that has left to decrypt for all; only compared
-    cdef int64_t taken_due_ns   # the last `due_ns` for which a leader has left to run the reactor
     cdef Waiter* first          # the followers
     cdef Waiter* last
 

@@ -130,16 +130,15 @@ cdef class Waiters:
     cdef inline bint _lead(self, Waiter* w, int64_t until) noexcept nogil:
         """Poll once, and wake the ready followers. False: a timeout or a signal ends the wait."""
         cdef Waiter* woken
-        cdef int64_t left, due = self.sockets.due_ns
+        cdef int64_t left, due = NEVER if self.sockets.due_taken else self.sockets.due_ns
         cdef int events
-        due = NEVER if due == self.taken_due_ns else due
         left = max(min(until, due) - clock_ns(), 0)
         self.polling = w
         events = self.sockets.wait_and_read((left + 999_999) // 1_000_000)
         self.polling = NULL
         if events <= 0:
             if events == 0 and clock_ns() >= due:
-                self.taken_due_ns = due
+                self.sockets.due_taken = due == self.sockets.due_ns
             return False
         if self.engine.encrypted:
             self._is_ready(w)       # the leader is the first choice to decrypt: it is awake

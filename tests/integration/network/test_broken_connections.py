@@ -290,3 +290,18 @@ def test_no_script_but_ours_is_ever_cached(
 def _scripts_of(master: LocalMaster) -> int:
     info = master.command("INFO", "memory").decode()
     return int(re.search(r"number_of_cached_scripts:(\d+)", info)[1])  # type: ignore[index]
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("count", [1, 3])
+def test_each_closed_idle_connection_is_opened_again_at_once(api, masters, count):
+    client = api.client(list(masters)[:count])
+    waited_ms = 0
+    for _ in range(20):
+        masters[0].command("CLIENT", "KILL", "TYPE", "normal")
+        time.sleep(0.02)
+        with Stopwatch() as watch:
+            lock = api.call(client.acquire, "res", HOUR)
+        waited_ms += watch.ms
+        assert api.call(lock.release)
+    assert waited_ms < SLACK_MS
