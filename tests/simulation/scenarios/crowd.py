@@ -143,6 +143,10 @@ class HotLock(Crowd):
     def latency(self):
         return (self.slowest_ns + super().latency()) // 2
 
+    def latency_of(self, link):
+        """The same for all: a near client can pass often while a far one subscribes."""
+        return self.latency()
+
 
 class FailingHotLock(HotLock, FailingCrowd):
     """Early attempts meet the faults of `FailingCrowd`."""
