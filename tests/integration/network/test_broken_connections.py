@@ -167,7 +167,7 @@ def test_a_thousand_refusals(
         while any(sum(state_of(c, 2)["errors"].values()) < 20 for c in clients):
             for i, client in enumerate(clients):
                 pair(client, f"res:{i}", wait=5000)
-            # Each has one to wait with, two masters, and one attempt's ends, if any.
+            # Each has a poller and its wake-up descriptor, two masters, and perhaps an attempt.
             assert len(descriptors()) <= before + 50 * 5
             assert time.monotonic() < end
             time.sleep(0.005)
@@ -184,7 +184,7 @@ def test_a_thousand_refusals(
         def settled() -> bool:
             for client in clients:
                 pair(client, wait=5000)
-            return len(descriptors()) == before + 50 * 3
+            return len(descriptors()) == before + 50 * 4
 
         eventually(settled, 20)
         third.greeting = SILENCE
