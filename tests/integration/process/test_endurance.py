@@ -30,6 +30,8 @@ from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 pytestmark = pytest.mark.linux("/proc and malloc statistics")
 
 BOTH_FACADES = pytest.mark.parametrize("facade", ["threads", "asyncio"], indirect=True)
+# Enough lost commands to fill the bounded tables of doubts of three masters, 8,192 each.
+DOUBTS = 27_000
 MB = 1 << 20
 PAGE = os.sysconf("SC_PAGE_SIZE")
 LIBC = ctypes.CDLL(None)
@@ -244,7 +246,7 @@ def test_50_000_reconnections(
             client.connect()
             eventually(lambda: _all_ready(client))
 
-        reconnect(1000)
+        reconnect(2 * DOUBTS)  # at least every other one loses a command
         with _flat("50,000 reconnections"):
             reconnect(50_000)
     eventually(lambda: {clients_of(master) for master in masters} == {1})
@@ -333,8 +335,7 @@ def _errors(client: Redlock, count: int) -> None:
         locks = [lock for lock in client.acquire_many(names, HOUR, wait=5000) if lock]
         assert len(locks) == 100
         for lock in locks:
-            with pytest.raises(NoQuorum, match="OOM"):
-                lock.release()
+            assert lock.release()  # an unconfirmed release is no loss
 
 
 def _half_replies(client: Redlock, count: int) -> None:
@@ -395,7 +396,7 @@ def test_failures_leave_no_object(
                 gc.collect()
             return sys.getallocatedblocks(), len(gc.get_objects())
 
-        times(count // 20)
+        times(DOUBTS if what == "halves" else count // 20)
         gc.collect()
         if not collector:
             gc.disable()
