@@ -148,6 +148,7 @@ def test_a_quiet_client_waits_for_a_new_view_so_that_its_lock_reaches_the_set(
     for proxy in proxies:
         proxy.down.delay_ms = 80
     time.sleep(3.2)  # a view lasts 3 s
+    assert client.acquire("hurried", 60_000, wait=50).release()  # it must not end the others' wait
     before = calls_of(servers.primary)["set"]
     assert client.acquire("res", 60_000).release()  # at once, so that no repair can set the key
     eventually(lambda: calls_of(servers.primary)["set"] > before)
