@@ -382,6 +382,25 @@ def test_a_loop_around_a_single_try_is_paced(make_dlm, masters, monkeypatch, hoo
     assert watch.ms >= 300
 
 
+def test_a_manager_that_has_given_up_no_longer_sets_the_pace(masters):
+    clients = [redis.from_url(url) for url in masters.urls]
+    occupy(masters, "res")
+    refresh_stats(masters)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(Redlock(clients, 20, 0.5).lock, "res", 100)
+        eventually(lambda: "set" in calls_of(masters[0]))
+        assert Redlock(clients, 3, 0.01).lock("res", 100) is False
+        before = calls_of(masters[0])["set"]
+        with Stopwatch() as watch:
+            time.sleep(0.5)
+            attempts = calls_of(masters[0])["set"] - before
+        vacate(masters, "res")
+        assert waiting.result()
+    assert attempts < 10 + watch.ms / 250
+    for client in clients:
+        client.close()
+
+
 def test_a_manager_keeps_its_retry_delay_behind_one_with_a_longer_delay(masters):
     clients = [redis.from_url(url) for url in masters.urls]
     occupy(masters, "res")

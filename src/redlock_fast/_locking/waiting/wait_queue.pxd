@@ -36,6 +36,9 @@ cdef class WaitQueue:
     cpdef poll_within(self, int64_t pause_ns, int64_t now)
 
     @cython.locals(entry=QueueEntry)
+    cpdef update_max_pause(self)
+
+    @cython.locals(entry=QueueEntry)
     cpdef offer(self, list watches)
 
 

@@ -90,11 +90,17 @@ class WaitQueue:
         self.position = Position(servers, self.watches[0].key if shared else key, shared, notify)
 
     def poll_within(self, pause_ns: int, now: int) -> None:
-        """Poll at least this often, until all callers have left."""
+        """Poll at least this often, for a caller that joins."""
         if pause_ns < self.max_pause_ns:
             self.max_pause_ns = pause_ns
             self.poll_ns = min(self.poll_ns, now + max(pause_ns, MIN_PAUSE_NS))
             _notify_first(self.entries)
+
+    def update_max_pause(self) -> None:
+        """Forget the pauses of callers that have left."""
+        if self.max_pause_ns != FOREVER:
+            pauses = [entry.request.poll_ns for entry in list(self.entries)]
+            self.max_pause_ns = min(pauses, default=FOREVER)
 
     def offer(self, watches: list[ReleaseWatch]) -> None:
         """Have each caller that has no offer try one of these keys, in the callers' order."""
@@ -200,7 +206,6 @@ class WaitQueues:
                 made.close_watches()
         elif not queue.entries:
             queue.reset_watches()  # no caller has watched the key since it was granted
-            queue.max_pause_ns = FOREVER
         queue.poll_within(entry.request.poll_ns, now)
         entry.queue = queue
         # A caller that waits already is a signal handler, which must not wait for its own thread.
