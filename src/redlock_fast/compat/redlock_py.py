@@ -274,7 +274,7 @@ class Redlock(DropIn):
             held = _bytes(lock.key)
         if self._closed:
             raise ClosedError(_CLOSED)
-        self._has_unlocked = True
+        self._unlocked_on |= native.reached(held) if client is None else -1
         servers = retrying(self.servers, self.master_timeout)
         may_recur = getattr(self.get_unique_id, "__func__", None) is not _GET_UNIQUE_ID
         if client is None and not may_recur:
@@ -326,7 +326,7 @@ class Redlock(DropIn):
         if isinstance(client := self._route(), Fast):
             if any(server in self.servers for server in self._made):
                 client.close()
-            elif self._has_unlocked and native.unsent_deletes(client):
+            elif self._unlocked_on and native.unsent_deletes(client, self._unlocked_on):
                 native.settle(client)  # others share it, but the process may end without `atexit`
         for server in self._made:
             server.close()
@@ -341,7 +341,8 @@ class Redlock(DropIn):
         raise TypeError("a Redlock cannot be pickled or copied; make one in each process")
 
     _set_directly = object()  # the last key that the direct path has set
-    _closed = _has_unlocked = False
+    _closed = False
+    _unlocked_on = 0  # the bits of the masters that its releases were for
 
     def _call_settings(self) -> Settings:
         longest_ns = int(self._retry_delay * _LONGEST_PAUSE * 1e9)
