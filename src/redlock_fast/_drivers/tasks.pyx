@@ -373,7 +373,10 @@ cdef class TaskDriver(Driver):
             self.call_at(session.due_ns())      # losses are still reported
 
     def abandon(self, Session session not None):
-        """Close from any thread, without waiting. Returns whether `close` was still possible."""
+        """Close from any thread, without waiting.
+
+        Returns whether the client was open on a live loop, outside interpreter shutdown.
+        """
         process_now()
         self.maintenance.gone()
         if session.closed or self.loop is None:

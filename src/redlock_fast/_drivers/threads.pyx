@@ -40,7 +40,7 @@ cdef int64_t FIRST_POLL_NS = 20_000_000
 cdef int64_t MAX_POLL_NS = 100_000_000
 # Keep that thread this long after the last delete, so that later releases reuse it.
 cdef int64_t KEEP_THREAD_NS = 1_000_000_000
-# At interpreter exit, all clients together wait at most this long for replies to their deletes.
+# At exit, clients share this time for replies to their deletes; each gets at least `slow_ns`.
 cdef int64_t EXIT_NS = 1_000_000_000
 cdef int64_t _exit_ends_ns = 0
 

@@ -1,9 +1,9 @@
 """The owner of a client's locks in one process: every change of a lock's state is made here.
 
-Plans, facades, drop-ins and the simulator all call these methods. None of them waits. They are
-compiled, so neither another thread nor a signal handler interrupts them. Whatever could allow that
-(Python code, or a new container, which can start a garbage collection) comes before the first check
-or after the last change. tests/project/test_atomic_sections.py checks that.
+Plans, facades, drop-ins and the simulator all call these methods. None waits for a master. They are
+compiled, so neither another thread nor a signal handler interrupts the atomic sections that
+docs/design.md lists. Whatever could allow that (Python code, or a new container, which can start a
+garbage collection) comes before their first check or after their last change.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class Session:
         wall_us: the time of day in microseconds, for labels, and as a hint for fencing tokens.
 
     Attributes:
-        closed: locks are not renewed any more, only watched.
+        closed: locks are no longer renewed, but their losses are still reported.
         owner: the end of this client's labels, see `label.owner_field`; None: it writes none.
         traces: set if there is a tracer.
         warned: when each repeated warning was last logged.
@@ -320,7 +320,7 @@ class Session:
         return token_of(hold.token)
 
     def refresh_deadline(self, hold: Hold) -> int:
-        """Bring the deadline of a held lock up to date, without waiting. Returns the time.
+        """Bring the deadline of a held lock up to date, with no new command. Returns the time.
 
         The native renewer may have extended the lock while no Python code could run.
         """
@@ -501,7 +501,7 @@ class Session:
         return round
 
     def end_repair(self, hold: Hold, round: Round, unreached: int) -> None:
-        """End a repair. Masters in `unreached` stay so unless its round was sent to them."""
+        """End a repair. Remove from `hold.reached` the `unreached` masters that did not get it."""
         repair = self.expiry_of(hold).key_repair()
         if repair.round is round:
             repair.cancel()

@@ -7,23 +7,27 @@ The timeline of a `Round` follows. Fields that end in `_at` are instants, in the
 
     requested_at        It began to wait: in a runner's queue, for the client's lock, or for
       |                 connections. Set by `Round.note_request` or `Engine.start`. 0: no wait.
+      |                 `adopt` backdates it afterwards, to cover its call's earlier commands.
     started_at          Its commands are about to be queued; a lock's validity counts from here.
       |                 Set by `Engine._begin`, and provisionally by `Engine.start` while the round
-      |                 waits for connections. 0: not started.
+      |                 waits for connections. `Engine.refuse` and `Engine._delete` set it for the
+      |                 rounds that they handle. 0: not started.
     timer_started_at    The masters' time to reply began. `restart_timer` sets it at the start, when
       |                 the commands leave late, and at each reply to a batch. `_excuse_pause` moves
       |                 it by a pause of this process. 0: not started.
     next_check_at       The engine next decides whether the round ends or waits on. Set along with
-      |                 the timer, to `Timeouts.slow_ns` later or to the limit for connecting; then
-      |                 advanced in steps by `Engine._expire_all`. 0: not started.
-    give_up_at          Its result is useless from here on, so `next_check_at` is never later.
-      |                 Set by `Round.give_up_by`. NEVER: only the durations below limit it.
+      |                 the timer, usually to `Timeouts.slow_ns` later, and moved with it.
+      |                 `Engine._expire_all` advances it in steps. 0: not started.
     lock_expires_at     The first lock that it extends expires. This only shortens the wait for a
       |                 minority. Set by `Round.note_lock_deadline`. NEVER: it extends no lock.
+    give_up_at          Its result is useless from here on, so `next_check_at` is never later.
+      |                 Set by `Round.give_up_by`. NEVER: there is no such time.
     drop_delete_at      Its keys must have expired, so a pending delete is no longer retried.
                         Set by `Engine._begin` and `Engine._delete`. 0: not started.
 
-Two durations limit its wait for a quorum. `_give_up_ns` takes the one that ends first.
+Two durations limit its wait for a quorum. `_give_up_ns` takes the one that ends first, or a third
+of the ttl that the round sets. Handshake steps extend the patience, and only `give_up_at` leaves
+less than `Timeouts.slow_ns`. Uniform timeouts ignore a positive `wait_ns`, and that of a delete.
 
     wait_ns             What is left of its caller's `wait`, from `requested_at` or else from
                         `started_at`. Set by `Round.apply_wait`. NEVER: no limit. 0, as a delete

@@ -50,7 +50,7 @@ cdef class Round:
     cdef readonly int master_count
     cdef readonly int item_count    # each has a key and a token
     cdef readonly int64_t ttl_ms    # of SET and PEXPIRE, else -1
-    cdef public list ttls           # of each item, where they differ; else None
+    cdef public list ttls           # each item's ttl, or its fence for RAISE; else None
     cdef bytes key                  # of a single item; a batch uses the two lists
     cdef bytes token
     cdef list many_keys
@@ -64,7 +64,7 @@ cdef class Round:
     cdef public bint split_is_no    # its verdict is NO if a quorum replies, but no quorum says yes
     cdef readonly bint must_arrive  # a delete: retried on each master until it replies
     cdef readonly bint awaits_quorum    # it waits for connections, and has sent nothing
-    cdef public bint recurs         # it is a renewal, or its call has already lacked a quorum
+    cdef public bint recurs         # a renewal, repair or retry in an outage: it redials less often
     # its times; overdue.pxi has the timeline
     cdef readonly int64_t requested_at
     cdef readonly int64_t started_at

@@ -1,6 +1,6 @@
 """The arithmetic of the lock: quorum, drift, verdicts, pauses.
 
-Pure functions of numbers: no clock, no randomness, no I/O, no state; the caller passes all three.
+Pure functions of numbers: callers pass in times and random numbers.
 Times are whole nanoseconds unless a name says `_ms`. Compiled through `rules.pxd`, and importable
 as it stands; tests run both.
 
@@ -29,8 +29,8 @@ NO_QUORUM = 3
 # The same as C integers, which other modules cannot import.
 _UNDECIDED, _YES, _NO, _NO_QUORUM = UNDECIDED, YES, NO, NO_QUORUM
 
-# Shares of a ttl, as divisors. A lock is renewed after the first; the native renewer steps in after
-# the second; and a caller's round waits for the third at most. They affect no lock's safety, but:
+# Divisors. A lock is renewed after the first share of its remaining time, or by the native renewer
+# after the second. A caller's round waits at most the third share of the ttl. None affects safety:
 #   1 / RENEW < 1 / NATIVE_RENEW < 1, or the native renewer runs for every lock, or too late;
 #   1 / RENEW + 1 / ROUND < 1, so that a holder whose `extend` fails at that pace has time to stop.
 RENEW_SHARE = 3
