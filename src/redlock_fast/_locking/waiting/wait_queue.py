@@ -97,10 +97,9 @@ class WaitQueue:
             _notify_first(self.entries)
 
     def update_max_pause(self) -> None:
-        """Forget the pauses of callers that have left."""
-        if self.max_pause_ns != FOREVER:
-            pauses = [entry.request.poll_ns for entry in list(self.entries)]
-            self.max_pause_ns = min(pauses, default=FOREVER)
+        """Forget the pauses of callers that have left. This reads the whole queue."""
+        pauses = [entry.request.poll_ns for entry in list(self.entries)]
+        self.max_pause_ns = min(pauses, default=FOREVER)
 
     def offer(self, watches: list[ReleaseWatch]) -> None:
         """Have each caller that has no offer try one of these keys, in the callers' order."""

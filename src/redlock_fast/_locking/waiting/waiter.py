@@ -487,7 +487,8 @@ class Waiter(QueueEntry):
             is_standby = self.request.wait_ns == FOREVER and servers.can_notify()
             if is_standby or session.queues.local_hold(round.key_of(0), now) is not None:
                 pause_ns = max(pause_ns, min((now - self.since_ns) // POLL_SHARE, POLL_NS))
-            queue.update_max_pause()
+            if queue.max_pause_ns < self.request.poll_ns:  # another caller's, which may have left
+                queue.update_max_pause()
             pause_ns = min(pause_ns, queue.max_pause_ns)
             if position.entry and position.state is FAILED:
                 pause_ns = max(pause_ns, position.pause_ns)
