@@ -168,7 +168,10 @@ class _Redlock(BaseClient):
         key = resource_key(resource, self._prefix)
         request = self._request(ttl, wait, renew, max_hold=None, fence=fence, fair=fair)
         session = self._current()
-        lock: Lock | None = self._lock_of(self._driver.acquire(session, request, resource, key))
+        driver = self._driver
+        hold = driver.acquire(session, request, resource, key)
+        lock: Lock | None = self._lock_of(hold)
+        driver.check_signals(hold)
         return lock
 
     def extend(self, lock: Lock, ttl: Milliseconds | None = None) -> bool:

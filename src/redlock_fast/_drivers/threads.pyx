@@ -135,6 +135,19 @@ cdef class ThreadDriver(Driver):
             if session.traces is not None and (hold is None or hold.state is not HELD):
                 session.flush_traces()
 
+    cpdef int check_signals(self, Hold hold) except -1:
+        """Run the handlers of signals that came after `acquire`. If one raises, delete the lock.
+
+        Python would run them before the caller has stored the lock, so nothing could release it.
+        """
+        try:
+            PyErr_CheckSignals()
+            return check_process(self.process)
+        except BaseException:
+            self._abandon_result(hold)
+            self._finish_call()
+            raise
+
     cpdef bint release(self, Session session, Hold hold, bint confirm) except -1:
         """Release a held lock. Returns whether it was ours until now."""
         cdef Round round

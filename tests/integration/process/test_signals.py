@@ -190,6 +190,7 @@ def _wait(client: Redlock, name: str) -> None:
 
 VERBS = {
     "pair": pair,
+    "renewed": partial(pair, renew=True),
     "with": _with,
     "batch": _with_batch,
     "extend": _with_extends,
@@ -204,13 +205,15 @@ def _storm(
 
     Those are some of the exceptions that hit outside of the client, in the documented instant.
     """
-    seconds = _seconds_of(lambda name: verb(client, name))
+    span_s = 1.1 * _seconds_of(lambda name: verb(client, name))
     draw = random.Random(times)
     rung = gaps = 0
     allowed: set[str] = set()
     while rung < times:
         name = f"res:{rung}"
-        alarm.after(draw.uniform(0, 1.1 * seconds), partial(verb, client, name))
+        alarm.after(draw.uniform(0, span_s), partial(verb, client, name))
+        # Follow the machine's load, so that one call in six ends before its alarm.
+        span_s *= 0.95 if alarm.rung is None else 1.01
         if alarm.rung is not None:
             rung += 1
             if not _came_from_the_client(alarm.rung):
