@@ -228,11 +228,13 @@ def test_ten_thousand_tasks(run: Run, masters: LocalMasters, distinct: bool) -> 
             await soon(lambda: not client._session.engine.topology.unsettled, 20)
             await asyncio.sleep(0.1)
             gc.collect()
-            size, _ = tracemalloc.get_traced_memory()
+            snapshot = tracemalloc.take_snapshot()
             tracemalloc.stop()
             assert got[True] == 10_000 if distinct else got[True] > 0
-            # Two MB are the table of all tasks, which asyncio keeps; a round of each would be ten.
-            assert size < 4_000_000
+            # asyncio's table of all tasks has a size that depends on the earlier tests.
+            ours = snapshot.filter_traces([tracemalloc.Filter(False, "*/_weakrefset.py")])
+            size = sum(trace.size for trace in ours.traces)
+            assert size < 2_000_000, ours.statistics("lineno")[:5]  # a round of each would be 10 MB
             assert client._driver.io.running_rounds == 0
 
     run(main())

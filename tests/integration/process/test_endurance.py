@@ -315,7 +315,7 @@ def answer(command, talk):
     if what == "errors" and command[0] == b"EVALSHA":
         return b"-NOSCRIPT No matching script.\\r\\n"
     if what == "errors" and command[0] == b"EVAL":
-        return b"-OOM out of luck\\r\\n"
+        return b"-ERR out of luck\\r\\n"
     if what == "halves" and command[0] == b"SET":
         return [b"+O", CLOSE]
     if what == "refusals" and command[0] == b"SET":
@@ -329,13 +329,18 @@ sys.stdin.read()
 
 
 def _errors(client: Redlock, count: int) -> None:
-    """A release is answered -NOSCRIPT and -ERR by each of three masters."""
+    """A release is answered -NOSCRIPT and -ERR by each of three masters.
+
+    After a transient error such as -OOM, the client would keep the delete until the key expires.
+    """
+    before = _errors_of(client, "ERR")
     for turn in range(0, count, 600):
         names = [f"res:{turn}:{i}" for i in range(100)]
         locks = [lock for lock in client.acquire_many(names, HOUR, wait=5000) if lock]
         assert len(locks) == 100
         for lock in locks:
             assert lock.release()  # an unconfirmed release is no loss
+    eventually(lambda: _errors_of(client, "ERR") - before >= count // 2)
 
 
 def _half_replies(client: Redlock, count: int) -> None:
@@ -396,11 +401,12 @@ def test_failures_leave_no_object(
                 gc.collect()
             return sys.getallocatedblocks(), len(gc.get_objects())
 
-        times(DOUBTS if what == "halves" else count // 20)
         gc.collect()
         if not collector:
             gc.disable()
         try:
+            # Only now: a collection untracks the doubts' tuples, so their successors would count.
+            times(DOUBTS if what == "halves" else count // 20)
             before = times(count // 20)
             began = time.monotonic()
             after = times(count)
