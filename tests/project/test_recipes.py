@@ -103,7 +103,7 @@ class Recipe:
             **os.environ,
             "DESK": desk.url,
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-            "PYTHONPATH": str(folder),
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(folder), os.getenv("PYTHONPATH")])),
         }
         (folder / "desk.py").write_text(DESK)
         (folder / "locks.py").write_text(FILES["locks.py"].replace(URL, locks.url))
