@@ -184,3 +184,19 @@ def test_a_manager_that_stays_waits_for_a_slow_server_only_once(servers, far, ur
     eventually(lambda: are_clean(servers))
     for client in clients:
         client.close()
+
+
+@pytest.mark.timing
+def test_close_does_not_wait_for_another_managers_deletes(servers, far, urls):
+    clients = [redis.from_url(url) for url in urls]
+    far.down.holding = True
+    Redlock(clients).unlock(held(servers))  # this delete stays pending for the hung server
+    with Stopwatch() as watch:
+        for _ in range(40):
+            with Redlock(clients) as manager:
+                manager.unlock(manager.lock("own", HOUR))
+    assert watch.ms < SLACK_MS
+    far.heal()
+    eventually(lambda: are_clean(servers))
+    for client in clients:
+        client.close()
