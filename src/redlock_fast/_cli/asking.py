@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import re
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from inspect import signature
 from secrets import token_hex
@@ -150,9 +151,19 @@ def cause_of(error: Exception, server: MasterOptions) -> str:
     return getattr(origin, "strerror", None) or type(error).__name__
 
 
+@contextmanager
+def disconnecting(client: redis.Redis) -> Iterator[redis.Redis]:
+    """Close a client's sockets at the end, which `close` does not do in redis-py 5.0.0."""
+    try:
+        yield client
+    finally:
+        client.close()
+        client.connection_pool.disconnect()
+
+
 def _ask_owner(spec: MasterSpec, owner: MasterOptions, question: Callable[[redis.Redis], T]) -> T:
     try:
-        with redis.Redis(**keywords_of(spec, owner)) as client:
+        with disconnecting(redis.Redis(**keywords_of(spec, owner))) as client:
             return question(client)
     except redis.ResponseError as error:
         # Newer versions of redis-py take the first word off.
@@ -161,7 +172,7 @@ def _ask_owner(spec: MasterSpec, owner: MasterOptions, question: Callable[[redis
             raise
     (group,) = parse_masters(spec)
     target = announced(group, (redirect[1] or inet(owner)[0], int(redirect[2])))
-    with _Importing(**keywords_of(spec, target)) as client:
+    with disconnecting(_Importing(**keywords_of(spec, target))) as client:
         return question(client)
 
 

@@ -11,7 +11,7 @@ import ssl
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -23,6 +23,7 @@ from redlock_fast._cli.asking import (
     Server,
     ask,
     cause_of,
+    disconnecting,
     each,
     keywords_of,
     peer_certificate,
@@ -165,7 +166,7 @@ def _examine(
     """Read a server's settings and probe its ACL, which a replica applies before READONLY."""
     keywords = keywords_of(spec, options)
     try:
-        with closing(redis.Redis(**keywords)) as client:
+        with disconnecting(redis.Redis(**keywords)) as client:
             times = [_time(client) for _ in range(_ROUND_TRIPS)]
             pipeline: Any = client.pipeline(transaction=False)
             commands = _commands(key, options.client_name)
@@ -276,7 +277,7 @@ def _time(client: redis.Redis) -> tuple[float, float]:
 def _needs_password(keywords: dict[str, Any]) -> bool:
     strangers = {**keywords, "username": None, "password": None}
     try:
-        with closing(redis.Redis(**strangers)) as client:
+        with disconnecting(redis.Redis(**strangers)) as client:
             client.ping()
     except (redis.RedisError, OSError):
         return True

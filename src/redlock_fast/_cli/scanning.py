@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import redis
 
-from redlock_fast._cli.asking import Server, cause_of, each, keywords_of, primaries
+from redlock_fast._cli.asking import Server, cause_of, disconnecting, each, keywords_of, primaries
 from redlock_fast._cli.keys import (
     Send,
     is_redirect,
@@ -158,7 +158,7 @@ def _read(result: Scan, keys: Sequence[bytes]) -> dict[bytes, Key]:
 @contextmanager
 def _connected(spec: MasterSpec, server: Server) -> Iterator[Send]:
     keywords = keywords_of(spec, server.options) | {"decode_responses": False}  # keys are bytes
-    with redis.Redis(**keywords) as client:
+    with disconnecting(redis.Redis(**keywords)) as client:
         client.set_response_callback("SCAN", lambda reply, **_: reply)
         yield pipelined(client, cluster=server.slots is not None)
 
