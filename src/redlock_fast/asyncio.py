@@ -315,7 +315,7 @@ class _Redlock(BaseClient):
 
         Args:
             resource: name of the lock and Redis key. For a decorator, it may be a function of the
-                call's arguments: `lambda order: f"order:{order.id}"`.
+                call's arguments: `lambda order: f"lock:order:{order.id}"`.
             ttl: how long the key outlasts a holder that has died, in milliseconds or a `timedelta`.
             wait: how long to wait for the lock, in milliseconds; 0 for one attempt, `math.inf` for
                 no limit. By default the client's `retries` decide, which take up to 600 ms.

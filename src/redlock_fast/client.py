@@ -234,7 +234,7 @@ class _Redlock(BaseClient):
 
         Args:
             resource: name of the lock and Redis key. For a decorator, it may be a function of the
-                call's arguments: `lambda order: f"order:{order.id}"`.
+                call's arguments: `lambda order: f"lock:order:{order.id}"`.
             ttl: how long the key outlasts a holder that has died, in milliseconds or a `timedelta`.
             wait: how long to wait for the lock, in milliseconds; 0 for one attempt, `math.inf` for
                 no limit. By default the client's `retries` decide, which take up to 600 ms.
@@ -383,7 +383,13 @@ class _Redlock(BaseClient):
             ValueError: a resource is named twice; and as `acquire`.
         """
         steps = self._plan_acquire(resources, ttl, wait, fence)
-        return [] if steps is None else self._locks_of(self._driver.drive(steps))
+        if steps is None:
+            return []
+        driver = self._driver
+        holds = driver.drive(steps)
+        locks = self._locks_of(holds)
+        driver.check_signals(holds)
+        return locks
 
     def extend_many(self, locks: Iterable[Lock], ttl: Milliseconds | None = None) -> list[bool]:
         """Extend many locks, pipelined; all are finished before anything is raised.

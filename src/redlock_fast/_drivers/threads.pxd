@@ -28,7 +28,7 @@ cdef class ThreadDriver(Driver):
     cdef object _replies        # the count of replies at the last poll
 
     cpdef Hold acquire(self, Session session, Request request, object name, bytes key)
-    cpdef int check_signals(self, Hold hold) except -1
+    cpdef int check_signals(self, object result) except -1
     cpdef bint release(self, Session session, Hold hold, bint confirm) except -1
     cpdef drive(self, object plan)
     cpdef wait(self, Wait wait)

@@ -135,16 +135,17 @@ cdef class ThreadDriver(Driver):
             if session.traces is not None and (hold is None or hold.state is not HELD):
                 session.flush_traces()
 
-    cpdef int check_signals(self, Hold hold) except -1:
-        """Run the handlers of signals that came after `acquire`. If one raises, delete the lock.
+    cpdef int check_signals(self, object result) except -1:
+        """Run pending signal handlers. If one raises, abandon this `Hold`, or list of them.
 
-        Python would run them before the caller has stored the lock, so nothing could release it.
+        The facade calls this last, after it has created its `Lock` objects. Otherwise, Python would
+        run the handlers before the caller has stored those, and nothing could release them.
         """
         try:
             PyErr_CheckSignals()
             return check_process(self.process)
         except BaseException:
-            self._abandon_result(hold)
+            self._abandon_result(result)
             self._finish_call()
             raise
 

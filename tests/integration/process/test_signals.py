@@ -289,6 +289,19 @@ def test_ten_thousands_of_interrupted_calls(
         assert gaps == 0
 
 
+@pytest.mark.slow
+@pytest.mark.case("C102")
+def test_a_batch_is_deleted_if_a_signal_comes_while_its_lock_objects_are_made(
+    masters, make_client, alarm
+):
+    def batch(client, name):
+        client.release_many(client.acquire_many([f"{name}:{i}" for i in range(200)], HOUR))
+
+    rung, gaps = _storm(make_client([masters[0]]), masters, alarm, batch, 5000)
+    print(f"{gaps} of {rung} interrupted batches left their keys")  # noqa: T201 - pytest -s
+    assert gaps <= rung // 200
+
+
 @pytest.mark.case("C101")
 def test_the_last_moment_in_which_a_grant_is_cleaned_up(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, monkeypatch: pytest.MonkeyPatch
