@@ -37,7 +37,7 @@ def retry_split(waiter: Waiter, refused: Hold) -> Plan[bool]:
             break
         now = session.driver.now()
         if not call.left_ns(now):
-            waiter.last = query if query.lacks_quorum() else attempt
+            waiter.last = query if query.outage else attempt
             break
         longest_ns = max(min(_FIRST_PAUSE_NS << retry, _MAX_PAUSE_NS), _pause_ns(attempt))
         yield Wait(now + int(min(longest_ns, call.left_ns(now)) * session.settings.jitter()))

@@ -13,6 +13,7 @@ from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._protocol.commands import LOCKED, OWNED
+from redlock_fast._protocol.scripts import FINGERPRINT
 from redlock_fast._protocol.timeouts import Timeouts
 from redlock_fast.errors import NoQuorum, NotAcquired
 
@@ -504,6 +505,20 @@ def test_the_retry_of_a_split_vote_has_what_is_left_of_the_limit():
     after(world, 790, lambda: setattr(world.masters[0], "stopped", True))
     error, ms = timed(world, lambda: bool(world.acquire(ttl_ms=TTL)))
     assert (type(error), ms) == (NoQuorum, 2000)
+
+
+@pytest.mark.parametrize("trip_ms", range(40, 201, 10))
+def test_a_refusal_stands_if_the_limit_passes_during_a_query_that_gets_errors(trip_ms):
+    def refuse_query(words):
+        return b"-ERR\r\n" if words[1] in (FINGERPRINT.sha, FINGERPRINT.text) else None
+
+    world = default(3)
+    for master in world.masters:
+        master.answers["script"] = refuse_query
+    for i in 0, 1:
+        world.plant(i)
+        world.masters[i].delay_ns = trip_ms * MS
+    assert world.acquire(ttl_ms=TTL) is None
 
 
 def test_no_retry_of_a_split_vote_begins_after_the_limit():
