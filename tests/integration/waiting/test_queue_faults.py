@@ -3,6 +3,7 @@
 import math
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -77,10 +78,11 @@ def test_a_waiter_stops_subscribing_where_a_proxy_closes_the_connection(api, mak
     fake.data[b"a"] = (b"rival", math.inf)
     client = api.client([fake.url], retry_delay=10)
     waiter = api.start(client.acquire, "a", HOUR, wait=math.inf)
-    eventually(client._driver.subscriber.is_refused, 20)
-    subscriptions, polls = len(fake.named("SUBSCRIBE")), len(fake.named("SET"))
+    eventually(lambda: len(fake.named("SUBSCRIBE")) >= 3, 20)
+    polls = len(fake.named("SET"))
+    time.sleep(2)  # longer than the backoff before a fourth connection
     eventually(lambda: len(fake.named("SET")) > polls + 10, 20)
-    assert len(fake.named("SUBSCRIBE")) == subscriptions <= 6
+    assert len(fake.named("SUBSCRIBE")) == 3
     fake.data.clear()
     assert waiter.result(20)
 
