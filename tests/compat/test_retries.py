@@ -23,6 +23,8 @@ pytestmark = pytest.mark.extra
 @pytest.fixture(autouse=True)
 def _defaults(make_local_masters, monkeypatch):
     monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
+    # Keep the clients until they are closed below: a dropped one retries a dead server's delete.
+    monkeypatch.setattr(fast, "_open", set())
     yield
     pools._cache.clear()
     for client in list(fast._open):
@@ -87,6 +89,8 @@ def cluster():
 
 
 @pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio])
+# The asyncio Cluster client of redis-py 7.4 passes its own deprecated arguments.
+@pytest.mark.filterwarnings("ignore:Call to '__init__'.*lib_name:DeprecationWarning")
 def test_each_clusterdown_is_followed_by_the_clients_pause(cluster, kind):
     node = cluster.primary_of("res")
     slot = node.command("CLUSTER", "KEYSLOT", "res")

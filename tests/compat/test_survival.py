@@ -11,6 +11,7 @@ from redis.asyncio.retry import Retry as AioRetry
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 from support.bridge import soon
+from support.dropins import close_client
 from support.helpers import HOUR, eventually
 
 from redlock_fast.compat import (
@@ -49,7 +50,7 @@ async def by_redis_py(url, fault, library=redis, drop_in=redis_lock):
     assert await result(lock.acquire())
     fault()
     assert await result(lock.extend(LONG, replace_ttl=True))
-    await (client.aclose() if library is redis.asyncio else result(client.close()))
+    await result(close_client(client))
 
 
 async def by_redis_py_asyncio(url, fault):
@@ -143,7 +144,7 @@ def test_a_release_has_the_retries_of_its_client(
         assert server.command("EXISTS", "name") == (not is_back)
         proxy.heal()
         assert not await result(lock.locked())
-        await (client.aclose() if library is redis.asyncio else result(client.close()))
+        await result(close_client(client))
 
     run(main())
 

@@ -194,6 +194,13 @@ SINGLE = [RedisPy, RedisPyAsyncio, PythonRedisLock]
 SEVERAL = [Pottery, PotteryAsyncio, RedlockPy, Glasslion, Aioredlock]
 
 
+def close_client(client):
+    """Close any client of redis-py. For an asyncio client, return what is to be awaited."""
+    if redis.VERSION < (5, 0, 1) and hasattr(client, "connection_pool"):
+        return client.connection_pool.disconnect()  # `close` may leave the pool connected
+    return getattr(client, "aclose", client.close)()
+
+
 class Scene:
     """Makes clients and locks of one kind; see `scene_of`."""
 
@@ -219,7 +226,7 @@ class Scene:
         return self.subjects[-1]
 
     def close(self, client):
-        self.call(client.aclose if self.bridge else client.close)
+        self.call(close_client, client)
 
 
 @contextmanager
