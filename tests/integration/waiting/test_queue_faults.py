@@ -83,6 +83,7 @@ def test_a_waiter_stops_subscribing_where_a_proxy_closes_the_connection(api, mak
     time.sleep(2)  # longer than the backoff before a fourth connection
     eventually(lambda: len(fake.named("SET")) > polls + 10, 20)
     assert len(fake.named("SUBSCRIBE")) == 3
+    assert client._driver.subscriber.is_refused()
     fake.data.clear()
     assert waiter.result(20)
 

@@ -521,6 +521,23 @@ def test_a_refusal_stands_if_the_limit_passes_during_a_query_that_gets_errors(tr
     assert world.acquire(ttl_ms=TTL) is None
 
 
+@pytest.mark.parametrize(("trip_ms", "death_ms"), [(20, 1990), (1500, 2100), (1500, 2400)])
+def test_servers_that_die_during_the_last_query_of_a_split_vote_are_an_outage(trip_ms, death_ms):
+    def kill_all():
+        for i, master in enumerate(world.masters):
+            master.up = False
+            world.cut(i)
+
+    world = default(3)
+    world.plant(0)
+    world.masters[2].stopped = True
+    world.masters[1].delay_ns = trip_ms * MS
+    after(world, 10, lambda: setattr(world.masters[0], "stopped", True))
+    after(world, death_ms, kill_all)
+    with pytest.raises(NoQuorum):
+        world.acquire(ttl_ms=TTL)
+
+
 def test_no_retry_of_a_split_vote_begins_after_the_limit():
     world = default(3)
     world.plant(0)
