@@ -237,6 +237,9 @@ def test_a_child_of_a_child(client: Redlock, masters: LocalMasters) -> None:
 # -- while the client is busy ------------------------------------------------------------------
 
 
+WAIT_MS = 300  # a stall of the servers that outlasts a wait ends it with NoQuorum
+
+
 @contextlib.contextmanager
 def _busy(client: Redlock, count: int) -> Iterator[list[int]]:
     """Threads in the middle of everything: rounds, batches, sleeps, extensions."""
@@ -248,7 +251,7 @@ def _busy(client: Redlock, count: int) -> Iterator[list[int]]:
         try:
             while not stop.is_set():
                 if i % 4 == 0:
-                    assert client.acquire("rival", HOUR, wait=20) is None
+                    assert client.acquire("rival", HOUR, wait=WAIT_MS) is None
                 elif i % 4 == 1:
                     names = [f"busy:{i}:{j}" for j in range(30)]
                     locks = [lock for lock in client.acquire_many(names, HOUR) if lock]
@@ -293,7 +296,7 @@ def test_forks_under_busy_threads(
         for turn in range(3):
             _works(client, f"child:{i}:{turn}")
         # Sleeps, and is woken by nobody.
-        assert client.acquire("rival", HOUR, wait=20) is None
+        assert client.acquire("rival", HOUR, wait=WAIT_MS) is None
         if i % 2:
             client.close()
 
