@@ -333,19 +333,19 @@ def _errors(client: Redlock, count: int) -> None:
 
     After a transient error such as -OOM, the client would keep the delete until the key expires.
     """
-    before = _errors_of(client, "ERR")
+    before = sum(_errors_of(client, "ERR"))
     for turn in range(0, count, 600):
         names = [f"res:{turn}:{i}" for i in range(100)]
         locks = [lock for lock in client.acquire_many(names, HOUR, wait=5000) if lock]
         assert len(locks) == 100
         for lock in locks:
             assert lock.release()  # an unconfirmed release is no loss
-    eventually(lambda: _errors_of(client, "ERR") - before >= count // 2)
+    eventually(lambda: sum(_errors_of(client, "ERR")) - before >= count // 2)
 
 
 def _half_replies(client: Redlock, count: int) -> None:
-    end = _errors_of(client, "closed") + count
-    while _errors_of(client, "closed") < end:
+    end = sum(_errors_of(client, "closed")) + count
+    while sum(_errors_of(client, "closed")) < end:
         with suppress(NoQuorum):
             assert client.acquire("res", HOUR) is None
 
@@ -355,8 +355,8 @@ def _refusals(client: Redlock, count: int) -> None:
         assert client.acquire("res", HOUR) is None
 
 
-def _errors_of(client: Redlock, kind: str) -> int:
-    return sum(row["errors"].get(kind, 0) for row in client.stats()["masters"])
+def _errors_of(client: Redlock, kind: str) -> list[int]:
+    return [row["errors"].get(kind, 0) for row in client.stats()["masters"]]
 
 
 @pytest.mark.slow
@@ -405,8 +405,10 @@ def test_failures_leave_no_object(
         if not collector:
             gc.disable()
         try:
+            times(count // 20)
             # Only now: a collection untracks the doubts' tuples, so their successors would count.
-            times(DOUBTS if what == "halves" else count // 20)
+            while what == "halves" and min(_errors_of(client, "closed")) < DOUBTS // 3:
+                fail(client, 1000)
             before = times(count // 20)
             began = time.monotonic()
             after = times(count)
