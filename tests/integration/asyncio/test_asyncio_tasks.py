@@ -138,10 +138,14 @@ def test_the_loop_is_never_blocked(
 def test_who_waits_for_a_turn_may_be_cancelled(run: Run, masters: LocalMasters) -> None:
     async def main() -> None:
         async with ready(masters, master_timeout=5000) as client:
+            for master in masters:
+                master.pause()  # or the first tasks may be done before they are cancelled
             tasks = [asyncio.ensure_future(client.acquire(f"r{i}", HOUR)) for i in range(2000)]
             await asyncio.sleep(0)
             for task in tasks[1::2]:
-                task.cancel()
+                assert task.cancel()
+            for master in masters:
+                master.resume()
             locks = await asyncio.gather(*tasks, return_exceptions=True)
             assert all(isinstance(lock, aio.Lock) for lock in locks[::2])
             assert all(isinstance(lock, asyncio.CancelledError) for lock in locks[1::2])
