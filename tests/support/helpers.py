@@ -244,7 +244,10 @@ class Monitor:
         """Read until a command of our own shows up: all that ran before is here then."""
         self._marks += 1
         mark = b"mark %d" % self._marks
-        self._master.command("ECHO", mark)
+        # Not through redis-py, whose CLIENT SETINFO would be recorded from Redis 7.2 on.
+        with socket.create_connection(("127.0.0.1", self._master.port), 5) as plain:
+            plain.sendall(b'ECHO "%b"\r\n' % mark)
+            assert plain.recv(64).startswith(b"$")
         while True:
             line = self._stream.readline()
             assert line, "MONITOR ended"
