@@ -31,6 +31,7 @@ pytest_plugins = [
     "support.fakes",
     "support.certs",
     "support.tls_front",
+    "support.tls_paths",
 ]
 
 SOURCES = Path(__file__).resolve().parents[1] / "src" / "redlock_fast"

@@ -440,6 +440,13 @@ def test_tls_is_spoken_as_the_settings_say(
     assert (status, set(findings)) == (0, {"plain-text"})
 
 
+def test_the_tls_path_is_shown(cli, good, make_tls_front, tls_path):
+    shown = {"native": "native", "fallback": "fallback, because REDLOCK_TLS_FALLBACK is set"}
+    _, output, _ = cli([make_tls_front(master).url for master in good], "doctor")
+    assert output.count(f"TLS path: {shown[tls_path.expected]}\n") == 1
+    assert "TLS path" not in cli(good.urls, "doctor")[1]
+
+
 @pytest.mark.extra
 def test_a_certificate_that_ends_soon_is_found(
     doctor: Doctor, good: LocalMasters, make_tls_front: MakeTlsFront, certs: Certs

@@ -43,6 +43,7 @@ class TlsFront(Proxy):
     Attributes (to be read):
         accepted, open: as of a proxy; `open` counts finished handshakes only.
         handshakes: how many were finished.
+        latest: the server's end of the last of those.
         versions: `TLSv1.2` or `TLSv1.3`, of each finished handshake.
         server_names: the names that clients asked for (SNI), None for none.
         client_certs: the subjects of the clients' certificates, if the context asks for one.
@@ -84,6 +85,7 @@ class TlsFront(Proxy):
         except OSError:
             return None
         self.handshakes += 1
+        self.latest = encrypted
         self.versions.append(encrypted.tls.version() or "")
         if certificate := encrypted.tls.getpeercert():
             self.client_certs.append(certificate.get("subjectAltName"))
@@ -163,7 +165,11 @@ class _Sealed:
 
     async def put(self, data: bytes) -> None:
         """Send plain bytes."""
-        await self._pour(self.seal(data))
+        while True:
+            try:
+                return await self._pour(self.seal(data))
+            except ssl.SSLWantReadError:  # a renegotiation, which `read` completes
+                await asyncio.sleep(0.001)
 
     def seal(self, data: bytes) -> bytes:
         """The records for plain bytes, which must be sent next."""
@@ -193,7 +199,7 @@ class _Sealed:
 
 
 @pytest.fixture
-def make_tls_front(net: Net, certs: Certs) -> MakeTlsFront:
+def make_tls_front(net: Net, certs: Certs, tls_path: object) -> MakeTlsFront:
     """A function that puts a `TlsFront` before a master; keywords are those of `server_context`."""
 
     def make(master: Listening, **options: Any) -> TlsFront:

@@ -21,6 +21,7 @@ from redlock_fast._cli.settings import client_settings
 from redlock_fast._cli.statuses import DONE, NO, NO_QUORUM
 from redlock_fast._cli.text import masked, name_prefix, printable
 from redlock_fast._protocol.rules import quorum
+from redlock_fast._protocol.tls_stream import fallback_reason
 
 if TYPE_CHECKING:
     from redlock_fast._cli.facts import Master
@@ -88,4 +89,7 @@ def _show(found: Sequence[Finding], servers: Sequence[Master]) -> None:
             f"  do    {remedy}\n"
             f'  more  see {finding.check} in the manual, under "Checking the servers"\n\n'
         )
+    for reason in sorted({fallback_reason(tls) for each in servers if (tls := each.options.tls)}):
+        path = f"fallback, because {reason}" if reason else "native"
+        sys.stdout.write(f"TLS path: {path}\n")
     sys.stdout.write(f"servers checked: {len(servers)}; findings: {len(found) or 'none'}\n")

@@ -132,7 +132,7 @@ cdef class MaintenanceThread:
         """In an event loop or hub: let the thread get the GIL if it is `LATE_NS` late.
 
         A busy loop releases the GIL too briefly for the thread, and so often that CPython never
-        forces a switch. With TLS no native renewer steps in.
+        forces a switch. The native renewer can neither do a handshake nor use the TLS fallback.
 
         Returns:
             When to call this again.

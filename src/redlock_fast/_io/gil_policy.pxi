@@ -5,10 +5,10 @@
 
 # The GIL is kept if reacquiring it takes longer than this on average.
 cdef int64_t SLOW_GIL_NS = 1_500_000
-# The longest wait with the GIL. With TLS it covers a hosted server's round trip, because `ssl`
-# also releases the GIL twice per round, and each release can cost a switch interval.
+# The longest wait with the GIL. With the TLS fallback it covers a hosted server's round trip,
+# because `ssl` also releases the GIL twice per round, and each release can cost a switch interval.
 cdef int64_t KEEP_GIL_NS = 1_000_000
-cdef int64_t KEEP_GIL_TLS_NS = 2_000_000
+cdef int64_t KEEP_GIL_SSL_NS = 2_000_000
 # The count of waits with the GIL between two measurements of the delay.
 cdef int KEEP_GIL_WAITS = 64
 
@@ -29,7 +29,7 @@ cdef inline void wait_by_policy(
     elif policy.waits:
         policy.waits -= 1
         _kept_gil += 1
-        until = clock_ns() + (KEEP_GIL_TLS_NS if waiters.engine.encrypted else KEEP_GIL_NS)
+        until = clock_ns() + (KEEP_GIL_SSL_NS if waiters.sockets.fallback_masters else KEEP_GIL_NS)
         waiters.wait(w, until)
         policy.misses = policy.misses + 1 if clock_ns() >= until else 0
         if policy.misses >= 3:

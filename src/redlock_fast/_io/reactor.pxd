@@ -1,5 +1,7 @@
-from libc.stdint cimport int64_t, uint64_t
+from cpython.ref cimport PyObject
+from libc.stdint cimport int64_t, uint32_t, uint64_t
 
+from redlock_fast._platform.openssl cimport SSL
 from redlock_fast._platform.sockets cimport Poller, Ready
 from redlock_fast._platform.threads cimport ClientLock, Mutex
 from redlock_fast._protocol.topology cimport MAX_NODES
@@ -13,6 +15,16 @@ cdef enum:
     MAX_EVENTS = MAX_SOCKETS + 2
     END_OF_FILE = -1    # in `Socket.error`
 
+cdef struct NativeTls:
+    SSL* ssl            # NULL: the socket passes its bytes on as they are
+    # A strong reference to the session's `SSLObject`. The garbage collector does not see it, and so
+    # cannot free the session while a thread without the GIL uses it.
+    PyObject* owner
+    Buf plain           # bytes that are being encrypted, before those of `Socket.queued`
+    size_t done         # bytes of `plain` that are encrypted
+    int failure         # an `openssl.Failure`, or 0
+    unsigned long code  # OpenSSL's error code for that
+
 # Guarded by the mutex, except that `sending` and `sent` belong to the thread that sends, and
 # `parsing` to the owner of the client's lock.
 cdef struct Socket:
@@ -22,7 +34,7 @@ cdef struct Socket:
     int master          # the index of the connection's master
     bint connecting
     bint counted        # its replies are counted; otherwise any input requests a run
-    bint encrypted
+    bint uses_fallback  # `ssl` encrypts for it after the handshake too, so its buffers hold records
     bint blocked        # the kernel's send buffer is full
     bint event          # the next run must examine this socket, even without input
     bint collected      # the current run must examine this socket
@@ -36,6 +48,7 @@ cdef struct Socket:
     Buf parsing
     size_t tail         # bytes that were read since the last line feed
     int64_t read_ns     # the time of the last read
+    NativeTls tls
 
 cdef class SocketSet:
     cdef Mutex mutex
@@ -47,11 +60,12 @@ cdef class SocketSet:
     cdef char* chunk                # the buffer of `recv`
     cdef bint timed                 # an event loop waits, and runs the reactor on any input
     cdef int64_t replies[MAX_MASTERS]   # at least each master's replies, as its connection counts
+    cdef readonly uint32_t fallback_masters     # the bits of those whose socket `uses_fallback`
     cdef int64_t due_ns             # when the reactor must run even without input
     cdef bint due_taken             # a leader has left for that run, so the next one need not
     cdef bint run_requested         # the reactor must run now
     cdef bint pending               # some socket has bytes to send
-    cdef bint unblocked             # a blocked socket has become writable
+    cdef bint unblocked             # a socket that had to wait can send again
     cdef bint has_sender            # a thread is in `send_locked`
     cdef int pollers                # callers that wait for the poller
     cdef bint closed                # the last of `pollers` closes the poller
@@ -63,6 +77,7 @@ cdef class SocketSet:
     cdef int open(self, bint timed) except -1
     cdef int add(self, Connection connection, int fd) except -1
     cdef void set_connected(self, Socket* s) noexcept
+    cdef void use_fallback(self, Socket* s) noexcept
     cdef void count_replies(self, Socket* s, int64_t so_far) noexcept
     cdef void remove(self, int i, bint abort) noexcept
     cdef void close(self) noexcept
@@ -88,6 +103,7 @@ cdef class SocketSet:
     cdef void _set_blocked(self, Socket* s, bint blocked) noexcept nogil
     cdef void _report(self, Socket* s, int error) noexcept nogil
     cdef bint _read_ready(self, Ready* ready, int count) noexcept nogil
+    cdef inline bint _receive(self, Socket* s, Py_ssize_t size) noexcept nogil
     cdef inline void _count_lines(self, Socket* s, Py_ssize_t size) noexcept nogil
 
 cdef class Reactor:
@@ -109,6 +125,8 @@ cdef class Reactor:
     cdef bint post(self) except -1
     cdef object _parse(self, int64_t now)
     cdef inline int _feed(self, Socket* s, int64_t now) except -1
+    cdef int _feed_records(self, Socket* s) except -1
     cdef object _encrypt(self)
+    cdef inline void _set_in_ssl(self, bint inside) noexcept
     cdef int _open_and_close(self, int64_t now, bint wanted) except -1
     cdef int _dial(self, Connection connection, int64_t now) except -1

@@ -16,12 +16,26 @@ cimport cython
 from redlock_fast._platform.clock cimport NEVER, clock_ns
 from redlock_fast._platform.sockets cimport connect_error, error_text, local_address, open_socket
 from redlock_fast._protocol.connection cimport ENDED, READY
+from redlock_fast._protocol.tls_stream cimport describe_native_failure
 from redlock_fast._protocol.topology cimport Master
 
 include "socket_set.pxi"
+include "native_tls.pxi"
 
 # Connections that were idle this long are read before anything is sent (docs/design.md, rule 11).
 cdef int64_t IDLE_NS = 5_000_000
+
+
+cdef tuple _describe_error(SocketSet sockets, Socket* s):
+    """The (outcome, cause) of a socket that has failed. A TLS alert explains a reset after it."""
+    mutex_lock(&sockets.mutex)
+    cdef NativeTls tls = s.tls
+    mutex_unlock(&sockets.mutex)
+    if tls.failure:
+        return describe_native_failure(tls.failure, tls.code)
+    if s.error == END_OF_FILE:
+        return "closed", "connection closed by the server"
+    return "closed", error_text(s.error)
 
 
 @cython.final
@@ -101,10 +115,8 @@ cdef class Reactor:
             for i in range(sockets.end):
                 s = sockets.at[i]
                 if s != NULL and s.error and (<Connection> s.connection).state != ENDED:
-                    text = "connection closed by the server"
-                    if s.error != END_OF_FILE:
-                        text = error_text(s.error)
-                    self.engine.broke(<Connection> s.connection, "closed", text, now)
+                    outcome, cause = _describe_error(sockets, s)
+                    self.engine.broke(<Connection> s.connection, outcome, cause, now)
         return raised
 
     cdef inline int _feed(self, Socket* s, int64_t now) except -1:
@@ -119,8 +131,31 @@ cdef class Reactor:
                 return self.engine.broke(connection, "closed", error_text(error), now)
             self.sockets.set_connected(s)
         elif s.parsing.n:
+            if connection.stream is not None:
+                return self._feed_records(s)
             self.engine.feed(connection, s.parsing.p, s.parsing.n, s.read_ns)
         return 0
+
+    cdef int _feed_records(self, Socket* s) except -1:
+        """Feed input that `ssl` decrypts. If it completes the handshake, choose the TLS path."""
+        cdef Connection connection = <Connection> s.connection
+        cdef TlsStream stream = connection.stream
+        self._set_in_ssl(True)
+        try:
+            self.engine.feed(connection, s.parsing.p, s.parsing.n, s.read_ns)
+            if s.uses_fallback or not stream.open or stream.trouble or connection.state == ENDED:
+                return 0
+            if stream.session == NULL:
+                self.sockets.use_fallback(s)
+            elif self.sockets.end:      # not in a child that a signal handler has forked
+                _take_session(self.sockets, s, stream)
+                connection.stream = None
+        finally:
+            self._set_in_ssl(False)
+        return 0
+
+    cdef inline void _set_in_ssl(self, bint inside) noexcept:
+        self.lock.calls_ssl = inside or self.sockets.fallback_masters != 0
 
     # -- output ----------------------------------------------------------------------------------
 
@@ -150,7 +185,7 @@ cdef class Reactor:
         return posted
 
     cdef object _encrypt(self):
-        """Encrypt the connections' output. Returns what a signal handler raised, or None."""
+        """Encrypt the output that needs `ssl`. Returns what a signal handler raised, or None."""
         cdef Connection connection
         cdef object raised = None
         cdef int i
@@ -160,10 +195,12 @@ cdef class Reactor:
                 continue
             if not (connection.pipeline.out.n or connection.stream.due):
                 continue
+            self._set_in_ssl(True)
             try:
                 connection.encrypt()
             except BaseException as exc:
                 raised = exc
+            self._set_in_ssl(False)
             if connection.state == ENDED:
                 self.engine.after_break(connection, self.engine.now_ns)
         return raised
@@ -179,6 +216,7 @@ cdef class Reactor:
         for i in range(sockets.end):
             if sockets.at[i] != NULL and (<Connection> sockets.connections[i]).state == ENDED:
                 sockets.remove(i, True)
+                self._set_in_ssl(False)
                 self.engine.changed = True
         for i in range(sockets.end):
             connection = sockets.connections[i]

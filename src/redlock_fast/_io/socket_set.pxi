@@ -5,6 +5,7 @@
 # freed. Replies are not parsed here: line feeds are counted, as a hint that a run is worthwhile.
 
 from cpython.exc cimport PyErr_CheckSignals
+from cpython.ref cimport Py_XDECREF
 from libc.stdlib cimport calloc, free, malloc
 
 from redlock_fast._platform cimport sockets as net
@@ -34,6 +35,7 @@ cdef void _free_socket(Socket* s) noexcept nogil:
     buf_free(&s.sending)
     buf_free(&s.received)
     buf_free(&s.parsing)
+    buf_free(&s.tls.plain)
     free(s)
 
 
@@ -54,6 +56,7 @@ cdef class SocketSet:
         cdef int i
         for i in range(self.end):
             if self.at[i] != NULL:
+                Py_XDECREF(self.at[i].tls.owner)
                 _free_socket(self.at[i])
         net.poller_close(&self.poller)
         free(self.chunk)
@@ -84,7 +87,6 @@ cdef class SocketSet:
         s.fd = fd
         s.connection = <void*> connection
         s.master = connection.index
-        s.encrypted = connection.options.tls is not None
         s.connecting = True
         self.connections[i] = connection
         mutex_lock(&self.mutex)
@@ -103,6 +105,13 @@ cdef class SocketSet:
         self._set_blocked(s, False)
         mutex_unlock(&self.mutex)
 
+    cdef void use_fallback(self, Socket* s) noexcept:
+        """Note that the socket's TLS handshake is complete, and that `ssl` keeps the session."""
+        mutex_lock(&self.mutex)
+        s.uses_fallback = True
+        self.fallback_masters |= <uint32_t> 1 << s.master
+        mutex_unlock(&self.mutex)
+
     cdef void count_replies(self, Socket* s, int64_t so_far) noexcept:
         """Make this socket the one whose replies count for its master."""
         mutex_lock(&self.mutex)
@@ -115,9 +124,15 @@ cdef class SocketSet:
     cdef void remove(self, int i, bint abort) noexcept:
         """Close a socket. `abort`: discard bytes in flight (RST), among them a late SET."""
         cdef Socket* s = self.at[i]
+        cdef PyObject* tls_owner = s.tls.owner
+        cdef int other
         self.connections[i] = None
         mutex_lock(&self.mutex)
         self.at[i] = NULL
+        self.fallback_masters = 0
+        for other in range(self.end):
+            if self.at[other] != NULL and self.at[other].uses_fallback:
+                self.fallback_masters |= <uint32_t> 1 << self.at[other].master
         net.poller_remove(&self.poller, s.fd)
         if abort:
             net.reset_on_close(s.fd)
@@ -125,6 +140,7 @@ cdef class SocketSet:
         if not s.in_use:
             _free_socket(s)
         mutex_unlock(&self.mutex)
+        Py_XDECREF(tls_owner)
 
     cdef void close(self) noexcept:
         """Close the poller, and all sockets gracefully: bytes in flight are delivered."""
@@ -143,7 +159,8 @@ cdef class SocketSet:
     cdef void close_after_fork(self) noexcept:
         """Close a child's copies of the descriptors, without affecting the parent.
 
-        The buffers are leaked, because another thread of the parent may have been changing them.
+        The buffers and TLS sessions are leaked, because another thread of the parent may have been
+        changing them.
         """
         cdef int i
         mutex_init(&self.mutex)
@@ -202,7 +219,7 @@ cdef class SocketSet:
         mutex_lock(&self.mutex)
         for i in range(self.end):
             s = self.at[i]
-            if s != NULL and not s.encrypted and not s.blocked:
+            if s != NULL and not s.uses_fallback and not s.blocked:
                 out = wire_out(<Connection> s.connection)
                 if out.n == 0:
                     s.queued, out[0] = out[0], s.queued
@@ -255,7 +272,10 @@ cdef class SocketSet:
                     continue
                 if s.sent == s.sending.n:
                     s.sending.n = s.sent = 0
-                    s.sending, s.queued = s.queued, s.sending
+                    if s.tls.ssl == NULL:
+                        s.sending, s.queued = s.queued, s.sending
+                    else:
+                        _encrypt_queued(self, s)
                 if s.sending.n:
                     s.in_use = True
                     batch[count] = s
@@ -283,7 +303,7 @@ cdef class SocketSet:
                 elif errors[i]:
                     self._report(s, errors[i])
                     net.poller_wake(&self.poller)
-                elif s.queued.n:
+                elif s.queued.n or _has_tls_output(s):
                     self.pending = True
         self.has_sender = False
 
@@ -358,14 +378,22 @@ cdef class SocketSet:
             if size > 0:
                 s.read_ns = now
                 more = more or size == CHUNK
-                if buf_put(&s.received, self.chunk, size) != 0:
+                if s.tls.ssl != NULL:
+                    _receive_records(self, s, size)
+                elif not self._receive(s, size):
                     self._report(s, END_OF_FILE)
-                elif not self.timed:
-                    self._count_lines(s, size)
             elif size == 0 or net.last_error() not in (net.WOULD_BLOCK, net.INTERRUPTED):
                 self._report(s, net.last_error() if size else END_OF_FILE)
                 net.poller_remove(&self.poller, s.fd)
         return more
+
+    cdef inline bint _receive(self, Socket* s, Py_ssize_t size) noexcept nogil:
+        """Append the chunk to the socket's input. False: there is no memory."""
+        if buf_put(&s.received, self.chunk, size) != 0:
+            return False
+        if not self.timed:
+            self._count_lines(s, size)
+        return True
 
     cdef inline void _count_lines(self, Socket* s, Py_ssize_t size) noexcept nogil:
         """Add the chunk's lines to `replies`, or request a run if they cannot be counted."""
@@ -376,7 +404,7 @@ cdef class SocketSet:
         if not s.counted:
             self._report(s, 0)
             return
-        if s.encrypted:
+        if s.uses_fallback:
             self.replies[s.master] = NEVER      # records may hold any number of replies
             return
         for i in range(size):
@@ -404,7 +432,9 @@ cdef class SocketSet:
             s = self.at[i]
             if s == NULL:
                 continue
-            (<Connection> s.connection).unsent = s.queued.n + s.sending.n - s.sent
+            (<Connection> s.connection).unsent = (
+                s.queued.n + s.tls.plain.n - s.tls.done + s.sending.n - s.sent
+            )
             (<Connection> s.connection).blocked = s.blocked
             s.collected = s.event or s.received.n > 0
             if s.collected:
@@ -416,12 +446,12 @@ cdef class SocketSet:
         return found
 
     cdef void count_decrypted(self) noexcept:
-        """After a run, make `replies` exact for the TLS sockets that have no further input."""
+        """After a run, make `replies` exact for the fallback's sockets without further input."""
         cdef Socket* s
         cdef int i
         for i in range(self.end):
             s = self.at[i]
-            if s != NULL and s.encrypted and s.counted and s.received.n == 0:
+            if s != NULL and s.uses_fallback and s.counted and s.received.n == 0:
                 self.replies[s.master] = (<Connection> s.connection).pipeline.replied
 
     # -- waiting without reading -----------------------------------------------------------------

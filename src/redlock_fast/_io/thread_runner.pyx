@@ -4,8 +4,9 @@
 A thread acquires the client's lock twice per round: to queue its commands, and after its wait, to
 handle the replies of all threads. It waits without the lock.
 
-With TLS the lock's owner releases the GIL inside `ssl`, and beside computing threads needs long to
-get it back. So no caller waits for the lock: it leaves its work to the owner, who does that of all.
+In a TLS handshake, and with the TLS fallback, the lock's owner releases the GIL inside `ssl`.
+Beside computing threads it needs long to get it back. So no caller then waits for the lock: it
+leaves its work to the owner, who does that of all.
 
 Signal handlers run between waits, when their thread has no lock and is not the leader. They also
 run inside `ssl`, with the client's lock held; calls of the client are then refused.
@@ -49,7 +50,7 @@ include "any_round.pxi"
 
 
 cdef bint _leaves_write(ThreadRunner runner) except -1:
-    """With TLS: is the output left to a thread whose round has ended, and which is about to run?
+    """With the TLS fallback: is the output left to a thread whose round has just ended?
 
     Each call of `ssl` switches threads, so one call for many commands saves CPU time. The last of
     those threads writes in any case.
@@ -57,7 +58,7 @@ cdef bint _leaves_write(ThreadRunner runner) except -1:
     cdef Engine engine = runner.engine
     cdef Link* link = engine.open.after
     cdef int returning = runner.waiting_threads
-    if not engine.encrypted or engine.has_deferred or runner.closed:
+    if not runner.reactor.sockets.fallback_masters or engine.has_deferred or runner.closed:
         return False
     if clock_ns() - engine.unsent_ns >= GATHER_NS:
         return False
@@ -206,7 +207,7 @@ cdef class ThreadRunner:
 
     cdef bint _lock(self) noexcept:
         """Acquire the client's lock. False: the caller is to leave its work to the owner."""
-        return self.reactor.lock.take(0 if self.engine.encrypted else PATIENT_LOCK_NS)
+        return self.reactor.lock.take(0 if self.reactor.lock.calls_ssl else PATIENT_LOCK_NS)
 
     cdef inline bint _lock_for_run(self, bint green) noexcept:
         """As `_lock`, and if that fails the owner is to run the reactor."""
@@ -280,7 +281,7 @@ cdef class ThreadRunner:
                 self.waiters.notify_all()
             if self.waiters.notify_ended(own) or changed:
                 self.greenlets.wake_notified()
-            if self.engine.encrypted:
+            if self.reactor.sockets.fallback_masters or self.waiters.decrypter != NULL:
                 self.waiters.after_decryption()
 
     cdef int _unlock(self, bint waits) except -1:
@@ -331,8 +332,8 @@ cdef class ThreadRunner:
         return 0
 
     cdef void _send(self) noexcept:
-        # With TLS, no native renewer steps in if a renewal waits too long to get the GIL back.
-        if self.gil.waits or self.engine.encrypted:
+        # With the TLS fallback, no native renewer steps in if a renewal waits long for the GIL.
+        if self.gil.waits or self.reactor.sockets.fallback_masters:
             self.reactor.sockets.send(False)
         elif self.reactor.sockets.pending:
             with nogil:
@@ -395,7 +396,7 @@ cdef class ThreadRunner:
         """Returns whether the reactor ran. `lock_ns`: how long to wait for a thread in `ssl`."""
         cdef Waiter* w = NULL
         cdef int i
-        cdef int64_t limit_ns = lock_ns if self.engine.encrypted else PATIENT_LOCK_NS
+        cdef int64_t limit_ns = lock_ns if self.reactor.lock.calls_ssl else PATIENT_LOCK_NS
         if self.reactor.lock.is_mine() or not self.reactor.lock.take(limit_ns):
             return 0
         try:

@@ -3,8 +3,8 @@
 # The leader polls and reads the sockets, and wakes the followers whose replies have arrived, judged
 # by the count of lines. Before it stops waiting itself, it promotes a follower.
 #
-# TLS records have no lines to count, so they may be the reply of any waiter. Only one waiter leaves
-# to decrypt them, and its run of the reactor notifies those whose rounds have ended.
+# With the TLS fallback there are no lines to count, so a record may be any waiter's reply. Only one
+# waiter leaves to decrypt, and its run of the reactor notifies those whose rounds have ended.
 
 from libc.stdint cimport uint32_t
 from libc.stdlib cimport calloc
@@ -140,7 +140,7 @@ cdef class Waiters:
             if events == 0 and clock_ns() >= due:
                 self.sockets.due_taken = due == self.sockets.due_ns
             return False
-        if self.engine.encrypted:
+        if self.sockets.fallback_masters:
             self._is_ready(w)       # the leader is the first choice to decrypt: it is awake
         woken = self._notify_ready()
         if woken != NULL:
@@ -163,7 +163,7 @@ cdef class Waiters:
         return woken
 
     cdef inline bint _is_ready(self, Waiter* w) noexcept nogil:
-        """Is the wait of `w` over? With TLS, the first ready round's waiter becomes `decrypter`."""
+        """Is the wait of `w` over? With the TLS fallback, it may then become `decrypter`."""
         cdef int i, reached = 0
         if w.notified:
             return True
@@ -173,7 +173,7 @@ cdef class Waiters:
             reached += 0 <= w.mark[i] <= self.sockets.replies[i]
         if reached < w.needed:
             return False
-        if self.engine.encrypted and w.has_round:
+        if self.sockets.fallback_masters and w.has_round:
             self.decrypter = w
         return True
 
@@ -249,7 +249,7 @@ cdef class Waiters:
             mutex_unlock(&self.sockets.mutex)
 
     cdef void after_decryption(self) noexcept:
-        """After a run with TLS, choose the next `decrypter`, if records have arrived meanwhile."""
+        """After a run, choose the next `decrypter`, if records have arrived meanwhile."""
         cdef Waiter* woken = NULL
         mutex_lock(&self.sockets.mutex)
         self.sockets.count_decrypted()

@@ -14,6 +14,7 @@ from weakref import ref
 
 cimport cython
 
+from redlock_fast._platform cimport openssl
 from redlock_fast._platform.clock cimport clock_ns, nap
 
 cdef extern from *:
@@ -139,7 +140,12 @@ cdef void may_sleep() noexcept nogil:
 
 @cython.linetrace(False)
 cdef void _prepare() noexcept nogil:
-    """Wait until all threads sleep."""
+    _wait_until_all_sleep()
+    openssl.before_fork()       # last, because those threads may have had to encrypt
+
+
+@cython.linetrace(False)
+cdef void _wait_until_all_sleep() noexcept nogil:
     global _asleep
     cdef int64_t until
     cdef void* state = NULL
@@ -159,6 +165,7 @@ cdef void _prepare() noexcept nogil:
 
 @cython.linetrace(False)
 cdef void _in_parent() noexcept nogil:
+    openssl.after_fork(False)
     if _asleep:
         rl_rwlock_end_write(&_awake)
 
@@ -166,6 +173,7 @@ cdef void _in_parent() noexcept nogil:
 @cython.linetrace(False)
 cdef void _in_child() noexcept nogil:
     mark[0] = 0
+    openssl.after_fork(True)
     rl_rwlock_init(&_awake)
 
 

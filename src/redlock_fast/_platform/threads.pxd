@@ -33,7 +33,7 @@ cdef class ClientLock:
     cdef object __weakref__
     cdef Semaphore free         # not a mutex, which has no timed wait on most systems
     cdef unsigned long owner    # the thread that has it; 0: none
-    cdef bint forks_wait        # ... and may have given up the GIL
+    cdef bint calls_ssl         # the owner is inside `ssl`, or each owner will be (TLS fallback)
 
     cdef bint is_mine(self) noexcept
     cdef bint take(self, int64_t limit_ns) noexcept

@@ -37,7 +37,6 @@ cdef class ClientLock:
 
     def __cinit__(self, bint forks_wait):
         semaphore_init(&self.free, 1)
-        self.forks_wait = forks_wait
         if forks_wait:
             _held_by_forks.append(ref(self, _lock_is_gone))
 
@@ -54,17 +53,19 @@ cdef class ClientLock:
 
     cdef bint _wait(self, int64_t until) noexcept:
         """Wait for the semaphore without the GIL. Returns whether this thread has it."""
-        cdef bint taken
+        cdef bint taken, keeps
         while True:
             with nogil:
                 taken = semaphore_wait(&self.free, until)
                 # Do not wait for the GIL with the lock held: C code may keep the GIL for long, and
-                # the native renewer needs the lock.
-                if taken and not self.forks_wait:
+                # the native renewer needs the lock. But if each owner releases the GIL in `ssl`,
+                # this thread might get the GIL only while the lock is taken.
+                keeps = taken and self.calls_ssl
+                if taken and not keeps:
                     semaphore_post(&self.free)
             if not taken and clock_ns() >= until:
                 return False
-            if taken and self.forks_wait or semaphore_try(&self.free):
+            if keeps or semaphore_try(&self.free):
                 return True
 
     @cython.linetrace(False)

@@ -123,7 +123,7 @@ cdef class Connection:
     cdef readonly str cause             # why it has ENDED, as a text
     # bytes
     cdef readonly Pipeline pipeline
-    cdef readonly TlsStream stream      # None without TLS
+    cdef readonly TlsStream stream      # None without TLS, or once the socket has its session
     cdef Buf part                       # an unfinished line
     cdef bint listening                 # a subscriber reads `part` itself
     cdef int lines                      # whole lines given to the parser, and not handled yet
@@ -228,5 +228,5 @@ cdef inline bint is_silent(Connection connection, int64_t now) noexcept:
 
 
 cdef inline Buf* wire_out(Connection connection) noexcept nogil:
-    """The bytes for the socket: with TLS, the records that `encrypt` has made."""
+    """The bytes for the socket: with a stream, the records that `encrypt` has made."""
     return &connection.pipeline.out if connection.stream is None else &connection.stream.out

@@ -229,7 +229,7 @@ cdef class Connection:
 
     @cython.linetrace(False)
     cdef void renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil:
-        """Queue a native renewal, if that is possible now. TLS would need the interpreter."""
+        """Queue a native renewal, if that is possible now. A stream would need the GIL."""
         # A suspect server gets some too, since its replies may be waiting unread.
         cdef int64_t limit = MAX_IN_FLIGHT if self.suspect else MAX_RENEWALS
         if self.state == READY and self.stream is None and now < self.view.until_ns:

@@ -30,7 +30,7 @@ cdef inline bint _may_be_dropped(Node node) noexcept:
     cdef Connection connection = node.connection
     if connection is None or connection.state != HANDSHAKE:
         return is_suspect(node)
-    return connection.stream is not None and connection.timeouts.per_step
+    return (connection.stream is not None or connection.tls_opened) and connection.timeouts.per_step
 
 
 cdef inline int64_t _silence_ns(Node node, Connection silent) noexcept:

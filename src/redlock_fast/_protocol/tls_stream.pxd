@@ -1,6 +1,9 @@
 # TLS of one connection. See tls_stream.pyx for the contract.
 
+from redlock_fast._platform.openssl cimport SSL
 from redlock_fast._protocol.wire cimport Buf
+
+cdef tuple describe_native_failure(int failure, unsigned long code)
 
 cdef class TlsStream:
     cdef readonly bint open     # the handshake is over
@@ -13,7 +16,9 @@ cdef class TlsStream:
     cdef object tls             # ssl.SSLObject; None: the handshake has not begun
     cdef object incoming        # ssl.MemoryBIO: records read
     cdef object outgoing        # ... and written
+    cdef SSL* session           # that of `tls`, for the socket to take; NULL: the fallback applies
 
+    cdef str _wrap(self)
     cdef int shake(self) except -1
     cdef int write(self, bytes data) except -1
     cdef int read(self, bytes records) except -1

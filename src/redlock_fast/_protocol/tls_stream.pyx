@@ -1,15 +1,18 @@
-"""TLS of one connection: the commands and replies on one side, records on the other.
+"""One connection's TLS through Python's `ssl`: its handshake, and the fallback for its records.
 
-Given `tls.TlsOptions`, shakes hands, puts commands into records (`write`, to `out`) and takes
-replies out of them (`read`, to `plain`), with Python's `ssl` over `MemoryBIO`. Driven by the
-connection, which is told of an end by `trouble`.
+After the handshake, the socket normally takes the `session`, and the stream is dropped. Otherwise
+`write` encrypts commands into `out`, and `read` decrypts replies into `plain`.
 
-Never: system calls, clocks. OpenSSL runs with the GIL given up, under the client's lock; no fork
-happens meanwhile, see `system.ClientLock`. `ssl` runs signal handlers in between. When one raises,
-it is not known what was done, and the connection has to be given up.
+`ssl` releases the GIL while the client's lock is held, so a fork waits for that lock. It also runs
+signal handlers. If one raises, the state of the session is unknown, and the connection must end.
 """
 
+import os
+
+from redlock_fast._platform cimport openssl
 from redlock_fast._protocol.wire cimport buf_free, buf_put
+
+from redlock_fast._config.values import is_true
 
 cdef enum:
     MOST = 4096             # bytes taken out at a time
@@ -25,6 +28,12 @@ _REMEDIES = dict.fromkeys((2, 18, 19, 20, 21), "; name its CA with ssl_ca_certs"
     "; ssl_exclude_verify_flags=VERIFY_X509_STRICT turns this check off (the default before "
     "Python 3.13)",
 )
+_CLOSE_CAUSES = {
+    openssl.CLOSED: "connection closed by the server",
+    openssl.NO_MEMORY: "no memory for TLS records",
+    openssl.HAS_KEY_LOG: "the TLS context has been given a key log",
+    openssl.EXITING: "the process is exiting",
+}
 
 
 cpdef tuple describe_failure(error):
@@ -33,12 +42,28 @@ cpdef tuple describe_failure(error):
     if isinstance(error, ValueError):       # `ssl.SSLCertVerificationError`
         why = str(getattr(error, "verify_message", error))
         return "CONFIG", _REFUSED + why + _REMEDIES.get(getattr(error, "verify_code", 0), "")
+    return _describe_reason(reason, error.strerror)
+
+
+cdef tuple describe_native_failure(int failure, unsigned long code):
+    """The (outcome, cause) of an `openssl.Failure`, with OpenSSL's error code."""
+    if failure == openssl.FAILED:
+        return _describe_reason(openssl.reason_of(code), None)
+    return "closed", _CLOSE_CAUSES[failure]
+
+
+cdef tuple _describe_reason(str reason, other_text):
     if "alert" in reason:
         # The server does not like what it was shown, such as no certificate.
         return "CONFIG", f"the server ended TLS: {reason}"
     if reason == "wrong version number":
         return "PROTO", "TLS failed: the answer is no TLS record; does the port speak TLS?"
-    return "PROTO", f"TLS failed: {reason or error.strerror or 'no reason given'}"
+    return "PROTO", f"TLS failed: {reason or other_text or 'no reason given'}"
+
+
+def fallback_reason(options):
+    """Why a new connection with these `TlsOptions` would use the TLS fallback; or ""."""
+    return TlsStream(options)._wrap()
 
 
 cdef class TlsStream:
@@ -61,15 +86,24 @@ cdef class TlsStream:
         buf_free(&self.out)
         buf_free(&self.plain)
 
+    cdef str _wrap(self):
+        """Create `tls`. Returns why the fallback applies, or "" if there is a `session`."""
+        context = self.options.context
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
+        if is_true(os.environ.get("REDLOCK_TLS_FALLBACK", "").strip()):
+            self.tls = context.wrap_bio(self.incoming, self.outgoing, server_hostname=self.host)
+            return "REDLOCK_TLS_FALLBACK is set"
+        self.tls, obstacle = openssl.wrap_bio(
+            context, self.incoming, self.outgoing, self.host, &self.session
+        )
+        return obstacle
+
     cdef int shake(self) except -1:
         """Begin the handshake, or go on with it; `open` says whether that was the end of it."""
         self.due = False
         if self.tls is None:
-            self.incoming = ssl.MemoryBIO()
-            self.outgoing = ssl.MemoryBIO()
-            self.tls = self.options.context.wrap_bio(
-                self.incoming, self.outgoing, server_hostname=self.host
-            )
+            self._wrap()
         try:
             self.tls.do_handshake()
             self.open = True

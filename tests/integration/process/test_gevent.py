@@ -210,6 +210,7 @@ def test_a_call_in_the_hub_blocks_instead_of_failing(masters):
 
 
 @pytest.mark.extra
+@pytest.mark.tls_path("fallback")
 def test_a_greenlet_starts_its_round_after_another_thread_had_the_lock(masters, make_tls_front):
     body = f"""
     import ssl

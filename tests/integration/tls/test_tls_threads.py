@@ -1,8 +1,10 @@
-"""Threads that share a client over TLS: one of them decrypts for all."""
+"""Threads that share a client over TLS. With the fallback, one of them decrypts for all."""
 
 import _thread
 import signal
+import ssl
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -36,6 +38,47 @@ def test_no_wake_up_is_lost(make_tls_front, masters, make_client, encrypted, hun
                 call.result(20)
         finally:
             fronts[0].heal()
+            client.close()
+
+
+@pytest.mark.parametrize("changes_path", [False, True])
+@pytest.mark.tls_path("native")
+def test_no_wake_up_is_lost_while_one_server_keeps_reconnecting(
+    make_tls_front, masters, make_client, monkeypatch, tls_path, changes_path
+):
+    """During each slow step of a handshake, callers leave their rounds to the thread inside it."""
+
+    class Slow(ssl.SSLObject):
+        def do_handshake(self):
+            if not self.server_side:
+                time.sleep(0.003)
+            super().do_handshake()
+
+    monkeypatch.setattr(ssl.SSLContext, "sslobject_class", Slow)
+    fronts = [make_tls_front(master) for master in masters]
+    client = make_client(fronts, master_timeout=600_000)
+    client._driver.io.tick_ns = NO_TICK_NS
+    stop = threading.Event()
+
+    def work(i):
+        while not stop.is_set():
+            assert client.acquire(f"res {i}", HOUR, wait=0).release()
+
+    with ThreadPoolExecutor(8) as pool:
+        calls = [pool.submit(work, i) for i in range(8)]
+        try:
+            for done in range(1, 7):
+                if changes_path:
+                    tls_path.expected = "fallback"
+                    monkeypatch.setenv("REDLOCK_TLS_FALLBACK", str(done % 2))
+                fronts[0].reset()
+                eventually(lambda done=done: fronts[0].handshakes > done)
+                enough = fronts[0].up.passed + 5000
+                eventually(lambda enough=enough: fronts[0].up.passed > enough)
+            stop.set()
+            for call in calls:
+                call.result(20)
+        finally:
             client.close()
 
 

@@ -35,6 +35,8 @@ from redlock_fast import ClosedError, NoQuorum, Redlock
 from redlock_fast._locking.request import Request
 from redlock_fast.testing import LocalMasters
 
+pytestmark = pytest.mark.tls_path("fallback")
+
 
 class Within:
     """What happens inside the next call of an `SSLObject` of a client's.

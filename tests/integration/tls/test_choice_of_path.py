@@ -1,0 +1,162 @@
+"""A connection whose records need Python gets the TLS fallback, and works."""
+
+import ssl
+
+import pytest
+from support.helpers import HOUR, eventually, pair, run_script, thread_count
+
+from redlock_fast._config import tls_context
+from redlock_fast._config.tls import tls_options
+from redlock_fast._protocol.tls_stream import fallback_reason
+
+pytestmark = pytest.mark.tls_path("native")
+
+
+@pytest.fixture
+def front(masters, make_tls_front):
+    return make_tls_front(masters[0])
+
+
+@pytest.fixture
+def options(certs):
+    """The `TlsOptions` of the front's URL, with a context that no other test gets."""
+    tls_context._cached.cache_clear()
+    yield tls_options({"ssl_ca_certs": certs.ca}, "127.0.0.1")
+    tls_context._cached.cache_clear()
+
+
+@pytest.fixture
+def assert_fallback(front, make_client, options, tls_path):
+    def check(reason):
+        tls_path.expected = "fallback"
+        pair(make_client([front]))
+        assert tls_path.ssl_writes
+        assert reason in fallback_reason(options)
+
+    return check
+
+
+@pytest.mark.parametrize("value", ["1", "true", "YES", " on "])
+def test_the_variable_forces_the_fallback(assert_fallback, monkeypatch, value):
+    monkeypatch.setenv("REDLOCK_TLS_FALLBACK", value)
+    assert_fallback("REDLOCK_TLS_FALLBACK")
+
+
+@pytest.mark.parametrize("value", ["", "0", "false", "Off\r"])
+def test_a_false_variable_keeps_native_tls(front, make_client, monkeypatch, tls_path, value):
+    monkeypatch.setenv("REDLOCK_TLS_FALLBACK", value)
+    pair(make_client([front]))
+    assert (tls_path.handshakes, tls_path.ssl_writes) == (1, 0)
+
+
+@pytest.mark.parametrize("method", ["read", "write"])
+@pytest.mark.parametrize("patched", ["subclass", "class"])
+def test_an_overridden_read_or_write_gets_the_fallback(
+    assert_fallback, options, monkeypatch, method, patched
+):
+    original = getattr(ssl.SSLObject, method)
+    options.context.sslobject_class = subclass = type("Subclass", (ssl.SSLObject,), {})
+    target = subclass if patched == "subclass" else ssl.SSLObject
+    monkeypatch.setattr(target, method, lambda *args: original(*args))
+    assert_fallback("replaced parts of ssl")
+
+
+def test_a_subclass_that_only_checks_the_handshake_keeps_native_tls(
+    front, make_client, options, tls_path
+):
+    """As truststore's does."""
+    peers = []
+
+    class Checking(ssl.SSLObject):
+        def do_handshake(self):
+            super().do_handshake()
+            peers.append(self.getpeercert())
+
+    options.context.sslobject_class = Checking
+    pair(make_client([front]))
+    assert (len(peers), tls_path.ssl_writes) == (1, 0)
+
+
+def test_a_key_log_gets_the_fallback_and_the_keys(assert_fallback, monkeypatch, tmp_path):
+    monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "keys"))
+    assert_fallback("SSLKEYLOGFILE")
+    assert "CLIENT_TRAFFIC_SECRET_0" in (tmp_path / "keys").read_text()
+
+
+def test_a_message_callback_gets_the_fallback(assert_fallback, options):
+    options.context._msg_callback = lambda *_: None
+    assert_fallback("callback")
+
+
+def test_a_later_key_log_moves_the_client_to_the_fallback_with_its_lock(
+    api, front, options, tls_path, tmp_path
+):
+    lock = api.call(api.client([front]).acquire, "res", HOUR)
+    options.context.keylog_filename = tmp_path / "keys"
+    tls_path.expected = "fallback"
+    assert api.call(lock.extend)
+    assert front.handshakes == 2
+
+
+@pytest.mark.parametrize("other", ["before", "after"])
+def test_a_second_new_session_gets_the_fallback(assert_fallback, options, other):
+    wrap, kept = options.context.wrap_bio, []
+
+    def wrap_twice(*buffers, **named):
+        spare = ssl.MemoryBIO(), ssl.MemoryBIO()
+        order = (spare, buffers) if other == "before" else (buffers, spare)
+        kept[:] = [wrap(*each, **named) for each in order]
+        return kept[order.index(buffers)]
+
+    options.context.wrap_bio = wrap_twice
+    assert_fallback("not identified")
+
+
+@pytest.mark.parametrize("session", ["with other buffers", "freed", "none"])
+def test_a_session_that_is_not_the_connections_is_not_taken(options, tls_path, session):
+    wrap = options.context.wrap_bio
+    older = wrap(ssl.MemoryBIO(), ssl.MemoryBIO(), server_hostname="localhost")
+
+    def wrap_another(incoming, outgoing, **named):
+        if session == "with other buffers":
+            return wrap(incoming, ssl.MemoryBIO(), **named)
+        if session == "freed":
+            wrap(incoming, outgoing, **named)
+        return older
+
+    options.context.wrap_bio = wrap_another
+    assert "not identified" in fallback_reason(options)
+
+
+OTHER_BUILDS = {
+    "built in": "del _ssl.__file__",
+    "hidden symbols": "import hiredis.hiredis as other; _ssl.__file__ = other.__file__",
+    "file is gone": "_ssl.__file__ += '.deleted'",
+    "other library": "_ssl.OPENSSL_VERSION = 'LibreSSL 3.9.2'",
+    "other version": "_ssl.OPENSSL_VERSION = 'OpenSSL 30.0.0'",
+}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("build", OTHER_BUILDS)
+def test_a_python_without_access_to_openssl_3_falls_back_silently(front, build):
+    script = f"""
+import _ssl, sys
+{OTHER_BUILDS[build]}
+from redlock_fast import Redlock
+with Redlock(sys.argv[1]) as client, client.lock("res"):
+    sys.setprofile(lambda frame, event, _: event == "call" and print(frame.f_code.co_qualname))
+    assert client.locked("res")
+    sys.setprofile(None)
+"""
+    done = run_script(script, front.url)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert "SSLObject.write" in done.stdout
+
+
+@pytest.mark.extra
+@pytest.mark.tls_path("fallback")
+def test_a_client_on_the_fallback_starts_only_its_maintenance_thread(front, make_client):
+    before = thread_count()
+    with make_client([front]).lock("res"):
+        eventually(lambda: thread_count() <= before + 1)

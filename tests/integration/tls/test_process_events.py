@@ -1,0 +1,162 @@
+"""TLS beside what happens to a process: a held GIL, forks, garbage collection and its exit.
+
+The clients run in child processes, because the TLS fronts need this one's GIL.
+"""
+
+import pytest
+from support.helpers import run_script
+from support.relay import Relay
+
+pytestmark = pytest.mark.extra
+NATIVE = pytest.mark.tls_path("native")
+
+PRELUDE = """
+import asyncio, ctypes, gc, os, sys, threading, time
+import psutil, redis
+import redlock_fast.asyncio
+from redlock_fast import Redlock
+
+server, urls = redis.Redis.from_url(sys.argv[1]), sys.argv[2:]
+
+def usage():
+    gc.collect()
+    return psutil.Process().memory_info().rss, psutil.Process().num_fds()
+
+def assert_no_growth(before):
+    memory, descriptors = usage()
+    assert descriptors <= before[1]
+    if "libasan" not in os.environ.get("LD_PRELOAD", ""):  # which keeps freed memory
+        assert memory - before[0] < 2_000_000, memory - before[0]
+"""
+
+
+def check(script, master, fronts, first=""):
+    urls = [each.url for each in (master, *fronts)]
+    done = run_script(first + PRELUDE + script, *urls, limit_s=280)
+    assert done.returncode == 0, done.stderr
+    assert "Traceback" not in done.stderr
+
+
+KEEP_THE_GIL = """
+def keep_the_gil():
+    ctypes.PyDLL(None).usleep(1_500_000)
+    assert server.exists("res")
+
+def in_thread():
+    with Redlock(urls) as client, client.lock("res", 1000):
+        keep_the_gil()
+
+async def in_task():
+    async with redlock_fast.asyncio.Redlock(urls) as client, client.lock("res", 1000):
+        keep_the_gil()
+"""
+
+
+@NATIVE
+@pytest.mark.parametrize("servers", [1, 3], ids=["one", "three, one stuck in its handshake"])
+@pytest.mark.parametrize("caller", ["thread", "task", "greenlet"])
+def test_a_lock_outlasts_a_call_that_keeps_the_gil(masters, make_tls_front, caller, servers):
+    fronts = [make_tls_front(master) for master in masters]
+    fronts[2].silent_after = 0
+    first = ""
+    if caller == "greenlet":
+        pytest.importorskip("gevent")
+        first = "from gevent import monkey; monkey.patch_all()"
+    call = "asyncio.run(in_task())" if caller == "task" else "in_thread()"
+    check(KEEP_THE_GIL + call, masters[0], fronts[:servers], first)
+
+
+@pytest.mark.parametrize("forks", [20, pytest.param(1000, marks=pytest.mark.slow)])
+def test_forks_beside_locking_threads_harm_neither_side(masters, make_tls_front, forks):
+    script = f"""
+from concurrent.futures import ThreadPoolExecutor
+client, stop = Redlock(urls), threading.Event()
+
+def work(i):
+    while not stop.is_set():
+        with client.lock(f"thread {{i}}", wait=20_000):
+            pass
+
+def fork(count):
+    for _ in range(count):
+        if (pid := os.fork()) == 0:
+            try:
+                os._exit(0 if client.acquire("child", 60_000, wait=20_000).release() else 1)
+            finally:
+                os._exit(1)
+        assert os.waitpid(pid, 0)[1] == 0
+
+with ThreadPoolExecutor(8) as pool:
+    workers = pool.map(work, range(8))
+    try:
+        fork(10)
+        before = usage()
+        fork({forks})
+        assert_no_growth(before)
+    finally:
+        stop.set()
+    list(workers)
+assert client.stats()["masters"][0]["reconnects"] == 0
+"""
+    check(script, masters[0], [make_tls_front(masters[0])])
+
+
+@pytest.mark.parametrize("count", [30, pytest.param(10_000, marks=pytest.mark.slow)])
+def test_reconnects_leave_no_session_memory_or_descriptor(masters, make_tls_front, count):
+    script = f"""
+import logging, ssl
+logging.disable()
+client = Redlock(urls)
+
+def reconnect(count):
+    for _ in range(count):
+        server.client_kill_filter(_type="normal", skipme=True)
+        assert client.acquire("res", 60_000, wait=20_000).release()
+
+reconnect({count // 10})
+before = usage()
+reconnect({count})
+assert_no_growth(before)
+assert sum(type(each) is ssl.SSLObject for each in gc.get_objects()) == 1
+"""
+    front = make_tls_front(masters[0])
+    check(script, masters[0], [front])
+    assert front.handshakes > count
+
+
+def test_the_collector_frees_the_session_of_a_client_in_a_cycle(masters, make_tls_front):
+    script = """
+import ssl, warnings
+warnings.simplefilter("ignore")
+for i in range(10):
+    cycle = [Redlock(urls)]
+    cycle += [cycle, cycle[0].acquire(f"res {i}", 1000)]
+    cycle[0].start_renewal(cycle[2])
+    del cycle
+    gc.collect()
+end = time.monotonic() + 10
+while any(type(each) is ssl.SSLObject for each in gc.get_objects()):
+    assert time.monotonic() < end
+    time.sleep(0.05)
+    gc.collect()
+"""
+    check(script, masters[0], [make_tls_front(masters[0])])
+
+
+@NATIVE
+@pytest.mark.usefixtures("tls_path")
+def test_a_reply_to_a_daemon_thread_after_openssls_exit_handler_is_harmless(masters, net, certs):
+    # This exit handler runs after OpenSSL's, and keeps the process alive until the reply comes.
+    first = """
+import ctypes
+libc = ctypes.CDLL(None)
+libc.__cxa_atexit(libc.usleep, 500_000, None)
+"""
+    script = """
+client = Redlock(urls)
+client.locked("res")
+client._driver.io.tick_ns = 10**10  # or the thread would end at its next check for signals
+threading.Thread(target=client.locked, args=["res"], daemon=True).start()
+time.sleep(0.02)
+"""
+    check(script, masters[0], [Relay(net, certs, masters[0], 200)], first)

@@ -1,0 +1,92 @@
+"""Runs each test that has a TLS front on both TLS paths, and checks which one its clients took.
+
+The marker `tls_path("native")` or `tls_path("fallback")` limits a test to one. Child processes get
+the same path through the environment.
+"""
+
+import _ssl
+import ssl
+import sys
+from pathlib import Path
+
+import pytest
+
+from redlock_fast._config.tls import tls_options
+from redlock_fast._protocol.tls_stream import fallback_reason
+
+# Decided without the library, so that a fault in its own decision cannot skip the tests.
+HAS_NATIVE_TLS = (
+    sys.platform == "linux"
+    and hasattr(_ssl, "__file__")
+    and ssl.OPENSSL_VERSION.startswith("OpenSSL 3.")
+    and "/libssl" in Path("/proc/self/maps").read_text()
+)
+
+
+def pytest_generate_tests(metafunc):
+    if "tls_path" not in metafunc.fixturenames:
+        return
+    if mark := metafunc.definition.get_closest_marker("tls_path"):
+        paths = mark.args
+    elif HAS_NATIVE_TLS:
+        paths = ["native", pytest.param("fallback", marks=pytest.mark.twin)]
+    else:
+        paths = ["fallback"]
+    metafunc.parametrize("tls_path", paths, indirect=True)
+
+
+class TlsPath:
+    """Counts what the library's connections in this process do through `ssl`.
+
+    Attributes:
+        expected: the path that is checked after the test.
+    """
+
+    def __init__(self, expected):
+        self.expected = expected
+        self.handshakes = self.ssl_writes = 0
+
+
+class _Counting:
+    """Stands in for the C object inside an `SSLObject`, whose own methods must stay unchanged."""
+
+    def __init__(self, inner, path):
+        self._inner = inner
+        self._path = path
+
+    def __getattr__(self, name):
+        return getattr(self._inner, name)
+
+    def do_handshake(self):
+        self._inner.do_handshake()
+        self._path.handshakes += 1
+
+    def write(self, data):
+        self._path.ssl_writes += 1
+        return self._inner.write(data)
+
+
+@pytest.fixture
+def tls_path(request, monkeypatch):
+    """Select a path. Only the fallback encrypts through `ssl`, and it always does."""
+    path = TlsPath(getattr(request, "param", "native" if HAS_NATIVE_TLS else "fallback"))
+    is_native = path.expected == "native"
+    if is_native and not HAS_NATIVE_TLS:
+        pytest.skip("native TLS needs Linux, and a Python with OpenSSL 3 as a shared library")
+    monkeypatch.setenv("REDLOCK_TLS_FALLBACK", "0" if is_native else "1")
+    monkeypatch.delenv("SSLKEYLOGFILE", raising=False)
+    assert (fallback_reason(tls_options({}, "localhost")) == "") == is_native
+    wrap_bio = ssl.SSLContext.wrap_bio
+
+    def counting_wrap_bio(*args, **options):
+        tls = wrap_bio(*args, **options)
+        # The compiled caller has no frame. Servers, discovery and asyncio's streams have one.
+        caller = sys._getframe().f_back
+        if caller is None or "wrap_bio" not in caller.f_code.co_names:
+            tls._sslobj = _Counting(tls._sslobj, path)
+        return tls
+
+    monkeypatch.setattr(ssl.SSLContext, "wrap_bio", counting_wrap_bio)
+    yield path
+    if path.handshakes:
+        assert ("fallback" if path.ssl_writes else "native") == path.expected
