@@ -365,6 +365,15 @@ def test_a_refused_connection_fails_at_once():
     assert (error.reports[0].outcome, ms) == ("refused", 1)
 
 
+def test_an_error_tells_a_server_that_died_during_the_call_from_one_that_was_dead():
+    world = default()
+    world.masters[0].stopped, world.masters[0].up = True, False
+    after(world, 10, lambda: world.cut(0))
+    errors = [timed(world, lambda: world.acquire(ttl_ms=TTL))[0] for _ in range(2)]
+    assert [error.reports[0].outcome for error in errors] == ["refused", "refused"]
+    assert [error._follows_break for error in errors] == [True, False]
+
+
 def test_a_known_failure_is_reported_while_the_next_connection_is_made():
     world = default(ready=False)
     world.masters[0].up = False
