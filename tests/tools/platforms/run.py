@@ -45,6 +45,15 @@ CORE_TESTS = [
         "waiting/test_waiting",
     )
 ]
+TLS_TESTS = ("tests/integration/tls", "tests/unit/protocol/test_tls_stream.py")
+TLS_PACKAGES = ("gevent", "hypothesis", "psutil", "pytest-xdist", "trustme", "uvloop", "valkey")
+# Runs a script as an interpreter that was built without OpenSSL would.
+WITHOUT_SSL = """
+import runpy, sys
+sys.modules["_ssl"] = sys.modules["_hashlib"] = None
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
 
 
 def build(name, compiler, *arguments, suffix=".so", only_with=b""):
@@ -85,13 +94,12 @@ def main_paths(*python, **env):
         return run(*python, script, *servers.urls, **env).splitlines()[-1]
 
 
-def suite(python, *tests, **env):
-    """Run the quick tests: those that measure time after the others, and one at a time."""
+def suite(python, *tests, marks="not slow and not twin and not extra", **env):
+    """Run the selected tests: those that measure time after the others, and one at a time."""
     pytest = (python, "-m", "pytest", "-q", *tests)
-    quick = "not slow and not twin and not extra"
     passes = (
-        ("-n4", "--dist=loadfile", "--max-worker-restart=0", "-m", f"{quick} and not timing"),
-        ("-m", f"{quick} and timing"),
+        ("-n4", "--dist=loadfile", "--max-worker-restart=0", "-m", f"{marks} and not timing"),
+        ("-m", f"{marks} and timing"),
     )
     outputs = [run(*pytest, *each, REDLOCK_SERVER=find_server(), **env) for each in passes]
     return "; ".join(output.splitlines()[-1] for output in outputs)
@@ -134,8 +142,11 @@ def musl():
     compiler = need("musl-gcc", "apt install musl-tools")
     tree = toolchains.musl_python()
     path = build("musl", [compiler], "-shared", f"-I{tree}", f"-I{tree}/Include")
-    others = dependencies("musllinux_1_2_x86_64", "3.11")
-    return main_paths(tree / "python", PYTHONPATH=f"{path}:{others}")
+    # gevent needs zope.interface, which has no wheel for musl, but works without its C module.
+    others = dependencies("musllinux_1_2_x86_64.manylinux2014_x86_64", "3.11", *TLS_PACKAGES)
+    python, env = tree / "python", {"PYTHONPATH": f"{path}:{others}"}
+    main_paths(python, "-c", WITHOUT_SSL, **env)
+    return f"{main_paths(python, **env)}; TLS: {suite(python, *TLS_TESTS, marks='not slow', **env)}"
 
 
 def aarch64():

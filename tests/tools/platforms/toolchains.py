@@ -1,5 +1,6 @@
 """Interpreters and dependencies of other platforms, fetched or built once into a cache folder."""
 
+import hashlib
 import os
 import shutil
 import subprocess
@@ -10,6 +11,48 @@ ROOT = Path(__file__).resolve().parents[3]
 CACHE = Path(os.environ.get("REDLOCK_PLATFORMS_CACHE") or ROOT / "build" / "platforms").resolve()
 PIP_INSTALL = ("-m", "pip", "install", "-qq", "--disable-pip-version-check", "--no-compile")
 PINS = ROOT / "requirements" / "test.txt"
+# Shell commands by Debian source package, in build order. musl-gcc has no kernel headers, which
+# libffi's static trampolines and OpenSSL's secure memory and AF_ALG engine would need.
+MUSL_BUILDS = {
+    ("zlib", "bookworm"): ['./configure --prefix="$PREFIX"', "make install"],
+    ("libffi", "bookworm"): [
+        (
+            './configure --prefix="$PREFIX" --disable-exec-static-tramp'
+            " --disable-static --disable-docs --disable-multi-os-directory"
+        ),
+        "make install",
+    ],
+    ("openssl", "bookworm"): [
+        (
+            './Configure linux-x86_64 --prefix="$PREFIX" --libdir=lib'
+            " no-secure-memory no-afalgeng no-module no-legacy no-tests"
+        ),
+        "make build_generated",
+        "make libssl.so libcrypto.so",  # `install_dev` would also compile the static libraries
+        'cp -P lib*.so* "$PREFIX/lib" && cp -R include/openssl "$PREFIX/include"',
+    ],
+    # The wheels of cryptography and greenlet have RELR relocations, and crash before musl 1.2.4.
+    ("musl", "trixie"): [
+        "./configure CC=gcc CFLAGS=-O1 CPPFLAGS= LDFLAGS=",
+        "make lib/libc.so",
+        'cp lib/libc.so "$PREFIX/lib/ld-musl-x86_64.so.1"',
+    ],
+    ("python3.11", "bookworm"): [
+        # Both would find the headers and libraries of glibc.
+        "sed -i 's/MULTIARCH=$($CC --print-multiarch.*/MULTIARCH=/' configure",
+        "sed -i '/self.add_multiarch_paths()/d' setup.py",
+        (
+            './configure --with-openssl="$PREFIX" --with-pkg-config=no'
+            " --without-ensurepip --disable-test-modules"
+            " --build=x86_64-linux-musl"  # for the module suffix of musllinux wheels
+            ' LDFLAGS="$LDFLAGS -Wl,--dynamic-linker=$PREFIX/lib/ld-musl-x86_64.so.1"'
+            # As in Docker's Alpine images. Python's threads overflow musl's default of 128 KiB.
+            ' OPT="-DNDEBUG -fwrapv -DTHREAD_STACK_SIZE=0x100000"'
+        ),
+        "make",
+        "./python -c 'import ctypes, ssl, zlib'",  # make succeeds without optional modules
+    ],
+}
 
 
 class Missing(Exception):
@@ -58,44 +101,62 @@ def foreign_python(platform):
     return conda(platform, "--platform", platform, "python=3.12")
 
 
-def dependencies(tag, version):
-    """A folder with the client's dependencies for this wheel tag."""
-    folder = CACHE / f"dependencies-{tag}"
+def dependencies(tags, version, *more):
+    """A folder with the client's dependencies and `more`, as pinned, in wheels of another platform.
+
+    Args:
+        tags: the platform tags in order of preference, joined by dots.
+    """
+    key = hashlib.sha256(repr((version, more, PINS.read_text())).encode()).hexdigest()[:8]
+    folder = CACHE / f"dependencies-{tags}-{key}"
     if not folder.exists():
-        target = ("--target", folder, "--platform", tag, "--python-version", version)
-        wheels = ("--only-binary=:all:", "hiredis", "redis", "async-timeout")
+        platforms = [f"--platform={tag}" for tag in tags.split(".")]
+        target = ("--target", folder, *platforms, "--python-version", version)
+        wheels = ("--only-binary=:all:", "hiredis", "redis", "async-timeout", *more)
         run(sys.executable, *PIP_INSTALL, "-c", PINS.as_uri(), *target, *wheels)
     return folder
 
 
 def musl_python():
-    """The build tree of Debian 12's CPython 3.11, compiled against musl. It has no `ssl`."""
-    tree = CACHE / "musl-python"
-    if (tree / "built").exists():
-        return tree
-    if not (tree / "Makefile").exists():
-        tree.mkdir(parents=True, exist_ok=True)
-        run("tar", "xf", debian_source("python3.11"), "--strip-components=1", cwd=tree)
-        # Both would find the headers and libraries of glibc.
-        run("sed", "-i", r"s/MULTIARCH=$($CC --print-multiarch.*/MULTIARCH=/", tree / "configure")
-        run("sed", "-i", "/self.add_multiarch_paths()/d", tree / "setup.py")
-        settings = ("CC=musl-gcc", "OPT=-O0 -DNDEBUG -fwrapv", "--with-pkg-config=no")
-        run("./configure", *settings, "--without-ensurepip", "--disable-test-modules", cwd=tree)
-    run("make", cwd=tree)
-    (tree / "built").touch()
-    return tree
+    """The build tree of CPython for musl. As on Alpine, its `ssl` loads a shared OpenSSL 3.
+
+    A package is rebuilt when its commands, or those of an earlier package, have changed.
+    """
+    folder = CACHE / "musl"
+    prefix = folder / "usr"
+    env = {
+        "CC": "musl-gcc",
+        "CFLAGS": "-O0",
+        "CPPFLAGS": f"-I{prefix}/include",
+        "LDFLAGS": f"-L{prefix}/lib -Wl,-rpath,{prefix}/lib",
+        "PREFIX": str(prefix),
+    }
+    recipe = repr(env)
+    for (package, release), commands in MUSL_BUILDS.items():
+        recipe += repr((release, commands))
+        tree = folder / package
+        stamp = tree / "built"
+        if stamp.exists() and stamp.read_text() == recipe:
+            continue
+        shutil.rmtree(tree, ignore_errors=True)
+        tree.mkdir(parents=True)
+        run("tar", "xf", debian_source(package, release), "--strip-components=1", cwd=tree)
+        for command in commands:
+            run("sh", "-c", command, cwd=tree, MAKEFLAGS=f"-j{os.cpu_count()}", **env)
+        stamp.write_text(recipe)
+    return folder / "python3.11"
 
 
-def debian_source(package):
+def debian_source(package, release):
     """Download a source archive with private apt lists, so that the system's stay as they are."""
     need("apt-get", "run this on Debian")
-    folder = CACHE / "apt"
+    folder = CACHE / "apt" / release
     (folder / "lists" / "partial").mkdir(parents=True, exist_ok=True)
     known = run("apt-get", "indextargets", "--no-release-info", "--format", "$(REPO_URI)").split()
     mirrors = [uri for uri in known if uri.rstrip("/").endswith("/debian")]
     if not mirrors:
         raise Missing("needs a Debian mirror in apt's configuration")
-    (folder / "sources.list").write_text(f"deb-src {mirrors[0]} bookworm main\n")
+    (folder / "sources.list").write_text(f"deb-src {mirrors[0]} {release} main\n")
     apt = (
         "apt-get",
         f"-oDir::Etc::SourceList={folder}/sources.list",
@@ -105,4 +166,4 @@ def debian_source(package):
     )
     run(*apt, "update")
     run(*apt, "source", "--download-only", package, cwd=folder)
-    return next(folder.glob(f"{package}_*.orig.tar.?z"))
+    return next(folder.glob(f"{package}_*.orig.tar.*[z2]"))  # gz, xz or bz2, but no signature
