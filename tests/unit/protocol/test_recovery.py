@@ -32,6 +32,7 @@ from redlock_fast._protocol.commands import (
     ACQUIRE,
     COUNTER,
     EXTEND,
+    FINGERPRINT,
     JOIN,
     LEAVE,
     OWNED,
@@ -183,7 +184,7 @@ def quarantined(n):
     return World(masters, quarantine=QUARANTINE)
 
 
-@pytest.mark.parametrize("kind", [ACQUIRE, EXTEND, COUNTER])
+@pytest.mark.parametrize("kind", [ACQUIRE, EXTEND, COUNTER, FINGERPRINT, OWNED])
 def test_any_vote_after_a_quarantine_shows_the_lost_counter(kind):
     world = quarantined(1)
     engine = world.engine
