@@ -1,0 +1,20 @@
+"""Which renewals without a reply are logged as their server's failure."""
+
+import pytest
+from support.world import MS, World
+
+from redlock_fast._protocol.commands import RENEW
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.timeouts import Timeouts
+
+
+@pytest.mark.parametrize("is_drop_in", [False, True])
+@pytest.mark.parametrize(("left_ms", "logged"), [(2000, ["timeout"]), (20, [])])
+def test_silence_for_a_third_of_the_ttl_is_logged_but_no_late_renewal(is_drop_in, left_ms, logged):
+    world = World(1, timeouts=Timeouts.adaptive(patience_ms=60_000, uniform=is_drop_in))
+    world.masters[0].stopped = True
+    round = Round(RENEW, 1, [b"k"], [b"t"], 3000)
+    round.note_lock_deadline(world.now + left_ms * MS)
+    round.give_up_by(world.now + left_ms * MS)
+    world.run_round(round)
+    assert [word for _, word, _ in world.engine.events] == logged
