@@ -2,6 +2,7 @@
 
 Each of them may win its nearest masters, and none a quorum. A refused caller that some master has
 granted therefore asks whose keys are in its way, and tries again unless they are there to stay.
+That query only says whether to try again: the result of the call is that of its last attempt.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from redlock_fast._locking.plan import Plan, Wait
 from redlock_fast._locking.waiting.waiter import Waiter
 from redlock_fast._protocol.commands import FINGERPRINT
 from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, is_quorum, quorum
+from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, is_quorum
 
 MAX_RETRIES: Final = 8
 # Attempts collide unless they are about a round trip apart. So a pause is drawn from this many
@@ -33,11 +34,8 @@ def retry_split(waiter: Waiter, refused: Hold) -> Plan[bool]:
             break
         call.note_progress()
         query = yield from waiter.query(FINGERPRINT, [refused.key], b"")
-        if _is_taken(query, earlier, attempt):
-            break
         now = session.driver.now()
-        if not call.left_ns(now):
-            waiter.last = query if _shows_outage(query) else attempt
+        if _is_taken(query, earlier, attempt) or not call.left_ns(now):
             break
         longest_ns = max(min(_FIRST_PAUSE_NS << retry, _MAX_PAUSE_NS), _pause_ns(attempt))
         yield Wait(now + int(min(longest_ns, call.left_ns(now)) * session.settings.jitter()))
@@ -69,12 +67,6 @@ def _is_taken(query: Round, earlier: Round | None, attempt: Round) -> bool:
         if token in found:
             usable &= ~masters
     return not is_quorum(usable, query.master_count)
-
-
-def _shows_outage(query: Round) -> bool:
-    """Have too few masters replied? Errors count, since a master may refuse only this script."""
-    replies = sum(ms is not None for _, _, ms in query.outcomes())
-    return query.lacks_quorum() and replies < quorum(query.master_count)
 
 
 def _masters_by_token(query: Round) -> dict[int, int]:

@@ -506,14 +506,13 @@ def test_silence_is_an_outage_for_every_kind_after_the_same_time(kind, wait_ns, 
     assert limit_ms - 1 <= ms <= limit_ms + 50
 
 
-def test_the_retry_of_a_split_vote_has_what_is_left_of_the_limit():
+def test_the_query_after_a_split_vote_has_what_is_left_of_the_limit():
     world = default(3)
     world.plant(0)
     world.masters[2].stopped = True
     world.masters[1].delay_ns = 800 * MS
     after(world, 790, lambda: setattr(world.masters[0], "stopped", True))
-    error, ms = timed(world, lambda: bool(world.acquire(ttl_ms=TTL)))
-    assert (type(error), ms) == (NoQuorum, 2000)
+    assert timed(world, lambda: world.acquire(ttl_ms=TTL)) == (None, 2000)
 
 
 @pytest.mark.parametrize("trip_ms", range(40, 201, 10))
@@ -530,8 +529,13 @@ def test_a_refusal_stands_if_the_limit_passes_during_a_query_that_gets_errors(tr
     assert world.acquire(ttl_ms=TTL) is None
 
 
-@pytest.mark.parametrize(("trip_ms", "death_ms"), [(20, 1990), (1500, 2100), (1500, 2400)])
-def test_servers_that_die_during_the_last_query_of_a_split_vote_are_an_outage(trip_ms, death_ms):
+@pytest.mark.parametrize(
+    ("trip_ms", "death_ms", "is_retried"),
+    [(20, 1990, True), (1500, 2100, False), (1500, 2400, False)],
+)
+def test_servers_that_die_during_a_split_vote_query_fail_only_a_further_attempt(
+    trip_ms, death_ms, is_retried
+):
     def kill_all():
         for i, master in enumerate(world.masters):
             master.up = False
@@ -543,8 +547,8 @@ def test_servers_that_die_during_the_last_query_of_a_split_vote_are_an_outage(tr
     world.masters[1].delay_ns = trip_ms * MS
     after(world, 10, lambda: setattr(world.masters[0], "stopped", True))
     after(world, death_ms, kill_all)
-    with pytest.raises(NoQuorum):
-        world.acquire(ttl_ms=TTL)
+    result, _ = timed(world, lambda: world.acquire(ttl_ms=TTL))
+    assert isinstance(result, NoQuorum) if is_retried else result is None
 
 
 def test_no_retry_of_a_split_vote_begins_after_the_limit():
