@@ -90,6 +90,14 @@ ACQUIRING = [
         "Races",
     ),
     Mutant(
+        "a silent master that a quorum of replies does not wait for",
+        "_protocol/round.pyx",
+        "if verdict == UNDECIDED or verdict == NO_QUORUM:",
+        "if verdict == UNDECIDED:",
+        "unit/locking/test_silent_minority.py::"
+        "test_a_silent_server_is_waited_for_if_a_quorum_of_replies_needs_it",
+    ),
+    Mutant(
         "a token used again",
         "_locking/session.py",
         "  token = self.settings_of(request).token()",

@@ -14,7 +14,7 @@ from redlock_fast._locking.plan import Plan, Wait
 from redlock_fast._locking.waiting.waiter import Waiter
 from redlock_fast._protocol.commands import FINGERPRINT
 from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, is_quorum
+from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, is_quorum, quorum
 
 MAX_RETRIES: Final = 8
 # Attempts collide unless they are about a round trip apart. So a pause is drawn from this many
@@ -78,5 +78,6 @@ def _masters_by_token(query: Round) -> dict[int, int]:
 
 
 def _pause_ns(attempt: Round) -> int:
-    """`_PAUSE_TRIPS` round trips to the furthest master that has replied to an attempt."""
-    return int(_PAUSE_TRIPS * NS_PER_MS * max(ms or 0 for _, _, ms in attempt.outcomes()))
+    """`_PAUSE_TRIPS` times as long as a quorum took to reply to an attempt."""
+    times = sorted(ms for _, _, ms in attempt.outcomes() if ms is not None)
+    return int(_PAUSE_TRIPS * NS_PER_MS * max(times[: quorum(attempt.master_count)], default=0))

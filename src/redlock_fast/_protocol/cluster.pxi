@@ -81,9 +81,9 @@ cdef class Cluster(Master):
 
     cdef bint submit(self, Round round, int64_t now) except -1:
         """Queue or park all commands of a round."""
-        cdef ClusterNode node
+        cdef ClusterNode node = None
         cdef bint parked = False
-        cdef int item
+        cdef int item, hung = 0
         # A single SET counts as queued only once it is: if it never leaves, it needs no delete.
         if round.item_count > 1 or round.must_arrive:
             round.parts[self.index].queued = round.item_count
@@ -92,10 +92,14 @@ cdef class Cluster(Master):
             if node is None or not node.has_room(round, now) or self._must_wait(round, item, node):
                 self.unrouted.append(park(round, self.index, item, now))
                 parked = True
+                hung += node is not None and node.is_hung(now)
             else:
                 self.scratch.n = 0
                 round.put(&self.scratch, item, False, 0)
                 node.connection.pipeline.queue(round, item, 1, &self.scratch, now)
+        if 0 < hung == round.item_count and not round.must_arrive:
+            node.explain_unasked(round, now)
+            round.note_silent(self.index)
         return parked and self.advance(now)
 
     cdef int delete(self, Round round, int64_t now) except -1:
@@ -164,6 +168,7 @@ cdef class Cluster(Master):
             if (round.must_arrive or is_open(round)) and node.has_room(round, now):
                 node.parked.popleft()
                 round.parts[self.index].in_flight -= 1
+                round.silent &= ~(<uint32_t> 1 << self.index)
                 node.connection.queue_redirected(
                     round, command.item, command.hops, command.asking, now
                 )

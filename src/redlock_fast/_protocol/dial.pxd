@@ -46,6 +46,7 @@ cdef class LookupResult:
 cdef class View:
     cdef int64_t epoch          # in which Sentinels have named the server
     cdef int64_t until_ns       # after this, the connection takes only deletes; see `VIEW_MS`
+    cdef int64_t asked_ns       # when the lookup under way began; 0: there is none
     cdef str trouble            # why the last lookup has not confirmed the server, or None
     cdef LookupResult agreed    # the last lookup, if most seeds have named the server; or None
     cdef bint leaving           # the name leads to another server now

@@ -108,11 +108,13 @@ cdef class Node:
     cdef int64_t serial                     # connections ever made
     cdef int64_t dialled_ns                 # when the last dial for `connection` began
     cdef int64_t spare_ns                   # the last spare connection allows no other before
+    cdef int64_t recheck_ns                 # until then a late spare may show that it is not hung
     cdef int furthest                       # how far connections have got since one was of use
     cdef bint broke_at_combined             # it broke at its first combined command, as proxies do
     cdef str run_id                         # of its server, if that has a vote through it; or ""
 
     cdef int readiness(self, int64_t now) noexcept
+    cdef bint is_hung(self, int64_t now) noexcept
     cdef int handle_replies(self, Connection connection, int64_t now) except -1
     cdef int handle_error(
         self, Connection connection, Round round, int item, int resends, int64_t now

@@ -79,6 +79,7 @@ cdef class AddressRefresher(Refresher):
 
     cdef LookupRequest _request(self):
         cdef LookupRequest request = self.node.locator.request(True, False)
+        self.node.connection.view.asked_ns = self.began_ns
         if not is_suspect(self.node):
             request.expected = self.node.connection.view.agreed
         return request
@@ -87,10 +88,11 @@ cdef class AddressRefresher(Refresher):
         cdef Locator locator = self.node.locator
         cdef View view
         cdef bint same
-        if not is_ready(self.node) or self.began_ns < locator.lookup_ns:
+        if not is_ready(self.node):
             return 0
         view = self.node.connection.view
-        if view.leaving:
+        view.asked_ns = 0
+        if view.leaving or self.began_ns < locator.lookup_ns:
             return 0
         view.trouble = result.cause if result.outcome else None
         view.agreed = None

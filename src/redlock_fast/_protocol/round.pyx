@@ -229,9 +229,12 @@ cdef class Round:
             tally.failed[item] += 1
         if now:
             self.parts[master].heard_ns = now
+        self.silent &= ~(<uint32_t> 1 << master)
         if tally.verdict[item] == UNDECIDED:
             still_open = self.master_count - tally.yes[item] - tally.no[item] - tally.failed[item]
             tally.verdict[item] = self._judge(item, still_open)
+            if self.silent and tally.verdict[item] == UNDECIDED:
+                tally.verdict[item] = self._judge_without_silent(item, still_open)
             if tally.verdict[item] != UNDECIDED:
                 tally.undecided -= 1
                 if tally.undecided == 0:
@@ -243,6 +246,25 @@ cdef class Round:
         if self.split_is_no:
             return acquire_verdict(yes, no, still_open, self.master_count)
         return holder_verdict(yes, no, still_open, self.master_count)
+
+    cdef int _judge_without_silent(self, int item, int still_open) noexcept:
+        """The verdict if the `silent` masters never vote; none if it needs them for a quorum."""
+        cdef int i, verdict
+        for i in range(self.master_count):
+            still_open -= self.silent >> i & 1
+        verdict = self._judge(item, still_open)
+        if verdict == UNDECIDED or verdict == NO_QUORUM:
+            return UNDECIDED
+        self.overdue |= self.silent
+        return verdict
+
+    cdef void note_silent(self, int master) noexcept:
+        """Wait for this master only to get a quorum of replies (rule 4).
+
+        `explain` has just been given its cause, which is reported only if its vote is missed.
+        """
+        self.silent |= <uint32_t> 1 << master
+        self.parts[master].outcome = NOTHING
 
     cdef void fail(self, int master, int first, int count) noexcept:
         """No usable answer from this master on `count` items from `first`."""

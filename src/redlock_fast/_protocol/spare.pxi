@@ -33,6 +33,11 @@ cdef inline bint _may_be_dropped(Node node) noexcept:
     return (connection.stream is not None or connection.tls_opened) and connection.timeouts.per_step
 
 
+cdef inline bint _is_spare_late(Node node, int64_t now) noexcept:
+    """Has an idle client put off its spare? Then the silence may be only that of one connection."""
+    return node.spare is None and now - node.due_ns(True) >= SILENCE_NS // 2
+
+
 cdef inline int64_t _silence_ns(Node node, Connection silent) noexcept:
     return silent.silence_ns or node.shared.silence_ns
 
@@ -67,6 +72,8 @@ cdef int _begin_spare(Node node, Connection spare, int64_t now) except -1:
     cdef Connection silent = node.connection
     cdef Dial dial = spare.dial
     cdef int64_t probe_ns = _probe_ns(node, silent)
+    if _is_spare_late(node, now):
+        node.recheck_ns = now + probe_ns + silent.slow_ns
     node.spare = spare
     if silent.state == HANDSHAKE:
         node.locator.note_failure(silent.address)       # so that another address comes first
@@ -93,4 +100,6 @@ cdef int _end_spare(Node node, Connection spare, int64_t now) except -1:
     if was_open and spare.outcome == "timeout" and spare.options.tls is None:
         # The server has paused, and no probe keeps further handshakes from it.
         node.spare_ns = now + spare.timeouts.connect_ns + node.shared.jittered_ns(SILENCE_NS)
+    elif spare.dial is not None:        # the next one is not late for the time that this one took
+        node.spare_ns = max(node.spare_ns, min(now, spare.dial.limit_ns))
     return node._count_end(spare)

@@ -102,3 +102,19 @@ def test_a_shard_is_waited_for_again_after_all_connections_were_closed():
     assert grant(engine, second, now + 11 * MS) == []
     connect_shard(engine, 3, now + 13 * MS)
     assert grant(engine, second, now + 14 * MS) == [0, 1, 3]
+
+
+def test_a_split_vote_waits_for_a_healthy_shard_but_not_for_a_silent_one():
+    engine = engine_without_node_3()
+    connect_shard(engine, 3, T0)
+    for now, key, ends in (
+        (T0, ON_3, False),
+        (T0 + 60 * MS, ON_3, True),
+        (T0 + 61 * MS, ON_2, False),
+    ):
+        engine.tick(now)
+        engine.start(round := set_round(3, key), now)
+        receive(engine, 0, OK, now)
+        receive(engine, 1, b"$-1\r\n", now)
+        assert (round.ended, round.outcomes()[2][0]) == (ends, "suspect" if ends else None)
+        engine.finish(round)

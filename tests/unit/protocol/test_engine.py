@@ -336,12 +336,12 @@ def test_suspects_are_not_asked_about_locks(kind: int) -> None:
     [
         ((OK, OK), YES),
         ((NIL, NIL), NO),
-        ((NIL, OK), UNDECIDED),
+        ((NIL, OK), NO),
         ((b"-OOM x\r\n", OK), UNDECIDED),
         ((b"-OOM x\r\n", b"-OOM x\r\n"), NO_QUORUM),
     ],
 )
-def test_a_suspect_is_waited_for_only_if_no_quorum_is_possible_otherwise(
+def test_a_suspect_is_waited_for_only_if_a_quorum_of_replies_needs_it(
     answers: tuple[bytes, bytes], verdict: int
 ) -> None:
     engine = ready_engine(3)
