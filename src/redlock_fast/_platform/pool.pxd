@@ -3,7 +3,9 @@
 cdef class Workers:
     cdef int most
     cdef int running
-    cdef object waiting
+    cdef int most_per_key
+    cdef dict waiting
+    cdef list busy
 
-    cpdef submit(self, object job)
+    cpdef submit(self, object job, object key=*)
     cdef bint own

@@ -21,54 +21,68 @@ from redlock_fast._platform.unpatched import start_in_program
 
 
 class Workers:
-    """Runs jobs in the order in which they come, in `most` threads at a time.
+    """Runs jobs in `most` threads at a time: those of one key in order, and the keys in turn.
 
     Args:
         own: see `Daemon.start`.
+        most_per_key: how many of the threads the jobs of one key may occupy; 0: all.
     """
 
-    def __init__(self, most: int, own: bool = True) -> None:
+    def __init__(self, most: int, own: bool = True, most_per_key: int = 0) -> None:
         self.own = own
         self.most = most
-        self.running = 0
-        self.waiting: deque[Callable[[], Any]] = deque()
+        self.most_per_key = most_per_key or most
+        self._forget()
         after_fork_in_child(self._forget)
 
-    def submit(self, job: Callable[[], Any]) -> None:
+    def submit(self, job: Callable[[], Any], key: str = "") -> None:
         """Have a job done soon; its exceptions are logged.
 
         Raises:
             RuntimeError: there is no thread, and none can be started; the job is not done.
         """
-        self.waiting.append(job)
-        if self.running < self.most:
+        jobs = self.waiting.setdefault(key, deque())
+        jobs.append(job)
+        if self.running < self.most and self.busy.count(key) < self.most_per_key:
             self.running += 1
             try:
                 Daemon().start(partial(self._work, generation()), self.own, self._count_out)
             except RuntimeError:
-                if not self.running:
-                    self.waiting.pop()
+                if not self.running and job in jobs:
+                    jobs.remove(job)
+                    if not jobs:
+                        del self.waiting[key]
                     raise
 
     def _count_out(self) -> None:
         self.running -= 1
 
     def _work(self, process: int) -> None:
+        busy = self.busy  # a job that forks must not change the child's
         while process == generation():  # a greenlet survives a fork
-            if not self.waiting:
+            for key in self.waiting:
+                if busy.count(key) < self.most_per_key:
+                    break
+            else:
                 self.running -= 1
                 return
-            job = self.waiting.popleft()
+            jobs = self.waiting.pop(key)
+            job = jobs.popleft()
+            if jobs:
+                self.waiting[key] = jobs
+            busy.append(key)
             try:
                 job()
             except BaseException:  # noqa: BLE001 - it is logged
                 with suppress(BaseException):  # from a handler; the other jobs need this thread
                     log.exception("a job in the background failed")
             del job  # or what it holds would live as long as the next one waits
+            busy.remove(key)
 
     def _forget(self) -> None:
         self.running = 0
-        self.waiting.clear()
+        self.waiting: dict[str, deque[Callable[[], Any]]] = {}
+        self.busy: list[str] = []  # the key of each running job
 
 
 # A slow callback of one user must not keep the locks of others from being renewed.

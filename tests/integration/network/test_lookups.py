@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -59,7 +61,7 @@ class Names:
         if not str(host).endswith(".test"):
             return self._real(host, port, *args, **keywords)
         self.asked.append(host)
-        if self.hanging:
+        if self.hanging or host == "hung.test":
             assert self.over.wait(60)
         if host not in self.places:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -233,7 +235,7 @@ def test_look_ups_have_few_threads(make_client: MakeClient, resolver: Names) -> 
     threads = thread_count()
     clients = [
         make_client(
-            [f"redis://m{i}-{j}.test:1" for j in range(3)],
+            [f"redis://m{i}-{j}.test:1" for j in range(7)],
             warm=False,
             master_timeout=SHORT_TIMEOUT_MS,
             connect_timeout=SHORT_TIMEOUT_MS,
@@ -243,10 +245,26 @@ def test_look_ups_have_few_threads(make_client: MakeClient, resolver: Names) -> 
     for client in clients:
         with pytest.raises(NoQuorum):
             client.acquire("res", HOUR, wait=0)
-    assert thread_count() <= threads + 8
+    assert thread_count() <= threads + 32
     resolver.over.set()
-    eventually(lambda: len(set(resolver.asked)) == 24)
+    eventually(lambda: len(set(resolver.asked)) == 56)
     eventually(lambda: thread_count() <= threads)
+
+
+def test_a_name_that_hangs_fails_no_client_of_one_request(masters, facade, resolver):
+    resolver.places = {f"m{i}.test": [v4(masters[i].port)] for i in range(2)}
+    threads = thread_count()
+    for _ in range(36):
+        client = facade(["redis://hung.test", "redis://m0.test", "redis://m1.test"])
+        with closing(client):
+            assert client.acquire("res", HOUR, wait=0).release()
+    del client
+    gc.collect()
+    eventually(lambda: thread_count() <= threads + 16)
+    resolver.over.set()
+    eventually(lambda: thread_count() <= threads)
+    assert resolver.asked.count("hung.test") <= 16  # none is made for a client that has ended
+    assert resolver.asked.count("m0.test") >= 36
 
 
 def test_a_hanging_look_up_does_not_hold_up_close(make_client: MakeClient, resolver: Names) -> None:
