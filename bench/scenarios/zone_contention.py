@@ -1,7 +1,7 @@
 """Contention across three zones
 
 Each zone has one server and two processes, and the other zones are 4 ms away. The 24 threads hold
-one of 20 names for 5 ms, and then pause for about 10 ms.
+one of 20 names for 5 ms, and then pause for about 10 ms. In the last row, one server is paused.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -18,6 +18,7 @@ from multiprocessing.queues import SimpleQueue
 from typing import Any
 
 from bench.harness.clients import Pottery, RedlockFast, RedlockPy
+from bench.harness.compare import Comparison
 from bench.harness.contended import OURS, WAIT, Hold, contend
 from bench.harness.measure import TTL
 from bench.harness.processes import FORK, Ready
@@ -77,19 +78,32 @@ def in_a_zone(
     return results
 
 
+def compare(
+    near: Sequence[str], far: Sequence[str], effort: Effort, peers: Mapping[str, str]
+) -> Comparison:
+    """Run all processes. Each has the `near` URL of its zone's server, and the others' `far`."""
+    with closing(FORK.SimpleQueue()) as zones:
+        for zone in (process % ZONES for process in range(PROCESSES)):
+            zones.put([*far[:zone], near[zone], *far[zone + 1 :]])
+        return contend(in_a_zone, PROCESSES, zones, effort, peers)
+
+
 def run(effort: Effort) -> Iterator[Item]:
     longer = replace(effort.brief, seconds=5 * effort.seconds)
     with (
         LocalMasters(ZONES) as servers,
         delayed(servers.urls, ROUND_TRIP_MS, outward=0.5) as far,
-        closing(FORK.SimpleQueue()) as zones,
     ):
-        for zone in (process % ZONES for process in range(PROCESSES)):
-            zones.put([*far[:zone], servers.urls[zone], *far[zone + 1 :]])
-        found = contend(in_a_zone, PROCESSES, zones, longer, PEERS)
+        found = compare(servers.urls, far, longer, PEERS)
+        # The peers have no socket timeout by default, so they would wait for that server.
+        servers.pause(ZONES - 1)
+        hung = compare(servers.urls, far, longer, {})
+        servers.resume(ZONES - 1)
     rows = [
         [label, found.values(name), found.median(name, "p99_us") / 1000]
         for name, label in {OURS: RedlockFast.name, **PEERS}.items()
     ]
+    label = f"{RedlockFast.name}, one server hung"
+    rows.append([label, hung.values(OURS), hung.median(OURS, "p99_us") / 1000])
     yield Table(["Client", "Locks/s", "p99 wait (ms)"], rows)
     yield Figure("rate / best peer", found.ratio(OURS, found.best_peer()), at_least=2)

@@ -8,6 +8,7 @@ LIMITS = {
     "failed %": (1.5, 1),
     "slow %": (1.2, 5),
     "delay ms": (1.2, 8),
+    "try ms": (1.5, 10),
     "refused %": (1, 10),
     "connections": (1.5, 20),
     "cmds/free": (1.1, 0.2),
@@ -21,6 +22,7 @@ RATIOS = {
     "failed %": ("failed calls", "calls"),
     "slow %": ("slow calls", "free grants"),
     "delay ms": ("delay", "free grants"),  # beyond the round trip to a quorum
+    "try ms": ("try time", "tries"),  # of a contended call that does not wait
     "refused %": ("refusals", "contended calls"),
     "cmds/free": ("free", "free calls"),
     "cmds/contended": ("other", "contended calls"),

@@ -45,9 +45,11 @@ PHASES = {
     "dead": 5,
     "back": CALM_S + 1,
 }
+HUNG_PHASES = {"hung": 5, "resumed": 3}  # only where the other servers are a quorum
 PAUSES, PAUSE_S = 4, 0.3
 SLOW_S = 0.025  # a call is slow if a free lock takes so much longer than a quorum's round trip
 LONGEST_DELAY_S = 0.1  # a longer one counts as this, so that one stall does not set the mean
+LONGEST_TRY_S = 0.5  # the same for a contended call without a wait, which may take several rounds
 LEFT_S = 2.5  # a free name's key of this age is left behind
 HANDSHAKE_S = 0.01
 COMMAND = re.compile(rb"(?:^|\r\n)\*\d+\r\n")
@@ -114,6 +116,11 @@ class Scene(Topology):
                     time.sleep(PAUSE_S)
                     server.resume()
                 time.sleep(seconds / PAUSES - PAUSE_S)
+        elif phase == "hung":
+            with trouble():
+                server.pause()
+                time.sleep(seconds)
+                server.resume()
         elif phase == "read-only":
             with trouble():
                 server.command("REPLICAOF", *self.no_primary.getsockname())
@@ -132,6 +139,7 @@ class Zones(Scene):
     """Three zones, each with a server and clients. The third is far from the others."""
 
     round_trips_ms = ((0, 4, 40), (4, 0, 40), (40, 40, 0))
+    phases = MappingProxyType({**PHASES, **HUNG_PHASES})
 
     def clients(self):
         for process, zone, wait in product((0, 1), range(3), WAITS):
@@ -158,6 +166,17 @@ class Few(Zones):
     def clients(self):
         for process in 0, 1:
             yield Client(process, "Member", process, None, 0.05, 1)
+
+
+class Jobs(Scene):
+    """Clients in three near zones try each name at the same moment, which splits the votes."""
+
+    round_trips_ms = ((0, 4, 4), (4, 0, 4), (4, 4, 0))
+    phases = MappingProxyType({"start": 2, "healthy": 3, **HUNG_PHASES})
+
+    def clients(self):
+        for process, zone in product((0, 1), range(3)):
+            yield Client(process, "Scheduler", zone, 0, 0.25, 1)
 
 
 class BusyProxy(Proxy):
@@ -190,7 +209,7 @@ class Tunnel(Scene):
             yield Client(process, style, 0, wait, 1, 2)
 
 
-SCENES = {"few": Few, "zones": Zones, "proxy": Tunnel}
+SCENES = {"few": Few, "jobs": Jobs, "zones": Zones, "proxy": Tunnel}
 
 
 def wait_for_other_build():
@@ -258,6 +277,7 @@ class Fleet(Soak):
             text = f"{client}, wait={client.wait}, after {seconds:.3f} s: {outcome[:200]}"
             delay_s = seconds - self.topology.quorum_s(client.zone)
             is_free_grant = not is_shared and outcome == "ok"
+            is_try = is_shared and client.wait == 0
             counted = {
                 "calls": True,
                 "contended calls": is_shared,
@@ -265,6 +285,8 @@ class Fleet(Soak):
                 "free grants": is_free_grant,
                 "delay": is_free_grant and 1000 * min(delay_s, LONGEST_DELAY_S),
                 "slow calls": is_free_grant and delay_s > SLOW_S,
+                "tries": is_try,
+                "try time": is_try and 1000 * min(seconds, LONGEST_TRY_S),
                 "refusals": is_shared and outcome == "refused",
                 "failed calls": outcome != "ok" and not (is_shared and outcome == "refused"),
             }

@@ -35,8 +35,6 @@ from tools.soak.topologies import imitate_dns
 
 TTL_S = 10  # the default of `lock`
 SHARED_PAUSE_S = 1  # between two calls for a shared name, on average
-SHARED_NAMES = 2
-HOLDS_S = (0.01, 0.05, 1)  # of a shared name; the last outlasts each finite wait
 
 
 class Member(Crowd):
@@ -44,6 +42,9 @@ class Member(Crowd):
 
     A call is noted as (is shared, start, seconds until its result, outcome).
     """
+
+    shared_names = 2
+    holds_s = (0.01, 0.05, 1)  # of a shared name; the last outlasts each finite wait
 
     def __init__(self, board, journal, kind, name, urls, wait, pause_s):
         self.name, self.urls, self.wait, self.pause_s = name, urls, wait, pause_s
@@ -73,21 +74,33 @@ class Member(Crowd):
 
     async def call(self, draw, is_shared):
         start, granted, outcome = time.monotonic(), math.inf, "ok"
-        shared = draw.randrange(SHARED_NAMES)
+        shared = draw.randrange(self.shared_names)
         name = f"shared:{shared}" if is_shared else f"free:{start}:{self.name}"
         try:
             async with self.block(name) as lock:
                 granted = time.monotonic()
                 if is_shared and lock is not None:
-                    await self.hold({shared: lock}, draw.choice(HOLDS_S))
+                    await self.hold({shared: lock}, draw.choice(self.holds_s))
                 elif is_shared:
-                    await self.sleep(draw.choice(HOLDS_S))
+                    await self.sleep(draw.choice(self.holds_s))
         except NotAcquired:
             outcome = "refused"
         except Exception as error:  # noqa: BLE001 - each drop-in has its own, and all are counted
             outcome = f"{type(error).__name__}: {error}"
             self.failed_calls.append(time.monotonic())
         self.calls.append((is_shared, start, min(granted, time.monotonic()) - start, outcome))
+
+
+class Scheduler(Member):
+    """It tries one name at each multiple of its pause, as all other schedulers do."""
+
+    shared_names, holds_s = 1, (0.05,)
+
+    async def work(self, number):
+        draw = random.Random(self.seed)
+        while not self.stop:
+            await self.sleep(self.pause_s - time.monotonic() % self.pause_s)
+            await self.call(draw, True)
 
 
 class Leader(Member):

@@ -3,7 +3,7 @@
     python tests/tools/regressions/run.py v0.4.0          six minutes, after a build that is kept
     python tests/tools/regressions/run.py ../old --new ../new          trees that are built in place
     python tests/tools/regressions/run.py v0.4.0 'short_*/silence@*'   only these cases of the sweep
-    python tests/tools/regressions/run.py v0.4.0 --fleet  only the fleet: 80 s for each of its runs
+    python tests/tools/regressions/run.py v0.4.0 --fleet  only the fleet: 105 s for each run
 
 Both builds get this tree's tests: the generated calls of `tools/ordinary`, and a sample of the
 sweep. The sample leaves out the heavy loads, and begins with the basic cases: each operation after
@@ -191,7 +191,8 @@ def main():
     comparison = Comparison(library_of(options.old), library_of(options.new))
     start = time.monotonic()
     if not options.cases:
-        comparison.compare_fleet("few")  # alone, as it measures delays of some milliseconds
+        for scene in "few", "jobs":  # alone, as they measure delays of some milliseconds
+            comparison.compare_fleet(scene)
         with ThreadPoolExecutor(len(SCENES)) as pool:
             list(pool.map(comparison.compare_fleet, SCENES))
     if not options.fleet:
