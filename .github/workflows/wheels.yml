@@ -25,8 +25,8 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.13"
-      - run: python -m pip install -r requirements/wheels.txt
-      - run: python -m build --sdist
+      - run: python -m pip install -r requirements/wheels.txt -r requirements/build.txt
+      - run: python -m build --sdist --no-isolation
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
           name: sdist

@@ -44,3 +44,9 @@ def test_missing_headers_are_reported_in_one_sentence(tmp_path):
     assert done.returncode == 1
     (line,) = (done.stdout + done.stderr).splitlines()
     assert line.startswith("error: Python's C headers are missing")
+
+
+def test_the_requirements_of_the_tests_include_those_of_the_build():
+    """The tests above run setup.py, also where pip has built the package in isolation."""
+    build, test = ((ROOT / "requirements" / name).read_text() for name in ("build.txt", "test.txt"))
+    assert set(build.splitlines()) <= set(test.splitlines())
