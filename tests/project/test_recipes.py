@@ -388,9 +388,8 @@ def test_apscheduler_does_not_overlap_a_long_job(recipe):
 def test_cron_runs_a_short_job_on_one_machine(recipe):
     page = (DOCS / "reference/command-line.md").read_text()
     (script,) = re.findall(r"^0 3 .* --try -- sh -c '(.*)'$", page, re.MULTILINE)
-    script = script.replace(
-        "/usr/local/bin/backup", "{ [ -e works ] || (exit 3); } && echo ran >>runs"
-    )
+    job = "sh -c '[ -e works ] || exit 3; echo ran >>runs'"
+    script = script.replace("/usr/local/bin/backup", job)
     script = script.replace("sleep 60", "until [ -e minute-over ]; do sleep .05; done")
     words = ["redlock-fast", "run", "backup", "--try", "--master", recipe.locks.url, "--"]
 
