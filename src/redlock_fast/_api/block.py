@@ -65,8 +65,9 @@ class BaseContext:
     def __dealloc__(self) -> None:  # cheaper than `__del__`
         if self._new and self._tested:
             text = (
-                "a lock's context is always true, and this one was never entered: write "
-                "`with client.try_lock(name) as lock:` and `if lock:`, or test `is not None`"
+                "a lock's context is always true, and this one was never entered: only "
+                "`with` or `async with` acquires the lock. With try_lock(), add `as lock` and "
+                "test `if lock:` in the block"
             )
             warn(text, RuntimeWarning, stacklevel=1)
 
@@ -95,7 +96,7 @@ class BaseContext:
                 "as a decorator only; in a with-block, give lock() the name itself"
             )
         if self._used:
-            raise RuntimeError("cannot enter: this context is in use; make another with lock()")
+            raise RuntimeError("cannot enter: this context is in use; make one for each with-block")
         self._used = True
         return self._resource
 

@@ -32,7 +32,7 @@ Namer: TypeAlias = Callable[[tuple[Any, ...], dict[str, Any]], Any]
 _VARIADIC = {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}
 _IN_PLACE = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
 # `{order}`, `{order.id}` or `{order:05d}`, but not a hash tag such as `{order:17}`.
-_PLACEHOLDER = re.compile(r"\{(\w+)(?:[.\[!][^{}]*|:[\d.]*[dfsx])?\}")
+_PLACEHOLDER = re.compile(r"(\{(\w+)(?:[.\[!][^{}]*|:[\d.]*[dfsx])?\})")
 
 
 def wrapped(
@@ -187,12 +187,12 @@ def namer(name: Any, function: Callable[..., Any]) -> Namer:
 
 def _check_placeholders(name: Any, function: Callable[..., Any]) -> None:
     """Warn if a name, or one of a list, looks like a template for the function's arguments."""
-    for field in _PLACEHOLDER.findall(repr(name)):
+    for placeholder, field in _PLACEHOLDER.findall(repr(name)):
         with suppress(TypeError, ValueError):  # it has no signature
             if field in signature(function).parameters:
                 text = (
-                    f"{{{field}}} in the lock's name is not filled in, so all calls of "
-                    f'{_name(function)} share one lock: write `lambda {field}: f"...{{{field}}}"`'
+                    f"{placeholder} in the lock's name is not filled in, so all calls of "
+                    f'{_name(function)} share one lock: write `lambda {field}: f"...{placeholder}"`'
                 )
                 warn(text, RuntimeWarning, stacklevel=3)  # compiled callers have no frames
 

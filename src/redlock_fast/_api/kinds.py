@@ -105,7 +105,7 @@ class Writer(Block):
         if is_reading(self._session, self.owner, self._key):
             raise RuntimeError(
                 f"cannot lock {shown(name)} for writing inside a read lock on it, which it would "
-                "wait for: leave the read block first, or use write_lock() for both"
+                "wait for: leave the read block first, or do all the work in one write_lock() block"
             )
         return self.driver().acquire(self._session, self._request, name, self._key)
 

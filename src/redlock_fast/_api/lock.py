@@ -232,7 +232,7 @@ class BaseLock(Droppable):
     def __reduce__(self) -> NoReturn:
         raise TypeError(
             "a Lock cannot be pickled or copied, it belongs to one process; "
-            "hand its token over, and take it up with Redlock.adopt()"
+            "call its detach(), and give the result to Redlock.adopt() in the other process"
         )
 
 

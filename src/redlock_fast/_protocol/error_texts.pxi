@@ -79,6 +79,8 @@ cdef str _known_text(str kind, str text):
             return f"{kind} {phrase}"
     if kind == "NOPERM" and " script" in text:
         return "NOPERM an ACL refuses a command or key inside a script: run redlock-fast doctor"
+    if kind == "ERR" and "not allowed from script" in text:
+        return "ERR a command is not allowed from scripts, such as TIME, which the wait queue needs"
     return None
 
 

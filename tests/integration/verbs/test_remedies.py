@@ -1,0 +1,106 @@
+"""Each test provokes a message and follows its advice. The result must be safe."""
+
+import pickle
+import re
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+import redis
+from support.helpers import HOUR, occupy
+
+from redlock_fast import ConfigurationError, NoQuorum, ShortTTLWarning
+
+
+@pytest.fixture
+def server(make_local_masters):
+    return make_local_masters(1)[0]
+
+
+def test_the_advice_for_a_tested_context_skips_the_job_of_a_held_lock(make_client, server):
+    client = make_client([server])
+    occupy([server], "res")
+    with pytest.warns(RuntimeWarning, match="always true") as caught:
+        bool(client.try_lock("res"))
+    advised = re.findall("`(.*?)`", str(caught[0].message))
+    assert advised == ["with", "async with", "as lock", "if lock:"]
+    with client.try_lock("res") as lock:
+        assert not lock
+
+
+def test_the_advice_for_a_pickled_lock_leaves_one_holder(api, server):
+    first = api.call(api.client([server]).acquire, "res", HOUR)
+    with pytest.raises(TypeError, match=r"detach\(\).*adopt\(\)"):
+        pickle.dumps(first)
+    second = api.call(api.client([server]).adopt, "res", api.call(first.detach), HOUR)
+    assert not api.call(first.release)
+    assert server.command("GET", "res").decode() == second.token
+
+
+@pytest.mark.parametrize(
+    ("name", "order"),
+    [
+        ("a:{order}", 17),
+        ("a:{order.id}", SimpleNamespace(id=17)),
+        ("a:{order[0]}", [17, 18]),
+        ("a:{order:x}", 0x17),
+    ],
+)
+def test_the_advised_lambda_locks_the_name_that_was_meant(make_client, server, name, order):
+    def ship(order):
+        return server.command("KEYS", "*")
+
+    client = make_client([server])
+    with pytest.warns(RuntimeWarning, match="not filled in") as caught:
+        client.lock(name)(ship)
+    advised = str(caught[0].message).split("`")[1].replace("...", "a:")
+    assert client.lock(eval(advised))(ship)(order) == [b"a:17"]
+
+
+def test_the_advice_for_a_semaphore_in_use_takes_another_permit(make_client, server):
+    client = make_client([server])
+    context = client.semaphore("res", 2)
+    with context:
+        with pytest.raises(RuntimeError, match="make one for each with-block"), context:
+            pass
+        with client.semaphore("res", 2):
+            assert server.command("EXISTS", "res:permit:0", "res:permit:1") == 2
+
+
+def test_the_advice_for_a_writer_inside_a_reader_does_not_wait_for_itself(make_client, server):
+    client = make_client([server])
+    refused = pytest.raises(RuntimeError, match="in one write_lock")
+    with client.read_lock("res"), refused, client.write_lock("res"):
+        pass
+    with client.write_lock("res") as lock:
+        assert server.command("GET", "res").decode() == lock.token
+
+
+def test_the_advised_durations_are_the_seconds_that_were_meant(make_client, server):
+    client = make_client([server])
+    with pytest.warns(ShortTTLWarning) as short:
+        client.lock("res", 600)
+    with pytest.raises(ValueError, match="write 900_000"):
+        client.lock("res", 600_000, max_hold=900)
+    for ttl in re.search(r"write (\S+) or (\S+)", str(short[0].message)).groups():
+        with client.lock("res", eval(ttl, {"timedelta": timedelta}), max_hold=900_000):
+            assert 550_000 < server.command("PTTL", "res") <= 600_000
+
+
+def test_the_advice_for_a_pool_locks_in_its_database(api, server):
+    pool = redis.ConnectionPool(host="127.0.0.1", port=server.port, db=3)
+    with pytest.raises(ConfigurationError, match=r"pass redis.Redis\(connection_pool="):
+        api.client([{"connection_pool": pool}])
+    assert api.call(api.client([redis.Redis(connection_pool=pool)]).acquire, "res", HOUR)
+    assert b"db3:keys=1" in server.command("INFO", "keyspace")
+
+
+def test_a_server_that_refuses_time_in_scripts_says_so_and_grants_plain_locks(
+    api, make_local_masters
+):
+    # Scripts may not call SAVE, so under this name it gives the server's own error for that.
+    renamed = ["--rename-command", "TIME", "CLOCK", "--rename-command", "SAVE", "TIME"]
+    client = api.client(make_local_masters(1, args=renamed))
+    with pytest.raises(NoQuorum, match="not allowed from scripts, such as TIME"):
+        api.call(client.acquire, "res", HOUR, fair=True)
+    assert api.call(client.acquire, "res", HOUR)
