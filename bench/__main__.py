@@ -1,7 +1,7 @@
 """Run the benchmarks on local servers, and generate the page of results.
 
 Each section's result is stored in build/bench, so a section can be repeated alone. The page in docs
-and the README's table are replaced once every section has a result of a full run; until then a
+and the README's table are replaced once each of their sections has a full result; until then a
 preview is written beside the results. The exit status is 1 if a section failed. A missed target is
 only reported.
 """
@@ -25,7 +25,10 @@ RESULTS = ROOT / "build" / "bench"
 def arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     known = ", ".join(scenarios.names())
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"{known}; default: all")
+    parser.add_argument(
+        "sections", nargs="*", metavar="SECTION", help=f"{known}; default: those of the page"
+    )
+    parser.add_argument("--all", action="store_true", help="also the sections not on the page")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--quick", action="store_true", help="short, coarse runs; leaves docs alone")
     mode.add_argument("--smoke", action="store_true", help="only check that the code runs")
@@ -44,7 +47,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     effort = "smoke" if args.smoke else "quick" if args.quick else "full"
     folder = RESULTS / effort
     measured, began = [], time.monotonic()
-    for name in [] if args.page else args.sections or scenarios.names():
+    default = scenarios.names() if args.all else scenarios.published()
+    for name in [] if args.page else args.sections or default:
         print(f"## {name}\n", flush=True)
         start = time.monotonic()
         section = run_section(name, effort, folder)
@@ -56,7 +60,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"The run took {time.monotonic() - began:.0f} s.")
 
     sections = stored(folder)
-    missing = sorted(set(scenarios.names()) - {section.name for section in sections})
+    missing = sorted(set(scenarios.published()) - {section.name for section in sections})
     path = page.PAGE if effort == "full" and not missing else folder / page.PAGE.name
     page.write(path, sections, EFFORTS[effort])
     print(f"Wrote {path}")

@@ -6,11 +6,15 @@ A contestant has an event loop of its own, of asyncio or uvloop, which runs only
 from __future__ import annotations
 
 import asyncio
+import importlib.util
 import secrets
+import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import parse_qsl, urlsplit
 
 from bench.harness import loads
 from bench.harness.clients import (
@@ -25,6 +29,8 @@ from bench.harness.measure import TTL, Result, collect_garbage
 
 JOIN_S = 60.0
 """A task that does not come back by then fails the run."""
+PATIENT = {"socket_connect_timeout": JOIN_S, "socket_timeout": JOIN_S}
+"""For redis.asyncio, which has a connection for each task: their TLS handshakes take seconds."""
 
 
 class AsyncContestant(Contestant):
@@ -55,6 +61,10 @@ class AsyncContestant(Contestant):
     async def pair(self, name: str) -> bool:  # type: ignore[override]
         raise NotImplementedError
 
+    def block(self, name: str) -> AbstractAsyncContextManager[Any]:
+        """A with-block that waits for the lock `name`, with the library's default pauses."""
+        raise NotImplementedError
+
     def close(self) -> None:
         self.loop.run_until_complete(self.end())
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
@@ -79,6 +89,9 @@ class AsyncRedlockFast(AsyncContestant):
         lock = await self.client.acquire(name, TTL)
         return lock is not None and await self.client.release(lock)
 
+    def block(self, name: str) -> AbstractAsyncContextManager[Any]:
+        return self.client.lock(name, wait=int(JOIN_S * 1000))
+
     def in_flight(self) -> int:
         return sum(master["in_flight"] for master in self.client.stats()["masters"])
 
@@ -94,12 +107,12 @@ class OnUvloop(AsyncRedlockFast):
 
 
 class AsyncWithBlock(AsyncRedlockFast):
-    """`async with client.lock(name):`."""
+    """The with-block of the README's example."""
 
     name = "redlock_fast.asyncio, with-block"
 
     async def pair(self, name: str) -> bool:  # type: ignore[override]
-        async with self.client.lock(name):
+        async with self.client.lock(name, wait=5_000):
             return True
 
 
@@ -116,7 +129,7 @@ class AsyncPottery(AsyncContestant):
 
         self.errors = (pottery.PrimitiveError, redis.RedisError)
         self.factory: Any = pottery.AIORedlock
-        self.masters = frozenset(redis.asyncio.Redis.from_url(url) for url in self.urls)
+        self.masters = frozenset(redis.asyncio.Redis.from_url(url, **PATIENT) for url in self.urls)
 
     async def pair(self, name: str) -> bool:  # type: ignore[override]
         lock = self.factory(key=name, masters=self.masters, auto_release_time=TTL / 1000)
@@ -124,6 +137,9 @@ class AsyncPottery(AsyncContestant):
             return False
         await lock.release()
         return True
+
+    def block(self, name: str) -> AbstractAsyncContextManager[Any]:
+        return self.factory(key=name, masters=self.masters, auto_release_time=TTL / 1000)
 
     async def end(self) -> None:
         for master in self.masters:
@@ -155,7 +171,7 @@ class AsyncRedisLock(AsyncContestant):
         import redis.asyncio
 
         self.errors = (redis.RedisError,)
-        self.client: Any = redis.asyncio.Redis.from_url(self.urls[0])
+        self.client: Any = redis.asyncio.Redis.from_url(self.urls[0], **PATIENT)
 
     async def pair(self, name: str) -> bool:  # type: ignore[override]
         lock = self.client.lock(name, timeout=TTL / 1000, blocking=False)
@@ -164,8 +180,43 @@ class AsyncRedisLock(AsyncContestant):
         await lock.release()
         return True
 
+    def block(self, name: str) -> AbstractAsyncContextManager[Any]:
+        return self.client.lock(name, timeout=TTL / 1000)
+
     async def end(self) -> None:
         await self.client.aclose()
+
+
+class Aioredlock(AsyncContestant):
+    """aioredlock, on aioredis 1."""
+
+    name = "aioredlock"
+    tag = "aa"
+    if importlib.util.find_spec("aioredlock") is None:
+        missing = f"{name} is not installed"
+
+    async def start(self) -> None:
+        import aioredlock
+
+        servers = []
+        for parts in map(urlsplit, self.urls):
+            ca = dict(parse_qsl(parts.query)).get("ssl_ca_certs")
+            context = ssl.create_default_context(cafile=ca) if ca else None
+            servers.append({"host": parts.hostname, "port": parts.port, "ssl": context})
+        self.errors = (aioredlock.LockError,)
+        self.client = aioredlock.Aioredlock(servers, retry_count=300)  # about a minute
+
+    async def pair(self, name: str) -> bool:  # type: ignore[override]
+        async with await self.client.lock(name, TTL / 1000):
+            return True
+
+    @asynccontextmanager
+    async def block(self, name: str) -> AsyncIterator[None]:
+        async with await self.client.lock(name, TTL / 1000):
+            yield
+
+    async def end(self) -> None:
+        await self.client.destroy()
 
 
 class AsyncVcache(AsyncContestant):
@@ -180,6 +231,9 @@ class AsyncVcache(AsyncContestant):
     async def pair(self, name: str) -> bool:  # type: ignore[override]
         async with self.cache.alock(name, timeout=TTL / 1000):
             return True
+
+    def block(self, name: str) -> AbstractAsyncContextManager[Any]:
+        return self.cache.alock(name, timeout=TTL / 1000)
 
     async def end(self) -> None:
         """The package keeps its connections until the process ends."""

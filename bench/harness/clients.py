@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import secrets
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
@@ -379,7 +380,12 @@ def glide_config(glide: Any, url: str) -> Any:
     """The configuration for one server; `glide` is the synchronous or the asyncio package."""
     parts = urlsplit(url)
     address = glide.NodeAddress(parts.hostname, parts.port)
-    return glide.GlideClientConfiguration([address], request_timeout=5000)
+    ca = dict(parse_qsl(parts.query)).get("ssl_ca_certs")
+    tls = glide.TlsAdvancedConfiguration(root_pem_cacerts=Path(ca).read_bytes()) if ca else None
+    advanced = glide.AdvancedGlideClientConfiguration(tls_config=tls)
+    return glide.GlideClientConfiguration(
+        [address], use_tls=bool(ca), request_timeout=5000, advanced_config=advanced
+    )
 
 
 def glide_nx_px(glide: Any) -> tuple[Any, Any]:

@@ -79,7 +79,8 @@ class Comparison:
     def headline(self, name: str, servers: str, callers: str) -> Headline:
         """One row beside the best peer, with the words that the README has for its setup."""
         best = self.best_peer()
-        return Headline(servers, callers, self.peers[best], self.ratio(name, best))
+        rates = self.median(name), self.median(best)
+        return Headline(servers, callers, self.peers[best], self.ratio(name, best), *rates)
 
     def plot(self, title: str) -> Plot:
         """The rate of every row."""

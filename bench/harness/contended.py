@@ -8,20 +8,21 @@ import random
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
 import redis
-import redis.asyncio
 import redis_lock
 
+from bench.harness.aio import AsyncRedlockFast
 from bench.harness.compare import Comparison
 from bench.harness.measure import TTL, quantile
+from bench.harness.peers import WAITING_TASKS
 from bench.harness.processes import Ready, in_processes
 from bench.harness.section import Effort
 from redlock_fast import Redlock
-from redlock_fast.asyncio import Redlock as AsyncRedlock
 
 OURS, PEER = "ours", "peer"
 WAIT = 60_000
@@ -79,7 +80,7 @@ def one_name(
 def many_names(
     url: str, effort: Effort, runs: Sequence[str], seconds: float, ready: Ready
 ) -> list[list[Hold]]:
-    """100 tasks that hold one of 1,000 names for 2 ms at a time. The peer is redis.asyncio."""
+    """100 tasks that hold one of 1,000 names for 2 ms at a time."""
     tasks = range(2 if effort.smoke else 100)
 
     async def task(lock: Callable[[str], Any], end: float) -> list[Hold]:
@@ -95,22 +96,17 @@ def many_names(
     async def work(lock: Callable[[str], Any], end: float) -> list[Hold]:
         return list(itertools.chain(*await asyncio.gather(*(task(lock, end) for _ in tasks))))
 
-    async def main() -> list[list[Hold]]:
-        # The peer has a connection for each task, and all their handshakes take seconds.
-        patience = dict.fromkeys(("socket_connect_timeout", "socket_timeout"), WAIT / 1000)
-        async with (
-            AsyncRedlock(url, **effort.options) as ours,
-            redis.asyncio.Redis.from_url(url, max_connections=len(tasks), **patience) as peer,
-        ):
-            await ours.connect()
-            await asyncio.gather(*(peer.ping() for _ in tasks))
-            locks = {
-                OURS: partial(ours.lock, wait=WAIT),
-                PEER: partial(peer.lock, timeout=TTL / 1000),
-            }
-            return [await work(locks[name], ready() + seconds) for name in runs]
+    libraries = {peer.name: peer for peer in WAITING_TASKS}
+    libraries[OURS] = partial(AsyncRedlockFast, **effort.options)
+    with ExitStack() as stack:
+        clients = {name: stack.enter_context(closing(libraries[name]([url]))) for name in set(runs)}
 
-    return asyncio.run(main())
+        def run(name: str, end: float) -> list[Hold]:
+            return clients[name].loop.run_until_complete(work(clients[name].block, end))
+
+        for name in clients:
+            run(name, 0)  # one lock for each task, which opens the connections
+        return [run(name, ready() + seconds) for name in runs]
 
 
 def outcome(holds: list[Hold], warm_up: float, seconds: float) -> Outcome:

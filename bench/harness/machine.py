@@ -14,7 +14,7 @@ from bench.harness import node
 from redlock_fast.testing import find_server
 
 PACKAGES = (
-    "redlock_fast", "redis", "hiredis", "redlock-py", "pottery", "python-redis-lock",
+    "redlock_fast", "redis", "hiredis", "redlock-py", "pottery", "python-redis-lock", "aioredlock",
     "valkey-glide", "valkey-glide-sync", "django-vcache", "uvicorn", "uvloop",
 )  # fmt: skip
 

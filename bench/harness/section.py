@@ -29,6 +29,11 @@ class Effort:
         """Fewer rounds, for slow or secondary comparisons."""
         return replace(self, rounds=min(self.rounds, 3))
 
+    @property
+    def fine(self) -> Effort:
+        """The same time in twice as many turns, for close results that drift would decide."""
+        return self if self.smoke else Effort(self.seconds / 2, 2 * self.rounds)
+
 
 EFFORTS = {"full": Effort(0.2, 5), "quick": Effort(0.1, 3), "smoke": Effort(0.01, 1, smoke=True)}
 
@@ -76,12 +81,14 @@ class Plot:
 
 @dataclass(frozen=True)
 class Headline:
-    """A row of the README's table: our rate divided by that of the run's fastest peer."""
+    """A row of the README's table and the page's summary: our rate beside the fastest peer's."""
 
     servers: str
     callers: str
     peer: str
-    ratio: Value
+    ratio: list[float]
+    rate: float
+    peer_rate: float
 
 
 @dataclass(frozen=True)

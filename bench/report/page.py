@@ -10,7 +10,7 @@ from pathlib import Path
 from bench import scenarios
 from bench.harness.section import Effort, Figure, Item, Omitted, Plot, Table, Value, median
 from bench.report import plots
-from bench.report.results import ROOT, Section
+from bench.report.results import ROOT, Section, headlines
 
 PAGE = ROOT / "docs" / "reference/benchmarks.md"
 """The published page. Its plots go into a folder of the same name beside it."""
@@ -19,10 +19,17 @@ INTRODUCTION = """\
 # Benchmarks
 
 These figures help you to choose a library, an API and a setup. A rate in *locks per second* counts
-one acquire and one release as a lock. Times are medians (p50) or 99th percentiles (p99).
+one acquire and one release as a lock. Times are medians (p50) or 99th percentiles (p99). "CPU" is
+the client's time per lock.
 
-Compare figures within a table only, because the machine's speed varies between tables. To compare
-the libraries on your own machine, run `make compare` in a clone of the repository."""
+Compare figures within a table only, because the machine's speed varies between tables."""
+
+SUMMARY = """\
+## Beside the fastest other library
+
+Each load ran with every Python library under [Method](#method) that supports it, and its row names
+the fastest. Callers use a `with` block, on free names unless a number of names is given. Compare
+rates only within a row."""
 
 METHOD = """\
 ## Method
@@ -31,10 +38,11 @@ Clients and servers share one machine. A relay process adds any stated round tri
 overhead. redlock_fast is built as `pip install` builds it.
 
 The libraries of a comparison take turns on the same servers, typically for {effort.seconds:g} s in
-each of {effort.brief.rounds} to {effort.rounds} rounds. A ratio is computed within each round.
-Results are medians, with the range in parentheses. Treat differences under 10% as noise.
+each of {effort.brief.rounds} to {effort.rounds} rounds. Results are medians, with the range in
+parentheses. A ratio is computed within each round, so it can differ from that of two medians.
+Treat differences under 10% as noise.
 
-`make bench` generates this page, and also prints more detailed figures for contributors."""
+`make bench` generates this page. `make compare` is a shorter comparison for your own machine."""
 
 
 def cell(value: str | Value) -> str:
@@ -46,6 +54,21 @@ def cell(value: str | Value) -> str:
     if len(value) < 2:
         return cell(value[0]) if value else "no result"
     return f"{cell(median(value))} ({cell(min(value))}–{cell(max(value))})"
+
+
+def two_digits(ratio: float) -> str:
+    """A ratio as both the summary and the README show it."""
+    return f"{ratio:.{0 if ratio >= 9.95 else 1 if ratio >= 0.995 else 2}f}"
+
+
+def summary(sections: Sequence[Section]) -> Table:
+    """The README's table, with the rates and the range of each ratio."""
+    rows: list[list[str | Value]] = []
+    for item in headlines(sections):
+        middle, low, high = (two_digits(pick(item.ratio)) for pick in (median, min, max))
+        ratio = f"{middle} ({low}–{high})"
+        rows.append([item.servers, item.callers, item.rate, item.peer, item.peer_rate, ratio])
+    return Table(["Servers", "Callers", "Locks/s", "Fastest peer", "Its rate", "Ratio"], rows)
 
 
 def figure_row(figure: Figure) -> list[str | Value]:
@@ -120,7 +143,7 @@ def write(path: Path, sections: Sequence[Section], effort: Effort) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for old in folder.glob("*.svg"):
         old.unlink()
-    parts = [INTRODUCTION]
+    parts = [INTRODUCTION, SUMMARY, markdown(summary(sections))]
     for section in sections:
         if tables := body(section):
             parts.append(f"## {scenarios.load(section.name).__doc__}".strip())

@@ -6,8 +6,9 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.harness.section import Headline, median
-from bench.report.results import ROOT, Section
+from bench.harness.section import median
+from bench.report.page import two_digits
+from bench.report.results import ROOT, Section, headlines
 
 README = ROOT / "README.md"
 HEAD = "| Servers | Callers | Rate, beside the fastest other Python library |\n|---|---|---|\n"
@@ -18,11 +19,9 @@ _TABLE = re.compile(r"(^## Speed\n(?:(?![|#]).*\n)*)(?:\|.*\n)+", re.MULTILINE)
 def with_table(text: str, sections: Sequence[Section]) -> str:
     """The text of the README, with a row for each `Headline`."""
     table = HEAD
-    for item in (item for section in sections for item in section.items):
-        if isinstance(item, Headline):
-            ratio = median(item.ratio)
-            compared = f"{ratio:.{0 if ratio >= 10 else 1}f} times {item.peer}"
-            table += f"| {item.servers} | {item.callers} | {compared} |\n"
+    for item in headlines(sections):
+        compared = f"{two_digits(median(item.ratio))} times {item.peer}"
+        table += f"| {item.servers} | {item.callers} | {compared} |\n"
     text, found = _TABLE.subn(lambda match: match[1] + table, text, count=1)
     if not found:
         raise ValueError('README.md has no table under the heading "Speed"')

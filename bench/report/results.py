@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Self, get_args
 
 from bench import scenarios
-from bench.harness.section import Item
+from bench.harness.section import Headline, Item
 
 ROOT = Path(__file__).resolve().parents[2]
 KINDS = {kind.__name__: kind for kind in get_args(Item)}
@@ -35,8 +37,17 @@ class Section:
         return cls(**data | {"items": [KINDS[kind](**item) for kind, item in data["items"]]})
 
 
+def headlines(sections: Sequence[Section]) -> list[Headline]:
+    """The rows of the README's table and of the page's summary.
+
+    Of consecutive rows on the same servers, only the first names them.
+    """
+    items = [item for section in sections for item in section.items if isinstance(item, Headline)]
+    later = (replace(b, servers="") if a.servers == b.servers else b for a, b in pairwise(items))
+    return [*items[:1], *later]
+
+
 def stored(folder: Path) -> list[Section]:
-    """The sections in `folder` that did not fail, in the order of the page."""
-    names = [name for name in scenarios.names() if (folder / f"{name}.json").exists()]
-    good = [section for name in names if not (section := Section.load(folder, name)).error]
-    return sorted(good, key=lambda section: scenarios.load(section.name).ORDER)
+    """The published sections in `folder` that did not fail, in the order of the page."""
+    names = [name for name in scenarios.published() if (folder / f"{name}.json").exists()]
+    return [section for name in names if not (section := Section.load(folder, name)).error]

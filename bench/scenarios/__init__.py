@@ -3,7 +3,7 @@
 A module needs no registration. It has:
 
 - a docstring: the section's heading, a blank line, and its text on the page;
-- `ORDER`, a number that places the section on the page;
+- `ORDER`, a number that places the section on the page, or None if it publishes nothing;
 - `run(effort)`, which starts its own servers and yields the tables and figures of
   `bench.harness.section`. It raises if the client misbehaves.
 
@@ -18,6 +18,12 @@ from types import ModuleType
 def names() -> list[str]:
     """The names of all sections."""
     return [module.name for module in pkgutil.iter_modules(__path__)]
+
+
+def published() -> list[str]:
+    """The names of the page's sections, in its order."""
+    order = {name: load(name).ORDER for name in names()}
+    return sorted((name for name in order if order[name] is not None), key=order.get)
 
 
 def load(name: str) -> ModuleType:

@@ -58,9 +58,7 @@ def one_caller(label: str, urls: list[str], effort: Effort) -> Iterator[Item]:
                 raise RuntimeError(f"{result.failed} calls failed beside a computing thread")
             latencies.append(result.p50_us / 1000)
             shares.append(100 * rates[1] / rates[0])
-    yield Figure(
-        f"{label} beside a computing thread: p50", latencies, "ms", at_most=0.5, published=True
-    )
+    yield Figure(f"{label}: p50", latencies, "ms", at_most=0.5, published=True)
     yield Figure(
         f"{label}: speed that the computing thread keeps", shares, "%", at_least=40, published=True
     )
@@ -81,7 +79,7 @@ def run(effort: Effort) -> Iterator[Item]:
         for what, limit in (("p50", 15), ("p99", 50)):
             ms = [us / 1000 for us in found.values(OURS, f"{what}_us")]
             yield Figure(
-                f"8 threads beside a computing thread: {what}",
+                f"8 threads: {what}",
                 ms,
                 "ms",
                 at_most=limit,

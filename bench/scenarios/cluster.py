@@ -23,7 +23,7 @@ from bench.harness.section import Effort, Figure, Item
 from bench.harness.servers import usage
 from redlock_fast.testing import LocalCluster
 
-ORDER = 95
+ORDER = None
 # The servers' default: gossip costs CPU time in proportion to its inverse.
 ARGS = "--cluster-node-timeout", "15000"
 

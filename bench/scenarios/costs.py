@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from bench.harness.section import Effort, Figure, Item
 from redlock_fast.testing import LocalMasters
 
-ORDER = 120
+ORDER = None
 CLIENTS = 40
 LOCKS = 20_000
 TTL = 600_000

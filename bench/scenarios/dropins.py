@@ -1,8 +1,8 @@
 """Drop-in replacements
 
 The same code runs on the original library and on its [drop-in](../guides/migrating.md), with one
-caller unless stated. When a tracer such as Sentry has patched redis-py, the drop-ins send their
-commands through redis-py by default, and lose their lead. `compat.bypass_tracers` keeps it.
+caller unless stated. Redlocks have five servers, and the others one. "Bypassed" means
+[`compat.bypass_tracers`](../guides/migrating.md#sentry-opentelemetry-and-ddtrace).
 """
 
 from __future__ import annotations
@@ -71,7 +71,6 @@ CASES = (
     (AsyncBlock, using(AsyncBlock, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
     (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
 )
-README = {RedisBlock.name: "one, loopback", RedlockPy.name: "five, loopback"}
 TARGETS = {PythonRedisLock: 1.7}
 BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 
@@ -79,7 +78,7 @@ BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 def run(effort: Effort) -> Iterator[Item]:
     import sentry_sdk
 
-    rates, ratios, headlines = [], [], []
+    rates, ratios = [], []
 
     def measure(
         label: str, original: type[Contestant], drop_in: type[Contestant], count: int, load: Load
@@ -88,9 +87,7 @@ def run(effort: Effort) -> Iterator[Item]:
         found = compare(servers, both, effort.brief, floor=None, urls=servers.urls[:count])
         ratio = found.ratio("drop-in", "original")
         rates.append([label, count, *map(found.median, found.results), ratio])
-        ratios.append([label, count, ratio])
-        if label in README:
-            headlines.append(found.headline("drop-in", README[label], "one thread, drop-in"))
+        ratios.append([label, ratio])
         return ratio
 
     with LocalMasters(5) as servers:
@@ -107,6 +104,5 @@ def run(effort: Effort) -> Iterator[Item]:
                     ratio = measure(label, original, *case)
                     target = BYPASS_TARGETS[original] if bypass else 1
                     yield Figure(f"{label}: ratio", ratio, at_least=target)
-    yield from headlines
     yield Table(["Library", "Servers", "Original", "Drop-in", "Ratio"], rates, published=False)
-    yield Table(["Library", "Servers", "Rate of the drop-in / original"], ratios)
+    yield Table(["Library", "Rate of the drop-in / original"], ratios)

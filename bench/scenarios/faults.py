@@ -1,8 +1,7 @@
 """Server failures
 
-One of five servers is paused or killed, for at most 5 s, while one thread keeps taking locks. A
-library that waits only for a majority is not held up. redlock-py raises if any server fails, even
-with a majority.
+One of five servers is paused or killed, for at most 5 s, while one thread keeps taking locks.
+redlock-py raises if any server fails, even with a majority.
 """
 
 from __future__ import annotations

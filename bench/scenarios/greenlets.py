@@ -65,7 +65,7 @@ def run(effort: Effort) -> Iterator[Item]:
     with LocalMasters(1) as servers:
         [rates] = in_processes(1, partial(patched, servers.urls[0], effort))
     for name, values in rates.items():
-        yield Figure(f"100 greenlets, {name}", values, "locks/s", published=True)
+        yield Figure(name, values, "locks/s", published=True)
     for name in (OURS, DROP_IN):
         ratios = [ours / peer for ours, peer in zip(rates[name], rates[PEER], strict=True)]
         yield Figure(f"100 greenlets, {name}: rate / {PEER}", ratios, at_least=5)

@@ -1,8 +1,7 @@
 """A thousand clients on one name
 
-With hundreds of clients on one name, the queue costs the server more and the rate falls. Split such
-a lock into several names if you can. Each client holds the lock for 1 ms, and the figures include
-connecting.
+With hundreds of clients on one name, the queue costs the server more and the rate falls. Each
+client holds the lock for 1 ms, and the figures include connecting.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from bench.harness.clients import RedlockFast, WithBlock
 from bench.harness.section import Effort, Figure, Item, Table
 from redlock_fast.testing import LocalMasters
 
-ORDER = 130
+ORDER = None
 CASES = {
     "`acquire` and `release`": RedlockFast,
     "With-block": WithBlock,

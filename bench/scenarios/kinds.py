@@ -19,7 +19,7 @@ from bench.harness.section import Effort, Figure, Item
 from redlock_fast import Redlock
 from redlock_fast.testing import LocalMasters
 
-ORDER = 62
+ORDER = None
 WORK_S = 0.01
 PERMITS = 3
 Turn = tuple[float, float]

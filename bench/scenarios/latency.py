@@ -1,28 +1,18 @@
 """One thread, without network latency
 
 On loopback, the library's own cost decides. The *textbook C client* only sends the two commands of
-a lock and counts the replies, which shows what the servers allow. "CPU" is the client's time per
-lock.
+a lock and counts the replies, which shows what the servers allow.
 
-Rows without "with-block" call `acquire` and `release`. valkey-glide has no lock, so its row is a
-minimal Redlock on its client. node-redlock and redis-semaphore run on Node.js.
+Rows without "with-block" call `acquire` and `release`. node-redlock and redis-semaphore run on
+Node.js. These close results come from twice as many, shorter rounds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from bench.harness import node
-from bench.harness.clients import (
-    Glide,
-    Pottery,
-    PythonRedisLock,
-    RedisBlock,
-    RedlockFast,
-    RedlockPy,
-    Vcache,
-    WaitingBlock,
-)
+from bench.harness import node, peers
+from bench.harness.clients import Pottery, RedlockFast, RedlockPy, Vcache, WaitingBlock
 from bench.harness.compare import TEXTBOOK, Row, compare
 from bench.harness.section import Effort, Figure, Item, Omitted
 from redlock_fast.testing import LocalMasters
@@ -33,8 +23,8 @@ OURS, BLOCK = RedlockFast.name, WaitingBlock.name
 
 def run(effort: Effort) -> Iterator[Item]:
     with LocalMasters(1) as servers:
-        one = [WaitingBlock, RedlockFast, Glide, RedisBlock, PythonRedisLock, Vcache]
-        found = compare(servers, [Row(client) for client in one], effort)
+        one = [WaitingBlock, RedlockFast, *peers.ONE_SERVER]
+        found = compare(servers, [Row(client) for client in one], effort.fine)
     yield found.table("1 server")
     yield Figure("1 server: with-block rate / C", found.ratio(BLOCK), at_least=0.75)
     yield found.headline(BLOCK, "one, loopback", "one thread")
@@ -42,9 +32,9 @@ def run(effort: Effort) -> Iterator[Item]:
         yield Omitted(Vcache.missing)
 
     with LocalMasters(5) as servers:
-        five = [RedlockFast, WaitingBlock, Glide, RedlockPy, Pottery]
+        five = [RedlockFast, WaitingBlock, *peers.SEVERAL_SERVERS]
         five += [node.CLIENTS[name] for name in node.installed()]
-        found = compare(servers, [Row(client) for client in five], effort)
+        found = compare(servers, [Row(client) for client in five], effort.fine)
     yield found.plot("one thread, 5 servers")
     yield found.table("5 servers")
     yield Figure("5 servers: rate / C", found.ratio(OURS), at_least=0.8)

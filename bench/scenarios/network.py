@@ -1,8 +1,7 @@
 """Network latency and number of servers
 
-redlock_fast asks all servers at once and waits for a majority, so a lock takes two round trips, and
-one slow server costs little. redlock-py asks one after the other. The table gives the median time
-of a lock in µs, with one thread and five servers unless stated.
+redlock_fast waits only for a majority, so one slow server costs little. The table gives the median
+time of a lock in µs, with one thread and five servers unless stated.
 """
 
 from __future__ import annotations

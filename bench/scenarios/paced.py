@@ -18,7 +18,7 @@ from bench.harness.section import Effort, Item
 from bench.harness.tls import hosted
 from redlock_fast.testing import LocalMasters
 
-ORDER = 12
+ORDER = None
 LOAD = Paced(200)
 
 

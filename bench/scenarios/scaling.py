@@ -15,7 +15,7 @@ from bench.harness.section import Effort, Figure, Item
 from redlock_fast import Redlock
 from redlock_fast.testing import LocalMasters
 
-ORDER = 35
+ORDER = None
 
 
 def cost_per_name(urls: list[str], count: int, effort: Effort, ready: Ready) -> tuple[float, float]:

@@ -1,7 +1,7 @@
 """asyncio
 
 Tasks share one client and lock different names on five servers. The C clients send batches of 100
-names, which shows what the servers allow.
+names.
 """
 
 from __future__ import annotations

@@ -7,7 +7,9 @@ number. Here they lock different names on five servers. The C client has one thr
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
+from bench.harness import peers
 from bench.harness.clients import RedlockFast, RedlockPy, WaitingBlock
 from bench.harness.compare import Row, compare
 from bench.harness.loads import Threads
@@ -19,18 +21,18 @@ BLOCKS = f"{WaitingBlock.name}, 64 threads"
 
 
 def run(effort: Effort) -> Iterator[Item]:
+    clients = {8: (RedlockFast, RedlockPy), 64: (RedlockFast, WaitingBlock, *peers.SEVERAL_SERVERS)}
     rows = [
         Row(
             client,
             Threads(count // 4 if effort.smoke else count),
             f"{client.name}, {count} threads",
         )
-        for client in (RedlockFast, RedlockPy)
-        for count in (8, 64)
+        for count in clients
+        for client in clients[count]
     ]
-    rows.insert(2, Row(WaitingBlock, rows[1].load, BLOCKS))
     with LocalMasters(5) as servers:
-        found = compare(servers, rows, effort)
+        found = compare(servers, rows, effort.brief)
     yield found.plot("threads")
     yield found.table("Client", published=False)
     for count, of_floor, of_peer, most_reads in ((8, 1.7, 12, 3), (64, 2.2, 15, 1)):
@@ -39,10 +41,8 @@ def run(effort: Effort) -> Iterator[Item]:
         reads = 5 * found.median(ours, "server_reads")
         yield Figure(f"{label}: rate / C", found.ratio(ours), at_least=of_floor)
         ratio = found.ratio(ours, peer)
-        yield Figure(f"{label}: rate / redlock-py", ratio, at_least=of_peer, published=True)
+        yield Figure(f"{label}: rate / redlock-py", ratio, at_least=of_peer, published=count == 8)
         yield Figure(f"{label}: slowest thread / mean", found.values(ours, "slowest"), at_least=0.5)
         yield Figure(f"{label}: socket reads by the servers per pair", reads, at_most=most_reads)
-    peer = f"{RedlockPy.name}, 64 threads"
-    yield found.headline(BLOCKS, "five, loopback", "64 threads")
-    ratio = found.ratio(BLOCKS, peer)
-    yield Figure("64 threads: with-block rate / redlock-py", ratio, published=True)
+    same_load = {row: name for row, name in found.peers.items() if row.endswith("64 threads")}
+    yield replace(found, peers=same_load).headline(BLOCKS, "five, loopback", "64 threads")

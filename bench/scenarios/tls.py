@@ -18,7 +18,7 @@ from bench.harness.section import Effort, Figure, Item
 from bench.harness.servers import server_version
 from bench.harness.tls import with_tls
 
-ORDER = 100
+ORDER = None
 
 
 def run(effort: Effort) -> Iterator[Item]:

@@ -20,7 +20,7 @@ from redlock_fast import Redlock
 from redlock_fast.asyncio import Redlock as AsyncRedlock
 from redlock_fast.testing import LocalMasters
 
-ORDER = 60
+ORDER = None
 
 
 def tasks(urls: list[str], effort: Effort, ready: Ready) -> float:

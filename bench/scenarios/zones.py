@@ -1,25 +1,26 @@
 """Five servers behind TLS, 0.5 to 5 ms away
 
 This is Redlock across zones, with round trips of 0.5, 1, 2, 3 and 5 ms. redlock_fast and pottery
-ask all servers at once, and wait for a majority. redlock-py asks one after the other. "CPU" is the
-client's time per lock.
+ask all servers at once, and wait for a majority. redlock-py asks one after the other. So does the
+minimal Redlock on valkey-glide, a client that has no lock of its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from bench.harness.clients import Pottery, RedlockPy, WaitingBlock
+from bench.harness import peers
+from bench.harness.clients import WaitingBlock
 from bench.harness.compare import Row, compare
 from bench.harness.section import Effort, Item, Table
 from bench.harness.tls import UNEQUAL_MS, hosted
 
 ORDER = 8
-README = "five, TLS, 0.5 to 5 ms round trip"
+README = "five, TLS, 0.5 to 5 ms away"
 
 
 def run(effort: Effort) -> Iterator[Item]:
-    rows = [Row(client) for client in (WaitingBlock, Pottery, RedlockPy)]
+    rows = [Row(client) for client in (WaitingBlock, *peers.SEVERAL_SERVERS)]
     with hosted(UNEQUAL_MS) as (servers, urls):
         found = compare(servers, rows, effort.brief, floor=None, urls=urls)
     # A round has too few locks for percentiles.

@@ -49,13 +49,14 @@ def test_scenario_runs_and_renders(name, tmp_path):
         pytest.skip(section.unavailable)
     page.write(tmp_path / "page.md", [section], EFFORTS["smoke"])
     assert "| ---" in page.body(section, details=True)
+    assert bool(page.body(section)) == (name in scenarios.published())
 
 
 def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeypatch, capsys):
     broken = {"batches"}
 
     def run_section(name, effort, folder):
-        row = Headline("one", name, "a peer", 1.26)
+        row = Headline("one", name, "a peer", [1.26], 126, 100)
         figure = Figure(f"figure of {name}", 1.26, at_least=2, published=True)
         items = [figure, row, Figure("a detail", 1)]
         section = Section(name, items=items, error="x" * (name in broken))
@@ -71,14 +72,16 @@ def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeyp
     assert command.main([]) == 1
     assert "latency: figure of latency" in capsys.readouterr().out.split("## Missed targets")[1]
     broken.clear()
-    assert command.main(["--quick"]) == 0
+    assert command.main(["--quick", "--all"]) == 0
+    assert {path.stem for path in tmp_path.glob("quick/*.json")} == set(scenarios.names())
     assert not page.PAGE.exists()
     assert readme.README.read_text() == before
     assert command.main(["batches"]) == 0
-    assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.names())
+    assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.published())
     assert not re.search("missed|a detail", page.PAGE.read_text())
     head, _, tail = readme.README.read_text().partition(readme.HEAD)
-    assert tail.count("| 1.3 times a peer |\n") == len(scenarios.names())
+    assert tail.count("| 1.3 times a peer |\n") == len(scenarios.published())
+    assert page.PAGE.read_text().count(" 1.3 (1.3–1.3) |\n") == len(scenarios.published())
     assert before.startswith(head)
     assert before.endswith(tail.partition("\n\n")[2])
 
@@ -117,7 +120,8 @@ def test_a_headline_names_the_fastest_python_peer_and_a_missing_library_has_no_r
     rows = [row("ours", 12, ours=True), row("slow", 2), row("fast", 4)]
     rows += [row("in Node.js", 6, python=False), row("absent", 8, missing="not installed")]
     found = compare(masters, rows, EFFORTS["smoke"], floor=None)
-    assert found.headline("ours", "one", "a thread") == Headline("one", "a thread", "fast", [3])
+    expected = Headline("one", "a thread", "fast", [3], 12, 4)
+    assert found.headline("ours", "one", "a thread") == expected
     assert "absent" not in found.results
 
 
