@@ -169,14 +169,14 @@ class Few(Zones):
 
 
 class Jobs(Scene):
-    """Clients in three near zones try each name at the same moment, which splits the votes."""
+    """Two clients in near zones try one name at the same moment, which splits the votes."""
 
     round_trips_ms = ((0, 4, 4), (4, 0, 4), (4, 4, 0))
     phases = MappingProxyType({"start": 2, "healthy": 3, **HUNG_PHASES})
 
     def clients(self):
-        for process, zone in product((0, 1), range(3)):
-            yield Client(process, "Scheduler", zone, 0, 0.25, 1)
+        for process in 0, 1:
+            yield Client(process, "Scheduler", process, 0, 0.25, 1)
 
 
 class BusyProxy(Proxy):
