@@ -4,6 +4,7 @@
 """
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
@@ -80,6 +81,43 @@ def test_an_acquire_raises_its_clients_error_after_as_many_retries(make_local_ma
             counts.append(len(pauses))
             pauses.clear()
         assert counts[0] == counts[1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "verb"),
+    [(kind, "release") for kind in SINGLE + SEVERAL]
+    # aioredlock follows a client's retries only to release.
+    + [(kind, "acquire") for kind in SINGLE + SEVERAL if kind is not dropins.Aioredlock],
+)
+def test_a_command_that_a_restart_cuts_off_is_retried(make_local_masters, kind, verb):
+    (server,) = make_local_masters(1)
+
+    class Backoff(valkey.backoff.NoBackoff):
+        def compute(self, failures):
+            if failures == 2:
+                killer.result()
+                server.restart(keep_data=True)
+            return 0.02
+
+    def kill():
+        time.sleep(0.25)
+        server.kill()
+
+    # Every valkey-py retries as redis-py did before 7.2.
+    library = valkey.asyncio if kind.library is redis.asyncio else valkey
+    with scene_of(kind) as scene, ThreadPoolExecutor() as pool:
+        retry, errors = library.retry.Retry(Backoff(), 50), [valkey.ConnectionError]
+        scene.clients.append(library.from_url(server.url, retry=retry, retry_on_error=errors))
+        subject = scene.subject(scene.clients[0])
+        assert subject.acquire()
+        if verb == "acquire":
+            subject.release()
+        server.command("SAVE")
+        server.pause()
+        killer = pool.submit(kill)
+        getattr(subject, verb)()
+        assert server.running
+        assert server.command("EXISTS", kind.key) == (verb == "acquire")
 
 
 @pytest.fixture(scope="module")
