@@ -483,3 +483,15 @@ def test_direct_renewal_outlasts_its_deadline_only_on_one_server(masters, caplog
         Failing.is_down = False
         eventually(lambda: subject.held.valid or "was lost" in caplog.text)
         assert subject.held.valid == (n == 1)
+
+
+@pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio])
+@pytest.mark.slow
+def test_a_wait_with_a_limit_slows_down_to_its_sleep(server, kind):
+    server.command("SET", "res", "rival")
+    with scene_of(kind) as scene:
+        lock = scene.subject(scene.client(server)).lock
+        lock.sleep = 1
+        refresh_stats([server])
+        assert not scene.call(lock.acquire, blocking_timeout=10)
+    assert calls_of(server)["set"] < 130  # about 200 at its first pace

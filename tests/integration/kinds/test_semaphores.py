@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from support.helpers import HOUR, are_clean, eventually, occupy, values_of
+from support.helpers import HOUR, are_clean, calls_of, eventually, occupy, refresh_stats, values_of
 from support.world import queue_entries
 
 from redlock_fast import NotAcquired
@@ -116,3 +116,14 @@ def test_a_waiter_changes_its_subscriptions_to_all_permits_in_one_write(api, mas
         occupy(masters, f"s:permit:{permit}")
     wait_for_a_permit()  # connects
     assert wait_for_a_permit() < 20 * len(masters)
+
+
+@pytest.mark.extra
+def test_a_wait_with_a_limit_polls_less_and_less_often(api, make_local_masters):
+    servers = make_local_masters(1)
+    occupy(servers, "s:permit:0")
+    client = api.client(servers, retry_delay=5)
+    refresh_stats(servers)
+    with pytest.raises(NotAcquired):
+        api.call(api.within, client.semaphore("s", 1, wait=2000), pytest.fail)
+    assert 0 < calls_of(servers[0])["set"] < 100  # up to 400 at its first pace

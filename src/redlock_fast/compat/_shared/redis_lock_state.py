@@ -24,8 +24,9 @@ from redlock_fast.errors import ConfigurationError
 
 BaseLock: TypeAlias = Any  # that of `redis_lock_base`, which imports this module
 
-# The original's default for `sleep`: upper bound of the pause between two questions.
-_RETRY_DELAY_MS = 100
+# The longest of a waiter's first, random pauses. Later ones grow to a `sleep` that is above this,
+# as the original's default is.
+_RETRY_DELAY_MS = 99
 _SCRIPTS = ("lua_release", "lua_extend", "lua_reacquire")
 
 
