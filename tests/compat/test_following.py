@@ -495,3 +495,18 @@ def test_a_wait_with_a_limit_slows_down_to_its_sleep(server, kind):
         refresh_stats([server])
         assert not scene.call(lock.acquire, blocking_timeout=10)
     assert calls_of(server)["set"] < 130  # about 200 at its first pace
+
+
+@pytest.mark.parametrize("kind", SINGLE)
+def test_a_release_by_token_after_the_first_object_is_gone_logs_nothing(server, caplog, kind):
+    with scene_of(kind) as scene:
+        client = scene.client(server)
+        second = scene.subject(client, seconds=None)
+        first = kind(scene.call, [client], seconds=None)
+        assert first.acquire_as()
+        second.inherit(first)
+        del first
+        gc.collect()
+        second.release()
+        assert not server.command("EXISTS", kind.key)
+    assert not caplog.records
