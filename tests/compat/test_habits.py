@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import gc
 from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 
 import pytest
 import redis
@@ -11,7 +12,7 @@ import redis.asyncio
 from redis.exceptions import LockError
 from support.helpers import eventually
 
-from redlock_fast.compat import aioredlock, pottery, python_redis_lock, redis_lock
+from redlock_fast.compat import aioredlock, pottery, python_redis_lock, redis_lock, redlock_py
 from redlock_fast.compat import redis_lock_asyncio as aio
 
 SYNC = pytest.mark.parametrize("kind", [redis_lock.Lock, python_redis_lock.Lock])
@@ -108,3 +109,27 @@ def test_a_frozen_exception_leaves_a_block_whose_lock_is_lost(server):
     for kind in redis_lock.Lock, python_redis_lock.Lock:
         with pytest.raises(Frozen), kind(server, "res", 10):
             body()
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("retry_count", 10), ("retry_count", 0), ("retry_count", float("inf")), ("retry_delay", 0.05)],
+)
+def test_a_redlock_py_subclass_may_declare_a_setting_in_its_body(server, name, value):
+    manager = type("Jobs", (redlock_py.Redlock,), {name: value})([server], **{name: value})
+    lock = manager.lock("res", 60_000)
+    assert server.get("res") == lock.key
+    manager.retry_count, manager.retry_delay = 1, 0
+    assert manager.lock("res", 60_000) is False
+    manager.unlock(lock)
+    assert not server.exists("res")
+
+
+@pytest.mark.parametrize("original", [True, False], ids=["original", "drop-in"])
+@pytest.mark.parametrize("name", ["key", "masters", "auto_release_time"])
+def test_a_pottery_subclass_may_declare_a_setting_in_its_body(server, name, original):
+    settings = {"key": "res", "masters": {server}, "auto_release_time": 60}
+    base = (import_module("pottery") if original else pottery).Redlock
+    with type("Job", (base,), {name: settings[name]})(**settings):
+        assert 50 < server.ttl("res" if name == "key" else "redlock:res") <= 60
+    assert not server.keys()

@@ -229,7 +229,7 @@ class Redlock(BaseLock):
         if not Redlock.acquire(
             self, blocking=self.context_manager_blocking, timeout=self.context_manager_timeout
         ):
-            raise QuorumNotAchieved(self._key, self._masters)
+            raise QuorumNotAchieved(self.key, self.masters)
         return self
 
     def __exit__(
@@ -286,7 +286,7 @@ class AIORedlock(BaseLock):
         if not await AIORedlock.acquire(
             self, blocking=self.context_manager_blocking, timeout=self.context_manager_timeout
         ):
-            raise QuorumNotAchieved(self._key, self._masters)
+            raise QuorumNotAchieved(self.key, self.masters)
         return self
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
