@@ -13,6 +13,7 @@ from support.helpers import (
     SLACK_MS,
     Stopwatch,
     are_clean,
+    clients_of,
     descriptors,
     eventually,
     occupy,
@@ -200,3 +201,27 @@ def test_close_does_not_wait_for_another_managers_deletes(servers, far, urls):
     eventually(lambda: are_clean(servers))
     for client in clients:
         client.close()
+
+
+@pytest.mark.parametrize(
+    "kind", [dropins.Glasslion, dropins.RedlockPy, dropins.Pottery, dropins.PotteryAsyncio]
+)
+def test_a_dropped_lock_object_frees_a_distant_server_after_an_idle_timeout(
+    servers, far, monkeypatch, kind
+):
+    monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
+    with scene_of(kind) as scene:
+        subject = kind(scene.call, [scene.client(each) for each in (servers[0], servers[1], far)])
+        assert subject.acquire()
+        eventually(lambda: servers[2].command("EXISTS", kind.key))
+        time.sleep(0.1)
+        far.reset()
+        far.up.delay_ms = far.down.delay_ms = 150
+        time.sleep(0.1)
+        subject.release()
+        del subject
+        while scene.clients:
+            scene.close(scene.clients.pop())
+        gc.collect()
+        eventually(lambda: are_clean(servers))
+        eventually(lambda: not clients_of(servers[2]))

@@ -10,6 +10,7 @@ from redlock_fast._api import arguments
 from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._api.lock import BaseLock
 from redlock_fast._api.signatures import CONSTRUCTOR
+from redlock_fast._api.worker_exit import watch_worker_exit
 from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_masters
 from redlock_fast._locking import batch
 from redlock_fast._locking.label import check_owner, owner_field
@@ -101,6 +102,11 @@ class ClientLifecycle:
         self._set_up(False)
         tell_of_forks(self)
 
+    def __del__(self) -> None:
+        if self._session is not None:  # else the constructor has raised
+            driver: Any = self._session.driver
+            driver.leave_queues(self._session)
+
     def _set_up(self, closed: bool, previous: Session | None = None) -> None:
         """Make all that belongs to one process, and that ends when the client is closed.
 
@@ -128,6 +134,7 @@ class ClientLifecycle:
         session.closed = closed
         session.owner = owner_field(self._owner)
         driver.serve(session)
+        watch_worker_exit(session)
         return session
 
     def _make_driver(self, engine: Engine) -> Any:

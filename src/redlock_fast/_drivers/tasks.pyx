@@ -340,9 +340,21 @@ cdef class TaskDriver(Driver):
                 _call_in_loop(self.loop, self._on_timer)
 
     def at_exit(self):
-        """Do nothing at exit: pending deletes need the event loop, which has ended."""
+        """At exit, only leave the queues: pending deletes need the event loop, which has ended."""
+        self.leave_queues(self.session())
 
     # -- the client
+
+    def leave_queues(self, Session session):
+        """Remove the holders' entries from the masters' queues now, because the client may end.
+
+        For any thread, and for finalizers. It waits for no reply.
+        """
+        process_now()
+        if session is None or is_finalizing() or self.loop is None:
+            return
+        if session.queues.step_back_all():
+            self.io.catch_up()      # the loop may never run again
 
     async def connect(self):
         """Open the connections."""
@@ -381,6 +393,7 @@ cdef class TaskDriver(Driver):
         self.maintenance.gone()
         if session.closed or self.loop is None:
             return False
+        self.leave_queues(session)
         session.closed = True
         self.io.refuse_rounds()
         try:

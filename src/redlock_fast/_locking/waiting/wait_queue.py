@@ -372,6 +372,13 @@ class WaitQueues:
             self.servers.engine.clean_up(leave)
             self._note_contended(queue.key, now)
 
+    def step_back_all(self) -> bool:
+        """`step_back` for all holders; safe in a finalizer. Returns whether any may be queued."""
+        queues = list(self.reviews.values())
+        for queue in queues:
+            self.step_back(queue, self.driver.now())
+        return bool(queues)
+
     def _note_contended(self, key: bytes, now: int) -> None:
         if len(self.contended) >= MAX_RELEASES:
             self.contended.clear()

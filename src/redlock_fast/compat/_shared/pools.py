@@ -15,7 +15,7 @@ from weakref import finalize, ref
 from redlock_fast import compat
 from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast.compat._shared import native
-from redlock_fast.compat._shared.fast import Fast
+from redlock_fast.compat._shared.fast import AsyncFast, Fast, FastByLoop
 from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.paths import TRACED, NotPlain
 from redlock_fast.compat._shared.plain import check_attributes, check_class, check_connections
@@ -137,6 +137,9 @@ def _evict(pool_id: int) -> None:
         for each in key[2:]:
             _keys.get(each, set()).discard(key)
         client = _cache.pop(key, None)
+        for made in list(client.by_loop.values()) if isinstance(client, FastByLoop) else [client]:
+            if isinstance(made, (Fast, AsyncFast)):
+                native.leave_queues(made)
         if isinstance(client, Fast):
             with suppress(RuntimeError):  # a finalizer that runs within a call of this client
                 native.settle(client)

@@ -1,0 +1,37 @@
+"""Has clients leave the masters' queues when a `multiprocessing` worker ends.
+
+A forked worker does not run the `atexit` hooks that it has inherited, but only its own finalizers.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+from typing import Any
+from weakref import ref
+
+_sessions: set[ref[Any]] = set()
+
+
+def watch_worker_exit(session: Any) -> None:
+    """Register a new `Session`, weakly. A worker has always imported `multiprocessing` by then."""
+    util = sys.modules.get("multiprocessing.util")
+    if hasattr(util, "Finalize"):
+        _sessions.add(ref(session, _sessions.discard))
+        _install(util)
+
+
+@cache
+def _install(util: Any) -> None:
+    _add_finalizer(util)
+    util.register_after_fork(util, _add_finalizer)  # a new worker discards all finalizers
+
+
+def _add_finalizer(util: Any) -> None:
+    util.Finalize(None, _leave_queues, exitpriority=0)
+
+
+def _leave_queues() -> None:
+    for each in list(_sessions):
+        if (session := each()) is not None:
+            session.driver.leave_queues(session)

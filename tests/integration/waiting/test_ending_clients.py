@@ -1,0 +1,104 @@
+"""A client that waited, and ends right after its grant, leaves the servers' queue.
+
+Otherwise its entry stays first, and the lock is idle after a release by another process.
+"""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.helpers import ask, eventually, occupy, run_script, vacate
+from support.world import queue_entries
+
+from redlock_fast._protocol.queue_scripts import QUEUE
+
+pytestmark = pytest.mark.extra
+
+_PROGRAM = """
+import asyncio, gc, inspect, multiprocessing, os, sys
+import redis, redis.asyncio, redlock_fast, redlock_fast.asyncio
+url, ending, module, make_client, acquire = sys.argv[1:]
+exec(f"from redlock_fast{module} import *")
+KEY, kept = "redlock:res", []
+
+async def awaited(result):
+    return await result if inspect.isawaitable(result) else result
+
+async def request():
+    client = kept[0] if kept else eval(make_client)
+    assert await awaited(eval(acquire))
+    if ending == "close":
+        pool = getattr(client, "connection_pool", None)
+        names = "disconnect", "destroy", "aclose", "close"
+        await awaited(next(filter(None, (getattr(pool or client, n, None) for n in names)))())
+        os._exit(0)
+    if ending not in ("drop", "drop in the loop"):
+        kept.append(client)
+
+async def main():
+    await request()
+    if ending == "drop in the loop":
+        gc.collect()
+        os._exit(0)
+
+def work():
+    asyncio.run(main())
+    if ending == "drop":
+        gc.collect()
+        os._exit(0)
+
+gc.freeze()  # so that a collection is quick
+if "worker" in ending:
+    if "inherits" in ending:
+        kept.append(eval(make_client))
+    worker = multiprocessing.get_context("fork").Process(target=work)
+    worker.start()
+    worker.join()
+    sys.exit(worker.exitcode)
+work()
+"""
+_SYNC, _ASYNC = "redis.from_url(url)", "redis.asyncio.from_url(url)"
+_NATIVE = "Redlock(url)", "client.acquire(KEY, 60_000, wait=20_000)"
+CLIENTS = {
+    "threads": ("", *_NATIVE),
+    "asyncio": (".asyncio", *_NATIVE),
+    "redis-py": (".compat.redis_lock", _SYNC, "Lock(client, KEY, 60).acquire()"),
+    "redis-py asyncio": (".compat.redis_lock_asyncio", _ASYNC, "Lock(client, KEY, 60).acquire()"),
+    "python-redis-lock": (".compat.python_redis_lock", _SYNC, "Lock(client, 'res', 60).acquire()"),
+    "pottery": (".compat.pottery", _SYNC, "Redlock(key='res', masters=[client]).acquire()"),
+    "pottery asyncio": (
+        ".compat.pottery",
+        _ASYNC,
+        "AIORedlock(key='res', masters=[client]).acquire()",
+    ),
+    "redlock-py": (".compat.redlock_py", f"Redlock([{_SYNC}], 100)", "client.lock(KEY, 60_000)"),
+    "glasslion": (".compat.redlock", _SYNC, "RedLock(KEY, [client], 100).acquire()"),
+    "aioredlock": (".compat.aioredlock", "Aioredlock([url], 100)", "client.lock(KEY, 60)"),
+}
+ENDINGS = ["exit", "close", "drop", "drop in the loop", "worker", "worker that inherits it"]
+
+
+def cases():
+    for kind in CLIENTS:
+        for ending in ENDINGS:
+            marks = [pytest.mark.linux("fork")] * ("worker" in ending)
+            if kind not in ("threads", "asyncio") and ending != "close":
+                marks.append(pytest.mark.slow)
+            yield pytest.param(kind, ending, marks=marks)
+
+
+@pytest.mark.parametrize(("kind", "ending"), list(cases()))
+def test_a_client_that_ends_with_its_lock_leaves_the_queue(make_local_masters, kind, ending):
+    (server,) = servers = make_local_masters(1)
+    key = b"lock:res" if kind == "python-redis-lock" else b"redlock:res"
+
+    def entries():
+        return queue_entries(ask(server, "GET", key + QUEUE))
+
+    occupy(servers, key)
+    ask(server, "SCRIPT", "FLUSH")  # the client will not be there to read a NOSCRIPT
+    with ThreadPoolExecutor() as pool:
+        program = pool.submit(run_script, _PROGRAM, server.url, ending, *CLIENTS[kind])
+        eventually(lambda: program.done() or entries(), 20)
+        vacate(servers, key)
+    assert (program.result().returncode, program.result().stderr) == (0, "")
+    eventually(lambda: not entries(), 0.5)  # an entry would last at least 1.4 s from the grant
