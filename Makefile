@@ -97,6 +97,7 @@ peer-suites: $(call has,test peers) ## the test suites of the packages that drop
 	$(PY) -m pytest -q tests/compat/peers/mixed.py
 	$(PY) tests/compat/peers/applications.py
 	$(PY) tests/compat/differential/run.py --seeds 3:28
+	$(PY) tests/compat/differential/run.py --long
 	$(PY) tests/compat/differential/run.py glasslion --fetch --seeds 0:25
 
 # PYTHONS='python3.11 python3.15' chooses interpreters, PYTHONS=--all takes every CPython found;
@@ -143,6 +144,7 @@ test-lowest: setup ## tests that use redis-py or hiredis directly, with their lo
 	    PYTHONPATH="$(CURDIR)/$(LOWEST)/$$folder" $(PY) -m pytest -q $(SIDE_BY_SIDE) \
 	        -m 'not twin and not timing' $(RETRY_TESTS) || exit 1; \
 	done
+	PYTHONPATH='$(CURDIR)/$(LOWEST)/6.4.0' $(PY) tests/compat/differential/run.py --long
 
 # Clients of Node.js are measured where there is npm.
 NODE_CLIENTS := $(if $(shell command -v npm),bench/node/node_modules)

@@ -10,11 +10,13 @@ class Library:
     """`variant` switches on what else a constructor can vary.
 
     `refusals` are calls for a held lock, each after the number of times that it is measured.
+    `long_waits` are calls that wait for one for a minute.
     """
 
     servers, prefix, is_async = 3, "", False
     timeouts = (100, 200)
     refusals = ((5, "acquire"), (1, "wait", 1))
+    long_waits = ()
 
     def __getattr__(self, verb):
         return getattr(self.lock, verb)
@@ -40,6 +42,7 @@ class RedisPy(Library):
     original, drop_in, servers = "redis.lock.Lock", "redis_lock", 1
     timeouts = (100, 200.5, 300, None)
     refusals = ((5, "acquire"), (1, "wait", 0.3))
+    long_waits = (("wait", 60, 1), ("wait", 60, 0.1))
     calls = (
         *_BASIC,
         *[("acquire", "chosen")] * 2,
@@ -54,7 +57,8 @@ class RedisPy(Library):
     def acquire(self, token=None):
         return self.lock.acquire(token=token)
 
-    def wait(self, seconds):
+    def wait(self, seconds, sleep=None):
+        self.lock.sleep = sleep or self.lock.sleep
         return self.lock.acquire(blocking=True, blocking_timeout=seconds)
 
     def inherit(self, token):
@@ -123,6 +127,7 @@ class RedlockPy(Library):
 
 class Pottery(Library):
     original, drop_in, prefix = "pottery.Redlock", "pottery", "redlock:"
+    long_waits = (("wait", 60),)
     calls = (*_BASIC, ("extend",), ("extend",), ("locked",), ("block",))
 
     def __init__(self, module, clients, name, timeout, variant):

@@ -1,15 +1,19 @@
 """Measures calls for a lock that a rival holds. Programs' loops depend on their pace."""
 
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import NamedTuple
 
-from compat.differential.sequences import Setup
+from compat.differential.sequences import Setup, Side
 from compat.differential.workers import Process, call_locks
 from support.dropins import PREFIX
+from support.helpers import calls_of, occupy, refresh_stats
+
+from redlock_fast.testing import LocalMasters
 
 _SETUP = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=False)
 POLL_S = 0.025  # a waiter may always poll this often, also if its original is only notified
+SETTLED_S, COUNTED_S = 10, 5  # of a long wait
 
 
 class Refusal(NamedTuple):
@@ -40,6 +44,26 @@ def measure(library, side, admins, times, verb, *args):
     for admin in admins:
         admin.flushall()
     return Refusal(results, round(seconds, 3), attempts)
+
+
+def late_commands(library, modules, call):
+    """The commands a second that one server gets late in a long wait, for each module."""
+    with ExitStack() as stack:
+        counted = []
+        for module in modules:
+            servers = stack.enter_context(LocalMasters(library.servers))
+            occupy(servers, library.prefix + "held")
+            side = Side(module, servers.urls, "held", False)
+            process = stack.enter_context(closing(Process(call_locks, library, side, _SETUP, 0)))
+            process.pipe.send((0, 0, *call))
+            counted.append(servers[0])
+        time.sleep(SETTLED_S)
+        refresh_stats(counted)
+        time.sleep(COUNTED_S)
+        counts = [calls_of(server) for server in counted]
+    return [
+        sum(row.get(name, 0) for name in ("set", "eval", "evalsha")) / COUNTED_S for row in counts
+    ]
 
 
 def is_alike(theirs, ours, times, verb, *args):

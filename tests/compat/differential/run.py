@@ -1,6 +1,7 @@
 """Compare drop-ins with their originals: results, exception types, and each key's owner and ttl.
 
-Also how long a refused call takes, and how many attempts it makes.
+Also how long a refused call takes, and how many attempts it makes. `--long` instead counts the
+commands of long waits, and restarts the servers with a command in flight.
 
     python run.py --seeds 0:50                   # all libraries
     python run.py redis_py --seeds 7:8 --trace   # every step of one sequence
@@ -28,9 +29,10 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 sys.path.append(str(Path(__file__).parents[1] / "peers"))
 
 import redis
+from compat.differential import restarts
 from compat.differential.libraries import LIBRARIES
 from compat.differential.permitted import permission
-from compat.differential.refusals import is_alike, measure
+from compat.differential.refusals import is_alike, late_commands, measure
 from compat.differential.sequences import LEASE_S, Play, Side, draw_sequence
 from compat.differential.workers import Process, end_tls
 from redis.backoff import ConstantBackoff
@@ -65,9 +67,8 @@ class Comparison:
         self.admins = [redis.from_url(url, protocol=2, **retry) for url in self.servers.urls]
         self.runs = 0
 
-    def play(self, seed):
+    def play(self, setup, steps):
         """The setup, the steps taken, and the permission for each difference, or None."""
-        setup, steps = draw_sequence(self.library, seed)
         self.runs += 1
         urls = self.tls_urls if setup.tls else self.servers.urls
         ours = Side(self.ours, urls, f"ours{self.runs}", setup.direct)
@@ -94,7 +95,7 @@ class Comparison:
         counts, kinds = Counter(failed=0), Counter()
         for seed in seeds:
             for _ in range(3):
-                setup, steps, found = self.play(seed)
+                setup, steps, found = self.play(*draw_sequence(self.library, seed))
                 if None not in found:
                     break
             held = sum(step.after[1][0][0] not in (None, "rival") for step in steps)
@@ -125,6 +126,32 @@ class Comparison:
                 print(f"{self.name}, {call}, {direct=}: {verdict}", theirs, ours, sep="\n    ")
         return passed
 
+    def check_restarts(self, trace):
+        """Print the cut-off calls whose result differs in three runs. Returns whether none does."""
+        passed = True
+        for calls in restarts.cases(self.library):
+            for _ in range(3):
+                step = self.play(restarts.SETUP, restarts.steps_of(self.library, calls))[1][-1]
+                if alike := restarts.is_alike(step):
+                    break
+            passed &= alike
+            if trace or not alike:
+                print(f"{self.name}, {calls}: {'alike' if alike else 'NOT ALIKE'}\n    {step}")
+        return passed
+
+    def check_long_waits(self, trace):
+        """Print the long waits that send too many or too few commands. Returns whether none."""
+        passed = True
+        for call in self.library.long_waits:
+            theirs, ours = late_commands(self.library, (self.theirs, self.ours), call)
+            # Its entry in the servers' queue costs a waiter a script and its SET every 0.6 s.
+            alike = 0 < theirs / 2 <= ours <= 1.5 * theirs + 5
+            passed &= alike
+            if trace or not alike:
+                verdict = "alike" if alike else "NOT ALIKE"
+                print(f"{self.name}, {call}: {verdict}: {theirs} and {ours} commands a second")
+        return passed
+
 
 def main():
     parser = argparse.ArgumentParser(
@@ -134,6 +161,7 @@ def main():
     parser.add_argument("--seeds", default="0:20")
     parser.add_argument("--trace", action="store_true")
     parser.add_argument("--fetch", action="store_true")
+    parser.add_argument("--long", action="store_true")
     args = parser.parse_args()
     os.environ["SSL_CERT_FILE"] = os.devnull  # or redis-py loads all CAs for each connection
     logging.disable(logging.CRITICAL)
@@ -149,8 +177,12 @@ def main():
         for name in args.libraries:
             with ExitStack() as stack:
                 comparison = Comparison(name, certs, stack)
-                passed &= comparison.check(seeds, args.trace)
-                passed &= comparison.check_refusals(args.trace)
+                if args.long:
+                    passed &= comparison.check_restarts(args.trace)
+                    passed &= comparison.check_long_waits(args.trace)
+                else:
+                    passed &= comparison.check(seeds, args.trace)
+                    passed &= comparison.check_refusals(args.trace)
     return not passed
 
 

@@ -26,6 +26,7 @@ OUTSIDE = {
 }
 EVENTS = ("sleep", "sleep", "exit", "fork", "freeze", "kill connections", "flush scripts")
 FAULTS = ("pause", "outage", "empty restart", "refusal", "reset")  # during a call, or just before
+CUT_OFF = "restart in flight"  # see `restarts.py`
 _LOOK = "return {redis.call('get', KEYS[1]), redis.call('pttl', KEYS[1])}"
 
 
@@ -175,6 +176,8 @@ class Play:
         for each, more in zip(pair, args, strict=True):
             each.pipe.send((step.caller, step.which, step.verb, *more))
         time.sleep(0.15 if fault and fault != "reset" else 0)
+        if fault == CUT_OFF:
+            self._restart(step.servers)
         for i in range(step.servers):
             self._end_fault(i, fault)
         step.results = tuple(each.result() for each in pair)
@@ -183,8 +186,17 @@ class Play:
         elif len(self.admins) > 1:
             time.sleep(0.004)  # calls return at a quorum
 
+    def _restart(self, count):
+        for i in range(count):
+            self.servers.kill(i)
+        time.sleep(0.4)  # longer than the native client's own repeats
+        for i in reversed(range(count)):  # an original that asks in turn waits for the first
+            self.servers.restart(i, keep_data=True)
+
     def _begin_fault(self, i, fault):
-        if fault == "pause":
+        if fault == CUT_OFF:
+            self.admins[i].save()
+        if fault in ("pause", CUT_OFF):
             self.servers.pause(i)
         elif fault in ("outage", "empty restart"):
             self.admins[i].save()
