@@ -3,6 +3,8 @@
 import pytest
 from support.world import MS, World
 
+from redlock_fast._locking.kinds.group import acquire_all
+from redlock_fast._locking.request import Request
 from redlock_fast._locking.telemetry import reports_of
 from redlock_fast._protocol.commands import ACQUIRE
 from redlock_fast._protocol.round import Round
@@ -115,3 +117,13 @@ def test_a_distant_server_does_not_lengthen_the_pause_before_a_retry():
         master.delay_ns = ms * MS
     assert world.acquire(ttl_ms=TTL) is None
     assert world.pauses == [4 * MS]
+
+
+def test_a_group_tries_again_if_it_has_waited_with_a_split_vote_on_a_later_name():
+    """Its key has made the rival that had the first name give up meanwhile."""
+    world = World(3, timeouts=Timeouts.adaptive())
+    world.masters[2].stopped = True
+    for i, key in (0, b"a"), (1, b"a"), (0, b"b"):
+        world.plant(i, key, ms=10)
+    holds = world.run(acquire_all(world.session, Request(TTL, 0), {b"a": b"a", b"b": b"b"}))
+    assert [world.values(hold.key)[:2] for hold in holds] == [[hold.token] * 2 for hold in holds]

@@ -84,18 +84,20 @@ class _Acquisition:
                 keys = keys[: busy.index(True)] if True in busy else keys
             refused = (yield from self._try(keys)) if keys else None
             if refused is not None:
-                if self.call.repeats(refused[1], self.session.driver.now()):
+                attempts, round = refused
+                if self.call.repeats(round, self.session.driver.now()):
                     continue
-                if self.is_over() and not refused[0].may_be_split():
-                    raise self._failure(*refused)
+                # Its keys for a later name may have made the holder of the first one give up.
+                if self.is_over() and not any(each.may_be_split() for each in attempts):
+                    raise self._failure(attempts[0], round)
             if len(self.held) < len(self.keys):
                 yield from self._wait_for(self.keys[len(self.held)])
 
-    def _try(self, keys: list[bytes]) -> Plan[tuple[Hold, Round] | None]:
+    def _try(self, keys: list[bytes]) -> Plan[tuple[list[Hold], Round] | None]:
         """Try keys in one round, and keep those before the first that fails.
 
         Returns:
-            That attempt, and the round that explains its failure.
+            That attempt with those after it, and the round that explains its failure.
         """
         session, request = self.session, self.request
         tokens = session.values(len(keys))
@@ -112,12 +114,12 @@ class _Acquisition:
             if request.fence and count:
                 failed = yield from fencing.confirm(session, holds[:count])
                 if failed is not None:
-                    return holds[0], failed
+                    return holds[:1], failed
             self.held += holds[:count]
             kept = count
         finally:
             session.abandon_all(holds[kept:])
-        return (holds[kept], round) if kept < len(holds) else None
+        return (holds[kept:], round) if kept < len(holds) else None
 
     def _wait_for(self, key: bytes) -> Plan[None]:
         session = self.session
