@@ -152,9 +152,13 @@ bench/node/node_modules: bench/node/package-lock.json
 	npm ci --silent --prefix bench/node
 	@touch $@
 
+# Outside .venv: the drop-in would take its exceptions, and the tests expect it to be absent.
+build/aioredlock: | $(VENV)/has-bench
+	$(PIP_INSTALL) --no-deps --target $@ aioredlock==0.7.3 aioredis==1.3.1 async-timeout==5.0.1
+
 # ARGS=--help lists the sections and options; ARGS=--quick leaves the documentation alone.
-bench: $(call has,bench) $(NODE_CLIENTS) ## all benchmarks (at most 8 minutes); writes the page of results
-	$(PY) -m bench $(ARGS)
+bench: $(call has,bench) $(NODE_CLIENTS) build/aioredlock ## measures and writes the benchmarks page (at most 8 minutes)
+	PYTHONPATH='$(CURDIR)/build/aioredlock' $(PY) -m bench $(ARGS)
 
 # ARGS go to pytest: --long, --benchmark-json=FILE, --benchmark-autosave, --benchmark-compare.
 compare: $(call has,bench) ## locks per second beside other libraries, by pytest-benchmark (under a minute)
