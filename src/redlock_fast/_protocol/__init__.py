@@ -1,1 +1,1 @@
-"""The engine: bytes and times in, commands and verdicts out. No system call, no clock."""
+"""The engine, which encodes commands and counts replies. It does no I/O and reads no clock."""

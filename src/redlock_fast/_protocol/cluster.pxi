@@ -10,9 +10,9 @@ migration would grant a name that the source still holds.
 cdef enum:
     MAX_HOPS = 3
 
-# With an older table, a command whose node is down waits for a lookup: it may have been replaced.
+# A slot table this old is looked up again before a command fails: its node may have been replaced.
 cdef int64_t FRESH_NS = 1_000_000_000
-# A node without slots stays connected for so long after a redirect has named it.
+# How long a node without slots stays connected after a redirect to it.
 cdef int64_t IMPORTING_NS = 10_000_000_000
 
 
@@ -36,18 +36,18 @@ cdef class Cluster(Master):
     cdef Shared shared
     cdef int max_nodes
     cdef dict by_endpoint           # its nodes, by (host, port) as announced
-    cdef void* owners[SLOTS]        # borrowed from `by_endpoint`; NULL: the slot has no owner
-    cdef tuple ranges               # what `owners` was filled from; None: MOVED has changed it
+    cdef void* owners[SLOTS]        # each slot's node, borrowed from `by_endpoint`; or NULL
+    cdef tuple ranges               # the slot table in `owners`; None once MOVED has changed a slot
     cdef frozenset members          # the node IDs in the last table; see `is_same_cluster`
     cdef Locator locator
-    cdef Health health              # of its lookups
-    cdef bint looking               # a lookup is under way
-    cdef bint outdated              # one is wanted soon
-    cdef int64_t looked_ns          # when the last finished one began
-    cdef list unrouted              # `Parked` without a node
-    cdef bint has_parked            # there, or at a node
-    cdef PendingDeletes deletes     # which wait for the next lookup
-    cdef NodeStats counts           # of lookups, and of removed nodes
+    cdef Health health              # the failures of slot table lookups
+    cdef bint looking               # a lookup of the slot table is in progress
+    cdef bint outdated              # the slot table needs a new lookup soon
+    cdef int64_t looked_ns          # when the last completed lookup began
+    cdef list unrouted              # `Parked` commands that have no node yet
+    cdef bint has_parked            # commands are waiting, in `unrouted` or at a node
+    cdef PendingDeletes deletes     # deletes that wait for the next slot table lookup
+    cdef NodeStats counts           # statistics of the lookups, and of removed nodes
     cdef Buf scratch
 
     def __cinit__(self, int index, options, Shared shared, int max_nodes):
@@ -80,11 +80,11 @@ cdef class Cluster(Master):
     # -- commands ----------------------------------------------------------------------------------
 
     cdef bint submit(self, Round round, int64_t now) except -1:
-        """Queue or park all commands of a round."""
+        """Queue each command of a round on its node, or hold it back until that is possible."""
         cdef ClusterNode node = None
         cdef bint parked = False
         cdef int item, hung = 0
-        # A single SET counts as queued only once it is: if it never leaves, it needs no delete.
+        # A single SET is not marked as queued in advance: if it is never sent, it needs no delete.
         if round.item_count > 1 or round.must_arrive:
             round.parts[self.index].queued = round.item_count
         for item in range(round.item_count):
@@ -106,12 +106,12 @@ cdef class Cluster(Master):
         return self.submit(round, now)
 
     cdef bint advance(self, int64_t now) except -1:
-        """Send the parked commands that can go now, and fail those that cannot in time."""
+        """Queue the `Parked` commands that can be sent now, and fail those that ran out of time."""
         cdef ClusterNode node
         cdef list commands = self.unrouted[:]
         cdef Parked command
         self.unrouted.clear()
-        # Deletes first, so that `_must_wait` finds them.
+        # Route deletes first, so that `_must_wait` sees them when it checks the other commands.
         for command in commands:
             if command.round.must_arrive:
                 self._place(command, now)
@@ -126,7 +126,7 @@ cdef class Cluster(Master):
         return False
 
     cdef int _place(self, Parked command, int64_t now) except -1:
-        """Find the node of a parked command."""
+        """Assign a waiting command to its slot's node, keep it in `unrouted`, or fail it."""
         cdef Round round = command.round
         cdef bytes key = round.key_of(command.item)
         cdef ClusterNode node = self._owner(key)
@@ -155,7 +155,7 @@ cdef class Cluster(Master):
         return 0
 
     cdef int _drain(self, ClusterNode node, int64_t now) except -1:
-        """Work off the commands that are parked at a node, in order."""
+        """Queue or fail the commands that wait for a node, in order, until one must wait longer."""
         cdef Parked command
         cdef Round round
         cdef bint hopeless
@@ -176,7 +176,7 @@ cdef class Cluster(Master):
                     node.note_strays(now)
                 continue
             if round.must_arrive and is_ready(node) and not is_suspect(node):
-                break       # replies will make room
+                break       # the connection is full, and will have room after more replies
             hopeless = node.health.failures > 0 and node.health.failed_ns >= command.since_ns
             # A hung node must not delay the renewal of other nodes' locks again and again.
             hopeless |= round.item_count > 1 and not round.creates and is_suspect(node) and (
@@ -194,7 +194,7 @@ cdef class Cluster(Master):
         return 0
 
     cdef int _abandon(self, Parked command, Node node, str outcome, str cause) except -1:
-        """A parked command gets no vote. A delete stays pending, at its node if it has one."""
+        """Fail a waiting command. A delete stays pending, at its node if it has one."""
         cdef Round round = command.round
         round.parts[self.index].in_flight -= 1
         if not round.ended:
@@ -205,10 +205,10 @@ cdef class Cluster(Master):
         return 0
 
     cdef bint _must_wait(self, Round round, int item, ClusterNode owner) except -1:
-        """Could this command overtake an earlier one of its lock, where one connection would not?
+        """Could this command overtake an earlier one for its lock that took another route?
 
-        An extension must follow a shorter one. And the reply to OWNED has to prove that no delete
-        of the token is still to come, before a token that the caller has chosen is set again.
+        An extension must not overtake an earlier one with a shorter ttl. An OWNED query must follow
+        all deletes of its token, because its reply allows a chosen token to be set again.
         """
         cdef ClusterNode node
         cdef bint owned = round.command == OWNED
@@ -229,7 +229,7 @@ cdef class Cluster(Master):
             (<Node> owner).connection.renew(lease, ttl_ms, now)
 
     cdef int readiness(self, Round round, int64_t now) except -1:
-        """That of a single item's node; a batch waits for each node that has not failed."""
+        """Return the `Readiness` of the key's node. A batch awaits all nodes except failed ones."""
         cdef ClusterNode node
         if not self.by_endpoint:
             # No node is known. Only a lookup that failed during this round counts, because a seed
@@ -247,7 +247,7 @@ cdef class Cluster(Master):
         return AVAILABLE
 
     cdef bint explain_timeout(self, Round round, int64_t now) except -1:
-        """Say why the first item without a verdict got no reply."""
+        """Record why the first undecided item got no reply. False: no reply was outstanding."""
         cdef Health health = self.health
         cdef ClusterNode node
         if not round.awaits_quorum and not round.parts[self.index].in_flight:
@@ -261,13 +261,13 @@ cdef class Cluster(Master):
             node.explain_unasked(round, now)
         return True
 
-    # -- the table ---------------------------------------------------------------------------------
+    # -- the slot table ----------------------------------------------------------------------------
 
     cdef bint _is_fresh(self, int64_t now) noexcept:
         return self.looked_ns != 0 and now - self.looked_ns < FRESH_NS
 
     cdef bint in_trouble(self) except -1:
-        """Is there reason to think that the table has changed?"""
+        """Is there reason to think that the slot table has changed?"""
         cdef ClusterNode node
         for node in self.by_endpoint.values():
             if node.health.failures or is_suspect(node):
@@ -275,10 +275,10 @@ cdef class Cluster(Master):
         return self.outdated or not self.by_endpoint or self.deletes.any
 
     cdef LookupRequest begin_lookup(self):
-        """The request for the slot table."""
+        """Mark a lookup of the slot table as started, and return its request."""
         cdef LookupRequest request = self.locator.request(True, False)
         cdef Node node
-        # In random order: that spreads the load, and one node's outdated table does not last.
+        # A random order spreads the load, and avoids always asking a node with an outdated table.
         order = sorted([
             (
                 not is_ready(node) or is_suspect(node), self.shared.jitter(),
@@ -294,7 +294,7 @@ cdef class Cluster(Master):
         return request
 
     cdef int update(self, LookupResult result, int64_t began_ns, int64_t now) except -1:
-        """A lookup has ended. If it has failed, the old table stays in use."""
+        """Apply the result of a slot table lookup. After a failure, the old table stays in use."""
         cdef ClusterNode node
         cdef Round round
         cdef int item, slot = 0
@@ -308,7 +308,7 @@ cdef class Cluster(Master):
             self.health.recover(now)
             if not (
                 is_same_cluster(result.members, self.members)
-                or is_same_cluster(self.members, result.members)    # it has shrunk
+                or is_same_cluster(self.members, result.members)    # the Cluster has shrunk
             ):
                 self._remove_all(now)
             self.members = result.members
@@ -324,7 +324,7 @@ cdef class Cluster(Master):
                     self._take_back(node)
             for node in self.nodes():
                 if node.members != self.members and node.health.outcome == "unresolved":
-                    node.health.recover(now)    # its handshake was judged by outdated IDs
+                    node.health.recover(now)    # the node was rejected based on outdated node IDs
                 node.members = self.members
                 node.locator.hostname = result.hostnames.get(node.locator.endpoint)
                 if node.locator.endpoint not in owning and (
@@ -341,7 +341,7 @@ cdef class Cluster(Master):
         return 0
 
     cdef int _remove_all(self, int64_t now) except -1:
-        """The seeds lead to another Cluster. Open connections do not, whatever their addresses."""
+        """Disconnect and remove all nodes, because the seeds now belong to another Cluster."""
         self._assign(0, SLOTS - 1, None, now)
         for node in self.nodes():
             self._remove(node, now)
@@ -369,7 +369,7 @@ cdef class Cluster(Master):
         return 0
 
     cdef int _take_back(self, ClusterNode node) except -1:
-        """Have all that waits for a node routed anew."""
+        """Take back a node's waiting commands and pending deletes, to route them again."""
         cdef Parked command
         while node.parked:
             command = node.parked.popleft()
@@ -408,11 +408,11 @@ cdef class Cluster(Master):
 
     @property
     def state(self):
-        """READY once the table is known; its nodes have states of their own."""
+        """The Cluster's `State`: READY once the slot table is known, even if nodes are down."""
         return READY if self.by_endpoint else CONNECTING if self.looking else ENDED
 
     def stats(self):
-        """Sums over its nodes, with the state and the cause of one that is not ready, if any."""
+        """Sum the nodes' statistics. A node that is not ready supplies the state and the cause."""
         cdef NodeStats counts = NodeStats()
         cdef Node node
         nodes = self.nodes()

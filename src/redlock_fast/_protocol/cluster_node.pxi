@@ -9,13 +9,13 @@ commands to its `Cluster`.
 @cython.final
 @cython.no_gc
 cdef class Parked:
-    """A command that is on no connection yet. Its round counts it as in flight."""
+    """A Cluster command that waits for a connection. Its round counts it as in flight."""
 
     cdef Round round
     cdef int item
     cdef int hops           # redirects so far
-    cdef tuple target       # the endpoint that the last one named, until it is followed; or None
-    cdef bint asking        # the last one was ASK
+    cdef tuple target       # the endpoint of a redirect that was not followed yet, or None
+    cdef bint asking        # the last redirect was ASK
     cdef int64_t since_ns
 
 
@@ -40,11 +40,11 @@ cdef tuple _target_of(str redirect, str own_host):
 cdef class ClusterNode(Node):
     """One primary of a Cluster. Redirected commands are appended to `redirected`."""
 
-    cdef object parked          # deque of `Parked` that wait for its connection
+    cdef object parked          # deque of `Parked` commands that wait for this node's connection
     cdef list redirected
     cdef frozenset members      # the node IDs of its Cluster
-    cdef int64_t named_ns       # when a redirect last named it
-    cdef int64_t strays_until   # see `has_strays`
+    cdef int64_t named_ns       # when a redirect last pointed to this node
+    cdef int64_t strays_until   # `Pipeline.queued` when `note_strays` was last called
 
     def __cinit__(self, index, options, shared, endpoint, list redirected, frozenset members):
         self.parked = deque()
@@ -59,13 +59,13 @@ cdef class ClusterNode(Node):
         )
 
     cdef int note_strays(self, int64_t now) except -1:
-        """The commands that it was sent so far may concern slots that another node serves now."""
+        """Record that the commands queued so far may be for slots that another node now serves."""
         if self.connection is not None:
             self.strays_until = self.connection.pipeline.queued
         return self.orphans.doubt_all(now)
 
     cdef bint has_strays(self) noexcept:
-        """Is such a command in flight? A later one for its key could overtake it."""
+        """May a command for a moved slot be in flight? A later one could then overtake it."""
         return self.connection is not None and self.connection.pipeline.replied < self.strays_until
 
     cdef int accept(self, Connection connection, int64_t now) except -1:
@@ -79,7 +79,7 @@ cdef class ClusterNode(Node):
         cdef int64_t queued = connection.pipeline.queued
         Node.handle_replies(self, connection, now)
         if had_strays and connection.pipeline.queued != queued:
-            self.note_strays(now)       # one of them may have been resent after NOSCRIPT
+            self.note_strays(now)       # NOSCRIPT may have resent a command for a moved slot
         return 0
 
     cdef int handle_error(
@@ -95,7 +95,7 @@ cdef class ClusterNode(Node):
         command.target = _target_of(self.shared.replies.redirect, self.locator.endpoint[0])
         command.asking = kind == "ASK" and command.target is not None
         self.redirected.append(command)
-        connection.pipeline.forget_script(round.script)     # this command may have had the text
+        connection.pipeline.forget_script(round.script)     # a redirected EVAL loads no script
         return 0
 
     cdef int fail_in_flight(self, Connection connection, int64_t now) except -1:

@@ -15,9 +15,9 @@ other types, and a sharding proxy may have routed the call by its first key.
 """
 
 cdef enum:
-    MAX_MEMBERS = 64            # a call then takes about 0.2 ms, and has fewer than 200 words
-    MAX_BYTES = 16 * 1024       # a longer command is not added to
-    MAX_PASSED = 16             # commands that an item may move past
+    MAX_MEMBERS = 64            # items per combined command: about 0.2 ms, and under 200 arguments
+    MAX_BYTES = 16 * 1024       # a combined command above this size gets no more items
+    MAX_PASSED = 16             # queued commands that an item may overtake to join a combined one
 
 cdef enum:      # indexes of `Group.sizes`
     LENGTH = 0
@@ -26,14 +26,14 @@ cdef enum:      # indexes of `Group.sizes`
     KEYS = 3
     ARGUMENTS = 4
 
-# Errors that single commands may not get.
+# Errors that combining may have caused, so the items are retried as single commands.
 cdef frozenset _REFUSALS = frozenset(("ERR", "NOPERM", "CROSSSLOT", "MOVED", "ASK", "TRYAGAIN"))
 
 
 cdef int coalesce(
     Connection connection, Round round, int item, int count, Buf* commands, int64_t now
 ) except -1:
-    """Queue `count` items from `item`; `commands` has them as single commands."""
+    """Queue `count` items from `item`, combined if possible. `commands` has their single forms."""
     cdef Pipeline pipeline = connection.pipeline
     cdef Group* group = &pipeline.group
     cdef size_t before = pipeline.out.n
@@ -42,7 +42,7 @@ cdef int coalesce(
     cdef int taken
     if count == 1 and not joins:
         pipeline.queue(round, item, 1, commands, now)
-        # (Later commands rely on a script's text, so the one that has it stays as it is.)
+        # Never rewrite the EVAL that loads a script: later EVALSHA commands depend on it.
         group.script = 0 if has_text else round.combined
         group.first = group.last = pipeline.tickets.tail - 1
         group.line = pipeline.queued
@@ -58,7 +58,7 @@ cdef int coalesce(
             count -= taken
             joins = False
     except MemoryError:
-        connection.end("closed", "no memory for a command")     # `out` is half changed
+        connection.end("closed", "no memory for a command")     # `out` has a partial command
         raise
     return 0
 
@@ -74,14 +74,14 @@ cdef inline bint _may_join(Pipeline pipeline, Round round, int item, int count) 
     if (
         group.from_end > min(pipeline.out.n, <size_t> MAX_BYTES)
         or group.script != round.combined
-        or group.first < pipeline.tickets.head      # a peer has replied before it was sent
+        or group.first < pipeline.tickets.head      # the peer replied before the command was sent
         or _ticket(pipeline, group.first).members == MAX_MEMBERS
         or pipeline.tickets.tail - group.last - 1 > <uint64_t> (MAX_PASSED if count == 1 else 0)
     ):
         return False
     for at in range(group.last + 1, pipeline.tickets.tail):
         t = _ticket(pipeline, at)
-        # (A wait queue has a key of its own, but its commands are in order with the lock's.)
+        # Wait queue commands use another key, but must stay in order with the lock's commands.
         if (
             t.k != 1 or (<Round> t.round).row.advisory
             or (<Round> t.round).key_of(t.item) == round.key_of(item)
@@ -108,7 +108,7 @@ cdef int _begin_group(Pipeline pipeline, Round round, int item, int count, int64
 
 
 cdef int _join(Pipeline pipeline, Round round, int item, int count) except -1:
-    """Add items to the group; returns how many it takes."""
+    """Add items to the pipeline's last combinable command; returns how many fit."""
     cdef Group* group = &pipeline.group
     cdef Ticket ticket
     cdef uint64_t at = pipeline.tickets.tail
@@ -129,7 +129,7 @@ cdef int _join(Pipeline pipeline, Round round, int item, int count) except -1:
 
 
 cdef int _write_first(Pipeline pipeline) except -1:
-    """Write the group's first ticket in the combined form, in place of its single command."""
+    """Encode the start of a combined command, replacing its first item's single command if any."""
     cdef Group* group = &pipeline.group
     cdef bint full = pipeline.text_sent[group.script] < 0
     cdef Buf* call = call_of(group.script, full)
@@ -167,10 +167,12 @@ cdef int _write_items(Pipeline pipeline, Ticket* t) except -1:
 
 
 cdef inline int _splice(Pipeline pipeline, int section, int failed) except -1:
-    """Move `group.words` into the command: appended to KEYS or ARGUMENTS, in place of the others.
+    """Move `group.words` into one section of the combined command.
+
+    KEYS and ARGUMENTS are appended to; the other sections are replaced.
 
     Args:
-        failed: there was no memory to encode them.
+        failed: encoding `group.words` ran out of memory.
     """
     cdef Group* group = &pipeline.group
     cdef size_t old = 0 if section >= KEYS else group.sizes[section]
@@ -189,7 +191,7 @@ cdef inline int _splice(Pipeline pipeline, int section, int failed) except -1:
 cdef Status handle_member(
     Pipeline pipeline, Round round, int64_t now, bint fragment, Result* result
 ) except? NOTHING:
-    """As `Pipeline.handle_reply`, for the item at `result.position` of a combined command."""
+    """Handle the reply to a combined command for one item, the one at `result.position`."""
     cdef Ticket* t = oldest(pipeline)
     cdef Reply reply = result.reply
     cdef int position = result.position, members = result.members
@@ -199,7 +201,7 @@ cdef Status handle_member(
     cdef bint resend = False
     cdef Status status
     if position:
-        pipeline.replied -= 1       # all share one reply, which `handle_reply` counts each time
+        pipeline.replied -= 1       # the items share one reply, which must be counted only once
         pipeline.folded -= 1
     if reply == ERROR:
         if replies.kind == "NOSCRIPT":

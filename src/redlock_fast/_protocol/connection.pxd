@@ -13,8 +13,8 @@ from redlock_fast._protocol.timeouts cimport Timeouts
 from redlock_fast._protocol.tls_stream cimport TlsStream
 from redlock_fast._protocol.wire cimport Buf, Replies, Reply
 
-cdef enum State:        # `FOLLOWS` lists the transitions
-    ENDED = 0           # its socket is to be closed
+cdef enum State:        # `FOLLOWS` in connection.pyx lists the allowed transitions
+    ENDED = 0           # the reactor must close the socket
     CONNECTING = 1      # looking up the address, or connecting the socket
     HANDSHAKE = 2       # TLS, AUTH, SELECT and INFO are under way
     READY = 3           # takes commands
@@ -22,35 +22,35 @@ cdef enum State:        # `FOLLOWS` lists the transitions
 cdef enum:
     MAX_IN_FLIGHT = 4096        # commands; beyond this no SET is queued (rule 6 of docs/design.md)
     MAX_UNSENT = 1024 * 1024    # bytes; beyond this no SET is queued
-    COUNT_BITS = 32             # see `Pipeline.queued`
+    COUNT_BITS = 32             # the low bits of `Pipeline.queued`, which count its commands
 
 cdef enum Status:
     NOTHING = 0         # the reply was to a handshake step or a native renewal
     SERVED = 1          # a usable reply, which the round has counted
     REFUSED = 2         # an error reply, which `Replies` describes
     RESENT = 3          # the command was queued again
-    INVALID = 4         # the command cannot have this reply
+    INVALID = 4         # the reply is not valid for its command
     KILLED = 5          # CLIENT KILL has closed the oldest orphan
-    SPARED = 6          # CLIENT KILL has not closed it
-    UNSURE = 7          # a proxy has given up on a native renewal; `drop_renewal` is to follow
+    SPARED = 6          # CLIENT KILL has not confirmed that the oldest orphan is closed
+    UNSURE = 7          # a proxy gave up on a native renewal; the node must call `drop_renewal`
 
-cdef struct Result:     # of one reply, for one item
+cdef struct Result:     # the result of handling one reply for one item
     Status status
     Reply reply
-    int members         # the items of the combined command that it replies to; else 0
-    int position        # how many of those were handled
-    int item            # of the round
-    int resends         # see `Ticket`
+    int members         # the number of items if the command was combined, else 0
+    int position        # how many items of the combined command were handled
+    int item            # the item's index in its round
+    int resends         # how often the command was resent, after NOSCRIPT or a redirect
 
 cdef struct Ticket:     # commands in flight: of a round, a native renewal, or a handshake step
-    PyObject* round     # owned, or NULL
-    Lease* lease        # owned, or NULL
-    int64_t until_ns    # the deadline that a native renewal gives
-    int item            # the first item, the step, or the ttl of a native renewal
-    int k               # commands
+    PyObject* round     # an owned reference, or NULL
+    Lease* lease        # an owned reference for a native renewal, else NULL
+    int64_t until_ns    # the lock's new deadline if this native renewal succeeds
+    int item            # the round's first item, a handshake `StepId`, or a native renewal's ttl
+    int k               # the number of items that the ticket covers
     int done            # replies handled
-    int resends         # after NOSCRIPT or a redirect
-    int members         # first ticket of a combined command: the items of all its tickets; else 0
+    int resends         # how often the command was resent, after NOSCRIPT or a redirect
+    int members         # a combined command's total item count, in its first ticket; else 0
     bint was_missing    # sent again because a combined command did not find the key
 
 cdef struct Tickets:    # a ring buffer, oldest first
@@ -59,34 +59,34 @@ cdef struct Tickets:    # a ring buffer, oldest first
     uint64_t head
     uint64_t tail
 
-cdef struct Group:      # the last command that more items could join; see coalescing.pxi
-    int script          # of its combined form; 0: there is no such command
-    uint64_t first      # its tickets
+cdef struct Group:      # the last queued release or extension, which later ones may be merged into
+    int script          # the number of the combined script; 0: no command can be merged into
+    uint64_t first      # the position of the command's first ticket in the ring buffer
     uint64_t last
-    int64_t line        # `Pipeline.replied` after its reply
-    size_t from_end     # bytes from its start to the end of `out`; if `out` is shorter, it was sent
-    size_t sizes[5]     # of its sections
+    int64_t line        # the value that `Pipeline.replied` has after this command's reply
+    size_t from_end     # the command's offset from the end of `out`; above `out.n` once it was sent
+    size_t sizes[5]     # the length of each section of the encoded command, in bytes
     Buf words           # scratch space
 
 cdef class Pipeline:
-    cdef int index                      # of the master
+    cdef int index                      # the master's index
     cdef Replies replies
-    cdef int64_t batch_step_ns          # a batch gets this long again after each reply
+    cdef int64_t batch_step_ns          # a batch's timeout, which restarts at each reply
     cdef bint uses_quarantine
     cdef Buf out                        # bytes to send, in order
     cdef Tickets tickets
-    # Counted from the number of the node's earlier connections << COUNT_BITS, so that a thread that
-    # waits for a reply on an earlier connection finds its count reached.
+    # Counts of commands and replies. Both start at the connection's serial number << COUNT_BITS, so
+    # that after a reconnect they exceed any count that a thread was waiting for.
     cdef int64_t queued
     cdef int64_t replied
-    cdef int64_t folded                 # items in flight that share the command of another
-    cdef int64_t deletes                # in flight
+    cdef int64_t folded                 # items in flight in combined commands, beyond each first
+    cdef int64_t deletes                # the number of deletes in flight
     cdef int64_t renewals               # native renewals in flight
-    cdef int64_t quiet_ns               # since when no complete reply has come
+    cdef int64_t quiet_ns               # when the wait for the next complete reply began
     cdef bint served                    # a command has had a usable reply
-    cdef int64_t text_sent[SCRIPTS]     # by script: `queued` when its text went out; -1: not yet
+    cdef int64_t text_sent[SCRIPTS]     # per script: `queued` at its last EVAL; -1: not loaded
     cdef int64_t renewed_ns             # when the last native renewal was queued
-    cdef int renewed_by                 # its script
+    cdef int renewed_by                 # the script number of the last native renewal
     cdef Group group
     cdef readonly bint combines         # releases and extensions may be combined
     cdef bint has_combined              # a combined command has worked
@@ -113,36 +113,36 @@ cdef class Pipeline:
     cdef int _resend(self, Round round, int item, int resends) except -1
 
 cdef class Connection:
-    cdef readonly int index             # of the master
+    cdef readonly int index             # the master's index
     cdef readonly object options        # MasterOptions
-    cdef readonly tuple endpoint        # see `Locator`
+    cdef readonly tuple endpoint        # (host, port) of a Cluster's node, else None
     cdef Timeouts timeouts
     cdef readonly int state             # a State
-    cdef int last_state                 # the State before
-    cdef readonly str outcome           # why it has ENDED, as a word
-    cdef readonly str cause             # why it has ENDED, as a text
-    # bytes
+    cdef int last_state                 # the previous `State`
+    cdef readonly str outcome           # why the connection ended, as one word such as "timeout"
+    cdef readonly str cause             # why the connection ended, as a message
+    # input and output
     cdef readonly Pipeline pipeline
-    cdef readonly TlsStream stream      # None without TLS, or once the socket has its session
-    cdef Buf part                       # an unfinished line
-    cdef bint listening                 # a subscriber reads `part` itself
+    cdef readonly TlsStream stream      # None without TLS, or once native TLS has taken over
+    cdef Buf part                       # the received start of an incomplete reply
+    cdef bint listening                 # subscribed: input stays in `part` for the subscriber
     cdef int lines                      # whole lines given to the parser, and not handled yet
     cdef public size_t unsent           # bytes that the reactor has taken, and not sent
-    cdef public bint blocked            # the socket takes no more
+    cdef public bint blocked            # the socket's send buffer is full
     # latency
-    cdef NodeStats counts               # the node's
+    cdef NodeStats counts               # the node's statistics
     cdef readonly bint suspect          # a reply is overdue
-    cdef int probes                     # since then, and since its last spare connection
-    cdef int64_t silence_ns             # how long a waiting round lets this silence last; 0: any
-    cdef int64_t spare_ns               # when this silence calls for a spare connection or a probe
-    cdef bint changed                   # see `take_change`
+    cdef int probes                     # probes made since the last reply or spare connection
+    cdef int64_t silence_ns             # silence before a spare, as a round needs; 0: the default
+    cdef int64_t spare_ns               # when to open a spare or a probe if the silence lasts
+    cdef bint changed                   # has newly become ready, or stopped being suspect
     cdef readonly int64_t slow_ns       # a reply is overdue after this much silence
     cdef int64_t took_ns                # the last round trip
-    cdef int64_t trip_ns                # the quickest step of connecting, which is the network's
-    cdef bint late                      # no caller waited for that reply
-    # connecting
-    cdef readonly Dial dial             # None once it is READY
-    cdef readonly bint try_next         # made for the next address of its dial, and not opened yet
+    cdef int64_t trip_ns                # network latency, taken from the fastest step of connecting
+    cdef bint late                      # the last reply was read after its round had ended
+    # state for connecting
+    cdef readonly Dial dial             # the attempt to connect; None once READY
+    cdef readonly bint try_next         # retries a failed dial, and still needs its socket
     cdef readonly object address        # (family, sockaddr), once it is known
     cdef public str local               # our address, as the server sees it
     cdef bint tls_opened                # the TLS handshake has succeeded
@@ -228,5 +228,5 @@ cdef inline bint is_silent(Connection connection, int64_t now) noexcept:
 
 
 cdef inline Buf* wire_out(Connection connection) noexcept nogil:
-    """The bytes for the socket: with a stream, the records that `encrypt` has made."""
+    """Return the buffer to send: TLS records if there is a `TlsStream`, else plain commands."""
     return &connection.pipeline.out if connection.stream is None else &connection.stream.out

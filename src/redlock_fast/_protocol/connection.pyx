@@ -1,10 +1,10 @@
 """One connection to a server: its states, its handshake, the bytes that arrive, and its latency.
 
 A `Connection` is given commands, received bytes and the events of its socket. Its `Pipeline` holds
-the bytes to send, and tells rounds their replies. A connection is never reset: when it has ENDED,
-its socket is to be closed, and its node fails what was in flight and makes a new one.
+the bytes to send, and passes replies to rounds. A connection is never reused: once it has ENDED,
+the reactor closes its socket, and its node fails the commands in flight and reconnects.
 
-Never: system calls, clocks, Python code of the user. All under the client's lock.
+This module runs under the client's lock. It does no I/O, reads no clock and calls no user code.
 """
 
 cimport cython
@@ -38,11 +38,11 @@ include "pipeline.pxi"
 include "coalescing.pxi"
 
 cdef enum:
-    MAX_PART = 64 * 1024            # bytes of an unfinished line
-    MAX_RENEWALS = 1 << 18          # in flight; no reply is read while the native renewer works
+    MAX_PART = 64 * 1024            # the most bytes of an incomplete reply line
+    MAX_RENEWALS = 1 << 18          # native renewals in flight; large, as their replies stay unread
     MAX_STEPS = 4                   # times that a handshake which makes progress gets more time
     SLOW_TRIPS = 4                  # a server is slow after this many of its round trips
-    MAX_SLOW_NS = 1_000_000_000     # or after this long, unless one round trip takes about as long
+    MAX_SLOW_NS = 1_000_000_000     # caps the reply timeout, unless a round trip is about as long
 
 # The states that may follow each state.
 FOLLOWS = {
@@ -54,7 +54,7 @@ FOLLOWS = {
 
 
 cdef inline int64_t _slow_ns(Connection connection, int64_t trip_ns, int64_t max_ns) noexcept:
-    """The silence that counts as slow after such a round trip."""
+    """Return how long a reply may take before it is overdue, given a round trip of `trip_ns`."""
     cdef int64_t slow_ns = max(min(SLOW_TRIPS * trip_ns, MAX_SLOW_NS), trip_ns + trip_ns // 4)
     return max(connection.timeouts.slow_ns, min(slow_ns, max_ns, connection.timeouts.patience_ns))
 
@@ -67,7 +67,7 @@ cdef inline Status _handle_item(
     cdef Status status
     if result.members:
         status = handle_member(pipeline, round, now, fragment, result)
-        connection.counts.replies += result.position > 0    # stats() count a reply for each lock
+        connection.counts.replies += result.position > 0    # `stats()` counts a reply per lock
         result.position += 1
     else:
         status = pipeline.handle_reply(round, result.reply, now, False, fragment, result)
@@ -140,7 +140,7 @@ cdef class Connection:
         return self.address
 
     cpdef int connected(self, int64_t now) except -1:
-        """The socket is connected: begin the handshake, with TLS if the settings ask for it."""
+        """Begin the handshake on the newly connected socket, with TLS if it is configured."""
         if self.state != CONNECTING:
             return 0        # the connection has ended meanwhile
         self._become(HANDSHAKE)
@@ -157,14 +157,14 @@ cdef class Connection:
         return 0
 
     cdef int ready(self, int64_t now) except -1:
-        """The node has accepted the handshake."""
+        """Enter the READY state, after the node has accepted the handshake."""
         self._become(READY)
         self.slow_ns = _slow_ns(self, self.took_ns, self.timeouts.patience_ns)
         self.pipeline.quiet_ns = now
         self.changed = True
         self.login_due_ns = self.dial.login_due_ns
         self.login = hash(auth_command(self.dial.username, self.dial.password))
-        self.dial = self.handshake.dial = None      # which drops the password
+        self.dial = self.handshake.dial = None      # do not keep the password in memory
         return 0
 
     cdef bint take_change(self) noexcept:
@@ -173,7 +173,7 @@ cdef class Connection:
         return changed
 
     cdef int end(self, str outcome, str cause) except -1:
-        """End the connection. The first reason counts."""
+        """End the connection. If it has already ended, the first outcome and cause are kept."""
         if self.state != ENDED:
             self._become(ENDED)
             self.outcome = outcome
@@ -183,7 +183,7 @@ cdef class Connection:
         return 0
 
     cdef bint dials_again(self, int64_t now) except -1:
-        """After the end: does the dial go on, with another address, name or handshake?"""
+        """Prepare a retry with another address, TLS name or handshake. False: there is none."""
         cdef Dial dial = self.dial
         cdef int step = self._pending_step()
         if dial is None or self.address is None or now >= dial.limit_ns:
@@ -203,7 +203,7 @@ cdef class Connection:
     # -- commands ----------------------------------------------------------------------------------
 
     cdef int combine(self, Round round, int item, int count, Buf* commands, int64_t now) except -1:
-        """Queue items that may share a command; see `enqueue`."""
+        """Queue releases or extensions, merging them into one script call where possible."""
         return coalesce(self, round, item, count, commands, now)
 
     cdef int queue_redirected(
@@ -215,7 +215,7 @@ cdef class Connection:
         if asking:
             start_clock(pipeline, now)
             pipeline.queue_step(ASKING, (b"ASKING",))
-            pipeline.forget_script(round.script)        # NOSCRIPT would use up the ASKING
+            pipeline.forget_script(round.script)        # use EVAL: ASKING covers only one command
         try:
             round.put(&command, item, False, 0)
             pipeline.queue(round, item, 1, &command, now)
@@ -229,15 +229,15 @@ cdef class Connection:
 
     @cython.linetrace(False)
     cdef void renew(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil:
-        """Queue a native renewal, if that is possible now. A stream would need the GIL."""
-        # A suspect server gets some too, since its replies may be waiting unread.
+        """Queue a native renewal if possible. The TLS fallback gets none: it needs the GIL."""
+        # A suspect connection gets renewals too, since its replies may merely be unread.
         cdef int64_t limit = MAX_IN_FLIGHT if self.suspect else MAX_RENEWALS
         if self.state == READY and self.stream is None and now < self.view.until_ns:
             if self.pipeline.renewals < limit:
                 self.pipeline.queue_renewal(lease, ttl_ms, now)
 
     cdef int log_in(self, str username, password, int64_t due_ns, int64_t now) except -1:
-        """Send AUTH if these credentials are new to it. They are next refreshed at `due_ns`."""
+        """Send AUTH if the credentials have changed, and schedule their refresh for `due_ns`."""
         cdef tuple words = auth_command(username, password)
         self.login_due_ns = due_ns
         if words is None or hash(words) == self.login:
@@ -274,7 +274,7 @@ cdef class Connection:
     # `ssl` releases the GIL and runs signal handlers, so the connection may end during each call.
 
     cdef int encrypt(self) except -1:
-        """Put the queued bytes into records. Raises what signal handlers do."""
+        """Encrypt the queued bytes into TLS records. Exceptions of signal handlers propagate."""
         cdef TlsStream stream = self.stream
         cdef Buf* out = &self.pipeline.out
         cdef bytes data
@@ -309,7 +309,7 @@ cdef class Connection:
         return 0
 
     cdef int check_stream(self) except -1:
-        """End the connection if TLS has ended. The replies before that are to be handled first."""
+        """End the connection if TLS has failed or closed. Handle the decrypted replies first."""
         if self.stream is not None and self.stream.trouble is not None:
             self.end(self.stream.trouble[0], self.stream.trouble[1])
         return 0
@@ -317,7 +317,7 @@ cdef class Connection:
     # -- replies -----------------------------------------------------------------------------------
 
     cdef int feed(self, const char* p, size_t n, int64_t now) except -1:
-        """Take received bytes, cut anywhere. Whole lines go to the parser, and count in `lines`."""
+        """Pass complete reply lines to the parser, count them in `lines`, and buffer the rest."""
         self.lines = 0
         if self.stream is None:
             return self._feed_plain(p, n, now)
@@ -334,11 +334,11 @@ cdef class Connection:
         cdef int lines = self.pipeline.replies.add(p, n)
         self.lines = max(lines, 0)
         if lines > replies_due(self):
-            return self.end("PROTO", "a reply to no command")   # so none of them can be trusted
+            return self.end("PROTO", "a reply to no command")   # the other lines are untrustworthy
         return self.end("PROTO", self.pipeline.replies.text) if lines < 0 else 0
 
     cdef int _feed_part(self, const char* p, size_t n, int64_t now) except -1:
-        """Take bytes that may have to be kept in `part`."""
+        """Handle input that may need buffering: partial lines, handshake replies or messages."""
         cdef size_t whole
         cdef bint joined = self.part.n > 0
         if joined or self.listening:
@@ -386,8 +386,8 @@ cdef class Connection:
         """Handle the replies that were read at `now`, until the node has to act on one.
 
         Args:
-            served_too: the node also acts on usable replies.
-            result: has no `members` at the first call. Its status is NOTHING after the last reply.
+            served_too: also return after usable replies, not only after errors.
+            result: output. Zero its `members` at first. Its status is NOTHING after the last reply.
 
         Returns:
             The round that the result is for, if any.
@@ -428,12 +428,12 @@ cdef class Connection:
         return None
 
     cdef inline int _finish_reading(self, int64_t now) except -1:
-        """All replies that were read at `now` have been handled."""
+        """Update the latency estimate and clear `suspect`, after handling one read's replies."""
         if self.state == HANDSHAKE:
             self._time_step(now)
         elif self.timeouts.patience_ns and (self.suspect or not self.late):
-            # The limit falls at once and rises by a quarter, so that one stall hardly delays the
-            # next spare connection. A reply that no caller waited for may have lain unread.
+            # `slow_ns` rises by at most a quarter per read, so that one stall hardly delays the
+            # next spare. A reply that no caller waited for may have been read long after arrival.
             self.slow_ns = _slow_ns(self, self.took_ns, self.slow_ns + self.slow_ns // 4)
         self._note_heard(now)
         if self.part.n and not replies_due(self):
@@ -451,7 +451,7 @@ cdef class Connection:
     # -- the handshake -----------------------------------------------------------------------------
 
     cdef int _continue_handshake(self) except -1:
-        """Queue the next steps, once all earlier ones have their replies."""
+        """Queue the next handshake commands, once all earlier ones have their replies."""
         if self.handshake.failure is None and self.state == HANDSHAKE and not replies_due(self):
             for step, words in self.handshake.next_commands():
                 self.pipeline.queue_step(step, words)
@@ -475,18 +475,18 @@ cdef class Connection:
             self.login = 0      # so the next refresh sends AUTH again
         if step != KILL or self.state == ENDED:
             return NOTHING
-        # 0 proves nothing: behind a proxy or NAT the server knows us by another address.
+        # The reply 0 proves nothing: behind a proxy or NAT the server knows us by another address.
         return KILLED if reply == INTEGER and replies.integer > 0 else SPARED
 
     cdef void _time_step(self, int64_t now) noexcept:
-        """A step of the handshake has its reply. The quickest one counts as the round trip."""
+        """Time a completed handshake step. The fastest step estimates the round trip."""
         cdef int64_t took_ns = now - self.pipeline.quiet_ns
         if self.took_ns == 0 or took_ns < self.took_ns:
             self.took_ns = max(took_ns, 1)
         self._note_progress(now)
 
     cdef void _note_progress(self, int64_t now) noexcept:
-        """A step of connecting has succeeded. The next one may take as long as the slowest."""
+        """Record a completed step of connecting. The slowest step so far sets `slow_ns`."""
         cdef int64_t took_ns = now - self.pipeline.quiet_ns
         self.slow_ns = max(self.slow_ns, _slow_ns(self, took_ns, self.timeouts.connect_ns))
         self.trip_ns = min(self.trip_ns or took_ns, took_ns)
@@ -508,8 +508,8 @@ cdef class Connection:
                 self.suspect = True
         elif self.state != ENDED and now >= self.limit_ns():
             if self.state == HANDSHAKE and quiet_ns >= now:
-                # The reply has waited for this process. If calls are few and short, a handshake of
-                # several steps would otherwise never end.
+                # A reply was only just read, so the delay was this process's. Without more time, a
+                # client with few, short calls would never finish a handshake of several steps.
                 self.dial.limit_ns = now + connect_ns
             elif (
                 self.state == HANDSHAKE and self.timeouts.per_step
@@ -522,15 +522,15 @@ cdef class Connection:
         return 0
 
     cdef str delay_cause(self):
-        """Before READY: the cause for a stage that has outlasted `connect_ns`."""
+        """Return the error message for a stage of connecting that has exceeded `connect_ns`."""
         return f"the {self.stage()} took longer than {self.timeouts.connect_ns // 1_000_000} ms"
 
     cdef int64_t limit_ns(self) noexcept:
-        """Before READY: when the present stage has to be over."""
+        """Return when the current stage of connecting times out. Not valid once READY."""
         return self.dial.address_limit_ns if self.state == CONNECTING else self.dial.limit_ns
 
     cdef str stage(self):
-        """Before READY: the name of the present stage, for messages."""
+        """Return the name of the current stage of connecting, for error messages."""
         if self.state == CONNECTING:
             if self.dial.addresses is not None:
                 return "connect"
@@ -538,7 +538,7 @@ cdef class Connection:
         return "handshake" if self.stream is None or self.stream.open else "TLS handshake"
 
     cdef str scheme_hint(self):
-        """Advice for a handshake without any reply, which is how a wrong URL scheme shows."""
+        """Return advice on redis:// or rediss:// if the handshake got no reply at all, else ""."""
         cdef int state = self.last_state if self.state == ENDED else self.state
         if state != HANDSHAKE or replies_of(self):
             return ""

@@ -5,10 +5,10 @@ from libc.stdint cimport int64_t
 from redlock_fast._protocol.timeouts cimport Timeouts
 
 cdef enum:
-    # A *view*: a majority of a set's Sentinels has named the same primary and epoch. With a
-    # quarantine, only deletes are sent without one. It lasts so long from before they were asked,
-    # and the quarantine of a new primary is longer by as much. Two majorities have a Sentinel in
-    # common, so no view of the old primary begins after that quarantine has.
+    # How long a view lasts, from the start of the lookup in which a majority of Sentinels named the
+    # same primary and epoch. With a quarantine, a set without a view gets only deletes, and a new
+    # primary's quarantine is longer by this time. Two majorities share a Sentinel, so no view of
+    # the old primary begins after that quarantine has begun.
     VIEW_MS = 3000
 
 cdef class LookupRequest:
@@ -44,29 +44,29 @@ cdef class LookupResult:
     cdef public str cause
 
 cdef class View:
-    cdef int64_t epoch          # in which Sentinels have named the server
+    cdef int64_t epoch          # the Sentinels' configuration epoch for this primary
     cdef int64_t until_ns       # after this, the connection takes only deletes; see `VIEW_MS`
     cdef int64_t asked_ns       # when the lookup under way began; 0: there is none
     cdef str trouble            # why the last lookup has not confirmed the server, or None
-    cdef LookupResult agreed    # the last lookup, if most seeds have named the server; or None
-    cdef bint leaving           # the name leads to another server now
+    cdef LookupResult agreed    # the last lookup, if a majority confirmed this server; or None
+    cdef bint leaving           # lookups now give another server, so the connection must close
 
 cdef class Dial:
     cdef readonly int64_t limit_ns          # when the connection has to be ready
     cdef readonly int64_t address_limit_ns  # when the present address has to be connected
-    cdef int64_t step_ns        # how long each step of its handshake may take, with `per_step`
+    cdef int64_t step_ns        # the timeout of each handshake step, with `Timeouts.per_step`
     cdef int prolonged          # how often its handshake was given more time
     cdef bint started           # an address has been tried
-    cdef bint is_probe          # it only finds out whether the server runs; see spare.pxi
-    cdef list addresses         # not tried yet; None: not known yet
+    cdef bint is_probe          # this dial is a probe, which only tests whether the server runs
+    cdef list addresses         # the addresses left to try; None until the lookup is done
     cdef str username
     cdef object password        # a Secret, or None
     cdef int64_t login_due_ns   # when to ask the credential provider again
-    cdef str host               # the name that the certificate needs; None: as the settings say
-    cdef list other_hosts       # the names to try after that
+    cdef str host               # the host name to verify with TLS; None: the configured one
+    cdef list other_hosts       # the names to try if the certificate does not match `host`
     cdef View view
     cdef tuple primary          # the (epoch, endpoint) that Sentinels have named
-    cdef set avoided            # commands at which the peer closes; None: it has not closed
+    cdef set avoided            # commands to skip, as the peer closes on them; None: no close yet
 
     cdef object next_address(self, int64_t now)
     cdef int try_other_name(self, object address, int64_t limit_ns) except -1
@@ -74,16 +74,16 @@ cdef class Dial:
 cdef class Locator:
     cdef object options         # MasterOptions
     cdef Timeouts timeouts
-    cdef bint has_name          # a single server with a host name
-    cdef bint needs_view        # a Sentinel set with a quarantine
+    cdef bint has_name          # the master is a single server, given by host name
+    cdef bint needs_view        # the master is a Sentinel set, and the client has a quarantine
     cdef readonly tuple endpoint    # (host, port) of a Cluster's node; else None
-    cdef str hostname           # the name that is announced beside that, or None
-    cdef str label              # how causes begin if they concern an announced server
-    cdef str tls_name           # the name that its certificate had, or None
-    cdef readonly LookupResult lookup     # begun by a dial, and not used yet; or None
-    cdef LookupResult repeat    # a second one beside it; or None
-    cdef int64_t lookup_ns      # when the first began
-    cdef tuple primary          # see `LookupRequest`; each dial uses it up until it has succeeded
+    cdef str hostname           # the host name that the Cluster announces for this node, or None
+    cdef str label              # the prefix that names a discovered server in error messages
+    cdef str tls_name           # the name that the server's certificate last matched, or None
+    cdef readonly LookupResult lookup     # a dial's lookup, until its result is used; or None
+    cdef LookupResult repeat    # a second lookup, started if DNS is slow; or None
+    cdef int64_t lookup_ns      # when `lookup` began
+    cdef tuple primary          # the last connection's (epoch, endpoint); only one dial may use it
     cdef object last_good       # the address of the last connection that became ready
     cdef object last_failed     # the address of the last handshake that failed
 

@@ -4,7 +4,7 @@ A node's `Locator` lasts as long as the node, and remembers what worked. It make
 attempt to connect. Each address of a dial gets a connection of its own. The credentials stay in
 the dial, and are dropped with it.
 
-Never: system calls, clocks.
+This module does no I/O and reads no clock.
 """
 
 import _socket
@@ -21,7 +21,7 @@ cdef int64_t VIEW_NS = <int64_t> VIEW_MS * 1_000_000
 
 
 cdef str _label_of(str role, tuple endpoint):
-    """How messages name an announced server. Its host name is not shown (rule 13)."""
+    """Return the message prefix for a discovered server. It omits host names (rule 13)."""
     host, port = endpoint
     try:
         _socket.inet_pton(_socket.AF_INET6 if ":" in host else _socket.AF_INET, host)
@@ -32,41 +32,41 @@ cdef str _label_of(str role, tuple endpoint):
 
 @cython.final
 cdef class LookupRequest:
-    """What `resolver` is to find out about a master.
+    """A request to the resolver for a master's address, slot table or credentials.
 
     Attributes:
         options: the master's settings.
-        address: where it is; for a Cluster without `endpoint`, its slot table.
-        login: what its credential provider returns.
+        address: look up the address; for a Cluster without `endpoint`, the slot table.
+        login: call the credential provider.
         majority: a majority of its Sentinels has to agree on the primary and the epoch; or, for a
-            Cluster, the seeds are to confirm `members`.
+            Cluster, the seeds must confirm `members`.
         endpoint, hostname: the (host, port) of one node of a Cluster, and the name announced
             beside it; else None.
         members: the node IDs of the Cluster's last slot table.
         healthy, others: nodes to ask for the slot table, as (endpoint, name in its certificate).
         timeout_ns: how long Sentinels or nodes may take.
-        expected: the result in use, if it is not in doubt. Few seeds then suffice to repeat it.
-        primary: the (epoch, endpoint) of the last connection, if this lookup is to replace it.
+        expected: the result in use, if it is still trusted. Fewer seeds then suffice to confirm it.
+        primary: the (epoch, endpoint) of the last connection, if this lookup is for a reconnect.
         is_repeat: the same lookup is still waiting for DNS.
-        turn: counts the lookups, so that the seeds take turns at that.
+        turn: the lookup's sequence number, so that the seeds take turns to confirm `expected`.
     """
 
 
 @cython.final
 cdef class LookupResult:
-    """What was found out about a master before a connection is opened; filled in by `resolver`.
+    """The result of a `LookupRequest`, which the resolver fills in.
 
     Attributes:
-        done: whether the rest is final.
+        done: the lookup has finished, and the other attributes are final.
         places: (family, sockaddr) pairs to connect to, in the resolver's order.
         tls_names: the certificate of an announced server has to have one of these.
         endpoint, epoch: the primary that Sentinels name, and its configuration epoch.
         minority: at most half of the seeds have named this primary, or this new Cluster.
         slots: a Cluster's (first slot, last slot, endpoint), in order.
         members, hostnames: its node IDs, and the names that are announced beside endpoints.
-        login_lasts_ns: how soon the credential provider is to be asked again.
-        username, password: what to say to AUTH; None both without a credential provider.
-        outcome, cause: why there is no answer, as an error report has it; empty when there is one.
+        login_lasts_ns: the time until the credential provider is called again.
+        username, password: the credentials for AUTH; both None without a credential provider.
+        outcome, cause: why the lookup failed, as a word and a message; empty on success.
     """
 
     def __cinit__(self):
@@ -77,7 +77,7 @@ cdef class LookupResult:
 
 @cython.final
 cdef class View:
-    """Whether the server of one connection is still the one that its master's name leads to."""
+    """Tracks whether DNS or the Sentinels still name the server of one connection."""
 
 
 @cython.final
@@ -93,7 +93,7 @@ cdef class Dial:
     cdef object next_address(self, int64_t now):
         """The address to connect to now, as (family, sockaddr).
 
-        Those that are left share the time that is left, so that a silent one does not take it all.
+        The remaining addresses share the remaining time, so that a silent one cannot use it all.
         """
         self.address_limit_ns = now + (self.limit_ns - now) // len(self.addresses)
         self.started = True
@@ -101,7 +101,7 @@ cdef class Dial:
         return self.addresses.pop(0)
 
     cdef int try_other_name(self, object address, int64_t limit_ns) except -1:
-        """The certificate at this address lacks `host`: connect again, and expect the next name."""
+        """Retry this address with the next TLS name, since its certificate did not match `host`."""
         self.host = self.other_hosts.pop(0)
         self.addresses.insert(0, address)
         self.limit_ns = limit_ns
@@ -110,7 +110,7 @@ cdef class Dial:
 
 @cython.final
 cdef class Locator:
-    """Finds one server: that of a master, or with `endpoint` that node of a Cluster."""
+    """Finds the address of a master's server or, with `endpoint`, of one node of a Cluster."""
 
     def __cinit__(self, options, Timeouts timeouts, bint uses_quarantine, tuple endpoint=None):
         self.options = options
@@ -138,39 +138,39 @@ cdef class Locator:
         return dial
 
     cdef LookupRequest request(self, bint address, bint login):
-        """What to ask the resolver, for the server's address, its credentials, or both."""
+        """Build the resolver request for the server's address, its credentials, or both."""
         cdef LookupRequest request = LookupRequest()
         request.options = self.options
         request.address = address
         request.login = login and self.options.credential_provider is not None
         request.majority = self.needs_view
-        request.primary = self.primary if login else None       # only a dial asks for both
+        request.primary = self.primary if login else None       # only a reconnect uses it
         request.is_repeat = address and login and self.lookup is not None
         request.endpoint = self.endpoint
         request.hostname = self.hostname
-        # Shorter than a dial, which can then report why the lookup has failed.
+        # The lookup times out before the dial does, so that the dial can report the lookup's error.
         request.timeout_ns = self.timeouts.connect_ns // 10 * 9
         return request
 
     cpdef bint needs_lookup(self, Dial dial) noexcept:
-        """Does a lookup have to be begun for this dial?"""
+        """Does this dial need a new lookup?"""
         return dial.addresses is None and self.lookup is None
 
     cpdef int set_lookup(self, LookupResult result, int64_t now) except -1:
-        """A lookup has begun, which fills in `result`. If its dial ends, the next one uses it."""
+        """Record a started lookup, which fills in `result`. If its dial ends, the next uses it."""
         self.lookup = result
         self.lookup_ns = now
         self.repeat = None
         return 0
 
     cdef int64_t repeat_ns(self) noexcept:
-        """When the lookup under way is to get a `repeat`, because DNS has not replied."""
+        """Return when to start a second DNS lookup, if the first still has no reply; or NEVER."""
         if self.lookup is None or self.lookup.done or self.lookup.places or self.repeat is not None:
             return NEVER
         return self.lookup_ns + REPEAT_NS if self.has_name else NEVER
 
     cdef LookupResult result(self):
-        """The lookup if it is done, or else its repeat if that has an address; otherwise None."""
+        """Return the finished lookup, or else a successful second lookup; otherwise None."""
         if self.lookup is None or self.lookup.done:
             return self.lookup
         if self.repeat is not None and self.repeat.done and self.repeat.places:
@@ -178,7 +178,7 @@ cdef class Locator:
         return None
 
     cdef LookupResult complete(self, Dial dial):
-        """Use up the lookup's result for this dial, and return it. None: the lookup is not done."""
+        """Move the lookup's result into this dial, and return it. None: the lookup is not done."""
         cdef LookupResult result = self.result()
         if result is None:
             return None
@@ -205,7 +205,7 @@ cdef class Locator:
         return result
 
     cdef list _ordered(self, tuple addresses):
-        """The address that worked last time comes first, and the one that failed comes last."""
+        """Order the addresses: the last one that worked first, the last one that failed last."""
         cdef list ordered = list(addresses)
         if self.last_failed in ordered:
             ordered.remove(self.last_failed)
@@ -216,14 +216,14 @@ cdef class Locator:
         return ordered
 
     cdef int note_success(self, object address, Dial dial) except -1:
-        """The handshake of this dial has succeeded, at this address."""
+        """Remember the address, TLS name and primary of a successful dial, for the next one."""
         self.last_good = address
         self.tls_name = dial.host
         self.primary = dial.primary
         return 0
 
     cdef int note_failure(self, object address) except -1:
-        """The handshake at this address has failed."""
+        """Remember that the handshake at this address failed, so that it is tried last."""
         self.last_failed = address
         if self.last_good == address:
             self.last_good = None

@@ -1,20 +1,20 @@
-"""The kind of a server's error, and words for it that repeat nothing of its own (rule 13)."""
+"""Classifies a server's errors, and describes them without quoting its text (rule 13)."""
 
-# Errors whose first word is their kind. Whatever else a server says is "ERR".
+# Error codes that are recognized as the first word of an error reply. The default kind is "ERR".
 _KINDS = frozenset((
     "NOSCRIPT", "NOAUTH", "WRONGPASS", "NOPERM", "READONLY", "LOADING", "BUSY", "OOM", "MISCONF",
     "MOVED", "ASK", "CROSSSLOT", "CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", "NOREPLICAS", "DENIED",
     "WRONGTYPE", "EXECABORT", "UNKILLABLE", "NOMASTERLINK", "BUSYKEY",
-    # of our own scripts
+    # error codes of our own scripts
     "QUARANTINED", "UNMARKED", "MAXTTL", "UNCOUNTED",
 ))
-# What Envoy and twemproxy say while they cannot reach the server.
+# The errors of Envoy and twemproxy while they cannot reach the server.
 _PROXY_ERRORS = (
     "no upstream host", "upstream failure",
     "ERR Connection refused", "ERR Connection reset by peer", "ERR Connection timed out",
 )
 
-# What servers say, by its kind, as far as a report repeats it.
+# By error kind: the known phrases of error replies, which are safe to show in messages.
 _PHRASES = {
     "BUSY": ("is busy running a script",),
     "CLUSTERDOWN": ("Hash slot not served",),
@@ -24,7 +24,7 @@ _PHRASES = {
         "invalid DB index", "without any password configured",
         "SELECT is not allowed in cluster mode", "cluster support disabled",
         "No such master with that name",
-        # of hosted services
+        # phrases of hosted services
         "limit exceeded", "quota exceeded", "rate limit",
     ),
     "LOADING": ("is loading the dataset in memory",),
@@ -54,16 +54,16 @@ _PHRASES = {
 
 
 cdef int64_t _ms_left(str text) except -2:
-    """The time in "QUARANTINED 7 ms"; -1 if there is none."""
+    """Parse the milliseconds from an error such as "QUARANTINED 7 ms"; -1 if there are none."""
     cdef str left = text.partition(" ")[2].partition(" ")[0]
     return int(left) if left.isdecimal() and len(left) < 10 else -1
 
 
 cpdef str error_text(str kind, str text):
-    """What to tell of a server's error: its kind, and the phrase that is known of it.
+    """Return a safe message for a server's error: its kind, and a known phrase if it has one.
 
-    Never a text of the server's own. A peer may send back what it got, whole or in pieces, and so
-    put a password or a token into reports and logs; what is not looked for cannot be missed.
+    The server's own text is never included, because a peer may echo a password or a token, whole or
+    in pieces. A filter could miss such pieces; a list of allowed phrases cannot.
     """
     withheld = f"{kind} in words that are not shown: they may repeat what was sent"
     return _known_text(kind, text) or withheld
@@ -71,7 +71,7 @@ cpdef str error_text(str kind, str text):
 
 cdef str _known_text(str kind, str text):
     cdef int64_t left = _ms_left(text) if kind == "QUARANTINED" else -1
-    if left >= 0:       # our own script's words
+    if left >= 0:       # the error comes from our own quarantine script
         when = f"has a vote again in {left // 1000 + 1} s"
         return f"the server may have lost keys, and {when}; for new servers, see enroll"
     for phrase in _PHRASES.get(kind, ()):
@@ -88,7 +88,7 @@ cpdef str error_kind(str text):
     """The kind of a server's error: its first word when that is a known one.
 
     Some servers wrap a script's error (`ERR Error running script ... @user_script: 1: READONLY`)
-    and old ones refuse a password with a plain `ERR invalid password`; both are told by their text.
+    and old ones refuse a password with a plain `ERR invalid password`; both are matched by text.
     """
     cdef str first = text.partition(" ")[0]
     if first in _KINDS:
@@ -109,7 +109,7 @@ cpdef str error_kind(str text):
 
 
 cdef str odd_text(const char* p, size_t n):
-    """What to say of such a line; none of its bytes, see `error_text`."""
+    """Return the error message for a line that is no valid reply, without quoting the line."""
     cdef bytes head = p[:40] if n > 40 else p[:<Py_ssize_t> n]
     if head[:1] == b"\x15":
         return "the answer is a TLS record: the port speaks TLS"

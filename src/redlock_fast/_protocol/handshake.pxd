@@ -22,18 +22,18 @@ cdef class Handshake:
     cdef object options
     cdef Dial dial                  # has the credentials; None once the connection is ready
     cdef tuple quarantine
-    cdef int part                   # of STEPS, the next to be sent
+    cdef int part                   # the next group of `STEPS` to send
     cdef bint done                  # no step is left
     cdef tuple failure              # (outcome, cause) if the connection has to end; else None
-    # what the server has told
-    cdef readonly object client_id  # of this connection, or None
-    cdef readonly str run_id        # or ""
-    cdef dict info                  # those of `FIELDS` that INFO has shown
+    # learned from the server's replies
+    cdef readonly object client_id  # the reply to CLIENT ID, or None
+    cdef readonly str run_id        # the server's run ID from INFO, or ""
+    cdef dict info                  # the fields of the INFO reply that are listed in `FIELDS`
     cdef frozenset members          # the node IDs of its Cluster
-    cdef object reader              # parses the reply to CLUSTER SLOTS,
-    cdef size_t read_bytes          # ... and has been given this much of it
-    cdef bint uncounted             # it is past its quarantine, and has no fence counter
-    cdef int64_t quarantine_ms      # left of its quarantine; 0: it is in none
+    cdef object reader              # the hiredis parser for the reply to CLUSTER SLOTS
+    cdef size_t read_bytes          # bytes of the CLUSTER SLOTS reply already fed to `reader`
+    cdef bint uncounted             # the server is out of quarantine, and has no fence counter
+    cdef int64_t quarantine_ms      # the server's remaining quarantine; 0: it is not quarantined
 
     cdef list next_commands(self)
     cdef int replied(self, int number, Reply reply, Replies replies) except -1

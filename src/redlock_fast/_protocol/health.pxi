@@ -6,7 +6,7 @@ cdef int64_t STABLE_NS = 10_000_000_000
 
 @cython.final
 cdef class Health:
-    """Trouble is reported once, and so is the recovery from it."""
+    """Tracks a server's failures and backoff. Logs each outage once, and its recovery once."""
 
     def __cinit__(self, Locator locator, Shared shared):
         self.locator = locator
@@ -15,22 +15,22 @@ cdef class Health:
         self.cause = ""
 
     cdef int note(self, str outcome, str cause) except -1:
-        """Keep this as the last failure, for messages."""
+        """Record the outcome and cause of the latest failure, for error messages."""
         self.outcome = outcome
         self.cause = cause
         return 0
 
     cdef str describe(self):
-        """The cause of the last failure, with the name of an announced server."""
+        """Return the cause of the last failure, prefixed with a discovered server's address."""
         return self.locator.label + self.cause
 
     cdef int fail(self) except -1:
-        """Count the failure that was noted last, and report it."""
+        """Count and log the failure that `note` has recorded."""
         self.failures += 1
         return self.report(self.outcome, self.describe())
 
     cdef int back_off(self, bint refused_set, int64_t now) except -1:
-        """As `fail`, and no SET or dial follows for a time that grows with the failures."""
+        """Count a failure, and suspend SETs and dials for a time that grows with each failure."""
         self.fail()
         if refused_set:
             self.refusal = self.outcome
@@ -38,7 +38,7 @@ cdef class Health:
         return 0
 
     cdef int disconnected(self, str outcome, str cause, bint was_well, int64_t now) except -1:
-        """The connection has ended. If it `was_well`, that is no failure."""
+        """Record an ended connection, and back off unless the connection was healthy."""
         self.note(outcome, cause)
         self.failed_ns = now
         if was_well:
@@ -47,7 +47,7 @@ cdef class Health:
         return self.back_off(False, now)
 
     cdef int served(self, bint stored, bint extended, int64_t now) except -1:
-        """The server has given a usable reply: to a SET if `stored`, or it has `extended` a key.
+        """Record a usable reply. `stored`: it was to a SET. `extended`: it confirmed an extension.
 
         A server that refuses locks still replies to queries, so only a write shows its recovery.
         """
@@ -56,7 +56,7 @@ cdef class Health:
         return self.recover(now) if self.refusal is None else 0
 
     cdef int recover(self, int64_t now) except -1:
-        """End the backoff. Soon after another recovery, this one is reported only if it lasts."""
+        """Reset the failure count. A recovery soon after another one is logged only if it lasts."""
         self.failures = 0
         if self.reported and now >= self.stable_ns:
             self.reported = False
@@ -68,7 +68,7 @@ cdef class Health:
 
     cdef int report(self, str outcome, str cause) except -1:
         self.is_failing = True
-        if self.refusal is not None and outcome in _AWAY:       # that is a different failure
+        if self.refusal is not None and outcome in _AWAY:       # now unreachable: log that as well
             self.refusal = None
             self.reported = False
         if not self.reported:
@@ -77,5 +77,5 @@ cdef class Health:
         return 0
 
     cdef bint needs_change(self) noexcept:
-        """Will the server take nothing until settings are changed?"""
+        """Is the server unusable until the configuration is changed?"""
         return self.failures > 0 and self.outcome == "CONFIG"

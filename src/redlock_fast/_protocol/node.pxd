@@ -14,15 +14,15 @@ from redlock_fast._protocol.wire cimport Replies
 
 cdef enum Readiness:
     UNAVAILABLE = 0
-    SOON = 1        # connecting or being looked up, and that has not failed before
+    SOON = 1        # a dial or a lookup is in progress, and the last one did not fail
     AVAILABLE = 2
 
 cdef class Quarantine:
     cdef tuple settings                     # None: the client has no quarantine
     cdef int n
-    cdef uint32_t quarantined               # bits: seen in a quarantine, and not since in none
-    cdef int64_t ends[MAX_MASTERS]          # when its quarantine ends; 0: not known
-    cdef int64_t uncounted_ns[MAX_MASTERS]  # since when it is known to have no fence counter; or 0
+    cdef uint32_t quarantined               # bits of the masters last known to be in quarantine
+    cdef int64_t ends[MAX_MASTERS]          # when each master's quarantine ends; 0: unknown
+    cdef int64_t uncounted_ns[MAX_MASTERS]  # when each master's fence counter was found lost, or 0
 
     cpdef uint32_t uncounted(self, int64_t by_ns) noexcept
     cpdef int64_t ends_ns(self) except -1
@@ -41,7 +41,7 @@ cdef class Shared:
     cdef object jitter
     cdef list events
     cdef list doubts            # the `Doubts` of each master
-    cdef int64_t silence_ns     # the longest that a silent connection goes without a spare one
+    cdef int64_t silence_ns     # the longest silence of a connection before a spare is opened
 
     cdef int64_t backoff_ns(self, int failures) except -1
     cdef int64_t jittered_ns(self, int64_t ns) except -1
@@ -49,14 +49,14 @@ cdef class Shared:
 cdef class Health:
     cdef Locator locator
     cdef Shared shared
-    cdef int failures                   # in a row
-    cdef readonly int64_t retry_ns      # until then no dial and no SET; 0: there is no backoff
+    cdef int failures                   # consecutive failures
+    cdef readonly int64_t retry_ns      # the end of the backoff for dials and SETs; 0: no backoff
     cdef int64_t failed_ns              # when the last connection ended
-    cdef str refusal                    # the error with which it refuses locks; None: it does not
-    cdef readonly str outcome           # of the last failure
+    cdef str refusal                    # the error with which the server refuses locks, or None
+    cdef readonly str outcome           # the last failure, as one word such as "timeout"
     cdef readonly str cause
-    cdef bint reported                  # its trouble is among the events, and no recovery yet
-    cdef bint is_failing                # it has had trouble since its last usable reply
+    cdef bint reported                  # a failure was logged, and no recovery since
+    cdef bint is_failing                # the server has failed since its last usable reply
     cdef int64_t stable_ns              # no recovery is reported before this
 
     cdef int note(self, str outcome, str cause) except -1
@@ -71,7 +71,7 @@ cdef class Health:
 
 cdef class PendingDeletes:
     cdef readonly object entries        # deque of (round, first item, count)
-    cdef bint any                       # there are entries
+    cdef bint any                       # `entries` is not empty
 
     cdef int add(self, Round round, int item, int count) except -1
     cdef int send(self, Connection connection, int64_t now) except -1
@@ -79,8 +79,8 @@ cdef class PendingDeletes:
     cdef list take(self)
 
 cdef class Doubts:
-    cdef object locks                   # by `lock_id`: (time of the last loss, ttl), oldest first
-    cdef int64_t evicted_ns             # the same for evicted entries; it counts for all locks
+    cdef object locks                   # `lock_id` -> (time of last lost write, ttl), oldest first
+    cdef int64_t evicted_ns             # the newest evicted doubt's time; it applies to all locks
     cdef int64_t evicted_ms
 
     cdef int add(self, dict writes, int64_t now) except -1
@@ -96,22 +96,22 @@ cdef class Orphans:
     cdef int handle_kill_reply(self, bint killed, int64_t now) except -1
 
 cdef class Node:
-    cdef readonly int index                 # of its master
+    cdef readonly int index                 # the master's index
     cdef Shared shared
     cdef readonly Locator locator
     cdef readonly Health health
     cdef readonly PendingDeletes deletes
     cdef Orphans orphans
     cdef readonly NodeStats counts
-    cdef readonly Connection connection     # or None
+    cdef readonly Connection connection     # None while disconnected
     cdef readonly Connection spare          # tried while `connection` is silent; or None
-    cdef int64_t serial                     # connections ever made
+    cdef int64_t serial                     # how many connections the node has made
     cdef int64_t dialled_ns                 # when the last dial for `connection` began
-    cdef int64_t spare_ns                   # the last spare connection allows no other before
-    cdef int64_t recheck_ns                 # until then a late spare may show that it is not hung
-    cdef int furthest                       # how far connections have got since one was of use
-    cdef bint broke_at_combined             # it broke at its first combined command, as proxies do
-    cdef str run_id                         # of its server, if that has a vote through it; or ""
+    cdef int64_t spare_ns                   # the earliest time for the next spare or probe
+    cdef int64_t recheck_ns                 # `is_hung` waits until then for a spare opened late
+    cdef int furthest                       # the furthest stage of connecting since a usable reply
+    cdef bint broke_at_combined             # the first combined command broke the last connection
+    cdef str run_id                         # the server's run ID; "" if unknown or a duplicate
 
     cdef int readiness(self, int64_t now) noexcept
     cdef bint is_hung(self, int64_t now) noexcept

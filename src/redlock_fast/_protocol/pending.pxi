@@ -1,16 +1,16 @@
-"""What a node has to send after a connection has broken (rule 5), and what may still run."""
+"""The state left by broken connections: pending deletes, orphans and doubts (rule 5)."""
 
 cdef enum:
-    MAX_DELETES = 65536         # entries kept for a server that stays away
+    MAX_DELETES = 65536         # pending deletes kept for an unreachable server
     MAX_ORPHANS = 8
-    MAX_DOUBTS = 8192           # locks for each master; a full connection's commands
-    DELETES_AT_ONCE = 256       # in one ticket
-    ROOM = 1024                 # commands that may follow pending deletes without an overload
+    MAX_DOUBTS = 8192           # per master; as many as a connection can have commands in flight
+    DELETES_AT_ONCE = 256       # the most pending deletes in one ticket
+    ROOM = 1024                 # in-flight capacity that pending deletes leave for other commands
 
 
 @cython.final
 cdef class PendingDeletes:
-    """Deletes that have to reach a server, and are on no connection."""
+    """Deletes that must reach a server, and wait to be queued on a connection."""
 
     def __cinit__(self):
         self.entries = deque(maxlen=MAX_DELETES)
@@ -21,7 +21,7 @@ cdef class PendingDeletes:
         return 0
 
     cdef int send(self, Connection connection, int64_t now) except -1:
-        """Queue as many as may be in flight, oldest first, if the connection is ready."""
+        """Queue pending deletes, oldest first, while the connection is ready and has room."""
         cdef Buf b = Buf(NULL, 0, 0)
         cdef Round round
         cdef int item, count, taken, j
@@ -44,7 +44,7 @@ cdef class PendingDeletes:
         return 0
 
     cdef int drop_expired(self, int64_t now) except -1:
-        """Drop the oldest entries while they are void."""
+        """Drop expired or withdrawn deletes from the front of the queue."""
         while self.any and _is_void(self.entries[0][0], now):
             self.entries.popleft()
             self.any = len(self.entries) > 0
@@ -64,7 +64,7 @@ cdef inline bint _is_void(Round round, int64_t now) noexcept:
 
 
 cdef int _note_write(dict writes, Round round, int item) except -1:
-    """Add an item's command to `writes`, as `Doubts.add` takes them, if it can change a lock."""
+    """Record an item's command in `writes`, for `Doubts.add`, if it can change a lock."""
     cdef int64_t ttl_ms = FOREVER - 1
     if round.row.advisory or not (round.row.sets_expiry or round.must_arrive):
         return 0
@@ -76,7 +76,7 @@ cdef int _note_write(dict writes, Round round, int item) except -1:
 
 
 cdef dict _oldest_writes(Pipeline pipeline, uint64_t count):
-    """The same for the commands of so many tickets in flight."""
+    """Return the writes of the oldest `count` tickets, in the format of `Doubts.add`."""
     cdef dict writes = {}
     cdef Ticket* t
     cdef uint64_t at
@@ -94,7 +94,7 @@ cdef dict _oldest_writes(Pipeline pipeline, uint64_t count):
 
 
 cdef Py_hash_t lock_id(bytes key, bytes token) except -1:
-    """Identifies a token on a key, whatever its label. A collision only adds a doubt."""
+    """Hash a key and a token, ignoring the label. A collision only adds a needless doubt."""
     return hash(key + token[:TOKEN_LENGTH])
 
 
@@ -107,7 +107,7 @@ cdef class Doubts:
         self.evicted_ms = FOREVER
 
     cdef int add(self, dict writes, int64_t now) except -1:
-        """Take over `writes`: by `lock_id`, the shortest ttl that they can give an existing key."""
+        """Record lost writes, and clear `writes`. It maps `lock_id` to the shortest ttl sent."""
         cdef int64_t lost_ns, ttl_ms
         for lock, ttl_ms in writes.items():
             self.locks[lock] = now, min(ttl_ms, self.locks.get(lock, (0, ttl_ms))[1])
@@ -116,12 +116,12 @@ cdef class Doubts:
                 lost_ns, ttl_ms = self.locks[next(iter(self.locks))]
                 self.evicted_ns = max(self.evicted_ns, lost_ns)
                 self.evicted_ms = min(self.evicted_ms, ttl_ms)
-                self.locks.popitem(False)   # last, since sessions read without the client's lock
+                self.locks.popitem(False)   # evict last: sessions read without the client's lock
         writes.clear()
         return 0
 
     cdef int64_t shortest_ms(self, bytes key, bytes token, int64_t since_ns) except -1:
-        """That ttl for one lock; `FOREVER` if it has lost no command since `since_ns`."""
+        """Return the shortest ttl of a lock's writes lost since `since_ns`; `FOREVER` if none."""
         cdef int64_t ttl_ms = self.evicted_ms if self.evicted_ns >= since_ns else FOREVER
         cdef tuple entry = self.locks.get(lock_id(key, token)) if self.locks else None
         if entry is None or <int64_t> entry[0] < since_ns:
@@ -158,7 +158,7 @@ cdef class Orphans:
         """Queue CLIENT KILL for each orphan, as the first commands of a new connection."""
         cdef str run_id = connection.handshake.run_id
         if not run_id:
-            self.doubt_all(now)         # on another server, the ID would be another client's
+            self.doubt_all(now)         # without a run ID, CLIENT KILL could hit another client
         self.rows = [row for row in self.rows if run_id and row[2] == run_id]
         for client_id, address, _, _ in self.rows:
             connection.kill(client_id, address)

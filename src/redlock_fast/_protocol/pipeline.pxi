@@ -1,15 +1,15 @@
-"""The commands of one connection, from their encoding to the votes that their replies are.
+"""The commands in flight on one connection: queues them, and turns their replies into votes.
 
 A command stays in flight until its reply was handled, also if its caller no longer waits. So a
 reply is never taken for that of another command.
 """
 
 cdef enum:
-    MAX_RESENDS = 3             # of one command, after NOSCRIPT
+    MAX_RESENDS = 3             # how often one command may be resent, as after NOSCRIPT
 
 
 cdef inline void start_clock(Pipeline pipeline, int64_t now) noexcept nogil:
-    """A command is about to be queued. Silence counts from now, unless a reply is due already."""
+    """Start the reply timer before queuing a command, unless a reply is already outstanding."""
     if pipeline.queued == pipeline.replied:
         pipeline.quiet_ns = now
 
@@ -77,7 +77,7 @@ cdef class Pipeline:
         return 0
 
     cdef int _append_own(self, Round round, int item, int count, bint full) except -1:
-        """Encode commands for this connection alone; `full`: the first with its script's text."""
+        """Encode and append commands for this connection alone. `full`: the first one uses EVAL."""
         cdef Buf own = Buf(NULL, 0, 0)
         cdef int j
         if full:
@@ -101,8 +101,8 @@ cdef class Pipeline:
     cdef bint queue_renewal(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil:
         """Queue a native renewal. False: there is no memory."""
         cdef int script = lease.row.guarded if self.uses_quarantine else lease.row.script
-        # No thread may read a NOSCRIPT for long, and the server can evict a script at any time. So
-        # the first renewal of each pass carries the text.
+        # The server can evict a script at any time, and a NOSCRIPT reply may stay unread for long.
+        # So the first renewal of each pass uses EVAL.
         cdef bint full = now != self.renewed_ns or script != self.renewed_by
         cdef Ticket* t = new_ticket(&self.tickets)
         if t == NULL:
@@ -125,7 +125,7 @@ cdef class Pipeline:
         return True
 
     cdef void forget_script(self, int script) noexcept:
-        """The server may not know this script, so its next command carries the text."""
+        """Make this script's next command use EVAL, because the server may not have it cached."""
         self.text_sent[script] = -1
 
     # -- replies -----------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ cdef class Pipeline:
         return SERVED
 
     cdef inline Meaning* _meaning(self, Round round, int item, Reply reply) except? NULL:
-        """The vote that a reply is, or NULL. The round keeps a number or a text that it carries."""
+        """Return a reply's vote and outcome, or NULL. Store its number or text in the round."""
         cdef int64_t value = self.replies.integer
         if reply == INTEGER and value > 0 and round.counts is not None:
             return round.note_count(self.index, item, value)
@@ -197,7 +197,7 @@ cdef class Pipeline:
         return meaning_of(round.row, reply, value)
 
     cdef void _learn_notify_mode(self, int refusals, bint had_subscriber) noexcept:
-        """Stop sending what a release found refused: each refusal would go into ACL LOG."""
+        """Make releases avoid a refused PUBLISH or NUMSUB: each refusal would go into ACL LOG."""
         if refusals & (PUBLISH_DENIED | PUBLISH_FAILED):
             self.refuses_publish = True
         elif had_subscriber or self.notify_mode == PUBLISH_ALWAYS:
@@ -235,14 +235,14 @@ cdef class Pipeline:
         if round.script == NO_SCRIPT or result.resends >= MAX_RESENDS or round.withdrawn:
             return False
         if fragment and self.queued == self.replied:
-            return False        # the fragment would be taken for its reply
+            return False        # the partial line would be mistaken for the resend's reply
         if not round.row.sets_expiry:
             return True
         # The command must neither follow its own delete, nor shorten a later extension.
         return is_open(round) and not self.is_overtaken(round, result.item)
 
     cdef int _resend(self, Round round, int item, int resends) except -1:
-        """Queue an item again. Of several that got NOSCRIPT together, the first has the text."""
+        """Queue an item again. Of several that got NOSCRIPT together, only the first uses EVAL."""
         cdef Buf b = Buf(NULL, 0, 0)
         cdef bint full = self.text_sent[round.script] < self.replied or resends == MAX_RESENDS
         if full:
@@ -259,7 +259,7 @@ cdef class Pipeline:
         self._note_queued(round, item, 1, self.queued)
         return 0
 
-    # -- what is in flight -------------------------------------------------------------------------
+    # -- commands in flight ------------------------------------------------------------------------
 
     @property
     def in_flight(self):
@@ -274,7 +274,7 @@ cdef class Pipeline:
         cdef uint64_t at
         cdef int j
         if self.renewals > MAX_IN_FLIGHT:
-            return True         # too many to search for each item of a batch
+            return True         # assume so: searching all renewals for each item is too slow
         for at in range(self.tickets.head, self.tickets.tail):
             t = ticket_at(&self.tickets, at)
             if t.lease != NULL and is_lease_of(t.lease, token):

@@ -10,8 +10,8 @@ cdef class Quarantine:
 
     Args:
         settings: None without a quarantine. Else the arguments of the handshake's script: the
-            longest ttl of all clients, the length of a quarantine, and the count that fences begin
-            with after one, or b"".
+            longest ttl of all clients, the length of a quarantine, and the fence counter's initial
+            value after a quarantine, or b"".
     """
 
     def __cinit__(self, int n, tuple settings):
@@ -19,20 +19,20 @@ cdef class Quarantine:
         self.settings = settings
 
     cdef tuple arguments(self, Locator locator):
-        """`settings` for one server. A Sentinel set's quarantine has to outlast a view."""
+        """Return one server's quarantine settings. A Sentinel set's quarantine outlasts a view."""
         if not locator.needs_view:
             return self.settings
         max_ttl, lasts_ms, first_count = self.settings
         return max_ttl, b"%d" % (int(lasts_ms) + VIEW_MS + VIEW_MS // 10), first_count
 
     cdef int note_handshake(self, int i, Handshake handshake, int64_t now) except -1:
-        """Master `i` has a new connection."""
+        """Update master `i`'s quarantine and fence counter state from a new handshake."""
         self.uncounted_ns[i] = now if handshake.uncounted else 0
         self._leave(i)
         return self._enter(i, handshake.quarantine_ms, now) if handshake.quarantine_ms else 0
 
     cdef int note_error(self, int i, Replies replies, int64_t now) except -1:
-        """Master `i` has sent the error that `replies` describes."""
+        """Update master `i`'s state after a QUARANTINED or UNCOUNTED error reply."""
         if replies.kind == "UNCOUNTED":
             self.uncounted_ns[i] = self.uncounted_ns[i] or now
             self._leave(i)
@@ -41,9 +41,9 @@ cdef class Quarantine:
         return 0
 
     cdef int note_vote(self, int i, bint has_counter, int64_t now) except -1:
-        """Master `i` has run a guarded script, so it is in no quarantine.
+        """Record that master `i` is out of quarantine, because it has voted.
 
-        After one, its counter counts as lost. If it was restored meanwhile, SEED does nothing.
+        After a quarantine its fence counter is assumed lost. If it is not, SEED does nothing.
         """
         if has_counter:
             self.uncounted_ns[i] = 0
@@ -54,7 +54,7 @@ cdef class Quarantine:
 
     cdef int _enter(self, int i, int64_t left_ms, int64_t now) except -1:
         self.quarantined |= <uint32_t> 1 << i
-        self.uncounted_ns[i] = 0        # a counter cannot be restored before the end
+        self.uncounted_ns[i] = 0        # a fence counter cannot be restored during a quarantine
         self.ends[i] = now + min(left_ms, <int64_t> rules.MAX_MS) * 1_000_000
         return 0
 
@@ -63,7 +63,7 @@ cdef class Quarantine:
         self.ends[i] = 0
 
     cdef void forget_ended(self, int64_t now) noexcept:
-        """Forget the ends that have passed. A master that is still in quarantine says so again."""
+        """Clear past quarantine end times. A master still in quarantine will report a new one."""
         cdef int i
         for i in range(self.n):
             if self.ends[i] <= now:
@@ -81,7 +81,7 @@ cdef class Quarantine:
         return at
 
     cpdef uint32_t uncounted(self, int64_t by_ns) noexcept:
-        """Bits of the masters that were known by then to have lost their fence counters."""
+        """Return bits of the masters known by `by_ns` to have lost their fence counters."""
         cdef uint32_t bits = 0
         cdef int i
         for i in range(self.n):
@@ -90,7 +90,7 @@ cdef class Quarantine:
         return bits
 
     def counted(self, uint32_t bits):
-        """These masters were sent a counter. One that has missed it refuses the next fence."""
+        """Mark these masters' fence counters as restored. An UNCOUNTED error undoes that."""
         cdef int i
         for i in range(self.n):
             if bits >> i & 1:

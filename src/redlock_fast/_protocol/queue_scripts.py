@@ -48,7 +48,7 @@ _MAX_BYTES, _MIN_BYTES = 33 + MAX_ENTRIES * 55, 33 + MIN_ENTRIES * 55
 
 
 def _read_queue(foreign: int) -> str:
-    """Lua that sets `old` to the queue, or returns `foreign`."""
+    """Return Lua that reads the wait queue into `old`, or replies `foreign` for other values."""
     return f"""\
 local key, me = KEYS[1], ARGV[1]
 local value = redis.pcall('get', key)
@@ -63,7 +63,7 @@ local now = clock()
 local function ends(lines, at) return tonumber(lines:sub(at + 41, at + 53)) end"""
 
 
-# Stores `new` without the expired entries at its front, and wakes those that have become eligible.
+# Stores the queue `new` without its leading expired entries, and notifies clients whose turn it is.
 _WRITE_QUEUE = f"""\
 local function front(lines, since)
   local found, at = '', {_FIRST}
@@ -104,8 +104,8 @@ for at = 1, #eligible, 55 do
   end
 end"""
 
-# Replies the largest number of a live entry plus 1. Changes nothing. If ARGV[1] is WRITERS_ONLY,
-# the entries of readers do not count.
+# Replies the next entry number: the highest unexpired one in the queue plus 1. Changes nothing. If
+# ARGV[1] is WRITERS_ONLY, the entries of readers do not count.
 WRITERS_ONLY: Final = b"writers"
 NUMBER: Final = script(
     _read_queue(foreign=1),
@@ -115,13 +115,13 @@ NUMBER: Final = script(
     "end",
     "return 1",
 )
-# ARGV[2] is the lease in ms. Adds or refreshes the entry. Replies 1 if it is eligible, and 0 if it
-# is among the first MAX_ENTRIES. Else the reply is its distance from the head, by their numbers.
+# Adds or refreshes a queue entry for ARGV[2] ms. Replies 1 if it is the entry's turn, 0 if it is
+# among the first MAX_ENTRIES, or else its distance from the head, by their numbers.
 JOIN: Final = script(
     "if #ARGV[1] ~= 40 then return redis.error_reply('ERR malformed queue entry') end",
     _read_queue(foreign=1),
     "local number = tonumber(me:sub(1, 15))",
-    # Lua's `<` on strings follows the server's locale.
+    # Compare byte by byte, because Lua's `<` on strings follows the server's locale.
     "local function precedes(at)",
     "  local order = number - old:sub(at, at + 14)",
     "  for i = 16, 40 do",
@@ -141,25 +141,25 @@ JOIN: Final = script(
     "local is_last = place > #old - (mine and 55 or 0)",
     f"local head = old:sub({_FIRST}, {_FIRST + 54})",
     f"if place > {_MIN_BYTES} and not is_last and distance(head) > 0 and ends(head, 1) >= now then",
-    "  return distance(head)",  # it is not stored
+    "  return distance(head)",  # an entry this far from the head is not stored
     "end",
     f"if is_last and not mine and place - 55 > {_MIN_BYTES}",
     f"  and old:sub(-55, -41) - head:sub(1, 15) >= {MAX_ENTRIES} then",
-    "  place = place - 55",  # it replaces the last entry, which is far
+    "  place = place - 55",  # the new entry replaces the last one, which is far from the head
     "end",
     "expiry = math.max(expiry, now + ARGV[2])",
     "local line = string.format('%s %013.0f\\n', me, now + ARGV[2])",
     "local new = string.format('redlock_fast:queue %013.0f\\n', expiry)"
     f" .. old:sub({_FIRST}, place - 1) .. line"
     " .. (is_last and '' or old:sub(mine and place + 55 or place))",
-    # The head may wait for long. Its refresh keeps dead entries from piling up behind it.
+    # The first client may wait for long, so its refresh removes the expired entries behind it.
     f"if mine == {_FIRST} then",
     "  new = new:gsub('%x+ (%d+)\\n', function(ms) return tonumber(ms) < now and '' end)",
     "end",
     _WRITE_QUEUE,
     "return eligible:find(me, 1, true) and 1 or distance(eligible)",
 )
-# Removes the entry. Replies 1, or -1 if it was not there, or 0 for a foreign key.
+# Removes a queue entry. Replies 1, or -1 if it was missing, or 0 if the key is not a queue.
 LEAVE: Final = script(
     _read_queue(foreign=0),
     "local mine = old:find(me .. ' ', 1, true)",
@@ -176,7 +176,7 @@ LEAVE: Final = script(
 
 # Before Redis 7.2 the clock runs during a script. `within_ms(action)` repeats an action until it
 # has begun and ended in the same millisecond, and returns that time and the result. If it gives up,
-# the error makes leases last longer.
+# the timing error can only lengthen leases.
 _WITHIN_MS = f"""\
 {_CLOCK}
 local function within_ms(action)
@@ -191,9 +191,9 @@ end"""
 
 
 def _read_readers(foreign: str) -> str:
-    """Lua that sets `mine` if the token has a live lease, or returns `foreign`.
+    """Return Lua that sets `mine` if our read lock is unexpired, or replies `foreign`.
 
-    The time follows from the key's ttl: a Cluster may move the key to a node with another clock.
+    The time is derived from the key's ttl: a Cluster may move the key to a node with another clock.
     `expire_with` keeps that relation when the longest lease changes.
     """
     return f"""\
@@ -219,9 +219,9 @@ _ADD = "redis.call('zadd', key, -1, 'redlock_fast', now + ARGV[2], me)"
 _SHARE = (
     _read_readers("false"),
     "if mine then return false end",
-    # A script is not rolled back, so what can be refused must fail before the set has a lease that
-    # its expiry does not match. This ZADD changes nothing. It comes first because a full server
-    # checks only a script's first write.
+    # Scripts are not rolled back, so a refused command must fail before a reader is added without a
+    # matching expiry. This ZADD changes nothing. It comes first because a server that is out of
+    # memory checks only a script's first write.
     "redis.call('zadd', key, 'xx', -1, 'redlock_fast')",
     "local lease = math.max(longest() or 0, now + ARGV[2])",
     "expire_with(lease)",

@@ -7,17 +7,17 @@ A deposed primary, or a token that is about to expire, causes no error until it 
 cdef int64_t SENTINEL_NS = 1_000_000_000
 cdef int64_t ROUTINE_NS = 5_000_000_000
 cdef int64_t URGENT_NS = 100_000_000
-# A result that one stale or unrelated server could have caused counts only after this long.
+# How long a lookup result must persist if one stale or unrelated server could have caused it.
 cdef int64_t LASTING_NS = 2_000_000_000
 
 
 cdef class Refresher:
     """One repeated lookup for one master."""
 
-    cdef LookupResult result          # of the lookup under way, or None
-    cdef int64_t began_ns       # when the last one began
-    cdef int64_t doubted_ns     # since when all results were doubtful; or 0
-    cdef int64_t turn           # how many have begun
+    cdef LookupResult result          # the lookup in progress, or None
+    cdef int64_t began_ns       # when the last lookup began
+    cdef int64_t doubted_ns     # since when lookups have shown an unconfirmed change, or 0
+    cdef int64_t turn           # how many lookups have begun
 
     cdef int64_t next_ns(self, bint in_use, int64_t now) except -1:
         """When `tick` has something to do."""
@@ -26,7 +26,7 @@ cdef class Refresher:
         return self._due_ns(now) if in_use else NEVER
 
     cdef int tick(self, object resolve, bint in_use, int64_t now) except -1:
-        """Apply a result that has come, and begin the next lookup if it is due."""
+        """Apply a finished lookup's result, and begin the next lookup if it is due."""
         cdef LookupResult result = self.result
         cdef LookupRequest request
         if result is not None and result.done:
@@ -40,7 +40,7 @@ cdef class Refresher:
         return 0
 
     cdef bint _has_lasted(self) noexcept:
-        """Note a doubtful result. Have all results been so for `LASTING_NS`?"""
+        """Record an unconfirmed change. Returns whether it has persisted for `LASTING_NS`."""
         self.doubted_ns = self.doubted_ns or self.began_ns
         return self.began_ns - self.doubted_ns >= LASTING_NS
 
@@ -56,7 +56,7 @@ cdef class Refresher:
 
 @cython.final
 cdef class AddressRefresher(Refresher):
-    """Is the connected server still the one that a host name, or the Sentinels, name?
+    """Checks periodically that DNS or the Sentinels still name the connected server.
 
     If not, the connection takes only deletes, and is replaced once no reply is due. If so, and the
     client has a quarantine, the result prolongs its view (see `dial.VIEW_MS`).
@@ -97,7 +97,7 @@ cdef class AddressRefresher(Refresher):
         view.trouble = result.cause if result.outcome else None
         view.agreed = None
         if not locator.needs_view:
-            view.until_ns = NEVER       # after a late handshake, it has waited for this lookup
+            view.until_ns = NEVER       # unblock a connection whose handshake was very slow
         if result.outcome:
             return 0
         # A Sentinel may announce a host name, whose address can change as well.
@@ -117,7 +117,7 @@ cdef class AddressRefresher(Refresher):
         return 0
 
     cdef bint _must_follow(self, View view, LookupResult result, bint same) except -1:
-        """Without a quarantine: is the connection to be left for the server of this result?
+        """Must the node reconnect to the server in this result? For clients without a quarantine.
 
         A higher epoch is a failover. Any other change needs a majority, since one Sentinel may lag
         or have lost its state. A single seed may lead to a different Sentinel each time.
@@ -137,7 +137,7 @@ cdef class SlotsRefresher(Refresher):
     """Keeps the slot table of a Cluster up to date, and checks that the seeds still lead to it."""
 
     cdef Cluster cluster
-    cdef int urgent             # lookups in a row that trouble has caused, up to 5; the pause grows
+    cdef int urgent             # consecutive lookups after failures, up to 5; scales their interval
     cdef int64_t verified_ns    # when the seeds were last asked to confirm the Cluster
     cdef LookupResult last
 
@@ -153,10 +153,10 @@ cdef class SlotsRefresher(Refresher):
 
     cdef LookupRequest _request(self):
         cdef LookupRequest request
-        most = 5 if self.cluster.by_endpoint else 1     # without a table, rounds wait for this
+        most = 5 if self.cluster.by_endpoint else 1     # retry fast until a table is known
         self.urgent = min(self.urgent + 1, most) if self.cluster.in_trouble() else 0
         request = self.cluster.begin_lookup()
-        # The seeds may be slow, so the first lookups after trouble do without them.
+        # The seeds may be slow, so the first two lookups after a failure skip their confirmation.
         if self.began_ns - self.verified_ns >= ROUTINE_NS and not 0 < self.urgent < 3:
             request.majority = True
             self.verified_ns = self.began_ns
@@ -187,7 +187,10 @@ cdef class LoginRefresher(Refresher):
         self.locator = locator
 
     cdef list _nodes(self):
-        """A subscribed connection accepts no AUTH. It reconnects when the server closes it."""
+        """Return the ready nodes, except subscribed ones, whose connections accept no AUTH.
+
+        A subscriber reconnects when the server closes its connection.
+        """
         cdef Node node
         return [
             node for node in self.master.nodes() if is_ready(node) and not node.connection.listening

@@ -6,30 +6,30 @@ from redlock_fast._protocol.commands cimport Row
 from redlock_fast._protocol.wire cimport Buf
 
 cdef struct Lease:
-    int refs            # the renewer's own, and one for each command in flight
-    bint over           # the lock has ended, or has another lease
-    int64_t due_ns      # when it is to be renewed; a plan that renews it puts that off
-    int64_t end_ns      # the lock is not held for longer than this
+    int refs            # references: the native renewer's, and one for each command in flight
+    bint over           # the lock has ended, or a new `Lease` has replaced this one
+    int64_t due_ns      # when the native renewal is due; each ordinary renewal postpones it
+    int64_t end_ns      # the time beyond which the lock is never renewed
     int64_t ttl_ms
-    int64_t drift_ns    # of that
-    int64_t last_ns     # until when the last renewal is good
+    int64_t drift_ns    # the clock drift allowance for `ttl_ms`
+    int64_t last_ns     # the deadline that the last native renewal gives, if it succeeds
     uint32_t asked      # bits of the masters that may hold the key
-    int slot            # of its key, in a Cluster
-    Row* row            # of the command that renews it
-    int n               # masters
-    Buf key_and_token   # as they stand in the command; in the same allocation
-    int64_t* until_ns   # by master: until when it has confirmed the lock; 0: it has not
+    int slot            # the key's hash slot, for a Cluster
+    Row* row            # the command table's entry for the renewal command
+    int n               # the number of masters
+    Buf key_and_token   # both encoded in RESP; stored in this struct's allocation
+    int64_t* until_ns   # the deadline that each master has confirmed; 0: none
 
 cdef extern from "compiler.h":
     """
-    /* All that was written before is seen by the thread that frees it. */
+    /* A release store, so that the thread that frees the lease sees all earlier writes. */
     #define end_lease(lease) rl_store_release(&(lease)->over, 1)
     """
     void end_lease(Lease*) noexcept nogil
 
 cdef class RenewalHandle:
     cdef Lease* lease
-    cdef bint listed    # by the renewer
+    cdef bint listed    # the lease is registered with the native renewer
 
     cpdef int postpone(self, int64_t due_ns, uint32_t asked) except -1
     cpdef int64_t until_ns(self, uint32_t counted) noexcept

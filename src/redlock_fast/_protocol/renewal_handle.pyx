@@ -1,9 +1,9 @@
-"""Renewals of one lock without a round: their bytes, and what each master has answered.
+"""The state of one lock's native renewals: their command, and each master's last reply.
 
-For the renewer, which has no interpreter: a `Lease` is plain C. Each master counts by itself: until
-when a quorum holds the lock follows from the last answer of each.
+A `Lease` is plain C, because the native renewer runs without the GIL. These renewals have no round:
+the deadline that a quorum has confirmed is computed from each master's last reply.
 
-All under the client's lock, but for the methods of `RenewalHandle`. Never: system calls, clocks.
+Only the methods of `RenewalHandle` work without the client's lock. Nothing here does I/O.
 """
 
 cimport cython
@@ -15,7 +15,7 @@ from redlock_fast._protocol.wire cimport BULK_ROOM, buf_put, put_bulk, put_numbe
 
 
 cdef class RenewalHandle:
-    """The session's side of a lease. The lock is renewed for as long as this object lives."""
+    """The session's handle for one lock's native renewal, which ends when this object is freed."""
 
     def renew_with(self, int kind):
         """Renew by commands of this kind instead of EXTEND. Call it before `postpone`."""
@@ -28,11 +28,14 @@ cdef class RenewalHandle:
         return 0 if self.listed else self.enlist()
 
     cdef int enlist(self) except -1:
-        """Give the lease to the renewer, and set `listed` if it has taken it."""
+        """Register the lease with the native renewer, and set `listed` on success."""
         raise NotImplementedError
 
     cpdef int64_t until_ns(self, uint32_t counted) noexcept:
-        """Until when a quorum of the masters `counted` has confirmed the lock; 0: none has."""
+        """Return the latest deadline confirmed by a quorum, among the masters in `counted`.
+
+        Returns 0 if there is none.
+        """
         cdef int64_t at, best = 0
         cdef int i, j, have, n = self.lease.n
         for i in range(n):
@@ -54,7 +57,7 @@ cdef class RenewalHandle:
 
 
 cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms) except NULL:
-    """A lease of a lock on `n` masters, with one reference."""
+    """Allocate the native renewal state of a lock on `n` masters, with one reference."""
     cdef size_t head = sizeof(Lease) + n * sizeof(int64_t)
     cdef size_t room = len(key) + len(token) + 2 * BULK_ROOM    # so `put_bulk` allocates nothing
     cdef Lease* lease = <Lease*> malloc(head + room)
@@ -79,14 +82,14 @@ cdef tuple key_and_token(Lease* lease):
 
 
 cdef bint is_lease_of(Lease* lease, bytes token) noexcept:
-    """Does the lease's token end with this one?"""
+    """Does the lease's token end with `token`?"""
     cdef size_t n = len(token), end = lease.key_and_token.n - 2
     return n <= end and memcmp(lease.key_and_token.p + end - n, <char*> token, n) == 0
 
 
 @cython.linetrace(False)
 cdef void drop_lease(Lease* lease) noexcept nogil:
-    """One reference less."""
+    """Release one reference to the lease, and free it after the last."""
     lease.refs -= 1
     if lease.refs == 0:
         free(lease)
@@ -96,11 +99,11 @@ cdef void drop_lease(Lease* lease) noexcept nogil:
 cdef bint put_renewal(
     Buf* out, Lease* lease, int64_t ttl_ms, int script, bint full
 ) noexcept nogil:
-    """Append the command. False: there is no memory.
+    """Append the command of a native renewal. Returns False if out of memory.
 
     Args:
         script: the number of the script to run.
-        full: with the script's text.
+        full: use EVAL instead of EVALSHA.
     """
     cdef size_t before = out.n
     cdef Buf* call = call_of(script, full)

@@ -1,11 +1,10 @@
 """One round: one command to every master for one or many items, and the counting of votes.
 
-Given keys and tokens, a `Round` writes the commands of its items, is told each master's vote on
-each item, and knows item by item the verdict of `rules`. It ends when every item has one. The other
-modules of the engine tell it the votes; `plan` makes it and reads it; a thread or a task waits for
-it.
+An item is a key and a token. A `Round` encodes its items' commands, counts each master's vote on
+each item, and ends when `rules` gives every item a verdict. `_locking` creates the round and reads
+its result, the engine supplies the votes, and a thread or a task waits for it.
 
-Never: system calls, clocks (times are told), knowledge of connections. All under the client's lock.
+Votes are counted under the client's lock. A round does no I/O, and uses no clock or connection.
 """
 
 cimport cython
@@ -22,10 +21,10 @@ from redlock_fast._protocol.wire cimport INTEGER, OK, put_script, put_set
 from redlock_fast._protocol import rules
 
 cdef enum:
-    UNDECIDED = 0       # as in `rules`, and as a new `Tally` has it
+    UNDECIDED = 0       # equals `rules.UNDECIDED`, so a zeroed `Tally` is undecided
 cdef int NO_QUORUM = rules.NO_QUORUM
 
-# Outcome words by the number of `Outcome`.
+# The name of each `Outcome`, for reports.
 _WORDS = (None, "granted", "taken", "ours", "foreign", "missing", "unasked")
 
 
@@ -54,9 +53,9 @@ cdef inline void _free_tally(Tally* tally) noexcept:
         free(tally.dropped)
 
 
-# (Nothing that it refers to refers to it, so the garbage collector need not look at each.)
+# A round is never part of a reference cycle, so the garbage collector need not track it.
 @cython.no_gc
-@cython.freelist(1024)  # so many acquiring rounds of tasks may be under way
+@cython.freelist(1024)  # large, because many asyncio tasks may acquire at once
 @cython.final
 cdef class Round:
     """One round over `n` masters.
@@ -66,7 +65,7 @@ cdef class Round:
         n: how many masters are configured.
         keys: resource of each item, as bytes.
         tokens: token of each item, as bytes.
-        ttl_ms: expiry that ACQUIRE and EXTEND set, in ms; the count of RAISE and SEED; else -1.
+        ttl_ms: the ttl for ACQUIRE and EXTEND; the fence counter for RAISE and SEED; else -1.
         asked: bits of the masters that may hold the keys. The others are not asked: a master that
             was never sent the lock's SET cannot hold its token, so they count as "missing".
     """
@@ -79,7 +78,7 @@ cdef class Round:
         self._begin(command, n, ttl_ms, asked)
 
     cdef int _hold_many(self, list keys, list tokens) except -1:
-        """The items, unless there is but one, as for most rounds."""
+        """Store the keys and tokens. A single item needs no lists."""
         if len(keys) != len(tokens):
             raise ValueError("a token for each key")
         self.item_count = len(keys)
@@ -92,7 +91,7 @@ cdef class Round:
         return 0
 
     cdef int _begin(self, int command, int n, int64_t ttl_ms, uint32_t asked) except -1:
-        """The rest; `item_count` is set."""
+        """Initialize all fields except the keys and tokens. `item_count` must be set."""
         cdef int i, j
         self.row = row_of(command)
         self.command = command
@@ -100,7 +99,7 @@ cdef class Round:
         self.ttl_ms = ttl_ms
         self.asked = asked & <uint32_t> ((<uint64_t> 1 << n) - 1)
         self.give_up_at = self.lock_expires_at = NEVER
-        self.wait_ns = 0 if self.row.must_arrive else NEVER     # deletes stay pending anyway
+        self.wait_ns = 0 if self.row.must_arrive else NEVER     # deletes are retried anyway
         self.parts = self.few_parts
         if n > FEW:
             self.parts = <Part*> calloc(n, sizeof(Part))
@@ -129,14 +128,14 @@ cdef class Round:
             free(self.parts)
         _free_tally(&self.tally)
 
-    # -- its time limits; overdue.pxi has the timeline -----------------------------------------
+    # -- time limits; overdue.pxi has the timeline ---------------------------------------------
 
     cpdef void note_request(self, int64_t at) noexcept:
-        """Count its caller's time from `at`, because the round does not start then."""
+        """Record when the caller began to wait, for a round that could not start at once."""
         self.requested_at = at
 
     cpdef void apply_wait(self, int64_t wait_ns) noexcept:
-        """Wait for a quorum no longer than its caller still waits."""
+        """Limit the wait for a quorum to the rest of the caller's `wait`."""
         self.wait_ns = wait_ns
 
     cpdef void share_patience(self, int64_t left_ns) noexcept:
@@ -148,14 +147,14 @@ cdef class Round:
         self.give_up_at = at
 
     cpdef void note_lock_deadline(self, int64_t at) noexcept:
-        """Note when a lock that it extends expires, so that no wait for a minority loses it."""
+        """Record the deadline of a lock being extended, which limits the wait for a minority."""
         self.lock_expires_at = min(self.lock_expires_at, at)
 
-    # -- its items and votes ---------------------------------------------------------------------
+    # -- items and votes -------------------------------------------------------------------------
 
     @property
     def keys(self):
-        """Resource of each item."""
+        """The key of each item."""
         return [self.key] if self.many_keys is None else self.many_keys
 
     @property
@@ -164,7 +163,7 @@ cdef class Round:
         return [self.token] if self.many_tokens is None else self.many_tokens
 
     cpdef bytes key_of(self, int item):
-        """Resource of one item."""
+        """Return the key of one item."""
         return self.key if self.many_keys is None else <bytes> self.many_keys[item]
 
     cpdef bytes token_of(self, int item):
@@ -176,7 +175,7 @@ cdef class Round:
         return self.ttl_ms if self.ttls is None else <int64_t> self.ttls[item]
 
     cdef int use_quarantine(self) except -1:
-        """Have masters answer only if they are in no quarantine. Deletions go everywhere."""
+        """Switch to the scripts that refuse on a quarantined master. Deletes are not affected."""
         self.script = self.row.guarded
         self.combined = self.row.guarded_combined
         if self.min_fence and self.row.fenced:
@@ -200,12 +199,12 @@ cdef class Round:
         )
 
     cdef Meaning* note_count(self, int master, int item, int64_t count) except? NULL:
-        """Note what a master has counted to, and return what its answer means."""
+        """Store a master's numeric reply for an item, and return its vote and outcome."""
         self.counts[item][master] = count
         return meaning_of(self.row, OK if self.creates and not self.row.numeric else INTEGER, 1)
 
     cdef int put_chunk(self, Buf* b, int first) except -1:
-        """Make `b` the next commands of a batch, from this item on; returns how many items."""
+        """Fill `b` with a batch's next commands, from item `first`. Returns the number of items."""
         cdef int item = first
         cdef int last = min(self.item_count, first + CHUNK)
         b.n = 0
@@ -241,14 +240,14 @@ cdef class Round:
                     self._end()
 
     cdef int _judge(self, int item, int still_open) noexcept:
-        """The verdict that these votes make, in the numbers of `rules`."""
+        """Return an item's verdict, a constant of `rules`, if `still_open` masters may yet vote."""
         cdef int yes = self.tally.yes[item], no = self.tally.no[item]
         if self.split_is_no:
             return acquire_verdict(yes, no, still_open, self.master_count)
         return holder_verdict(yes, no, still_open, self.master_count)
 
     cdef int _judge_without_silent(self, int item, int still_open) noexcept:
-        """The verdict if the `silent` masters never vote; none if it needs them for a quorum."""
+        """Return the verdict without the `silent` masters; UNDECIDED if a quorum needs them."""
         cdef int i, verdict
         for i in range(self.master_count):
             still_open -= self.silent >> i & 1
@@ -259,21 +258,21 @@ cdef class Round:
         return verdict
 
     cdef void note_silent(self, int master) noexcept:
-        """Wait for this master only to get a quorum of replies (rule 4).
+        """Mark a master as silent: the round awaits it only for a quorum of replies (rule 4).
 
-        `explain` has just been given its cause, which is reported only if its vote is missed.
+        Call `explain` first. That cause is reported only if the verdict had to skip this master.
         """
         self.silent |= <uint32_t> 1 << master
         self.parts[master].outcome = NOTHING
 
     cdef void fail(self, int master, int first, int count) noexcept:
-        """No usable answer from this master on `count` items from `first`."""
+        """Count this master's vote as failed for `count` items from `first`."""
         cdef int item
         for item in range(first, first + count):
             self.vote(master, item, FAIL, 0)
 
     cdef int drop(self, int master, int item) except -1:
-        """Fail one item on a master for good: the reply to a delete that is resent is no vote."""
+        """Fail a master's vote on one item, and ignore its later replies, as to a resent delete."""
         if self.tally.dropped == NULL:
             self.tally.dropped = <uint32_t*> calloc(self.item_count, sizeof(uint32_t))
             if self.tally.dropped == NULL:
@@ -283,7 +282,7 @@ cdef class Round:
         return 0
 
     cdef int explain(self, int master, str outcome, str cause) except -1:
-        """Note why a master gave no usable answer."""
+        """Record why a master gave no usable reply."""
         self.parts[master].outcome = TROUBLE
         if self.troubles is None:
             self.troubles = {}
@@ -291,7 +290,7 @@ cdef class Round:
         return 0
 
     cdef int refuse(self, str cause) except -1:
-        """No master can be asked."""
+        """Fail the round on all masters with this cause, without sending anything."""
         cdef int i
         for i in range(self.master_count):
             if self.asked >> i & 1:
@@ -301,12 +300,12 @@ cdef class Round:
         return 0
 
     cdef void close(self, int master) noexcept:
-        """Nothing that comes from this master later counts in this round."""
+        """Stop waiting for this master, and ignore its later votes in this round."""
         self.closed |= <uint32_t> 1 << master
         self.unready_mask &= ~(<uint32_t> 1 << master)
 
     cdef void give_up(self, Ending ending) noexcept:
-        """End without the masters that have not answered. BLOCKED needs no client's lock."""
+        """End the round with the votes so far. With BLOCKED, the client's lock need not be held."""
         cdef int item
         for item in range(self.item_count):
             if self.tally.verdict[item] == UNDECIDED:
@@ -322,26 +321,26 @@ cdef class Round:
         if self.ends != NULL:
             move_before(&self.link, self.ends)
 
-    # -- what plan reads ---------------------------------------------------------------------
+    # -- results -----------------------------------------------------------------------------
 
     @property
     def cut_short(self):
-        """Has it no quorum only because its caller's wait ended during a brief stall?"""
+        """Does the round lack a quorum only because the caller's `wait` ended in a brief stall?"""
         return self.ending == CUT_SHORT
 
     @property
     def outage(self):
-        """Has it waited for the replies of a quorum for as long as one round may?"""
+        """Did the round use its whole time limit without getting replies from a quorum?"""
         return self.ending == OUTAGE and not self.awaits_quorum
 
     cpdef int verdict(self, int item=0) except -1:
-        """The verdict on one item, in the numbers of `rules`."""
+        """Return one item's verdict: `rules.UNDECIDED`, `YES`, `NO` or `NO_QUORUM`."""
         if not 0 <= item < self.item_count:
             raise IndexError(item)
         return self.tally.verdict[item]
 
     cpdef bint lacks_quorum(self) noexcept:
-        """Has any item too few usable replies for a result; so far, if the round is still open?"""
+        """Does any item have too few usable replies, so far, for a verdict of YES or NO?"""
         cdef int item
         for item in range(self.item_count):
             if (self.tally.verdict[item] or self._judge(item, 0)) == NO_QUORUM:
@@ -349,9 +348,9 @@ cdef class Round:
         return False
 
     cpdef bint pending(self, int item=0) except *:
-        """RELEASE: is a quorum of masters still to confirm that it does not hold our token?
+        """For a release: has no quorum confirmed yet that our token is gone?
 
-        Answers count here whenever they come, also those to a deletion that was sent again.
+        Replies after the round's end count too, including those to a resent delete.
         """
         if not 0 <= item < self.item_count:
             raise IndexError(item)
@@ -362,7 +361,7 @@ cdef class Round:
         return (<char*> self.tally.verdict)[:self.item_count]
 
     cpdef bint needs_delete(self, int item) except -1:
-        """Is a failed attempt to be undone? Not if its only master has refused it (rule 5)."""
+        """Does a failed attempt need a delete? Not if its only master has refused it (rule 5)."""
         return self.creates and not (self.master_count == 1 and self.refused(item))
 
     cpdef uint32_t reached(self, int item=0) noexcept:
@@ -381,9 +380,9 @@ cdef class Round:
         return self.tally.refused[item]
 
     cpdef uint32_t granted(self, int item, int64_t by_ns) except? 0xFFFFFFFF:
-        """Bits of the masters that had answered "granted" (or "ours") on this item by then.
+        """Return bits of the masters that had voted yes on this item by `by_ns`.
 
-        Of many items, only masters that had answered all by then, without an error.
+        In a batch, a master counts only if it had replied to all items by then, without an error.
         """
         cdef uint32_t bits = 0
         cdef int i
@@ -413,7 +412,7 @@ cdef class Round:
             if self.parts[i].heard_ns:
                 ms = (self.parts[i].heard_ns - self.started_at) / 1e6
             if self.parts[i].outcome == TROUBLE or self.overdue >> i & 1:
-                word, cause = self.troubles[i]      # a late reply was no vote
+                word, cause = self.troubles[i]      # even if a reply came after the verdict
             elif self.parts[i].outcome == NOTHING and self.ending == BLOCKED:
                 word, cause = "busy", "another thread of this process is busy inside TLS"
             else:
@@ -426,7 +425,7 @@ cdef class Round:
 
 
 cpdef Round new_round(int command, int n, list keys, list tokens, int64_t ttl_ms, uint32_t asked):
-    """A `Round`, for compiled callers: its arguments stay C values."""
+    """Create a `Round` from compiled code, without converting the arguments to Python objects."""
     cdef Round round = Round.__new__(Round)
     round._hold_many(keys, tokens)
     round._begin(command, n, ttl_ms, asked)
@@ -446,10 +445,10 @@ cpdef Round single_round(
 
 
 cdef Round deletes_of(Round round, list items):
-    """A round that deletes what another one may have set, wherever its SETs went.
+    """Return a round that deletes the keys that `round` may have set, on the masters it reached.
 
     Args:
-        round: see `Engine.clean_up`; a RELEASE is that round itself.
+        round: see `Engine.clean_up`. A RELEASE round is returned unchanged.
         items: which items, as a list of indexes; None for all.
 
     Returns:

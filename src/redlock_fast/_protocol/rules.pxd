@@ -1,4 +1,4 @@
-# C types of rules.py, for the compiled core; the rules themselves stand there.
+# The C types with which rules.py is compiled.
 
 cimport cython
 from libc.stdint cimport uint32_t

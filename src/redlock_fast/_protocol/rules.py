@@ -2,7 +2,7 @@
 
 Pure functions of numbers: callers pass in times and random numbers.
 Times are whole nanoseconds unless a name says `_ms`. Compiled through `rules.pxd`, and importable
-as it stands; tests run both.
+as plain Python; tests run both.
 
 Source: "Distributed Locks with Redis", sections "The Redlock Algorithm" and "Safety arguments".
 """
@@ -17,7 +17,7 @@ FOREVER = 1 << 62
 MAX_MS = 2**42
 # The shortest pause between two attempts of a wait, even with `retry_delay=0`.
 MIN_PAUSE_NS = 5 * NS_PER_MS
-# Back-off of a master that fails, doubling from the first to the second.
+# A failing master's backoff starts at BACKOFF_FIRST_NS, and doubles up to BACKOFF_LAST_NS.
 BACKOFF_FIRST_NS = 10 * NS_PER_MS
 BACKOFF_LAST_NS = 500 * NS_PER_MS
 
@@ -26,11 +26,11 @@ UNDECIDED = 0
 YES = 1
 NO = 2
 NO_QUORUM = 3
-# The same as C integers, which other modules cannot import.
+# The verdicts as C integers, for speed. Other modules cannot import these.
 _UNDECIDED, _YES, _NO, _NO_QUORUM = UNDECIDED, YES, NO, NO_QUORUM
 
-# Divisors. A lock is renewed after the first share of its remaining time, or by the native renewer
-# after the second. A caller's round waits at most the third share of the ttl. None affects safety:
+# A lock is renewed after 1 / RENEW of its remaining time, or natively after 1 / NATIVE_RENEW. A
+# caller's round waits at most 1 / ROUND of the ttl. None affects safety, but keep:
 #   1 / RENEW < 1 / NATIVE_RENEW < 1, or the native renewer runs for every lock, or too late;
 #   1 / RENEW + 1 / ROUND < 1, so that a holder whose `extend` fails at that pace has time to stop.
 RENEW_SHARE = 3
@@ -87,10 +87,10 @@ def holder_verdict(yes: int, no: int, still_open: int, n: int) -> int:
 
 
 def drift_ns(ttl_ns: int, factor: float) -> int:
-    """What to allow for the error of the client's and of a server's clock over `ttl_ns`.
+    """Return the allowance for drift between the client's and a server's clock over `ttl_ns`.
 
-    `factor` of it, rounded up, and 2 ms for the resolution of a server's
-    expiry (1 ms) and of a client's clock, as other Redlock clients allow.
+    It is `factor` times the ttl, rounded up, plus 2 ms for the resolution of a server's expiry (1
+    ms) and of a client's clock, as in other Redlock clients.
     """
     share = ttl_ns * factor
     whole = int(share)
@@ -98,12 +98,12 @@ def drift_ns(ttl_ns: int, factor: float) -> int:
 
 
 def ns_of(ms: int) -> int:
-    """Milliseconds in nanoseconds."""
+    """Convert milliseconds to nanoseconds."""
     return ms * 1_000_000
 
 
 def backoff_ns(failures: int, jitter: float) -> int:
-    """How long to leave a master alone after `failures` failures in a row; `jitter` in [0, 1)."""
+    """Return a master's backoff after `failures` failures in a row; `jitter` is in [0, 1)."""
     if failures <= 0:
         return 0
     full = BACKOFF_LAST_NS

@@ -9,12 +9,12 @@ is running, and rejecting it costs next to nothing.
 # probes. Jitter takes up to a third off each.
 cdef int64_t SILENCE_NS = 600_000_000
 cdef int64_t PROBE_NS = 1_000_000_000
-# A probe gets the last quarter of that silence, and takes two round trips.
+# A probe runs in the last quarter of the silence before a spare, and takes two round trips.
 cdef int PROBE_SHARE = 4
 cdef int PROBE_TRIPS = 2
-# After so many unanswered probes a spare follows all the same, because a firewall may drop them.
+# After this many unanswered probes a spare is opened anyway, because a firewall may drop probes.
 cdef int MAX_PROBES = 5
-# Less than `HANDSHAKE_NS`, because no probe finds out whether a spare's handshake was dropped.
+# A spare's handshake timeout. Below `HANDSHAKE_NS`, because no probe detects a dropped spare.
 cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
 
 
@@ -23,7 +23,7 @@ cdef inline bint _is_probe(Connection connection) noexcept:
 
 
 cdef inline bint _may_be_dropped(Node node) noexcept:
-    """Does its connection await a reply that a spare one may get instead?
+    """May the node's connection have been dropped silently, so that a spare would help?
 
     A handshake counts only where a probe can tell a dropped one from a server that is busy.
     """
@@ -34,7 +34,7 @@ cdef inline bint _may_be_dropped(Node node) noexcept:
 
 
 cdef inline bint _is_spare_late(Node node, int64_t now) noexcept:
-    """Has an idle client put off its spare? Then the silence may be only that of one connection."""
+    """Is the spare long past due, as in an idle client? Then the server may well be healthy."""
     return node.spare is None and now - node.due_ns(True) >= SILENCE_NS // 2
 
 
@@ -43,9 +43,9 @@ cdef inline int64_t _silence_ns(Node node, Connection silent) noexcept:
 
 
 cdef int64_t _probe_ns(Node node, Connection silent) except -1:
-    """The last part of the silence before a spare connection, in which a probe is made; or 0.
+    """Return how long before a spare connection its probe starts; 0: there is no probe.
 
-    If that is too short for a probe's two round trips, it would delay the spare, and lose locks.
+    A probe is skipped without time for its two round trips: a delayed spare could lose locks.
     """
     cdef int64_t probe_ns = _silence_ns(node, silent) // PROBE_SHARE
     cdef bint is_short = silent.state == READY and probe_ns < PROBE_TRIPS * silent.trip_ns
@@ -53,12 +53,12 @@ cdef int64_t _probe_ns(Node node, Connection silent) except -1:
 
 
 cdef int _plan_spare(Node node, Connection silent) except -1:
-    """Set the connection's `spare_ns`, unless it fits this silence already."""
+    """Schedule the spare or probe for a silent connection, with jitter, unless already done."""
     cdef int64_t silence_ns = _silence_ns(node, silent), probe_ns = _probe_ns(node, silent)
     cdef int64_t latest_ns, spread_ns
     if node.health.outcome == "suspect" and is_ready(node) and not silent.pipeline.served:
-        # A replacement is silent too. So the server holds commands back, as with CLIENT PAUSE
-        # WRITE or FAILOVER, and another one would only fail the calls that wait.
+        # The replacement connection is silent too. So the server holds commands back, as with
+        # CLIENT PAUSE WRITE or FAILOVER, and another spare would only fail the waiting calls.
         silence_ns += node.shared.timeouts.patience_ns * 3 // 2
     latest_ns = silent.pipeline.quiet_ns + silence_ns - probe_ns
     spread_ns = probe_ns // 2 or silence_ns // 3
@@ -68,7 +68,7 @@ cdef int _plan_spare(Node node, Connection silent) except -1:
 
 
 cdef int _begin_spare(Node node, Connection spare, int64_t now) except -1:
-    """Make a new connection the node's spare one, or the probe before that."""
+    """Set up a new connection as the node's spare, or as the probe that precedes a spare."""
     cdef Connection silent = node.connection
     cdef Dial dial = spare.dial
     cdef int64_t probe_ns = _probe_ns(node, silent)
@@ -76,7 +76,7 @@ cdef int _begin_spare(Node node, Connection spare, int64_t now) except -1:
         node.recheck_ns = now + probe_ns + silent.slow_ns
     node.spare = spare
     if silent.state == HANDSHAKE:
-        node.locator.note_failure(silent.address)       # so that another address comes first
+        node.locator.note_failure(silent.address)       # so that the spare prefers another one
     dial.is_probe = probe_ns > 0 and silent.probes < MAX_PROBES
     silent.probes = silent.probes + 1 if dial.is_probe else 0
     node.spare_ns = now + node.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
@@ -88,18 +88,18 @@ cdef int _begin_spare(Node node, Connection spare, int64_t now) except -1:
 
 
 cdef int _end_spare(Node node, Connection spare, int64_t now) except -1:
-    """A spare connection or a probe has ended. What it has shown decides on the next one."""
+    """Handle the end of a spare connection or a probe, and schedule the next one."""
     cdef Connection silent = node.connection
     cdef bint was_open = spare.last_state == HANDSHAKE
     if was_open and _is_probe(spare) and spare.outcome != "timeout":
-        if silent is not None and silent.probes:        # it has not replied since
-            # If the server has only just resumed, that connection's reply is about to come.
+        if silent is not None and silent.probes:        # the main connection is still silent
+            # Delay the spare: a server that has just resumed is about to reply without one.
             node.spare_ns = now + _probe_ns(node, silent) - PROBE_TRIPS * silent.trip_ns
             silent.probes = MAX_PROBES
         return 0
     if was_open and spare.outcome == "timeout" and spare.options.tls is None:
-        # The server has paused, and no probe keeps further handshakes from it.
+        # The server is paused, and plain TCP has no probe, so delay the next spare to limit load.
         node.spare_ns = now + spare.timeouts.connect_ns + node.shared.jittered_ns(SILENCE_NS)
-    elif spare.dial is not None:        # the next one is not late for the time that this one took
+    elif spare.dial is not None:        # time spent on this spare does not make the next one late
         node.spare_ns = max(node.spare_ns, min(now, spare.dial.limit_ns))
     return node._count_end(spare)

@@ -3,11 +3,11 @@
 from libc.stdint cimport int64_t, uint64_t
 
 cdef enum:
-    FIRST_NS = 62_500   # the longest time of the first bucket; it doubles from one to the next
-    BUCKETS = 22        # the last one holds all that took longer than 65 s
+    FIRST_NS = 62_500   # the first bucket's upper bound; each further bucket doubles it
+    BUCKETS = 22        # the last bucket counts all durations above 65 s
 
 cdef struct Histogram:
-    uint64_t counts[BUCKETS]    # of each bucket alone
+    uint64_t counts[BUCKETS]    # per bucket, not cumulative
     int64_t sum_ns
 
 cdef class Counters:
@@ -18,11 +18,11 @@ cdef class Counters:
     cpdef int time(self, int what, int64_t ns) except -1
 
 cdef class NodeStats:
-    cdef int64_t replies        # beyond those that the present connection has counted
+    cdef int64_t replies        # replies, except those that the open connection still counts
     cdef int64_t reconnects     # -1 before the first dial
     cdef readonly dict errors   # counts by outcome
     cdef int64_t took_ns        # the last reply's time since its round began; -1: there was none
-    cdef Histogram round_trips  # those times for single locks, if a caller waited for the reply
+    cdef Histogram round_trips  # latencies of single-lock replies that a caller waited for
     cdef int64_t late           # replies that no caller waited for
 
     cdef int count_error(self, str outcome) except -1
@@ -35,13 +35,13 @@ cdef dict read_times(Histogram* h)
 
 
 cdef inline void add_time(Histogram* h, int64_t ns) noexcept nogil:
-    """Count one time."""
+    """Add a duration to the histogram."""
     h.counts[min(width_of(<uint64_t> max(ns - 1, 0) // FIRST_NS), BUCKETS - 1)] += 1
     h.sum_ns += ns
 
 
 cdef inline void time_reply(NodeStats stats, int64_t ns, bint late, bint single) noexcept:
-    """Count the time of a reply. A `late` one may have lain unread, so its time says nothing."""
+    """Record a reply's latency. The histogram omits `late` replies, which may have sat unread."""
     stats.took_ns = ns
     if late:
         stats.late += 1

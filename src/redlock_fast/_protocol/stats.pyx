@@ -8,15 +8,12 @@ from libc.math cimport INFINITY
 
 COUNTERS = ("acquired", "contended", "no_quorum", "too_late", "released", "extended", "lost")
 TIMES = ("acquire_ms", "waited_ms", "validity_ms", "margin_ms")
-# The longest time of each bucket, in ms.
+# The upper bound of each histogram bucket, in ms.
 BOUNDS = (*[(<int64_t> FIRST_NS << i) / 1e6 for i in range(BUCKETS - 1)], INFINITY)
 
 
 cdef dict read_times(Histogram* h):
-    """In ms: how many times there were, their sum, and how many were at most each bound.
-
-    Bounds whose own bucket is empty are left out: they have what the last one before them has.
-    """
+    """Return a histogram's count, sum and cumulative buckets, in ms. Empty buckets are omitted."""
     cdef dict buckets = {}
     cdef uint64_t count = 0
     cdef int i
@@ -29,7 +26,7 @@ cdef dict read_times(Histogram* h):
 
 @cython.final
 cdef class Counters:
-    """The events and times of a client's locks."""
+    """The event counters and duration histograms of a client's locks."""
 
     cpdef int count(self, int what) except -1:
         """Count one event; `what` is its index in `COUNTERS`."""
@@ -37,7 +34,7 @@ cdef class Counters:
         return 0
 
     cpdef int time(self, int what, int64_t ns) except -1:
-        """Count one time; `what` is its index in `TIMES`."""
+        """Record a duration; `what` is the histogram's index in `TIMES`."""
         add_time(&self.timed[what], ns)
         return 0
 

@@ -26,7 +26,7 @@ cdef class Timeouts:
 
     @staticmethod
     def fixed(int64_t reply_ms, connect_ms=None):
-        """Those of an explicit `master_timeout`: a server that is slow has no vote."""
+        """Create the timeouts for an explicit `master_timeout`: a slower server has no vote."""
         cdef Timeouts timeouts = Timeouts()
         timeouts.slow_ns = reply_ms * 1_000_000
         timeouts.connect_ns = (connect_ms or FIXED_CONNECT_MS) * 1_000_000
@@ -34,7 +34,7 @@ cdef class Timeouts:
 
     @staticmethod
     def adaptive(connect_ms=None, int64_t patience_ms=PATIENCE_MS, bint uniform=False):
-        """The default ones: only a quorum that is silent for `patience_ms` is an outage."""
+        """Create the default timeouts: only a quorum silent for `patience_ms` is an outage."""
         cdef Timeouts timeouts = Timeouts()
         timeouts.slow_ns = min(SLOW_MS, patience_ms) * 1_000_000
         timeouts.connect_ns = (connect_ms or patience_ms) * 1_000_000

@@ -6,17 +6,17 @@ from redlock_fast._protocol.wire cimport Buf
 cdef tuple describe_native_failure(int failure, unsigned long code)
 
 cdef class TlsStream:
-    cdef readonly bint open     # the handshake is over
-    cdef Buf out                # records to send; the reactor takes them away
-    cdef Buf plain              # what records held, and was not taken yet
-    cdef bint due               # the handshake is to be begun
-    cdef object trouble         # (outcome, cause): what ended it, behind `plain`; or None
+    cdef readonly bint open     # the TLS handshake has succeeded
+    cdef Buf out                # TLS records for the reactor to send
+    cdef Buf plain              # decrypted bytes that the connection has not read yet
+    cdef bint due               # the TLS handshake has yet to start
+    cdef object trouble         # (outcome, cause) if TLS ended after the bytes in `plain`; or None
     cdef object options         # tls.TlsOptions
-    cdef str host               # what the certificate has to name
+    cdef str host               # the host name that the certificate must match
     cdef object tls             # ssl.SSLObject; None: the handshake has not begun
-    cdef object incoming        # ssl.MemoryBIO: records read
-    cdef object outgoing        # ... and written
-    cdef SSL* session           # that of `tls`, for the socket to take; NULL: the fallback applies
+    cdef object incoming        # ssl.MemoryBIO of received records
+    cdef object outgoing        # ssl.MemoryBIO of records to send
+    cdef SSL* session           # the OpenSSL session of `tls`, for native TLS; NULL: the fallback
 
     cdef str _wrap(self)
     cdef int shake(self) except -1

@@ -15,14 +15,14 @@ from redlock_fast._protocol.wire cimport buf_free, buf_put
 from redlock_fast._config.values import is_true
 
 cdef enum:
-    MOST = 4096             # bytes taken out at a time
+    MOST = 4096             # the most bytes per `SSLObject.read`
 
 cdef object ssl = None      # the module, imported with the first connection that needs it
 
 _REFUSED = "the server's certificate was refused: "
-# How the cause begins if only the name is wrong. `ssl` words these two messages itself.
+# The prefixes of the error messages for a certificate name mismatch, in the wording of `ssl`.
 WRONG_NAME = (_REFUSED + "Hostname mismatch", _REFUSED + "IP address mismatch")
-# OpenSSL's X509_V_ERR codes: for an unknown issuer, and those of VERIFY_X509_STRICT.
+# Advice by OpenSSL's X509_V_ERR code: for an unknown issuer, and for VERIFY_X509_STRICT failures.
 _REMEDIES = dict.fromkeys((2, 18, 19, 20, 21), "; name its CA with ssl_ca_certs") | dict.fromkeys(
     (78, *range(80, 95)),
     "; ssl_exclude_verify_flags=VERIFY_X509_STRICT turns this check off (the default before "
@@ -37,7 +37,7 @@ _CLOSE_CAUSES = {
 
 
 cpdef tuple describe_failure(error):
-    """The (outcome, cause) of an `ssl.SSLError`. One made by truststore lacks some attributes."""
+    """Return (outcome, cause) for an `ssl.SSLError`. truststore's errors lack some attributes."""
     cdef str reason = (getattr(error, "reason", None) or "").replace("_", " ").lower()
     if isinstance(error, ValueError):       # `ssl.SSLCertVerificationError`
         why = str(getattr(error, "verify_message", error))
@@ -54,7 +54,7 @@ cdef tuple describe_native_failure(int failure, unsigned long code):
 
 cdef tuple _describe_reason(str reason, other_text):
     if "alert" in reason:
-        # The server does not like what it was shown, such as no certificate.
+        # The server has rejected the client, for example for a missing client certificate.
         return "CONFIG", f"the server ended TLS: {reason}"
     if reason == "wrong version number":
         return "PROTO", "TLS failed: the answer is no TLS record; does the port speak TLS?"
@@ -71,7 +71,7 @@ cdef class TlsStream:
 
     Args:
         options: `tls.TlsOptions`.
-        host: what the certificate has to name, in place of what `options` says; or None.
+        host: the name that the certificate must match; None: the one in `options`.
     """
 
     def __cinit__(self, options, str host=None):
@@ -87,7 +87,7 @@ cdef class TlsStream:
         buf_free(&self.plain)
 
     cdef str _wrap(self):
-        """Create `tls`. Returns why the fallback applies, or "" if there is a `session`."""
+        """Create the `SSLObject`. Returns why the TLS fallback is needed, or "" for native TLS."""
         context = self.options.context
         self.incoming = ssl.MemoryBIO()
         self.outgoing = ssl.MemoryBIO()
@@ -100,7 +100,7 @@ cdef class TlsStream:
         return obstacle
 
     cdef int shake(self) except -1:
-        """Begin the handshake, or go on with it; `open` says whether that was the end of it."""
+        """Start or continue the TLS handshake. Sets `open` when it is complete."""
         self.due = False
         if self.tls is None:
             self._wrap()
@@ -114,16 +114,16 @@ cdef class TlsStream:
         return self._drain()
 
     cdef int write(self, bytes data) except -1:
-        """Put bytes into records."""
+        """Encrypt `data` into TLS records in `out`."""
         try:
-            # With a MemoryBIO, which takes everything, this is all or nothing.
+            # A MemoryBIO never fills up, so there are no partial writes.
             self.tls.write(data)
         except ssl.SSLError as error:
             self._failed(error)
         return self._drain()
 
     cdef int read(self, bytes records) except -1:
-        """Bytes came, cut anywhere: take out what is whole."""
+        """Decrypt the complete records into `plain`, and buffer a partial one."""
         cdef bytes data
         cdef Py_ssize_t size = 0
         if records:
@@ -131,7 +131,7 @@ cdef class TlsStream:
         if not self.open:
             self.shake()
         try:
-            # To ask once more for nothing would cost an exception.
+            # Stop when no input is left, because one more read would raise a costly exception.
             while self.open and (self.incoming.pending or size == MOST):
                 data = self.tls.read(MOST)
                 size = len(data)

@@ -1,8 +1,8 @@
 """The masters of a client and their nodes, kept up to date by lookups.
 
-Only this module tells a Cluster from a master with one node.
+Only this module distinguishes a Cluster from a master with one node.
 
-Never: system calls, clocks, Python code of the user. All under the client's lock.
+It runs under the client's lock. It does no I/O, reads no clock and calls no user code.
 """
 
 from collections import deque
@@ -96,7 +96,7 @@ cdef class Topology:
         return total
 
     cdef bint refresh(self, bint in_use, int64_t now) except -1:
-        """Apply lookups, and begin those that are due. True: connections are to be opened."""
+        """Apply finished lookups, and begin those that are due. True: connections are needed."""
         cdef Refresher refresher
         cdef Master master
         cdef bint redial = False
@@ -112,7 +112,7 @@ cdef class Topology:
     cdef int64_t refresh_ns(
         self, bint in_use, uint32_t awaited, int64_t ticked_ns, int64_t now
     ) except -1:
-        """When the next tick has something to do here. Rounds await the masters in `awaited`."""
+        """Return when lookups, or the Clusters among the `awaited` masters, next need a tick."""
         cdef int64_t at = ticked_ns + CLUSTER_TICK_NS if awaited & self.sharded else NEVER
         cdef Refresher refresher
         for refresher in self.refreshers:
@@ -141,7 +141,7 @@ cdef class Topology:
         return 0
 
     cdef bint is_idle(self, int64_t now) noexcept:
-        """Is every node ready and prompt, with nothing to send?"""
+        """Is every node ready, with no overdue reply and nothing to send?"""
         cdef int i
         if self.sharded:
             for i in range(self.n):
@@ -173,7 +173,7 @@ cdef class Topology:
         return bits
 
     def ready_for(self, bytes key, int64_t now):
-        """As `ready`, for one key."""
+        """Return bits of the masters that can be sent a SET of this key now."""
         cdef Master master
         cdef Node node
         cdef uint32_t bits = 0
@@ -199,7 +199,7 @@ cdef class Topology:
         return bits
 
     cpdef int64_t lost_ttl_ms(self, bytes key, bytes token, int64_t since_ns) except -1:
-        """The shortest ttl that such a write can give the lock's key."""
+        """Return the shortest ttl that a write lost since `since_ns` could give the lock's key."""
         cdef int64_t ttl_ms = FOREVER
         cdef Doubts doubts
         for doubts in self.shared.doubts:
@@ -217,12 +217,12 @@ cdef class Topology:
 
     @property
     def connecting(self):
-        """Is a connection under way, or the first lookup of a Cluster?"""
+        """Is a connection being opened, or a Cluster's first lookup in progress?"""
         return any([each.state not in (ENDED, READY) for each in self.nodes + self.masters])
 
     @property
     def dialing(self):
-        """As `connecting`, but a spare connection or a probe counts too."""
+        """Is a connection, a spare, a probe or a Cluster's first lookup in progress?"""
         return self.connecting or any([node.spare is not None for node in self.nodes])
 
     @property

@@ -1,11 +1,11 @@
-# Bytes <-> replies. See wire.pyx for the contract.
+# Encoding of commands and parsing of replies. See wire.pyx.
 
 cimport cython
 from libc.stdint cimport int64_t
 from libc.string cimport memcpy
 
 cdef enum:
-    BULK_ROOM = 32  # bytes that `put_bulk` reserves beyond those of the word
+    BULK_ROOM = 32  # bytes that `put_bulk` reserves for RESP framing
 
 
 cdef struct Buf:
@@ -33,29 +33,29 @@ cdef bint odd_start(const char* p, size_t n) noexcept
 cdef str odd_text(const char* p, size_t n)
 
 
-# What one reply is. ODD: none of what a lock client may be told.
+# The type of a reply. ODD: malformed, or of a type that no lock command returns.
 cdef enum Reply:
     ODD = 0
     OK = 1          # +OK
-    STATUS = 2      # + with another text
-    NIL = 3         # $-1
-    INTEGER = 4     # : with a value
-    ERROR = 5       # - with a text
+    STATUS = 2      # a simple string other than +OK
+    NIL = 3         # the null bulk string, $-1
+    INTEGER = 4     # the value is in `Replies.integer`
+    ERROR = 5       # described by `Replies.kind` and `Replies.text`
 
 
 cdef class Replies:
     cdef object _feed, _gets        # the methods of a `hiredis.Reader`
     cdef tuple _feed_arguments
-    cdef bytearray _lines           # those of this look, from all connections
-    cdef size_t _size               # of `_lines`; 0 until this look adds some
-    cdef int _count                 # how many they are
-    cdef int _unread                # how many of them the reader still has
-    cdef readonly int64_t integer   # value of the last INTEGER; QUARANTINED: ms until it is over
+    cdef bytearray _lines           # the reply lines added since `begin`, from all connections
+    cdef size_t _size               # bytes in use in `_lines`; `begin` resets it to 0
+    cdef int _count                 # the number of lines in `_lines`
+    cdef int _unread                # lines that were fed to hiredis, and not returned by it yet
+    cdef readonly int64_t integer   # the last integer reply, or the ms left in a QUARANTINED error
     cdef str redirect               # text of the last MOVED or ASK; never to be shown
     cdef bytes status               # text of the last STATUS
     cdef readonly str kind          # kind of the last ERROR
-    cdef readonly str text          # what to tell of the last ERROR or ODD
-    cdef bint is_withheld           # that ERROR has no known phrase, so `text` says little
+    cdef readonly str text          # the message for the last error or invalid reply
+    cdef bint is_withheld           # the last error has no known phrase, so `text` is generic
     cdef int begin(self) except -1
     cdef int add(self, const char* p, size_t n) except -1
     cdef int parse(self) except -1

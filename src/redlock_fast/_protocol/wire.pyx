@@ -1,14 +1,11 @@
-"""Bytes to and from the masters: commands are appended to buffers, whole lines become replies.
+"""Encodes RESP commands into buffers, and parses complete reply lines. Parsing needs the GIL.
 
-Given resources, tokens and times, writes RESP commands into a `Buf`. Given whole lines that a
-master sent, says reply by reply what each is. Driven by `connection`, under the GIL.
+hiredis gives equal Python values for different replies (`+OK` and `$2 OK`, `:1` and a boolean), so
+each line's type byte is checked before hiredis gets it. Only RESP2 is supported. Every expected
+reply is a single line, so a bulk string, an array or a push is a protocol error here, and nothing
+larger than a line is ever buffered.
 
-hiredis parses, but gives equal Python values for different replies (`+OK` and `$2 OK`, `:1` and a
-boolean), so the first byte of each line is looked at before anything is fed: the type comes before
-the value. RESP2 only. Every reply a lock client expects is a single line, so a bulk string, an
-array or a push is a breach of protocol here, and nothing larger than a line is ever buffered.
-
-Never: system calls, clocks, knowledge of what a command was for.
+This module does no I/O, reads no clock, and does not know which command a reply belongs to.
 """
 
 cimport cython
@@ -33,19 +30,19 @@ cdef extern from "Python.h":
 cdef enum:
     # A longer line ends the connection (rule 11 of docs/design.md). Redis' errors are far shorter.
     MAX_LINE = 64 * 1024
-    MAX_TEXT = 1024     # what is looked at of a server's error
+    MAX_TEXT = 1024     # only this many characters of a server's error are examined
 
-_MORE = object()    # what gets() returns when it wants more bytes; False would also be a value
+_MORE = object()    # `gets()` returns this for incomplete input; its default, False, is ambiguous
 
 
 @cython.final
 cdef class Replies:
     """Turns whole lines of any number of connections into replies.
 
-    `begin()` starts a look. `add(p, n)` is given bytes of one connection that end with a line feed,
-    and returns how many replies they hold, or -2 when a line cannot be one reply (`text` says why,
-    and none of them counts). `parse()` feeds hiredis all that was added. Then `next()` returns the
-    replies in order; after an ODD one `skip()` passes over the rest of that connection's.
+    `begin()` starts a batch of replies. `add(p, n)` takes complete lines of one connection, and
+    returns their number, or -2 if one is invalid (`text` says why, and none is added). `parse()`
+    feeds the batch to hiredis. Then `next()` returns the replies in order. After an invalid (ODD)
+    reply, `skip()` discards the remaining replies of that connection.
     """
 
     def __cinit__(self):
@@ -57,7 +54,7 @@ cdef class Replies:
         self._renew()
 
     cdef int _renew(self) except -1:
-        """Replace the reader. After an error hiredis keeps answering with it."""
+        """Replace the hiredis reader, which cannot be used again after a protocol error."""
         reader = hiredis.Reader(notEnoughData=_MORE)
         self._feed = reader.feed
         self._gets = reader.gets
@@ -66,7 +63,7 @@ cdef class Replies:
 
     cdef int begin(self) except -1:
         self._size = self._count = 0
-        return self._renew() if self._unread else 0     # an exception has ended the last look
+        return self._renew() if self._unread else 0     # an exception left replies unread
 
     cdef int add(self, const char* p, size_t n) except -1:
         cdef const char* end = p + n
@@ -117,8 +114,8 @@ cdef class Replies:
             self.status = value
             return STATUS
         if isinstance(value, hiredis.ReplyError):
-            # Not str(value), which lets signal handlers run: what one raises here would cost every
-            # connection that this look has bytes of.
+            # Avoid str(value), which can run signal handlers. An exception here would end every
+            # connection that has unhandled replies in this batch.
             text = value.args[0]
             text = (text if type(text) is str else str(value))[:MAX_TEXT]
             self.kind = error_kind(text)
@@ -131,7 +128,7 @@ cdef class Replies:
         return ODD
 
     cdef int skip(self, int count) except -1:
-        """Pass over `count` replies, which may be malformed."""
+        """Discard the next `count` replies, which may be malformed."""
         cdef int left = self._unread - count
         if count:
             self._renew()
@@ -141,10 +138,7 @@ cdef class Replies:
 
 
 cdef bint odd_start(const char* p, size_t n) noexcept:
-    """Can a line that starts so be none of the replies a lock client expects?
-
-    `n` is what is there of the line, its end not included.
-    """
+    """Do the first `n` bytes of a line, without its line feed, rule out every expected reply?"""
     if n == 0:
         return True
     if p[0] == c'$':
