@@ -1,1 +1,1 @@
-"""The policy of the lock, without I/O: its state, and plans that say what it does next."""
+"""The locking policy, without I/O: the state of locks, and plans to acquire, extend and release."""

@@ -1,5 +1,5 @@
 # cython: annotation_typing=True
-"""Plans that acquire or release many locks in one round, each lock on its own."""
+"""Plans that acquire or release many independent locks in one round."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM
 def acquire_many(
     session: Session, request: Request, names: list[str | bytes], keys: list[bytes]
 ) -> Plan[list[Hold | None]]:
-    """Acquire one lock or more; None for each that another client holds.
+    """Acquire several locks. Returns a `Hold` for each, or None if another client holds it.
 
-    The rest is retried as the request says, while what was granted keeps half its validity.
+    Failed attempts are retried as `request` allows, while the granted locks still have half of
+    their validity.
 
     Raises:
-        NoQuorum: some lock ended without a quorum of usable replies. None is held then.
+        NoQuorum: some attempt had no quorum of usable replies. No lock is held then.
     """
     engine = session.engine
     call = session.call(request.wait_ns)
@@ -92,12 +93,12 @@ def acquire_many(
 def release_many(
     session: Session, holds: Sequence[Hold | None], confirm: object
 ) -> Plan[list[bool]]:
-    """Release locks. Returns for each what `Session.released` does, or False if it was not held.
+    """Release locks. Returns, for each lock, whether it was held until the release.
 
-    They are not held from here on, also if the plan is interrupted.
+    The locks count as released from the plan's first step, even if the plan is interrupted.
 
     Args:
-        confirm: if false, the deletions leave when the plan ends, and are not waited for.
+        confirm: wait for the replies. If false, the deletes are only sent.
     """
     hold: Hold | None
     item: cython.int
@@ -124,7 +125,8 @@ def release_many(
     round = new_round(command, session.engine.n, keys, tokens, -1, asked)
     round.lasts_ms = lasts_ms
     for hold in held:
-        if hold.state is not HELD:  # another thread came in, and may have handed its token over
+        # Another thread may have ended the lock meanwhile, and handed its token over.
+        if hold.state is not HELD:
             return (yield from release_many(session, holds, confirm))
     for item, hold in enumerate(held):
         session.releasing(hold, round, item, now)
@@ -175,7 +177,7 @@ def _released(
 def _release_mixed(
     session: Session, holds: Sequence[Hold | None], confirm: object
 ) -> Plan[list[bool]]:
-    """Release read locks and others, which takes a round for each sort."""
+    """Release a mix of read locks and exclusive locks, in one round for each kind."""
     readers = [hold if hold and hold.request.kind.shared else None for hold in holds]
     others = [hold if hold and not hold.request.kind.shared else None for hold in holds]
     try:
@@ -188,6 +190,6 @@ def _release_mixed(
 
 
 def send_releases(session: Session, holds: Sequence[Hold | None]) -> None:
-    """Release locks where a plan cannot yield. The deletions leave with the driver's next step."""
+    """Release locks from code that cannot yield. The driver's next step sends the deletes."""
     for _ in release_many(session, holds, False):
         pass

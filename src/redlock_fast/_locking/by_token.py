@@ -1,4 +1,4 @@
-"""Plans for locks whose token is known outside the client: asking, giving away, taking over."""
+"""Plans that query, release, detach, adopt or acquire a lock by a token that the program knows."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ from redlock_fast._protocol.rules import (
     is_quorum,
 )
 
-# Attempts to adopt a lock with a fence, which others may adopt at the same time.
+# The most attempts to adopt a lock with a fencing token; concurrent adopters can make them fail.
 MOST_ATTEMPTS: Final = 20
-# A connection that has made no step for this long is not waited for.
+# `await_minority` stops waiting when no connection has made progress for this long.
 _STALL_NS: Final = 250 * NS_PER_MS
 _CONNECTING: Final = ("connecting", "greeting")
 
@@ -45,7 +45,7 @@ _CONNECTING: Final = ("connecting", "greeting")
 def look(
     session: Session, kind: int, key: bytes, token: bytes, asked: int, name: str | bytes = ""
 ) -> Plan[bool]:
-    """Does a quorum hold our token (OWNED), or anything (LOCKED)? Raises `NoQuorum`."""
+    """Ask whether a quorum has `token` (OWNED) or any value (LOCKED). Raises `NoQuorum`."""
     make = partial(single_round, kind, session.engine.n, key, token, -1, asked)
     round = yield from session.call().run(make)
     if round.verdict(0) == NO_QUORUM:
@@ -54,11 +54,12 @@ def look(
 
 
 def await_delete(session: Session, release: Round, kind: LockKind) -> Plan[None]:
-    """If a release had no connection to a quorum, wait until new ones have sent its deletes.
+    """After a release whose connections broke, wait until its deletes are resent and have run.
 
-    The process may end next. A query behind the deletes shows that they were run; it asks all
-    masters, since one that is down does not make the lock free. The deletes' own replies prove no
-    loss, because they may have been run on the old connection too (rule 9).
+    The process may exit right after the release. The reply to a query sent after the deletes shows
+    that they have run. The query goes to all masters, since a master that is down does not make the
+    lock free. The deletes' own replies prove no loss, because the deletes may have run on the old
+    connection too (rule 9).
     """
     call = session.call()
     if call.repeats(release, call.since_ns):
@@ -86,7 +87,7 @@ def await_minority(session: Session, release: Round) -> Plan[None]:
 
 
 def release_token(session: Session, key: bytes, token: bytes, name: str | bytes = "") -> Plan[bool]:
-    """Release by token alone. A lock of this client with that token is lost. Raises `NoQuorum`."""
+    """Release a lock by its token; a local holder of that token loses it. Raises `NoQuorum`."""
     if (hold := hold_with(session, key, token)) is not None:
         session.lose_all([hold], _loss(hold, session.refresh_deadline(hold)), False)
     round = single_round(RELEASE, session.engine.n, key, token, -1, ALL_MASTERS)
@@ -94,13 +95,14 @@ def release_token(session: Session, key: bytes, token: bytes, name: str | bytes 
 
 
 def release_as_holder(session: Session, round: Round, name: str | bytes) -> Plan[bool]:
-    """As `release_token` for a drop-in, whose holders share tokens, and which reads the round.
+    """Release by token for a drop-in, which supplies `round` so that it can read the votes.
 
-    A lock of this client with that token ends too, but is lost only if the masters lack its key.
+    A drop-in's holders share tokens. So a local lock with that token ends too, but unlike in
+    `release_token`, it counts as lost only if the masters lack its key.
     """
     hold = hold_with(session, round.key_of(0), round.token_of(0))
     if hold is not None:
-        session.expose(hold)  # so that it keeps its token
+        session.expose(hold)  # so that `detach` does not replace the token
     if hold is None or session.detach(hold) is None:
         return (yield from _run_release(session, round, name))
     try:
@@ -120,7 +122,7 @@ def _run_release(session: Session, round: Round, name: str | bytes) -> Plan[bool
     hold = session.partial_grants.holds.get(key)
     if hold is not None and token_of(hold.token) == token:
         session.cancel_repair(hold)
-    round.apply_wait(FOREVER)  # unlike `release`, it has no result without the replies
+    round.apply_wait(FOREVER)  # unlike `Lock.release`, this call's result needs the replies
     now = yield round
     yield from await_delete(session, round, PLAIN)
     if round.verdict(0) == NO:
@@ -133,14 +135,14 @@ def _run_release(session: Session, round: Round, name: str | bytes) -> Plan[bool
 
 
 def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
-    """Give a lock away after any extension under way. Returns its token; None if it has ended.
+    """Detach a lock so that another client can adopt it. Returns its token; None if it has ended.
 
-    An unanswered extension could still undo the next holder's, so a new one is sent behind it.
-    The lock is lost if a majority replies to that, or to the change of its token, that the key is
-    gone.
+    This first waits for extensions in progress. An unanswered extension could later overwrite the
+    next holder's ttl, so a new extension is sent after it and awaited. The lock is lost if a
+    majority replies to that extension, or to the token change, that the key is gone.
 
     Raises:
-        NoQuorum: for that extension, or for the new token.
+        NoQuorum: no quorum confirmed that extension, or the new token.
     """
     turn = Wait(FOREVER)
     call = session.call()
@@ -155,7 +157,7 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
                 raise unusable(session.engine, failed, f"{what} and {why}", hold.name)
             expiry = session.expiry_of(hold)
             while hold.state is HELD and expiry.turns and expiry.turns[0] is not turn:
-                yield turn  # a renewal has gone ahead
+                yield turn  # wait for a renewal that has overtaken this call
             unanswered = expiry.unanswered
         if hold.state is not HELD or session.refresh_deadline(hold) >= hold.deadline_ns:
             return None
@@ -178,7 +180,10 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
 
 
 def _remove_label(session: Session, hold: Hold, token: bytes) -> Plan[str]:
-    """As `_replace_token` for a token that stays, and so is usable even if no quorum replies."""
+    """Remove the label from a detached lock's keys. Returns why the lock is lost, or "".
+
+    The token does not change, so it is usable even if no quorum replies.
+    """
     round = yield from session.call().run(
         partial(single_round, RETOKEN, session.engine.n, hold.key, token + token, -1, hold.reached)
     )
@@ -186,7 +191,7 @@ def _remove_label(session: Session, hold: Hold, token: bytes) -> Plan[str]:
 
 
 def _loss(hold: Hold, now: int) -> str:
-    """Why a lock is lost whose key a majority does not have."""
+    """Return the `Hold.reason` for a lock whose key is missing on a majority."""
     return "foreign" if now < hold.deadline_ns else "expired"
 
 
@@ -195,7 +200,7 @@ def _replace_token(
 ) -> Plan[str]:
     """Give a detached lock's keys a new token. Returns why the lock is lost, or "" if it is not.
 
-    Keys whose token no caller gets are deleted.
+    Keys that may be left with a token which the caller does not get are deleted.
     """
     engine = session.engine
     call = session.call(BY_RETRIES, since_ns=since_ns)
@@ -206,7 +211,8 @@ def _replace_token(
             round = single_round(RETOKEN, engine.n, hold.key, old + new, -1, hold.reached)
             now = yield call.limit(round)
             if round.verdict(0) == YES:
-                # The change may never reach the other masters, where no release would find the key.
+                # Delete the old token where the change is unconfirmed: a release with the new token
+                # would miss it.
                 unused = {old: hold.reached & ~round.granted(0, FOREVER)}
                 return ""
             if round.verdict(0) == NO:
@@ -231,10 +237,10 @@ def adopt(
     token: bytes,
     asked: int = ALL_MASTERS,
 ) -> Plan[Hold | None]:
-    """Take a lock over by one extension. None: no quorum holds its token. Raises `NoQuorum`.
+    """Adopt a lock by extending it. Returns None if no quorum has the token. Raises `NoQuorum`.
 
-    Others may adopt it at the same time. So a fence is good only if a quorum replies it, as no
-    master gives a number twice.
+    Other clients may adopt it at the same time. No master issues a counter value twice, so a
+    fencing token is accepted only if a quorum replied with exactly that value.
     """
     engine = session.engine
     call = session.call()
@@ -250,7 +256,8 @@ def adopt(
         now = session.driver.now()
         if round.verdict(0) == NO_QUORUM:
             raise no_quorum(engine, round, "cannot adopt", name)
-        round.note_request(call.since_ns - STRAY_NS)  # earlier rounds may still reach a master
+        # Recently lost commands for this token may still run, so count their doubts too.
+        round.note_request(call.since_ns - STRAY_NS)
         if request.fence and round.verdict(0) == YES:
             yield from fencing.seed(session, round, 0)
             now = yield None
@@ -273,10 +280,10 @@ def adopt(
 def acquire_as(
     session: Session, request: Request, name: str | bytes, key: bytes, token: bytes
 ) -> Plan[Hold | None]:
-    """Acquire a lock with a token that the caller has chosen; or adopt it, if it has that token.
+    """Acquire a lock with a caller-chosen token, or adopt it if the key already has that token.
 
-    The same token may come again, and a late deletion of its last lock would delete this one's key
-    (rule 3). So only masters are asked that have nothing of the kind left to carry out.
+    The token may be reused, and a late delete from its previous lock would delete the new key (rule
+    3). So the SET goes only to masters that have no such delete left to run.
 
     Raises:
         NoQuorum: too few such masters, or no quorum of replies.
@@ -285,7 +292,8 @@ def acquire_as(
     try:
         return (yield from _acquire_as(session, request, name, key, token, deletes))
     finally:
-        for round in deletes:  # once the servers are back, another client may have this token
+        # Stop retrying the deletes: after an outage, another client may be using this token.
+        for round in deletes:
             round.withdrawn = True
 
 
@@ -303,10 +311,12 @@ def _acquire_as(
     while True:
         first = yield from call.run(make)
         now = session.driver.now()
-        if engine.n > 1:  # as long again: slower masters are to have the key, too
+        if engine.n > 1:  # wait one more round trip, so that slower masters get the key too
             yield Wait(now + min(now - first.started_at, engine.timeouts.slow_ns))
-        now = yield None  # masters that are ready were sent all deletions that they had refused
-        settled = first.granted(0, now) | first.refused(0)  # they have answered all before it
+        # Poll, so that every ready master is sent the pending deletes that it refused earlier.
+        now = yield None
+        # A master that replied to the query has also run all earlier commands.
+        settled = first.granted(0, now) | first.refused(0)
         in_doubt = engine.topology.in_doubt(key, token, now - STRAY_NS, FOREVER)
         settled &= engine.topology.ready(now) & ~in_doubt
         if not is_quorum(settled, engine.n):

@@ -1,14 +1,13 @@
 # cython: annotation_typing=True
-"""Fences: each holder of a lock has a larger number than all before, so that a database can refuse
-writes of one who was paused for too long.
+"""Fencing tokens, which let a database refuse writes from an earlier holder (rule 17).
 
-Each master counts, once for all locks. A try that is granted gets the counts, and the largest is
-the fence if a quorum has answered just that. Else masters that have granted the lock are told to
-count on from there, and the fence counts once a quorum has done so. Two holders' quorums meet in a
-master, where the later one's count began at the fence of the earlier one. No clock decides: the
-time is a hint, so that masters that many clients use count to the same number as a rule.
+Each master has one counter for all locks, and returns its next value with a grant. The largest
+value is the fencing token. Unless a quorum returned exactly that value, the counters of a quorum of
+granting masters are first raised to it. Two holders' quorums share a master, so the later holder
+gets a larger number. Safety depends on no clock: the time of day is only a hint that helps counters
+agree when many clients use them.
 
-A master that has lost its count goes on from the largest one of a quorum of others.
+A lost counter is restored from the largest value of a quorum of other masters.
 """
 
 from __future__ import annotations
@@ -25,21 +24,22 @@ from redlock_fast._protocol.scripts import COUNT_KEY
 
 
 def agree(session: Session, hold: Hold) -> bool:
-    """Give a new lock the largest count as its fence. Returns whether a quorum has replied it."""
+    """Set a lock's fencing token to the largest counter. Returns whether a quorum returned it."""
     counts = [*hold.acquire_round.counts[hold.item].values()]
     session.set_fence(hold, max(counts))
     return counts.count(hold.fence) >= quorum(session.engine.n)
 
 
 def confirm(session: Session, holds: Sequence[Hold]) -> Plan[Round | None]:
-    """Give locks that were just granted their fences: a quorum of masters reaches each.
+    """Give newly granted locks their fencing tokens, and raise a quorum's counters to them.
 
     Returns:
-        None; or a round that failed, or ended too late: then the caller abandons the locks.
+        None on success. Otherwise the round that failed or ended too late; the caller then abandons
+        the locks.
     """
     hold: Hold = holds[0]
     waited = yield from seed(session, hold.acquire_round, hold.item)
-    rows: dict[int, list[Hold]] = {}  # by the masters that have counted
+    rows: dict[int, list[Hold]] = {}  # keyed by the bit mask of masters that returned a counter
     for hold in holds:
         if not agree(session, hold):
             rows.setdefault(sum([1 << i for i in hold.acquire_round.counts[hold.item]]), []).append(
@@ -62,12 +62,13 @@ def confirm(session: Session, holds: Sequence[Hold]) -> Plan[Round | None]:
 
 
 def seed(session: Session, round: Round, item: int) -> Plan[bool]:
-    """Have masters without a counter go on from the quorum of counts in this round.
+    """Restore lost fence counters to the largest value that a quorum returned in `round`.
 
-    The round must have begun after their quarantines: only then have all earlier locks ended.
+    The round must have begun after those masters' quarantines: only then have all earlier locks
+    ended.
 
     Returns:
-        Whether there were any.
+        Whether any master had lost its counter.
     """
     engine = session.engine
     lost = engine.quarantine.uncounted(round.started_at)
@@ -78,7 +79,7 @@ def seed(session: Session, round: Round, item: int) -> Plan[bool]:
 
 
 def restore(session: Session, until_ns: int) -> Plan[bool]:
-    """Restore counters though no caller asks for a fence. False: no quorum has told its own."""
+    """Restore lost fence counters in the background. Returns whether a quorum could be read."""
     round = single_round(COUNTER, session.engine.n, COUNT_KEY, b"", -1, ALL_MASTERS)
     round.give_up_by(until_ns)
     yield round

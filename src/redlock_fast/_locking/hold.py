@@ -1,4 +1,4 @@
-"""What is known of one lock without asking a master. Only its `Session` changes it."""
+"""The client-side state of one lock. Only its `Session` changes it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from redlock_fast._protocol.rules import FOREVER, NO
 
 
 class State(Enum):
-    """TRYING leads to HELD or ABANDONED, and HELD to one of the last three.
+    """A lock's state. TRYING leads to HELD or ABANDONED; HELD to RELEASED, LOST or ABANDONED.
 
     RELEASED becomes LOST if the replies to a release or `detach` prove that the key was gone.
     """
@@ -37,51 +37,52 @@ ABANDONED: Final = State.ABANDONED
 
 
 class LockView:
-    """The program's side of a watched lock. The facades' `Lock` is one, hence the underscores."""
+    """The session's interface to a lock's holder. The public `Lock` inherits these methods."""
 
     def _tell_lost(self, reason: str) -> None:
-        """Have the program told of the loss soon. No code of the user's may run in this call."""
+        """Schedule the report of the loss to the program. This call must run no user code."""
 
     def _is_abandoned(self) -> bool:
-        """Has the work under the lock ended without releasing it?"""
+        """Has the task that holds the lock failed without releasing it?"""
         return False
 
     def _is_of_caller(self) -> bool:
-        """Did the current thread or task acquire it?"""
+        """Did the current thread or task acquire the lock?"""
         return False
 
     def _encloses_caller(self) -> bool:
-        """Can only the end of a block that the current call is inside release it?"""
+        """Is the caller inside a `with` block whose exit is the only way to release this lock?"""
         return False
 
 
-# The collector need not see holds, which saves it most of a batch: nothing that a hold refers to
-# refers back to it, but for `context`, which goes when the lock ends.
+# Not tracked by the garbage collector, which saves most of its work on a batch. Only `context` can
+# form a reference cycle, and it is cleared when the lock ends.
 @cython.no_gc
 @cython.freelist(1024)
 @cython.cclass
 class Hold:
-    """An attempt to acquire a lock, and then the lock.
+    """The state of one attempt to acquire a lock, and of the lock once it is granted.
 
     Attributes:
-        request: the options that it was asked for with.
+        request: the options of the acquisition.
         name, key: the resource as the caller named it, and as bytes.
         token: with its label, if any. Empty after a local hand-over, which passes it on.
         exposed: the program knows the token, so other clients may use it.
         state: see `State`.
         reason: why it is LOST: "expired" once the deadline has passed, "foreign" before that.
-        process: the generation of the process that acquired it.
-        acquire_round, item: the round that acquires or adopts it, and its item there.
+        process: the fork generation of the process that acquired the lock.
+        acquire_round, item: the round that acquires or adopts the lock, and its index in that
+            round.
         release_round, release_item: the same for its release.
         reached: bits of the masters that were sent its key.
         ttl_ms: its ttl, since the grant or the last extension.
         deadline_ns: until when the lock is ours.
-        granted_ns, validity_ns: when it was granted, and what was left then.
+        granted_ns, validity_ns: when the lock was granted, and its remaining validity then.
         fence: its fencing token, or 0.
         expiry: made when it is first watched or extended.
-        holder: a weak reference, so that a lock that the program drops is not renewed on.
-        watchers: notified when it ends, or its deadline falls.
-        context: the caller's, if a tracer is to be told.
+        holder: a weak reference to its `LockView`, so that renewal stops if the program drops that.
+        watchers: notified when the lock ends, or its deadline is lowered.
+        context: the caller's `contextvars` context, if there is a tracer.
     """
 
     request: Request
@@ -110,8 +111,8 @@ class Hold:
     def voters(self) -> int:
         """Bits of the masters that may hold our key.
 
-        Not those that have refused it: if one of them has our token all the same, it is the same
-        server as another master, and must not count twice.
+        Masters that refused the SET are excluded. If such a master has our token anyway, it is the
+        same server as another master, and must not count twice.
         """
         bits = self.reached & ~self.acquire_round.refused(self.item)
         if self.expiry is None or self.expiry.repair is None:
@@ -119,10 +120,11 @@ class Hold:
         return self.expiry.repair.voters(bits)
 
     def may_be_split(self) -> bool:
-        """Was this attempt refused although some master granted it, so that perhaps none has won?
+        """Return whether to retry a possible split vote: refused, but granted by some master.
 
         Of simultaneous attempts, the first to reach any master gets that grant as its first reply.
-        So a caller without one can leave the retry to another. A positive `wait` allows none.
+        So a caller without any grant can leave the retry to another caller. A call with a positive
+        `wait` gets no such extra retry.
         """
         round = self.acquire_round
         is_refused = round.verdict(self.item) == NO and self.request.wait_ns <= 0
@@ -145,7 +147,7 @@ class Hold:
 
 
 def new_hold(request: Request, name: str | bytes, round: Round, item: int) -> Hold:
-    """The attempt that one item of a round makes."""
+    """Create the `Hold` for one item of a round that acquires or adopts."""
     hold: Hold = Hold.__new__(Hold)
     hold.request = request
     hold.name = name

@@ -28,7 +28,8 @@ class Holder(NamedTuple):
     Attributes:
         owner: the `owner` of the client that holds it, as printable text. None if that client has
             none, or is another library's.
-        since: when that client acquired or adopted it, by its own clock, in UTC; None likewise.
+        since: when that client acquired or adopted it, by its own clock, in UTC. None if `owner`
+            is.
         remaining: ms until the lock expires unless it is renewed; `math.inf` if it never does. None
             if the servers do not allow `PTTL`.
     """
@@ -38,12 +39,12 @@ class Holder(NamedTuple):
     remaining: float | None
 
 
-# A quorum has the key, but silent masters decide whose lock it is.
+# A quorum has the key, but the holder cannot be determined without the missing replies.
 UNKNOWN: Final = Holder(None, None, None)
 
 
 def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder | None]:
-    """The holder that a quorum names, or `UNKNOWN`; None if there is none. Raises `NoQuorum`."""
+    """Return the holder that a quorum reports, `UNKNOWN`, or None if free. Raises `NoQuorum`."""
     engine = session.engine
     make = partial(single_round, HOLDER, engine.n, key, b"", -1, ALL_MASTERS)
     round = yield from session.call().run(make)
@@ -53,7 +54,7 @@ def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder 
         return None
     now = session.driver.now()
     until_ns = now + max(now - round.started_at, engine.timeouts.slow_ns)
-    # The round has ended with the first quorum, which may include another client's failed attempt.
+    # Wait for more replies: the first quorum may include a key of another client's failed attempt.
     while (found := _agreed(round)) is UNKNOWN and sum(round.votes()) < engine.n and now < until_ns:
         yield Wait(now + _POLL_NS)
         now = yield None
@@ -61,7 +62,7 @@ def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder 
 
 
 def _agreed(round: Round) -> Holder | None:
-    """What the replies so far say."""
+    """Return the holder that a quorum agrees on; `UNKNOWN` if one still could agree; else None."""
     needed = quorum(round.master_count)
     by_token: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
     for text in list(round.texts.values()):
@@ -71,7 +72,7 @@ def _agreed(round: Round) -> Holder | None:
     if len(replies) < needed:
         silent = round.master_count - sum(map(len, by_token.values())) - round.votes()[1]
         return UNKNOWN if len(replies) + silent >= needed else None
-    # After a transfer, a master that has missed it still has the earlier label.
+    # Use the newest label: a master that missed an adoption still has the previous holder's.
     labels = [label.parse(bytes(TOKEN_LENGTH) + text) for _, text in replies]
     known = [each for each in labels if each is not None]
     owner, since = None, None

@@ -26,7 +26,7 @@ class Label(NamedTuple):
 
 
 def check_owner(owner: bool | str | None) -> bool | str:
-    """The `owner` option: True for `host:pid`, a text, or False for no label.
+    """Validate the `owner` option. Returns True for `host:pid`, the text, or False for no label.
 
     Raises:
         TypeError: another type.
@@ -48,11 +48,11 @@ def check_owner(owner: bool | str | None) -> bool | str:
 
 
 def owner_field(owner: bool | str) -> bytes | None:
-    """The end of this process's labels, for a checked `owner`; None if it writes none."""
+    """Return a label's ` owner=...` suffix for a validated `owner`; None if labels are off."""
     if owner is False:
         return None
     if owner is True:
-        from socket import gethostname  # which most clients never need
+        from socket import gethostname  # imported late: most clients never need it
 
         host = gethostname().encode(errors="replace")[: MAX_OWNER_BYTES - 11]
         text = b"%b:%d" % (host, os.getpid())
@@ -67,7 +67,7 @@ def token_of(value: bytes) -> bytes:
 
 
 def parse(value: bytes) -> Label | None:
-    """The label of a lock's value; None if it has none. Any bytes may come from a server."""
+    """Parse the label in a key's value, which is untrusted input. Returns None if there is none."""
     found = _LABEL.fullmatch(value, TOKEN_LENGTH)
     if found is None:
         return None

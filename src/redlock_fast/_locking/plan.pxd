@@ -33,15 +33,15 @@ cdef extern from "Python.h":
         PYGEN_RETURN
         PYGEN_ERROR
         PYGEN_NEXT
-    # A generator's result without the exception that `send` would wrap it in.
+    # Like `generator.send`, but delivers the return value without raising `StopIteration`.
     PySendResult PyIter_Send(object generator, object value, PyObject** result) except PYGEN_ERROR
 
 
 cdef inline object advance(object plan, object answer, bint* ended):
-    """What the plan wants done next; or its result, when it has `ended`. Raises what it does."""
+    """Resume a plan. Returns its next step, or sets `ended` and returns its result or raises."""
     cdef PyObject* given
     cdef object step
-    ended[0] = True     # also when it raises
+    ended[0] = True     # stays set if the plan raises
     ended[0] = PyIter_Send(plan, answer, &given) == PYGEN_RETURN
     step = <object> given
     Py_DECREF(step)

@@ -1,14 +1,14 @@
-"""The contract between the policy of the lock and what carries it out.
+"""The interface between plans and the drivers that run them.
 
 A plan is a generator that never waits itself. It yields
 
     a Round        run this round to its end
-    a Wait         wait until it is notified, or its time has come
+    a Wait         wait until it is notified, or times out
     an AnyRound    begin rounds, and wait as for a `Wait`, or until one of them ends
-    None           read what has arrived, without waiting
+    None           read the replies that have arrived, without waiting
 
-and is sent the time when that is done. It returns its result, or raises. A driver that stops early
-closes the generator, which then cleans up what it has sent.
+and is resumed with the time at which that step ended. It returns its result, or raises. A driver
+that stops early closes the generator, which then cleans up after its commands.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from redlock_fast._protocol.renewal_handle import RenewalHandle
 from redlock_fast._protocol.round import Round
 
 ALL_MASTERS: Final = 0xFFFFFFFF
-# Compiled loops keep the GIL, so a batch lets other callers run after so many items.
+# Compiled loops keep the GIL, so a batch yields to other callers after this many items.
 SLICE: Final = 4096
-# A master that replies has read by then what connections that are gone had brought it.
+# After this long, a responsive master is assumed to have run all commands from closed connections.
 STRAY_NS: Final = 60_000_000_000
 
 
@@ -33,9 +33,9 @@ class Wait:
 
     Attributes:
         notified: `notify` was called since the driver last resumed the plan.
-        wake: set by the driver while it waits.
+        wake: the callback that wakes the driver; set while the driver waits.
         listens: the notification may depend on a message to the client's subscriber.
-        caller: the `Driver.caller` that waits, where others need to know.
+        caller: the waiting thread or task (`Driver.caller`); set only if the wait is in a queue.
     """
 
     notified: bool
@@ -55,12 +55,12 @@ class Wait:
 
 
 class AnyRound(Wait):
-    """A `Wait` during which rounds run, and which is over when one of them ends, or earlier.
+    """A `Wait` during which several rounds run, and which also ends when any of them ends.
 
-    The others stay open for the next time that it is yielded. A plan that stops abandons them.
+    Unfinished rounds continue when it is yielded again. A plan that stops must abandon them.
 
     Attributes:
-        new: rounds that the driver is to begin, and move to `open`.
+        new: rounds for the driver to start and move to `open`.
         open: rounds whose end the driver has not seen yet, as keys.
     """
 
@@ -77,13 +77,13 @@ Listener: TypeAlias = Callable[[int, bytes | None, int], object]
 
 
 class Subscriptions(Protocol):
-    """Delivers what masters publish. Any message may be late or lost."""
+    """The subscriber's interface: delivers Pub/Sub messages, which may be late or lost."""
 
     def listen(self, channel: bytes, key: bytes, listener: Listener) -> int:
-        """Subscribe where `key` lives. Returns the bits of masters that have confirmed already."""
+        """Subscribe on the nodes that serve `key`. Returns the masters already subscribed to."""
 
     def ignore(self, channel: bytes, linger: bool) -> None:
-        """Drop the listener. `linger`: keep the subscription for a while, for the next one."""
+        """Remove a channel's listener. With `linger`, stay subscribed for a while, for reuse."""
 
     def pipelined(self, action: Callable[[], object]) -> None:
         """Call `action`, and send all the subscriptions that it changes in one write."""
@@ -93,24 +93,24 @@ class Subscriptions(Protocol):
 
 
 class Driver:
-    """What a `Session` needs from threads, from an event loop, or from the simulator.
+    """The interface through which a `Session` uses threads, an event loop or the simulator.
 
     Each driver also runs plans, by a method that blocks or by a coroutine.
 
     Attributes:
         subscriber: for notifications of waiters.
-        maintenance_wait: what the plan `maintain` yields, while it runs.
+        maintenance_wait: the `Wait` that the plan `maintain` yields; None unless that plan runs.
     """
 
     subscriber: Subscriptions
     maintenance_wait: Wait | None
 
     def now(self) -> int:
-        """The time on the clock of all deadlines, in ns."""
+        """Return the monotonic time that all deadlines use, in ns."""
         raise NotImplementedError
 
     def caller(self) -> object:
-        """What is equal for all calls of the current thread or task, and does not keep it alive."""
+        """Return an identifier of the current thread or task, which does not keep it alive."""
         raise NotImplementedError
 
     def enter(self) -> None:
@@ -122,24 +122,24 @@ class Driver:
         raise NotImplementedError
 
     def wake_maintenance(self, due_ns: int) -> None:
-        """The part of `call_at` for a `maintain` that runs already."""
+        """Wake a running `maintain` plan if it would otherwise sleep past `due_ns`."""
         if self.maintenance_wait is not None and due_ns < self.maintenance_wait.until_ns:
             self.maintenance_wait.notify()
 
     def is_stopping(self) -> bool:
-        """Is `maintain` to return as soon as it has done what is due by now?"""
+        """Return whether `maintain` should finish the work that is already due, and then stop."""
         return False
 
     def catch_up(self) -> bool:
-        """Read what has arrived, without waiting. False: that cannot be done now."""
+        """Read pending replies without waiting. Returns False if that is not possible now."""
         raise NotImplementedError
 
     def renewal_handle(
         self, key: bytes, token: bytes, ttl_ms: int, drift_ns: int, limit_ns: int
     ) -> RenewalHandle | None:
-        """Have the native renewer look after a lock, until `limit_ns`. None: there is none."""
+        """Register a lock with the native renewer until `limit_ns`; None if that is unavailable."""
         raise NotImplementedError
 
     def close_after_fork(self) -> None:
-        """In a forked child, which has a new driver: close what was inherited."""
+        """Close the inherited sockets in a forked child, which gets a new driver."""
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""What is asked for: the settings of a client, and the options of one acquisition."""
+"""The settings of a client, and the options of one acquisition."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _SYSTEM_DRAW: Final = entropy.draw_tokens
 
 
 class Settings:
-    """What all locks of one client have in common.
+    """The settings shared by all locks of one client.
 
     Args:
         retries: attempts after the first.
         retry_delay_ns: upper bound of the random pause between two attempts.
         drift_factor: share of a ttl that the clocks may be wrong by.
-        draw: gives so many fresh tokens.
-        jitter: draws from [0, 1).
+        draw: returns the given number of fresh tokens.
+        jitter: returns a random number in [0, 1).
         max_ttl_ms: the longest ttl that callers may ask for.
 
     Attributes:
@@ -54,11 +54,11 @@ class Settings:
         self.servers_decide = False
 
     def token(self) -> bytes:
-        """One fresh token of `draw`. The usual source is called in C, without a list."""
+        """Return one fresh token. The default source is called directly in C, to avoid a list."""
         return draw_token() if self.draw is _SYSTEM_DRAW else self.draw(1)[0]
 
     def lasting_ns(self, ttl_ms: int) -> int:
-        """What a ttl leaves after the drift: the validity before any time has passed."""
+        """Return the ttl minus the drift: a lock's validity at the start of its round."""
         ttl_ns = ns_of(ttl_ms)
         return ttl_ns - drift_ns(ttl_ns, self.drift_factor)
 
@@ -87,7 +87,7 @@ class LockKind:
 
 
 PLAIN: Final = LockKind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
-# The same commands: a permit is told from a plain lock by the identity of its kind.
+# Has the same commands as `PLAIN`, but is a separate object, so that `kind is PERMIT` works.
 PERMIT: Final = LockKind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
 READER: Final = LockKind(
     commands.SHARE, commands.SHARE_EXTEND, commands.SHARE_LOOK, commands.SHARE_RELEASE
@@ -100,8 +100,8 @@ class Request:
     Args:
         ttl_ms: the expiry of the key.
         wait_ns: how long to keep trying; 0 for one attempt, `FOREVER`, or `BY_RETRIES`.
-        renew: renew the lock while it is held,
-        max_hold_ns: but for no longer than this from the grant.
+        renew: renew the lock while it is held.
+        max_hold_ns: how long renewal may keep the lock, from the grant.
         fence: give the lock a fencing token.
         fair: never pass a client that waits in the servers' queue.
         kind: a plain lock, a semaphore's permit, or a read lock.
@@ -140,7 +140,7 @@ class Request:
     def matches(
         self, ttl_ms: int, wait_ns: int, renew: bool, max_hold_ns: int, fence: bool, fair: bool
     ) -> bool:
-        """Was it made with these arguments?"""
+        """Return whether this request has exactly these options."""
         return (
             self.ttl_ms == ttl_ms
             and self.wait_ns == wait_ns

@@ -73,7 +73,7 @@ from redlock_fast.errors import NoQuorum
 HAND_OVER_SHARE: Final = 10
 
 
-@cython.no_gc_clear  # a lock that is collected together with it still calls it
+@cython.no_gc_clear  # the finalizer of a lock in the same garbage cycle still uses this object
 @cython.cclass
 class Session:
     """The locks, waiters and counters of one client. A fork replaces it.
@@ -83,13 +83,13 @@ class Session:
 
     Attributes:
         closed: locks are no longer renewed, but their losses are still reported.
-        owner: the end of this client's labels, see `label.owner_field`; None: it writes none.
+        owner: the suffix of this client's labels (`label.owner_field`); None if labels are off.
         traces: set if there is a tracer.
         warned: when each repeated warning was last logged.
-        owners: the table of the module `ownership`.
+        owners: the open reentrant and read blocks; see `kinds/ownership.py`.
         highest_fence: the largest fencing token or hint so far.
         restore_ns: when to restore the masters' fence counters; `FOREVER` if none needs it.
-        restore_after_ns: the earliest time for that, after a failure.
+        restore_after_ns: the earliest time to retry a failed restore.
         handed, handed_ns: local hand-overs, and their total latency.
         notified, notified_ns: grants that followed a notification, and their total latency.
     """
@@ -125,7 +125,7 @@ class Session:
         since_ns: int = 0,
         settings: Settings | None = None,
     ) -> Call:
-        """The time limit of a call that begins now, or began at `since_ns`. See `Call`."""
+        """Create the `Call` that limits a call which begins now, or began at `since_ns`."""
         since_ns = since_ns or self.driver.now()
         settings = self.settings if settings is None else settings
         return Call(self.engine, settings, self.driver, wait_ns, since_ns, counts_retries)
@@ -137,13 +137,13 @@ class Session:
     # -- acquiring
 
     def first_attempt(self, request: Request, name: str | bytes, key: bytes) -> Hold | None:
-        """Begin an acquisition. Most are granted at once, so this needs no plan.
+        """Create a call's first attempt. Most are granted at once, so this path uses no plan.
 
         The caller runs the round `acquire_round`, and then calls `judge_first`, or `abandon` if it
         was interrupted.
 
         Returns:
-            None if the caller is to wait behind others.
+            The attempt, or None if the caller must queue first.
         """
         self.flush_traces()
         busy = self.queues.is_busy(key)
@@ -155,7 +155,7 @@ class Session:
         return hold
 
     def attempt(self, request: Request, name: str | bytes, key: bytes) -> Hold:
-        """An attempt with a fresh token."""
+        """Create an attempt with a fresh token, and its round."""
         token = self.settings_of(request).token()
         if self.owner is not None:
             token = self.labelled(token)
@@ -165,26 +165,27 @@ class Session:
         return new_hold(request, name, round, 0)
 
     def labelled(self, token: bytes) -> bytes:
-        """The value that a key gets for this token."""
+        """Return the value to store in the key: the token, plus this client's label if any."""
         return token if self.owner is None else with_label(token, self.wall_us(), self.owner)
 
     def values(self, count: int) -> list[bytes]:
-        """The values for a batch of attempts, each with a fresh token."""
+        """Return `count` fresh tokens, each with this client's label if any."""
         tokens = self.settings.draw(count)
         label = self.labelled(b"")
         return [token + label for token in tokens] if label else tokens
 
     def prepare(self, round: Round, request: Request) -> None:
-        """Apply a request to a round that acquires or adopts."""
+        """Set the request's wait limit and fencing hint on a round that acquires or adopts."""
         if request.wait_ns > 0:
             round.apply_wait(request.wait_ns)
         if request.fence:
             self.highest_fence = round.min_fence = max(self.wall_us(), self.highest_fence + 1)
 
     def judge_first(self, hold: Hold, now: int) -> bool:
-        """`judge` a call's first attempt. Returns whether the call is over; else `contend` follows.
+        """Grant or abandon a call's first attempt. Returns False if `contend` must follow.
 
-        It is over with a lock that needs no fence, or with a refusal that is not retried.
+        The call is complete with a lock that needs no fencing token, or a refusal that is not
+        retried.
         """
         request = hold.request
         if self.judge(hold, now, 0):
@@ -201,7 +202,7 @@ class Session:
         """Grant or abandon an attempt whose round ended `now`. Returns whether it is held.
 
         Args:
-            since_ns: when the call began; 0 if with this round.
+            since_ns: when the call began; 0 if this is its first round.
         """
         if not self.grant(hold, now):
             self.abandon(hold)
@@ -212,7 +213,7 @@ class Session:
         return True
 
     def grant(self, hold: Hold, now: int) -> bool:
-        """Make an attempt a lock, if a quorum has granted it and validity is left `now`."""
+        """Mark an attempt as held if a quorum has granted it and validity is left at `now`."""
         round = hold.acquire_round
         deadline = round.started_at + self.settings.lasting_ns(hold.ttl_ms)
         if hold.state is not TRYING or round.verdict(hold.item) != YES or now >= deadline:
@@ -232,7 +233,7 @@ class Session:
         return True
 
     def grant_adopted(self, hold: Hold, now: int) -> bool:
-        """As `grant`, but this client's lost extensions of the same token count (rule 7)."""
+        """`grant` an adopted lock. Lost extensions of its token may cap the deadline (rule 7)."""
         expiry = self.expiry_of(hold)
         expiry.stale_ms = self.engine.topology.lost_ttl_ms(hold.key, hold.token, began_ns(hold))
         guaranteed_ns = self._guaranteed_until_ns(hold, expiry, hold.acquire_round, hold.item, now)
@@ -248,13 +249,13 @@ class Session:
         self.highest_fence = max(self.highest_fence, fence)
 
     def count_grant(self, hold: Hold, since_ns: int, now: int) -> None:
-        """Count a lock that its caller is about to get."""
+        """Record the metrics and the trace of a successful acquisition."""
         self.engine.counters.count(ACQUIRED)
         self.engine.counters.time(VALIDITY, hold.validity_ns)
         self.decided(hold.key, since_ns, now, "granted")
 
     def count_wait(self, waited_ns: int, handed_ns: int, notified_ns: int, now: int) -> None:
-        """Count a grant after a wait, with the time of its hand-over or notification, or 0."""
+        """Record a successful wait, and the latency since its hand-over or notification, if any."""
         self.engine.counters.time(WAITED, waited_ns)
         if handed_ns:
             self.handed += 1
@@ -271,14 +272,14 @@ class Session:
     def failure(
         self, name: str | bytes, key: bytes, round: Round, late: bool, since_ns: int, now: int
     ) -> NoQuorum:
-        """Count an acquisition that had no quorum, or a `late` one. Returns its error."""
+        """Count an acquisition whose quorum was missing or `late`. Returns the error to raise."""
         self.decided(key, since_ns, now, "too_late" if late else "no_quorum")
         if late:
             return too_late(self.engine, round, name)
         return no_quorum(self.engine, round, "cannot acquire", name)
 
     def decided(self, key: bytes, since_ns: int, now: int, outcome: str) -> None:
-        """Time and trace an acquisition."""
+        """Record the duration of a finished acquisition, and queue its span for the tracer."""
         self.engine.counters.time(ACQUIRE_TIME, now - since_ns)
         if self.traces is not None:
             self.traces.add(copy_context(), "acquire", key, since_ns, now, outcome)
@@ -298,9 +299,9 @@ class Session:
             self.engine.clean_up(round, items)
 
     def _abandon(self, hold: Hold) -> bool:
-        """End an attempt or lock, unless it has ended. Returns whether its keys are to be deleted.
+        """Abandon an attempt or lock, unless it has ended. Returns whether to delete its keys.
 
-        Those of an adopted lock stay, so that it can be adopted again.
+        The keys of an adopted lock are kept, so that it can be adopted again.
         """
         if hold.state is not TRYING and hold.state is not HELD:
             return False
@@ -311,11 +312,11 @@ class Session:
     # -- holding
 
     def expose(self, hold: Hold) -> bytes:
-        """Return the token to the program. A lock that was handed over gets an unused one."""
+        """Return the token and mark it as known to the program; a dummy token after a hand-over."""
         if not hold.token:
             hold.token = self.settings.token()
         elif hold.state is HELD and not hold.request.kind.shared:
-            self.queues.holds.setdefault(hold.key, hold)  # for `release_token`
+            self.queues.holds.setdefault(hold.key, hold)  # so that `release_token` finds the lock
         hold.exposed = True
         return token_of(hold.token)
 
@@ -333,7 +334,10 @@ class Session:
         return now
 
     def is_over(self, hold: Hold, now: int) -> bool:
-        """Is the lock finally expired? All replies that arrived by `now` must have been read."""
+        """Return whether the lock has expired, after counting the native renewer's extensions.
+
+        The caller must have read all replies that arrived by `now`. An expiry is final.
+        """
         if now < hold.deadline_ns:
             return False
         expiry = hold.expiry
@@ -342,7 +346,8 @@ class Session:
         if expiry.handle is not None:
             expiry.handle.postpone(now, hold.voters())
         until = self._renewed_until_ns(hold, expiry)
-        # Of several masters, one may have got the key late, after a rival had the lock in between.
+        # Renew a drop-in's lapsed lock only with one master. With several, a master may have got
+        # the key late, after a rival held the lock in between.
         may_go_on = self.settings.servers_decide and self.engine.n == 1 and not self.closed
         if until <= now and expiry.renewed and may_go_on:
             expiry.overdue = True
@@ -370,7 +375,7 @@ class Session:
     def _guaranteed_until_ns(
         self, hold: Hold, expiry: Expiry, round: Round, item: int, now: int
     ) -> int:
-        """Until when the keys that this round extended last, even if lost extensions run later."""
+        """Return the latest deadline that is safe if lost, shorter extensions run after `round`."""
         doubted = self._may_shorten(hold, expiry)
         if not doubted or is_quorum(round.granted(item, now) & ~doubted, round.master_count):
             return FOREVER
@@ -387,8 +392,9 @@ class Session:
             hold.deadline_ns = max(hold.deadline_ns, self._renewed_until_ns(hold, expiry))
 
     def watch(self, hold: Hold, holder: LockView, renew: bool, max_hold_ns: int) -> None:
-        """Report the loss of a lock by its deadline; if `renew`, renew it for `max_hold_ns`."""
-        reference = PyWeakref_NewRef(holder, None)  # first: allocating may switch threads
+        """Report a lock's loss to `holder` by its deadline. If `renew`, renew for `max_hold_ns`."""
+        # Allocate before the atomic section, because an allocation may switch threads.
+        reference = PyWeakref_NewRef(holder, None)
         self._read_renewals(hold)
         if hold.state is not HELD:
             return
@@ -399,7 +405,7 @@ class Session:
         expiry.renewed = renew
         if renew:
             limit = expiry.next_limit_ns = now + min(max_hold_ns, FOREVER - now)
-            if expiry.turns:  # an extension with the old limit may still be unsent
+            if expiry.turns:  # do not raise the limit while an extension may still be unsent
                 limit = min(limit, expiry.limit_ns)
             self._set_terms(hold, expiry, expiry.ttl_ms, limit, now)
         self.driver.call_at(self.schedule.add(hold, expiry, now))
@@ -415,8 +421,8 @@ class Session:
         self._stop_watching(hold)
 
     def add_watcher(self, hold: Hold, wait: Wait) -> None:
-        """Notify `wait` when the lock ends or its deadline falls, until `remove_watcher`."""
-        watchers = [wait]  # first: allocating may switch threads
+        """Notify `wait` when the lock ends or its deadline is lowered, until `remove_watcher`."""
+        watchers = [wait]  # allocate before reading the list: an allocation may switch threads
         watchers += hold.watchers or ()
         hold.watchers = watchers
 
@@ -426,7 +432,7 @@ class Session:
             hold.watchers.remove(wait)
 
     def is_unanswered(self, hold: Hold) -> bool:
-        """May an extension that no quorum has confirmed still be carried out?"""
+        """Return whether an extension that no quorum has confirmed may still run on a master."""
         expiry = hold.expiry
         if expiry is None:
             return False
@@ -449,7 +455,7 @@ class Session:
     # -- extending
 
     def expiry_of(self, hold: Hold) -> Expiry:
-        """The lock's `Expiry`, which most locks never need."""
+        """Return the lock's `Expiry`. It is created on first use, since most locks need none."""
         if hold.expiry is None:
             expiry = new_expiry(hold.ttl_ms, self.settings.drift_factor)
             expiry.sent = not hold.acquire_round.creates
@@ -464,7 +470,7 @@ class Session:
         """
         expiry = self.expiry_of(hold)
         least_ns = now + ns_of(ttl_ms) if manual else 0
-        # A renewal that overtakes a manual extension keeps that one's ttl and limit (rule 7).
+        # A renewal that overtakes a manual extension must not change the ttl or limit (rule 7).
         if manual or len(expiry.turns or ()) < 2:
             self._set_terms(hold, expiry, ttl_ms, max(expiry.next_limit_ns, least_ns), now)
         expiry.sent = expiry.unanswered = True
@@ -489,7 +495,10 @@ class Session:
         return missing
 
     def begin_repair(self, hold: Hold, missing: int, now: int) -> Round | None:
-        """The round that gives masters the key of a held or dropped lock, for the time left."""
+        """Create the round that sets a held or dropped lock's key on the `missing` masters.
+
+        The key gets the lock's remaining time. Returns None if the lock has ended.
+        """
         expiry = self.expiry_of(hold)
         if now >= hold.deadline_ns or not (hold.state is HELD or self.partial_grants.has(hold)):
             return None
@@ -501,14 +510,14 @@ class Session:
         return round
 
     def end_repair(self, hold: Hold, round: Round, unreached: int) -> None:
-        """End a repair. Remove from `hold.reached` the `unreached` masters that did not get it."""
+        """End a key repair. Drop from `hold.reached` the `unreached` masters that got no SET."""
         repair = self.expiry_of(hold).key_repair()
         if repair.round is round:
             repair.cancel()
             hold.reached &= ~unreached | round.reached(0)
 
     def cancel_repair(self, hold: Hold) -> None:
-        """Let no repair that is planned or prepared give a master this lock's key."""
+        """Cancel any key repair of this lock that has not been sent yet."""
         if self.partial_grants.holds:
             self.partial_grants.discard(hold)
         if hold.expiry is not None and hold.expiry.repair is not None:
@@ -544,10 +553,10 @@ class Session:
     # -- ending
 
     def hand_over(self, hold: Hold, now: int) -> bool:
-        """Give a lock to the next local waiter. False: it is to be released on the masters.
+        """Pass a lock to the next local waiter. Returns False if it must be released instead.
 
-        The next holder is granted by the same round, with the same token. So nothing else may know
-        the token or still change the key, and the old lock forgets it (rule 3).
+        The next holder reuses the acquire round and the token. So the program must not know the
+        token, no command may still change the key, and the old lock forgets the token (rule 3).
         """
         if not self.queues.waiting or not self.settings.local_state:
             return False
@@ -578,7 +587,7 @@ class Session:
         """Begin to release a lock. The caller runs the round, and then calls `released`.
 
         Returns:
-            None if nothing is to be sent: it was handed over, or has just been lost.
+            The round; None if the lock was handed over, or has just been lost.
         """
         now = self.refresh_deadline(hold)
         if hold.state is not HELD or self.hand_over(hold, now):
@@ -590,20 +599,20 @@ class Session:
         return round
 
     def releasing(self, hold: Hold, round: Round, item: int, now: int) -> None:
-        """End a lock that this round is to delete. It is lost if its deadline is before `now`."""
+        """Mark a lock as released by `round`, or as lost if its deadline has passed."""
         hold.release_round = round
         hold.release_item = item
         holder = hold.holder
         self._end(hold, RELEASED)
-        hold.holder = holder  # until the replies are in
+        hold.holder = holder  # kept so that `released` can report a loss
         if now >= hold.deadline_ns:
             hold.state = LOST
             hold.reason = "expired"
 
     def released(self, hold: Hold, round: Round, now: int, confirmed: bool) -> bool:
-        """Finish a release. Returns whether the lock was ours until it began.
+        """Finish a release. Returns whether the lock was held until the release began.
 
-        Only a majority that does not have our token, before the deadline, proves otherwise.
+        The replies prove a loss only if a majority lacks our token before the deadline.
 
         Args:
             confirmed: the replies were waited for.
@@ -627,13 +636,14 @@ class Session:
         return hold.state is RELEASED
 
     def detach(self, hold: Hold) -> tuple[bytes, bytes] | None:
-        """End a lock without deleting its keys; `detached` follows. None if it has ended before.
+        """End a lock without deleting its keys. The caller then calls `detached`.
 
         A delayed extension of ours could cut the next holder's longer ttl short. So unless the
         program knows the token, a lock that may have been extended gets a new one.
 
         Returns:
-            The value that its keys have, and the token that they are to get, without a label.
+            The keys' current value, and the next holder's token; None if the lock had already
+            ended.
         """
         fresh = self.settings.token()
         if hold.state is not HELD:
@@ -645,7 +655,7 @@ class Session:
         hold.exposed = True
         holder = hold.holder
         self._end(hold, RELEASED)
-        hold.holder = holder  # until the replies are in
+        hold.holder = holder  # kept so that `detached` can report a loss
         return token, token_of(hold.token)
 
     def detached(self, hold: Hold, reason: str) -> None:
@@ -668,7 +678,8 @@ class Session:
     def lose_all(self, holds: Sequence[Hold], reason: str, delete: bool = True) -> None:
         """`lose` several locks. Those that have ended meanwhile are skipped."""
         lost = []
-        rows: dict[int, tuple[list[bytes], list[bytes]]] = {}  # by the command that releases
+        # Keys and tokens, grouped by release command.
+        rows: dict[int, tuple[list[bytes], list[bytes]]] = {}
         reached = lasts_ms = 0
         for hold in holds:
             if hold.state is HELD:
@@ -690,15 +701,15 @@ class Session:
         for hold, holder in lost:
             try:
                 self._report(hold, holder)
-            except BaseException as error:  # noqa: BLE001 - raised once all holders are told
+            except BaseException as error:  # noqa: BLE001 - raised once all losses are reported
                 interrupt = error
         if interrupt is not None:
             raise interrupt
 
     def dropped(self, hold: Hold) -> None:
-        """Let a held lock that the program has dropped end with its ttl.
+        """Abandon a held lock whose object was garbage-collected. Its keys expire by their ttl.
 
-        A finalizer calls this, in any thread, so it wakes no waiter: the first one polls.
+        A finalizer calls this in any thread, so it wakes no waiter. The first waiter polls anyway.
         """
         renewed = hold.expiry is not None and hold.expiry.renewed
         hold.state = ABANDONED
@@ -746,7 +757,7 @@ class Session:
             self.traces.tell()
 
     def check_counters(self, now: int) -> None:
-        """Have `maintain` restore fence counters when a master is, or will be, without one."""
+        """Schedule `maintain` to restore lost fence counters, now or when a quarantine ends."""
         if self.restore_ns == FOREVER:
             due_ns = (
                 now if self.engine.quarantine.uncounted(now) else self.engine.quarantine.ends_ns()
@@ -756,7 +767,7 @@ class Session:
                 self.driver.call_at(self.restore_ns)
 
     def due_ns(self) -> int:
-        """When `maintain` has something to do."""
+        """Return when the client's next background work (`maintain`) is due."""
         due_ns = min(self.schedule.next_ns(), self.queues.review_ns)
         return due_ns if self.closed else min(due_ns, self.restore_ns, self.partial_grants.due_ns)
 
@@ -776,5 +787,5 @@ def began_ns(hold: Hold) -> int:
 
 
 def longest_ms(hold: Hold) -> int:
-    """How long the keys of a lock may last: an extension that failed may have reached some."""
+    """Return the longest ttl that a lock's keys may have; even a failed extension may have run."""
     return hold.ttl_ms if hold.expiry is None else max(hold.ttl_ms, hold.expiry.ttl_ms)

@@ -1,8 +1,9 @@
 """The plan that makes sure that one of several simultaneous callers gets a free lock (rule 4).
 
-Each of them may win its nearest masters, and none a quorum. A refused caller that some master has
-granted therefore asks whose keys are in its way, and tries again unless they are there to stay.
-That query only says whether to try again: the result of the call is that of its last attempt.
+Each caller may win its nearest masters, so that none has a quorum. A refused caller with at least
+one grant therefore queries the competing tokens, and retries unless they hold the lock or keep
+blocking a quorum. The query only decides about the retry: the last attempt gives the call its
+result.
 """
 
 from __future__ import annotations
@@ -17,15 +18,15 @@ from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, is_quorum, quorum
 
 MAX_RETRIES: Final = 8
-# Attempts collide unless they are about a round trip apart. So a pause is drawn from this many
-# round trips, or from a range that doubles between these two if that is longer.
+# Attempts collide unless they are about a round trip apart. So the random pause is up to this many
+# round trips or, if longer, a bound that doubles from `_FIRST_PAUSE_NS` to `_MAX_PAUSE_NS`.
 _PAUSE_TRIPS: Final = 4
 _FIRST_PAUSE_NS: Final = 2 * NS_PER_MS
 _MAX_PAUSE_NS: Final = 100 * NS_PER_MS
 
 
 def retry_split(waiter: Waiter, refused: Hold) -> Plan[bool]:
-    """Go on with a call whose last attempt `may_be_split`. Returns whether it gets the lock."""
+    """Retry after a possible split vote. Returns whether the lock was acquired."""
     session, call = waiter.session, waiter.call
     attempt = refused.acquire_round
     earlier: Round | None = None
@@ -50,9 +51,10 @@ def retry_split(waiter: Waiter, refused: Hold) -> Plan[bool]:
 
 
 def _is_taken(query: Round, earlier: Round | None, attempt: Round) -> bool:
-    """Has one token a quorum, or do keys that outlast an attempt leave none to be had?
+    """Return whether another token has a quorum, or lasting keys make a quorum impossible.
 
-    Of two callers, only one can have an attempt that outlasts the other's. So the other goes on.
+    A key is lasting if its token was seen both before and after `attempt`. Two callers' attempts
+    cannot each outlast the other, so at least one of the callers keeps retrying.
 
     Args:
         earlier: the query before `attempt`, if there was one.
@@ -70,7 +72,7 @@ def _is_taken(query: Round, earlier: Round | None, attempt: Round) -> bool:
 
 
 def _masters_by_token(query: Round) -> dict[int, int]:
-    """For each fingerprint, the bits of the masters that have replied with it so far."""
+    """Map each token fingerprint to the bit mask of the masters that have returned it so far."""
     found: dict[int, int] = {}
     for master, fingerprint in query.counts[0].copy().items():
         found[fingerprint] = found.get(fingerprint, 0) | 1 << master

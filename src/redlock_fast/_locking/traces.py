@@ -1,7 +1,7 @@
-"""What a tracer is to be told of calls that acquire and of locks, once they are over.
+"""Buffers the finished spans of acquisitions and held locks for a tracer.
 
-It is told before a lock is acquired, and after one was released. So it may take its time: no caller
-waits for it with a new lock, which would get old meanwhile.
+The tracer is called before a lock is acquired and after a release. So a slow tracer does not use up
+the validity of a new lock.
 """
 
 from __future__ import annotations
@@ -15,36 +15,36 @@ from redlock_fast._platform.parking import caller_id
 
 log = logging.getLogger("redlock_fast")
 
-# If more than these wait, the oldest are left out: memory has a bound, though the tracer is slow.
+# The most spans to buffer. The oldest are dropped, which bounds memory if the tracer is slow.
 MOST: Final = 10_000
 
 
 class Traces:
-    """What waits for one tracer.
+    """The finished spans that have not been passed to the tracer yet.
 
     Args:
         trace: called with the `contextvars.Context` of the caller; "acquire" or "hold"; the key;
-            from when to when, by `now_ns`; and the outcome.
+            the start and end times, from `now_ns`; and the outcome.
     """
 
     def __init__(self, trace: Callable[..., object]) -> None:
         self.trace = trace
         self._waiting: deque[tuple[Any, ...]] = deque(maxlen=MOST)
-        self._threads: set[int] = set()  # that call the tracer now
+        self._threads: set[int] = set()  # the threads that are calling the tracer now
 
     def add(self, *facts: Any) -> None:
-        """Have the tracer called with these."""
+        """Buffer one span, as the arguments for the tracer."""
         self._waiting.append(facts)
 
     def tell(self) -> None:
-        """Call the tracer with all that waits. What it raises is logged."""
+        """Pass all buffered spans to the tracer. An exception from the tracer is logged."""
         me = caller_id()
-        if me in self._threads:  # the tracer uses the client itself
+        if me in self._threads:  # avoid recursion if the tracer itself uses the client
             return
         self._threads.add(me)
         try:
             for _ in range(len(self._waiting)):
-                if self._waiting:  # other threads tell it, too
+                if self._waiting:  # another thread may have emptied the buffer
                     self.trace(*self._waiting.popleft())
         except Exception:
             log.exception("the tracer failed")

@@ -1,4 +1,4 @@
-"""Several plain locks, all or none.
+"""Acquires a group of plain locks: all of them or none.
 
 A caller waits for a name only while it holds none that sorts after it, so groups cannot deadlock.
 It keeps the earlier ones meanwhile: if it released them, busy single locks would starve it.
@@ -52,11 +52,11 @@ def acquire_all(
 
 
 class _Acquisition:
-    """A group on its way.
+    """The state of a group while its locks are being acquired.
 
     Attributes:
-        held: the locks of the first `keys`.
-        renewed: how many of them are renewed, for `holder`.
+        held: the locks acquired so far, for a prefix of the sorted `keys`.
+        renewed: how many of them are being renewed, with `holder` as their placeholder `LockView`.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class _Acquisition:
         """Acquire the keys in order, in as few rounds as possible. Stops early if one is lost."""
         while len(self.held) < len(self.keys) and self._first_lost() is None:
             keys = self.keys[len(self.held) :]
-            if not self.is_over():  # a batch would pass the callers that wait
+            if not self.is_over():  # stop before the first busy key, so as not to overtake waiters
                 busy = [self.session.queues.is_busy(key) for key in keys]
                 keys = keys[: busy.index(True)] if True in busy else keys
             refused = (yield from self._try(keys)) if keys else None
@@ -87,7 +87,8 @@ class _Acquisition:
                 attempts, round = refused
                 if self.call.repeats(round, self.session.driver.now()):
                     continue
-                # Its keys for a later name may have made the holder of the first one give up.
+                # Retry a split vote on any name: our keys for a later name may have made the group
+                # that holds the first name give up.
                 if self.is_over() and not any(each.may_be_split() for each in attempts):
                     raise self._failure(attempts[0], round)
             if len(self.held) < len(self.keys):
@@ -97,7 +98,8 @@ class _Acquisition:
         """Try keys in one round, and keep those before the first that fails.
 
         Returns:
-            That attempt with those after it, and the round that explains its failure.
+            None if all were granted. Otherwise the attempts from the first failure on, and the
+            round that explains that failure.
         """
         session, request = self.session, self.request
         tokens = session.values(len(keys))
@@ -137,13 +139,13 @@ class _Acquisition:
         self.held.append(hold)
 
     def finish(self) -> Plan[Hold | None]:
-        """Give locks that have aged their whole ttl again. Returns one that is lost, if any."""
+        """Extend locks that aged during the wait, and stop renewal. Returns any lost lock."""
         session = self.session
         lasting_ns = session.settings.lasting_ns(self.request.ttl_ms)
         fresh_ns = session.driver.now() + lasting_ns - lasting_ns // HAND_OVER_SHARE
         aged = [hold for hold in self.held[: self.renewed] if hold.deadline_ns < fresh_ns]
         if aged:
-            with suppress(NoQuorum):  # they are held until their deadlines all the same
+            with suppress(NoQuorum):  # the locks are still held until their old deadlines
                 yield from extend(session, aged, 0)
         for hold in self.held[: self.renewed]:
             session.refresh_deadline(hold)

@@ -1,1 +1,1 @@
-# Compiled, so that neither another thread nor a signal handler comes in half way.
+# This file makes the module compiled, so no thread or signal handler interrupts `Ownership.enter`.

@@ -1,4 +1,4 @@
-"""Which thread or task is inside which blocks: for reentrant locks, and for nested read locks.
+"""Tracks the open `with` blocks of each thread or task, for reentrant and nested read locks.
 
 The count is kept in the client, and masters see an ordinary lock. `Session.owners` has a weak
 reference to each `Ownership`, by its owner and key, and also by its lock while that is nested.
@@ -15,11 +15,11 @@ from redlock_fast._locking.session import Session
 
 
 class Ownership:
-    """The open blocks of one owner on one key. They keep this object alive.
+    """The open `with` blocks of one thread or task on one key. They keep this object alive.
 
     Attributes:
         holds: the lock of each block. Reentrant blocks all have the same one.
-        lock: the program's object for that one.
+        lock: the public `Lock` that reentrant blocks share.
     """
 
     def __init__(self, session: Session, owner: object, key: bytes, shared: bool) -> None:
@@ -32,13 +32,13 @@ class Ownership:
         self._table[index] = ref(self, partial(self._table.pop, index))
 
     def enter(self, hold: Hold) -> None:
-        """Count a block."""
+        """Record the entry into a `with` block that uses this lock."""
         self.holds.append(hold)
         if self.holds.count(hold) == 2:
             self._list_as(hold)
 
     def leave(self, hold: Hold) -> bool:
-        """End a block. Returns whether it was the last one with this lock."""
+        """Record the exit from a `with` block. Returns whether no other block uses this lock."""
         self.holds.remove(hold)
         if self.holds.count(hold) == 1:
             self._table.pop(hold, None)

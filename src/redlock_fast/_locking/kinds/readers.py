@@ -1,7 +1,8 @@
 """Read locks: tokens with separate expiries, in a sorted set at the lock's own key.
 
-Any exclusive lock on the name excludes them, as its `SET NX` fails on their key and their script
-fails on its key. They ask the masters' queue before they try, so that writers are not starved.
+Readers and an exclusive lock exclude each other: `SET NX` fails on the sorted set, and the readers'
+script fails on a string key. Readers check the masters' queue first, so that writers are not
+starved.
 """
 
 from __future__ import annotations
@@ -15,17 +16,18 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.waiting.contend import run
 from redlock_fast._locking.waiting.waiter import Waiter
 
-# Ends the key of the readers' local queue, which is separate from the writers'.
+# The key suffix of the readers' local queue, which is separate from the writers' queue.
 _READERS: Final = b"\0readers"
 
 
 def acquire_read(
     session: Session, request: Request, name: str | bytes, key: bytes, nested: bool = False
 ) -> Plan[Hold | None]:
-    """Acquire a read lock. Returns and raises what `contend.run` does.
+    """Acquire a read lock. See `contend.run` for the result and errors.
 
     Args:
-        nested: the caller has one already. It skips the queue, where a writer may wait for it.
+        nested: the caller already holds a read lock on this name. It skips the queue, where a
+            writer may be waiting for that lock.
     """
     session.flush_traces()
     waiter = Waiter(session, request.of_kind(READER), name, key, None)

@@ -21,9 +21,9 @@ from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, NS_PER_MS
 
 MAX_LIMIT: Final = 1024
 _SUFFIX: Final = b":permit:%d"
-# A caller that cannot wait gives up after losing this many permits that it had seen free.
+# A caller that cannot wait gives up after losing the race for this many free permits.
 _MAX_RACES: Final = 32
-# How long these races may go on after a positive `wait`.
+# How long `sweep` may keep trying free permits after a positive `wait` has timed out.
 _RACE_NS: Final = 50 * NS_PER_MS
 
 
@@ -36,7 +36,7 @@ def permits_of(name: str | bytes, key: bytes, limit: int) -> dict[bytes, str | b
 def acquire_permit(
     session: Session, request: Request, name: str | bytes, key: bytes, limit: int
 ) -> Plan[Hold | None]:
-    """Acquire one of `limit` permits. Returns and raises what `contend.run` does."""
+    """Acquire one of `limit` permits. See `contend.run` for the result and errors."""
     session.flush_traces()
     waiter = PermitWaiter(session, request.of_kind(PERMIT), name, key, None)
     waiter.permits = range(limit)
@@ -44,17 +44,17 @@ def acquire_permit(
 
 
 class PermitWaiter(Waiter):
-    """A caller of a semaphore. It keeps no list of keys while it waits: its local queue has one."""
+    """A waiter for a semaphore's permit. Only its local queue stores the list of permit keys."""
 
     permits: range
 
     def keys(self, start: int = 0) -> Iterator[bytes]:
-        """The key of each permit, in a cycle from permit `start`."""
+        """Yield each permit's key, beginning at permit `start` and wrapping around."""
         for permit in self.permits:
             yield self.key + _SUFFIX % ((start + permit) % len(self.permits))
 
     def candidates(self) -> Iterator[bytes]:
-        """The keys that no caller of this client holds or tries, from a random one on."""
+        """Yield the permit keys that no local caller holds or is acquiring, from a random start."""
         session = self.session
         now = session.driver.now()
         keys = self.keys(int(session.settings.jitter() * len(self.permits)))
@@ -63,7 +63,7 @@ class PermitWaiter(Waiter):
     def in_turn(self) -> Plan[bool]:
         """Try a random permit unless other callers wait for it, and then wait."""
         queues = self.session.queues
-        # A queue for each limit: a waiter with a small one must not hold up one with a larger one.
+        # One queue per limit, so that a waiter with a small limit cannot block larger limits.
         queue_key = b"%s:permits:%d" % (self.key, len(self.permits))
         key = None if queue_key in queues.queues else next(self.candidates(), None)
         if key is not None and not queues.is_busy(key) and (yield from self.attempt(key)):
@@ -79,17 +79,18 @@ class PermitWaiter(Waiter):
         return holder is not None and holder._is_of_caller()
 
     def last_chance(self, queue: WaitQueue) -> Plan[bool]:
-        """Try whether it is the caller's turn or not, as for a plain lock."""
+        """After timing out, try the permits regardless of the queue order, as for a plain lock."""
         return self.sweep()
 
     def sweep(self) -> Plan[bool]:
         """Try a random permit, and then free ones, until one is granted or all are seen held."""
         self.last = None
         key = next(self.candidates(), None)
-        if key is None:  # a permit that local callers only try for may lack a quorum, not be held
+        # Try a permit that a local caller is still acquiring, to tell an outage from contention.
+        if key is None:
             holds = map(self.session.queues.holds.get, self.keys())
             key = next((hold.key for hold in holds if hold and hold.state is not HELD), None)
-        split: set[bytes] = set()  # these look free, but no quorum can grant them
+        split: set[bytes] = set()  # permits that appear free, but whose vote was split
         for _ in range(_MAX_RACES):
             if key is None or (yield from self.attempt(key)):
                 return key is not None

@@ -14,20 +14,20 @@ from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, drift_ns, ns_of
 
 
-# Only a `Hold` refers to these two classes, and the garbage collector does not see that.
+# `KeyRepair` and `Expiry` need no GC tracking: only a `Hold`, itself untracked, refers to them.
 @cython.no_gc
 @cython.cclass
 class KeyRepair:
-    """Which masters get the key of a held lock again, and from when on their replies count.
+    """Tracks which masters were sent a held lock's key again, and whose replies count.
 
-    A master lacks the key if it was restarted, was away at the grant, or had another client's key.
+    A master lacks the key if it was restarted, was down at the grant, or had another client's key.
     Sets of masters are bit masks.
 
     Attributes:
         extension, item: the last extension that a quorum confirmed, and the lock's item in it.
         round: the last round that repaired the key.
-        stored, refused: masters whose last reply to such a round was a grant, or a refusal.
-        repaired: masters that were ever sent one.
+        stored, refused: masters that granted, or refused, their last repair.
+        repaired: masters that were ever sent a repair.
         confirmed: masters that have confirmed the lock in time, and were sent no repair since.
     """
 
@@ -40,7 +40,7 @@ class KeyRepair:
     confirmed: int
 
     def voters(self, bits: int) -> int:
-        """Masters that may hold the key, given those that may by the round of the grant."""
+        """Return the voters: `bits` from the acquire round, updated by the replies to repairs."""
         if self.round is not None:
             granted = self.round.granted(0, FOREVER)
             refused = self.round.refused(0) & self.round.asked
@@ -51,9 +51,9 @@ class KeyRepair:
     def missing(self, round: Round, item: int, now: int) -> int:
         """Note an extension that was confirmed `now`. Returns the masters that lack the key.
 
-        A round ends with a quorum, so the other replies to the previous one count here too.
+        A round ends at a quorum, so late replies to the previous extension are counted here too.
         """
-        bits = round.refused(item)  # which includes masters that were not asked
+        bits = round.refused(item)  # masters that were not asked count as refusing
         if self.extension is not None:
             since = 0
             if self.round is not None and self.round.started_at >= self.extension.started_at:
@@ -66,15 +66,15 @@ class KeyRepair:
         return bits
 
     def begin(self, round: Round) -> None:
-        """Note a round that gives masters the key."""
-        self.voters(0)  # the replies to the previous one
+        """Record a new repair round, which replaces the previous one."""
+        self.voters(0)  # record the replies to the previous repair before it is replaced
         self.cancel()
         self.round = round
         self.repaired |= round.asked
         self.confirmed &= ~round.asked
 
     def cancel(self) -> None:
-        """Let the last such round send nothing, unless it has. So no SET follows a release."""
+        """Cancel the unsent SETs of the last repair, so that no SET follows a release."""
         if self.round is not None:
             self.round.closed |= self.round.asked & ~self.round.reached(0)
 
@@ -83,28 +83,29 @@ class KeyRepair:
 @cython.freelist(64)
 @cython.cclass
 class Expiry:
-    """The terms under which commands may set the expiry of one lock's keys.
+    """The ttl and time limit (the "terms") that all extensions of one lock use.
 
-    A command sets `ttl_ms`, or what is left until `limit_ns`. However late it is carried out, the
-    key then lasts until `bound_ns` of any earlier time. Before the terms are shortened, the
-    deadline falls to the new bound. After they were lengthened, a command of the old terms may
-    still be on its way on a connection that broke, so such a master counts only for its ttl.
+    A command sets `ttl_ms`, or the time left until `limit_ns` if that is shorter. However late it
+    runs, the key then lasts until `bound_ns` of any earlier time. Before the terms are shortened,
+    the deadline is lowered to the new bound. After they are lengthened, a master may still run an
+    old command from a broken connection, so its vote counts only for the old ttl.
 
     Attributes:
         ttl_ms, drift_ns, limit_ns: the terms.
         next_limit_ns: the limit that the holder wants. It replaces `limit_ns` between extensions.
         stale_ms: no command of earlier, shorter terms had a ttl below this; `FOREVER` without any.
         sent: a plan has sent an extension.
-        had_handle: the native renewer may have sent one.
-        unanswered: no quorum has replied to the last one.
+        had_handle: the native renewer may have sent an extension.
+        unanswered: no quorum has confirmed the last extension.
         turns: extensions in the order of their calls. The first one is under way.
-        handle: renews the lock while Python cannot.
+        handle: the lock's registration with the native renewer.
         repair: made with the first confirmed extension or repair.
         renewed: the lock is extended automatically.
-        watched: its loss is to be reported by the deadline.
-        overdue: the deadline has passed, but renewal goes on; see `Settings.servers_decide`. Until
-            a quorum confirms the lock it is not held, and `Hold.deadline_ns` only times renewals.
-        due_ns: when the `Schedule` is to look at it.
+        watched: a loss of the lock must be reported by the deadline.
+        overdue: the lock has lapsed: it is past its deadline, but still renewed (see
+            `Settings.servers_decide`). Until a quorum confirms it, it is not held, and
+            `Hold.deadline_ns` only times renewals.
+        due_ns: when the lock is next due in the `Schedule`.
     """
 
     ttl_ms: int
@@ -124,7 +125,7 @@ class Expiry:
     due_ns: int
 
     def set_terms(self, ttl_ms: int, limit_ns: int, drift_factor: float) -> None:
-        """Change the terms. The caller then lowers the deadline to `bound_ns`."""
+        """Change the ttl and the limit. The caller then lowers the deadline to `bound_ns`."""
         if ttl_ms == self.ttl_ms and limit_ns == self.limit_ns:
             return
         self.drop_handle()
@@ -135,25 +136,25 @@ class Expiry:
         self.limit_ns = limit_ns
 
     def command_ms(self, now: int) -> int:
-        """The ttl of a command that leaves now."""
+        """Return the ttl for an extension sent `now`: `ttl_ms`, capped by `limit_ns`."""
         return min(self.ttl_ms, max((self.limit_ns - now) // 1_000_000, 1))
 
     def latest_ns(self) -> int:
-        """The latest deadline that the limit allows. A command's ttl is rounded down to 1 ms."""
+        """Return the latest deadline that `limit_ns` allows, less 1 ms as ttls are rounded down."""
         return self.limit_ns - self.drift_ns - 1_000_000
 
     def bound_ns(self, start_ns: int) -> int:
-        """The deadline that no command of these terms, carried out after `start_ns`, undercuts."""
+        """Return the latest deadline that is safe if an extension runs at or after `start_ns`."""
         return min(start_ns + ns_of(self.ttl_ms) - self.drift_ns, self.latest_ns())
 
     def key_repair(self) -> KeyRepair:
-        """`repair`, which is made if there is none."""
+        """Return the lock's `KeyRepair`, which is created on first use."""
         if self.repair is None:
             self.repair = KeyRepair.__new__(KeyRepair)
         return self.repair
 
     def drop_handle(self) -> None:
-        """Stop the native renewer. What it has sent may still be carried out."""
+        """Stop native renewal of this lock. Extensions that were already sent may still run."""
         handle, self.handle = self.handle, None
         if handle is not None and handle.in_flight:
             self.unanswered = True

@@ -1,8 +1,8 @@
 # cython: annotation_typing=True
-"""Plans that extend locks: for their holders, and by the schedule.
+"""Plans that extend locks, manually or by automatic renewal.
 
-One lock, a batch and a renewal all use the steps of `Extension`, which are rule 7's only callers of
-`Session.begin_extension` and `Session.extended`.
+One lock, a batch and a renewal all use `Extension`, the only caller of `Session.begin_extension`
+and `Session.extended` (rule 7).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _OVERDUE: Final = "may be lost: no renewal was confirmed within its ttl. Renewal
 
 
 def extend_one(session: Session, hold: Hold, ttl_ms: cython.longlong) -> Plan[bool]:
-    """`extend` for one lock. Most are confirmed at once, which needs no further plan."""
+    """Extend one lock: a faster `extend`, which needs no nested plan if its round succeeds."""
     holds = [hold]
     turn: Wait = Wait(FOREVER)
     extension: Extension = new_extension(session, holds, ttl_ms, turn, session.call())
@@ -43,7 +43,7 @@ def extend_one(session: Session, hold: Hold, ttl_ms: cython.longlong) -> Plan[bo
             yield turn
         extension.prepare()
         now: cython.longlong = yield None
-        while not has_turn(hold, turn):  # a renewal has gone ahead
+        while not has_turn(hold, turn):  # a renewal has overtaken this extension
             now = yield turn
         if ms := extension.begin(hold, now):
             command: cython.int = hold.request.kind.extend
@@ -63,11 +63,11 @@ def extend_one(session: Session, hold: Hold, ttl_ms: cython.longlong) -> Plan[bo
 
 
 def extend(session: Session, holds: Sequence[Hold | None], ttl_ms: int) -> Plan[list[bool]]:
-    """Extend locks to `ttl_ms` from now on, or if 0, each to its own. False for each that is lost.
+    """Reset the locks' ttl to `ttl_ms` (0: each lock's own). Returns False for each lost lock.
 
     Raises:
-        NoQuorum: some had no quorum of replies, and are held until their deadlines. It has the
-            result of each.
+        NoQuorum: some locks had no quorum of replies, and are held until their deadlines. The error
+            has each lock's result.
         RuntimeError: see `queue_turn`.
     """
     held = [hold for hold in holds if hold is not None]
@@ -96,7 +96,8 @@ def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
             yield from extension.send(holds)
         finally:
             extension.report()
-        if extension.repairs:  # in a busy process, each step waits for the GIL or the event loop
+        # Repair concurrently: in a busy process, each step waits for the GIL or the event loop.
+        if extension.repairs:
             yield from jobs.gather(extension.repairs)
     finally:
         end_turn(holds, turn)
@@ -109,15 +110,15 @@ def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
 
 
 class Extension:
-    """One extension of some locks, in a turn that its maker takes and ends.
+    """One extension of one or more locks. The caller first waits for their earlier extensions.
 
     Attributes:
         ttl_ms: the new ttl; 0: each lock's own.
-        call: the limit of a holder's own extension; None for a renewal.
+        call: the time limit of a manual extension; None for a renewal.
         outcomes: True for each lock that is extended, and None where that is not known.
         failed: a round that had no quorum for some lock.
-        expired, foreign: locks that have turned out to be lost for that reason, until `report`.
-        capped: a lock that has not got its whole ttl, until `report`.
+        expired, foreign: locks found lost with that `Hold.reason`, and not reported yet.
+        capped: a lock that was extended by less than its ttl, and not reported yet.
         repairs: plans that give masters a key which they lack.
     """
 
@@ -136,20 +137,20 @@ class Extension:
     # -- steps, which never wait
 
     def prepare(self) -> None:
-        """Before a holder's own extension: take note of earlier ones that have no reply yet."""
+        """Before a manual extension, account for earlier extensions that are still unanswered."""
         hold: Hold
         session = self.session
         for hold in self.holds:
             handle = session.expiry_of(hold).handle
             if handle is not None and handle.in_flight:
-                session.driver.catch_up()  # new terms would discard the replies that are unread
+                session.driver.catch_up()  # a new ttl or limit would discard unread replies
                 break
         for hold in self.holds:
             if self.call is not None and session.expiry_of(hold).unanswered:
                 self.call.note_silence()
 
     def begin(self, hold: Hold, now: cython.longlong) -> int:
-        """Begin to extend a lock whose turn it is. Returns its command's ttl; 0 if it gets none."""
+        """Begin to extend one lock. Returns the ttl to send, or 0 to skip the lock."""
         session = self.session
         manual: cython.bint = self.call is not None
         if hold.state is not HELD or not (manual or session.expiry_of(hold).renewed):
@@ -160,7 +161,7 @@ class Extension:
         return session.begin_extension(hold, self.ttl_ms or hold.ttl_ms, manual, now)
 
     def limit(self, round: Round, holds: list[Hold]) -> Round:
-        """Give the round of these locks its time limits. Returns it."""
+        """Set a round's time limits from the locks' deadlines and the call. Returns the round."""
         hold: Hold
         last_ns: cython.longlong = 0
         for hold in holds:
@@ -173,7 +174,7 @@ class Extension:
         return round
 
     def judge(self, hold: Hold, round: Round, item: cython.int, now: cython.longlong) -> None:
-        """Apply the verdict on one lock of a round that has ended `now`."""
+        """Apply a finished round's result to one lock: extended, lost or unknown."""
         session = self.session
         if hold.state is not HELD:
             return
@@ -196,7 +197,7 @@ class Extension:
             self.failed = round
 
     def report(self) -> None:
-        """Report what the rounds so far have shown."""
+        """Report lost locks and shortened extensions, and check for lost fence counters."""
         session = self.session
         if self.foreign or self.expired:
             foreign, expired, self.foreign, self.expired = self.foreign, self.expired, [], []
@@ -211,14 +212,14 @@ class Extension:
             session.check_counters(session.driver.now())
 
     def retry_rest(self) -> None:
-        """Have the schedule look at the watched locks again soon that were not extended."""
+        """Schedule an early retry for the watched locks that were not extended."""
         hold: Hold
         for hold in self.holds:
             if self.outcomes.get(hold) is not True:
                 self.session.schedule.retry(hold, self.session.driver.now())
 
     def end(self) -> None:
-        """End a holder's own extension, however far it has got."""
+        """Finish a manual extension, even if interrupted: report losses, and schedule retries."""
         try:
             self.report()
         finally:
@@ -234,7 +235,7 @@ class Extension:
     # -- plans
 
     def run(self, is_patient: bool) -> Plan[Round | None]:
-        """A holder's own extension, from when it is its turn. Returns `failed`; see `go_on`."""
+        """Run a manual extension. Returns a round that had no quorum, or None. See `go_on`."""
         try:
             self.prepare()
             yield from self.send(self.holds)
@@ -244,11 +245,11 @@ class Extension:
         return self.failed
 
     def go_on(self, is_patient: bool) -> Plan[None]:
-        """After a holder's own rounds: repair keys, and repeat rounds as its call allows.
+        """Continue a manual extension: repair keys, and repeat failed rounds as `call` allows.
 
         Args:
-            is_patient: repeat a round that has waited for a third of the ttl. Not for a holder that
-                is at work, which needs the rest of its validity to stop.
+            is_patient: repeat a round that has waited for a third of the ttl. False for a holder
+                that is still working, because it needs the remaining validity to stop.
         """
         while True:
             self.report()
@@ -265,17 +266,17 @@ class Extension:
             yield from self.send(unknown)
 
     def send(self, holds: list[Hold]) -> Plan[None]:
-        """Begin and judge the extensions of these locks, in as few rounds as possible."""
+        """Extend these locks in as few rounds as possible, and apply the results."""
         hold: Hold
         item: cython.int
         session = self.session
         only_longer: cython.bint = session.settings.servers_decide and self.call is None
         now: cython.longlong = yield None
-        # By command, and by who may vote: a master that refused one lock may well hold another.
+        # Group by command and voters: a master that refused one lock may still hold another.
         groups: dict[tuple[int, int], tuple[list[Hold], list[int]]] = {}
         for item, hold in enumerate(holds):
             while not has_turn(hold, self.turn):
-                now = yield self.turn  # a renewal has gone ahead; the terms stay until it is over
+                now = yield self.turn  # wait for a renewal that has overtaken this extension
             if ms := self.begin(hold, now):
                 alike = RENEW if only_longer else hold.request.kind.extend, hold.voters()
                 group, ttls = groups.get(alike) or groups.setdefault(alike, ([], []))
@@ -297,7 +298,7 @@ class Extension:
 def new_extension(
     session: Session, holds: list[Hold], ttl_ms: cython.longlong, turn: Wait, call: Call | None
 ) -> Extension:
-    """An `Extension` that has not begun."""
+    """Create an `Extension`, without starting it."""
     extension: Extension = Extension.__new__(Extension)
     extension.session = session
     extension.holds = holds
@@ -310,6 +311,6 @@ def new_extension(
 
 
 def _is_superseded(expiry: Expiry, round: Round) -> cython.bint:
-    """Has a later extension, which had the same terms, been confirmed already?"""
+    """Has an extension that started after `round`, with the same ttl and limit, been confirmed?"""
     last: Round | None = None if expiry.repair is None else expiry.repair.extension
     return last is not None and last.started_at > round.started_at

@@ -1,4 +1,4 @@
-"""Runs several plans within one, so that none of them waits for another one's round."""
+"""Runs several plans concurrently inside one plan, so that a slow round delays no other plan."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Jobs:
     """Concurrent plans. The plan that owns them yields `wait`, and then calls `resume`.
 
     Attributes:
-        running: each plan that has not returned, and what it waits for.
+        running: maps each unfinished plan to the round or `Wait` that it last yielded.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -34,14 +34,14 @@ class Jobs:
         except BaseException:
             plan.close()
             raise
-        self.running[plan] = step  # behind those that it has started, which are resumed first
+        self.running[plan] = step  # inserted after its child plans, so that they resume first
         if isinstance(step, Round):
             self.wait.new.append(step)
         else:
             step.wake = self.wait.notify
 
     def gather(self, plans: list[Plan[None]]) -> Plan[None]:
-        """Within one of the plans: run more of them concurrently, until all have returned."""
+        """Run child plans concurrently, from inside a running plan, until all have returned."""
         done = Wait(FOREVER)
         plans = [_then_notify(plan, done) for plan in plans]
         for plan in plans:
@@ -50,12 +50,12 @@ class Jobs:
             yield done
 
     def undecided(self, plan: Plan[None]) -> int:
-        """How many items of the round that a plan waits for have no verdict yet."""
+        """Count the locks that have no verdict yet in the plan's current round."""
         step = self.running.get(plan)
         return step.verdicts().count(UNDECIDED) if isinstance(step, Round) else 0
 
     def end_if_partly_decided(self, plan: Plan[None]) -> None:
-        """Abandon the round of a plan if only some items have a verdict. `resume` then goes on."""
+        """End a plan's round early if some, but not all, of its locks have a verdict."""
         step = self.running.get(plan)
         if (
             isinstance(step, Round)
@@ -78,7 +78,7 @@ class Jobs:
             yield from self.advance(plan, now)
 
     def due_ns(self) -> int:
-        """When the first `Wait` of a plan is over."""
+        """Return the earliest time at which the `Wait` of any plan ends."""
         waits = [step for step in self.running.values() if isinstance(step, Wait)]
         return min((0 if wait.notified else wait.until_ns for wait in waits), default=FOREVER)
 

@@ -18,14 +18,14 @@ from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, YES, quorum
 from redlock_fast._protocol.scripts import COUNT_KEY, QUARANTINE_KEY
 from redlock_fast.errors import NoQuorum
 
-# A master may say after the quorum that it has no fence counter, so that is looked at again.
+# When to recheck the fence counters: a master may report a lost one after the round has ended.
 _RESTORE_AGAIN_NS: Final = 250 * NS_PER_MS
 
 
 def maintain(session: Session) -> Plan[None]:
-    """Do what is due by `Session.due_ns`, and what falls due while replies are waited for.
+    """Run the due background work: renewals, key repairs, queue reviews and counter restores.
 
-    For a closed session it yields nothing.
+    Work that falls due while replies are awaited runs too. For a closed session it never yields.
     """
     driver = session.driver
     jobs = Jobs(session.engine)
@@ -52,7 +52,8 @@ def maintain(session: Session) -> Plan[None]:
             if not renewals.has_taken_by(stop_ns) and not is_busy:
                 failed = False
                 return
-            wait.until_ns = FOREVER  # so that no `call_at` is missed while the time is worked out
+            # Set first, so that a concurrent `call_at` is not missed during the calculation.
+            wait.until_ns = FOREVER
             wait.until_ns = min(
                 jobs.due_ns(),
                 renewals.due_ns(),
@@ -77,7 +78,7 @@ def _restore_counters(session: Session, now: int) -> Plan[None]:
     if ends_ns > now and not session.engine.quarantine.uncounted(now):
         session.restore_ns = ends_ns
     elif not (yield from fencing.restore(session, now + _RESTORE_AGAIN_NS)):
-        session.restore_ns = FOREVER  # until the next grant or renewal
+        session.restore_ns = FOREVER  # the next grant or renewal schedules a retry
         session.restore_after_ns = now + 4 * _RESTORE_AGAIN_NS
     if session.closed:
         session.restore_ns = FOREVER
@@ -92,7 +93,7 @@ class Standing(NamedTuple):
 
 
 def standing(session: Session) -> Plan[Standing]:
-    """Ask the only master of a session for its standing."""
+    """Ask a session's only master whether it is out of quarantine and has a fence counter."""
     address = session.engine.topology.masters[0].address
     try:
         counts = yield from by_token.look(session, LOCKED, COUNT_KEY, b"", ALL_MASTERS)
@@ -104,7 +105,7 @@ def standing(session: Session) -> Plan[Standing]:
 
 
 def need_enrolling(masters: Sequence[Standing]) -> bool:
-    """Are all masters new, or has no quorum a fence counter?
+    """Return whether to enroll the masters: all are new, or no quorum has a fence counter.
 
     Raises:
         RuntimeError: only some are in quarantine, so they are not new.

@@ -13,23 +13,23 @@ import cython
 from redlock_fast._locking.hold import Hold
 from redlock_fast._protocol.rules import FOREVER, NS_PER_MS
 
-# Most locks are released sooner than this. It must exceed the time in which a lock can be handed
-# over, because the next holder would not know where the key was repaired.
+# The delay before a key repair; most locks are released sooner. It must exceed the time in which a
+# lock can be handed over, because the next holder would not know where the key was repaired.
 _PERIOD_NS: Final = 100 * NS_PER_MS
-# These bound the memory while a master stays away, and its load when it is back.
+# These limits bound the memory while a master is down, and its load when it recovers.
 _MAX_AGE_NS: Final = 10_000 * NS_PER_MS
 _MAX_LOCKS: Final = 65_536
 _MAX_PER_PERIOD: Final = 1024
 
 
-@cython.no_gc_clear  # a lock that is collected together with it still calls it
+@cython.no_gc_clear  # the finalizer of a lock in the same garbage cycle still uses this object
 @cython.cclass
 class PartialGrants:
-    """Those locks of one client, which has `n` masters.
+    """One client's locks whose SET skipped some of its `n` masters, and which await a key repair.
 
     Attributes:
         everyone: the bits of all masters.
-        holds: by key; readers, who share their key, by token.
+        holds: the locks by key. Read locks share a key, so they are indexed by token.
         due_ns: when to call `take_due`.
     """
 
@@ -48,16 +48,16 @@ class PartialGrants:
         return True
 
     def has(self, hold: Hold) -> bool:
-        """Is this lock still to be repaired?"""
+        """Return whether this lock still awaits a key repair."""
         return self.holds.get(_index(hold)) is hold
 
     def discard(self, hold: Hold) -> None:
-        """Forget a lock, if it is here."""
+        """Remove a lock from those that await a key repair, if it is among them."""
         if self.has(hold):
             del self.holds[_index(hold)]
 
     def take_due(self, ready: int, now: int) -> list[Hold]:
-        """The locks that one of the `ready` masters lacks. They stay here until all have them."""
+        """Return the locks to repair on `ready` masters. Forget complete, old or expired locks."""
         due: list[Hold] = []
         for hold in self.holds.copy().values():
             age_ns = now - hold.granted_ns

@@ -1,7 +1,7 @@
 # cython: annotation_typing=True
-"""The locks that have fallen due: renews them in batches, and reports those that expire meanwhile.
+"""Renews due locks in batches, and reports the locks that expire meanwhile.
 
-Batches run concurrently, because a master that one of them waits for may not matter to another.
+Batches run concurrently, because a slow master that one batch needs must not delay the others.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.session import Session
 from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, ns_of
 
-# Locks in one batch: no other caller waits for long behind them.
+# The most locks in one renewal batch, so that other callers' commands are not delayed for long.
 MOST: Final = 128
-# Near `max_hold`, a renewal must gain this share of the ttl.
+# Near `max_hold`, skip a renewal that would add less than ttl / `_GAIN`.
 _GAIN: Final = 16
 _DEADLINE: Final = attrgetter("deadline_ns")
 
@@ -32,9 +32,9 @@ class Batch:
 
     Attributes:
         group: their command and their voters.
-        deadline_ns: when to look for expired ones.
+        deadline_ns: when to check for expired locks.
         taken_ns: when they were taken from the schedule.
-        check_ns: when to settle for the verdicts that their round has by then.
+        check_ns: when to end the round early if only some of the locks have a verdict.
         plan: renews them; None until that has started.
     """
 
@@ -58,7 +58,7 @@ class Renewals:
     def advance(self, now: cython.longlong) -> Plan[None]:
         """Take the locks that are due, report the expired ones, and start the most urgent batches.
 
-        A batch waits while `MOST` locks of its group wait for their verdicts.
+        A batch is held back while `MOST` locks with the same command and voters are in flight.
         """
         batch: Batch
         session: Session = self._session
@@ -74,7 +74,7 @@ class Renewals:
             if batch.deadline_ns <= now:
                 batch.deadline_ns = _report_expired(session, batch.holds, now)
             if batch.plan is not None:
-                # Confirmed locks would expire if they waited for one that gets no quorum.
+                # End the round early, or confirmed locks could expire while another lacks a quorum.
                 if batch.check_ns <= now:
                     jobs.end_if_partly_decided(batch.plan)
                     batch.check_ns = _next_check_ns(batch, now)
@@ -100,7 +100,8 @@ class Renewals:
         command: cython.int = -1
         voters: cython.uint = 0
         for hold in sorted(self._session.schedule.take_due(now), key=_DEADLINE):
-            if hold.request.kind.extend != command or hold.voters() != voters:  # which is rare
+            # Consecutive locks are usually in the same group, which saves a lookup.
+            if hold.request.kind.extend != command or hold.voters() != voters:
                 command, voters = hold.request.kind.extend, hold.voters()
                 holds = groups.setdefault((command, voters), [])
             holds.append(hold)
@@ -118,7 +119,7 @@ class Renewals:
         return int(due_ns)
 
     def has_taken_by(self, taken_ns: int) -> bool:
-        """Is any lock left that was taken from the schedule by that time?"""
+        """Return whether a batch that left the schedule by `taken_ns` is still unfinished."""
         return any(batch.taken_ns <= taken_ns for batch in self._batches)
 
     def close(self, failed: bool) -> None:
@@ -143,7 +144,7 @@ def _report_expired(session: Session, holds: list[Hold], now: cython.longlong) -
 
 
 def _watched_expiry(session: Session, hold: Hold, now: cython.longlong) -> Expiry | None:
-    """The `Expiry` of a watched lock. None after its deadline, when its loss is reported here."""
+    """Return a watched lock's `Expiry`. Past its deadline, report the loss and return None."""
     expiry: Expiry | None = hold.expiry
     if expiry is None or not expiry.watched:
         return None
@@ -157,7 +158,7 @@ def _watched_expiry(session: Session, hold: Hold, now: cython.longlong) -> Expir
 
 
 def _is_to_renew(session: Session, hold: Hold, now: cython.longlong) -> bool:
-    """Is a lock that is due to be extended? If not, it is lost or scheduled again here."""
+    """Return whether to renew a due lock now. If not, report its loss or reschedule it."""
     expiry: Expiry | None = _watched_expiry(session, hold, now)
     if expiry is None:
         return False
@@ -169,7 +170,8 @@ def _is_to_renew(session: Session, hold: Hold, now: cython.longlong) -> bool:
     if session.closed or not expiry.renewed or gain_ns < ns_of(hold.ttl_ms) // _GAIN:
         session.schedule.put(hold, hold.deadline_ns, hold.deadline_ns)
         return False
-    # It is being extended, which the other locks must not wait for. But that call may be stuck.
+    # Skip a lock that is being extended, so that the batch does not wait for it. After half of the
+    # ttl, overtake a manual extension, which may be stuck (rule 7).
     if expiry.turns and (
         hold.deadline_ns - now > ns_of(hold.ttl_ms) // 2
         or expiry.turns[0].caller == session.driver.caller()

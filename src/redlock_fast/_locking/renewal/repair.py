@@ -1,4 +1,4 @@
-"""Plans that give masters the key of a lock that a quorum has just confirmed (rule 7)."""
+"""Plans that set a confirmed lock's key on the masters that lack it (rule 7)."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from redlock_fast._locking.session import Session
 from redlock_fast._protocol.round import new_round
 from redlock_fast._protocol.rules import FOREVER, NO, YES, is_quorum
 
-# Locks in one query: no other caller waits for long behind them.
+# The most locks in one query, so that other callers' commands are not delayed for long.
 _MAX_BATCH: Final = 128
 
 
 def repair_key(session: Session, hold: Hold, missing: int) -> Plan[None]:
-    """Give masters the key where there is none. They vote from the next round on.
+    """Set a lock's key on the `missing` masters, which vote from the next round on.
 
-    No reply is waited for: so few masters are asked that the round is over when it begins.
+    No reply is awaited: the round goes to less than a quorum, so it ends as soon as it is sent.
     """
     now = session.driver.now()
     missing &= session.engine.topology.ready(now)
@@ -48,7 +48,7 @@ def complete_grants(session: Session, jobs: Jobs) -> Plan[None]:
 def _confirm_and_repair(
     session: Session, holds: list[Hold], command: int, voters: int, jobs: Jobs
 ) -> Plan[None]:
-    """Ask the voters first, because another client may have released a lock by its token."""
+    """Repair the locks that a quorum still has; another client may have released some by token."""
     keys, tokens = [hold.key for hold in holds], [hold.token for hold in holds]
     round = new_round(command, session.engine.n, keys, tokens, -1, voters)
     round.recurs = True
@@ -64,8 +64,9 @@ def _confirm_and_repair(
 
 def _to_repair(session: Session, hold: Hold, now: int) -> int:
     """The bits of the masters that were never sent this lock, and can get it now."""
-    is_being_extended = hold.expiry is not None and hold.expiry.turns  # which repairs it too
-    lacks_fence = hold.request.fence and not hold.fence  # rule 17
+    # An extension in progress repairs the key itself.
+    is_being_extended = hold.expiry is not None and hold.expiry.turns
+    lacks_fence = hold.request.fence and not hold.fence  # no repair before fencing (rule 17)
     if is_being_extended or lacks_fence or not session.partial_grants.has(hold):
         return 0
     topology = session.engine.topology

@@ -1,8 +1,8 @@
-"""When each watched lock of a client is next to be renewed, or to be found expired.
+"""The schedule of renewals and expiry checks for a client's watched locks.
 
-Most blocks end before their lock is due, so new locks stay in a set until the first is due. From
-then on they are in rows, one for each due time. Times of renewals are rounded, so that many locks
-share a row. A lock that has ended or has moved stays in its row, where it is void.
+Most locks are released before they are due, so new locks stay in the dict `young` until the first
+is due. Then they move to rows, one for each due time. Renewal times are rounded, so that many locks
+share a row. A lock that ends or is rescheduled leaves a stale entry in its old row.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, RENEW_SHARE, ns_of
 
-# A renewal is made earlier by up to this share of the ttl, together with others.
+# A renewal may run early by up to ttl / `_EARLY`, to share a batch with other renewals.
 _EARLY: Final = 48
-# One without a quorum of replies is retried after this share of the ttl, or this pause.
+# A renewal without a quorum is retried within ttl / `_RETRY`, but after at least `_LEAST_PAUSE_NS`.
 _RETRY: Final = 24
 _LEAST_PAUSE_NS: Final = 10 * NS_PER_MS
-# A renewed lock that some masters lack is renewed early, which repairs its key: at this age, or up
-# to half of it later, and again whenever its age has doubled.
+# A renewed lock that some masters lack is renewed early, which repairs its key: first at 1 to 1.5
+# times this age, and again whenever its age has doubled.
 _REPAIR_NS: Final = 100 * NS_PER_MS
 
 
-@cython.no_gc  # as `Hold`
+@cython.no_gc  # it contains only `Hold` objects, which the garbage collector does not track
 @cython.cclass
 class Row:
     """The locks that are due at one time.
 
     Attributes:
-        early_ns: from when on they may be taken together with others.
+        early_ns: the earliest time at which they may join a batch of other due locks.
     """
 
     def __init__(self) -> None:
@@ -41,10 +41,10 @@ class Row:
         self.early_ns = 0
 
 
-@cython.no_gc_clear  # a lock that is collected together with it still calls it
+@cython.no_gc_clear  # the finalizer of a lock in the same garbage cycle still uses this object
 @cython.cclass
 class Schedule:
-    """The watched locks of one client.
+    """Orders one client's watched locks by the time of their next renewal or expiry check.
 
     Attributes:
         partial: the renewed locks that not all masters have confirmed, and when to check again.
@@ -53,21 +53,21 @@ class Schedule:
 
     def __init__(self) -> None:
         self.young: dict[Hold, Expiry] = {}
-        self.young_ns = FOREVER  # when the first of them is due
+        self.young_ns = FOREVER  # when the first lock in `young` is due
         self.partial: dict[Hold, int] = {}
         self.repair_ns = FOREVER
         self.rows: dict[int, Row] = {}
         self.heap: list[int] = []  # the keys of `rows`
         self.serial = 0
-        self.size = 0  # locks in the rows, void ones too
-        self.most = 64  # of them, before void ones are dropped
+        self.size = 0  # the number of entries in all rows, including stale ones
+        self.most = 64  # stale entries are removed when `size` exceeds this
 
     def add(self, hold: Hold, expiry: Expiry, now: int) -> int:
-        """Look at a lock when a third of what is left of it is over. Returns when to wake up."""
+        """Make a lock due after a third of its remaining validity. Returns when to wake up."""
         expiry.due_ns = now + (hold.deadline_ns - now) // RENEW_SHARE
         self.young[hold] = expiry
         self.young_ns = min(self.young_ns, expiry.due_ns)
-        # The last replies to its grant may still be to come, so one later check serves all locks.
+        # Slower masters may still grant the lock, so check later, for all new locks at once.
         if (
             hold.acquire_round.master_count > 1
             and now + 2 * _REPAIR_NS < self.repair_ns
@@ -79,28 +79,30 @@ class Schedule:
 
     def extended(self, hold: Hold, now: int) -> None:
         """Set the next renewal of a lock whose extension was confirmed `now`."""
-        reserve = ns_of(hold.ttl_ms) // RENEW_SHARE * (RENEW_SHARE - 1)  # left at the next renewal
+        # The validity that should be left at the next renewal.
+        reserve = ns_of(hold.ttl_ms) // RENEW_SHARE * (RENEW_SHARE - 1)
         left = hold.deadline_ns - now
-        # Counted from when the extension began: slow masters must not make the next one late, too.
+        # Count from the extension's start, so that slow replies do not delay the next renewal.
         pause = left - reserve if left > reserve else left // 8
-        # Locks that were acquired together are spread out, by up to an eighth of that.
+        # Spread out locks that were acquired together, by up to an eighth of the pause.
         due = now + pause - pause // 512 * (self.serial * 37 % 64)
         self.serial += 1
         self._put_renewal(hold, due, now)
 
     def retry(self, hold: Hold, now: int) -> None:
-        """Look at a lock again soon, at its deadline at the latest."""
+        """Make a lock due again after a short pause, at its deadline at the latest."""
         pause = min(ns_of(hold.ttl_ms) // _RETRY, (hold.deadline_ns - now) // 4)
         self.put(hold, min(now + max(pause, _LEAST_PAUSE_NS), hold.deadline_ns), now)
 
     def put(self, hold: Hold, due: int, early: int) -> None:
-        """Look at a lock, if it is watched, at `due`, or together with others from `early` on."""
+        """Schedule a watched lock for `due`. From `early` on, it may join another batch."""
         if hold.expiry is not None and hold.expiry.watched:
             hold.expiry.due_ns = due
             self.young.pop(hold, None)
             row = self.rows.get(due)
             if row is None:
-                row = self.rows.setdefault(due, Row())  # a finalizer may let another thread in
+                # Allocating can run a finalizer, during which another thread may add this row.
+                row = self.rows.setdefault(due, Row())
                 if not row.holds:
                     heappush(self.heap, due)
             row.holds.append(hold)
@@ -110,15 +112,15 @@ class Schedule:
                 self._drop_void()
 
     def _put_renewal(self, hold: Hold, due: int, now: int) -> None:
-        """`put` at a time that is earlier than `due` by less than 1/128 of the pause until then."""
+        """Schedule a renewal. To share a row, `due` is rounded down by under 1/128 of the delay."""
         step = 1
         while step <= (due - now) >> 8:
             step <<= 1
         self.put(hold, due & -step, min(due & -step, due - ns_of(hold.ttl_ms) // _EARLY))
 
     def _drop_void(self) -> None:
-        """Or locks with a long ttl would stay in memory long after their release."""
-        dropped: list[Hold] = []  # freed last: a finalizer may let another thread in
+        """Remove stale entries, which would keep released locks with a long ttl in memory."""
+        dropped: list[Hold] = []  # freed last, because a finalizer may switch threads
         times: list[int] = []
         for due in self.heap:
             row = self.rows[due]
@@ -146,7 +148,7 @@ class Schedule:
                 self.partial.setdefault(hold, hold.granted_ns + _REPAIR_NS)
 
     def hasten_partial(self, now: int) -> None:
-        """Make the locks due whose key is to be repaired. Read the replies that have come first."""
+        """Renew early the locks that some masters lack. The caller reads pending replies first."""
         self._note_partial()
         self.repair_ns = FOREVER
         for hold, due in self.partial.copy().items():
@@ -159,25 +161,26 @@ class Schedule:
                 age = now - hold.granted_ns
                 if (
                     age >= ns_of(hold.ttl_ms) // RENEW_SHARE
-                ):  # ordinary renewals are as frequent now
+                ):  # from this age on, ordinary renewals repair the key often enough
                     self.partial.pop(hold, None)
                     continue
                 due = self.partial[hold] = now + age
             self.repair_ns = min(self.repair_ns, max(due, now + _REPAIR_NS // 2))
 
     def next_ns(self) -> int:
-        """When to call `hasten_partial` or `take_due`."""
+        """Return when the next renewal, expiry check or key repair is due."""
         row_ns = self.heap[0] if self.heap else FOREVER
         return min(self.young_ns, self.repair_ns, row_ns)
 
     def take_due(self, now: int) -> list[Hold]:
-        """Remove and return the locks that are due. The caller puts back those that go on."""
+        """Remove and return the due locks. The caller reschedules those that are still held."""
         if self.repair_ns != FOREVER:
             self._note_partial()
         self.young_ns = FOREVER
-        for hold, expiry in self.young.copy().items():  # each stays there until it is in a row
+        # Iterate over a copy: each lock stays in `young` until `put` moves it to a row.
+        for hold, expiry in self.young.copy().items():
             self._put_renewal(hold, expiry.due_ns, now)
-        holds: dict[Hold, None] = {}  # a lock may be in its row twice
+        holds: dict[Hold, None] = {}  # an ordered set: a lock may be in its row twice
         while self.heap:
             due = self.heap[0]
             row = self.rows[due]
@@ -188,7 +191,7 @@ class Schedule:
             for hold in row.holds:
                 if _is_valid(hold, due):
                     holds[hold] = None
-            row.holds.clear()  # here, where a finalizer may let another thread in
+            row.holds.clear()  # free the locks here, where a finalizer may safely switch threads
         return list(holds)
 
 
@@ -200,7 +203,7 @@ def _has_valid(row: Row, due: int) -> bool:
 
 
 def _is_partial(hold: Hold) -> bool:
-    """Is it renewed, and has some master not confirmed its last extension, or else its grant?"""
+    """Is the lock renewed, with its latest extension or grant unconfirmed by some master?"""
     if hold.expiry is None or not hold.expiry.renewed:
         return False
     round, item = hold.acquire_round, hold.item

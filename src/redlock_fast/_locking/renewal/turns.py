@@ -1,10 +1,10 @@
 """The order of one lock's extensions (rule 7).
 
-They are made one after the other. Else their commands could overtake each other, and a longer one
-be believed that a shorter one has undone. The exception is a renewal that is late because the
-holder's own extension is stuck in a blocked loop or hub: it goes ahead, and keeps that one's terms.
+Extensions run one at a time. Otherwise their commands could be reordered, and the holder could rely
+on a long ttl that a shorter one has overwritten. The exception is a late renewal: it overtakes a
+manual extension that is stuck in a blocked event loop or gevent hub, and keeps the ttl and limit.
 
-A turn is a `Wait`, which is notified when the extension before it is over.
+A turn is an extension's place in that order: a `Wait`, notified when the previous extension ends.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from redlock_fast._locking.session import Session
 
 
 def take_turn(session: Session, holds: list[Hold], turn: Wait) -> Plan[None]:
-    """Wait until earlier extensions of these locks are over. Otherwise as `queue_turn`."""
+    """Call `queue_turn`, and wait until the earlier extensions of these locks have ended."""
     queue_turn(session, holds, turn)
     for hold in holds:
         while not has_turn(hold, turn):
@@ -23,29 +23,29 @@ def take_turn(session: Session, holds: list[Hold], turn: Wait) -> Plan[None]:
 
 
 def queue_turn(session: Session, holds: list[Hold], turn: Wait) -> None:
-    """Put a turn behind the earlier ones of these locks. `end_turn` must follow in any case.
+    """Queue an extension behind these locks' earlier extensions. `end_turn` must always follow.
 
     Raises:
-        RuntimeError: a signal handler has interrupted one of those, in this very thread.
+        RuntimeError: a signal handler calls this while its own thread extends one of the locks.
     """
     for turns in _turns_of(session, holds, turn):
         turns.append(turn)  # for all locks at once, so that two batches cannot wait for each other
 
 
 def go_ahead(session: Session, holds: list[Hold], turn: Wait) -> None:
-    """As `queue_turn`, but before the others."""
+    """Queue a renewal ahead of these locks' other extensions. Otherwise like `queue_turn`."""
     for turns in _turns_of(session, holds, turn):
         turns.insert(0, turn)
 
 
 def has_turn(hold: Hold, turn: Wait) -> bool:
-    """Is no other extension of this lock ahead of the turn?"""
+    """Return whether no other extension of this lock is queued ahead of `turn`."""
     turns = None if hold.expiry is None else hold.expiry.turns
     return not turns or turns[0] is turn
 
 
 def end_turn(holds: list[Hold], turn: Wait) -> None:
-    """Let the next extension of each lock go on."""
+    """Remove `turn` from each lock's queue of extensions, and wake the next extension."""
     for hold in holds:
         turns = None if hold.expiry is None else hold.expiry.turns
         if turns and turn in turns:

@@ -1,5 +1,5 @@
 # cython: annotation_typing=True
-"""Refreshes and polls for many names in two rounds, which wake no caller unless there is news."""
+"""Batches queue refreshes and polls for many names, and wakes a waiter only after a change."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from redlock_fast._protocol.commands import JOIN, LOCKED
 from redlock_fast._protocol.round import Round, new_round
 from redlock_fast._protocol.rules import FOREVER, NO, YES
 
-# Other commands of the client wait behind a batch, for some 10 ms at this size.
+# The most names in a batch. At this size, it delays the client's other commands by about 10 ms.
 MAX_BATCH: Final = 256
 
 
 def refresh_others(queues: WaitQueues, prepare: Callable[[Round], object], now: int) -> Plan[None]:
-    """Refresh the entries of sleeping callers that are due soon, and poll their keys."""
+    """Refresh sleeping waiters' queue entries that are due soon, and poll their locks' keys."""
     queue: WaitQueue
     servers = queues.servers
     batch = _claim(queues, now)
@@ -57,7 +57,7 @@ def refresh_others(queues: WaitQueues, prepare: Callable[[Round], object], now: 
 
 
 def _claim(queues: WaitQueues, now: int) -> list[WaitQueue]:
-    """Choose the queues of a batch, and postpone their own timers beyond the next batch."""
+    """Choose the queues to refresh in this batch, and postpone their individual refreshes."""
     queue: WaitQueue
     min_ns = queues.servers.min_pause_ns()
     pause_ns = max(min_ns, REFRESH_NS)
@@ -81,6 +81,6 @@ def _claim(queues: WaitQueues, now: int) -> list[WaitQueue]:
             batch.append(queue)
             if len(batch) == MAX_BATCH:
                 return batch
-    # A search visits every name. Repeated for each refresh, that would be quadratic.
+    # Limit the rate of this scan: it visits every name, so one scan per refresh would be quadratic.
     queues.servers.next_search_ns = now + min_ns // 16
     return batch

@@ -1,5 +1,5 @@
 # cython: annotation_typing=True
-"""How a call that may have to wait begins and ends. The wait itself is in `waiter`."""
+"""Starts and finishes an acquisition that may have to wait. The wait itself is in `waiter.py`."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from redlock_fast._protocol.rules import FOREVER, NO, YES
 def contend(
     session: Session, request: Request, name: str | bytes, key: bytes, first: Hold | None
 ) -> Plan[Hold | None]:
-    """The plan that goes on after `Session.first_attempt`. See `run` for its result.
+    """Return the plan that continues after `Session.first_attempt`. See `run` for its result.
 
     Args:
-        first: that attempt, judged; None if there was none.
+        first: the first attempt, already granted or abandoned; None if there was none.
 
     Raises:
         RuntimeError: the wait could never end, as the caller itself has the lock.
@@ -63,7 +63,7 @@ def run(waiter: Waiter, plan: Plan[bool]) -> Plan[Hold | None]:
 
 
 def _pass_on(session: Session, hold: Hold) -> None:
-    """Get rid of a lock that was handed over to a caller that is gone."""
+    """Hand over again, or delete, a lock that was handed to a waiter which was then interrupted."""
     if not session.hand_over(hold, session.driver.now()):
         session.abandon(hold)
 
@@ -101,7 +101,7 @@ def warn_of_deadlock(session: Session, name: str | bytes, now: int) -> None:
 def give_up(
     session: Session, name: str | bytes, key: bytes, round: Round | None, since_ns: int, now: int
 ) -> None:
-    """Count an acquisition that ends without the lock, after this round if there was one.
+    """Count a failed acquisition. `round` is its last round, if it had any.
 
     Raises:
         NoQuorum: the round had no quorum of usable replies, or had it too late.

@@ -17,7 +17,7 @@ def _on_message(watches: list[ReleaseWatch], master: int, message: bytes | None,
 
 
 class ReleaseWatch:
-    """What one local queue knows of one key. Watches of the same key share a subscription.
+    """Tracks for one local queue whether a key may be free. A key's watches share a subscription.
 
     Args:
         notify: wakes the queue's first caller.
@@ -25,7 +25,7 @@ class ReleaseWatch:
     Attributes:
         due_ns: from when the key is worth an attempt; `FOREVER` while it is known to be held.
         remote: another client was seen to hold it.
-        subscribed: masters are to announce its release.
+        subscribed: the watch listens for the key's release messages.
         free: masters on which it may have become free since the last attempt began, as bits.
         split: some masters granted that attempt, so other clients made one at the same time.
         notified_ns: when `free` became a quorum; 0 if it has not.
@@ -46,20 +46,20 @@ class ReleaseWatch:
         self.siblings.append(self)
 
     def begin_attempt(self) -> int:
-        """Forget what was announced before an attempt or a query. Returns `notified_ns`."""
+        """Clear the release notifications before an attempt or query. Returns `notified_ns`."""
         notified_ns = self.notified_ns
         self.due_ns = FOREVER
         self.free = self.notified_ns = 0
         return notified_ns
 
     def taken(self, granted: int, now: int) -> None:
-        """Another client has the key, though the masters `granted` had given it to this one."""
+        """Record that another client has the key. `granted`: masters that granted our attempt."""
         self.remote = True
         self.split = granted != 0
         self.may_be_free(granted, now)
 
     def subscribe(self, now: int) -> None:
-        """Have masters announce releases. A release before their confirmation may be missed."""
+        """Subscribe to the key's releases. A release before the confirmation may be missed."""
         self.subscribed = True
         listener = partial(_on_message, self.siblings)
         self.may_be_free(
@@ -67,7 +67,7 @@ class ReleaseWatch:
         )
 
     def may_be_free(self, masters: int, now: int) -> None:
-        """Add to `free`. Once that is a quorum, it is time to try."""
+        """Record that the key may be free on `masters`. At a quorum, wake the first waiter."""
         self.free |= masters
         if not self.notified_ns and is_quorum(self.free, self.servers.engine.n):
             self.notified_ns = self.due_ns = now
@@ -91,7 +91,7 @@ class ReleaseWatch:
         self.servers.subscriber.ignore(self.key + CHANNEL, False)
 
     def close(self) -> None:
-        """End the watch."""
+        """Remove this watch, and unsubscribe unless another watch of the key is subscribed."""
         self.subscribed = False
         self.siblings.remove(self)
         if not self.siblings:

@@ -1,6 +1,6 @@
-"""What is logged about a wait: an outage, its end, and a wait of more than a minute.
+"""Log messages for waiters: an outage, its end, and a wait of more than a minute.
 
-A client logs each warning at most once a minute, however many of its callers have cause for it.
+A client logs each warning at most once a minute, however many of its callers are affected.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ LONG_WAIT_NS: Final = 60_000 * NS_PER_MS
 
 
 def warn_of_outage(session: Session, name: str | bytes, round: Round, now: int) -> bool:
-    """Log that a caller waits without a limit, and this round failed. Returns whether it did."""
+    """Warn that a wait without a limit has no quorum. Returns whether the warning was logged."""
     if not may_warn(session.warned, "outage", now):
         return False
     what = f"waiting for lock {shown(name)} without a limit while there is no quorum"

@@ -1,7 +1,6 @@
-"""The callers of one client that hold, try for, or wait for each name, in their order.
+"""One client's local holders, attempts and queues of waiters, by lock name.
 
-Nothing here outlives the lock or the wait that it is about, but for two small tables of recent
-releases.
+All state is dropped when its lock or wait ends, except for two small tables of recent releases.
 """
 
 from __future__ import annotations
@@ -22,13 +21,12 @@ from redlock_fast._locking.waiting.releases import ReleaseWatch
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NS_PER_MS
 
-# Callers of one client hand a lock over, or take permits, for this long. Then it is the turn of
-# other clients.
+# How long one client's callers may hand a lock over, or take permits, before other clients' turn.
 TURN_NS: Final = 50 * NS_PER_MS
-# This long after a grant the holder leaves the masters' queue, or its crash would delay the next
-# client by a lease; and the next local waiter is woken, which a hand-over does not do.
+# This long after a grant, the holder leaves the masters' queue, or its crash would block the next
+# client until the entry expires. The next local waiter, which a hand-over leaves asleep, is woken.
 REVIEW_NS: Final = 100 * NS_PER_MS
-# For this long after a release that had waiters, callers ask the queue before they try.
+# For this long after a release that had waiters, callers check the queue before an attempt.
 CONTENDED_NS: Final = 1_000 * NS_PER_MS
 MAX_RELEASES: Final = 1000
 
@@ -40,7 +38,7 @@ class QueueEntry(Wait):
         queue: its queue, while it is in one.
         call: its time limit.
         asleep: it has no round in flight, so it can take a lock over.
-        offer: the key that it is to try, or is trying.
+        offer: the watch of the key assigned to it for its next or current attempt.
         given, given_ns: the lock that was handed over to it, and when.
     """
 
@@ -58,16 +56,17 @@ class WaitQueue:
     """The callers that wait for one lock, for read locks on one name, or for one semaphore.
 
     Args:
-        key: of this object in `WaitQueues.queues`.
+        key: this queue's key in `WaitQueues.queues`.
         keys: the lock's key, or those of the permits.
         poll_ns: when to check all keys, though no release was announced.
 
     Attributes:
         position: the client's place in the masters' queue.
         max_pause_ns: the shortest `Request.poll_ns` of its callers, since the first polls for all.
-        contended: other clients hold or want a key, so that queue is to be asked.
+        contended: other clients hold or want a key, so the masters' queue must be checked.
         failure: the last attempt or query, if it had no quorum.
-        holder_leave: removes the entry that the local holder still has in the masters' queue.
+        holder_leave: the unsent round that removes the local holder's entry from the masters'
+            queue.
         turn_ends_ns: see `TURN_NS`; 0 before the first permit of a turn.
         review_ns: see `REVIEW_NS`.
     """
@@ -90,19 +89,19 @@ class WaitQueue:
         self.position = Position(servers, self.watches[0].key if shared else key, shared, notify)
 
     def poll_within(self, pause_ns: int, now: int) -> None:
-        """Poll at least this often, for a caller that joins."""
+        """Shorten the queue's poll interval to a new waiter's `pause_ns`, if that is shorter."""
         if pause_ns < self.max_pause_ns:
             self.max_pause_ns = pause_ns
             self.poll_ns = min(self.poll_ns, now + max(pause_ns, MIN_PAUSE_NS))
             _notify_first(self.entries)
 
     def update_max_pause(self) -> None:
-        """Forget the pauses of callers that have left. This reads the whole queue."""
+        """Recompute the longest poll interval from the current waiters, in linear time."""
         pauses = [entry.request.poll_ns for entry in list(self.entries)]
         self.max_pause_ns = min(pauses, default=FOREVER)
 
     def offer(self, watches: list[ReleaseWatch]) -> None:
-        """Have each caller that has no offer try one of these keys, in the callers' order."""
+        """Assign one of these keys to each waiter that has none to try, in queue order."""
         for entry in list(self.entries):
             if watches and entry.offer is None:
                 entry.offer = watches.pop()
@@ -111,7 +110,7 @@ class WaitQueue:
                     entry.notify()
 
     def watch_of(self, key: bytes) -> ReleaseWatch:
-        """The watch of one of the keys."""
+        """Return this queue's `ReleaseWatch` for `key`."""
         return next(watch for watch in self.watches if watch.key == key)
 
     def subscribe(self, now: int) -> None:
@@ -126,7 +125,7 @@ class WaitQueue:
             watch.reset(0)
 
     def close_watches(self) -> None:
-        """End the watches, all of them even if a signal handler raises."""
+        """Close every `ReleaseWatch`, even if a signal handler raises."""
         try:
             while self.watches:
                 self.watches.pop().close()
@@ -140,7 +139,7 @@ def _notify_first(entries: deque[QueueEntry]) -> None:
         entries[0].notify()
 
 
-@cython.no_gc_clear  # a lock that is collected together with it still calls it
+@cython.no_gc_clear  # the finalizer of a lock in the same garbage cycle still uses this object
 @cython.cclass
 class WaitQueues:
     """The holders and waiters of one client, by name.
@@ -151,7 +150,7 @@ class WaitQueues:
         callers: the first entry of each thread or task that waits.
         contended: names whose last release had waiters, and until when that counts.
         unconfirmed: the last release of each name, where its replies were not waited for.
-        reviews, review_ns: queues to be reviewed, and when the first is.
+        reviews, review_ns: the queues that await `review`, and when the first is due.
         waiting: how many callers wait.
     """
 
@@ -169,7 +168,7 @@ class WaitQueues:
         self.review_ns = FOREVER
 
     def local_hold(self, key: bytes, now: int) -> Hold | None:
-        """The lock or attempt of this client whose end its waiters will see, if there is one."""
+        """Return the local lock or attempt on `key`, if its end is sure to wake local waiters."""
         hold = self.holds.get(key)
         if hold is None or hold.exposed or (hold.state is HELD and now >= hold.deadline_ns):
             return None
@@ -194,20 +193,21 @@ class WaitQueues:
         """Add the current caller to the queue of this key, which is made for `keys` if it is new.
 
         Args:
-            first: the caller has made an attempt before the others came.
+            first: put the caller at the front, because its attempt preceded the other waiters.
         """
         entry.caller = self.driver.caller()
         queue = self.queues.get(key)
         if queue is None:
             made = WaitQueue(self.servers, key, keys, entry.request.kind.shared, self._later(now))
             queue = self.queues.setdefault(key, made)
-            if queue is not made:  # another thread came in
+            if queue is not made:  # another thread has created the queue meanwhile
                 made.close_watches()
         elif not queue.entries:
-            queue.reset_watches()  # no caller has watched the key since it was granted
+            queue.reset_watches()  # stale: no waiter has watched the key since the last grant
         queue.poll_within(entry.request.poll_ns, now)
         entry.queue = queue
-        # A caller that waits already is a signal handler, which must not wait for its own thread.
+        # If this thread already waits, the caller is a signal handler. It goes to the front,
+        # because it must not wait behind its own thread.
         if self.callers.setdefault(entry.caller, entry) is not entry or first:
             queue.entries.appendleft(entry)
         else:
@@ -228,7 +228,7 @@ class WaitQueues:
             self._close_if_idle(queue)
 
     def serve(self, entry: QueueEntry, hold: Hold, now: int) -> None:
-        """Remove a caller that has got its lock, and decide whether the client's turn goes on."""
+        """Remove a waiter that got its lock, and keep or give up the client's queue position."""
         queue = entry.queue
         if queue is None:
             return
@@ -240,13 +240,13 @@ class WaitQueues:
             self._continue_turn(queue, now)
         elif was_first:
             self._keep_entry(queue, hold, now)
-        else:  # it has won out of turn, and the client's place belongs to an earlier caller
+        else:  # granted out of order: the client's queue position stays with the first waiter
             self.holds[queue.key] = hold
             _notify_first(queue.entries)
         self._close_if_idle(queue)
 
     def _admit_readers(self, queue: WaitQueue) -> None:
-        """Let all readers in that wait now. Those that come later need the next turn."""
+        """Let all waiting local readers make an attempt. Later readers must queue again."""
         _notify_first(queue.entries)
         if queue.position.round is not None and queue.position.state is not BEHIND:
             queue.offer(queue.watches * len(queue.entries))
@@ -254,7 +254,7 @@ class WaitQueues:
         queue.reset_watches()
 
     def _continue_turn(self, queue: WaitQueue, now: int) -> None:
-        """Keep the client's place for more permits, until `TURN_NS` after the first."""
+        """Keep the client's queue position for more permits, until `TURN_NS` after the first."""
         _notify_first(queue.entries)
         if queue.position.state is not BEHIND:
             queue.turn_ends_ns = queue.turn_ends_ns or now + TURN_NS
@@ -263,7 +263,7 @@ class WaitQueues:
                 queue.position.leave()
 
     def _keep_entry(self, queue: WaitQueue, hold: Hold, now: int) -> None:
-        """Leave the client's entry at the head until the lock is released, or `REVIEW_NS`."""
+        """Keep the holder's entry first in the masters' queue until release, or for `REVIEW_NS`."""
         self.holds[queue.key] = hold
         queue.poll_ns = min(self._later(now), now + max(queue.max_pause_ns, MIN_PAUSE_NS))
         queue.contended = False
@@ -278,13 +278,13 @@ class WaitQueues:
         if queue.entries or queue.holder_leave is not None:
             self._review_at(queue, now + min(REVIEW_NS, hold.ttl_ms * NS_PER_MS))
         if queue.entries and queue.entries[0].request.fair:
-            _notify_first(queue.entries)  # to take its place in the masters' queue
+            _notify_first(queue.entries)  # a fair waiter must join the masters' queue now
         for watch in queue.watches:
             watch.reset(FOREVER)
         queue.position.unsubscribe()
 
     def successor(self, hold: Hold) -> QueueEntry | None:
-        """The first waiter, if this lock is what it has asked for."""
+        """Return the first local waiter if this lock can be handed over to it, else None."""
         queue = self.queues.get(hold.key)
         if queue is None or not queue.entries:
             return None
@@ -292,7 +292,7 @@ class WaitQueues:
         request = entry.request
         if not entry.asleep or request.fence or request.fair or request.ttl_ms != hold.ttl_ms:
             return None
-        # A signal handler's own thread could not use the lock until the handler returns.
+        # A signal handler must not hand over to its own thread, which is blocked until it returns.
         return None if entry.caller == self.driver.caller() else entry
 
     def _later(self, now: int) -> int:
@@ -326,7 +326,7 @@ class WaitQueues:
         return True
 
     def ended(self, hold: Hold) -> None:
-        """A lock or an attempt has ended. If it is being released, `released` is to follow."""
+        """Update the queues when a lock or attempt ends. After a release, call `released` too."""
         if not self.forget(hold) or not self.queues:
             return
         now = self.driver.now()
@@ -340,10 +340,10 @@ class WaitQueues:
             self._close_if_idle(queue)
 
     def released(self, key: bytes, round: Round, now: int, confirmed: bool) -> None:
-        """A lock was released by this round, whose replies tell whether other clients wait.
+        """Wake local waiters after a release, and record whether its replies show other waiters.
 
         Args:
-            confirmed: False: they were not waited for, so those to the previous release count.
+            confirmed: the replies were awaited. If false, the previous release's replies are used.
         """
         wanted = round.wanted
         if not confirmed and round.item_count <= MAX_RELEASES:
@@ -373,7 +373,10 @@ class WaitQueues:
             self._note_contended(queue.key, now)
 
     def step_back_all(self) -> bool:
-        """`step_back` for all holders; safe in a finalizer. Returns whether any may be queued."""
+        """Remove all holders' queue entries. Returns whether there may be commands to send.
+
+        This is safe in a finalizer.
+        """
         queues = list(self.reviews.values())
         for queue in queues:
             self.step_back(queue, self.driver.now())
@@ -385,7 +388,7 @@ class WaitQueues:
         self.contended[key] = now + CONTENDED_NS
 
     def attempts(self) -> list[Hold]:
-        """The attempts that waiters may be waiting for."""
+        """Return the local attempts in progress, behind which other callers may be waiting."""
         return [hold for hold in list(self.holds.values()) if hold.state is TRYING]
 
     # -- in the background
@@ -398,7 +401,7 @@ class WaitQueues:
             self.driver.call_at(due_ns)
 
     def review(self, now: int, until_ns: int) -> None:
-        """Do what `REVIEW_NS` describes, for the queues that are due by `until_ns`."""
+        """For queues due by `until_ns`, remove the holder's entry and wake the first waiter."""
         self.review_ns = FOREVER
         for queue in list(self.reviews.values()):
             if queue.review_ns > until_ns:

@@ -24,7 +24,7 @@ cdef class Waiter(QueueEntry):
     cdef int64_t notified_ns
     cdef list ready
 
-    # All that a local hand-over calls.
+    # C methods for speed: a local hand-over calls only these.
     cdef _next_state(self, WaitQueue queue, long long now)
     cdef Hold _take_over(self, long long now)
     cdef _on_grant(self, Hold hold, long long now)
