@@ -1,6 +1,6 @@
 """How long a client waits for its connections when it opens and when it closes.
 
-Each generator yields how long the driver is to wait for the sockets next, at most, in ns.
+Each generator yields the timeout of the driver's next wait on the sockets, in ns.
 """
 
 from __future__ import annotations
@@ -13,21 +13,21 @@ from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.rules import NS_PER_MS
 
 _STEP_NS: Final = 5 * NS_PER_MS
-# However many replies keep coming, closing takes no longer.
+# The longest wait for pending deletes when closing, even if replies keep arriving.
 _CLOSE_NS: Final = 5_000 * NS_PER_MS
 
 
 def connecting(engine: Engine) -> Iterator[int]:
-    """Until each connection is ready or has failed, or for the limit of an attempt to connect."""
+    """Yield poll timeouts until each connection is ready or has failed, or `connect_ns` passes."""
     until = now_ns() + engine.timeouts.connect_ns
     while engine.topology.connecting and (left := until - now_ns()) > 0:
         yield min(left, _STEP_NS)
 
 
 def draining(engine: Engine, callers: Callable[[], int]) -> Iterator[int]:
-    """Until callers have left and deletions are answered, or nothing moves for `Engine.drain_ns`.
+    """Yield poll timeouts until calls and deletes have ended, or stall for `Engine.drain_ns`.
 
-    Cutting a connection while replies are on their way makes a server drop what it has not read.
+    Closing a connection with replies in flight makes the server drop the commands it has not read.
     """
     moved_ns = now_ns()
     end = moved_ns + max(engine.timeouts.slow_ns, _CLOSE_NS)

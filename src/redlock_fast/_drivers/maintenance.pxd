@@ -7,19 +7,19 @@ from redlock_fast._platform.background cimport Daemon
 from redlock_fast._platform.threads cimport Semaphore
 
 cdef enum:
-    LATE_NS = 30_000_000        # see `pause_if_late`
+    LATE_NS = 30_000_000        # how late the thread may be before an event loop pauses for it
 
 cdef class MaintenanceThread:
     cdef object __weakref__
-    cdef object driver          # weak: a client that the program dropped ends its thread
+    cdef object driver          # a weak reference, so that dropping the client ends the thread
     cdef Daemon daemon
     cdef Semaphore bell         # wakes the thread
     cdef readonly bint running
-    cdef bint ending            # it is to end,
-    cdef bint halting           # ... and no other one to start
-    cdef int64_t wake_ns        # when it wakes by itself; 0: it is awake
+    cdef bint ending            # the thread has been asked to exit
+    cdef bint halting           # the thread must exit, and may not be restarted
+    cdef int64_t wake_ns        # when the thread's sleep times out; 0 while it is awake
     cdef int64_t stepped_ns     # when `maintain` took its last step
-    cdef int64_t starts         # how many threads there have been
+    cdef int64_t starts         # how often the thread has been started
 
     cpdef start(self)
     cpdef wake(self, int64_t due_ns)

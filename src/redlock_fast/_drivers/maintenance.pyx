@@ -1,8 +1,12 @@
-"""The one background thread of a client: renews locks, and has pending deletions sent.
+"""A client's maintenance thread, which renews locks and retries pending deletes.
 
-It is there while there is something of the kind to do, and a second after: a client that is idle,
-or whose blocks end before their first renewal, has none, or one that sleeps. It ends before a fork
-and is back after (see `background`); it ends with the client, and with the interpreter.
+The thread exists only while such work is scheduled, and for a second after the last delete. So an
+idle client, or one that releases its locks before their first renewal, has no thread or a sleeping
+one. The thread exits before a fork and restarts afterwards (see `background`). It also exits with
+the client or the interpreter.
+
+It sleeps while C code forks (see `forks.stay_awake`). It is an OS thread even with gevent or
+asyncio, so that locks are renewed while the hub or event loop is blocked.
 
 It sleeps while C code forks, see `forks.stay_awake`. It is a real thread also under gevent and
 beside an event loop, so that locks are renewed while those are blocked.
@@ -25,15 +29,15 @@ from redlock_fast._protocol.engine cimport is_stalled
 from redlock_fast._platform import log
 from redlock_fast.errors import ClosedError
 
-# What it rests after an unexpected error.
+# How long the thread sleeps after an unexpected error.
 cdef int64_t REST_NS = 100_000_000
-# While the thread is late, an event loop or hub pauses this long in each such period.
+# While the thread is late, an event loop or gevent hub pauses for `YIELD_NS` per `YIELD_PERIOD_NS`.
 cdef int64_t YIELD_NS = 500_000
 cdef int64_t YIELD_PERIOD_NS = 5_000_000
-# A hub is not told when a renewal becomes due earlier, so it checks at least this often.
+# A gevent hub is not notified when a renewal becomes due earlier, so it checks at least this often.
 cdef int64_t HUB_CHECK_NS = 100_000_000
 
-# When the last pause began, and in which thread.
+# When `_pause` last released the GIL, and in which thread.
 cdef int64_t _paused_ns = 0
 cdef long _paused_thread = 0
 
@@ -63,15 +67,15 @@ cdef class MaintenanceThread:
         semaphore_init(&self.bell, 0)
 
     cpdef start(self):
-        """See that the thread is there."""
+        """Start the thread, unless it is running or may not start now."""
         self.ending = False
-        # (A thread that is started while the interpreter ends never runs.)
+        # A thread that is started during interpreter shutdown never runs.
         if self.running or self.halting or sys.is_finalizing() or not may_start(self):
             return
         self.running = True
         try:
             self.daemon.start(self._run, True, self._count_out)
-        except RuntimeError as exc:     # no more threads
+        except RuntimeError as exc:     # the system cannot start another thread
             log.warning("no background thread, so locks are not renewed, and deletions wait "
                         "for the next call: %s", exc)
         self.starts += 1
@@ -81,7 +85,7 @@ cdef class MaintenanceThread:
                 green.repeat(hub, LATE_NS / 1e9, partial(self._pause_hub, self.starts))
 
     cpdef wake(self, int64_t due_ns):
-        """Something is to be done at that time."""
+        """Start or wake the thread, so that it runs by `due_ns`."""
         if not self.running:
             self.start()
         elif due_ns < self.wake_ns:
@@ -93,12 +97,12 @@ cdef class MaintenanceThread:
             semaphore_post(&self.bell)
 
     cpdef halt(self):
-        """End the thread, for good, and wait until the system does not know it any more."""
+        """Stop the thread permanently, and wait until the OS thread has exited."""
         self.halting = True
         self.join()
 
     def end(self):
-        """As `join`, for a fork. While a renewal is overdue, the fork goes on beside the thread."""
+        """Stop the thread before a fork, but do not wait while a renewal's reply is overdue."""
         self.join(self._is_stalled)
 
     def _is_stalled(self):
@@ -108,28 +112,28 @@ cdef class MaintenanceThread:
         return is_stalled(driver.engine)
 
     cpdef join(self, object is_stuck=None):
-        """End the thread for now, and wait until the system does not know it any more."""
+        """Stop the thread until it is next needed, and wait until the OS thread has exited."""
         if self.running:
             self.ending = True
             self._ring()
             self.daemon.join(is_stuck)
 
     def forget(self):
-        """In a forked child: there is no thread."""
+        """Reset the state in a forked child, where the thread does not exist."""
         self.running = self.ending = False
         self.wake_ns = 0
         self.daemon = Daemon()
         semaphore_init(&self.bell, 0)
 
     def at_exit(self):
-        """The interpreter ends: so does the thread, and what is still to be sent is."""
+        """At interpreter exit, stop the thread and let the driver send its pending commands."""
         self.halt()
         driver = self.driver()
         if driver is not None:
             driver.at_exit()
 
     cdef int64_t pause_if_late(self, Session session, int64_t now) except -1:
-        """In an event loop or hub: let the thread get the GIL if it is `LATE_NS` late.
+        """Pause the event loop or gevent hub briefly if the maintenance thread is `LATE_NS` late.
 
         A busy loop releases the GIL too briefly for the thread, and so often that CPython never
         forces a switch. The native renewer can neither do a handshake nor use the TLS fallback.
@@ -148,7 +152,10 @@ cdef class MaintenanceThread:
         return now + (YIELD_PERIOD_NS if self.running else LATE_NS)
 
     def _pause_hub(self, int64_t start):
-        """For `green.repeat`: `pause_if_late`, for as long as the thread of that start runs."""
+        """Run `pause_if_late` from a gevent timer. Returns the seconds until the next call.
+
+        Returns 0, which stops the timer, once the thread with the number `start` has exited.
+        """
         cdef int64_t left, now = clock_ns()
         driver = self.driver()
         if driver is None or not self.running or self.starts != start:
@@ -181,12 +188,12 @@ cdef class MaintenanceThread:
         try:
             self._work()
         finally:
-            self._count_out()   # before anything else: the next `wake` starts another thread
+            self._count_out()   # clear `running` first, so that `wake` starts a new thread
             may_sleep()
 
     def _work(self):
         cdef int64_t pause
-        # At least once, so that a program that forks all the time has its locks renewed in between.
+        # Run at least once, so that locks are renewed even if frequent forks stop the thread.
         while True:
             driver = self.driver()
             if driver is None:
@@ -199,8 +206,8 @@ cdef class MaintenanceThread:
                 log.exception("the background thread of a client failed, and goes on")
                 pause = REST_NS
             if not driver.deleting or not driver.engine.has_deletes():
-                driver = None   # or the client could not go as long as this sleeps
-            # (The bell is not rung for a thread that is awake.)
+                driver = None   # let the client be freed while this thread sleeps
+            # Check before sleeping: a stop request posts the semaphore only to a sleeping thread.
             if pause < 0 or self.halting or self.ending:
                 break
             self._sleep(pause)

@@ -14,8 +14,8 @@ from redlock_fast._platform.clock import now_ns
 
 log = logging.getLogger("redlock_fast")
 
-_LONGEST_S = 3600  # of a timer
-# Callbacks that run: a loop holds its tasks weakly.
+_LONGEST_S = 3600  # the longest timer delay, in seconds
+# Keeps running `on_lost` tasks alive, because an event loop holds only weak references to tasks.
 _callbacks: set[asyncio.Task[None]] = set()
 
 
@@ -36,7 +36,7 @@ def start_callback(callback: Callable[[], object]) -> None:
 
 
 async def wait_in_any_loop(wait: Wait) -> None:
-    """Wait as a `Wait` says, without the client, which may be closed."""
+    """Wait until `wait` is notified or times out. This works even if the client is closed."""
     loop = asyncio.get_running_loop()
     event = asyncio.Event()
     wait.wake = lambda: loop.is_closed() or loop.call_soon_threadsafe(event.set)
@@ -53,8 +53,8 @@ async def wait_in_any_loop(wait: Wait) -> None:
 def has_failed(task: asyncio.Task[object], name: str | bytes) -> bool:
     """Has the task that entered a block failed without leaving it? If so, that is logged.
 
-    Then the block is in an async generator whose reader is gone. A task that ends normally may
-    have entered it for others, as fixtures do.
+    This happens if the `with` block is in an async generator whose consumer has failed. A task that
+    ends normally does not count: it may have entered the block for other tasks, as fixtures do.
     """
     if not task.done():
         return False
@@ -66,7 +66,7 @@ def has_failed(task: asyncio.Task[object], name: str | bytes) -> bool:
 
 
 class Cancellation:
-    """Cancels the task of a block whose lock is lost, and tells that from other cancellations."""
+    """Cancels a task whose lock is lost, and distinguishes that from other cancellations."""
 
     def __init__(self, task: asyncio.Task[object], name: str | bytes) -> None:
         self._task = ref(task)
@@ -75,7 +75,7 @@ class Cancellation:
         task.cancel(self._message)
 
     def withdraw(self, exc: BaseException | None, at_entry: int) -> bool:
-        """End it with the block. Returns whether `exc` is due to it alone.
+        """Undo the cancellation when the block exits. Returns whether it alone caused `exc`.
 
         Args:
             at_entry: the task's count of cancellations when the block began.
@@ -87,7 +87,7 @@ class Cancellation:
         left = task.uncancel()
         if not isinstance(exc, (asyncio.CancelledError, GeneratorExit)):
             return False
-        # A TaskGroup may leave the count raised, so the exception itself is looked at as well.
+        # A TaskGroup may leave `task.cancelling()` raised, so check the exception itself too.
         return left <= at_entry or (
             left <= self._others
             and exc.args == (self._message,)

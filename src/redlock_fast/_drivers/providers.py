@@ -1,7 +1,7 @@
 """Starts streaming credential providers on the event loop of an asyncio client.
 
-redis-entraid's provider renews its token in the way of its first call: on the running loop after
-`get_credentials_async`, else in a thread. That thread cannot await the listener of redis-py's
+The first call to redis-entraid's provider decides where it renews its token: on the running loop
+after `get_credentials_async`, else in a thread. That thread cannot await the listener of redis-py's
 asyncio client, so the application's connections would never log in again.
 """
 
@@ -16,7 +16,7 @@ from redlock_fast._protocol.dial import LookupRequest
 
 
 def start_providers(driver: Callable[[], Any], question: LookupRequest) -> None:
-    """Make the first call of each provider that has not begun to stream. Blocks.
+    """Start each idle streaming credential provider on the client's loop, and wait for it.
 
     Args:
         driver: a weak reference to the client's `TaskDriver`.
@@ -27,7 +27,7 @@ def start_providers(driver: Callable[[], Any], question: LookupRequest) -> None:
     for server in (options, *options.seeds):
         provider: Any = server.credential_provider
         start: Any = getattr(provider, "get_credentials_async", None)
-        # That of redis-py's base class would only call `get_credentials`, and block the loop.
+        # Skip redis-py's default method, which would block the loop in `get_credentials`.
         is_own = start is not None and start.__module__ != "redis.credentials"
         try:
             if is_own and hasattr(provider, "is_streaming") and not provider.is_streaming():

@@ -10,12 +10,12 @@ from redlock_fast._protocol.engine cimport Engine
 cdef class TaskDriver(Driver):
     cdef readonly Engine engine
     cdef readonly AsyncioRunner io
-    cdef readonly object loop   # kept after the close, to report losses
+    cdef readonly object loop   # kept after `close`, to report lost locks
     cdef readonly MaintenanceThread maintenance
-    cdef object background      # runs that thread's rounds
+    cdef object background      # runs the maintenance thread's rounds
     cdef object session         # a weak reference
-    cdef set plans              # those that run
-    cdef set waits              # what tasks wait for
+    cdef set plans              # the running plans
+    cdef set waits              # the `Wait` of each waiting task
     cdef object timer
     cdef int64_t timer_ns
 

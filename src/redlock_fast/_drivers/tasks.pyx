@@ -1,6 +1,6 @@
 """Runs plans in the task that awaits them. All tasks of a client share one driver.
 
-Locks are renewed by the client's maintenance thread, so a blocked loop keeps them.
+The client's maintenance thread renews locks, so they stay held while the event loop is blocked.
 """
 
 import sys
@@ -80,7 +80,7 @@ cdef class TaskDriver(Driver):
     `RuntimeError` on another loop than the client's, while that is still open.
     """
 
-    deleting = False    # for `MaintenanceThread`: here the event loop retries pending deletes
+    deleting = False    # always: the event loop retries deletes, not the maintenance thread
 
     def __init__(self, Engine engine not None):
         self.engine = engine
@@ -100,7 +100,7 @@ cdef class TaskDriver(Driver):
             self.maintenance.gone()
 
     def serve(self, Session session not None):
-        """Do the background work of this session, without keeping it alive."""
+        """Attach the session whose background work this driver runs, by a weak reference."""
         self.session = ref(session)
         if session.closed:
             self.io.refuse_rounds()
@@ -167,7 +167,7 @@ cdef class TaskDriver(Driver):
     # -- calls
 
     async def acquire(self, Session session, Request request, name, bytes key):
-        """Acquire one lock. Returns and raises what `contend` does."""
+        """Acquire one lock. See `contend` for the result and errors."""
         cdef RoundFuture future
         cdef Hold hold
         self.io.enter()
@@ -192,7 +192,7 @@ cdef class TaskDriver(Driver):
                 session.flush_traces()
 
     cpdef start_release(self, Session session, Hold hold, bint confirm):
-        """Begin to release a held lock. Returns what to await before `finish_release`, or None."""
+        """Begin to release a lock. Returns a future to await before `finish_release`, or None."""
         cdef Round round
         self.io.enter()
         if not confirm:
@@ -207,7 +207,7 @@ cdef class TaskDriver(Driver):
             await self.drive(await_delete(session, hold.release_round, hold.request.kind))
 
     cpdef finish_release(self, Session session, Hold hold, future):
-        """Judge a release. `future` is None if it was interrupted; it is sent all the same."""
+        """Apply a release's result. `future` is None if the delete's replies were not awaited."""
         cdef int64_t now = clock_ns() if future is None else (<RoundFuture> future).now_ns
         session.released(hold, hold.release_round, now, future is not None)
 
@@ -252,11 +252,11 @@ cdef class TaskDriver(Driver):
             self._set_timer((<Subscriber> self.subscriber).idle_ns)
 
     async def wait(self, Wait wait):
-        """Wait as a `Wait` says, or until the client is being closed. In the client's loop."""
+        """Wait in the client's loop until `wait` is notified or times out, or the client closes."""
         try:
             future = self.loop.create_future()
             wait.wake = partial(_wake, future, <unsigned long> PyThread_get_thread_ident())
-            if not wait.notified:   # checked last: another thread may notify at any time
+            if not wait.notified:   # after setting `wake`: another thread may notify at any time
                 self.waits.add(wait)
                 self._set_timer(wait.until_ns)
                 await future
@@ -274,7 +274,7 @@ cdef class TaskDriver(Driver):
             self.timer.cancel()
         left = min(max(due_ns - clock_ns(), 0), MAX_TIMER_NS)
         self.timer_ns = due_ns
-        # The caller's context could keep a lock alive that the program has dropped.
+        # Use an empty context: the caller's could keep a lock alive that the program has dropped.
         self.timer = self.loop.call_later(left / 1e9, self._on_timer, context=Context())
 
     def _on_timer(self):
@@ -299,11 +299,11 @@ cdef class TaskDriver(Driver):
     # -- the maintenance thread
 
     def pause_for_maintenance(self, int64_t now):
-        """See `MaintenanceThread.pause_if_late`."""
+        """Pause the loop if the maintenance thread is late. Returns when to check again."""
         return self.maintenance.pause_if_late(self.session(), now)
 
     def run_maintenance(self):
-        """Do what is due. Returns how long the thread may sleep, in ns; -1: it may end."""
+        """Run the due background work. Returns how long the thread may sleep in ns; -1 to exit."""
         cdef Session session = self.session()
         cdef int64_t due
         cdef bint connects
@@ -312,7 +312,7 @@ cdef class TaskDriver(Driver):
         log.event_loop.set(self.loop)
         if session.due_ns() <= clock_ns():
             self._maintain(session)
-        # This also sends the deletes of lost locks.
+        # `catch_up` also sends the deletes of lost locks.
         connects = self.io.catch_up() and self.engine.topology.dialing
         due = session.due_ns()
         if due == FOREVER:
@@ -336,7 +336,8 @@ cdef class TaskDriver(Driver):
                 step = advance(plan, clock_ns(), &ended)
         finally:
             plan.close()
-            if self.subscriber.idle_ns < self.timer_ns:     # only the loop may disconnect it
+            # Only the event loop may disconnect the idle subscriber.
+            if self.subscriber.idle_ns < self.timer_ns:
                 _call_in_loop(self.loop, self._on_timer)
 
     def at_exit(self):
@@ -348,13 +349,13 @@ cdef class TaskDriver(Driver):
     def leave_queues(self, Session session):
         """Remove the holders' entries from the masters' queues now, because the client may end.
 
-        For any thread, and for finalizers. It waits for no reply.
+        Safe in any thread and in finalizers. It waits for no reply.
         """
         process_now()
         if session is None or is_finalizing() or self.loop is None:
             return
         if session.queues.step_back_all():
-            self.io.catch_up()      # the loop may never run again
+            self.io.catch_up()      # send now, because the loop may never run again
 
     async def connect(self):
         """Open the connections."""
@@ -375,14 +376,14 @@ cdef class TaskDriver(Driver):
             self.maintenance.join()
             for wait in list(self.waits):
                 wait.notify()
-            await sleep(0)      # let those tasks queue their deletes first
+            await sleep(0)      # let the woken tasks queue their deletes first
             self.io.run_now()
             for pause_ns in draining(self.engine, self.plans.__len__):
                 await self.io.idle(pause_ns)
         finally:
             self._disconnect()
             self._set_timer(0 if self.waits else FOREVER)
-            self.call_at(session.due_ns())      # losses are still reported
+            self.call_at(session.due_ns())      # lost locks are still reported after closing
 
     def abandon(self, Session session not None):
         """Close from any thread, without waiting.

@@ -18,13 +18,13 @@ cdef class ThreadDriver(Driver):
     cdef int64_t process
     cdef list driving           # the threads that run a plan
     cdef set waits              # the `Wait` of each waiting thread
-    cdef bint joining           # close() waits for the maintenance thread: no other may start
+    cdef bint joining           # close() is joining the maintenance thread, so do not restart it
     cdef bint last_caller_disconnects   # close() has returned while calls were running
-    # of the maintenance thread
-    cdef readonly bint deleting     # it handles pending deletes
+    # The state of the maintenance thread's polling.
+    cdef readonly bint deleting     # the maintenance thread is polling for pending deletes
     cdef int64_t _poll_ns       # the current poll interval
     cdef int64_t _quiet_ns      # since when no delete is pending
-    cdef int64_t _runs          # the reactor's runs at the last poll
+    cdef int64_t _runs          # the reactor's run count at the last poll
     cdef object _replies        # the count of replies at the last poll
 
     cpdef Hold acquire(self, Session session, Request request, object name, bytes key)
