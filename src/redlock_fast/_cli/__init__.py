@@ -1,7 +1,7 @@
-"""The commands of `redlock-fast`, a module each. Each has
+"""The commands of `redlock-fast`. Each is a module that defines
 
-    arguments(parser)       adds what it takes, besides the servers
-    main(options) -> int    does its work, and returns the exit status, as `statuses` has them
+    arguments(parser)       adds the command's arguments, except those for the servers
+    main(options) -> int    runs the command, and returns an exit status from `statuses`
 
-`redlock_fast.__main__` imports them all, so `main` itself imports what is slow to import.
+`redlock_fast.__main__` imports every command, so slow imports belong inside `main`.
 """

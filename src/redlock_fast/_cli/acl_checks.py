@@ -1,4 +1,4 @@
-"""`doctor`'s checks of what the user may run. Each remedy grants all that its feature lacks."""
+"""`doctor`'s ACL checks. Each remedy grants all the missing permissions of one feature."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _NOTIFICATIONS = ("publish", "subscribe", "unsubscribe")
 _OPTIONAL = ("info", "client|id", "client|kill", "client|setname", *_NOTIFICATIONS)
 _WAIT_QUEUE = ("time", "psetex", *_NOTIFICATIONS)
 _COMBINED_RELEASES = ("info", "mget", "pubsub|numsub")
-# What cannot be checked without each probe.
+# The subjects that `doctor` cannot check if the server refuses each of these commands.
 _DIAGNOSTICS = {
     "info": "role, version, memory, persistence, connections",
     "config|get": "fsync policy, protected mode, idle timeout",
@@ -39,10 +39,10 @@ def _commands(probes: Collection[str], refused: frozenset[str]) -> list[str]:
 
 
 def _missing_rules(probes: Collection[str], case: Case) -> str:
-    """Return the ACL rules that permit these probes.
+    """Return the ACL rules that the user still needs for the commands in `probes`.
 
-    A pattern is left out if any command shows that it is there: after `~*` or `&*`, a server
-    rejects further patterns.
+    A key or channel pattern is omitted if a permitted command shows that the user has it: after
+    `~*` or `&*`, a server rejects further patterns.
     """
     forbidden = case.master.forbidden
     missing = forbidden.intersection(probes)
@@ -80,7 +80,7 @@ def _grant(probes: Collection[str], case: Case) -> str:
 
 
 def allows_quarantine(case: Case) -> bool:
-    """Whether the user may run all that a quarantine needs, on all servers."""
+    """Whether every server lets the user run the commands that a quarantine needs."""
     return all(name in master.answers for master in case.masters for name in _QUARANTINE)
 
 

@@ -1,4 +1,4 @@
-"""Asks masters what the client itself never asks, by redis-py."""
+"""Query masters through redis-py, for the diagnostics that the lock client does not offer."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from redlock_fast._protocol.wire import error_kind, error_text
 
 T = TypeVar("T")
 
-# For one answer. Whether a master is fast enough is judged by its round trip.
+# The timeout for one reply. Slow masters are detected separately, by their round-trip time.
 LIMIT_S: Final = 2.0
-# Passed on if they are given, and if the installed redis-py knows them.
+# TLS options that are passed to redis-py, if they are set and its installed version has them.
 _TLS_OPTIONS = (
     *("ssl_ca_certs", "ssl_ca_path", "ssl_ca_data", "ssl_certfile", "ssl_keyfile", "ssl_password"),
     *("ssl_ciphers", "ssl_min_version", "ssl_include_verify_flags", "ssl_exclude_verify_flags"),
@@ -39,7 +39,7 @@ _TLS_OPTIONS = (
 
 
 class Answer(NamedTuple):
-    """What one master says; `value` is None if it says nothing, and `error` tells why."""
+    """The result of querying one master. On failure, `value` is None and `error` is the cause."""
 
     address: str
     value: Any
@@ -53,11 +53,11 @@ class Server(NamedTuple):
     slots: set[int] | None = None
 
     def owns(self, name: str) -> bool:
-        """Whether the lock of this name is kept here."""
+        """Whether this server stores the lock called `name`."""
         return self.slots is None or slot_of(name_bytes(name)) in self.slots
 
     def unused_name(self, prefix: str) -> str:
-        """A random name that it owns, unless a hash tag in the prefix rules that out."""
+        """Return a random name in this server's slots, unless the prefix's hash tag prevents it."""
         start = prefix + token_hex(8)
         return next(filter(self.owns, (f"{start}{i or ''}" for i in range(200_000))), start)
 
@@ -81,7 +81,7 @@ def primaries(master: MasterOptions, *, majority: bool = False) -> list[Server]:
 def announced(
     group: MasterOptions, endpoint: Endpoint, hostname: str | None = None
 ) -> MasterOptions:
-    """The settings of an announced server, with the name that its certificate has."""
+    """Return the settings for a discovered server, with a TLS name that fits its certificate."""
     server = server_at(group, endpoint)
     names = tls_names(group, server, hostname)
     if len(names) > 1:
@@ -98,7 +98,7 @@ def announced(
 
 
 def each(masters: Any, question: Callable[[MasterSpec, MasterOptions], T]) -> list[T]:
-    """Call this with each master of a client's settings, at the same time. Results in order."""
+    """Call `question` for all masters concurrently, and return the results in their order."""
     specs = listed(masters)
     options = parse_masters(specs)
     with ThreadPoolExecutor(len(specs)) as pool:
@@ -108,10 +108,10 @@ def each(masters: Any, question: Callable[[MasterSpec, MasterOptions], T]) -> li
 def ask(
     settings: Mapping[str, Any], question: Callable[[redis.Redis], Any], name: str = ""
 ) -> list[Answer]:
-    """Ask all masters at the same time; in the order of the configuration.
+    """Query all masters concurrently, and return their answers in the configured order.
 
     Args:
-        settings: of a client.
+        settings: the keyword arguments of `Redlock`.
         question: called with a client of redis-py for each master.
         name: in a Cluster, the primary of this lock is asked.
     """
@@ -133,7 +133,7 @@ def ask(
 def cause_of(error: Exception, server: MasterOptions) -> str:
     """Describe an error of redis-py, without the server's own text, which may repeat a secret."""
     text, origin = str(error), error.__context__
-    # redis-py takes the first word off the errors that have a class of their own.
+    # redis-py strips the error code from errors that have their own exception class.
     if isinstance(error, redis.AuthenticationError):
         return error_text("NOAUTH" if "Authentication required" in text else "WRONGPASS", text)
     if isinstance(error, redis.exceptions.NoPermissionError):
@@ -144,7 +144,7 @@ def cause_of(error: Exception, server: MasterOptions) -> str:
         hint = "; if the port has no TLS, use redis://" if server.tls else ""
         return f"no reply within {LIMIT_S:g} s{hint}"
     if isinstance(origin, OSError) and type(origin).__module__ == "ssl":
-        # The name that follows these words may be one that a server has announced.
+        # Cut off the host name, which may be text from a server (rule 13).
         return describe_failure(origin)[1].partition(", certificate is not")[0]
     if isinstance(origin, ConnectionResetError) or "closed by server" in text:
         return "closed by the server" + ("" if server.tls else "; for a TLS port, use rediss://")
@@ -166,7 +166,7 @@ def _ask_owner(spec: MasterSpec, owner: MasterOptions, question: Callable[[redis
         with disconnecting(redis.Redis(**keywords_of(spec, owner))) as client:
             return question(client)
     except redis.ResponseError as error:
-        # Newer versions of redis-py take the first word off.
+        # Newer versions of redis-py strip the ASK or MOVED prefix.
         redirect = re.fullmatch(r"(?:ASK |MOVED )?\d+ (\S*):(\d+)", str(error))
         if redirect is None or not (isinstance(spec, str) and group_of_url(spec)):
             raise
@@ -186,7 +186,7 @@ class _Importing(redis.Redis):
 
 
 def keywords_of(spec: MasterSpec, options: MasterOptions) -> dict[str, Any]:
-    """What redis-py takes for the same master. (A command line names no client objects.)"""
+    """Return the `redis.Redis` keywords for a master. `spec` is a URL or dict, never a client."""
     keywords: dict[str, Any] = {
         "db": options.db,
         "username": options.username,
@@ -206,7 +206,7 @@ def keywords_of(spec: MasterSpec, options: MasterOptions) -> dict[str, Any]:
         if isinstance(spec, str):
             given = group.login if (group := group_of_url(spec)) else keywords_of_url(spec)
         context = options.tls.context
-        parsed = {  # which are texts in a URL
+        parsed = {  # a URL gives these as strings, which redis-py cannot use
             "ssl_min_version": context.minimum_version,
             "ssl_include_verify_flags": [context.verify_flags],
             "ssl_exclude_verify_flags": [~context.verify_flags],
@@ -236,7 +236,7 @@ def _log_in_if_tls_passes(options: MasterOptions, connection: Any) -> None:
 
 
 def peer_certificate(options: MasterOptions) -> dict[str, Any]:
-    """Shake hands with the client's own TLS settings. Returns the certificate, if it was checked.
+    """Do a TLS handshake with the client's settings, and return the certificate if verified.
 
     Raises:
         OSError: the connection or the handshake failed.

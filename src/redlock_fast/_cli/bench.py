@@ -24,14 +24,14 @@ from redlock_fast._cli.settings import client_settings, probe_prefix, reading
 from redlock_fast._cli.statuses import DONE
 from redlock_fast._cli.text import name_prefix
 
-# If this process is killed, its locks end so soon.
+# Short, so that the locks expire soon if this process is killed.
 _TTL_MS = 2_000
 _LOOK_S = 0.1
 _BAR = 40
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    """How long and how hard it tries, and what it writes."""
+    """Add the options for duration, load and output."""
     parser.add_argument("--seconds", type=float, default=5.0, help="how long (5)")
     parser.add_argument("--pairs", type=int, default=10**7, help="how many locks at most")
     parser.add_argument("--threads", type=int, default=1, help="how many share the client (1)")
@@ -45,7 +45,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(options: argparse.Namespace) -> int:
-    """Acquire and release free locks until the time is over, and say how it went."""
+    """Acquire and release uncontended locks for the given time, and print the results."""
     if not 0 < options.seconds <= 600 or options.pairs < 1 or not 1 <= options.threads <= 256:
         raise ValueError("expected up to 600 --seconds, at least 1 of --pairs, up to 256 --threads")
     settings = client_settings(options)
@@ -53,7 +53,7 @@ def main(options: argparse.Namespace) -> int:
     with Redlock(**settings) as client:
         client.connect()
         with client.lock(options.prefix + token_hex(8), _TTL_MS):
-            pass  # it works; or the error says why not
+            pass  # fail early, with the cause, if locking does not work
         run = _Run(client, options)
         run.go()
         servers = len(client.stats()["masters"])
@@ -83,12 +83,12 @@ def main(options: argparse.Namespace) -> int:
 
 
 class _Run:
-    """Locks that several threads acquire and release, each under a name of its own.
+    """One benchmark run, in which each thread repeatedly acquires and releases its own lock.
 
     Attributes:
-        acquire, release: how long each took, in nanoseconds.
-        failed: how many were not granted.
-        took_s: how long it all took.
+        acquire, release: the latency of each call, in nanoseconds.
+        failed: the number of failed acquires.
+        took_s: the duration of the run.
     """
 
     def __init__(self, client: Redlock, options: argparse.Namespace) -> None:
@@ -101,7 +101,7 @@ class _Run:
         self._over = False
 
     def go(self) -> None:
-        """Return when the time is over, or after Ctrl-C; no lock is held then."""
+        """Run the workers until a limit is reached or Ctrl-C. No lock is held on return."""
         began, computed = time.perf_counter(), time.process_time()
         work: list[Future[None]] = []
         with ThreadPoolExecutor(self._options.threads) as pool:
@@ -116,11 +116,11 @@ class _Run:
             finally:
                 self._over = True
         for done in work:
-            done.result()  # which raises what was raised there
+            done.result()  # re-raise a worker's exception
         self.took_s = time.perf_counter() - began
         self._computed_s = time.process_time() - computed
         if sys.stderr.isatty():
-            sys.stderr.write("\x1b[K")  # the progress
+            sys.stderr.write("\x1b[K")  # erase the progress bar
 
     def _work(self) -> None:
         name = self._options.prefix + token_hex(8)
@@ -147,7 +147,7 @@ class _Run:
             sys.stderr.flush()
 
     def limit(self) -> str:
-        """What keeps the rate from being higher."""
+        """Describe the bottleneck: CPU time or round trips."""
         busy = self._computed_s / self.took_s
         if busy > 0.7:
             return f"This process limits the rate: it was computing for {busy:.0%} of the time."
@@ -170,7 +170,7 @@ def _show(figures: dict[str, Any], acquire: Sequence[int]) -> None:
         row = "".join(f"{ms:11.2f}" for ms in figures[f"{verb}_ms"].values())
         sys.stdout.write(f"{verb}{row}\n")
     histogram = latencies.text(acquire)
-    if not "█".encode(sys.stdout.encoding, "ignore"):  # redirected output on Windows
+    if not "█".encode(sys.stdout.encoding, "ignore"):  # unencodable, as in a pipe on Windows
         histogram = histogram.replace("█", "#")
     sys.stdout.write(f"\nHow long it took to acquire one, from\n{histogram}\n")
     sys.stdout.write(f"{figures['limit']}\n")

@@ -1,7 +1,7 @@
-"""What may be wrong with masters: a function for each, with its severity, reason, remedy and cost.
+"""`doctor`'s checks: a function for each problem, with its severity, reason, remedy and cost.
 
-Turns what `facts` found out into findings, the worst first. `docs/operations/doctor.md` has a
-section for each. No text of a server is shown, but for numbers and words that are known here.
+They turn the data from `facts` into findings, each of which has a section in
+`docs/operations/doctor.md`. Of a server's text, only numbers and known words are shown.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from redlock_fast._protocol.timeouts import PATIENCE_MS
 
 __all__ = ["CHECKS", "NOTE", "findings"]
 
-# -- what kind of server it is ---------------------------------------------------------------------
+# -- server role and version -----------------------------------------------------------------------
 
 _INDEPENDENT = "use independent servers, without replicas that take over"
 _NEW_LIST = "All clients need the new list of servers; until then, two may get one lock."
@@ -29,7 +29,7 @@ _SYNC = "Every write of every application waits for the disk."
 
 
 def _quarantine_works(case: Case) -> bool:
-    """Whether the servers would vote for a client with a quarantine, once that has passed."""
+    """Whether all servers meet the requirements of `quarantine=True`."""
     return allows_quarantine(case) and all(
         not master.info.get("cluster_enabled")
         and master.sentinels_agree
@@ -164,7 +164,7 @@ def _replicas(case: Case) -> str:
     _MORE_SERVERS,
 )
 def _promoted(case: Case) -> str:
-    # A restart from a snapshot looks the same if there were replicas.
+    # A primary with replicas also has this offset after it restarts from a snapshot.
     maybe = _number(case.info.get("second_repl_offset")) > 0 and not case.master.configured.seeds
     return "it was a replica, or has restarted and had replicas" if maybe else ""
 
@@ -176,7 +176,7 @@ def _promoted(case: Case) -> str:
     "The server has to restart.",
 )
 def _version(case: Case) -> str:
-    version = str(case.info.get("redis_version"))  # Valkey has one, too: 7.2.4
+    version = str(case.info.get("redis_version"))  # Valkey reports 7.2.4 here
     known = re.fullmatch(r"\d{1,3}(\.\d{1,3}){1,3}", version)
     return f"it is Redis {version}" if known and _parts(version) < [6, 2] else ""
 
@@ -185,7 +185,7 @@ def _parts(version: str) -> list[int]:
     return [int(part) for part in version.split(".")]
 
 
-# -- what it keeps ---------------------------------------------------------------------------------
+# -- memory and persistence ------------------------------------------------------------------------
 
 _KNOWN_POLICIES = {
     *("allkeys-lru", "allkeys-lfu", "allkeys-random"),
@@ -198,7 +198,7 @@ _NO_EVICTION = (
 
 
 def _stop_evicting(case: Case) -> str:
-    """A cache that has reached its limit before would soon refuse all writes."""
+    """Return the remedy for eviction. A full cache would refuse all writes under `noeviction`."""
     evicted = (case.master.primary or case.master).info.get("evicted_keys")  # replicas evict none
     limit = case.info.get("maxmemory")
     if limit == 0 or (2 * _peak(case) < _number(limit) and not evicted):
@@ -308,7 +308,7 @@ def _fsync(case: Case) -> str:
 
 
 def _known_run(case: Case) -> tuple[str, int] | None:
-    """The run of the server that clients with a quarantine know, and their `max_ttl`."""
+    """Return the run ID and `max_ttl` that clients with a quarantine recorded on the server."""
     run, _, max_ttl = str((case.master.answers.get(MARKERS) or [""])[0]).partition(" ")
     return (run, _number(max_ttl)) if max_ttl else None
 
@@ -361,7 +361,7 @@ _CERTIFICATE_DAYS = 14
 
 
 def _usual(case: Case) -> float:
-    """What most clocks say, that of this machine among them, against this machine's."""
+    """Return the median offset from the local clock, in seconds, of all clocks including ours."""
     return median_low(
         [0.0, *(master.ahead_s for master in case.masters if "time" in master.answers)]
     )
@@ -398,7 +398,7 @@ def _own_clock(case: Case) -> str:
 
 
 def _reply_limit(case: Case) -> tuple[int, str]:
-    """How long the client waits for a reply that it needs, in ms, and that limit in words."""
+    """Return the client's reply timeout in ms, and a description of it."""
     given = case.settings["master_timeout"]
     if given is None:
         return PATIENCE_MS, f"the client waits {PATIENCE_MS} ms at most"
@@ -508,7 +508,7 @@ def _idle_timeout(case: Case) -> str:
     return f"timeout is {seconds}" if seconds else ""
 
 
-# -- how many --------------------------------------------------------------------------------------
+# -- number of servers -----------------------------------------------------------------------------
 
 
 @register(
@@ -534,7 +534,7 @@ def _one_server(case: Case) -> str:
     return "there is one server" if case.votes == 1 and not case.master.configured.seeds else ""
 
 
-# -- what remains ----------------------------------------------------------------------------------
+# -- other failures --------------------------------------------------------------------------------
 
 
 @register(

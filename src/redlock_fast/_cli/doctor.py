@@ -31,7 +31,7 @@ _COLOURS = {"danger": "1;31", "warning": "33", "note": "36"}
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    """What is found can be left out, and is shown as text or JSON."""
+    """Add the options for ignored checks, the key prefix and the output format."""
     parser.add_argument(
         "--ignore", action="append", default=[], metavar="CHECK,...", help="leave these out"
     )
@@ -44,7 +44,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(options: argparse.Namespace) -> int:
-    """Ask all servers, and say what is wrong."""
+    """Check all servers, and print the findings."""
     from redlock_fast._cli import checks, facts  # slow: they import redis-py
 
     names = masked(",".join(options.ignore)).lower().replace("_", "-")

@@ -23,7 +23,7 @@ _PART = rf"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)\s*({'|'.join(_UNIT_MS)})(?![a-z])\s*"
 def milliseconds(text: str) -> int:
     """Parse a duration: numbers with units, the largest unit first.
 
-    Only 0 needs no unit: the Python API reads a bare number as milliseconds, `sleep` as seconds.
+    A bare number other than 0 is ambiguous: milliseconds in the Python API, seconds in `sleep`.
 
     Raises:
         ValueError: the text is malformed, ambiguous or out of range.
@@ -51,7 +51,7 @@ def milliseconds(text: str) -> int:
 
 
 def duration(text: str) -> timedelta:
-    """Parse a duration, as the `type` of an argument."""
+    """Parse a duration, as an argparse `type`."""
     try:
         return timedelta(milliseconds=milliseconds(text))
     except ValueError as error:

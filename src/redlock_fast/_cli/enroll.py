@@ -15,11 +15,11 @@ from redlock_fast._cli.statuses import DONE
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    """None, besides the servers."""
+    """Add nothing: `enroll` takes only the common server options."""
 
 
 def main(options: argparse.Namespace) -> int:
-    """Say that these servers are new: no client has ever held a lock on them."""
+    """Enroll the servers as new, so that they vote without waiting for a quarantine to end."""
     settings = {"max_ttl": 60_000, **client_settings(options), "quarantine": True}
     with Redlock(**settings) as client:
         client.enroll()

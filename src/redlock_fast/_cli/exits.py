@@ -10,11 +10,11 @@ from contextlib import suppress
 
 from redlock_fast._cli.statuses import SIGNALLED
 
-SIGPIPE = getattr(signal, "SIGPIPE", 13)  # Windows has none, but gets the same exit status
+SIGPIPE = getattr(signal, "SIGPIPE", 13)  # Windows has no SIGPIPE, but gets the same exit status
 
 
 def die_of(number: int) -> int:
-    """Exit by a signal: only then does a shell end its script, and systemd count a success.
+    """Kill this process with a signal, so that a shell ends its script and systemd sees success.
 
     Returns an exit status where that is impossible: on Windows, and as process 1 of a container.
     """
@@ -22,7 +22,7 @@ def die_of(number: int) -> int:
         import resource
 
         resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
-        with suppress(OSError):  # it cannot be caught, or the C library reserves it
+        with suppress(OSError):  # the signal cannot be caught, or the C library reserves it
             signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), number)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
@@ -31,11 +31,11 @@ def die_of(number: int) -> int:
 
 def prepare_streams() -> None:
     """Send closed standard streams to the null device, and let the output accept any text."""
-    # Otherwise sockets would get their numbers.
+    # Fill descriptors 0 to 2, or a socket could get the number of a standard stream.
     while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
-    # Not descriptors 1 and 2: an import may have opened a file there, as libffi does.
+    # Do not wrap descriptors 1 and 2: an import may have opened a file there, as libffi does.
     sys.stdout = sys.stdout or _null_stream()
     sys.stderr = sys.stderr or _null_stream()
     if isinstance(sys.stdout, io.TextIOWrapper):

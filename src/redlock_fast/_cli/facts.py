@@ -1,8 +1,7 @@
-"""What masters say of themselves, for `doctor`: all are asked at the same time, each once.
+"""Collect the servers' settings and state for `doctor`. `checks` evaluates them.
 
-Given: the settings of a client, and what its locks are called. Returns: a `Master` for each server,
-in the order of the configuration, after some seconds at most. Takes and releases a lock on each
-primary, under a name of its own. Never judges: see `checks`.
+All servers are queried concurrently, which takes a few seconds at most. A test lock with a random
+name is acquired and released on each primary.
 """
 
 from __future__ import annotations
@@ -42,7 +41,8 @@ from redlock_fast._protocol.scripts import (
 )
 from redlock_fast.errors import Report
 
-# Probes that are not named after a command: they read the keys of a quarantine.
+# Names for the two permission tests that read the quarantine's keys. The other tests are named
+# after their command.
 MARKERS = "markers"
 MARKER_ACCESS = "marker access"
 _KEY_MS = 1_000
@@ -55,20 +55,20 @@ _CONFIG = (
 
 @dataclass(frozen=True)
 class Master:
-    """What is known of one server: a master, or a data server of a Sentinel set or a Cluster.
+    """The facts about one server: a master, or a data server of a Sentinel set or a Cluster.
 
     Attributes:
-        options: how it is reached.
-        configured: the master whose vote it has, or shares.
+        options: the server's connection settings.
+        configured: the configured master that the server belongs to.
         refusal: why it grants no lock, or why a replica cannot be asked; else None.
-        prefix: of the lock names that the user asked about; empty for all names.
-        answers: what it said to each command, under the name that ACLs have for it. Those that it
-            refused are missing. Empty: it could not be asked.
-        config: what it said to CONFIG GET.
-        forbidden, unknown: commands that its user may not use, and that it does not know.
-        round_trip_ms: the shortest of some.
-        ahead_s, error_s: its clock against that of this machine, and how wrong that may be.
-        needs_password: whether it lets in only clients that log in.
+        prefix: the prefix of the lock names to check; empty for all names.
+        answers: the reply to each successful command, by the command's ACL name. Empty if the
+            server could not be queried.
+        config: the results of CONFIG GET.
+        forbidden, unknown: the commands that the ACL denies, and those that the server lacks.
+        round_trip_ms: the shortest of several round trips.
+        ahead_s, error_s: how far its clock is ahead of ours, and the margin of error.
+        needs_password: whether it rejects unauthenticated clients.
         certificate_s: how long its certificate is still valid; None: no TLS, or not checked.
         primary: for a replica, the server that it can replace; else None.
         unlisted_replicas: it has replicas, but no seed lists them, so they were not asked.
@@ -94,24 +94,24 @@ class Master:
 
     @property
     def address(self) -> str:
-        """As errors and statistics have it."""
+        """The server's address, as shown in errors and statistics."""
         return self.options.address
 
     @property
     def info(self) -> Mapping[str, Any]:
-        """What it said to INFO; empty if that was refused."""
+        """The server's reply to INFO; empty if INFO was refused."""
         return self.answers.get("info") or {}
 
 
 def ask_all(settings: Mapping[str, Any], prefix: str) -> list[Master]:
-    """Ask all masters.
+    """Query all masters, and return the facts about each server in the configured order.
 
     Args:
         settings: the keywords of a client.
-        prefix: what names of locks begin with.
+        prefix: the prefix of the lock names to check.
 
     Raises:
-        ConfigurationError, TypeError, ValueError: the settings make no sense.
+        ConfigurationError, TypeError, ValueError: the settings are invalid.
     """
     found = each(settings["masters"], partial(_ask_master, settings, prefix))
     return [server for servers in found for server in servers]
@@ -163,7 +163,10 @@ def _sentinels_agree(configured: MasterOptions) -> bool:
 def _examine(
     spec: MasterSpec, configured: MasterOptions, prefix: str, key: str, options: MasterOptions
 ) -> Master:
-    """Read a server's settings and probe its ACL, which a replica applies before READONLY."""
+    """Read a server's settings and test its ACL.
+
+    Writes test a replica's ACL too, because it checks permissions before it replies READONLY.
+    """
     keywords = keywords_of(spec, options)
     try:
         with disconnecting(redis.Redis(**keywords)) as client:
@@ -210,7 +213,10 @@ def _examine(
 
 
 def refusal(settings: dict[str, Any], *keys: str) -> Report | None:
-    """Why the only master of these settings does not grant these whole keys; None: it does."""
+    """Try test locks on the single master in `settings`, and return its failure report or None.
+
+    `keys` already include any prefix.
+    """
     # A client with quarantine=True would start a quarantine on a new server just by connecting.
     settings |= {"quarantine": False, "retries": 0, "prefix": ""}
     with Redlock(**settings) as client:
@@ -224,7 +230,7 @@ def refusal(settings: dict[str, Any], *keys: str) -> Report | None:
 
 
 def _probes(settings: Mapping[str, Any], keys: tuple[str, ...]) -> Iterator[str]:
-    """These keys, and more for a plain URL in cluster mode: a node grants only its own."""
+    """Yield the keys to test, plus keys in other slots if a plain URL names a Cluster node."""
     yield from keys
     if not parse_masters(settings["masters"])[0].seeds:
         info = ask(settings, lambda client: client.info("server"))[0].value or {}
@@ -233,9 +239,9 @@ def _probes(settings: Mapping[str, Any], keys: tuple[str, ...]) -> Iterator[str]
 
 
 def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
-    """What to ask: the name that ACLs have for each command, and its words.
+    """Return the commands that examine a server, each as its ACL name followed by its words.
 
-    First all that a client sends, which tells what its user may do; it touches only `key`.
+    The lock client's own commands come first, to test its permissions. Only `key` is written.
     """
     return [
         ("set", "SET", key, "doctor", "NX", "PX", _KEY_MS),
@@ -252,14 +258,14 @@ def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
         ("info", "INFO"),
         ("time", "TIME"),
         ("client|id", "CLIENT ID"),
-        ("client|kill", "CLIENT KILL", "ID", 2**53),  # which no client has
+        ("client|kill", "CLIENT KILL", "ID", 2**53),  # no client has this ID
         *([("client|setname", "CLIENT SETNAME", client_name)] if client_name else []),
         ("publish", "PUBLISH", key.encode() + CHANNEL, ""),
         *(("config|get", "CONFIG GET", name) for name in _CONFIG),
         ("pubsub|numsub", "PUBSUB NUMSUB", "__sentinel__:hello"),
-        ("slowlog|get", "SLOWLOG", "GET", 128),  # in two words, or redis-py takes it for bytes
+        ("slowlog|get", "SLOWLOG", "GET", 128),  # two words, to bypass redis-py's bytes-only parser
         ("unsubscribe", "UNSUBSCRIBE", key.encode() + CHANNEL),
-        ("subscribe", "SUBSCRIBE", key.encode() + CHANNEL),  # last: it changes the connection
+        ("subscribe", "SUBSCRIBE", key.encode() + CHANNEL),  # last: it enters subscriber mode
     ]
 
 

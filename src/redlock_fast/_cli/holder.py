@@ -1,8 +1,7 @@
-"""The process that holds the lock of `run`: starts the command, and ends it in time.
+"""The holder process of `run`, which holds the lock, starts the command and stops it in time.
 
-It is the parent of the command, and adopts all orphans among those that descend from it. So it
-finds all that has to end before another client can have the lock. It has a session of its own:
-Ctrl-Z or `kill -9 %1`, which the command gets with the whole job, does not keep it from its work.
+It adopts the command's orphaned descendants, so it can find every process that must exit before the
+lock ends. It runs in its own session, so Ctrl-Z or `kill -9 %1` on the job does not affect it.
 """
 
 from __future__ import annotations
@@ -34,29 +33,29 @@ from redlock_fast._cli.relay import CATCHABLE, Relay
 from redlock_fast._cli.text import masked, printable
 from redlock_fast._platform.clock import now_ns
 
-# What a command leaves running may end by itself for so long: a `tee` writes its last lines.
+# How long leftover processes may run after the command exits, so that a `tee` can finish writing.
 _LINGER_NS = 500_000_000
-# ... and has so long at most from SIGTERM to SIGKILL.
+# The longest time from SIGTERM to SIGKILL for processes that the command leaves running.
 _PATIENCE_NS = 5_000_000_000
-# Waits are no longer than so: their clock stands still while the machine is suspended.
+# The longest single wait, because a poll's timeout does not advance during a system suspend.
 _LOOK_NS = 1_000_000_000
-# Between two looks for processes that have to die, unless one dies before.
+# The longest pause before SIGKILL is sent again to any surviving descendants.
 _KILL_NS = 100_000_000
 
 
 class CommandGuard:
-    """Guards one command. Made before there are threads, as it forks.
+    """Runs one command, and stops it before its lock ends. It forks: create it before any thread.
 
     Args:
-        front: the parent, which the shell knows. If it is killed, the command is.
-        relay: brings the signals that the front receives.
-        name: of the lock.
-        command: the words.
-        grace_ns: between SIGTERM and the end of the lock.
-        mask: signals that are blocked for the command.
+        front: the ID of our parent, which the shell started. If it dies, the command is killed.
+        relay: delivers the signals that the parent receives.
+        name: the lock's name.
+        command: the program and its arguments.
+        grace_ns: how long before the lock's deadline the command gets SIGTERM.
+        mask: the signals to block in the command.
 
     Attributes:
-        code: when the command has ended: its exit status, or a signal's number, negated.
+        code: the command's exit status or negated signal number; None until it exits.
     """
 
     def __init__(
@@ -73,7 +72,7 @@ class CommandGuard:
         self._relay = relay
         self._unread = self._relaying = False
         self._grace_ns = grace_ns
-        self._waits = True  # for the lock
+        self._waits = True  # still waiting for the lock
         adopt_orphans()
         grant, self._grant = os.pipe()
         self._command = os.fork()
@@ -94,16 +93,17 @@ class CommandGuard:
         Signals sent straight to this process are ignored: systemd sends them to all processes of a
         service, the command among them.
 
-        Until `run`, KeyboardInterrupt says that there is no need to wait for the lock any more.
+        Before `run` is called, the exit of the command's process or of our parent raises
+        KeyboardInterrupt, which ends the wait for the lock.
         """
         for number in CATCHABLE:
             signal.signal(number, self._hear if number == signal.SIGCHLD else signal.SIG_IGN)
         hear_of_parent(signal.SIGCHLD)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, CATCHABLE)
-        self._hear(signal.SIGCHLD, None)  # the parent may have ended before
+        self._hear(signal.SIGCHLD, None)  # the parent may have exited already
 
     def _hear(self, _number: int, _frame: FrameType | None) -> None:
-        # Python may enter a handler again while it runs, and SIGCONT must not overtake a stop.
+        # Python may re-enter this handler. Keep the order, or SIGCONT could overtake a stop signal.
         self._unread = True
         while self._unread and not self._relaying:
             self._relaying, self._unread = True, False
@@ -117,19 +117,19 @@ class CommandGuard:
                 raise KeyboardInterrupt
 
     def _is_over(self) -> bool:
-        """Has the command ended, or the process that the shell knows?"""
+        """Whether the command or our parent process has exited."""
         return self.code is not None or os.getppid() != self._front
 
     def run(self, lock: BaseLock) -> bool:
-        """Run the command to its end, with all that it has started.
+        """Run the command until it and all its descendants have exited.
 
         Returns:
-            Whether it has ended by itself. Else the lock could not be kept.
+            False if the command had to be stopped because the lock could not be kept.
         """
         self._waits = False
         deadline_ns = now_ns() + int(lock.remaining() * 1e6)
         facts = [os.getpid(), lock.token, f"{deadline_ns / 1e9:.3f}", str(lock.fence or "")]
-        with suppress(BrokenPipeError):  # it was killed before
+        with suppress(BrokenPipeError):  # the command's process was already killed
             os.write(self._grant, json.dumps(facts).encode())
         while not self._is_over():
             now = now_ns()
@@ -157,7 +157,7 @@ class CommandGuard:
         return ended
 
     def _all_end(self, until_ns: int) -> bool:
-        """Wait until then for the command and all that it has started; not if the front is gone."""
+        """Wait for all descendants to exit. Return False at `until_ns`, or if our parent dies."""
         while self.code is None or descendants():
             left_ns = until_ns - now_ns()
             if left_ns <= 0 or os.getppid() != self._front:
@@ -166,7 +166,7 @@ class CommandGuard:
         return True
 
     def _pause(self, ns: int) -> None:
-        """Wait for a signal, so long at most."""
+        """Wait up to `ns` for a signal, then reap exited children."""
         poll = select.poll()
         poll.register(self._wake, select.POLLIN)
         if poll.poll(min(ns, _LOOK_NS) / 1e6):
@@ -180,11 +180,11 @@ class CommandGuard:
 
 
 def _become(name: str, command: list[str], grant: int, mask: Iterable[int]) -> NoReturn:
-    """Become the command when the lock is there, in the caller's process group and terminal."""
+    """Wait for the lock, then exec the command in the caller's process group and terminal."""
     status = statuses.NOT_EXECUTABLE
     try:
         hear_of_parent(signal.SIGKILL)
-        # What Python has changed. What the caller ignores stays ignored, as `nohup` wants it.
+        # Undo Python's signal setup. Signals that the caller ignores stay ignored, for `nohup`.
         for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
             if number != signal.SIGINT or signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, signal.SIG_DFL)
@@ -212,7 +212,7 @@ def _environment(name: str, token: str, deadline: str, fence: str) -> dict[str, 
         "REDLOCK_NAME": name,
         "REDLOCK_TOKEN_FD": str(file),
         "REDLOCK_DEADLINE": deadline,
-        "REDLOCK_FENCE": fence,  # and not that of an outer `run`
+        "REDLOCK_FENCE": fence,  # set even if empty, to hide the value of an outer `run`
     }
 
 
@@ -222,6 +222,6 @@ def _execute(command: list[str], environment: dict[str, Any]) -> None:
     except OSError as error:
         if error.errno != errno.ENOEXEC:
             raise
-    # A script that does not name its shell.
+    # Run a script without a #! line through sh.
     path = shutil.which(command[0]) or command[0]
     os.execve("/bin/sh", ["sh", path, *command[1:]], environment)

@@ -17,16 +17,16 @@ from redlock_fast._cli.verdicts import MAX_READERS, Key
 Command = tuple[Any, ...]
 # Sends commands and returns their replies. An error reply is returned, not raised.
 Send = Callable[[Sequence[Command]], list[Any]]
-_Form = tuple[Command, Command]  # the words before and after a key
+_Form = tuple[Command, Command]  # a command's words before and after its key
 
-_VALUE_BYTES: Final = 1024  # more than a token with the longest label
+_VALUE_BYTES: Final = 1024  # the read limit; fits a token with the longest label
 _GET_START: Final = """\
 local value = redis.pcall('get', KEYS[1])
 if type(value) == 'string' then return value:sub(1, ARGV[1]) end
 return value"""
 _READERS_MARK: Final = "redlock_fast"
 _REFUSED: Final = re.compile("no permissions to run|(?:unknown|unsupported) command")
-# Newer versions of redis-py take the first word off.
+# Newer versions of redis-py strip the ASK or MOVED prefix.
 _REDIRECT: Final = re.compile(r"(?:ASK |MOVED )?\d+ \S*:\d+")
 
 
@@ -46,7 +46,7 @@ def is_refused(reply: Any) -> bool:
 
 
 def one_by_one(client: Redis) -> Send:
-    """Send commands separately, and raise a redirect, which `asking.ask` then follows."""
+    """Return a `Send` without pipelining. It raises redirects, which `asking.ask` follows."""
     execute: Any = client.execute_command
 
     def send(command: Command) -> Any:
@@ -61,9 +61,9 @@ def one_by_one(client: Redis) -> Send:
 
 
 def pipelined(client: Redis, *, cluster: bool) -> Send:
-    """Send commands of one name together. A Cluster node also replies for slots that it imports.
+    """Return a `Send` that pipelines one command for many keys, after ASKING if `cluster`.
 
-    The first command of each name goes alone, so that a refusal does not repeat for every key.
+    The first use of each command is sent alone, so that a refusal does not repeat for every key.
     """
     first: dict[str, Any] = {}
 
@@ -150,13 +150,13 @@ def read_ttls(send: Send, keys: Sequence[bytes]) -> list[int | None]:
 
 
 def _readers(send: Send, key: bytes, ms: int | None) -> tuple[bytes, ...] | None:
-    """Return the members of a read lock whose leases last, or None if they cannot be read."""
+    """Return the unexpired members of a read lock, or None if they cannot be read."""
     (reply,) = send([("ZRANGE", key, -MAX_READERS, -1, "WITHSCORES")])
     if ms is not None and isinstance(reply, list):
         with suppress(TypeError, ValueError):
             ends = dict(zip(map(_as_bytes, reply[::2]), map(float, reply[1::2]), strict=True))
             ends.pop(_READERS_MARK.encode(), None)
-            now_ms = max(ends.values(), default=0) - max(ms, 1)  # it expires with the last lease
+            now_ms = max(ends.values(), default=0) - max(ms, 1)  # key expiry = latest score
             return tuple(member[:_VALUE_BYTES] for member, end in ends.items() if end > now_ms)
     return None
 

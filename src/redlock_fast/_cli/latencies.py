@@ -1,4 +1,4 @@
-"""Latencies as figures, as text and as a picture, for `bench`. Pure: given nanoseconds."""
+"""Summarize `bench`'s latencies, given in nanoseconds, as percentiles and histograms."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-# Where bars begin, in ms: six in each power of ten, so they look equally wide on such an axis.
+# Lower bounds of the buckets in ms: six per power of ten, about evenly spaced on a log axis.
 _EDGES: Final = [
     round(step * 10.0**power, 4) for power in range(-3, 5) for step in (1, 1.5, 2, 3, 5, 7)
 ]
-_BAR: Final = 40  # characters
+_BAR: Final = 40  # the width of the longest bar, in characters
 
 _WIDTH, _HEIGHT = 640, 360
 _LEFT, _TOP, _BOTTOM = 56, 48, 48
@@ -27,7 +27,7 @@ text { fill: currentColor } .title { font-size: 16px; font-weight: 600 } .end { 
 
 
 def summary(latencies: Sequence[int]) -> dict[str, float]:
-    """Median, 90 and 99 %, and the longest, in ms."""
+    """Return the median, the 90th and 99th percentiles and the maximum, in ms."""
     ordered = sorted(latencies)
 
     def at(share: float) -> float:
@@ -37,7 +37,7 @@ def summary(latencies: Sequence[int]) -> dict[str, float]:
 
 
 def bars(latencies: Sequence[int]) -> list[tuple[float, float, float]]:
-    """From and to, in ms, and which share of the latencies lies there; without gaps."""
+    """Return contiguous histogram buckets as (lower ms, upper ms, fraction of the latencies)."""
     counts = Counter(max(bisect_right(_EDGES, ns / 1e6) - 1, 0) for ns in latencies)
     return [
         (_EDGES[i], (*_EDGES, float("inf"))[i + 1], counts[i] / len(latencies))
@@ -46,7 +46,7 @@ def bars(latencies: Sequence[int]) -> list[tuple[float, float, float]]:
 
 
 def text(latencies: Sequence[int]) -> str:
-    """A histogram, a line for each bar."""
+    """Return a text histogram with one line per bucket."""
     rows = bars(latencies)
     top = max(share for *_, share in rows)
     return "".join(
@@ -56,11 +56,11 @@ def text(latencies: Sequence[int]) -> str:
 
 
 def svg(title: str, latencies: Sequence[int]) -> str:
-    """The same as a picture, for light and dark pages."""
+    """Return an SVG histogram that suits light and dark pages."""
     rows = bars(latencies)
     step = _PLOT_WIDTH / len(rows)
     ground = _TOP + _PLOT_HEIGHT
-    # Lines at round shares, up to the first one above all bars.
+    # Grid lines at round percentages, high enough to cover the tallest bar.
     most = max(share for *_, share in rows)
     line = next(share for share in (0.02, 0.05, 0.1, 0.2) if 5 * share >= most)
     lines = int(-(-most // line))
@@ -80,7 +80,7 @@ def svg(title: str, latencies: Sequence[int]) -> str:
             f'<rect x="{x + 1:.1f}" y="{ground - height:.1f}" width="{step - 2:.1f}" '
             f'height="{height:.1f}"><title>{low:g} to {high:g} ms: {share:.1%}</title></rect>'
         )
-        if len(rows) <= 14 or i % 2 == 0:  # there is room
+        if len(rows) <= 14 or i % 2 == 0:  # with many bars, only every other label fits
             parts.append(f'<text class="middle" x="{x:.1f}" y="{ground + 20}">{low:g}</text>')
     parts.append(f'<text class="end" x="{_WIDTH - 16}" y="{_HEIGHT - 8}">ms</text>')
     return "\n".join([*parts, "</svg>", ""])

@@ -23,7 +23,7 @@ _MAX_LIMIT = 100_000
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    """Where to search, when to stop, and the format."""
+    """Add the options for the key prefix, the search limits and the output format."""
     parser.epilog = "Exit status: 0 the servers were searched, 69 too few could be."
     parser.add_argument(
         "--prefix",
@@ -48,13 +48,13 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(options: argparse.Namespace) -> int:
-    """Search the servers, and show each lock as a quorum has it."""
+    """Scan the servers for locks, and print the state of each according to a quorum."""
     from redlock_fast._cli import scanning  # slow: it imports redis-py
 
     settings = client_settings(options)
     own = settings.get("prefix", "")
     prefix = own if options.prefix is None else options.prefix
-    implied = own.encode() if prefix.startswith(own) else b""  # `status` adds it to a name
+    implied = own.encode() if prefix.startswith(own) else b""  # `status` adds this prefix to a name
     seconds = options.timeout.total_seconds()
     scans = scanning.scan(settings["masters"], prefix.encode(), options.limit, seconds)
     locks = {}
@@ -62,7 +62,7 @@ def main(options: argparse.Namespace) -> int:
         found = judge(contents)
         if found["verdict"] != "free":
             locks[key] = _without_tokens(found)
-    # Every lock is on a quorum, so any other quorum has it at least once.
+    # Quorums overlap, so scanning any quorum finds every held lock.
     needed = quorum(len(scans))
     reached = sum(not scan.error for scan in scans) >= needed
     more = len(locks) > options.limit or any(len(scan.found) > options.limit for scan in scans)
@@ -77,7 +77,7 @@ def main(options: argparse.Namespace) -> int:
         )
     else:
         sys.stdout.writelines(_line(name, lock) for _, name, lock in shown)
-        sys.stdout.flush()  # before the notes
+        sys.stdout.flush()  # so that the list precedes the notes on stderr
         if shown and own and not implied:
             say("these are whole keys: give `status` and `release` the option --prefix ''")
         if finished and not shown:
@@ -100,7 +100,7 @@ def main(options: argparse.Namespace) -> int:
 
 
 def _without_tokens(found: dict[str, Any]) -> dict[str, Any]:
-    """Remove even the first digits: what looks like a token may be an application's secret."""
+    """Remove even abbreviated tokens: a token-like value may be an application's secret."""
     for holder in found, *found.get("holders", ()):
         del holder["token"]
     return found
@@ -108,5 +108,5 @@ def _without_tokens(found: dict[str, Any]) -> dict[str, Any]:
 
 def _line(name: bytes, lock: dict[str, Any]) -> str:
     if readers := lock.get("holders"):
-        lock = lock | readers[0]  # the oldest
+        lock = lock | readers[0]  # show the oldest reader
     return f"{shown_name(name)}: {lock['verdict']}{in_words(lock)}\n"

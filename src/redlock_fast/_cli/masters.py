@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    """How to say it."""
+    """Add the options for the key prefix and the output format."""
     parser.epilog = "Exit status: 0 a majority grants locks, 69 it does not."
     parser.add_argument(
         "--prefix",
@@ -36,7 +36,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(options: argparse.Namespace) -> int:
-    """Try a lock on each server, and ask it about itself."""
+    """Try a lock on each server, and print its state, latency and version."""
     from redlock_fast._cli import asking, facts  # slow: they import redis-py
 
     settings = client_settings(options)
@@ -72,7 +72,7 @@ def _facts(client: Redis) -> dict[str, Any]:
     from redis import ResponseError
 
     def ask(question: Callable[..., Any], *arguments: Any) -> Any:
-        """None: this user may not ask that."""
+        """Return the command's reply, or None if the server refuses the command."""
         try:
             return question(*arguments)
         except ResponseError:

@@ -1,4 +1,4 @@
-"""What commands say on the standard error output. It may be closed, and changes no exit status."""
+"""Messages on stderr. Write errors are ignored, so a closed stderr changes no exit status."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from contextlib import suppress
 
 
 def say(text: object) -> None:
-    """Write it, after our name."""
+    """Write a line to stderr, prefixed with the program's name."""
     with suppress(OSError):
         os.write(2, f"redlock-fast: {text}\n".encode(errors="backslashreplace"))

@@ -2,7 +2,7 @@
 
 A holder keeps an empty in-memory file open, named after its lock, and /proc shows that name to its
 descendants. An environment variable would not do: `env -i` drops it, and `at` copies it to
-processes that are right to wait.
+processes that should wait for the lock.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def marked_ancestor(label: str) -> int | None:
     """Return the id of an ancestor process with this mark, if one is visible."""
     pid = os.getppid()
     while pid:
-        with suppress(OSError):  # it has exited, or belongs to another user
+        with suppress(OSError):  # the process has exited, or belongs to another user
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with suppress(FileNotFoundError):
                     if os.readlink(descriptor).startswith(f"/memfd:{label}"):

@@ -1,4 +1,4 @@
-"""What `run` asks of Linux: to know all processes that descend from this one, and to end them."""
+"""Linux process control for `run`: find, signal and reap this process's descendants."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
-# (ctypes, as these are calls without any structure. An extension module would be more to build.)
+# ctypes suffices, because these calls take no structs, and it saves building an extension module.
 _libc = ctypes.CDLL(None, use_errno=True)
 _prctl = _libc.prctl
 
@@ -31,7 +31,7 @@ def adopt_orphans() -> None:
     """Let descendants whose parents end become children of this process, and not of init.
 
     Raises:
-        RuntimeError: this process could not find them.
+        RuntimeError: /proc does not show this process, so its descendants cannot be found.
     """
     try:
         found = os.readlink("/proc/self")
@@ -45,35 +45,35 @@ def adopt_orphans() -> None:
 
 
 def hear_of_parent(number: int) -> None:
-    """Get this signal when the parent ends; to be exact, when the thread ends that has forked."""
+    """Ask the kernel for this signal when the parent (strictly, its forking thread) exits."""
     _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
 
 
 def descendants(others: Collection[int] = ()) -> list[int]:
-    """The processes that descend from this one. Empty: there is none.
+    """Return the IDs of this process's descendants.
 
     Some may be missing if their parents end meanwhile, but never all: an orphan is our own child.
     Those of other users are missing where /proc hides them.
 
     Args:
-        others: children that do not count, nor does what descends from them.
+        others: children to exclude, together with their descendants.
     """
     children = defaultdict(list)
     for name in os.listdir("/proc"):
         if name.isdigit():
-            # It has ended, or it is another user's, and /proc was mounted with `hidepid`.
+            # Skip a process that has exited, or another user's if /proc is mounted with `hidepid`.
             with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
                 with open(f"/proc/{name}/stat", "rb") as file:
                     fields = file.read().rpartition(b")")[2].split()
                 children[int(fields[1])].append(int(name))
     found = [pid for pid in children[os.getpid()] if pid not in others]
-    for pid in found:  # which grows meanwhile
+    for pid in found:  # breadth first: the list grows during the loop
         found += children[pid]
     return found
 
 
 def tell(pids: list[int], *numbers: int) -> None:
-    """Send signals to each, as far as that is permitted."""
+    """Send the signals to each process, ignoring errors."""
     for pid in pids:
         for number in numbers:
             with suppress(OSError):
@@ -81,11 +81,11 @@ def tell(pids: list[int], *numbers: int) -> None:
 
 
 def reap(pid: int) -> int | None:
-    """Wait for all children that have ended.
+    """Reap all exited children, without blocking.
 
     Returns:
-        The exit status of this one, or the number of the signal that ended it, negated; None: it
-        runs, or was waited for before.
+        The exit status or negated signal number of `pid`; None if it still runs or was reaped
+        earlier.
     """
     code = None
     with suppress(ChildProcessError):
@@ -121,7 +121,7 @@ def initial_environment() -> dict[str, str]:
     """Return the caller's environment. `os.environ` differs: Python may set LC_CTYPE (PEP 538)."""
     try:
         entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
-    except OSError:  # an interpreter with file capabilities may not read it
+    except OSError:  # an interpreter with file capabilities is denied /proc/self/environ
         return dict(os.environ)
     environment: dict[str, str] = {}
     for entry in entries:

@@ -15,7 +15,7 @@ SEVERITIES: Final = (DANGER, WARNING, NOTE)
 
 
 class Finding(NamedTuple):
-    """One thing that was found, on one master or several; without any it is about all together.
+    """A problem found on the servers in `masters`, or in the whole setup if that list is empty.
 
     Each line of `remedy` is either advice in words, or a whole command that is safe to paste.
     """
@@ -31,7 +31,7 @@ class Finding(NamedTuple):
 
 @dataclass(frozen=True)
 class Case:
-    """What a check looks at: one master, all of them, and all settings of the client."""
+    """The input of a check: the server to check, all servers, and the client's settings."""
 
     master: Master
     masters: Sequence[Master]
@@ -39,12 +39,12 @@ class Case:
 
     @property
     def info(self) -> Mapping[str, Any]:
-        """What the master said to INFO; empty if that was refused."""
+        """The server's reply to INFO; empty if INFO was refused."""
         return self.master.info
 
     @property
     def votes(self) -> int:
-        """How many masters are configured; the primaries of a Cluster are one."""
+        """The number of configured masters; a whole Cluster counts as one."""
         return len({master.configured for master in self.masters})
 
     @property
@@ -57,7 +57,7 @@ Text = str | Callable[[Case], str]
 
 
 class Check(NamedTuple):
-    """A check: `look` says in a few words what it found, or returns ""."""
+    """A registered check. `look` returns a short description of the problem, or "" if none."""
 
     name: str
     severity: str
@@ -65,8 +65,8 @@ class Check(NamedTuple):
     remedy: Text
     cost: Text
     look: Callable[[Case], str]
-    together: bool  # about all masters, so it is made once
-    replicas: bool  # also made on replicas, since settings and ACLs are not replicated
+    together: bool  # the check concerns all masters, so it runs once
+    replicas: bool  # also check replicas, since settings and ACLs are not replicated
 
 
 CHECKS: list[Check] = []
@@ -82,7 +82,7 @@ def register(
     together: bool = False,
     replicas: bool = True,
 ) -> Callable[[Look], Look]:
-    """Put a function into `CHECKS`, under its name."""
+    """Return a decorator that adds a function to `CHECKS`, under the function's name."""
 
     def add(look: Look) -> Look:
         name = look.__name__.strip("_").replace("_", "-")
@@ -93,7 +93,7 @@ def register(
 
 
 def findings(masters: Sequence[Master], settings: Mapping[str, Any]) -> list[Finding]:
-    """All that is found; `settings` are all keywords of the client."""
+    """Run all checks, and return the findings, worst first. `settings` must include defaults."""
     found: dict[tuple[str, str, str], Finding] = {}
     for check in CHECKS:
         for master in masters[:1] if check.together else masters:

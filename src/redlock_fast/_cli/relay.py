@@ -1,4 +1,4 @@
-"""Relay signals from the front process of `run`, through the holder, to the command.
+"""Relay signals from `run`'s front (top) process, through its holder process, to the command.
 
 Only the holder can signal the command safely: as its parent, it knows whether the process id is
 still in use. Signal numbers travel over a socket, and SIGCHLD wakes the holder to read them.
@@ -19,35 +19,35 @@ CATCHABLE = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 _STOPS = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
 _FROM_TERMINAL = {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH, *_STOPS}
 _SI_KERNEL = 0x80  # <asm-generic/siginfo.h>
-# A command that catches a stop signal has so long to stop, and is polled at this interval.
+# How long to wait for a command that catches a stop signal to stop, and how often to poll it.
 _HANDLER_S = 10
 _POLL_S = 0.01
 
 
 class Relay:
-    """The connection between front and holder. Create it before the fork."""
+    """The socket pair that carries signals from `run` to its child. Create it before the fork."""
 
     def __init__(self) -> None:
         self._front, self._holder = socket.socketpair()
-        self._job_stop = self._relayed_stop = False  # since the last SIGCONT
+        self._job_stop = self._relayed_stop = False  # kinds of stop signal seen since SIGCONT
         self._stop = 0  # the stop signal that the command is handling
         self._stop_by = 0.0
 
     def announce(self, command: int) -> None:
-        """In the holder: send the command's process id to the front."""
+        """In the holder process: send the command's process ID to the parent."""
         self._holder.send(b"%d" % command)
         self._front.close()
         atexit.register(self._holder.close)
 
     def receive(self) -> bytes:
-        """In the holder: return the numbers of the signals that are waiting, in order."""
+        """In the holder process: return the numbers of the pending relayed signals, in order."""
         try:
             return self._holder.recv(65536, socket.MSG_DONTWAIT)
-        except OSError:  # none is waiting, or one of the two processes is exiting
+        except OSError:  # no signal is pending, or one of the two processes is exiting
             return b""
 
     def forward_until_exit(self, holder: int) -> int:
-        """In the front, with all signals blocked: relay them, and return the holder's exit code."""
+        """Relay signals, which must be blocked, to the child `holder`. Return its exit code."""
         self._holder.close()
         with self._front:
             command = int(self._front.recv(32) or 0)
@@ -66,7 +66,7 @@ class Relay:
         number = received.si_signo
         delivered = _is_from_terminal(received)
         if number in _STOPS:
-            delivered |= received.si_pid == command  # an editor stops its whole job
+            delivered |= received.si_pid == command  # as when vim stops its own process group
             self._job_stop |= delivered
             self._relayed_stop |= not delivered
             self._stop, self._stop_by = number, time.monotonic() + _HANDLER_S

@@ -19,12 +19,12 @@ from redlock_fast._cli.text import decode, name_bytes, shown_name, stored_name, 
 _MAX_BYTES = 4096
 # A token of this library, with or without a label. In a terminal, redis-cli prints it in quotes.
 _NATIVE = re.compile(rb'"?([0-9a-f]{40})(?: since=[0-9]+ owner=.*)?')
-# What redis-cli writes to a pipe in place of a value.
+# Error replies, which redis-cli writes to a pipe in place of a value.
 _ERROR = re.compile(rb"(?:\(error\) )?(ERR|NOAUTH|NOPERM|WRONGPASS|WRONGTYPE|MOVED|ASK|LOADING) ")
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    """The lock, and where its token is."""
+    """Add the arguments for the lock's name and the token's descriptor."""
     parser.epilog = (
         "Exit status: 0 the lock was held with this token, 1 it was not, 69 too few servers answer."
     )
@@ -40,8 +40,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def main(options: argparse.Namespace) -> int:
-    """Delete the lock's key where it has this token."""
-    from redlock_fast.compat._shared.native import release_token  # which takes any token
+    """Delete the lock's key on each master where it holds the given token."""
+    from redlock_fast.compat._shared.native import release_token  # accepts any token format
 
     settings = client_settings(options)
     key = name_bytes(settings.pop("prefix", "") + options.name)
@@ -55,7 +55,7 @@ def main(options: argparse.Namespace) -> int:
 
 
 def _descriptor(text: str) -> int:
-    """Parse --token-fd, which also gets the value of `--token`, as an abbreviation."""
+    """Parse --token-fd. The error hides the value, because `--token SECRET` also arrives here."""
     try:
         return int(text)
     except ValueError:
@@ -66,9 +66,9 @@ def _descriptor(text: str) -> int:
 
 
 def _tokens(data: bytes, key: bytes) -> list[bytes]:
-    """Return the input without quotes and label, and as it is: other libraries allow any token."""
+    """Return the tokens to try: cleaned up, then verbatim, as other libraries allow any token."""
     exact = cleaned = data.rstrip(b"\r\n")
-    with suppress(ValueError):  # binary
+    with suppress(ValueError):  # binary input stays as it is
         cleaned = unquote(decode(data)).encode()
     if cleaned in (b"", b"(nil)"):
         raise ValueError(

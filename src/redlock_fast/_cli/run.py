@@ -21,7 +21,7 @@ from redlock_fast._locking.label import check_owner
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    """The lock, how to wait for it, and the command."""
+    """Add the arguments for the lock and for how long to wait for it."""
     parser.usage = "redlock-fast run NAME [options] -- COMMAND [ARGUMENT ...]"
     parser.epilog = """\
         The command finds in its environment: REDLOCK_NAME; REDLOCK_TOKEN_FD, the number of a
@@ -101,7 +101,7 @@ def main(options: argparse.Namespace) -> int:
     if options.owner is not None:
         try:
             settings["owner"] = check_owner(options.owner)
-        except ValueError as error:  # whose message starts with "owner: "
+        except ValueError as error:  # the message starts with "owner: "
             raise ValueError(f"--{error}") from None
     if not options.ttl:
         raise ValueError("--ttl must be above 0")

@@ -78,7 +78,7 @@ def scan(masters: Any, prefix: bytes, limit: int, seconds: float) -> list[Scan]:
 
 
 def read_found(scans: Sequence[Scan]) -> dict[bytes, list[Key | None]]:
-    """Read each key that was found from all masters; None stands for a master that cannot tell.
+    """Read each key that was found from all masters; None marks a master where the read failed.
 
     The scans alone do not suffice: each saw a key at another time, or stopped before it.
     """
@@ -150,7 +150,7 @@ def _read(result: Scan, keys: Sequence[bytes]) -> dict[bytes, Key]:
 
     for server in result.servers:
         read(server, [key for key in keys if server.slots is None or slot_of(key) in server.slots])
-    for server in result.servers:  # a slot is migrating, to one of these
+    for server in result.servers:  # look for redirected keys on every primary: a slot is migrating
         read(server, [key for key, reply in replies.items() if is_redirect(reply)])
     return {key: reply for key, reply in replies.items() if isinstance(reply, Key)}
 

@@ -1,4 +1,4 @@
-"""Where commands find the servers, and how the client is set: arguments, environment, a file.
+"""Build the client's settings from command-line arguments, the environment and a TOML file.
 
 No password is taken from the command line, which all users of the machine can read.
 """
@@ -30,7 +30,7 @@ _QUOTED = r"""(?:"[^"]*"|'[^']*'|“[^”]*”|‘[^’]*’)"""
 
 
 def add_servers(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments that say which servers a command is about."""
+    """Add the options that select the servers: `--master` and `--config`."""
     group = parser.add_argument_group("servers", _ABOUT)
     group.add_argument(
         "--master", type=_public_urls, action="extend", metavar="URL", help="a server; repeatable"
@@ -50,11 +50,11 @@ def add_prefix(parser: argparse.ArgumentParser) -> None:
 
 
 def probe_prefix(settings: dict[str, Any], given: str | None, default: str) -> str:
-    """Move the prefix out of the settings, and return what the keys of test locks begin with.
+    """Remove `prefix` from the settings, and return the key prefix for test locks.
 
     Args:
         given: the command's own `--prefix`, which replaces both the file's and the default.
-        default: follows the file's prefix, to which an ACL may restrict all keys.
+        default: appended to the file's prefix, to which an ACL may restrict all keys.
     """
     own: str = settings.pop("prefix", "")
     return own + default if given is None else given
@@ -82,7 +82,7 @@ def client_settings(options: argparse.Namespace) -> dict[str, Any]:
         raise ValueError(f"no servers: set --master, REDLOCK_MASTERS, or masters in {place}")
     with reading(file):
         settings["masters"] = override or _masters_of_file(in_file)
-        Redlock(**settings).close()  # validates the rest
+        Redlock(**settings).close()  # validates the other settings
     if override and in_file and not options.master and not _same_servers(override, in_file):
         say(f"warning: REDLOCK_MASTERS overrides the different masters of {file}")
     if (prefix := getattr(options, "key_prefix", None)) is not None:
@@ -126,7 +126,7 @@ def _public_urls(text: str) -> list[str]:
         urls = _one_or_more_urls(text)
         if any(map(_has_password, urls)):
             raise Refused("others can read a password here: use REDLOCK_MASTERS or a file")
-    except Refused as error:  # which does not repeat the text
+    except Refused as error:  # safe to show: the message does not quote the URL
         raise argparse.ArgumentTypeError(str(error)) from None
     return urls
 
@@ -138,7 +138,7 @@ def _has_password(url: str) -> bool:
 
 
 def _one_or_more_urls(text: str) -> list[str]:
-    """Like `_urls`, where one URL is expected: it may contain spaces, and must not be missing."""
+    """Parse a non-empty list of URLs, or a single URL that may contain spaces."""
     text = unquote(text)
     if not text.strip(", "):
         raise Refused("a master's URL is empty")

@@ -27,7 +27,7 @@ _UNUSUAL_SPACE = re.compile(
     r"|[\xa0\u2000-\u200b\u202f\u3000\ufeff]",
     re.DOTALL,
 )
-# What a line with a syntax error may contain, and the advice for it.
+# Patterns of common TOML syntax errors, and the advice for each.
 _HINTS = {
     "^```": "remove the Markdown fence",
     "[“”‘’„]": 'replace the typographic quotes with "',

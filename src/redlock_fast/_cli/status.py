@@ -31,7 +31,7 @@ permit_count = partial(count_up_to, MAX_LIMIT)
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    """The lock, and how to say it."""
+    """Add the arguments for the lock and the output format."""
     parser.epilog = "Exit status: 0 it is held, 1 it is free, 69 too few servers answer to tell."
     parser.add_argument("name", type=stored_name, metavar="NAME", help="as `list` prints it")
     add_prefix(parser)
@@ -49,7 +49,7 @@ def main(options: argparse.Namespace) -> int:
     settings = client_settings(options)
     name, limit = options.name, options.limit
     key = settings.get("prefix", "") + name
-    with ThreadPoolExecutor(16) as pool:  # a silent server costs each key a timeout
+    with ThreadPoolExecutor(16) as pool:  # so that a silent server's timeouts overlap
         waiting = pool.submit(_waiting, settings, f"{key}:permits:{limit}" if limit else key)
         if limit:
             names = map(str, permits_of(name, name_bytes(name), limit).values())

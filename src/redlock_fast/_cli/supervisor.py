@@ -27,14 +27,14 @@ from redlock_fast._cli.relay import CATCHABLE, Relay
 from redlock_fast._locking.label import owner_field
 from redlock_fast._locking.telemetry import shown
 
-# How long to wait for unreachable servers before saying so.
+# How long to wait for unreachable servers before printing a message.
 _SILENCE = timedelta(seconds=5)
-# Outcomes that waiting does not cure.
+# Errors that do not go away by waiting.
 _FINAL = {"CONFIG", "NOPERM", "UNCOUNTED"}
 
 
 def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: timedelta) -> int:
-    """Run the command under the lock. Returns the exit status, in the front and in the holder."""
+    """Fork, and run the command under the lock. Returns the exit status in both processes."""
     adopt_orphans()
     key = settings.get("prefix", "") + options.name
     label = nesting.label_of(
@@ -49,9 +49,9 @@ def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: time
     others = descendants()  # inherited if a shell ran `exec redlock-fast`; not ours to stop
     front = os.getpid()
     if settings.get("owner") is True:
-        # Name the front, which an operator can stop: the holder ignores signals sent to it.
+        # Record this process's ID, which an operator can signal: the forked holder ignores signals.
         settings["owner"] = unquote((owner_field(True) or b"").partition(b"=")[2])
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignored, it would take statuses away
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # SIG_IGN would discard children's exit statuses
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, CATCHABLE)
     relay = Relay()
     pid = os.fork()
@@ -63,7 +63,7 @@ def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: time
     code = relay.forward_until_exit(pid)
     if code >= 0:
         return code
-    for _ in range(100):  # the holder itself may have been killed
+    for _ in range(100):  # kill the processes that a killed child has left behind
         left = descendants(others)
         if not left:
             break
@@ -78,9 +78,9 @@ def _hold(options: argparse.Namespace, settings: dict[str, Any], guard: CommandG
     try:
         guard.listen()
         with Redlock(**settings) as client:
-            client.connect()  # a distant server is to have the lock, too
+            client.connect()  # so that distant servers get the key too
             kept = _run(client, options, guard)
-    except KeyboardInterrupt:  # the command has ended before there was a lock
+    except KeyboardInterrupt:  # the command's process or our parent exited during the wait
         kept = True
     except NotAcquired as error:
         if options.wait is not None:
@@ -99,8 +99,8 @@ def _hold(options: argparse.Namespace, settings: dict[str, Any], guard: CommandG
 def _block(
     client: Redlock, options: argparse.Namespace, wait: Any
 ) -> AbstractContextManager[Lock | None]:
-    """The block that holds the lock or a permit. A `wait` of None stands for `--try`."""
-    if options.limit:  # with None, the client's retries resolve split votes
+    """Return the context manager for the lock or a permit. A `wait` of None means `--try`."""
+    if options.limit:  # with wait=None, the client's retries resolve split votes
         return client.semaphore(options.name, options.limit, options.ttl, wait=wait)
     if wait is None:
         return client.try_lock(options.name, options.ttl, fence=options.fence)
@@ -108,7 +108,7 @@ def _block(
 
 
 def _run(client: Redlock, options: argparse.Namespace, guard: CommandGuard) -> bool:
-    """Wait for the lock, and run the command with it. Was the lock kept?"""
+    """Acquire the lock and run the command. Return whether the lock was kept throughout."""
     waits: list[Any] = [options.wait] if options.wait != math.inf else [_SILENCE, math.inf]
     while True:
         wait = waits.pop(0)
@@ -118,7 +118,7 @@ def _run(client: Redlock, options: argparse.Namespace, guard: CommandGuard) -> b
                     raise NotAcquired
                 try:
                     return guard.run(lock)
-                except Exception:  # noqa: BLE001 - a fault of ours, which must not release the lock
+                except Exception:  # noqa: BLE001 - a bug here must not release the lock
                     say(traceback.format_exc())
                     os.kill(os.getpid(), signal.SIGKILL)
         except NotAcquired:

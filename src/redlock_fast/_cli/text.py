@@ -46,7 +46,7 @@ def masked(text: str) -> str:
 
 
 def lock_name(text: AnyStr) -> AnyStr:
-    """Check a lock's name as the client does, as the `type` of an argument."""
+    """Check a lock's name as the client does; an argparse `type`."""
     try:
         resource_key(text)
     except ValueError as error:
@@ -60,7 +60,7 @@ def name_bytes(name: str) -> bytes:
 
 
 def shown_name(name: bytes, plain: Callable[[str], str] = printable) -> str:
-    """Return a name as `stored_name` reads it: a Python literal, or what `plain` makes of it."""
+    """Format a name with `plain`, or as a Python literal if `stored_name` would misread it."""
     try:
         text = name.decode()
     except UnicodeDecodeError:
@@ -85,14 +85,14 @@ def _unescaped(text: str) -> str:
 
 
 def stored_name(text: str) -> str:
-    """Check a name that may be binary, or as `list` prints it, as the `type` of an argument."""
+    """Parse a lock name, which may be binary or escaped as by `list`; an argparse `type`."""
     name = _unescaped(text)
     lock_name(name_bytes(name))
     return name
 
 
 def count_up_to(most: int, text: str) -> int:
-    """Parse a positive number; with `partial`, the `type` of an argument."""
+    """Parse an integer from 1 to `most`; with `partial`, an argparse `type`."""
     with suppress(ValueError):
         if 1 <= (count := int(unquote(text))) <= most:
             return count
@@ -100,5 +100,5 @@ def count_up_to(most: int, text: str) -> int:
 
 
 def name_prefix(text: str) -> str:
-    """Check a prefix of lock names, which may be empty, as the `type` of an argument."""
+    """Check a prefix of lock names, which may be empty; an argparse `type`."""
     return text and lock_name(text)

@@ -13,7 +13,7 @@ from redlock_fast._cli.text import printable
 from redlock_fast._locking import label
 from redlock_fast._protocol.rules import quorum
 
-# No more members of a read lock are read.
+# The most members of a read lock to fetch.
 MAX_READERS: Final = 10_000
 TOKEN: Final = re.compile(b"[0-9a-f]{40}")
 OTHER: Final = "another kind of client"
@@ -22,7 +22,7 @@ _NO_OWNER: Final = {"owner": None, "since": None, "age_ms": None}
 
 
 class Key(NamedTuple):
-    """What one server has at a lock's key.
+    """The content of a lock's key on one server.
 
     Attributes:
         value: the start of a string; None for any other type.
@@ -37,7 +37,7 @@ class Key(NamedTuple):
 
     @property
     def holder(self) -> bytes | str | None:
-        """What is equal on all servers that have the same holder; None if the key is free."""
+        """The holder's identity across servers: its token, `READERS` or `OTHER`; None if free."""
         if not self.exists:
             return None
         if self.value is None:
@@ -46,7 +46,7 @@ class Key(NamedTuple):
 
     @property
     def is_native_lock(self) -> bool:
-        """Whether it has the form of this library's locks. Other tokens look like any data."""
+        """Whether the key has this library's format. Other locks cannot be told from plain data."""
         if self.value is None:
             return bool(self.readers)
         return bool(label.parse(self.value) or TOKEN.fullmatch(self.value))
@@ -98,7 +98,7 @@ def describe(key: Key | None) -> dict[str, Any]:
 
 
 def in_words(found: dict[str, Any], *, owner: bool = True) -> str:
-    """Return what follows the verdict, as in " by 3fa9c1, 950ms left, age 5.0s, owner web:17"."""
+    """Return a lock's details, as in " by 3fa9c1, 950ms left, age 5.0s, owner web:17"."""
     words = ""
     if count := found.get("readers"):
         words = f" by {count} {'reader' if count == 1 else 'readers'}"
@@ -120,14 +120,14 @@ def waiting_in_words(found: dict[str, Any]) -> str:
 
 
 def _shown_token(holder: bytes | str | None) -> str | None:
-    """Enough of a token to compare it. All of it could release the lock, and data is not shown."""
+    """Abbreviate a token, since a whole one could release the lock. Other values are hidden."""
     if not isinstance(holder, bytes):
         return holder
     return holder[:6].decode() if re.fullmatch(b"[0-9a-f-]{20,}", holder) else OTHER
 
 
 def _owner(values: Sequence[bytes], needed: int) -> dict[str, Any]:
-    """The label that `needed` values agree on: a minority may have missed a transfer."""
+    """Return the owner and age that `needed` labels agree on; a minority may be out of date."""
     labels = [found for found in map(label.parse, values) if found]
     [(owner, votes)] = Counter(found.owner for found in labels).most_common(1) or [("", 0)]
     if votes < needed:
@@ -142,7 +142,7 @@ def _owner(values: Sequence[bytes], needed: int) -> dict[str, Any]:
 
 
 def _duration(ms: int) -> str:
-    """A duration as flags take it, rounded down: 950ms, 4.2s, 2m5s or 3d0h."""
+    """Format a duration in the command line's syntax, rounded down: 950ms, 4.2s, 2m5s or 3d0h."""
     if ms < 60_000:
         return f"{ms // 100 / 10}s" if ms >= 1000 else f"{ms}ms"
     minutes, seconds = divmod(ms // 1000, 60)

@@ -30,8 +30,8 @@ def count_waiters(send: Send, key: bytes) -> Waiters:
     entries = _ENTRY.findall(value)
     live = [(int(number), client) for number, client, end in entries if int(end) >= now_ms]
     clients = len({client for _, client in live})
-    # A full queue stores only its front and its last entry. Numbers have gaps where clients have
-    # left, so their distance says nothing about a shorter queue.
+    # A full queue stores only its first entries and its last, so estimate its length from their
+    # numbers. For a shorter queue that would overcount: departed clients leave gaps.
     span = live[-1][0] - live[0][0] + 1 if live else 0
     if len(entries) > MAX_ENTRIES and span > len(entries):
         return Waiters(span, estimated=True)
