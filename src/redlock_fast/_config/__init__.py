@@ -1,1 +1,1 @@
-"""What users may name as a master, parsed and checked."""
+"""Parse and validate the URLs, dicts and client objects that specify masters."""

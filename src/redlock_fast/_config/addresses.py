@@ -1,7 +1,6 @@
-"""Where a master is: what to connect to, or which name to look up, and what to call it.
+"""Parse a master's host and port, or its unix socket path, into a `Where`.
 
-Given: a host and port, or the path of a unix socket. Returns: a `Where`. Address literals and
-`localhost` need no look-up; any other name is only checked here and kept.
+IP addresses and `localhost` need no DNS lookup. Other names are validated here, and resolved later.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ MAX_HOST = 253
 # RFC 1123, and the underscores that some private zones have.
 _LABEL = "[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
 _HOST = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?")
-# What getaddrinfo would take for an IPv4 address, such as 127.1 or 0x7f000001.
+# Names that getaddrinfo would read as an IPv4 address, such as 127.1 or 0x7f000001.
 _NUMBER = re.compile(r"(?:.*\.)?(?:[0-9]+|0x[0-9a-f]*)\.?")
-# IDNA 2003, which Python has, makes another name of them than IDNA 2008.
+# Characters that IDNA 2003, which Python implements, encodes differently from IDNA 2008.
 _DEVIATIONS = frozenset("ßς\u200c\u200d")
 
 SockAddr = tuple[str, int] | tuple[str, int, int, int] | bytes
@@ -31,14 +30,14 @@ Place = tuple[socket.AddressFamily, SockAddr]
 
 
 class Where(NamedTuple):
-    """Where a master is.
+    """A master's parsed address.
 
     Attributes:
         address: printable: `127.0.0.1:6379`, `[::1]:6379`, `name.example:6379`, `unix:/path`.
-        places: address families and what `socket.connect` takes, in order of preference: (host,
-            port), (host, port, 0, scope id), or the absolute path of a unix socket as bytes.
-        host: a name to look up, in ASCII and lower case, if there are no places.
-        tls_name: what the server's certificate has to name: `host` without a final dot, or an IP
+        places: address families with their socket addresses, in order of preference: (host, port),
+            (host, port, 0, scope id), or the absolute path of a unix socket as bytes.
+        host: a name to look up, in ASCII and lower case, if `places` is empty.
+        tls_name: the name that the certificate must match: `host` without a final dot, or an IP
             address; None for a unix socket.
     """
 
@@ -49,7 +48,7 @@ class Where(NamedTuple):
 
 
 def unix_where(path: object) -> Where:
-    """A unix socket; a relative path is one of the current directory."""
+    """Parse a unix socket's path. A relative path starts at the current directory."""
     if not hasattr(socket, "AF_UNIX"):
         raise Refused("this platform has no unix sockets: use redis://host:port")
     if not isinstance(path, (str, bytes, os.PathLike)):
@@ -74,7 +73,7 @@ def unix_where(path: object) -> Where:
 
 
 def inet_where(host: object, port: int) -> Where:
-    """An IP address (an IPv6 one with or without brackets), `localhost` or another host name."""
+    """Parse a host name or an IP address. Brackets around an IPv6 address are optional."""
     if not isinstance(host, str):
         raise Refused(f"host must be str, not {type(host).__name__}")
     bracketed = host[:1] == "[" and host[-1:] == "]"
@@ -102,7 +101,7 @@ def _v6(ip: object, port: int, index: int = 0) -> Place:
 
 
 def _named(host: str, port: int) -> Where:
-    """A host name. One that cannot be one is not shown: it may be a URL."""
+    """Parse a host name. Errors do not quote it, because it may be a URL with a password."""
     name = host.lower()
     if len(host) <= MAX_HOST + 1 and not host.isascii():
         if _DEVIATIONS.intersection(name):
@@ -125,7 +124,7 @@ def _named(host: str, port: int) -> Where:
 
 
 def _scope_index(ip: ipaddress.IPv6Address, scope: str) -> int:
-    """Number of the network interface `scope`, a name or (as getaddrinfo has it) a number."""
+    """Return the index of the network interface `scope`, which is a name or a number."""
     if not ip.is_link_local:
         raise Refused("only a link-local IPv6 address (fe80::/10) takes a scope id")
     try:

@@ -1,7 +1,6 @@
-"""Clients of redis-py 5 to 8 and valkey-py 6, turned into redis-py keywords.
+"""Extract connection keywords from sync and asyncio clients of redis-py 5 to 8 and valkey-py 6.
 
-Given: a client object, sync or asyncio. Returns: the keywords that its pool gives to connections.
-The client is only looked at. Neither library is imported: classes are known by their modules.
+Clients are never modified. Neither library is imported: classes are recognized by module name.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _CONNECTIONS = {
 
 
 def group_of_client(client: Any) -> Group | None:
-    """The servers of a `RedisCluster`, or of what `Sentinel.master_for` returns; else None."""
+    """Return the servers of a `RedisCluster` or a `Sentinel.master_for` client; else None."""
     if _is_from(type(client), "cluster") and hasattr(client, "nodes_manager"):
         return _cluster_group(client)
     pool: Any = getattr(client, "connection_pool", None)
@@ -51,7 +50,7 @@ def _cluster_group(client: Any) -> Group:
     manager, keywords = client.nodes_manager, client.get_connection_kwargs()
     login = _login(keywords.get("connection_class", object), keywords)
     named = [(node.host, node.port) for node in getattr(client, "startup_nodes", ())]
-    # Before redis-py 7 and in valkey-py, the nodes that were found replace those of the user.
+    # Before redis-py 7 and in valkey-py, discovered nodes replace the user's startup nodes.
     if not named and manager.startup_nodes.keys() - manager.nodes_cache.keys():
         named = [(node.host, node.port) for node in list(manager.startup_nodes.values())]
     found, weak = _nodes_of(client), ref(client)
@@ -74,7 +73,7 @@ def _login(kind: type, keywords: Mapping[str, object]) -> dict[str, object]:
 
 
 def _honoured(given: Mapping[str, object]) -> dict[str, object]:
-    """Without the keywords that Sentinel and Cluster clients add for their own use."""
+    """Drop the keywords that Sentinel and Cluster clients add for their own use."""
     return {name: given[name] for name in given if name in HONOURED or name.startswith("ssl_")}
 
 
@@ -84,7 +83,7 @@ def _is_from(cls: type, module: str) -> bool:
 
 
 def keywords_of_client(client: object) -> tuple[dict[str, object], frozenset[str]]:
-    """The keywords, and the names that are known for this client."""
+    """Return a client's connection keywords, and the option names to accept for it."""
     _check_class(type(client))
     pool = getattr(client, "connection_pool", None)
     kind = getattr(pool, "connection_class", None)
@@ -100,7 +99,7 @@ def keywords_of_client(client: object) -> tuple[dict[str, object], frozenset[str
 def _keywords_of_connections(
     kind: type, keywords: Mapping[str, object]
 ) -> tuple[dict[str, object], frozenset[str]]:
-    """The same, from what a pool makes connections of: their class, and its arguments."""
+    """Return the keywords and accepted option names for a pool's connection class and arguments."""
     given = dict(keywords)
     # During a MOVING notification, redis-py has put the announced address in place of the host.
     if given.get("maintenance_notification_hash") is not None and given.get("orig_host_address"):
@@ -111,8 +110,8 @@ def _keywords_of_connections(
         _forget_default(given, parameters)
     if "Unix" in kind.__name__:
         given["unix_socket_path"] = given.pop("path", "")
-    # What this very library takes is known too, so that a newer one's internals do no harm. Not so
-    # a TLS option that was set: it may ask for more protection than there would be.
+    # Accept every parameter of the installed library, so that a newer version's options cause no
+    # error. An unknown TLS option that was set is refused: ignoring it could weaken security.
     known = {
         name
         for name, default in parameters.items()
@@ -123,7 +122,7 @@ def _keywords_of_connections(
 
 @cache  # `inspect` is slow, and there are few such classes
 def connection_defaults(kind: type) -> dict[str, object]:
-    """All that a connection class takes, and the defaults."""
+    """Return the parameters of a connection class and its bases, with their defaults."""
     found: dict[str, object] = {}
     for base in kind.__mro__:
         if _root(base) in _LIBRARIES:
@@ -136,8 +135,8 @@ def _forget_default(given: dict[str, object], parameters: dict[str, object]) -> 
     """Drop `ssl_check_hostname=False` where it may be a mere default.
 
     It is the default of redis-py before 6.0 and of valkey-py. Their constructors hand all TLS
-    options to the pool, so that a default and a wish look the same: the safe one is taken then.
-    From `from_url`, or a pool that the user made, come only options that were given.
+    options to the pool, so an explicit False looks like the default, and we choose to verify.
+    `from_url` and a user's own pool pass only explicit options, which are kept.
     """
     options = {name for name in parameters if name.startswith("ssl_")}
     name = "ssl_check_hostname"
@@ -146,7 +145,7 @@ def _forget_default(given: dict[str, object], parameters: dict[str, object]) -> 
 
 
 def _check_class(cls: type) -> None:
-    """Refuse what is no class of these libraries, or one for something else than one master."""
+    """Raise `Refused` for fakeredis, a Sentinel, or any class outside redis-py and valkey-py."""
     roots = {_root(base) for base in cls.__mro__}
     if "fakeredis" in roots:
         raise Refused(f"a fake client is not supported: {_name(cls)} has no server")

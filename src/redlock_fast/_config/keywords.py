@@ -1,7 +1,7 @@
 """The names of all options: which are honoured, which are accepted, which are refused.
 
 All parameters of `Redis` and `Valkey`, of their connection classes and pools, sync and asyncio, in
-redis-py 5.0 to 8.2 and valkey-py 6.0 to 6.2, are here; whatever is not is refused by name.
+redis-py 5.0 to 8.2 and valkey-py 6.0 to 6.2, are listed. Any other option is refused.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from redlock_fast._config.values import QUOTES, Refused, trimmed
 
-# What a user is told who wrote a secret into a URL as it is.
+# The hint in errors that an unescaped password in a URL may have caused.
 ESCAPE = "in a user name or password, '/', '?', '#', '@' and '%' must be percent-encoded"
 
 
@@ -25,14 +25,14 @@ def _names(text: str) -> frozenset[str]:
 HONOURED = _names(
     "host port unix_socket_path db username password credential_provider client_name ssl"
 )
-# With TLS they are honoured or refused by tls.py; without, they have no effect (`Redis.__init__`).
+# tls.py applies or refuses these options. Without TLS they are ignored, as in `Redis.__init__`.
 TLS_OPTIONS = _names(
     """ssl_ca_certs ssl_ca_data ssl_ca_path ssl_cert_reqs ssl_certfile ssl_check_hostname
     ssl_ciphers ssl_exclude_verify_flags ssl_include_verify_flags ssl_keyfile ssl_min_version
     ssl_ocsp_context ssl_ocsp_expected_cert ssl_password ssl_validate_ocsp
     ssl_validate_ocsp_stapled"""
 )
-# Refused unless None.
+# Options that are refused unless they are None, with the error message for each.
 UNSUPPORTED = {
     **{
         name: f"{name} is not supported: it would replace the handshake"
@@ -54,7 +54,7 @@ NO_EFFECT = _names(
     socket_type timeout"""
 )
 KNOWN = HONOURED.union(TLS_OPTIONS, UNSUPPORTED, NO_EFFECT)
-# Spaces and quotes around these values have no meaning. Around a password they may have one.
+# Options whose surrounding spaces and quotes are stripped. In a password they may be significant.
 _TRIMMED = _names("host port db ssl ssl_cert_reqs ssl_check_hostname ssl_min_version")
 _PATHS = _names("unix_socket_path ssl_ca_certs ssl_ca_path ssl_certfile ssl_keyfile")
 
@@ -63,7 +63,7 @@ class Group(NamedTuple):
     """A Sentinel set or a Cluster, in redis-py keywords.
 
     Attributes:
-        login: what the data servers have in common: all but host and port.
+        login: the keywords that all data servers share: everything except host and port.
         seeds: each Sentinel, or each node to ask for the slot table.
         service, remap, min_sentinels, hints, seeds_vote: see `MasterOptions`.
     """
@@ -80,8 +80,8 @@ class Group(NamedTuple):
 def trim_values(given: Mapping[str, object]) -> dict[str, object]:
     """Return the keywords without spaces and quotes around addresses, flags and paths.
 
-    A path that exists as it is written stays. So does a blank value, which is an error or true,
-    while an empty one may switch TLS off. Raises `Refused` for a stray quote in host or port.
+    A path that exists as written is unchanged. So is a blank value, because trimming it to "" could
+    switch TLS off. Raises `Refused` for a stray quote in host or port.
     """
     result = dict(given)
     for name, value in given.items():
@@ -97,7 +97,7 @@ def trim_values(given: Mapping[str, object]) -> dict[str, object]:
 def check_names(names: Iterable[object], known: frozenset[str]) -> None:
     """Refuse names that are not in `known`, naming them where that is safe."""
     unknown = [name for name in names if name not in known]
-    # Only what looks like a name is shown: the rest may be a piece of a mangled URL.
+    # Show only identifiers: other text may be part of a password from a malformed URL.
     shown = [repr(name) for name in unknown if re.fullmatch("[A-Za-z0-9_]{1,64}", str(name))]
     if shown:
         raise Refused(f"unknown option {', '.join(shown)}")

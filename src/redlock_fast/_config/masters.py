@@ -1,15 +1,12 @@
-"""What a user passes as `masters`, turned into plain typed settings.
+"""Parse the `masters` argument of both facades into one frozen `MasterOptions` per master.
 
-Given: URLs, dicts of redis-py keywords, client objects of redis-py or valkey-py: one or several.
-Returns: one frozen `MasterOptions` for each. Driven by the constructors of both facades, once. A
-leaf: it opens no socket, looks up no name, sends nothing, imports no redis-py, and keeps nothing
-of what it was given but the credential provider, and a weak reference to a Cluster's client. Every
-complaint is a `ConfigurationError`, raised from a frame that holds neither password nor URL, with
-no other exception chained to it.
+`urls` and `clients` convert URLs and client objects to dicts of redis-py keywords, which `_options`
+validates with `addresses` and `tls`. The conventions are those of `Redis.__init__` in redis-py 5.0
+to 8.1; each module documents where it is stricter.
 
-All forms become a dict of redis-py keywords (`urls`, `clients`), which
-`_options` turns into settings by way of `addresses` and `tls`. The conventions are
-redis-py's (`Redis.__init__`; 5.0 to 8.1); where these modules are stricter they say so.
+Parsing uses no network and does not import redis-py. It keeps the credential provider, but only a
+weak reference to a Cluster's client. Every error is a `ConfigurationError` without a chained
+exception, raised from a frame that holds no password or URL.
 """
 
 from __future__ import annotations
@@ -50,18 +47,18 @@ __all__ = [
     "parse_masters",
 ]
 
-# Ours: more independent masters are not in use anywhere; it bounds the arrays of the core.
+# This library's own limit, which sizes the engine's arrays. Real deployments use fewer masters.
 MAX_MASTERS = 32
 # redis-py's defaults (`Redis.__init__`).
 DEFAULT_HOST = "localhost"
 DEFAULT_PORT = 6379
-# SELECT takes a C int; how many databases there are is the server's business.
+# SELECT takes a C int. The server checks whether the database exists.
 MAX_DB = 2**31 - 1
 _SEEDS_SHOWN = 3
 
 
 class ClientLike(Protocol):
-    """A client of redis-py or valkey-py, sync or asyncio, as far as it is looked at."""
+    """The attribute that we read from a redis-py or valkey-py client, sync or asyncio."""
 
     connection_pool: Any
 
@@ -83,30 +80,28 @@ class MasterOptions:
     Attributes:
         address: `127.0.0.1:6379`, `[::1]:6379`, `name.example:6379` or `unix:/path`, for errors
             and stats; printable, without db and secrets.
-        places: what to connect to, in order of preference: address families (`socket.AF_INET`,
-            `AF_INET6`, `AF_UNIX`) and what `socket.connect` takes for them: (host, port), (host,
-            port, 0, scope id), or the absolute path of a unix socket as bytes. Empty: `host` has
-            to be looked up.
-        host: a host name, in ASCII, to be looked up at each connect; None when `places` says where.
-        port: goes with `host`, else 0.
-        db: number of the database; SELECT is due when it is not 0.
-        username, password: AUTH is due when either is set, and then sends a missing password
-            as an empty one (redis-py's `UsernamePasswordCredentialProvider`). None, never empty.
+        places: pairs of address family and socket address, in order of preference; see `Where`.
+            Empty if `host` has to be looked up.
+        host: a host name, in ASCII, to be looked up at each connect; None if `places` is set.
+        port: the port of `host`, else 0.
+        db: the database number; SELECT is sent unless it is 0.
+        username, password: None or non-empty. AUTH is sent if either is set, with "" for a missing
+            password, like redis-py's `UsernamePasswordCredentialProvider`.
         client_name: for CLIENT SETNAME, or None.
-        tls: TLS is spoken when it is set.
+        tls: the TLS settings, or None without TLS.
         credential_provider: has `get_credentials() -> (username, password)` or `(password,)`, to
             be asked at each connect; `username` and `password` are None then.
         seeds: the Sentinels, or the Cluster nodes, to ask where the data servers are. There are
             neither `places` nor `host` then, and `address` begins with `sentinel:` or `cluster:`.
-        sharded: it is a Cluster.
+        sharded: whether the master is a Cluster.
         service: the name under which Sentinels monitor the primary; None without Sentinel.
         remap: turns a (host, port) that a server announces into the one to connect to.
-        min_sentinels: a Sentinel that knows of fewer, itself included, is ignored.
+        min_sentinels: a Sentinel that knows fewer Sentinels, itself included, is ignored.
         hints: returns the addresses of the nodes that a Cluster's client object knows now.
-        seeds_vote: False if that object has forgotten the user's seeds, so that these are hints.
-        sync_client: it was copied from a client that does not use asyncio.
-        current_login: returns what replaces `username` and `password` for a new connection. It is
-            called under the client's lock, so it must run no Python code.
+        seeds_vote: False if the client object has lost the user's seeds, so `seeds` are only hints.
+        sync_client: whether the settings were copied from a client that does not use asyncio.
+        current_login: returns the username and password to use for a new connection. It is called
+            under the client's lock, so it must run no Python code.
     """
 
     address: str
@@ -114,7 +109,7 @@ class MasterOptions:
     host: str | None = None
     port: int = 0
     db: int = 0
-    username: str | None = field(default=None, repr=False)  # may be a secret in the wrong place
+    username: str | None = field(default=None, repr=False)  # may be a misplaced password
     password: Secret | None = None
     client_name: str | None = None
     tls: TlsOptions | None = None
@@ -133,26 +128,25 @@ class MasterOptions:
 
 
 def listed(masters: MasterSpec | Sequence[MasterSpec]) -> Sequence[MasterSpec]:
-    """One master in place of a sequence stands for a sequence of one."""
+    """Wrap a single master in a list; return a sequence unchanged."""
     if isinstance(masters, (str, Mapping)) or not isinstance(masters, Iterable):
         return [masters]
     return masters
 
 
 def parse_masters(masters: MasterSpec | Sequence[MasterSpec]) -> tuple[MasterOptions, ...]:
-    """Settings of all masters, in the given order.
+    """Return the settings of all masters, in the given order.
 
     Parameters:
         masters: one, or a sequence of 1 to `MAX_MASTERS`, of: URL (redis, rediss, valkey, valkeys,
             unix), dict of redis-py keywords (`keywords`: some have no effect), client of
-            redis-py 5 to 8 or valkey-py 6 (sync or asyncio, Sentinel and Cluster too). Nothing
-            of it is changed. Files of certificates and keys are read now. (Drop-ins also pass
-            `MasterOptions`.)
+            redis-py 5 to 8 or valkey-py 6 (sync or asyncio, Sentinel and Cluster too). They are not
+            modified. Certificate and key files are read now. Drop-ins also pass `MasterOptions`.
 
     Raises:
-        ConfigurationError: something is not understood, not supported, or there twice. The
-            message names the master by its index. A caller that has `masters` in a Python
-            frame of its own should drop it before it lets this error pass.
+        ConfigurationError: a master is malformed, unsupported or listed twice; the message gives
+            its index. A Python caller should delete its own `masters` variable before this error
+            propagates, so that the traceback holds no password.
     """
     found: list[MasterOptions] = []
     problem = _maybe_problem(listed(masters), found)
@@ -163,7 +157,7 @@ def parse_masters(masters: MasterSpec | Sequence[MasterSpec]) -> tuple[MasterOpt
 
 
 def _maybe_problem(masters: object, found: list[MasterOptions]) -> str | None:
-    """Fill `found`; return what is wrong, as text, instead of raising."""
+    """Parse `masters` into `found`. Return an error message instead of raising, or None."""
     if not isinstance(masters, Sequence) or isinstance(masters, (bytes, bytearray)):
         return (
             f"masters must be one master, or a list or tuple of them, not {type(masters).__name__}"
@@ -186,7 +180,7 @@ def _maybe_problem(masters: object, found: list[MasterOptions]) -> str | None:
 
 
 def _identities(options: MasterOptions) -> Iterator[Hashable]:
-    """By what it is recognised as the same master; one thing in common is enough."""
+    """Yield a master's identities. Two masters that share any identity are duplicates."""
     if options.host is not None:
         yield options.host.removesuffix("."), options.port, options.db
     for _, sockaddr in options.places:
@@ -238,7 +232,7 @@ def _group_options(group: Group) -> MasterOptions:
 
 
 def _options(given: Mapping[str, object], known: frozenset[str]) -> MasterOptions:
-    """Settings from redis-py keywords; only names in `known` are allowed."""
+    """Build settings from redis-py keywords; only names in `known` are allowed."""
     check_names(given, known)
     given = trim_values(given)
     for name, why in UNSUPPORTED.items():
@@ -246,7 +240,7 @@ def _options(given: Mapping[str, object], known: frozenset[str]) -> MasterOption
             raise Refused(why)
     for name in ("host", "port"):
         value = given.get(name)
-        # Kubernetes sets REDIS_PORT=tcp://10.0.0.1:6379, for one.
+        # For example, Kubernetes sets REDIS_PORT=tcp://10.0.0.1:6379.
         if isinstance(value, str) and "://" in value:
             raise Refused(
                 f"{name} is a URL: expected {{'host': '10.0.0.1', 'port': 6379}}, "
@@ -285,7 +279,7 @@ def _maybe_tls(given: Mapping[str, object], where: Where) -> TlsOptions | None:
     if where.tls_name is None:
         raise Refused("TLS over a unix socket is not supported: leave out either")
     try:
-        # Here, since a Python may lack it, and most users do not need it.
+        # Imported late: Python may be built without `ssl`, and only TLS needs it.
         from redlock_fast._config.tls import tls_options
     except ImportError:
         raise Refused("this Python was built without its ssl module") from None

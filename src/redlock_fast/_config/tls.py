@@ -3,14 +3,14 @@
 Imported only when a master uses TLS. Every error is a `Refused`, which names the option and never
 shows a value, a password or a piece of a key.
 
-The meaning is redis-py's (`redis.connection.SSLConnection`): CA certificates given come on top of
-the system's. Other than there, and on purpose:
+The options mean the same as in `redis.connection.SSLConnection`: the given CA certificates are
+added to the system's. These differences are deliberate:
 
 - Certificate and host name are checked unless an option says otherwise, whatever the version of
   redis-py (before 6.0, and in valkey-py, host names are not checked by default).
 - `ssl_cert_reqs` none (or None) needs no `ssl_check_hostname=False` beside it.
 - No password for an encrypted key is ever asked for on the terminal.
-- TLS 1.2 is the least; OCSP options are refused, since nothing here looks at them.
+- TLS 1.2 is the minimum. OCSP options are refused, because OCSP is not implemented.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ _OCSP = (
 # No `slots=True`: CPython 3.15 then reads the code of each getter, and `attrgetter` has none.
 @dataclass(frozen=True)
 class TlsOptions:
-    """How to speak TLS to one master.
+    """The TLS settings of one master.
 
     Attributes:
         shared: holds the context. Its `refresh` reads files, so the resolver's threads call it.
-        server_hostname: what SNI and the check of the certificate use, a name or an IP address.
+        server_hostname: the name or IP address for SNI and certificate verification.
     """
 
     shared: SharedContext = field(repr=False)
@@ -72,7 +72,7 @@ def _settings(given: Mapping[str, object]) -> TlsSettings:
     check = given.get("ssl_check_hostname")
     return TlsSettings(
         verify,
-        # Like None, an empty text says nothing: that must not switch a check off.
+        # An empty string means unset, like None, and must not disable the host name check.
         verify != ssl.CERT_NONE and (check in (None, "") or is_true(check)),
         _maybe_file("ssl_ca_certs", given),
         _maybe_file("ssl_ca_path", given),
@@ -91,7 +91,7 @@ def _settings(given: Mapping[str, object]) -> TlsSettings:
 
 
 def _verify_mode(value: object) -> ssl.VerifyMode:
-    """None is none, as in redis-py."""
+    """Parse `ssl_cert_reqs`. None means `CERT_NONE`, as in redis-py."""
     if value is None:
         return ssl.CERT_NONE
     if isinstance(value, (str, int)) and not isinstance(value, bool):
@@ -133,14 +133,14 @@ def _maybe_file(name: str, given: Mapping[str, object]) -> str | None:
 
 
 def _maybe_data(name: str, value: object) -> str | bytes | None:
-    """Certificates: PEM as str, DER as bytes."""
+    """Check the type of inline certificates: str for PEM, bytes for DER. Return None if empty."""
     if value is None or isinstance(value, (str, bytes)):
         return value or None
     raise Refused(f"{name} must be str (PEM) or bytes (DER), not {type(value).__name__}")
 
 
 def _flags(name: str, given: Mapping[str, object]) -> ssl.VerifyFlags:
-    """A list of `ssl.VerifyFlags` or of their names, or a text such as "[VERIFY_X509_STRICT]"."""
+    """Parse a list of `ssl.VerifyFlags` or their names, or text such as "[VERIFY_X509_STRICT]"."""
     value = given.get(name)
     if isinstance(value, str):
         value = [word for word in re.split(r"[\s,\[\]]+", value) if word]

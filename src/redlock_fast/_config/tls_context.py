@@ -92,7 +92,7 @@ class SharedContext:
                         self._loaded, self._failed = files, None
                     return
                 except Refused:
-                    # A swap between the reads of certificate and key looks like a mismatch.
+                    # Retry if the files changed: we may have read an old certificate and a new key.
                     if is_last or files == _fingerprint(self._settings):
                         raise
 
@@ -117,9 +117,9 @@ _cached = lru_cache(MAX_CONTEXTS)(SharedContext)
 
 
 def shared_context(settings: TlsSettings) -> SharedContext:
-    """Return the `SharedContext` for these settings. Eviction does not affect its users."""
+    """Return the cached `SharedContext` for these settings. It stays usable after eviction."""
     paths = settings.ca_certs, settings.certfile, settings.keyfile
-    # The same path may lead to another pipe each time, as /dev/fd/63 does.
+    # Do not cache pipes: a path such as /dev/fd/63 may be a different pipe each time.
     if any(path and _version(path, read=False) is None for path in paths):
         return SharedContext(settings)
     return _cached(settings)
@@ -171,7 +171,7 @@ def _build(settings: TlsSettings) -> ssl.SSLContext:
         context = ssl.create_default_context()
     except OSError as error:  # a file that the environment names, such as SSLKEYLOGFILE
         raise Refused(f"TLS cannot be set up: {error.strerror}") from None
-    # Never less than what the system's policy demands.
+    # Never lower the minimum version of the system's policy.
     context.minimum_version = max(context.minimum_version, settings.minimum)
     context.check_hostname = settings.check_hostname
     context.verify_mode = settings.verify
@@ -198,7 +198,7 @@ def _load_authorities(context: ssl.SSLContext, settings: TlsSettings) -> None:
         except OSError as error:
             raise Refused(f"ssl_ca_certs cannot be read: {error.strerror}") from None
     if settings.ca_path is not None:
-        # OpenSSL would look into it later, and say nothing if it is not there.
+        # OpenSSL reads the directory only later, and silently ignores a missing one.
         if not os.path.isdir(settings.ca_path):
             raise Refused("ssl_ca_path is not a directory")
         context.load_verify_locations(capath=settings.ca_path)
@@ -226,7 +226,7 @@ def _load_own(
         raise Refused("ssl_password is too long (more than 1024 bytes)") from None
     except OSError:
         mismatch, why = False, "it cannot be read"
-    # Which file it was, and what is wrong with it, OpenSSL does not tell.
+    # OpenSSL does not report which file is wrong or why, so inspect both.
     cert = _content("ssl_certfile", certfile)
     key_option = "ssl_certfile" if keyfile is None else "ssl_keyfile"
     key = cert if keyfile is None else _content(key_option, keyfile)
@@ -252,5 +252,5 @@ def _content(name: str, path: str) -> bytes:
 
 
 def _why(error: ssl.SSLError) -> str:
-    """OpenSSL's words, without the place in the source of Python's ssl module."""
+    """Return OpenSSL's error message, without the `_ssl.c` line number."""
     return re.sub(r" \(_ssl\.c:\d+\)$", "", error.strerror or str(error))

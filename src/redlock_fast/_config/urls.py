@@ -5,11 +5,11 @@
     redis+sentinel://[[user]:[password]@]host[:port][,host...]/service[/db][?options]
     redis+cluster://[[user]:[password]@]host[:port][,host...][/db][?options]
 
-The conventions are redis-py's (`redis.connection.parse_url`, 5.0 to 8.1) and valkey-py's. Stricter
-where they would go on to another server, with another password or with less protection than was
-meant: the path of a redis:// URL is a number, a unix:// URL has no host, no URL has a fragment or
-control characters, TLS options need TLS; escaped bytes of a password stay what they are; a query
-value is decoded once (as in redis-py 8.1; before, and in valkey-py, twice).
+The conventions are those of `redis.connection.parse_url` (5.0 to 8.1) and valkey-py. Parsing is
+stricter where they could use the wrong server, the wrong password or weaker security: the path of a
+redis:// URL must be a number, a unix:// URL has no host, no URL has a fragment or control
+characters, and TLS options need TLS. Percent-encoded bytes in a password are kept exactly. A query
+value is decoded once, as in redis-py 8.1; earlier versions and valkey-py decode it twice.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from redlock_fast._config.keywords import (
 )
 from redlock_fast._config.values import FALSE, QUOTES, Refused, is_true, maybe_text, trimmed
 
-# Scheme: whether it means TLS.
+# Whether each URL scheme uses TLS.
 _SCHEMES = {"redis": False, "rediss": True, "valkey": False, "valkeys": True, "unix": False}
 _GROUP_SCHEME = re.compile(r"(rediss?|valkeys?)\+(sentinel|cluster)://")
 _SENTINEL_OPTIONS = frozenset(["sentinel_username", "sentinel_password", "sentinel_ssl"])
@@ -41,14 +41,14 @@ NUMBERS: dict[str, type[int | float]] = {
     **dict.fromkeys(["socket_read_size", "max_connections", "health_check_interval"], int),
     **dict.fromkeys(["ssl_min_version", "protocol"], int),
 }
-# Options whose value may hold a bare '@'. Anywhere else in a query it is the end of a password
-# that has a bare '?'.
+# Options whose value may contain an unescaped '@'. Elsewhere in a query, an '@' suggests that an
+# unescaped '?' has split the URL inside its password.
 _FREE_TEXT = re.compile(r".*(?:name|password|path|file)|ssl_ca_certs|ssl_ciphers")
 _ANY_SCHEME = r"[A-Za-z][A-Za-z0-9+.-]{0,31}://"
 _SECOND_URL = re.compile(
     rf"[\s,;|]{_ANY_SCHEME}|(?:rediss?|valkeys?|unix|sentinel|cluster):/", re.IGNORECASE
 )
-# One item of a list: its login is taken whole, and a comma ends it only before another URL.
+# Matches one URL in a list. Its login is never split, and a comma ends it only before another URL.
 _ITEM = re.compile(rf"(?=[^\s,])(?:{_ANY_SCHEME}[^/?#@\n]*@)?(?:[^\s,]|,(?![\s,]*{_ANY_SCHEME}))*")
 
 
@@ -75,7 +75,7 @@ def trim_url(url: str) -> str:
 
 
 def keywords_of_url(url: str) -> dict[str, object]:
-    """What `redis.Redis` would have to be given for the same master."""
+    """Return the `redis.Redis` keywords that are equivalent to a URL."""
     url = trim_url(url)
     scheme, colon, rest = url.partition("://")
     _check_characters(url)
@@ -140,7 +140,7 @@ def _check_characters(url: str) -> None:
 
 
 def _split(scheme: str, rest: str, known: frozenset[str]) -> tuple[dict[str, object], str, str]:
-    """Options and login, hosts, and path of what follows the scheme.
+    """Split the URL after its scheme into keywords (options and login), hosts and path.
 
     Split by hand: the functions of urllib.parse drop control characters, put the text into their
     errors and keep it in a cache.
@@ -171,7 +171,7 @@ def _set_place(given: dict[str, object], place: str, path: str) -> None:
     if db is None:
         raise Refused(f"the path of a redis:// URL is the number of a database; {ESCAPE}")
     if db[1]:
-        given.setdefault("db", db[1])  # `?db=` goes first, as in redis-py
+        given.setdefault("db", db[1])  # `?db=` takes precedence, as in redis-py
     match = re.fullmatch(r"(\[[^][]*\]|[^][:]*)(?::([0-9]*))?", place)
     if match is None and QUOTES.intersection(place):
         raise Refused(f"host or port contains a quote: remove it; {ESCAPE}")
@@ -188,8 +188,8 @@ def _set_place(given: dict[str, object], place: str, path: str) -> None:
 
 
 def _query(query: str, known: frozenset[str]) -> dict[str, object]:
-    """The options behind the '?': the first one of a name counts, empty ones do not."""
-    # surrogateescape: bytes that are no UTF-8 come through to passwords and file names.
+    """Parse a URL's query. Empty values are ignored, and the first of repeated options wins."""
+    # surrogateescape preserves non-UTF-8 bytes in passwords and file names.
     pairs = parse_qsl(query, keep_blank_values=True, errors="surrogateescape")
     _check_option_names(query, [name for name, _ in pairs], known)
     given: dict[str, object] = {}
@@ -223,7 +223,7 @@ def _check_option_names(query: str, names: list[str], known: frozenset[str]) -> 
 
 
 def _check_tls(given: dict[str, object], scheme: str) -> None:
-    """Set `ssl` by the scheme, and refuse a URL that may or may not have meant TLS."""
+    """Set `ssl` from the scheme, and refuse a URL whose TLS options contradict its scheme."""
     if _SCHEMES[scheme]:
         if not is_true(given.get("ssl", True)):
             raise Refused(f"{scheme}:// means TLS, and its option ssl says the opposite")

@@ -1,8 +1,7 @@
-"""Single values: passwords, texts, numbers and truth values, as redis-py users write them.
+"""Validate and convert option values: passwords, strings, integers and booleans.
 
-Given: a value of any type and the name of its option. Returns: the value in the one type that the
-rest of the package knows. Every complaint is a `Refused`, whose text names the option and never
-shows the value: out of a URL that was not escaped it may be a piece of a password.
+Every error is a `Refused` that names the option but never shows the value, which may be part of a
+password from an unescaped URL.
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ import operator
 import re
 from typing import NoReturn, final
 
-# What redis-py and valkey-py take for false (FALSE_STRINGS of both), compared in upper case.
+# The strings that mean false, in upper case; see FALSE_STRINGS in redis-py and valkey-py.
 FALSE = frozenset(["", "0", "F", "FALSE", "N", "NO", "OFF", "DISABLED"])
 _QUOTE_PAIRS = ('""', "''", "``", "“”", "‘’", "„“", "«»")
 QUOTES = frozenset("".join(_QUOTE_PAIRS))
-# With a byte order mark and a zero-width space, which `str.strip` keeps.
+# White space to trim, including the byte order mark and zero-width space that `str.strip` keeps.
 _SPACE = " \t\n\r\v\f\xa0\u2009\u200b\u202f\u3000\ufeff"
 
 
@@ -29,8 +28,7 @@ class Refused(Exception):
 class Secret:
     """The bytes of a password, which no repr, message, log line or pickle shows.
 
-    Equality takes the same time wherever two values of one length differ. Pickling and copying
-    raise `TypeError`.
+    Values of equal length are compared in constant time. Pickling and copying raise `TypeError`.
     """
 
     __slots__ = ("_value",)
@@ -41,7 +39,7 @@ class Secret:
         self._value = value
 
     def reveal(self) -> bytes:
-        """The bytes themselves, to be sent and forgotten."""
+        """Return the password's bytes. Callers should send them, not store them."""
         return self._value
 
     def __repr__(self) -> str:
@@ -56,7 +54,7 @@ class Secret:
         return hmac.compare_digest(self._value, other._value)
 
     def __hash__(self) -> int:
-        return hash(Secret)  # one for all: a hash of the value would say something about it
+        return hash(Secret)  # constant, because a hash of the value would leak information
 
     def __getstate__(self, protocol: object = None) -> NoReturn:
         raise TypeError("a Secret cannot be pickled or copied")
@@ -73,12 +71,12 @@ def trimmed(text: str) -> str:
 
 
 def is_true(value: object) -> bool:
-    """The truth of a value; texts such as 'false', '0', 'no' and '' are false."""
+    """Convert a value to bool; strings such as 'false', '0', 'no' and '' are false."""
     return value.upper() not in FALSE if isinstance(value, str) else bool(value)
 
 
 def integer(name: str, value: object, low: int, high: int) -> int:
-    """An int, or a str of digits, from `low` to `high`."""
+    """Parse an int or a string of digits, which must be from `low` to `high`."""
     number = None
     if isinstance(value, str):
         if re.fullmatch("[0-9]{1,10}", value):
@@ -92,7 +90,7 @@ def integer(name: str, value: object, low: int, high: int) -> int:
 
 
 def maybe_bytes(name: str, value: object) -> bytes | None:
-    """A str in UTF-8, whatever `encoding` says; None for None and for an empty one (redis-py)."""
+    """Convert a value to bytes, always as UTF-8. As in redis-py, an empty value counts as None."""
     if isinstance(value, Secret):
         value = value.reveal()
     with contextlib.suppress(UnicodeError):
@@ -105,13 +103,13 @@ def maybe_bytes(name: str, value: object) -> bytes | None:
 
 
 def maybe_secret(name: str, value: object) -> Secret | None:
-    """Like `maybe_bytes`, as a `Secret`."""
+    """Convert a str or bytes value to a `Secret`; return None if it is None or empty."""
     found = maybe_bytes(name, value)
     return None if found is None else Secret(found)
 
 
 def maybe_text(name: str, value: object) -> str | None:
-    """Like `maybe_bytes`, as str."""
+    """Convert a str or UTF-8 bytes value to str; return None if it is None or empty."""
     try:
         return (maybe_bytes(name, value) or b"").decode() or None
     except UnicodeError:
