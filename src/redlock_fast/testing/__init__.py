@@ -1,19 +1,16 @@
 """Real masters for tests, demos and benchmarks: n servers on this machine's loopback.
 
-Contract: given a number, `LocalMasters` starts that many independent Redis or Valkey
-servers, each on its own free port of 127.0.0.1 or on its own unix socket, without
-persistence, and returns once every one of them has answered PING. Its verbs do to a
-server what the world does to one: `kill` (SIGKILL), `pause` (SIGSTOP: it hangs, its
-sockets stay open), `resume`, `restart` (empty, or with its data), `flush`. Each verb
-returns when its effect is there, not when it was asked for, and within a bounded time.
+`LocalMasters` starts independent Redis or Valkey servers without persistence, each on a free port
+of 127.0.0.1 or on a unix socket, and waits until all reply to PING. Its methods inject faults:
+`kill` (SIGKILL), `pause` (SIGSTOP: the server hangs with its sockets open), `resume`, `restart`
+(with or without data) and `flush`. Each returns once it has taken effect, within a bounded time.
 
-Nothing is left behind. `stop` ends the servers and removes their directory; so does
-dropping the last reference, and so does the end of the interpreter. If this process is
-killed, a small reaper process does it. The servers are this process's: a forked child
-may talk to them, but neither its verbs nor its end touch them.
+`stop` kills the servers and removes their directory. So does dropping the last reference, or the
+interpreter's exit. If this process is killed, a small reaper process cleans up. A forked child may
+connect to the servers, but cannot control them, and its exit does not stop them.
 
-`LocalSentinel` and `LocalCluster` start replicated deployments. `redirect` points an
-application's own client at such servers, and `lose` makes a lock be lost at once.
+`LocalSentinel` and `LocalCluster` start replicated deployments. `redirect` points an application's
+own client at such servers, and `lose` simulates the loss of a lock.
 
     from redlock_fast import Redlock
     from redlock_fast.testing import LocalMasters
@@ -26,7 +23,7 @@ application's own client at such servers, and `lose` makes a lock be lost at onc
 For pytest, `pytest_plugins = ["redlock_fast.testing"]` brings two fixtures:
 `local_masters` (five fresh masters) and `make_local_masters` (as many as you like).
 To run an application against such servers: `python -m redlock_fast.testing --help`.
-(PYTEST_DONT_REWRITE: it may be imported before that line is read, and no warning then.)
+(PYTEST_DONT_REWRITE keeps pytest from warning if this plugin is already imported.)
 """
 
 from __future__ import annotations
@@ -58,13 +55,13 @@ class MakeLocalMasters(Protocol):
     """The type of the fixture `make_local_masters`."""
 
     def __call__(self, n: int = 5, **options: Unpack[ServerOptions]) -> LocalMasters:
-        """Start masters; arguments and errors are `LocalMasters`' and its `start`'s."""
+        """Start masters. For arguments and errors, see `LocalMasters` and its `start`."""
 
 
 try:
     import pytest
 except ImportError:
-    pass  # no fixtures then; everything else works
+    pass  # only the fixtures need pytest
 else:
 
     @pytest.fixture

@@ -12,7 +12,7 @@ from redlock_fast.testing._masters import LocalMasters
 
 
 def _main() -> None:
-    """Run servers until Ctrl-C; their URLs are all that goes to stdout."""
+    """Run servers until Ctrl-C. Only their URLs are written to stdout."""
     parser = argparse.ArgumentParser(
         prog="python -m redlock_fast.testing",
         description="Start independent, empty Redis or Valkey servers on 127.0.0.1, to run an "
@@ -21,14 +21,14 @@ def _main() -> None:
     parser.add_argument("ports", type=int, nargs="*", metavar="PORT", help="one for each server")
     parser.add_argument("-n", type=int, default=5, help="without ports: how many, on free ones (5)")
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # what supervisors send
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # treat SIGTERM like Ctrl-C
     with suppress(KeyboardInterrupt):
         try:
             masters = LocalMasters(args.n, ports=args.ports).start()
         except (FileNotFoundError, RuntimeError, ValueError) as error:
             sys.exit(str(error))
         with masters:
-            print(*masters.urls, sep="\n", flush=True)  # noqa: T201 - stdout may be closed
+            print(*masters.urls, sep="\n", flush=True)  # noqa: T201 - works without a stdout
             sys.stderr.write("Ctrl-C stops them.\n")
             while True:
                 time.sleep(3600)

@@ -1,4 +1,4 @@
-"""Points an application's own client at test servers, and makes its locks be lost."""
+"""Point an application's own client at test servers, and simulate the loss of its locks."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _disconnect(client: Any) -> None:
 
 
 def lose(target: BaseLock | BaseClient, resource: str | bytes | None = None) -> None:
-    """Make a lock be lost now: `lose(lock)`, or `lose(client, resource)`.
+    """Simulate the immediate loss of a lock: `lose(lock)`, or `lose(client, resource)`.
 
     The effects are those of a real loss with the reason "foreign": `lock.lost` is true, `on_lost`
     is called, a with-block raises `LockLost`, and the keys are deleted in the background. Under

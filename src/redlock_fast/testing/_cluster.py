@@ -42,7 +42,7 @@ class LocalCluster(Deployment):
         primaries: how many primaries there are.
         replicas: how many replicas each of them has.
         args: more arguments for the command line of each server.
-        password: of the default user.
+        password: the default user's password.
         server: the server program, as for `find_server`.
 
     Attributes:
@@ -79,13 +79,13 @@ class LocalCluster(Deployment):
         return self._owner(self.primaries[0], self._slot(name))
 
     def migrate(self, name: str | bytes, to: LocalMaster | None = None) -> LocalMaster:
-        """Move the slot of this lock name, with its keys, to another primary, and return that."""
+        """Move this lock name's slot and its keys to another primary, and return that primary."""
         with self.migrating(name, to) as target:
             return target
 
     @contextmanager
     def migrating(self, name: str | bytes, to: LocalMaster | None = None) -> Iterator[LocalMaster]:
-        """`migrate`, held half way: in the block the keys have moved, and the owner replies ASK.
+        """Pause a `migrate` halfway: in the block the keys have moved, and the owner replies ASK.
 
         Raises:
             ValueError: `to` is not another primary, or there is none.
@@ -113,7 +113,7 @@ class LocalCluster(Deployment):
     def failover(
         self, name: str | bytes, how: Literal["forced", "crash", "pause"] = "forced"
     ) -> LocalMaster:
-        """Replace the primary of this lock name by a replica, and return it once all agree.
+        """Promote a replica in this lock name's shard, and return it once all nodes agree.
 
         Args:
             name: any lock name of the shard.
@@ -146,7 +146,7 @@ class LocalCluster(Deployment):
         for node in self.nodes:
             node.resume()
             if not node.running:
-                node.restart(keep_data=True)  # the data include its identity in the Cluster
+                node.restart(keep_data=True)  # the data include the node's ID in the Cluster
         wait_until("the Cluster to be ready", self._is_ready)
 
     def _start(self, stack: ExitStack) -> None:
@@ -177,7 +177,7 @@ class LocalCluster(Deployment):
         raise RuntimeError(f"slot {slot} has no owner")
 
     def _is_ready(self) -> bool:
-        """Whether all responsive nodes serve, and agree on a table that lists each of them."""
+        """Whether all responsive nodes are ok, and agree on a slot table that lists them all."""
         nodes = responsive(self.nodes)
         tables = set()
         for node in nodes:
@@ -194,7 +194,7 @@ def _info(node: LocalMaster) -> dict[bytes, bytes]:
 
 
 def _free_ports(count: int) -> list[int]:
-    """Free ports whose bus ports are free too, all below the range of outgoing connections."""
+    """Return free ports whose Cluster bus ports are free too, all below the ephemeral range."""
     ports: list[int] = []
     for port in random.SystemRandom().sample(range(12000, 22000), count + 100):
         with suppress(OSError), socket.socket() as data, socket.socket() as bus:

@@ -43,7 +43,7 @@ class LocalMasters:
             ports: a port for each server, instead of `n` free ones.
             unix: listen only on Unix sockets.
             args: more arguments for each server, such as `["--appendonly", "yes"]`.
-            password: of the default user.
+            password: the default user's password.
             server: the server program, as for `find_server`.
 
         Raises:
@@ -65,7 +65,7 @@ class LocalMasters:
         self._options = ServerOptions(
             ports=tuple(ports), unix=unix, args=tuple(args), password=password, server=server
         )
-        self._keeper: Keeper | None = None  # of the servers that run now
+        self._keeper: Keeper | None = None  # None unless the servers are started
         self._masters: list[LocalMaster] = []
 
     def __repr__(self) -> str:
@@ -73,7 +73,7 @@ class LocalMasters:
         where = ", ".join(self.addresses) if self._masters else f"n={self._n}"
         return f"<LocalMasters {state}: {where}>"
 
-    # -- their life --------------------------------------------------------------------
+    # -- starting and stopping ---------------------------------------------------------
 
     def start(self) -> Self:
         """Start all servers at the same time and wait until each answers PING.
@@ -95,8 +95,8 @@ class LocalMasters:
         program = find_server(self._options["server"])
         keeper = Keeper()
         try:
-            # Before the first server: whatever happens from here on, they are ended.
-            # `close` is also called at the interpreter's end (weakref.finalize does).
+            # Register the cleanup before any server starts, so that none can leak.
+            # `weakref.finalize` also runs it when the interpreter exits.
             weakref.finalize(self, keeper.close)
             masters = [LocalMaster(self, keeper, i, program) for i in range(self._n)]
             for master in masters:
@@ -124,7 +124,7 @@ class LocalMasters:
     def __exit__(self, *exc_info: object) -> None:
         self.stop()
 
-    # -- who they are ------------------------------------------------------------------
+    # -- servers and addresses ---------------------------------------------------------
 
     def _started(self) -> list[LocalMaster]:
         if not self._masters:
@@ -132,7 +132,7 @@ class LocalMasters:
         return self._masters
 
     def __len__(self) -> int:
-        """n, started or not."""
+        """Return the number of servers, even before `start`."""
         return self._n
 
     def __getitem__(self, index: int) -> LocalMaster:
@@ -165,7 +165,7 @@ class LocalMasters:
         """
         return str(self._started()[0]._keeper.directory)
 
-    # -- what happens to them ----------------------------------------------------------
+    # -- fault injection ---------------------------------------------------------------
 
     def kill(self, i: int) -> None:
         """SIGKILL master `i`; see `LocalMaster.kill`."""
@@ -188,10 +188,10 @@ class LocalMasters:
         self[i].flush()
 
     def flush_all(self) -> None:
-        """Remove all keys of all masters that run; a dead one has none.
+        """Remove all keys from every running master. Dead masters are skipped.
 
         Raises:
-            RuntimeError: one is paused, so its keys would stay; or as `LocalMaster.flush`.
+            RuntimeError: a master is paused, so its keys would stay; or as `LocalMaster.flush`.
         """
         for master in self._started():
             if master.running:

@@ -1,7 +1,6 @@
-"""The processes, ports and directory of one `testing.LocalMasters`: all that must go when it goes.
+"""Track and clean up the processes, ports and directory of one `testing.LocalMasters`.
 
-`Keeper.close` puts everything away, in any state. If this process is killed, a small reaper process
-does it.
+`Keeper.close` cleans up in any state. If this process is killed, a small reaper process does.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-STOP_LIMIT_S = 20.0  # from a signal (or SHUTDOWN) to the process's end or stop
+STOP_LIMIT_S = 20.0  # the timeout for a process to exit or stop after a signal or SHUTDOWN
 
-# The reaper of one `LocalMasters`. Arguments: the directory to remove. On stdin: lines,
-# each the complete list of the living servers' ids; the last one counts. "done" says
-# that the parent has cleaned up itself. End of file without it: the parent is gone.
+# The shell script that kills the servers and removes their directory ($1) if its parent dies. Each
+# line on stdin replaces the list of live server PIDs. "done" means that the parent has cleaned up;
+# end of file without "done" means that the parent has died.
 #
-# A server that had just been started is not in the list if the parent died in that very
-# moment; it writes its `pid` file some milliseconds later, hence the second look after a
-# second. A server that was ended by the parent has no `pid` file any more.
+# A server started just before the parent died is not in the list, and writes its `pid` file a few
+# milliseconds later. Hence the second pass after a second. The parent removes the `pid` files of
+# the servers that it has stopped.
 _REAPER = """
 PATH=$PATH:/usr/bin:/bin
 pids=
@@ -50,12 +49,11 @@ _pipes: set[int] = set()
 
 
 def _close_pipes_in_child() -> None:
-    """Let a forked child not hold the reapers' pipes open.
+    """Close the pipes to the reaper processes in a forked child, so they see the parent's death.
 
-    They are close-on-exec, so programs that are started never have them. A child forked
-    by C code behind Python's back does hold them, until it ends or calls exec: that
-    delays what a reaper does after the parent was killed, and nothing else, for an
-    orderly `stop` says "done" and does not wait for the end of file.
+    The pipes are close-on-exec, but a child forked by C code keeps them until it exits or calls
+    exec. That only delays the cleanup after a killed parent: an orderly `stop` sends "done", and
+    does not depend on end of file.
     """
     for fd in tuple(_pipes):
         with suppress(OSError):
@@ -68,21 +66,20 @@ if hasattr(os, "register_at_fork"):
 
 
 class Keeper:
-    """All that one started `LocalMasters` has outside of Python's memory.
+    """Owns the processes, ports and directory of one started `LocalMasters`.
 
-    Made when the masters start, closed once; `close` puts everything away, in any state.
-    It knows no `LocalMasters` and no `LocalMaster`, so that their finalizer can be its
-    `close`.
+    `close` frees them, in any state. A `Keeper` has no reference to a `LocalMasters` or
+    `LocalMaster`, so that `close` can be their finalizer.
     """
 
     def __init__(self) -> None:
         self.owner_pid = os.getpid()  # the process that may end the servers
-        self.lock = threading.RLock()  # one verb at a time, of all the masters
+        self.lock = threading.RLock()  # serializes operations on all the servers
         self.closed = False
-        self._live: dict[int, subprocess.Popen[bytes]] = {}  # by pid; not waited for
-        self._pid_files: dict[int, Path] = {}  # by pid; what the servers write there
-        self._held: dict[int, socket.socket] = {}  # by port
-        self._spawning = False  # a server may exist that is not in `_live`
+        self._live: dict[int, subprocess.Popen[bytes]] = {}  # servers not yet reaped, by pid
+        self._pid_files: dict[int, Path] = {}  # each server's pid file, by pid
+        self._held: dict[int, socket.socket] = {}  # sockets that reserve ports, by port
+        self._spawning = False  # True from the start of `Popen` until the PID is recorded
         # /tmp and not $TMPDIR, which may be too long for the path of a socket.
         short = "/tmp" if os.access("/tmp", os.W_OK | os.X_OK) else None
         self.directory = Path(tempfile.mkdtemp(prefix="redlock-", dir=short))
@@ -102,7 +99,7 @@ class Keeper:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
                 cwd="/",
-                start_new_session=True,  # a Ctrl-C or hang-up of the terminal is not its
+                start_new_session=True,  # so that it survives a Ctrl-C or terminal hang-up
             )
         except BaseException:
             _pipes.discard(write_end)
@@ -113,9 +110,8 @@ class Keeper:
         return reaper, write_end
 
     def _tell_reaper(self, line: str) -> None:
-        # Shorter than PIPE_BUF (4096 on Linux: 500 servers), so written whole or not at
-        # all. If the reaper was killed, only the promise about being killed
-        # ourselves is lost.
+        # The write is atomic up to PIPE_BUF (4096 bytes on Linux: 500 servers). Errors are ignored,
+        # because the reaper process is needed only if this process is killed.
         with suppress(OSError):
             os.write(self._pipe, f"{line}\n".encode())
 
@@ -124,12 +120,12 @@ class Keeper:
 
     @contextmanager
     def verb(self, what: str) -> Iterator[None]:
-        """Hold the lock for `what`, if these servers are there and this process's.
+        """Hold the lock during an operation on the servers. `what` begins any error message.
 
         Raises:
             RuntimeError: they are stopped already, or belong to the parent of this fork.
         """
-        # Before the lock: a thread of the parent may have held it when we were forked.
+        # Check before locking: another thread may have held the lock at the time of the fork.
         if os.getpid() != self.owner_pid:
             raise RuntimeError(f"{what}: the servers belong to process {self.owner_pid}")
         with self.lock:
@@ -140,18 +136,15 @@ class Keeper:
     # -- ports -------------------------------------------------------------------------
 
     def hold_port(self, port: int = 0) -> int:
-        """Keep others from getting this port of 127.0.0.1; 0 chooses a free one.
+        """Reserve a port of 127.0.0.1, and return it; 0 chooses a free ephemeral port.
 
-        A free one is of the range that outgoing connections get theirs from. While a
-        server is dead, a client that reconnects all the time would sooner or later be
-        given the dead server's port as its own and, on loopback, *connect to itself*; or
-        some other connection would have the port when the server is to be restarted. A
-        socket that is bound and does not listen prevents both: connecting is refused as
-        it should be, and the kernel gives the port only to an SO_REUSEADDR
-        listener that names it, which our server is.
+        While a server is dead, the kernel could give its port to an outgoing connection. That would
+        block the restart, or make a reconnecting client *connect to itself*. A bound socket that
+        does not listen prevents both: connections are still refused, and only an SO_REUSEADDR
+        listener, such as our server, can bind the port.
 
         Raises:
-            OSError: the port cannot be had; another server listens there, say.
+            OSError: the port is unavailable, for example because another server listens on it.
         """
         held = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         try:
@@ -162,12 +155,12 @@ class Keeper:
             held.close()
             raise
         self._held[port] = held
-        if sys.platform != "linux":  # elsewhere it would shut out our own server too
+        if sys.platform != "linux":  # elsewhere the reservation would block our own server too
             self.let_port(port)
         return port
 
     def let_port(self, port: int) -> None:
-        """Stop keeping `port`, if it is kept."""
+        """End the reservation of `port`, if there is one."""
         held = self._held.pop(port, None)
         if held is not None:
             held.close()
@@ -197,11 +190,11 @@ class Keeper:
                     stdout=out,
                     stderr=subprocess.STDOUT,
                     cwd=home,
-                    # A Ctrl-C is for the program that uses the masters, not for them.
+                    # Keep the terminal's Ctrl-C from reaching the servers.
                     start_new_session=True,
                 )
             except OSError:
-                self._spawning = False  # not even begun
+                self._spawning = False  # no server was started
                 raise
         self._live[process.pid] = process
         self._pid_files[process.pid] = pid_file
@@ -210,17 +203,16 @@ class Keeper:
         return process
 
     def end(self, *processes: subprocess.Popen[bytes]) -> None:
-        """SIGKILL these servers, all at once, and wait for their ends.
+        """SIGKILL these servers, all at once, and wait for them to exit.
 
         Raises:
-            RuntimeError: one is not dead after 20 s.
+            RuntimeError: a server is still alive after 20 s.
         """
         for process in processes:
             process.kill()
-            # A stopped process dies of SIGKILL on every POSIX system; this is for those
-            # that only nearly are one.
+            # For systems where, contrary to POSIX, SIGKILL alone does not end a stopped process.
             process.send_signal(signal.SIGCONT)
-        # The reaper forgets them before their ids can be other processes'.
+        # Take the PIDs off the reaper process's list before they can be reused.
         for process in processes:
             self._live.pop(process.pid, None)
         self._tell_pids()
@@ -236,7 +228,7 @@ class Keeper:
             self.forget(process)
 
     def forget(self, process: subprocess.Popen[bytes]) -> None:
-        """Note that this server has ended and was waited for: its id is free."""
+        """Stop tracking a server that has exited and been reaped, since its PID may be reused."""
         if self._live.pop(process.pid, None) is not None:
             self._tell_pids()
         pid_file = self._pid_files.pop(process.pid, None)
@@ -244,9 +236,9 @@ class Keeper:
             pid_file.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """End the servers, the reaper, the directory, the held ports. Idempotent.
+        """Stop the servers and the reaper process, and free the directory and ports. Idempotent.
 
-        Does nothing in a forked child: there, everything is the parent's.
+        Does nothing in a forked child, because these belong to the parent.
         """
         if os.getpid() != self.owner_pid:
             return
@@ -259,11 +251,11 @@ class Keeper:
             if not self._spawning:
                 shutil.rmtree(self.directory, ignore_errors=True)
                 self._tell_reaper("done")
-            # else an interrupt came between fork and Popen's return, and there may be a
-            # server whose id is unknown: the reaper finds it by its `pid` file.
+            # If `_spawning` is set, `Popen` was interrupted, and a server with an unknown PID may
+            # run. Without "done", the reaper process finds it by its `pid` file.
             pipe, self._pipe = self._pipe, -1
             if pipe >= 0:
-                # In this order: a fork in between closes nothing that is not ours.
+                # Unregister before closing, or a forked child could close a reused descriptor.
                 _pipes.discard(pipe)
                 os.close(pipe)
             try:

@@ -1,4 +1,4 @@
-"""What local Sentinel sets and Clusters have in common: their life cycle, and waiting for them."""
+"""The life cycle and polling helpers that local Sentinel sets and Clusters share."""
 
 from __future__ import annotations
 

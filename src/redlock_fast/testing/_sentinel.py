@@ -30,7 +30,7 @@ class LocalSentinel(Deployment):
         sentinels: how many Sentinels there are.
         service: the name under which they monitor the primary.
         args: more arguments for the command line of each data server.
-        password: of the data servers and of the Sentinels.
+        password: the password of the data servers and the Sentinels.
         server: the server program, as for `find_server`.
 
     Attributes:
@@ -73,7 +73,7 @@ class LocalSentinel(Deployment):
         """Have a replica promoted, and return it once all running Sentinels name it.
 
         Args:
-            how: what happens to the old primary. "forced" is `SENTINEL FAILOVER`: it accepts
+            how: the old primary's fate. "forced" is `SENTINEL FAILOVER`: the old primary accepts
                 writes until the Sentinels demote it. After "crash" it stays dead, and after
                 "pause" paused, until `heal` or the next failover.
 

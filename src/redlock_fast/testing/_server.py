@@ -22,16 +22,16 @@ from redlock_fast.testing._processes import STOP_LIMIT_S, Keeper
 
 # These timeouts only detect hangs: five servers are ready after 50 ms on two idle cores.
 _START_LIMIT_S = 20.0  # from exec to the first PONG, loading a data set included
-_ASK_LIMIT_S = 5.0  # one command that this module itself sends to a healthy server
-_COMMAND_LIMIT_S = 2.0  # one `LocalMaster.command`, connect and reply each
+_ASK_LIMIT_S = 5.0  # the timeout for this module's own commands to a healthy server
+_COMMAND_LIMIT_S = 2.0  # the connect timeout and the reply timeout of `LocalMaster.command`
 
-_READY_POLL_S = 0.0005  # between two looks at servers that are starting
-_PROCESS_POLL_S = 0.0002  # between two looks at a process that is being stopped
-_PORT_TRIES = 5  # starts with another port each, when the port was taken meanwhile
+_READY_POLL_S = 0.0005  # the polling interval while servers start
+_PROCESS_POLL_S = 0.0002  # the polling interval while a process stops
+_PORT_TRIES = 5  # how many ports to try if other processes take them first
 
 _SOCKET_PATH_LIMIT = 107  # sun_path holds 108 bytes, with the final NUL
 
-_LOG_TAIL_LINES = 20  # of a server's log, in the message of an error
+_LOG_TAIL_LINES = 20  # how many lines of a server's log an error message quotes
 
 
 class ServerOptions(TypedDict, total=False):
@@ -49,7 +49,7 @@ class _Owner(Protocol):
 
 
 class LocalMaster:
-    """One server of a `LocalMasters`, which it keeps alive.
+    """One server of a `LocalMasters`. A reference to it keeps the whole set alive.
 
     Its address and password stay the same through `kill` and `restart`.
 
@@ -60,16 +60,16 @@ class LocalMaster:
     """
 
     def __init__(self, owner: _Owner, keeper: Keeper, index: int, program: str) -> None:
-        """Made by `LocalMasters.start` only."""
+        """Only `LocalMasters.start` creates instances."""
         self._owner = owner
         self._password = owner._options["password"]
         self._keeper = keeper
         self._index = index
         self._program = program
         self._home = keeper.directory / str(index)
-        self._data = self._home / "data"  # the server's `dir`: what it saves
+        self._data = self._home / "data"  # the server's `dir`, for its saved data
         self._log = self._home / "log"
-        self._log_start = 0  # where in it the running server's part begins
+        self._log_start = 0  # the log offset at the server's latest start
         self._pid_file = self._home / "pid"
         self._process: subprocess.Popen[bytes] | None = None
         self._paused = False
@@ -96,10 +96,10 @@ class LocalMaster:
         return f"<LocalMaster {self._index} {self.address} {state}>"
 
     def _to(self, verb: str) -> str:
-        """Begin an error's message."""
+        """Return the start of an error message, which names the operation and this server."""
         return f"{verb} local master {self._index} ({self.address})"
 
-    # -- what it is --------------------------------------------------------------------
+    # -- address and state -------------------------------------------------------------
 
     @property
     def url(self) -> str:
@@ -121,7 +121,7 @@ class LocalMaster:
 
     @property
     def pid(self) -> int:
-        """The id of the server's process; when it is dead, the one it had."""
+        """The server's process ID, or its last one if it is dead."""
         assert self._process is not None
         return self._process.pid
 
@@ -131,7 +131,7 @@ class LocalMaster:
         process, keeper = self._process, self._keeper
         if process is None or keeper.closed:
             return False
-        if os.getpid() != keeper.owner_pid:  # not our child, so not ours to wait for
+        if os.getpid() != keeper.owner_pid:  # after a fork, waitpid cannot see the server
             try:
                 os.kill(process.pid, 0)
             except OSError as error:
@@ -148,7 +148,7 @@ class LocalMaster:
         """Whether the server is running, and stopped by `pause`."""
         return self._paused and self.running
 
-    # -- talking to it -----------------------------------------------------------------
+    # -- commands ----------------------------------------------------------------------
 
     def command(self, *args: str | bytes | float) -> Any:
         """Send one command on a fresh connection of its own; no retries.
@@ -163,14 +163,14 @@ class LocalMaster:
         Raises:
             redis.ResponseError: the server answered with an error.
             redis.ConnectionError: there is no server.
-            redis.TimeoutError: no answer within 2 s; so from a paused server.
+            redis.TimeoutError: no reply within 2 s, as from a paused server.
         """
         import redis
         from redis.backoff import NoBackoff
         from redis.retry import Retry
 
-        # The connection and not `redis.Redis`, which makes other things of the replies.
-        # Any: its classes are typed in part only (redis-py 8.1).
+        # Use a bare connection, because `redis.Redis` converts replies. The connection classes are
+        # only partly typed (redis-py 8.1), hence `Any`.
         kind: Any
         where: dict[str, Any]
         if self._path is not None:
@@ -221,7 +221,7 @@ class LocalMaster:
         return replies[len(login) :]
 
     def _is_ready(self, limit_s: float) -> bool:
-        """Whether the server answers PING, and is ours."""
+        """Whether the server replies to PING, and is the process that we started."""
         try:
             pong, info = self._ask(("PING",), ("INFO", "server"), limit_s=limit_s)
         except (OSError, ValueError, hiredis.ProtocolError):
@@ -229,13 +229,13 @@ class LocalMaster:
         # NOAUTH and NOPERM count too: `args` may have left the default user without rights.
         if pong != b"PONG" and not str(pong).startswith("NO"):
             return False
-        # Another server may have taken the port, and ours be about to find out.
+        # Compare PIDs: another server may have taken the port before ours tries to bind it.
         return not isinstance(info, bytes) or b"process_id:%d" % self.pid in info.split()
 
-    # -- what happens to it ------------------------------------------------------------
+    # -- fault injection ---------------------------------------------------------------
 
     def kill(self) -> None:
-        """SIGKILL the server and wait for its end; its data is gone. No-op if dead.
+        """SIGKILL the server and wait for it to exit; its data is lost. No-op if dead.
 
         Connections are closed by the kernel, new ones are refused. Works when paused.
 
@@ -260,16 +260,16 @@ class LocalMaster:
                 return
             process = self._running_process("pause")
             waitpid, sleep = os.waitpid, time.sleep
-            if green := gevent_support():  # its waitpid reports no stop, and its hub consumes it
+            if green := gevent_support():  # gevent's waitpid and hub would hide the stop status
                 waitpid = green.monkey.get_original("os", "waitpid")
                 sleep = green.monkey.get_original("time", "sleep")
             process.send_signal(signal.SIGSTOP)
             deadline = time.monotonic() + STOP_LIMIT_S
             while True:
-                # Reports a stop when the last of the process's threads has stopped.
+                # waitpid reports the stop only once all of the server's threads have stopped.
                 try:
                     pid, status = waitpid(process.pid, os.WNOHANG | os.WUNTRACED)
-                except ChildProcessError:  # it ended, and the program waits for any child
+                except ChildProcessError:  # the server exited, and other code reaped it
                     self._running_process("pause")
                     raise
                 if pid != 0:
@@ -280,14 +280,14 @@ class LocalMaster:
                         f"{self._to('pause')}: not stopped {STOP_LIMIT_S:.0f} s after SIGSTOP"
                     )
                 sleep(_PROCESS_POLL_S)
-            if not os.WIFSTOPPED(status):  # it ended, and we took the news from Popen
+            if not os.WIFSTOPPED(status):  # we reaped the server, so Popen needs its status
                 process.returncode = os.waitstatus_to_exitcode(status)
                 self._keeper.forget(process)
                 raise RuntimeError(f"{self._to('pause')}: {self._end()}")
             self._paused = True
 
     def resume(self) -> None:
-        """SIGCONT the server; it then answers all it was sent. No-op if not paused.
+        """SIGCONT the server, which then runs the commands sent meanwhile. No-op if not paused.
 
         Raises:
             RuntimeError: as `kill`.
@@ -336,7 +336,7 @@ class LocalMaster:
             if replies != [b"OK"]:
                 raise RuntimeError(f"{self._to('flush')}: {_said(replies)}")
 
-    # -- how it does it ----------------------------------------------------------------
+    # -- process management ------------------------------------------------------------
 
     def _running_process(self, verb: str) -> subprocess.Popen[bytes]:
         if self._process is None or not self.running:
@@ -344,7 +344,7 @@ class LocalMaster:
         return self._process
 
     def _save_and_end(self) -> None:
-        """End the server with its keys in its directory. If that fails it still runs."""
+        """Shut the server down, saving its keys to disk. If saving fails, it keeps running."""
         what = self._to("restart") + " with its data"
         if self._process is None or not self.running:
             if not any(self._data.iterdir()):
@@ -356,7 +356,7 @@ class LocalMaster:
         try:
             replies = self._ask(("SHUTDOWN", "SAVE"), limit_s=STOP_LIMIT_S)
         except ConnectionError:
-            replies = []  # ended with unread bytes: a reset instead of an end of file
+            replies = []  # a server that exits with unread input resets the connection
         except OSError as error:
             raise RuntimeError(f"{what}: {error}") from error
         if replies:
@@ -400,32 +400,31 @@ class LocalMaster:
             ) from error
 
     def _respawn_if_port_taken(self, *, may_move: bool) -> bool:
-        """Start the process again after it ended because of its port.
+        """Start the server again if it exited because its port was in use.
 
         Returns:
             False if that was not the reason; then nothing was done.
         """
         if self._path is not None or "address already in use" not in self._logged():
             return False
-        # Let go of the port too: on a system where holding it is what is in the way,
-        # the next try goes without.
+        # Retry without reserving the port, in case our own reservation blocked the server.
         self._keeper.let_port(self._port)
         if may_move:
             self._port = self._keeper.hold_port()
             self._keeper.let_port(self._port)
         else:
-            time.sleep(0.05)  # it may be free soon: an outgoing connection
+            time.sleep(0.05)  # an outgoing connection may have the port, and free it soon
         self._spawn()
         return True
 
     def _logged(self) -> str:
-        """What the server that was started last has logged, in lower case."""
+        """Return the server's log since its latest start, in lower case."""
         with self._log.open("rb") as log:
             log.seek(self._log_start)
             return log.read().decode(errors="replace").lower()
 
     def _end(self) -> str:
-        """Say how the server ended, with the end of its log."""
+        """Describe the server's exit status, with the last lines of its log."""
         assert self._process is not None
         lines = self._log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:]
         code = self._process.poll()
@@ -440,15 +439,15 @@ def wait_ready(masters: Sequence[LocalMaster], *, may_move: bool) -> None:
         may_move: a master whose port was taken may take another one.
 
     Raises:
-        RuntimeError: one ended, or was not ready after 20 s, with the end of its log.
+        RuntimeError: a server exited, or was not ready after 20 s. The message quotes its log.
     """
     deadline = time.monotonic() + _START_LIMIT_S
     respawns = dict.fromkeys(masters, 0)
     waiting = list(masters)
     while waiting:
         for master in tuple(waiting):
-            # In this order: a look at the clock, at the server, at the process. So who
-            # was ready in time is taken, and who ended is not waited for.
+            # Read the clock before the PING, so that a server that was ready in time never times
+            # out. Check the process after it, so that a dead server is not waited for.
             left_s = deadline - time.monotonic()
             if master.running and master._is_ready(min(1.0, max(left_s, 0.01))):
                 waiting.remove(master)
@@ -467,7 +466,7 @@ def wait_ready(masters: Sequence[LocalMaster], *, may_move: bool) -> None:
 
 
 def _quoted(value: str) -> str:
-    """Quote a value for the configuration file; anything may be in it."""
+    """Quote and escape any string for the server's configuration file."""
     plain = string.ascii_letters + string.digits + "/._-"
     body = "".join(
         chr(byte) if chr(byte) in plain else f"\\x{byte:02x}"
@@ -477,7 +476,7 @@ def _quoted(value: str) -> str:
 
 
 def _said(replies: list[Any]) -> str:
-    """Say what a server answered instead of what was expected."""
+    """Describe an unexpected or missing reply, for an error message."""
     if not replies:
         return "the server closed the connection"
     return f"the server said {str(replies[0])!r}"
