@@ -1,4 +1,4 @@
-"""Other packages' views of a client: each module needs the extra of its name.
+"""Monitoring integrations. Each module needs the extra of the same name.
 
 prometheus       `pip install "redlock-fast[prometheus]"`
 opentelemetry    `pip install "redlock-fast[opentelemetry]"`

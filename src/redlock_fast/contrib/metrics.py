@@ -1,4 +1,4 @@
-"""The metrics that exporters make of `Redlock.stats`: names, kinds, texts and labels."""
+"""The metrics that exporters derive from `Redlock.stats`: names, kinds, help texts and labels."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ Client: TypeAlias = Redlock | asyncio.Redlock
 
 
 def read_all(clients: Mapping[str, Client]) -> dict[str, dict[str, Any]]:
-    """The `stats()` of each."""
+    """Return each client's `stats()`, by the client's name."""
     return {name: client.stats() for name, client in list(clients.items())}
 
 
 def _labelled(rows: list[dict[str, Any]]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Give each master a unique label: its address, and `#2`, `#3` for more databases there."""
+    """Give each master a unique label: its address, plus `#2`, `#3` if the address repeats."""
     seen: Counter[str] = Counter()
     for row in rows:
         address = row["address"]
@@ -33,10 +33,10 @@ class Metric(NamedTuple):
 
     Attributes:
         kind: "counter", "gauge" or "histogram".
-        key: in `stats()`, or in its rows of masters. Histograms end in `_ms` there, and are
-            exported in seconds.
-        labels: their names.
-        text: what it says.
+        key: the key in `stats()`, or in each of its `masters` rows. Histogram keys end in `_ms`,
+            but are exported in seconds.
+        labels: the label names.
+        text: the help text.
     """
 
     kind: str
@@ -46,16 +46,16 @@ class Metric(NamedTuple):
 
     @property
     def name(self) -> str:
-        """As `redlock.master.round_trip_seconds`."""
+        """The exported name, such as `redlock.master.round_trip_seconds`."""
         return ".".join(["redlock", *self.labels[1:2], self.key.replace("_ms", "_seconds")])
 
     def read(self, stats: Mapping[str, dict[str, Any]]) -> Iterator[tuple[list[str], Any]]:
-        """The values of its labels, and its own, for each client or its masters.
+        """Yield (label values, metric value) for each client, or for each of its masters.
 
-        That of a histogram is a list of (upper bound, as a text; count), and the sum.
+        A histogram's value is a list of (upper bound as str, cumulative count), and the sum.
 
         Args:
-            stats: of each client.
+            stats: each client's `stats()`, by the client's name.
         """
         for name, client in stats.items():
             if "master" not in self.labels:

@@ -1,7 +1,7 @@
 """Spans and metrics of clients for OpenTelemetry: `pip install "redlock-fast[opentelemetry]"`.
 
-Only clients that were given to `instrument` pay for it, and behave as before. Spans never hold a
-token, and the name of a lock only on request: it may be personal data.
+Only clients passed to `instrument` have any overhead, and their behaviour is unchanged. Spans never
+contain a token, and contain a lock's name only on request: it may be personal data.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ _HISTOGRAMS = {
     "acquire": ("redlock.acquire.duration", "Duration of calls that acquire"),
     "hold": ("redlock.hold.duration", "Time from the grant of a lock to its release or loss"),
 }
-# The SDK's default boundaries suit milliseconds. These are those of `stats()`, and a few more for
-# locks that are held for long.
+# Bucket bounds in seconds, since the SDK's defaults suit milliseconds: the bounds of `stats()`, and
+# three more for long holds.
 _BOUNDS_S = [*(bound / 1000 for bound in BOUNDS[:-1]), 300.0, 900.0, 3600.0]
 
 
@@ -44,7 +44,7 @@ def instrument(
     Args:
         clients: each key becomes the attribute `client`.
         resources: add the lock's name to spans, as `redlock.resource`.
-        tracer_provider, meter_provider: None: the global ones.
+        tracer_provider, meter_provider: by default, the global providers.
     """
     tracer = trace.get_tracer("redlock_fast", tracer_provider=tracer_provider)
     meter = metrics.get_meter("redlock_fast", meter_provider=meter_provider)
@@ -63,7 +63,7 @@ def instrument(
 
 
 def _attributes(client: Client) -> dict[str, Any]:
-    """What the conventions for databases ask for."""
+    """Return the span attributes of OpenTelemetry's semantic conventions for databases."""
     found: dict[str, Any] = {"db.system.name": "redis"}
     addresses = [row["address"] for row in client.stats()["masters"]]
     # A call to several servers has no address, and the primary behind a set of seeds can change.
@@ -96,7 +96,7 @@ def _record(
     seconds = max(until_ns - since_ns, 0) / 1e9
     # In the caller's context, so that exemplars point to the caller's trace.
     context.run(histograms[operation].record, seconds, {"client": client, **attributes})
-    if operation == "acquire":  # to hold a lock is no operation of a database
+    if operation == "acquire":  # holding a lock is not a database operation
         attributes |= {**database, "db.operation.name": operation}
     if resources:
         attributes["redlock.resource"] = key.decode(errors="backslashreplace")
@@ -117,10 +117,10 @@ def _record(
 
 
 def _measure(meter: metrics.Meter, clients: Mapping[str, Client], metric: Metric) -> None:
-    """Have a meter read a metric.
+    """Register observable instruments for a metric.
 
-    No instrument that is read takes histograms. So theirs are two: a counter with the upper bounds
-    of the buckets as an attribute `le`, and one with the sum.
+    OpenTelemetry has no observable histogram. A histogram therefore becomes two counters: the
+    buckets, with their upper bounds in the attribute `le`, and the sum.
     """
     if metric.kind == "gauge":
         create: Any = meter.create_observable_gauge

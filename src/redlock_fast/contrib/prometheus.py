@@ -1,6 +1,6 @@
 """Metrics of clients for prometheus-client: `pip install "redlock-fast[prometheus]"`.
 
-All is read when a registry is scraped. Nothing happens in between, and no server is asked.
+Metrics are read only when the registry is scraped, and without contacting any server.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Collector:
         self._clients = clients
 
     def collect(self) -> Iterator[Metric]:
-        """Read all clients."""
+        """Yield the current metrics of all clients."""
         stats = read_all(self._clients)
         for metric in METRICS:
             name = metric.name.replace(".", "_")
