@@ -1,8 +1,8 @@
-"""Tells PyInstaller what a frozen program needs; found by the entry point `pyinstaller40`."""
+"""The PyInstaller hook's package, registered by the entry point `pyinstaller40`."""
 
 from pathlib import Path
 
 
 def hook_dirs() -> list[str]:
-    """Where PyInstaller finds the hook."""
+    """Return the directories that PyInstaller searches for hooks."""
     return [str(Path(__file__).parent)]

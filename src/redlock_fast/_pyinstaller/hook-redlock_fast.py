@@ -1,11 +1,11 @@
-"""Run by PyInstaller, which cannot see what compiled modules import, so they are tried here."""
+"""PyInstaller cannot see the imports of compiled modules, so this hook finds them by importing."""
 # ruff: noqa: N999 - PyInstaller chooses the name
 
 from PyInstaller import isolated
 
 
 def imported() -> list[str]:
-    """The modules that are there once both facades are."""
+    """Import both facades, and return the names of all loaded modules."""
     import sys
 
     import redlock_fast.asyncio  # noqa: F401
@@ -14,6 +14,6 @@ def imported() -> list[str]:
 
 
 hiddenimports = isolated.call(imported)  # in a process of its own
-hiddenimports.append("redlock_fast._platform.green")  # imported once gevent has patched
-# Named in the sources of compiled modules, for the compiler; and gevent is the program's choice.
+hiddenimports.append("redlock_fast._platform.green")  # imported only under gevent
+# Only the compiler needs `cython`, and a program that uses gevent imports it itself.
 excludedimports = ["cython", "gevent"]
