@@ -6,8 +6,8 @@
     with client.lock("lock:invoice:17", ttl=10_000):
         ...
 
-Durations are whole milliseconds. See `Redlock` for every verb, `redlock_fast.errors` for what is
-raised.
+Durations are whole milliseconds. See `Redlock` for the methods, and `redlock_fast.errors` for the
+exceptions.
 """
 
 import sys

@@ -1,4 +1,4 @@
-"""`redlock-fast`, the command line: chooses a command, and says what went wrong."""
+"""The entry point of `redlock-fast`: runs the chosen command, and reports errors."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from redlock_fast._cli.exits import SIGPIPE, die_of, drop_unwritable_output, pre
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.settings import add_servers
 
-# What each is for is the first line of its module.
+# Each command's help text is the docstring of its module in `_cli`.
 COMMANDS = ("run", "status", "list", "release", "masters", "enroll", "doctor", "bench")
-# Where argparse's own messages repeat a value, which may be a password in the wrong place.
+# Matches the user's value in argparse's error messages; it may be a misplaced password.
 _ECHO = re.compile(
     r"(?<= value): ['\"].*|(?<=explicit argument) .*|=.*(?= could match )", re.DOTALL
 )
@@ -37,7 +37,7 @@ class Parser(argparse.ArgumentParser):
         return options, unknown
 
     def error(self, message: str) -> NoReturn:
-        """Show the usage, and exit. Status 2 could be taken for that of `run`'s command."""
+        """Print the usage and exit with 64; argparse's 2 could also come from `run`'s command."""
         if re.match("argument COMMAND:|[a-z ]+ required: COMMAND", message):
             message = f"write a command first, and its options after it: {', '.join(COMMANDS)}"
         self.print_usage(sys.stderr)
@@ -45,7 +45,7 @@ class Parser(argparse.ArgumentParser):
 
 
 def parser() -> Parser:
-    """The arguments of all commands."""
+    """Build the argument parser for all commands."""
     whole = Parser(prog="redlock-fast", description="Redlock from the shell.")
     whole.add_argument("--version", action="version", version=__version__)
     commands = whole.add_subparsers(required=True, metavar="COMMAND")
@@ -60,13 +60,13 @@ def parser() -> Parser:
 
 
 def main() -> int:
-    """The exit status."""
+    """Run the command in `sys.argv`, and return its exit status."""
     words = sys.argv[1:]
     command: list[str] = []
-    if words[:1] == ["run"] and "--" in words:  # what follows has options of its own
+    if words[:1] == ["run"] and "--" in words:  # the words after -- are the command to run
         end = words.index("--")
         words, command = words[:end], words[end + 1 :]
-    logging.getLogger("redlock_fast").addHandler(logging.NullHandler())  # errors say enough
+    logging.getLogger("redlock_fast").addHandler(logging.NullHandler())  # errors are printed below
     prepare_streams()
     try:
         options = parser().parse_args(words, argparse.Namespace(command=command))

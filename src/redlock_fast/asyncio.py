@@ -1,8 +1,8 @@
-"""The asyncio facade: `Redlock` and `Lock`, whose verbs are awaited; drives plans under a loop.
+"""The asyncio facade: `Redlock` and `Lock` with coroutine methods.
 
 One client belongs to one event loop and is shared by all its tasks; it has one connection per
-master. Verbs, arguments, results and errors are those of `redlock_fast.Redlock`; no rule of the
-lock is decided here: see `_locking`.
+master. Methods, arguments, results and errors are those of `redlock_fast.Redlock`. The locking
+policy is in `_locking`.
 
     from redlock_fast.asyncio import Redlock
 
@@ -73,10 +73,10 @@ R = TypeVar("R")
 
 
 class Lock(BaseLock):
-    """A lock that was granted. Made by `Redlock`, never by hand.
+    """A lock that `Redlock` has acquired.
 
-    It is held until it is released, lost, or past its deadline on our own monotonic clock. A lock
-    that is dropped is not released; its ttl ends it.
+    It is held until it is released, lost, or past its deadline on the client's monotonic clock.
+    Dropping the object does not release it; its key expires with the ttl.
     """
 
     _in_block: bool
@@ -118,19 +118,20 @@ class Lock(BaseLock):
         return self
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
-        """Release. `LockLost` is raised if the lock was lost meanwhile; when the body raised, its
-        exception comes out, and a note on it tells of the loss. Nothing else is raised.
+        """Release the lock, and raise `LockLost` if it was lost. No other error is raised.
+
+        If the body raised, its exception propagates instead, with a note about the loss.
         """
         task = self._task() if kind is GeneratorExit else None
         self._in_block = False
         cancellation, self._cancellation = self._cancellation, None
         if cancellation is not None and cancellation.withdraw(exc, self._cancels_at_entry):
             raise self._loss(self._hold.reason) from exc
-        if kind is GeneratorExit:  # a coroutine that is thrown away may not wait any more
+        if kind is GeneratorExit:  # a coroutine that is being closed may not await
             if self._is_open():
                 self._driver().send_release(self._session, self._hold)
             if task is not None and task is asyncio.current_task(task.get_loop()):
-                self._leave(exc)  # its reader closes the generator, and can be told
+                self._leave(exc)  # the owning task is closing its generator, so report a loss
             return
         try:
             await _redlock(self._client).release(self)
@@ -139,23 +140,23 @@ class Lock(BaseLock):
         self._leave(exc)
 
     async def detach(self) -> str:
-        """Give the lock away by its token; see `redlock_fast.Lock.detach`."""
+        """Stop renewing the lock, and return its token; see `redlock_fast.Lock.detach`."""
         self._check_detachable()
         return self._detached(await self._driver().drive(detach(self._session, self._hold)))
 
     async def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
-        """Wait until the lock is lost, released, or `timeout` ms are over; see the sync `Lock`."""
+        """Wait until the lock is lost or released, or for `timeout` ms; return `lost`."""
         with closing(while_held([self], timeout)) as waits:
             for wait in waits:
                 await wait_in_any_loop(wait)
         return self.lost
 
     def _driver(self) -> Any:
-        """The driver that acquired it. The client has another one after it was opened again."""
+        """Return the driver that acquired this lock. A reopened client has a different driver."""
         return self._session.driver
 
     def _task(self) -> asyncio.Task[object] | None:
-        """The task that has entered the lock's block, while that runs."""
+        """Return the task inside this lock's block, or None outside a block."""
         return self._caller() if self._in_block and isinstance(self._caller, ref) else None
 
     def _begin_block(self, cancel: bool) -> None:
@@ -184,7 +185,7 @@ class Lock(BaseLock):
 
 
 class _Redlock(BaseClient):
-    """The methods of `Redlock`, in an extension type. Python's own errors show its name."""
+    """The methods of `Redlock`, in an extension type whose name appears in Python's errors."""
 
     def _make_driver(self, engine: Engine) -> TaskDriver:
         return TaskDriver(engine)
@@ -331,7 +332,7 @@ class _Redlock(BaseClient):
         request = self._request(ttl, wait, renew, max_hold, fence, fair)
         if reentrant:
             block = kinds.Reentrant(self, resource, request, on_lost, cancel)
-            return AsyncReentrantContext(block)  # type: ignore[return-value] # the same methods
+            return AsyncReentrantContext(block)  # type: ignore[return-value] # duck-typed
         context = _new_context()
         context._set_up(self, resource, request, on_lost, cancel)
         return context
@@ -459,20 +460,20 @@ class _Redlock(BaseClient):
         steps = self._plan_release(batch, confirm)
         return [False] * len(batch) if steps is None else await self._driver.drive(steps)
 
-    # -- asking, handing over ---------------------------------------------------------------------
+    # -- queries and transfers by token -----------------------------------------------------------
 
     async def locked(self, resource: str | bytes) -> bool:
-        """Does a quorum of masters hold the key, with any token? `NoQuorum`: they do not say."""
+        """Return whether a quorum of masters has the key, with any token. May raise `NoQuorum`."""
         steps = self._plan_locked(resource)
         return await self._driver.drive(steps)
 
     async def holder(self, resource: str | bytes) -> Holder | None:
-        """Who holds a lock; see `redlock_fast.Redlock.holder`."""
+        """Return a lock's holder, or None; see `redlock_fast.Redlock.holder`."""
         steps = self._plan_holder(resource)
         return await self._driver.drive(steps)
 
     async def owned(self, lock: Lock) -> bool:
-        """Does a quorum of masters still hold our token? Asks them; see `Lock.held` for no I/O."""
+        """Ask whether a quorum of masters still has this lock's token. `Lock.held` needs no I/O."""
         steps = self._plan_owned(lock)
         return steps is not None and await self._driver.drive(steps)
 
@@ -484,20 +485,20 @@ class _Redlock(BaseClient):
         *,
         fence: bool = False,
     ) -> Lock | None:
-        """Take over a lock that was handed over by its token; None: no quorum holds that token."""
+        """Take over a detached lock by its token. Return None if no quorum has that token."""
         steps = self._plan_adopt(resource, token, ttl, fence)
         lock: Lock | None = self._lock_of(await self._driver.drive(steps))
         return lock
 
     async def release_token(self, resource: str | bytes, token: str | bytes) -> bool:
-        """Release a lock by its token alone; True: a quorum held that token until now."""
+        """Release a lock by its token alone. Return whether a quorum had that token."""
         steps = self._plan_release_token(resource, token)
         return await self._driver.drive(steps)
 
     # -- the client ------------------------------------------------------------------------------
 
     async def enroll(self) -> None:
-        """Let masters vote that are new: on them no client has ever held a lock.
+        """End the quarantine of new masters, on which no client has ever held a lock.
 
         When to call it, and errors: see `redlock_fast.Redlock.enroll`.
         """
@@ -555,11 +556,11 @@ class Redlock(_Redlock):
 
 
 class LockGroup(TaskGroup[Lock]):
-    """The locks of a `lock_all()` block. Made by `Redlock`, never by hand."""
+    """The locks of a `lock_all()` block. Only `Redlock` creates instances."""
 
 
 class TaskContext(BaseContext):
-    """What the contexts of `lock()` and `try_lock()` share."""
+    """The base class of the context managers of `lock()` and `try_lock()`."""
 
     async def _enter(self, skips: bool) -> Any:
         """Acquire the lock. If it is held, return None if `skips`, else raise `NotAcquired`."""
@@ -585,23 +586,23 @@ class TaskContext(BaseContext):
 
 
 class LockContext(TaskContext):
-    """What `Redlock.lock()` returns: an async context manager, and a decorator for `async def`."""
+    """The result of `Redlock.lock()`: an async context manager, and a decorator for `async def`."""
 
     def __aenter__(self) -> Coroutine[Any, Any, Lock]:
         return self._enter(False)
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-        """Decorate: every call acquires the lock anew, and releases it.
+        """Wrap `function` so that each call acquires and releases the lock.
 
         Raises:
-            TypeError: no coroutine function, or one whose body runs after the call, as a
-                generator's does. A call that returns something of the kind is a `TypeError` too.
+            TypeError: `function` is not a coroutine function, or its body runs after the call, as a
+                generator's does. A call that returns such deferred work raises `TypeError` too.
         """
         return wrapped_coroutine(function, self._namer(function), self._another)
 
 
 class TryContext(TaskContext):
-    """What `Redlock.try_lock()` returns: an async context manager, and a decorator."""
+    """The result of `Redlock.try_lock()`: an async context manager, and a decorator."""
 
     def __aenter__(self) -> Coroutine[Any, Any, Lock | None]:
         return self._enter(True)
@@ -609,7 +610,7 @@ class TryContext(TaskContext):
     def __call__(
         self, function: Callable[P, Awaitable[R]]
     ) -> Callable[P, Coroutine[Any, Any, R | None]]:
-        """Decorate, as `LockContext` does. A call that is skipped returns None."""
+        """Wrap `function` in the lock. If the lock is taken, a call is skipped and returns None."""
         return wrapped_coroutine(function, self._namer(function), self._another, skips=True)
 
 
@@ -622,11 +623,11 @@ def _new_context() -> LockContext:
 
 
 def _redlock(client: object) -> _Redlock:
-    return client  # type: ignore[return-value] # checked when compiled
+    return client  # type: ignore[return-value] # Cython checks the type at run time
 
 
 def _lock(lock: object) -> Lock:
-    return lock  # type: ignore[return-value] # checked when compiled
+    return lock  # type: ignore[return-value] # Cython checks the type at run time
 
 
 describe_methods(Redlock, Lock)

@@ -1,7 +1,7 @@
 """The sync facade: `Redlock` and `Lock`. Checks arguments, drives plans, raises Python errors.
 
-One client is shared by all threads of a process; it has one connection per master. No rule of the
-lock is decided here: see `_locking`.
+One client is shared by all threads of a process; it has one connection per master. The locking
+policy is in `_locking`.
 """
 
 from __future__ import annotations
@@ -73,8 +73,9 @@ class Lock(BaseLock):
         return self
 
     def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
-        """Release. `LockLost` is raised if the lock was lost meanwhile; when the body raised, its
-        exception comes out, and a note on it tells of the loss. Nothing else is raised.
+        """Release the lock, and raise `LockLost` if it was lost. No other error is raised.
+
+        If the body raised, its exception propagates instead, with a note about the loss.
         """
         self._exit(exc)
 
@@ -113,7 +114,7 @@ class Lock(BaseLock):
 
 
 class _Redlock(BaseClient):
-    """The methods of `Redlock`, in an extension type. Python's own errors show its name."""
+    """The methods of `Redlock`, in an extension type whose name appears in Python's errors."""
 
     def _make_driver(self, engine: Engine) -> ThreadDriver:
         driver = ThreadDriver(engine)
@@ -249,7 +250,7 @@ class _Redlock(BaseClient):
         request = self._request(ttl, wait, renew, max_hold, fence, fair)
         if reentrant:
             block = kinds.Reentrant(self, resource, request, on_lost, cancel=False)
-            return ReentrantContext(block)  # type: ignore[return-value] # the same methods
+            return ReentrantContext(block)  # type: ignore[return-value] # duck-typed
         context = _new_context()
         context._set_up(self, resource, request, on_lost, cancel=False)
         return context
@@ -379,7 +380,7 @@ class _Redlock(BaseClient):
             Per resource, in order: the lock, or None if it is already held.
 
         Raises:
-            NoQuorum: some item ended without a quorum; what was granted has been released.
+            NoQuorum: some resource had no quorum of replies; the acquired locks were released.
             ValueError: a resource is named twice; and as `acquire`.
         """
         steps = self._plan_acquire(resources, ttl, wait, fence)
@@ -416,10 +417,10 @@ class _Redlock(BaseClient):
         steps = self._plan_release(batch, confirm)
         return [False] * len(batch) if steps is None else self._driver.drive(steps)
 
-    # -- asking, handing over ---------------------------------------------------------------------
+    # -- queries and transfers by token -----------------------------------------------------------
 
     def locked(self, resource: str | bytes) -> bool:
-        """Does a quorum of masters hold the key, with any token?
+        """Return whether a quorum of masters has the key, with any token.
 
         Raises:
             NoQuorum: no quorum of replies.
@@ -428,7 +429,7 @@ class _Redlock(BaseClient):
         return self._driver.drive(steps)
 
     def holder(self, resource: str | bytes) -> Holder | None:
-        """Who holds a lock, since when, and for how long still; None if no client does.
+        """Return who holds a lock, since when and for how much longer; None if it is free.
 
         Raises:
             NoQuorum: no quorum of replies.
@@ -437,7 +438,7 @@ class _Redlock(BaseClient):
         return self._driver.drive(steps)
 
     def owned(self, lock: Lock) -> bool:
-        """Does a quorum of masters still hold our token? Asks them; see `Lock.held` for no I/O.
+        """Ask whether a quorum of masters still has this lock's token. `Lock.held` needs no I/O.
 
         Raises:
             NoQuorum: no quorum of replies.
@@ -454,10 +455,10 @@ class _Redlock(BaseClient):
         *,
         fence: bool = False,
     ) -> Lock | None:
-        """Take over a lock that was handed over by its token: one extension to `ttl` ms.
+        """Take over a detached lock by its token, and extend it once to `ttl` ms.
 
         Args:
-            fence: give it a `Lock.fence` of its own, larger than that of the holder before.
+            fence: get a new `Lock.fence`, larger than the previous holder's.
 
         Returns:
             The lock, or None when no quorum holds that token any more.
@@ -474,7 +475,7 @@ class _Redlock(BaseClient):
         """Release a lock by its token alone.
 
         Returns:
-            True: a quorum held that token until now.
+            Whether a quorum had that token.
 
         Raises:
             NoQuorum: no quorum of replies.
@@ -569,11 +570,11 @@ class Redlock(_Redlock):
 
 
 class LockGroup(ThreadGroup[Lock]):
-    """The locks of a `lock_all()` block. Made by `Redlock`, never by hand."""
+    """The locks of a `lock_all()` block. Only `Redlock` creates instances."""
 
 
 class ThreadContext(BaseContext):
-    """What the contexts of `lock()` and `try_lock()` share."""
+    """The base class of the context managers of `lock()` and `try_lock()`."""
 
     def _enter(self, skips: bool) -> object:
         """Acquire the lock. If it is held, return None if `skips`, else raise `NotAcquired`."""
@@ -597,29 +598,29 @@ class ThreadContext(BaseContext):
 
 
 class LockContext(ThreadContext):
-    """What `Redlock.lock()` returns: a context manager, and a decorator for plain functions."""
+    """The result of `Redlock.lock()`: a context manager, and a decorator for plain functions."""
 
     def __enter__(self) -> Lock:
         return _lock(self._enter(skips=False))
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Decorate: every call acquires the lock anew, and releases it.
+        """Wrap `function` so that each call acquires and releases the lock.
 
         Raises:
-            TypeError: a coroutine function, or one whose body runs after the call, as a generator's
-                does. A call that returns something of the kind is a `TypeError` too.
+            TypeError: the body of `function` runs after the call, as a coroutine's or generator's
+                does. A call that returns such deferred work raises `TypeError` too.
         """
         return wrapped(function, self._namer(function), self._another)
 
 
 class TryContext(ThreadContext):
-    """What `Redlock.try_lock()` returns: a context manager, and a decorator for plain functions."""
+    """The result of `Redlock.try_lock()`: a context manager, and a decorator."""
 
     def __enter__(self) -> Lock | None:
         return _lock(self._enter(skips=True))
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R | None]:
-        """Decorate, as `LockContext` does. A call that is skipped returns None."""
+        """Wrap `function` in the lock. If the lock is taken, a call is skipped and returns None."""
         return wrapped(function, self._namer(function), self._another, skips=True)
 
 
@@ -628,11 +629,11 @@ def _new_context() -> LockContext:
 
 
 def _redlock(client: object) -> _Redlock:
-    return client  # type: ignore[return-value] # checked when compiled
+    return client  # type: ignore[return-value] # Cython checks the type at run time
 
 
 def _lock(lock: object) -> Lock:
-    return lock  # type: ignore[return-value] # checked when compiled
+    return lock  # type: ignore[return-value] # Cython checks the type at run time
 
 
 describe_methods(Redlock, Lock)

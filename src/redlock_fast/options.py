@@ -1,4 +1,4 @@
-"""The type of what names a master, for annotations."""
+"""The type of one entry of `masters`, for annotations."""
 
 from redlock_fast._config.masters import MasterSpec
 
