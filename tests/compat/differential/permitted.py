@@ -57,7 +57,7 @@ class Case:
 
 
 PERMITTED = {
-    "with a new token for each attempt": lambda c: (
+    "They are new for each attempt": lambda c: (
         c.failing
         and c.several
         and c.is_short
@@ -68,7 +68,7 @@ PERMITTED = {
     "`is_locked` when too few servers reply": lambda c: (
         c.name == "aioredlock" and c.verb == "locked" and c.unreachable and c.theirs == "False"
     ),
-    "gets the key in the background": lambda c: (
+    "gets the key later": lambda c: (
         c.fast
         and c.several
         and c.theirs == c.ours
@@ -152,7 +152,7 @@ PERMITTED = {
         and not c.minority
         and (c.theirs, c.ours) == ("False", "MultipleRedlockException")
     ),
-    "grant a lock although a minority of the servers fails": lambda c: (
+    "A lock is granted although a minority of the servers fails": lambda c: (
         c.minority and c.theirs in ERRORS and c.ours not in ERRORS
     ),
     "a second `acquire` on the holding object fails": lambda c: (
