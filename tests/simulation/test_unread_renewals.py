@@ -1,9 +1,11 @@
 """A manual extension keeps the time that the native renewer has gained, and delays no renewal."""
 
+from contextlib import suppress
+
 import pytest
 from support.world import MS
 
-from redlock_fast._locking.renewal.extend import extend
+from redlock_fast._locking.renewal.extend import extend, extend_one
 from redlock_fast._locking.request import Request
 from simulation import program
 from simulation.test_fairness import healthy, start
@@ -74,3 +76,33 @@ def test_a_deadline_that_passes_within_a_call_does_not_discard_renewals(verb):
         client.session.unwatch(lock.hold)
     assert lock.is_held()
     assert lock.hold.deadline_ns > checked_ns + 400 * MS
+
+
+@pytest.mark.parametrize("step", ["check", "begin", "begin one", "judge"])
+def test_a_stall_right_after_a_read_does_not_discard_later_renewals(step):
+    world, client, lock = _renewed_natively_until_just_before_the_deadline()
+
+    def read_then_stall():
+        del client.catch_up
+        client.catch_up()
+        world.run(3000 * MS)
+        return True
+
+    if step == "check":
+        world.run(2 * MS)
+        client.catch_up = read_then_stall
+    else:
+        session, hold = client.session, lock.hold
+        plan = extend_one(session, hold, 0) if step == "begin one" else extend(session, [hold], 0)
+        assert next(plan) is None
+        if step == "judge":
+            round = plan.send(client.now())
+            client.engine.start(round, client.now())
+            client.turn()
+            world.run(20 * MS)
+            client.catch_up()
+            client.engine.finish(round)
+        world.run(3000 * MS)
+        with suppress(StopIteration):
+            plan.send(client.now())
+    assert lock.is_held()

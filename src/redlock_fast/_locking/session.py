@@ -325,12 +325,12 @@ class Session:
 
         The native renewer may have extended the lock while no Python code could run.
         """
-        now = self.driver.now()
-        if now < hold.deadline_ns or hold.expiry is None:
-            return now
-        if hold.expiry.handle is None or self.closed or self.driver.catch_up():
-            now = self.driver.now()
-            self.is_over(hold, now)
+        # The lock is judged at the time before the read. This thread may lose the GIL after the
+        # read for longer than the ttl, while the native renewer gets further replies.
+        while (now := self.driver.now()) >= hold.deadline_ns and hold.expiry is not None:
+            is_read = hold.expiry.handle is None or self.closed or self.driver.catch_up()
+            if not is_read or self.is_over(hold, now):
+                return self.driver.now()
         return now
 
     def is_over(self, hold: Hold, now: int) -> bool:

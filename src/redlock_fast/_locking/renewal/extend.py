@@ -42,9 +42,11 @@ def extend_one(session: Session, hold: Hold, ttl_ms: cython.longlong) -> Plan[bo
         while not has_turn(hold, turn):
             yield turn
         extension.prepare()
-        now: cython.longlong = yield None
+        yield None
+        now: cython.longlong = session.refresh_deadline(hold)
         while not has_turn(hold, turn):  # a renewal has overtaken this extension
-            now = yield turn
+            yield turn
+            now = session.refresh_deadline(hold)
         if ms := extension.begin(hold, now):
             command: cython.int = hold.request.kind.extend
             round = single_round(command, session.engine.n, hold.key, hold.token, ms, hold.voters())
@@ -176,9 +178,10 @@ class Extension:
     def judge(self, hold: Hold, round: Round, item: cython.int, now: cython.longlong) -> None:
         """Apply a finished round's result to one lock: extended, lost or unknown."""
         session = self.session
+        checked_ns: cython.longlong = session.refresh_deadline(hold)
         if hold.state is not HELD:
             return
-        if session.is_over(hold, session.driver.now()):
+        if session.is_over(hold, checked_ns):
             self.expired.append(hold)
         elif round.verdict(item) == NO:
             self.foreign.append(hold)
@@ -271,19 +274,21 @@ class Extension:
         item: cython.int
         session = self.session
         only_longer: cython.bint = session.settings.servers_decide and self.call is None
-        now: cython.longlong = yield None
+        yield None
         # Group by command and voters: a master that refused one lock may still hold another.
         groups: dict[tuple[int, int], tuple[list[Hold], list[int]]] = {}
         for item, hold in enumerate(holds):
+            now: cython.longlong = session.refresh_deadline(hold)
             while not has_turn(hold, self.turn):
-                now = yield self.turn  # wait for a renewal that has overtaken this extension
+                yield self.turn  # wait for a renewal that has overtaken this extension
+                now = session.refresh_deadline(hold)
             if ms := self.begin(hold, now):
                 alike = RENEW if only_longer else hold.request.kind.extend, hold.voters()
                 group, ttls = groups.get(alike) or groups.setdefault(alike, ([], []))
                 group.append(hold)
                 ttls.append(ms)
             if item % SLICE == SLICE - 1:
-                now = yield Wait(0)
+                yield Wait(0)
         for (command, voters), (group, ttls) in groups.items():
             keys, tokens = [hold.key for hold in group], [hold.token for hold in group]
             round = new_round(command, session.engine.n, keys, tokens, max(ttls), voters)
