@@ -127,6 +127,8 @@ cdef class Reactor:
             if error and error != ECONNRESET:
                 return self.engine.broke(connection, "refused", error_text(error), now)
             connection.connected(now)
+            if connection.stream is not None:
+                connection.stream.lock = self.lock
             if error:       # it was accepted, and reset before this process looked
                 return self.engine.broke(connection, "closed", error_text(error), now)
             self.sockets.set_connected(s)

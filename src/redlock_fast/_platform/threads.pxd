@@ -32,6 +32,7 @@ cdef extern from "system.h" nogil:
 cdef class ClientLock:
     cdef object __weakref__
     cdef Semaphore free         # not a mutex, which has no timed wait on most systems
+    cdef Semaphore lent         # available to the native renewer between `lend` and `reclaim`
     cdef unsigned long owner    # the thread that has it; 0: none
     cdef bint calls_ssl         # the owner is inside `ssl`, or each owner will be (TLS fallback)
 
@@ -39,7 +40,10 @@ cdef class ClientLock:
     cdef bint take(self, int64_t limit_ns) noexcept
     cdef bint _wait(self, int64_t until) noexcept
     cdef bint take_natively(self, int64_t limit_ns) noexcept nogil
+    cdef void give_natively(self) noexcept nogil
     cdef void give(self) noexcept nogil
+    cdef void lend(self) noexcept
+    cdef void reclaim(self) noexcept
     cdef void forget_waiters(self) noexcept
 
 cpdef let_others_run(Py_ssize_t i)

@@ -37,6 +37,7 @@ cdef class ClientLock:
 
     def __cinit__(self, bint forks_wait):
         semaphore_init(&self.free, 1)
+        semaphore_init(&self.lent, 0)
         if forks_wait:
             _held_by_forks.append(ref(self, _lock_is_gone))
 
@@ -72,9 +73,17 @@ cdef class ClientLock:
     cdef bint take_natively(self, int64_t limit_ns) noexcept nogil:
         """The same for a thread that has no interpreter."""
         if not semaphore_wait(&self.free, clock_ns() + limit_ns):
-            return False
+            return semaphore_try(&self.lent)
         self.owner = NATIVE
         return True
+
+    @cython.linetrace(False)
+    cdef void give_natively(self) noexcept nogil:
+        """Undo `take_natively`: release the lock, or return it to the owner that has lent it."""
+        if self.owner == NATIVE:
+            self.give()
+        else:
+            semaphore_post(&self.lent)
 
     @cython.linetrace(False)
     cdef void give(self) noexcept nogil:
@@ -82,9 +91,22 @@ cdef class ClientLock:
         self.owner = 0
         semaphore_post(&self.free)
 
+    cdef void lend(self) noexcept:
+        """Let the native renewer, and no other thread, use the lock until `reclaim`.
+
+        For an owner that is about to release the GIL, which C code may then keep for long.
+        """
+        semaphore_post(&self.lent)
+
+    cdef void reclaim(self) noexcept:
+        """Undo `lend`. Waits with the GIL, because the native renewer needs none to finish."""
+        while not semaphore_wait(&self.lent, clock_ns() + 1_000_000_000):
+            pass
+
     cdef void forget_waiters(self) noexcept:
         """In a forked child: the threads that were waiting for it do not exist here."""
         semaphore_init(&self.free, self.owner == 0)
+        semaphore_init(&self.lent, 1)   # a signal handler may have forked before `reclaim`
 
 
 def _lock_is_gone(each):

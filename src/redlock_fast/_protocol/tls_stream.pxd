@@ -1,6 +1,7 @@
 # TLS of one connection. See tls_stream.pyx for the contract.
 
 from redlock_fast._platform.openssl cimport SSL
+from redlock_fast._platform.threads cimport ClientLock
 from redlock_fast._protocol.wire cimport Buf
 
 cdef tuple describe_native_failure(int failure, unsigned long code)
@@ -17,6 +18,7 @@ cdef class TlsStream:
     cdef object incoming        # ssl.MemoryBIO of received records
     cdef object outgoing        # ssl.MemoryBIO of records to send
     cdef SSL* session           # the OpenSSL session of `tls`, for native TLS; NULL: the fallback
+    cdef ClientLock lock        # lent to the native renewer during each handshake step; or None
 
     cdef str _wrap(self)
     cdef int shake(self) except -1

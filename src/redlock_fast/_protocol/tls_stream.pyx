@@ -102,15 +102,20 @@ cdef class TlsStream:
     cdef int shake(self) except -1:
         """Start or continue the TLS handshake. Sets `open` when it is complete."""
         self.due = False
-        if self.tls is None:
-            self._wrap()
+        if self.lock is not None:
+            self.lock.lend()
         try:
+            if self.tls is None:
+                self._wrap()
             self.tls.do_handshake()
             self.open = True
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
             self._failed(error)
+        finally:
+            if self.lock is not None:
+                self.lock.reclaim()
         return self._drain()
 
     cdef int write(self, bytes data) except -1:
