@@ -9,7 +9,6 @@ Lines are not traced here: a trace function needs the GIL.
 """
 
 import os
-import sys
 from types import MethodType
 
 include "openssl_symbols.pxi"
@@ -58,7 +57,7 @@ cdef str _python_hook(tls):
 
 cdef bint _is_bio_of(void* bio, memory_bio) except -1:
     """Is `bio` the buffer of this empty `ssl.MemoryBIO`?"""
-    if bio == NULL or type(memory_bio) is not sys.modules["_ssl"].MemoryBIO or memory_bio.pending:
+    if bio == NULL or type(memory_bio) is not _MemoryBIO or memory_bio.pending:
         return False
     memory_bio.write(b"?")
     cdef bint has_grown = BIO_ctrl_pending(bio) == 1
@@ -113,7 +112,7 @@ cdef int _transfer(Transfer function, SSL* ssl, char* p, int n, unsigned long* c
 
 
 cdef inline void _clear_errors() noexcept nogil:
-    if ERR_peek_last_error():       # much quicker than clearing an empty queue
+    if ERR_peek_last_error():       # clearing visits every slot, even of an empty queue
         ERR_clear_error()
 
 

@@ -16,6 +16,8 @@ cdef extern from "system.h" nogil:
     void rl_mutex_lock(rl_mutex*)
     void rl_mutex_unlock(rl_mutex*)
     unsigned long PyThread_get_thread_ident()
+    bint Py_IsInitialized()
+    void* PyGILState_GetThisThreadState()
 
 # The longest wait of either side. A thread that is kept out may hold the GIL, which another
 # library's fork handler may need.
@@ -41,11 +43,20 @@ cdef bint _enter() noexcept nogil:
     rl_mutex_lock(&_mutex)
     while _forks and clock_ns() < _forks_end_ns:
         _pause()
-    # A program that embeds Python may finalize it in an exit handler, which then releases locks.
-    cdef bint may_enter = not _exiting_thread or _exiting_thread == PyThread_get_thread_ident()
+    cdef bint may_enter = not _exiting_thread or _may_run_python()
     _inside += may_enter
     rl_mutex_unlock(&_mutex)
     return may_enter
+
+
+cdef bint _may_run_python() noexcept nogil:
+    """During the exit: can this thread still call `ssl`, which would be no safer?
+
+    A program that embeds Python may finalize it in an exit handler, which waits for its threads.
+    """
+    if _exiting_thread == PyThread_get_thread_ident():
+        return True
+    return Py_IsInitialized() and PyGILState_GetThisThreadState() != NULL
 
 
 cdef void _leave() noexcept nogil:

@@ -88,6 +88,23 @@ def test_a_message_callback_gets_the_fallback(assert_fallback, options):
     assert_fallback("callback")
 
 
+def test_a_callback_that_only_the_session_has_is_removed(front, make_client, options):
+    wrap, calls = options.context.wrap_bio, []
+
+    def wrap_with_callback(*buffers, **named):
+        options.context._msg_callback = print
+        tls = wrap(*buffers, **named)
+        options.context._msg_callback = None
+        return tls
+
+    options.context.wrap_bio = wrap_with_callback
+    client = make_client([front])
+    pair(client)
+    options.context._msg_callback = lambda *args: calls.append(args)
+    pair(client)
+    assert calls == []
+
+
 def test_a_later_key_log_moves_the_client_to_the_fallback_with_its_lock(
     api, front, options, tls_path, tmp_path
 ):

@@ -66,6 +66,30 @@ def test_a_lock_outlasts_a_call_that_keeps_the_gil(masters, make_tls_front, call
     check(KEEP_THE_GIL + call, masters[0], fronts[:servers], first)
 
 
+@NATIVE
+@pytest.mark.parametrize("step", [1, 2])
+def test_a_lock_outlasts_a_gil_stall_in_another_servers_handshake(masters, make_tls_front, step):
+    script = f"""
+import ssl
+original, steps, kept = ssl.SSLObject.do_handshake, [], []
+
+def do_handshake(tls):
+    steps.append(tls)
+    if len(steps) == {step}:
+        ctypes.PyDLL(None).usleep(1_500_000)
+        kept.append(server.exists("res"))
+    original(tls)
+
+with Redlock(urls) as client, client.lock("res", 1000):
+    ssl.SSLObject.do_handshake = do_handshake
+    redis.Redis.from_url({masters[2].url!r}).client_kill_filter(_type="normal", skipme=True)
+    while not kept:
+        time.sleep(0.01)
+assert kept == [1]
+"""
+    check(script, masters[0], [make_tls_front(master) for master in masters[:3]])
+
+
 @pytest.mark.parametrize("forks", [20, pytest.param(1000, marks=pytest.mark.slow)])
 def test_forks_beside_locking_threads_harm_neither_side(masters, make_tls_front, forks):
     script = f"""
@@ -143,15 +167,40 @@ while any(type(each) is ssl.SSLObject for each in gc.get_objects()):
     check(script, masters[0], [make_tls_front(masters[0])])
 
 
+# OpenSSL then calls a C function for each record of the client's connection.
+ON_EACH_RECORD = """
+import _ssl, ssl
+libc = ctypes.CDLL(None)
+client = Redlock(urls)
+client.locked("res")
+
+def on_each_record(function):
+    [tls] = [each for each in gc.get_objects() if type(each) is ssl.SSLObject]
+    offset = object.__basicsize__ + ctypes.sizeof(ctypes.c_void_p)
+    session = ctypes.c_void_p.from_address(id(tls._sslobj) + offset)
+    ctypes.CDLL(_ssl.__file__).SSL_set_msg_callback(session, function)
+"""
+# This exit handler runs after OpenSSL's, and keeps the process alive.
+SLOW_EXIT = """
+import ctypes
+libc = ctypes.CDLL(None)
+libc.__cxa_atexit(libc.usleep, 1_500_000, None)
+"""
+
+
+@NATIVE
+def test_the_native_renewer_does_not_call_openssl_after_its_exit_handler(masters, make_tls_front):
+    script = """
+with client.lock("res", 2000):
+    on_each_record(libc.abort)
+    ctypes.PyDLL(None).exit(0)
+"""
+    check(ON_EACH_RECORD + script, masters[0], [make_tls_front(masters[0])], SLOW_EXIT)
+
+
 @NATIVE
 @pytest.mark.usefixtures("tls_path")
 def test_a_reply_to_a_daemon_thread_after_openssls_exit_handler_is_harmless(masters, net, certs):
-    # This exit handler runs after OpenSSL's, and keeps the process alive until the reply comes.
-    first = """
-import ctypes
-libc = ctypes.CDLL(None)
-libc.__cxa_atexit(libc.usleep, 500_000, None)
-"""
     script = """
 client = Redlock(urls)
 client.locked("res")
@@ -159,4 +208,54 @@ client._driver.io.tick_ns = 10**10  # or the thread would end at its next check 
 threading.Thread(target=client.locked, args=["res"], daemon=True).start()
 time.sleep(0.02)
 """
-    check(script, masters[0], [Relay(net, certs, masters[0], 200)], first)
+    check(script, masters[0], [Relay(net, certs, masters[0], 200)], SLOW_EXIT)
+
+
+@NATIVE
+def test_a_thread_can_release_while_an_exit_handler_finalizes_python(masters, make_tls_front):
+    first = """
+import ctypes, ssl
+ssl.create_default_context()
+ctypes.CDLL(None).__cxa_atexit(ctypes.pythonapi.Py_Finalize, None, None)
+"""
+    script = """
+lock = Redlock(urls).acquire("res", 60_000)
+
+def finish():
+    threading.main_thread().join()
+    assert lock.extend() and lock.release()
+
+threading.Thread(target=finish).start()
+ctypes.PyDLL(None).exit(0)
+"""
+    check(script, masters[0], [make_tls_front(masters[0])], first)
+    assert not masters[0].command("EXISTS", "res")
+
+
+@NATIVE
+@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"], ids=["Python", "C"])
+def test_a_fork_waits_for_a_thread_inside_openssl(masters, make_tls_front, fork):
+    script = f"""
+on_each_record(libc.sleep)  # its first argument is 1 for a write
+began = time.monotonic()
+threading.Thread(target=client.locked, args=["res"], daemon=True).start()
+time.sleep(0.5)
+if {fork}() == 0:
+    os._exit(0)
+took = time.monotonic() - began
+os.wait()
+os._exit(took < 1)
+"""
+    check(ON_EACH_RECORD + script, masters[0], [make_tls_front(masters[0])])
+
+
+@NATIVE
+def test_a_client_reconnects_after_ssl_was_removed_from_sys_modules(masters, make_tls_front):
+    script = """
+client = Redlock(urls)
+client.locked("res")
+del sys.modules["ssl"], sys.modules["_ssl"]
+server.client_kill_filter(_type="normal", skipme=True)
+assert client.acquire("res", 60_000).release()
+"""
+    check(script, masters[0], [make_tls_front(masters[0])])

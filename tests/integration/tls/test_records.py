@@ -170,7 +170,13 @@ def test_another_users_openssl_error_does_not_end_the_connection(
 ):
     front = make_tls_front(master)
     client = make_client([front])
-    request_new_keys(net, front)
+
+    async def send_part_of_a_record():
+        openssl.request_new_keys(front.latest.tls)
+        front.latest._writer.write(front.latest._outgoing.read(3))
+
+    pair(client)
+    net.call(send_part_of_a_record())
     time.sleep(0.02)  # so that the next call of OpenSSL is a read that yields no bytes
     openssl.leave_an_error()
     pair(client)
@@ -187,3 +193,11 @@ def test_a_failed_record_leaves_no_openssl_error_to_other_users(
     with pytest.raises(NoQuorum):
         client.locked("res")
     assert not openssl.has_errors()
+
+
+def test_a_batch_that_fills_many_records_is_granted_and_released(api, master, make_tls_front):
+    client = api.client([make_tls_front(master)])
+    locks = api.call(client.acquire_many, [f"{i:01000}" for i in range(500)], HOUR)
+    assert master.command("DBSIZE") == 500
+    assert all(api.call(client.release_many, locks))
+    assert master.command("DBSIZE") == 0
