@@ -1,1 +1,1 @@
-"""Sockets, and the ways to wait for them."""
+"""Network I/O: the reactor, the thread and asyncio runners, DNS and discovery."""

@@ -64,7 +64,10 @@ cdef class AnyRoundRunner:
         return 0
 
     cdef int _attach(self, ThreadRunner runner, dict started, bint first) except -1:
-        """Give the rounds one waiter, with their lowest marks. `first`: there is one new round."""
+        """Give all rounds one waiter, which wakes at the lowest reply counts that they await.
+
+        `first` means that there is only one round, and this is its first wait.
+        """
         cdef Round round
         cdef int i
         cdef Waiter each

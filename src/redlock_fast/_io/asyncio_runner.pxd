@@ -18,15 +18,16 @@ cdef class RoundFuture:
     cdef readonly Round round
     cdef readonly int64_t now_ns    # when the task resumed
     cdef Stage stage
-    cdef int epoch                  # the runner's, when the round was submitted
-    cdef int index                  # belongs to `RoundQueue`: the index in `running`, or -1
-    cdef object failure             # why the round could not start, or its cancellation
+    cdef int epoch                  # `runner.epoch` at the time when the round was submitted
+    cdef int index                  # the position in `RoundQueue.running`, or -1
+    cdef object failure             # the exception from starting or cancelling the round, or None
     cdef object callback            # the first done callback, normally the task's; or None
-    cdef object context             # of `callback`
+    cdef object context             # the `contextvars.Context` in which `callback` runs
     cdef list more_callbacks        # further (callback, context) pairs, or None
-    cdef object kept_self, kept_callback    # see `close`
+    # A reference cycle by which `close` keeps the task alive.
+    cdef object kept_self, kept_callback
     cdef public object _asyncio_future_blocking
-    # Attributes, because a method object would be created each time that a task asks for one.
+    # These `Future` methods are attributes, to avoid creating a bound method on each access.
     cdef readonly object get_loop
     cdef readonly object result
 
@@ -36,11 +37,11 @@ cdef class RoundFuture:
     cdef int resume_later(self) except -1
 
 cdef class RoundQueue:
-    cdef list running       # also keeps the waiting tasks alive
-    cdef object acquires    # deques of the futures that wait for room
+    cdef list running       # the futures of running rounds; keeps their tasks alive
+    cdef object acquires    # a deque of the futures of queued acquires; `others` has the rest
     cdef object others
-    cdef Round failed       # has timed out since the last round with a quorum; or None
-    cdef int64_t search_ns  # the earliest time for the next search
+    cdef Round failed       # a round that has timed out since the last quorum of replies, or None
+    cdef int64_t search_ns  # the earliest time for the next search for timed-out rounds
 
     cdef inline bint defer(self, RoundFuture future) except -1
     cdef RoundFuture next_admitted(self)
@@ -60,8 +61,8 @@ cdef class AsyncioRunner:
     cdef readonly bint closed       # new rounds are refused
     cdef RoundQueue queue
     cdef set listeners              # asyncio futures that the next run of the reactor resolves
-    cdef Parker parker              # of the thread in `BackgroundRounds.run`
-    # the event loop
+    cdef Parker parker              # suspends the maintenance thread in `BackgroundRounds.run`
+    # State that belongs to the current event loop:
     cdef object loop                # None: not bound yet
     cdef int epoch                  # counts the changes of `loop`
     cdef object watcher             # None: the loop does not watch the sockets
@@ -71,17 +72,17 @@ cdef class AsyncioRunner:
     cdef bint send_scheduled
     cdef bint resume_scheduled
     cdef bint resuming              # tasks are running inside `_resume_tasks`
-    cdef unsigned long resumer      # the thread of `resuming`
+    cdef unsigned long resumer      # the ID of the thread that is in `_resume_tasks`
 
     cpdef int enter(self) except -1
     cpdef RoundFuture run(self, Round round)
     cpdef int flush(self) except -1
     cpdef bint catch_up(self) except -1
     cpdef poll(self)
-    # for `RoundFuture`
+    # Called by `RoundFuture`:
     cdef int submit(self, RoundFuture future) except -1
     cdef int withdraw(self, RoundFuture future) except -1
-    # private
+    # Private methods:
     cdef int _bind(self, object loop) except -1
     cdef int _watch(self) except -1
     cdef int _reset(self) except -1

@@ -91,7 +91,8 @@ cdef class AsyncioRunner:
                 )
             self._unwatch()
             self._reset()
-            for future in orphans:      # their tasks may not be finalized until much later
+            # Clean up now: the closed loop's tasks may be finalized much later.
+            for future in orphans:
                 future.round.waiter = NULL
                 self.engine.abandon(future.round)
                 if future.round.command == ACQUIRE:
@@ -110,7 +111,7 @@ cdef class AsyncioRunner:
         return self.loop
 
     cdef int _watch(self) except -1:
-        """Have the loop watch the sockets, unless it does."""
+        """Make the event loop watch the sockets, if it does not already."""
         if self.watcher is None:
             self.reactor.sockets.open(True)
             self.watcher = Watcher(self.reactor.sockets, self.loop, self._on_readable)
@@ -137,14 +138,14 @@ cdef class AsyncioRunner:
         return 0
 
     cdef int _unlock(self) except -1:
-        """Release the client's lock, and schedule the sending of what was queued."""
+        """Release the client's lock, and schedule a send if the engine has output."""
         self.reactor.lock.give()
         return self._schedule_send() if self.engine.dirty else 0
 
-    # -- a round -----------------------------------------------------------------------------------
+    # -- running a round ---------------------------------------------------------------------------
 
     cpdef RoundFuture run(self, Round round):
-        """A future that runs the round when it is awaited, and then raises as `enter` does."""
+        """Return a future that runs the round when awaited. The await raises as `enter` does."""
         return new_future(self, round)
 
     cdef int submit(self, RoundFuture future) except -1:
@@ -163,14 +164,15 @@ cdef class AsyncioRunner:
 
     cdef int _start(self, RoundFuture future) except -1:
         cdef bint was_shared = self.is_shared, at_once
-        # A scheduled send means that an earlier round of this iteration has made the check.
+        # If a send is scheduled, an earlier round of this loop iteration has checked `needs_run`.
         if not self.send_scheduled and self.reactor.needs_run(clock_ns()):
             self._run_in_task()
         future.stage = RUNNING
         future.round.waiter = <void*> future
         self.queue.add(future)
         self.is_shared = len(self.queue.running) > 1
-        # That saves a loop iteration. With other tasks about, it would cost the server more reads.
+        # A sole task sends at once, which saves a loop iteration. With several tasks, separate
+        # sends would cost the server more reads.
         at_once = not (was_shared or self.is_shared or self.send_scheduled or self.resuming)
         self._lock()
         self.send_scheduled |= at_once
@@ -184,7 +186,7 @@ cdef class AsyncioRunner:
         return self._schedule_resume() if future.round.ended else 0
 
     cdef int _admit(self) except -1:
-        """Start the queued rounds for which there is room now, and those whose time is up."""
+        """Start the queued rounds for which there is room now, and those that have timed out."""
         cdef RoundFuture future
         while (future := self.queue.next_admitted()) is not None:
             self._start_queued(future)
@@ -200,7 +202,7 @@ cdef class AsyncioRunner:
             spend_patience(round, self.engine.timeouts.patience_ns, spent_ns, 1)
             try:
                 self._start(future)
-            except BaseException as exc:    # belongs to this future's task
+            except BaseException as exc:    # raised in the task that awaits this future
                 future.fail(exc)
         return 0
 
@@ -215,7 +217,7 @@ cdef class AsyncioRunner:
     # -- running the reactor, and resuming tasks ---------------------------------------------------
 
     def _on_readable(self):
-        """The poller has events: input, an alarm or a wake-up."""
+        """Handle the poller's events (input, an alarm or a wake-up), and resume tasks."""
         process_now()
         if self.loop is None:
             return
@@ -227,7 +229,7 @@ cdef class AsyncioRunner:
             self._resume_tasks()
 
     cdef int _run_once(self) except -1:
-        """Run the reactor. `_resume_tasks` must follow."""
+        """Run the reactor. The caller must then call or schedule `_resume_tasks`."""
         self._lock()
         try:
             self.reactor.run_once(True)
@@ -239,7 +241,7 @@ cdef class AsyncioRunner:
         return 0
 
     cdef int _run_in_task(self) except -1:
-        """Run the reactor inside a task, where no other task can be resumed."""
+        """Run the reactor from inside a task. Other tasks are resumed in a later callback."""
         try:
             return self._run_once()
         finally:
@@ -273,7 +275,8 @@ cdef class AsyncioRunner:
             self._admit()
         finally:
             self.resuming = False
-            for future in ended[i:]:    # left if a task raised KeyboardInterrupt or SystemExit
+            # Some tasks are not yet resumed if a task raised KeyboardInterrupt or SystemExit.
+            for future in ended[i:]:
                 future.resume_later()
             self._schedule_resume()
             if self.send_scheduled or self.reactor.sockets.pending:
@@ -283,7 +286,7 @@ cdef class AsyncioRunner:
         return 0
 
     cdef list _take_ended(self):
-        """The futures of ended rounds, at most `MAX_RESUMED`."""
+        """Remove and return the futures of ended rounds, at most `MAX_RESUMED`."""
         cdef RoundFuture future
         cdef list ended = []
         cdef Round round
@@ -306,14 +309,14 @@ cdef class AsyncioRunner:
     # -- sending -----------------------------------------------------------------------------------
 
     cpdef int flush(self) except -1:
-        """Have queued commands and clean-ups sent. For any thread, at any time."""
+        """Schedule the sending of queued commands and deletes. Safe in any thread, at any time."""
         if self.send_scheduled or self.loop is None or not self.engine.dirty:
             return 0
         try:
             if get_running_loop() is self.loop:
                 return self._schedule_send()
         except RuntimeError:
-            pass        # a coroutine is being finalized, after its loop or in another thread
+            pass        # no running loop: a coroutine is finalized late, or in another thread
         self.reactor.sockets.request_run()
         return 0
 
@@ -328,11 +331,11 @@ cdef class AsyncioRunner:
     def _on_send(self):
         process_now()
         if self.send_scheduled:
-            self._admit()       # withdrawn rounds may have made room
+            self._admit()       # abandoned rounds may have made room for queued ones
             self._send()
 
     cdef int _send_in_task(self) except -1:
-        """Send. What a signal handler raises inside `ssl` goes to the loop, as for other sends."""
+        """Send from a task. A signal handler's exception from `ssl` is raised in the loop."""
         try:
             self._send()
         except BaseException as exc:
@@ -350,7 +353,7 @@ cdef class AsyncioRunner:
             self.reactor.sockets.set_alarm()
         return 0
 
-    # -- without a round ---------------------------------------------------------------------------
+    # -- running the reactor outside a round -------------------------------------------------------
 
     cpdef bint catch_up(self) except -1:
         """Handle the replies that have arrived, in any thread. False: not possible now."""
@@ -363,7 +366,7 @@ cdef class AsyncioRunner:
         finally:
             self.reactor.lock.give()
         self.reactor.sockets.send(False)
-        self.reactor.sockets.request_run()      # the loop resumes the tasks
+        self.reactor.sockets.request_run()      # wake the event loop, which resumes the tasks
         return True
 
     cpdef poll(self):
@@ -376,7 +379,7 @@ cdef class AsyncioRunner:
             self.catch_up()
 
     def wake(self):
-        """Have the loop run the reactor, because a look-up has ended in another thread."""
+        """Ask the loop to run the reactor, because a lookup has finished in another thread."""
         self.reactor.sockets.request_run()
 
     def warm_up(self):
@@ -387,7 +390,7 @@ cdef class AsyncioRunner:
         self.run_now()
 
     def run_now(self):
-        """Run the reactor and send, now."""
+        """Run the reactor and send its output immediately."""
         if self.watcher is not None:
             self._run_in_task()
             self._send()
@@ -432,7 +435,7 @@ cdef class AsyncioRunner:
         self._reset()
 
     def close_after_fork(self):
-        """Close what a forked child has inherited."""
+        """Close the descriptors that a forked child has inherited."""
         self._reset()
         self.native_renewer.forget()
         self.reactor.close_after_fork()

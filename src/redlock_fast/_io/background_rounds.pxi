@@ -1,5 +1,5 @@
-# The loop may be blocked, so `run` also reads the sockets itself, after a quarter of the time
-# that its latest round has lasted, and within these bounds.
+# Bounds on the interval at which `run` reads the sockets itself, in case the event loop is blocked.
+# The interval is a quarter of the newest round's age.
 cdef int64_t POLL_LEAST_NS = 500_000
 cdef int64_t POLL_MOST_NS = 20_000_000
 

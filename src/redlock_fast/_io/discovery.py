@@ -1,7 +1,7 @@
 """Chooses the primary of a Sentinel set, and the slot table of a Cluster.
 
-All I/O is the `Survey`'s, which blocks; the simulator passes one of its own. `spec/sentinel.cpp`
-is the model of the choice of a primary.
+All I/O goes through a `Survey`, which blocks; the simulator passes a substitute.
+`spec/sentinel.cpp` models the choice of a primary.
 """
 
 from __future__ import annotations
@@ -20,22 +20,23 @@ from redlock_fast._protocol.dial import LookupRequest, LookupResult
 from redlock_fast._protocol.slots import is_same_cluster, members_of
 
 _SLOTS = 16384
-# Where hints have to decide, a majority of this many does. A client object may have hundreds.
+# If the nodes of a user's client object must identify the Cluster, a majority of this many
+# suffices. The object may know hundreds.
 _MAX_HINTS = 5
-# A seed that is silent for this long has no vote, if there is a result without it. The timeout
-# may be a minute, which a hung seed must not cost.
+# How long to wait for a silent seed once the other seeds have given a result. A hung seed must not
+# cost the full timeout, which may be a minute.
 _LATE_S = 1.5
 _MALFORMED = (TypeError, ValueError, LookupError, AttributeError)
 
-# A node's endpoint, and the name that its certificate had.
+# Known Cluster nodes: each one's endpoint, and the name that matched its certificate.
 _Known = Sequence[tuple[Endpoint, str | None]]
 
 
 def discover(answer: LookupResult, question: LookupRequest, survey: Survey) -> None:
-    """Fill in where a Sentinel set's primary, a Cluster's slots or one of its nodes are.
+    """Fill `answer` with a Sentinel set's primary, a Cluster's slot table or a node's addresses.
 
     Raises:
-        LookupFailed: that cannot be found out.
+        LookupFailed: the servers or DNS gave no usable result.
     """
     options, endpoint = question.options, question.endpoint
     if options.service is not None:
@@ -55,7 +56,10 @@ def discover(answer: LookupResult, question: LookupRequest, survey: Survey) -> N
 
 
 def _in_turn(seeds: Sequence[MasterOptions], turn: int) -> list[MasterOptions]:
-    """Only the first of these may confirm a result alone, or the fastest seed always would."""
+    """Rotate the seeds by `turn`, so that they take turns at confirming a result.
+
+    Only the first may confirm it alone. Otherwise the fastest seed would always decide.
+    """
     return [seeds[(turn + i) % len(seeds)] for i in range(len(seeds))]
 
 
@@ -76,30 +80,33 @@ class Primary(NamedTuple):
 
 
 class _Report(NamedTuple):
-    """What one Sentinel says. `epoch` is None for a service that only imitates Sentinel."""
+    """One Sentinel's reply about the primary. `epoch` is None for an imitation of Sentinel."""
 
     sentinel: object
     endpoint: Endpoint
     epoch: int | None
-    known: int  # Sentinels, itself included
+    known: int  # how many Sentinels this Sentinel knows, including itself
 
     @property
     def isolated(self) -> bool:
-        """Does it know no other Sentinel? One that has lost its state may monitor any server."""
+        """Whether this Sentinel knows no others. After losing its state, it may name any server."""
         return self.known == 1 and self.epoch is not None
 
 
 class _Support(NamedTuple):
-    """How well an endpoint is supported. The fields are in the order of their weight."""
+    """How strongly the Sentinels support an endpoint as primary. Earlier fields weigh more."""
 
     majority: bool
-    connected: bool  # at least one Sentinel that names it knows other Sentinels
+    connected: bool  # at least one Sentinel that names the endpoint knows other Sentinels
     epoch: int
     sentinels: int
 
 
 def _confirm_primary(question: LookupRequest, survey: Survey) -> Primary | None:
-    """The expected primary, if this turn's Sentinel names it; for a view, a majority of them."""
+    """Return the expected primary if the next Sentinel in rotation confirms it, else None.
+
+    For a view, a majority of the Sentinels must confirm it.
+    """
     expected, options, for_view = question.expected, question.options, question.majority
     if expected is None:
         return None
@@ -133,12 +140,12 @@ def find_primary(
     Without such a majority it waits for all, and the highest epoch decides; see `_Support`.
 
     Args:
-        majority: more than half of all Sentinels, named or not, have to agree on it and its epoch.
+        majority: more than half of all Sentinels, in the URL or not, must agree, also on the epoch.
         known: the epoch and endpoint of the primary that the client was connected to. If half of
             the Sentinels name it, no other can have a majority, so the rest get little time.
 
     Raises:
-        LookupFailed: there is no such answer.
+        LookupFailed: no Sentinel names a primary, or too few agree.
     """
     named = len(options.seeds)
     reports: list[_Report] = []
@@ -190,7 +197,7 @@ def _rank(reports: list[_Report], named: int) -> list[tuple[_Support, Endpoint]]
 
 
 def _count_view(reports: list[_Report], one: _Report, named: int) -> tuple[int, int]:
-    """How many Sentinels share a report's primary and epoch, and of how many in all."""
+    """Return (Sentinels that report the same primary and epoch as `one`, all Sentinels)."""
     same = [each for each in reports if (each.endpoint, each.epoch) == (one.endpoint, one.epoch)]
     return len({each.sentinel for each in same}), max(named, *(each.known for each in same))
 
@@ -203,7 +210,8 @@ def _ask_sentinels(
     for_view: bool,
 ) -> Generator[_Report, None, None]:
     service = options.service or ""
-    # Only the second command names the new primary during a failover, and it has no epoch.
+    # During a failover only GET-MASTER-ADDR-BY-NAME names the new primary. It gives no epoch, so
+    # SENTINEL MASTER reads the epoch before and after it.
     state = "SENTINEL", "MASTER", service
     commands: list[Any] = [state, ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", service), state]
     if for_view:
@@ -254,7 +262,7 @@ class SlotTable(NamedTuple):
     Attributes:
         members: the IDs of its nodes.
         hostnames: the names that primaries announce beside their endpoints.
-        minority: it is not the known Cluster's, and at most half of the seeds have given it.
+        minority: the table is of a new Cluster, which at most half of the seeds reported.
     """
 
     ranges: tuple[SlotRange, ...]
@@ -263,12 +271,12 @@ class SlotTable(NamedTuple):
     minority: bool = False
 
 
-# A Cluster's first table, and the seeds that are in it.
+# The votes for one Cluster: the first slot table received from it, and the seeds that belong to it.
 _Ballot = tuple[SlotTable, set[str]]
 
 
 def _refresh_slots(question: LookupRequest, survey: Survey) -> SlotTable:
-    """The expected table, if this turn's seed still has it; else that of `find_slots`."""
+    """Return the expected slot table if the next seed in rotation confirms it, else a new one."""
     options, expected, verify = question.options, question.expected, question.majority
     if expected is not None and options.seeds_vote:
         seeds = _in_turn(options.seeds, question.turn)
@@ -290,7 +298,7 @@ def find_slots(
     *,
     verify: bool = False,
 ) -> SlotTable:
-    """Return the first slot table of the Cluster that has these `members`.
+    """Return the first slot table received from the Cluster whose node IDs are `members`.
 
     Any server may have a node's address by now, so only the seeds can name another Cluster. They
     do so by a majority, or by the most votes if no node of the known Cluster replies. The nodes
@@ -310,7 +318,7 @@ def find_slots(
     table = _choose_table(survey, members, seeds, len(seeds), foreign, *known, verify, bool(hints))
     if table is None and hints:
         found = _nodes(replace(options, remap=None), [(endpoint, None) for endpoint in hints])
-        # The object may not have noticed that another Cluster has its nodes' addresses.
+        # The user's client object may still list addresses that now belong to another Cluster.
         voters = [node for node in found if not seeds or node.address not in foreign]
         count = min(len(voters), _MAX_HINTS)
         table = _choose_table(survey, members, voters, count, foreign)
@@ -330,10 +338,11 @@ def _choose_table(
     verify: bool = False,
     has_hints: bool = False,
 ) -> SlotTable | None:
-    """As `find_slots`, where more than half of `voters` seeds decide. None: there is no table.
+    """Choose a slot table by the rules of `find_slots`, or return None if there is none.
 
     Args:
-        foreign: gets the addresses at which another Cluster replies.
+        voters: the count of seeds, of which more than half decide.
+        foreign: collects the addresses at which another Cluster replies.
         has_hints: there are more servers to ask if these are silent.
     """
     ours: SlotTable | None = None
@@ -371,7 +380,7 @@ def _choose_table(
             if 2 * votes + known > voters:
                 if not members or (known and not awaits_node):
                     break
-                # A single seed that names another Cluster may have more addresses.
+                # If the only seed names another Cluster, wait longer for its other addresses.
                 survey.hurry(True, STAGGER_S if known or voters > 1 else _LATE_S)
             elif not members or (ours and asked_all):
                 survey.hurry(True, _LATE_S)
@@ -380,7 +389,7 @@ def _choose_table(
     leader, agreeing = ballots[0]
     decided, known = 2 * len(agreeing) > voters, is_same_cluster(leader.members, members)
     rivals = [table for table, votes in ballots[1:] if len(votes) == len(agreeing)]
-    # Half of the known IDs may be a part that has left the seeds' Cluster.
+    # After a split, two Clusters may each have half of the known node IDs.
     is_split = any(is_same_cluster(table.members, members) for table in rivals)
     if ours and not is_split and (_agree(ours, leader) if known else not decided):
         return ours
@@ -390,13 +399,13 @@ def _choose_table(
 
 
 def _agree(one: SlotTable, other: SlotTable) -> bool:
-    """Are these tables of one Cluster?"""
+    """Return whether both tables describe the same Cluster."""
     first, second = one.members, other.members
     return is_same_cluster(first, second) and is_same_cluster(second, first)
 
 
 def _vote(ballots: list[_Ballot], table: SlotTable, seed: str, members: frozenset[bytes]) -> None:
-    """Count a seed for the Cluster of its table. Sort by votes, and then the known one first."""
+    """Add a seed's vote for its table's Cluster. Sort by votes; the known Cluster wins a tie."""
     for other, seeds in ballots:
         if _agree(other, table):
             seeds.add(seed)
@@ -429,12 +438,12 @@ def _ask_nodes(
 
 
 def _read_table(rows: Any, asked: str) -> SlotTable:
-    """Parse a reply to CLUSTER SLOTS. An empty host is the one that was `asked`."""
+    """Parse a reply to CLUSTER SLOTS. An empty host stands for `asked`, the replying server."""
     ranges, hostnames = [], {}
     for first, last, (host, port, *more), *_ in rows:
         if not 0 <= first <= last < _SLOTS:
             raise ValueError
-        if host == b"?":  # it is to announce a host name, and has none
+        if host == b"?":  # the node is configured to announce a host name, but has none
             continue
         endpoint = host.decode("ascii") if host else asked, int(port)
         ranges.append(SlotRange(int(first), int(last), endpoint))

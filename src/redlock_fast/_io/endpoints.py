@@ -12,14 +12,14 @@ from redlock_fast._config.masters import Endpoint, MasterOptions, Secret
 from redlock_fast._config.values import Refused, integer
 from redlock_fast._platform.unpatched import call_program, original
 
-# Addresses of one name that are tried.
+# The most addresses to try for one host name.
 MAX_PLACES = 8
-# Each name that a certificate lacks costs a TLS handshake.
+# The most names to try against a certificate, because each mismatch costs a TLS handshake.
 _MAX_TLS_NAMES = 5
 
 
 class LookupFailed(Exception):
-    """A look-up has no result. `outcome` and `cause` are those of a report, and hold no secret."""
+    """A lookup has failed. `outcome` and `cause` are shown to the user, and contain no secret."""
 
     def __init__(self, cause: str, outcome: str = "unresolved") -> None:
         super().__init__(cause)
@@ -33,11 +33,11 @@ def server_at(
     """The settings of the server that a Sentinel set or a Cluster announces at `endpoint`.
 
     Args:
-        tls_name: one of `tls_names`, in place of the first.
+        tls_name: the name to verify in its certificate; by default the announced host.
     """
     try:
         host, port = endpoint if group.remap is None else call_program(group.remap, endpoint)
-    except Exception as error:  # noqa: BLE001 - the user's code
+    except Exception as error:  # noqa: BLE001 - the user's code may raise anything
         raise LookupFailed(f"address_remap failed: {type(error).__name__}", "CONFIG") from None
     try:
         port = integer("port", port, 1, 65535)
@@ -76,10 +76,10 @@ def tls_names(group: MasterOptions, server: MasterOptions, hostname: str | None)
 
 
 def places_of(server: MasterOptions, *, announced: bool = False) -> tuple[Any, ...]:
-    """The (family, sockaddr) pairs of a server.
+    """Resolve a server's address to (family, sockaddr) pairs.
 
     Args:
-        announced: its name came from another server, so that errors must not show it.
+        announced: the host name came from another server, so errors must not show it.
     """
     if server.host is None:
         return server.places
@@ -98,7 +98,7 @@ def places_of(server: MasterOptions, *, announced: bool = False) -> tuple[Any, .
 
 
 def _getaddrinfo(*args: object) -> Any:
-    """Use the program's replacement, or the resolver that it has configured for gevent."""
+    """Call `socket.getaddrinfo`, honouring a replacement by the program or by gevent."""
     is_gevents = str(getattr(socket.getaddrinfo, "__module__", "")).startswith("gevent.")
     system = original(socket, "getaddrinfo") if is_gevents else None
     return call_program(socket.getaddrinfo, *args, if_blocked=system)
@@ -112,13 +112,13 @@ def credentials_of(server: MasterOptions) -> tuple[str | None, Secret | None]:
         return server.username, server.password
     try:
         return _provided(server.credential_provider)
-    except BaseException as error:  # noqa: BLE001 - the user's code, whose text may hold a secret
+    except BaseException as error:  # noqa: BLE001 - the provider's error may contain a secret
         cause = f"the credential provider failed: {type(error).__name__}"
         raise LookupFailed(cause, "CONFIG") from None
 
 
 def _provided(provider: Any) -> tuple[str | None, Secret]:
-    """What redis-py's providers return: (password,) or (user name, password)."""
+    """Get (user name, password) from a redis-py provider, which may return only (password,)."""
     given = call_program(provider.get_credentials)
     username, password = given if len(given) == 2 else (None, *given)
     if isinstance(password, str):

@@ -1,7 +1,7 @@
 # Whether a thread keeps the GIL while it waits: the `keep_gil` setting.
 #
-# Beside a computing thread, reacquiring the GIL takes a switch interval of 5 ms, or many round
-# trips. While that is so, a client's only caller keeps the GIL during short waits.
+# Beside a CPU-bound thread, reacquiring the GIL takes a switch interval of 5 ms, or many round
+# trips. In that case, a client's only caller keeps the GIL during short waits.
 
 # The GIL is kept if reacquiring it takes longer than this on average.
 cdef int64_t SLOW_GIL_NS = 1_500_000
@@ -19,7 +19,7 @@ cdef int64_t _kept_gil = 0
 cdef inline void wait_by_policy(
     GilPolicy* policy, Waiters waiters, Waiter* w, int64_t until, bint may_keep
 ) noexcept:
-    """`Waiters.wait`, without the GIL unless `may_keep` and reacquiring it has been slow."""
+    """Call `Waiters.wait`. Keep the GIL only if `may_keep` and reacquiring it has been slow."""
     global _kept_gil
     cdef int64_t woke, delay, kept = _kept_gil
     if not may_keep or waiters.engine.active_rounds > 1:
@@ -33,14 +33,14 @@ cdef inline void wait_by_policy(
         waiters.wait(w, until)
         policy.misses = policy.misses + 1 if clock_ns() >= until else 0
         if policy.misses >= 3:
-            # The servers are too far away. From this value the average takes 40 waits to recover.
+            # Replies are too slow to keep the GIL. A negative average disables that for 40 waits.
             policy.waits = 0
             policy.delay_ns = -1_000_000_000
     else:
         with nogil:
             waiters.wait(w, until)
             woke = clock_ns()
-        # One long pause is no evidence, nor is a delay that this library's other callers caused.
+        # Cap outliers, and ignore GIL delays that this library's other callers caused.
         delay = min(clock_ns() - woke, 4 * SLOW_GIL_NS)
         if kept != _kept_gil or waiters.engine.active_rounds > 1:
             delay = 0

@@ -13,8 +13,9 @@ cdef class GreenletWaiters:
         self.parked = {}
 
     cdef int wait(self, Waiter* w, int64_t until, object hub) except -1:
-        """Yield until the reactor may need a run, or `until`. `promote_next` must follow the last
-        wait of a call.
+        """Yield to the hub until the reactor may need to run, or until the time `until`.
+
+        The caller must call `promote_next` after its last wait.
         """
         cdef Parker parker
         if w.notified or self.sockets.run_requested:

@@ -1,8 +1,8 @@
-"""Host names of Sentinels and Cluster nodes, which are looked up again for each survey.
+"""Resolves the host names of Sentinels and Cluster nodes, anew for each `Survey`.
 
-Each name is looked up in a thread of its own, so a slow one delays no other. While a look-up is
-slow, the result of the last one is used for a few seconds; without that, a name that takes
-longer than a survey would never be usable.
+Each name is resolved in its own thread, so a slow name delays no other. While a lookup is slow, the
+previous result is used for a few seconds. Otherwise a name that takes longer to resolve than a
+survey's timeout would never be usable.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from redlock_fast._platform.pool import Workers
 from redlock_fast._platform.unpatched import original
 
 _SLOW_S: Final = 0.1
-# The connection of a plain URL follows its name as late as this, too.
+# How long old addresses may replace a slow lookup. A plain URL follows a DNS change equally late.
 _REUSE_S: Final = 5.0
-# The system's resolver repeats a lost query only after 5 s, which is longer than a survey.
+# When to repeat a lookup. The system retries a lost DNS query only after 5 s, which is too late.
 _REPEAT_S: Final = 1.0
 
 _Key = tuple[str | None, int]
 
 
 class NameLookup:
-    """One look-up of a server's addresses."""
+    """One DNS lookup of a server's addresses."""
 
     def __init__(self, server: MasterOptions) -> None:
         self._server = server
@@ -38,7 +38,7 @@ class NameLookup:
         self._is_repeated = False
 
     def poll(self) -> tuple[Place, ...]:
-        """Return the addresses; none if they are not known yet. Raises LookupFailed."""
+        """Return the addresses, or an empty tuple while they are unknown. Raises LookupFailed."""
         if self._cause and not self._places:
             raise LookupFailed(self._cause)
         if self._places or time.monotonic() - self._began_s < _SLOW_S:
@@ -68,7 +68,7 @@ after_fork_in_child(_running.clear)
 
 
 def start_lookup(server: MasterOptions) -> NameLookup:
-    """Look up a server's addresses in the background, unless that is under way or needless."""
+    """Start a background lookup of a server's host name, if any, or return the one in progress."""
     new = NameLookup(server)
     if server.host is None:
         return new
@@ -82,7 +82,7 @@ def start_lookup(server: MasterOptions) -> NameLookup:
 
 
 def look_up(server: MasterOptions) -> tuple[Place, ...]:
-    """Return a server's addresses. Blocks only briefly if some are recent. Raises LookupFailed."""
+    """Return a server's addresses, or recent ones if DNS is slow. Blocks; raises LookupFailed."""
     lookup = start_lookup(server)
     while not (places := lookup.poll()):
         original(time, "sleep")(0.002)

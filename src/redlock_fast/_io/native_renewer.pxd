@@ -8,7 +8,7 @@ from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._platform.threads cimport NativeThread, Semaphore
 
 cdef struct Entry:
-    int64_t at                  # when to look at it: no later than it is due
+    int64_t at                  # when to check the lease; no later than its `due_ns`
     Lease* lease
 
 cdef class NativeHandle(RenewalHandle):
@@ -20,18 +20,18 @@ cdef class NativeRenewer:
     cdef Engine engine
     cdef NativeThread thread
     cdef int tid
-    cdef bint started           # `thread` is to be joined
-    cdef bint ending            # it is to end,
-    cdef bint halted            # ... and no other one to start
-    cdef int handles             # locks that are there
-    cdef Semaphore bell         # posted when it is to wake earlier than it meant to
-    # with the client's lock
-    cdef public bint running    # the thread will look again
-    cdef int64_t wake_ns        # when
+    cdef bint started           # `thread` was started, and has not been joined yet
+    cdef bint ending            # asks the thread to exit
+    cdef bint halted            # the thread must never be started again
+    cdef int handles             # the count of live handles whose lease is in the heap
+    cdef Semaphore bell         # posted to wake the thread before `wake_ns`
+    # These fields are guarded by the client's lock.
+    cdef public bint running    # the thread will check the heap at least once more
+    cdef int64_t wake_ns        # when the thread will next wake up
     cdef Entry* heap
     cdef Py_ssize_t count
     cdef Py_ssize_t room
-    cdef Py_ssize_t most        # entries, before void ones are looked for
+    cdef Py_ssize_t most        # the heap size at which ended leases are purged
 
     cpdef RenewalHandle renewal_handle(
         self, bytes key, bytes token, int64_t ttl_ms, int64_t drift_ns, int64_t end_ns
@@ -40,11 +40,11 @@ cdef class NativeRenewer:
     cpdef end(self)
     cpdef halt(self)
     cdef bint _add(self, Lease* lease) except *
-    # with the client's lock
+    # These methods need the client's lock.
     cdef bint _push(self, Lease* lease, int64_t at) noexcept nogil
     cdef Lease* _pop(self) noexcept nogil
     cdef void _sift(self) noexcept nogil
     cdef void _look(self, int64_t now) noexcept nogil
     cdef void _renew(self, Lease* lease, int64_t now) noexcept nogil
-    # the thread
+    # The thread's main function.
     cdef void work(self) noexcept nogil

@@ -16,35 +16,35 @@ cdef enum:
     END_OF_FILE = -1    # in `Socket.error`
 
 cdef struct NativeTls:
-    SSL* ssl            # NULL: the socket passes its bytes on as they are
+    SSL* ssl            # NULL: the socket does not use native TLS
     # A strong reference to the session's `SSLObject`. The garbage collector does not see it, and so
     # cannot free the session while a thread without the GIL uses it.
     PyObject* owner
-    Buf plain           # bytes that are being encrypted, before those of `Socket.queued`
-    size_t done         # bytes of `plain` that are encrypted
+    Buf plain           # plaintext being encrypted; it is sent before `Socket.queued`
+    size_t done         # bytes of `plain` that are already encrypted
     int failure         # an `openssl.Failure`, or 0
-    unsigned long code  # OpenSSL's error code for that
+    unsigned long code  # OpenSSL's error code for `failure`
 
 # Guarded by the mutex, except that `sending` and `sent` belong to the thread that sends, and
 # `parsing` to the owner of the client's lock.
 cdef struct Socket:
     int fd
-    uint64_t name       # for the poller; never reused
+    uint64_t name       # identifies the socket in poller events; never reused
     void* connection    # borrowed from `SocketSet.connections`
     int master          # the index of the connection's master
     bint connecting
-    bint counted        # its replies are counted; otherwise any input requests a run
-    bint uses_fallback  # `ssl` encrypts for it after the handshake too, so its buffers hold records
+    bint counted        # reply lines are counted; otherwise any input requests a reactor run
+    bint uses_fallback  # uses the TLS fallback, so the buffers hold encrypted records
     bint blocked        # the kernel's send buffer is full
-    bint event          # the next run must examine this socket, even without input
-    bint collected      # the current run must examine this socket
-    bint in_use         # a thread is sending on it without the mutex
-    bint closed         # the sending thread is to free it
+    bint event          # the next reactor run must examine this socket, even without input
+    bint collected      # the current reactor run must examine this socket
+    bint in_use         # a thread is sending on this socket without the mutex
+    bint closed         # removed during a send, so the sending thread must free the socket
     int error           # the code of a failed system call, or END_OF_FILE
     Buf queued          # bytes to send after `sending`
     Buf sending
     size_t sent         # bytes of `sending` that were sent
-    Buf received        # bytes that were read and not yet collected
+    Buf received        # input that `collect` has not yet moved to `parsing`
     Buf parsing
     size_t tail         # bytes that were read since the last line feed
     int64_t read_ns     # the time of the last read
@@ -54,26 +54,26 @@ cdef class SocketSet:
     cdef Mutex mutex
     cdef Poller poller
     cdef Socket* at[MAX_SOCKETS]    # NULL: a free index
-    cdef list connections           # of each socket
+    cdef list connections           # the `Connection` of each socket, by index
     cdef int end                    # all indexes in use are below this
-    cdef uint64_t serial            # sockets that were ever added
+    cdef uint64_t serial            # the count of sockets added so far
     cdef char* chunk                # the buffer of `recv`
-    cdef bint timed                 # an event loop waits, and runs the reactor on any input
-    cdef int64_t replies[MAX_MASTERS]   # at least each master's replies, as its connection counts
-    cdef readonly uint32_t fallback_masters     # the bits of those whose socket `uses_fallback`
+    cdef bint timed                 # driven by an event loop, which runs the reactor on any input
+    cdef int64_t replies[MAX_MASTERS]   # per master: an upper bound on the replies received
+    cdef readonly uint32_t fallback_masters     # bit mask of the masters on the TLS fallback
     cdef int64_t due_ns             # when the reactor must run even without input
-    cdef bint due_taken             # a leader has left for that run, so the next one need not
+    cdef bint due_taken             # a leader is handling `due_ns`, so later leaders ignore it
     cdef bint run_requested         # the reactor must run now
     cdef bint pending               # some socket has bytes to send
-    cdef bint unblocked             # a socket that had to wait can send again
+    cdef bint unblocked             # a blocked socket has become writable
     cdef bint has_sender            # a thread is in `send_locked`
     cdef int pollers                # callers that wait for the poller
-    cdef bint closed                # the last of `pollers` closes the poller
+    cdef bint closed                # `close` was called; the last polling caller closes the poller
     cdef int64_t enqueues           # calls of `enqueue`
     cdef int64_t yield_from_ns      # `_yield_to_callers` does nothing before this time
     cdef readonly int64_t sends     # system calls that sent something
 
-    # with the client's lock
+    # These methods need the client's lock.
     cdef int open(self, bint timed) except -1
     cdef int add(self, Connection connection, int fd) except -1
     cdef void set_connected(self, Socket* s) noexcept
@@ -84,7 +84,7 @@ cdef class SocketSet:
     cdef bint collect(self) noexcept
     cdef bint enqueue(self, int64_t due_ns) noexcept nogil
     cdef void dequeue(self) noexcept
-    # with or without the client's lock
+    # These methods work with or without the client's lock.
     cdef void close_after_fork(self) noexcept
     cdef void send(self, bint gather) noexcept nogil
     cdef bint send_all(self) noexcept nogil
@@ -93,11 +93,11 @@ cdef class SocketSet:
     cdef void set_alarm(self) noexcept
     cpdef bint peek(self, int64_t timeout_ns) noexcept
     cpdef wait_ready(self, int64_t timeout_ns)
-    # with the mutex
+    # These methods need the mutex.
     cdef void send_locked(self, bint gather) noexcept nogil
     cdef int wait_and_read(self, int ms) noexcept nogil
     cdef bint take_run_request(self) noexcept nogil
-    cdef void count_decrypted(self) noexcept    # and with the client's lock
+    cdef void count_decrypted(self) noexcept    # also needs the client's lock
     cdef void _yield_to_callers(self) noexcept nogil
     cdef void _end_poll(self) noexcept nogil
     cdef void _set_blocked(self, Socket* s, bint blocked) noexcept nogil
@@ -110,16 +110,16 @@ cdef class Reactor:
     cdef readonly Engine engine
     cdef readonly SocketSet sockets
     cdef ClientLock lock
-    # with the client's lock
+    # These fields are guarded by the client's lock.
     cdef int64_t last_run_ns
     cdef bint warm_up       # the next run opens connections even if no round needs them
-    cdef bint closing       # the next `post` disconnects for good
+    cdef bint closing       # the next `post` closes all connections permanently
     cdef readonly int64_t runs
 
     cdef void connect_soon(self) noexcept
     cdef void disconnect_soon(self) noexcept
     cdef void close_after_fork(self) noexcept
-    # with the client's lock
+    # These methods need the client's lock.
     cdef bint needs_run(self, int64_t now) noexcept
     cdef int run_once(self, bint read) except -1
     cdef bint post(self) except -1

@@ -27,7 +27,7 @@ cdef int64_t IDLE_NS = 5_000_000
 
 
 cdef tuple _describe_error(SocketSet sockets, Socket* s):
-    """The (outcome, cause) of a socket that has failed. A TLS alert explains a reset after it."""
+    """Return a failed socket's (outcome, cause). A TLS error takes precedence over a reset."""
     mutex_lock(&sockets.mutex)
     cdef NativeTls tls = s.tls
     mutex_unlock(&sockets.mutex)
@@ -40,7 +40,7 @@ cdef tuple _describe_error(SocketSet sockets, Socket* s):
 
 @cython.final
 cdef class Reactor:
-    """Drives one engine, which nothing else may drive."""
+    """Connects an engine to its sockets. An engine has only one reactor."""
 
     def __cinit__(self, Engine engine not None):
         self.engine = engine
@@ -52,11 +52,11 @@ cdef class Reactor:
         self.warm_up = True
 
     cdef void disconnect_soon(self) noexcept:
-        """Have the next `post` send its bytes and close all connections for good."""
+        """Make the next `post` send the remaining output and close all connections permanently."""
         self.closing = True
 
     cdef void close_after_fork(self) noexcept:
-        """Close what a forked child has inherited."""
+        """Close the descriptors that a forked child has inherited."""
         self.lock.forget_waiters()
         self.sockets.close_after_fork()
 
@@ -67,14 +67,15 @@ cdef class Reactor:
         return now - self.last_run_ns >= IDLE_NS or now >= self.sockets.due_ns
 
     cdef int run_once(self, bint read) except -1:
-        """Handle the input and the timers. Raises what a signal handler raised inside `ssl`.
+        """Handle the input and the timers. Re-raises a signal handler's exception from `ssl`.
 
         Args:
-            read: read the sockets first. They are always read before a timer can judge a master.
+            read: read the sockets first. They are always read if a timer is due (rule 6).
         """
         cdef int64_t now = clock_ns()
-        # Evaluated before the replies end any round: under load, no round might be left to want a
-        # connection, and a master that was down would stay so. An idle client does not reconnect.
+        # Evaluate this before the replies end any round. Otherwise, under load, no open round might
+        # be left to trigger a reconnect to a master that was down. An idle client does not
+        # reconnect.
         cdef bint wanted = self.warm_up or self.engine.wants()
         self.runs += 1
         self.last_run_ns = now
@@ -92,7 +93,7 @@ cdef class Reactor:
         return 0
 
     cdef object _parse(self, int64_t now):
-        """Give the engine the collected input. Returns what a signal handler raised, or None."""
+        """Give the engine the collected input. Returns a signal handler's exception, or None."""
         cdef SocketSet sockets = self.sockets
         cdef object raised = None
         cdef Socket* s = NULL
@@ -129,7 +130,7 @@ cdef class Reactor:
             connection.connected(now)
             if connection.stream is not None:
                 connection.stream.lock = self.lock
-            if error:       # it was accepted, and reset before this process looked
+            if error:       # the server accepted the connection, and has already reset it
                 return self.engine.broke(connection, "closed", error_text(error), now)
             self.sockets.set_connected(s)
         elif s.parsing.n:
@@ -139,7 +140,7 @@ cdef class Reactor:
         return 0
 
     cdef int _feed_records(self, Socket* s) except -1:
-        """Feed input that `ssl` decrypts. If it completes the handshake, choose the TLS path."""
+        """Feed input through `ssl`. After the handshake, choose native TLS or the fallback."""
         cdef Connection connection = <Connection> s.connection
         cdef TlsStream stream = connection.stream
         self._set_in_ssl(True)
@@ -149,7 +150,7 @@ cdef class Reactor:
                 return 0
             if stream.session == NULL:
                 self.sockets.use_fallback(s)
-            elif self.sockets.end:      # not in a child that a signal handler has forked
+            elif self.sockets.end:      # 0 in the child, if a signal handler has just forked
                 _take_session(self.sockets, s, stream)
                 connection.stream = None
         finally:
@@ -187,7 +188,7 @@ cdef class Reactor:
         return posted
 
     cdef object _encrypt(self):
-        """Encrypt the output that needs `ssl`. Returns what a signal handler raised, or None."""
+        """Encrypt the output that needs `ssl`. Returns a signal handler's exception, or None."""
         cdef Connection connection
         cdef object raised = None
         cdef int i
@@ -210,11 +211,11 @@ cdef class Reactor:
     # -- dialing ---------------------------------------------------------------------------------
 
     cdef int _open_and_close(self, int64_t now, bint wanted) except -1:
-        """Close the sockets of ended connections, and dial. `wanted`: start new dials too."""
+        """Close the sockets of ended connections, and continue dials. `wanted`: start new ones."""
         cdef SocketSet sockets = self.sockets
         cdef Connection connection
         cdef int i
-        # Closing comes first: late lines of an ended connection must not count for its successor.
+        # Close first, so that an ended connection's late replies do not count for its successor.
         for i in range(sockets.end):
             if sockets.at[i] != NULL and (<Connection> sockets.connections[i]).state == ENDED:
                 sockets.remove(i, True)
@@ -230,7 +231,7 @@ cdef class Reactor:
         if sockets.poller.fd < 0 or self.closing:
             return 0        # the poller is closed in a child that a signal handler has forked
         for i in range(2 * self.engine.topology.node_count):
-            # A dial yields a further connection after a look-up, and for each further address.
+            # One dial may need several connections: after a lookup, and for each further address.
             while (connection := self.engine.to_open(i // 2, i % 2, wanted, now)) is not None:
                 self._dial(connection, now)
         return 0

@@ -34,7 +34,7 @@ cdef inline RoundFuture new_future(AsyncioRunner runner, Round round):
 @cython.freelist(1024)
 @cython.final
 cdef class RoundFuture:
-    """The end of one round, which starts when a coroutine first awaits this object.
+    """An awaitable for one round. The round starts when a coroutine first awaits this object.
 
     This is both the iterator that `await` drives and the future-like object (`asyncio.isfuture`)
     that the task waits for. An `asyncio.Future` would resume the task one loop iteration later, and
@@ -47,7 +47,7 @@ cdef class RoundFuture:
         return self if self.stage == FRESH else self._await_end()
 
     def _await_end(self):
-        """The iterator for a further coroutine that awaits this future."""
+        """Wait for a round that an earlier `await` of this future has started."""
         if not self.done():
             self._asyncio_future_blocking = True
             yield self
@@ -89,8 +89,9 @@ cdef class RoundFuture:
 
     def close(self):
         """Abandon the round, because the coroutine is being closed."""
-        # If the task were freed now, it would close the outer coroutine while this one still runs.
-        # A cycle leaves it to the garbage collector; a new container would delay that by one run.
+        # Keep the task alive: freeing it now would close the outer coroutine while the inner one
+        # still runs. A reference cycle defers that to the garbage collector. The cycle uses
+        # attributes, because a new container would take one more collection to free.
         self.kept_self, self.kept_callback = self, self.callback
         self.abandon()
 
@@ -144,7 +145,7 @@ cdef class RoundFuture:
     def _raise(self):
         raise self.failure
 
-    # -- for the runner ----------------------------------------------------------------------------
+    # -- called by the runner ----------------------------------------------------------------------
 
     cdef int fail(self, object failure) except -1:
         """Raise `failure` in the task, in the next loop iteration."""
@@ -161,7 +162,7 @@ cdef class RoundFuture:
             self.callback = self.context = None
             PyContext_Enter(context)
             try:
-                # A task only checks for an exception, which is faster with asyncio's own future.
+                # A task only checks for an exception, which is faster on an `asyncio.Future`.
                 is_plain = _wakes_task(callback) and self.runner.finished is not None
                 callback(self.runner.finished if is_plain else self)
             finally:

@@ -1,17 +1,18 @@
 from collections import deque
 
 cdef enum:
-    # An acquire waits while this many rounds run; any other round, while twice as many do.
+    # An acquire is queued while this many rounds run. Other rounds have twice this limit.
     MAX_RUNNING = 1024
-# During a stall, the queue is searched for rounds whose time is up at most this often.
+# During a stall, the queue is searched for timed-out rounds at most this often.
 cdef int64_t SEARCH_NS = 25_000_000
 
 
 @cython.final
 cdef class RoundQueue:
-    """Bounds the running rounds. A further one waits here for as long as the servers reply.
+    """Limits the number of running rounds, and queues the excess.
 
-    While they do not, the time in the queue counts against the round's limits.
+    A queued round does not time out while the servers reply. While they do not, its time in the
+    queue counts against its time limits.
     """
 
     def __cinit__(self):
@@ -37,20 +38,20 @@ cdef class RoundQueue:
         return None
 
     cdef inline void note(self, Round round) noexcept:
-        """A running round has ended."""
+        """Record whether a round that has ended got a quorum of replies, or timed out."""
         if not round.lacks_quorum():
             self.failed = None
         elif round.ending != BY_VOTES and (self.failed is None or self.failed.ending != OUTAGE):
             self.failed = round
 
     cdef int64_t outage_ns(self, Round round, int64_t now) noexcept:
-        """For how long a queued round has waited during an outage."""
+        """Return how long a queued round has waited during the current outage; 0 without one."""
         if self.failed is None or self.failed.ending != OUTAGE:
             return 0
         return now - max(round.requested_at, self.failed.timer_started_at)
 
     cdef list take_overdue(self, Engine engine, int64_t now):
-        """Dequeue the futures whose time is up, if the running rounds get no quorum of replies."""
+        """Dequeue the timed-out futures, but only while running rounds get no quorum of replies."""
         cdef RoundFuture future
         cdef Round round
         cdef list overdue = []

@@ -2,7 +2,7 @@
 #
 # Sending and reading need only the set's mutex, not the client's lock or the GIL. The mutex is
 # never held while acquiring those, across a blocking call, or while a Python object is created or
-# freed. Replies are not parsed here: line feeds are counted, as a hint that a run is worthwhile.
+# freed. Replies are not parsed here: line feeds are counted, to decide when to run the reactor.
 
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.ref cimport Py_XDECREF
@@ -18,13 +18,14 @@ from redlock_fast._platform.sockets import SELECTABLE
 
 cdef enum:
     CHUNK = 64 * 1024           # bytes per `recv`
-    MAX_RECEIVED = 1024 * 1024  # unparsed bytes; further ones stay in the kernel
-    MAX_TAIL = 64 * 1024        # a longer line requests a run, which ends the connection
+    MAX_RECEIVED = 1024 * 1024  # unparsed bytes per socket; more input stays in the kernel
+    MAX_TAIL = 64 * 1024        # bytes per line; beyond this, the reactor ends the connection
     MAX_READS = 16              # consecutive chunks per socket in `read`
-# A yield is slow if it exceeds SLOW_YIELD_NS, plus CALLER_NS for each caller that it let enqueue.
+# A CPU yield counts as slow if it takes longer than SLOW_YIELD_NS, plus CALLER_NS for each caller
+# that queued a command meanwhile.
 cdef int64_t SLOW_YIELD_NS = 500_000
 cdef int64_t CALLER_NS = 50_000
-# Slow yields may take 1 / YIELD_PARTS of the time, averaged over YIELD_WINDOW_NS.
+# Slow CPU yields may take 1 / YIELD_PARTS of the time, averaged over YIELD_WINDOW_NS.
 cdef int64_t YIELD_PARTS = 20
 cdef int64_t YIELD_WINDOW_NS = 200_000_000
 
@@ -64,7 +65,7 @@ cdef class SocketSet:
     # -- opening and closing ---------------------------------------------------------------------
 
     cdef int open(self, bint timed) except -1:
-        """Open the poller, unless it is open. `timed`: for an event loop, with `set_alarm`."""
+        """Open the poller if necessary. `timed`: enable `set_alarm`, for an event loop."""
         cdef int error
         if self.poller.fd < 0:
             self.closed = False
@@ -106,18 +107,18 @@ cdef class SocketSet:
         mutex_unlock(&self.mutex)
 
     cdef void use_fallback(self, Socket* s) noexcept:
-        """Note that the socket's TLS handshake is complete, and that `ssl` keeps the session."""
+        """Mark a socket as using the TLS fallback, now that its handshake is complete."""
         mutex_lock(&self.mutex)
         s.uses_fallback = True
         self.fallback_masters |= <uint32_t> 1 << s.master
         mutex_unlock(&self.mutex)
 
     cdef void count_replies(self, Socket* s, int64_t so_far) noexcept:
-        """Make this socket the one whose replies count for its master."""
+        """Count this socket's reply lines in its master's `replies`, starting at `so_far`."""
         mutex_lock(&self.mutex)
         s.counted = True
         self.replies[s.master] = so_far
-        if s.received.n:        # these lines were not counted
+        if s.received.n:        # earlier input was not counted, so request a reactor run
             self._report(s, 0)
         mutex_unlock(&self.mutex)
 
@@ -176,7 +177,7 @@ cdef class SocketSet:
         net.poller_change(&self.poller, s.fd, s.name, blocked)
 
     cdef void _report(self, Socket* s, int error) noexcept nogil:
-        """Request a run that examines this socket. `error`: why the socket has failed, or 0."""
+        """Request a reactor run that examines this socket. `error`: its error code, or 0."""
         s.error = error or s.error
         s.event = self.run_requested = True
 
@@ -236,7 +237,10 @@ cdef class SocketSet:
         mutex_unlock(&self.mutex)
 
     cdef bint send_all(self) noexcept nogil:
-        """`send` while no thread polls: retry blocked sockets too. True: some are still blocked."""
+        """Like `send`, but also retry blocked sockets. Returns whether any is still blocked.
+
+        Needed while no thread polls for the sockets to become writable.
+        """
         cdef int i
         cdef bint blocked = False
         mutex_lock(&self.mutex)
@@ -251,7 +255,7 @@ cdef class SocketSet:
         return blocked
 
     cdef void send_locked(self, bint gather) noexcept nogil:
-        """`send` for the owner of the mutex, which is released during the system calls."""
+        """Like `send`, with the mutex already held. It is released during the system calls."""
         cdef Socket* batch[MAX_SOCKETS]
         cdef int errors[MAX_SOCKETS]
         cdef Socket* s
@@ -332,14 +336,17 @@ cdef class SocketSet:
         cdef int count, _
         mutex_lock(&self.mutex)
         for _ in range(MAX_READS):
-            # A wake-up is left for the caller that waits for the poller.
+            # Do not consume a wake-up event while another caller waits for the poller.
             count = net.poller_wait(&self.poller, ready, MAX_EVENTS, 0, not self.pollers)
             if count <= 0 or not self._read_ready(ready, count):
                 break
         mutex_unlock(&self.mutex)
 
     cdef int wait_and_read(self, int ms) noexcept nogil:
-        """Wait without the mutex, then read. Returns the count of events; -1: signal, or closed."""
+        """Poll with the mutex released, then read the ready sockets.
+
+        Returns the count of events, or -1 after a signal or if the set is closed.
+        """
         cdef Ready ready[MAX_EVENTS]
         cdef int count
         self.pollers += 1
@@ -396,7 +403,7 @@ cdef class SocketSet:
         return True
 
     cdef inline void _count_lines(self, Socket* s, Py_ssize_t size) noexcept nogil:
-        """Add the chunk's lines to `replies`, or request a run if they cannot be counted."""
+        """Add the chunk's line count to `replies`; if that is impossible, request a reactor run."""
         cdef const char* at = self.chunk
         cdef const char* end = at + size
         cdef Py_ssize_t i
@@ -405,7 +412,7 @@ cdef class SocketSet:
             self._report(s, 0)
             return
         if s.uses_fallback:
-            self.replies[s.master] = NEVER      # records may hold any number of replies
+            self.replies[s.master] = NEVER      # TLS records may hold any number of replies
             return
         for i in range(size):
             lines += at[i] == c'\n'
@@ -446,7 +453,7 @@ cdef class SocketSet:
         return found
 
     cdef void count_decrypted(self) noexcept:
-        """After a run, make `replies` exact for the fallback's sockets without further input."""
+        """Reset `replies` to the exact count for TLS fallback sockets with no unparsed input."""
         cdef Socket* s
         cdef int i
         for i in range(self.end):
@@ -507,18 +514,18 @@ cdef class SocketSet:
         net.poller_alarm(&self.poller, self.due_ns)
 
     cdef void request_run(self) noexcept nogil:
-        """Have the caller that waits for the sockets, or else the next one, run the reactor."""
+        """Ask the current or the next waiting caller to run the reactor."""
         mutex_lock(&self.mutex)
         self.run_requested = True
         net.poller_wake(&self.poller)
         mutex_unlock(&self.mutex)
 
     cdef bint take_run_request(self) noexcept nogil:
-        """Is a run requested? If so, the caller must make it, and no other one is told."""
+        """Clear `run_requested` and return its old value. True: the caller must run the reactor."""
         cdef bint requested = self.run_requested
         self.run_requested = False
         return requested
 
     def wake(self):
-        """End a `peek` or a `wait_ready`."""
+        """Interrupt a call of `peek` or `wait_ready`."""
         self.request_run()

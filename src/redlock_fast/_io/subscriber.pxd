@@ -7,27 +7,27 @@ from redlock_fast._protocol.engine cimport Engine
 cdef class Subscriber:
     cdef object __weakref__
     cdef Engine client
-    cdef readonly Reactor reactor   # None while it is disconnected
+    cdef readonly Reactor reactor   # None while disconnected
     cdef bint closed
-    cdef readonly int64_t idle_ns   # when to disconnect
-    cdef int pipelines              # calls of `pipelined` that are under way
-    # by channel
+    cdef readonly int64_t idle_ns   # the time at which to disconnect for lack of listeners
+    cdef int pipelines              # the count of `pipelined` calls in progress
+    # Keyed by channel:
     cdef readonly dict listeners
-    cdef dict confirmed             # all subscriptions: bits of the masters that have confirmed
-    cdef dict lingering             # those without a listener, oldest first
-    cdef dict keys                  # in a Cluster, it is subscribed at the owner of this key
-    cdef dict unsent                # those that were added or dropped since the last look
-    cdef dict links                 # by connection: its parser, and the set of its channels
-    cdef int64_t version            # of the slot tables that they follow
-    # by master
+    cdef dict confirmed             # per subscription: a mask of the masters that confirmed it
+    cdef dict lingering             # subscriptions that are kept without a listener, oldest first
+    cdef dict keys                  # the key whose Cluster node gets the channel's subscription
+    cdef dict unsent                # channels whose SUBSCRIBE or UNSUBSCRIBE is not sent yet
+    cdef dict links                 # maps each connection to its parser and its set of channels
+    cdef int64_t version            # the `Topology.version` for which the channels were subscribed
+    # Masters that refuse subscriptions:
     cdef uint32_t refusing
     cdef int64_t refusing_until_ns
-    cdef list drops                 # connections that have ended since the last confirmation
-    # who reads
+    cdef list drops                 # per master: connections lost since it confirmed a subscription
+    # The event loop or the thread that reads the sockets:
     cdef object loop
     cdef object watcher
-    cdef object reader              # a thread's identifier
-    cdef dict followers             # the waits of other threads
+    cdef object reader              # the `caller_id()` of the thread that reads, or None
+    cdef dict followers             # the `wait` objects of the threads that rely on `reader`
 
     cpdef bint is_refused(self) noexcept
     cpdef look(self)

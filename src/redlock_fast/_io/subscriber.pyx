@@ -1,8 +1,8 @@
-"""Delivers what masters publish to a client's waiters, over one more connection to each master.
+"""Delivers Pub/Sub messages to a client's waiters, over one more connection to each master.
 
-It connects with the first listener, and disconnects when it has had none for a while. An event loop
-reads for tasks. Of the threads that wait, one reads for all, so that a message needs no second
-wake-up as a rule. A lost message only costs time: waiters also poll.
+The subscriber connects for the first listener, and disconnects after a while without listeners.
+With asyncio, the event loop reads the sockets. Otherwise one waiting thread reads for all, so a
+message usually wakes only one thread. A lost message only costs time, because waiters also poll.
 """
 
 from contextlib import suppress
@@ -27,17 +27,19 @@ from redlock_fast._io.resolver import ask
 from redlock_fast._io.watcher import Watcher
 from redlock_fast._platform.entropy import draw_jitter
 
-# Another thread has the lock for a moment only, or until a fork is over.
+# The timeout for the reactor's lock. Other threads hold it only briefly, or during a fork.
 cdef int64_t LOCK_NS = 1_000_000_000
-# The connections outlive the last listener by so long, and so many subscriptions outlive theirs.
+# Connections stay open for IDLE_NS after the last listener is removed. Up to MOST_LINGERING
+# subscriptions are kept without a listener.
 cdef int64_t IDLE_NS = 2_000_000_000
 cdef Py_ssize_t MOST_LINGERING = 64
-# A master that has refused a subscription gets none for so long: its ACL LOG records each.
+# How long to stop subscribing on a master that has refused: its ACL LOG records each refusal.
 cdef int64_t REFUSED_NS = 600_000_000_000
-# Some proxies refuse by closing the connection. A network may do the same, so that counts for less.
+# Some proxies refuse a subscription by closing the connection. A network fault looks the same, so
+# it takes MAX_DROPS closes to count as a refusal, and that lasts only DROPPED_NS.
 cdef int MAX_DROPS = 3
 cdef int64_t DROPPED_NS = 30_000_000_000
-# A new listener repeats the subscription on a connection that was quiet for so long, to test it.
+# If a connection was quiet for this long, a new listener repeats the SUBSCRIBE to test it.
 cdef int64_t QUIET_NS = 1_000_000_000
 # Each failure to connect adds a step to the backoff. Waiters poll meanwhile, so there is no hurry.
 cdef int64_t BACKOFF_STEP_NS = 500_000_000
@@ -46,10 +48,10 @@ cdef int MAX_BACKOFF_STEPS = 10
 
 @cython.final
 cdef class Subscriber:
-    """The subscriptions of one client; see `plan.Subscriptions`. For any thread.
+    """The subscriptions of one client; see `plan.Subscriptions`. Safe to use from any thread.
 
     Args:
-        client: the engine of the client's commands, whose masters and timeouts it takes.
+        client: the client's main engine, which supplies the masters and timeouts.
     """
 
     def __cinit__(self, Engine client not None):
@@ -63,7 +65,7 @@ cdef class Subscriber:
         self.idle_ns = FOREVER
 
     def listen(self, bytes channel, bytes key, listener):
-        """Have messages delivered. Returns the bits of the masters where that is known to work."""
+        """Subscribe `listener` to a channel. Returns a mask of the masters that have confirmed."""
         cdef Reactor reactor
         cdef Node node
         cdef uint32_t working = 0
@@ -90,7 +92,7 @@ cdef class Subscriber:
         return self.confirmed.get(channel, 0)
 
     def ignore(self, bytes channel, bint linger):
-        """Drop a listener. `linger`: keep the subscription for the next one."""
+        """Remove a channel's listener. `linger`: keep the subscription for a later listener."""
         if self.listeners.pop(channel, None) is None:
             return
         if not self.listeners:
@@ -120,13 +122,14 @@ cdef class Subscriber:
             self.look()
 
     cpdef bint is_refused(self) noexcept:
-        """Do so many masters refuse subscriptions, or connections, that the rest is no quorum?"""
+        """Return whether too few masters for a quorum accept connections and subscriptions."""
         cdef Reactor reactor = self.reactor
         cdef uint32_t failing = 0, others = 0
         cdef Node node
         if reactor is not None:
             for node in reactor.engine.topology.nodes:
-                # A timeout may be an overload, to which waiters that leave the queue would add.
+                # A timeout is no refusal. It may mean overload, which waiters would worsen by
+                # leaving the wait queue and polling.
                 if not is_ready(node) and node.health.failures and node.health.outcome != "timeout":
                     failing |= <uint32_t> 1 << node.index
                 else:
@@ -134,17 +137,17 @@ cdef class Subscriber:
         return not self._has_quorum(failing & ~others)
 
     cdef bint _has_quorum(self, uint32_t failing) noexcept:
-        """Is a quorum left without these masters, and those that have lately refused?"""
+        """Return whether a quorum remains without the `failing` and the `refusing` masters."""
         cdef int n = self.client.n
         if self.refusing and clock_ns() >= self.refusing_until_ns:
             self.refusing = 0
             self.version = -1       # so that all channels are subscribed to again
         return is_quorum(<uint32_t> 0xFFFFFFFF >> 32 - n & ~(self.refusing | failing), n)
 
-    # -- connections
+    # -- connecting and disconnecting --------------------------------------------------------------
 
     cdef bint _open(self) except -1:
-        """False: it is closed, or there are no descriptors left."""
+        """Create the reactor if necessary. False: closed, or out of file descriptors."""
         cdef Engine engine
         cdef Reactor reactor
         if self.reactor is not None or self.closed:
@@ -158,7 +161,7 @@ cdef class Subscriber:
             reactor.sockets.open(True)
         except OSError:
             return False
-        if self.reactor is None:    # another thread may have come in
+        if self.reactor is None:    # another thread may have created a reactor meanwhile
             self.unsent = {}
             self.links = {}
             self.reactor = reactor
@@ -166,7 +169,7 @@ cdef class Subscriber:
         return True
 
     def attach(self, loop):
-        """Have this event loop read from now on."""
+        """Make this event loop read the subscriber's sockets from now on."""
         self.loop = loop
         watcher, self.watcher = self.watcher, None
         if watcher is not None:
@@ -176,17 +179,17 @@ cdef class Subscriber:
                 self.watcher = Watcher(self.reactor.sockets, loop, self.look)
 
     def disconnect_if_idle(self):
-        """To be called at `idle_ns`."""
+        """Disconnect if the time `idle_ns` has been reached."""
         if self.idle_ns <= clock_ns():
             self._disconnect()
 
     def close(self):
-        """Disconnect for good."""
+        """Disconnect permanently."""
         self.closed = True
         self._disconnect()
 
     def close_after_fork(self):
-        """In a forked child: close what was inherited, and touch no event loop."""
+        """Close the descriptors that a forked child has inherited, without using the event loop."""
         cdef Reactor reactor = self._detach()
         self.closed = True
         if reactor is not None:
@@ -207,21 +210,22 @@ cdef class Subscriber:
         if reactor is None:
             return
         self.attach(self.loop)      # without a reactor, this only stops the watcher
-        # A thread that still reads drops the last reference, which closes the sockets.
+        # Wake any thread that still reads. It drops the last reference to the reactor, which closes
+        # the sockets.
         reactor.sockets.request_run()
 
-    # -- reading
+    # -- reading -----------------------------------------------------------------------------------
 
     cpdef look(self):
-        """Read, deliver, subscribe, and see to the connections, without waiting."""
+        """Run the reactor, deliver messages and send subscription changes, without waiting."""
         cdef Reactor reactor = self.reactor
         if reactor is None or reactor.lock.is_mine() or not reactor.lock.take(LOCK_NS):
-            return      # the thread that has the lock looks, or the next one
+            return      # the lock's owner, or the next caller, does this work
         try:
             reactor.run_once(True)
             if reactor is not self.reactor:
                 return
-            reactor.engine.events.clear()    # the client's own connections report the same
+            reactor.engine.events.clear()    # the client's main engine reports the same events
             self._exchange(reactor.engine)
             reactor.engine.dirty = True
             reactor.post()
@@ -261,7 +265,7 @@ cdef class Subscriber:
             if self.refusing >> node.index & 1:
                 continue
             for channel in channels:
-                # A release counts only the subscribers of its own node.
+                # Subscribe on the key's node: a release script counts only that node's subscribers.
                 key = self.keys.get(channel)
                 if key is not None and engine.topology.masters[node.index].owner_of(key) is node:
                     if channel not in subscribed or channel in unsent:
@@ -272,7 +276,7 @@ cdef class Subscriber:
                     put_command(&connection.pipeline.out, (b"UNSUBSCRIBE", channel))
 
     cdef _dropped(self, int i):
-        """A connection with subscriptions has ended."""
+        """Count a lost connection that had subscriptions. Several mark master `i` as refusing."""
         self.drops[i] += 1
         if self.drops[i] >= MAX_DROPS * len(self.client.topology.nodes) // self.client.n:
             self.refusing |= <uint32_t> 1 << i
@@ -303,9 +307,10 @@ cdef class Subscriber:
             connection.end("PROTO", "malformed message")
 
     def read_for(self, wait, int64_t timeout_ns):
-        """Read until something happens, or `wait.wake()` is called; `resign` is to follow.
+        """Wait for input, the timeout or `wait.wake()`, and deliver messages. Call `resign` later.
 
-        Returns False at once if another thread reads, which calls `wait.wake()` when it stops.
+        Returns False at once if another thread is the reader. When that thread stops, it wakes a
+        follower to take over.
         """
         cdef Reactor reactor = self.reactor
         me = caller_id()
@@ -322,7 +327,7 @@ cdef class Subscriber:
         return True
 
     def resign(self, wait):
-        """This thread has stopped waiting. If it was to read, another one takes over."""
+        """End this thread's wait. If it was the reader, wake another thread to take over."""
         self.followers.pop(wait, None)
         if self.reader in (None, caller_id()):
             self.reader = None
@@ -332,6 +337,6 @@ cdef class Subscriber:
                     wake()
 
     def wake(self):
-        """Have the reader look."""
+        """Wake the thread or event loop that reads, so that it runs the reactor."""
         if self.reactor is not None:
             self.reactor.sockets.request_run()

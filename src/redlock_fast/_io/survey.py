@@ -1,8 +1,8 @@
 """Sends the same few commands to several servers at once, over short-lived connections.
 
-For discovery, whose replies are arrays. One thread serves all the sockets, so a server, an address
-or a host name that hangs delays no other. A server is judged by its own silence, after a last read,
-so delays of this process do not count against it (rule 6).
+Used by discovery, whose replies are arrays. One thread serves all the sockets, so a server, an
+address or a host name that hangs delays no other. A socket is read once more before its server
+times out, so that a stall of this process is not blamed on the server (rule 6).
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from redlock_fast._protocol.wire import error_kind, error_text
 
 Command = tuple[Any, ...]
 Login = tuple[str | None, Secret | None]
-# Yields the socket and the event that it waits for, or None while it waits for a host name.
+# A generator that yields the (socket, event) that it waits for, or None while it waits for DNS.
 Exchange = Generator[tuple[socket.socket, int] | None, None, Any]
 
-# After this silence of a server or an address, the next one is asked as well.
+# If a server or an address is silent for this long, the next one is queried in parallel.
 STAGGER_S = 0.1
 # A survey lasts at most this many timeouts, however slowly replies trickle in.
 _MAX_TIMEOUTS = 10
-# So many connections of one survey that break are made again.
+# How many broken connections one survey retries.
 _MAX_BREAKS = 2
 # CLUSTER SLOTS of 16384 separate ranges, with two replicas each, takes about 5 MB.
 _MAX_REPLY_BYTES = 16 << 20
 _CHUNK = 1 << 16
 
-# A forked child would inherit OpenSSL's process-wide locks in whatever state they are.
+# Held during OpenSSL calls and forks, so that a child inherits no locked OpenSSL mutex.
 _in_openssl = RLock()
 
 
@@ -67,19 +67,19 @@ class _Broken(LookupFailed):
 
 @dataclass(eq=False)
 class _Visit:
-    """The exchange with one address of a server."""
+    """The state of the query to one address of a server."""
 
     server: MasterOptions
-    untried: deque[Place]  # shared by all visits of the server
+    untried: deque[Place]  # the server's remaining addresses, shared by all its visits
     exchange: Exchange
-    active_s: float = field(default_factory=time.monotonic)  # when it last made progress
-    link: tuple[socket.socket, int] | None = None  # the socket and the event that it waits for
-    started: bool = False  # its first step, which may wait for a credential provider, is over
-    followed: bool = False  # the visit of the next address has begun
+    active_s: float = field(default_factory=time.monotonic)  # the time of the last progress
+    link: tuple[socket.socket, int] | None = None  # the socket and the event to wait for
+    started: bool = False  # the first step, which may wait for a credential provider, is done
+    followed: bool = False  # the query to the server's next address has been started
 
 
 class Survey:
-    """Asks servers, and yields each one's replies as they arrive. For one lookup.
+    """Queries servers for one lookup, and yields each server's replies as they arrive.
 
     Args:
         timeout_s: how long a server may be silent.
@@ -99,17 +99,17 @@ class Survey:
         self._logins: dict[int, Login] = {}
 
     def hurry(self, wanted: bool, patience_s: float = STAGGER_S) -> None:
-        """Wait only briefly for the other servers, and ask no more; or undo that."""
+        """If `wanted`, query no further servers and shorten the timeout. Otherwise undo that."""
         elapsed_s = time.monotonic() - self._began_s
         most_s = 0.8 * self._timeout_s  # leaves the caller time to connect
         self._patience_s = min(max(patience_s, elapsed_s), most_s) if wanted else None
 
     def ask_next_address(self) -> None:
-        """Go on with the other addresses of the server that was yielded last."""
+        """Also query the next address of the server that `run` yielded last."""
         self._wants_next_address = True
 
     def reject(self, cause: str, outcome: str = "unresolved") -> None:
-        """Note why the replies that were yielded last are of no use, and try the next address."""
+        """Record why the last yielded replies are unusable, and try that server's next address."""
         self.fail(cause, outcome)
         self.ask_next_address()
 
@@ -164,12 +164,12 @@ class Survey:
         return self._logins[key]
 
     def _poll(self, now: float) -> list[_Visit]:
-        """Wait until sockets are ready or something is due. Returns the visits of those sockets."""
+        """Wait for socket events or the next timer. Returns the visits whose sockets are ready."""
         wait_s = self._timeout_s
         for visit in self._visits:
             silent_s = now - visit.active_s
             wait_s = min(wait_s, (self._patience_s or self._timeout_s) - silent_s)
-            if visit.link is None:  # a look-up in another thread has no socket to wait for
+            if visit.link is None:  # DNS runs in another thread, so poll for its result
                 wait_s = min(wait_s, silent_s / 4, 0.02)
             elif silent_s < STAGGER_S or (visit.untried and not visit.followed):
                 wait_s = min(wait_s, STAGGER_S - silent_s)
@@ -177,7 +177,7 @@ class Survey:
         return [visit for visit in self._visits if visit.link and visit.link[0].fileno() in ready]
 
     def _advance(self, visit: _Visit) -> Generator[tuple[MasterOptions, list[Any]], None, None]:
-        """Let an exchange take its next step, and yield its replies if that was the last."""
+        """Resume a visit's generator. If it finishes, yield the server and its replies."""
         try:
             awaited = next(visit.exchange)
         except LookupFailed as failure:
@@ -210,7 +210,7 @@ class Survey:
             self._end(visit)
 
     def _follow(self, visit: _Visit) -> None:
-        """Begin with the next address of the same server, once for each visit."""
+        """Start to query the server's next address, at most once for each visit."""
         if visit.untried and not visit.followed:
             visit.followed = True
             self._begin(visit.server, visit.untried)
@@ -224,7 +224,7 @@ class Survey:
         self.failures.append(LookupFailed(cause, outcome))
 
     def failure(self, summary: str) -> LookupFailed:
-        """The error for a survey without a result; "CONFIG" if that holds for each server."""
+        """Return the error of a failed survey. Its outcome is "CONFIG" only if all failures are."""
         causes = "; ".join(dict.fromkeys(failure.cause for failure in self.failures))
         lasting = {failure.outcome for failure in self.failures} == {"CONFIG"}
         text = f"{summary}: {causes}" if causes else summary
@@ -232,11 +232,11 @@ class Survey:
 
 
 def _wait(events: dict[socket.socket, int], seconds: float) -> list[int]:
-    """Wait until sockets are ready, and return their descriptors. gevent patches `selectors`."""
+    """Return the descriptors that become ready. Avoids `selectors`, which gevent patches."""
     if not events:
         original(time, "sleep")(seconds)
         return []
-    if os.name == "nt":  # which has no `poll`, and reports a failed connect as an exception
+    if os.name == "nt":  # Windows has no `poll`, and reports a failed connect in `exceptfds`
         reads = [link for link, event in events.items() if event == EVENT_READ]
         writes = [link for link, event in events.items() if event == EVENT_WRITE]
         ready = original(select, "select")(reads, writes, writes, seconds)
@@ -284,14 +284,14 @@ def _exchange(
         if not type(error).__name__.startswith("SSL"):  # a Python may lack the ssl module
             raise LookupFailed(error.strerror or "closed") from None
         outcome, cause = describe_failure(error)
-        # The name that follows these words may be one that a server has announced (rule 13).
+        # Cut the host name from the message, because a server may have announced it (rule 13).
         raise LookupFailed(cause.partition(", certificate is not")[0], outcome) from None
     except (hiredis.ProtocolError, TypeError, MemoryError):
         raise LookupFailed("not a Redis reply") from None
 
 
 class _Link:
-    """A non-blocking socket, with TLS in memory: gevent patches `wrap_socket`."""
+    """A non-blocking socket. TLS uses memory BIOs, because gevent patches `wrap_socket`."""
 
     def __init__(self, raw: socket.socket) -> None:
         self._raw = raw
@@ -306,7 +306,7 @@ class _Link:
             raise OSError(error, os.strerror(error))
         if server.tls is not None:
             self._raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            ssl = self._ssl = sys.modules["ssl"]  # imported with the TLS options, and only then
+            ssl = self._ssl = sys.modules["ssl"]  # already imported when the TLS options were built
             self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
             with _in_openssl:
                 self._tls = server.tls.context.wrap_bio(

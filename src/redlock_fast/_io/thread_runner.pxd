@@ -9,14 +9,14 @@ from redlock_fast._protocol.round cimport MAX_MASTERS, Round
 # One waiting thread or greenlet. Guarded by the socket set's mutex.
 cdef struct Waiter:
     Semaphore wakeup
-    int64_t mark[MAX_MASTERS]   # the count of each master's replies that it waits for; -1: none
-    int needed                  # masters that must reach their mark
-    bint has_round              # its thread runs the reactor right after the wait
-    bint following              # it is in the list of followers
-    bint promoted               # it was woken to become the leader
-    bint notified               # it must stop waiting, whatever has arrived
+    int64_t mark[MAX_MASTERS]   # per master: the reply count to wait for; -1: none
+    int needed                  # the wait ends when this many masters have reached their `mark`
+    bint has_round              # waits for a round, so its thread runs the reactor afterwards
+    bint following              # linked into the list of followers
+    bint promoted               # woken to become the leader
+    bint notified               # must stop waiting, even if no reply has arrived
     Waiter* before
-    Waiter* after               # the next follower, the next to be woken, or the next spare one
+    Waiter* after               # the next in the list of followers, waiters to wake or free waiters
 
 cdef struct GilPolicy:
     int64_t delay_ns    # moving average of the time that it took to reacquire the GIL
@@ -26,12 +26,12 @@ cdef struct GilPolicy:
 cdef class Waiters:
     cdef Engine engine
     cdef SocketSet sockets
-    cdef Waiter* spare          # guarded by the GIL
-    # with the mutex
+    cdef Waiter* spare          # the free list; guarded by the GIL
+    # These fields are guarded by the socket set's mutex.
     cdef bint has_leader
     cdef Waiter* polling        # the leader, while it waits for the poller
-    cdef Waiter* decrypter      # the waiter that has left to decrypt for all; only compared
-    cdef Waiter* first          # the followers
+    cdef Waiter* decrypter      # the waiter chosen to decrypt for all threads; never dereferenced
+    cdef Waiter* first          # the head of the list of followers
     cdef Waiter* last
 
     cdef void wait(self, Waiter* w, int64_t until) noexcept nogil
@@ -42,11 +42,11 @@ cdef class Waiters:
     cdef void recycle(self, Waiter* w) noexcept
     cdef void set_marks(self, Waiter* w, Round round, bint first) noexcept
     cdef void await_decryption(self) noexcept
-    # with the client's lock
+    # These methods need the client's lock.
     cdef bint notify_ended(self, Round own) noexcept
     cdef void notify_all(self) noexcept
     cdef void after_decryption(self) noexcept
-    # with the mutex
+    # These methods need the socket set's mutex.
     cdef inline bint _lead(self, Waiter* w, int64_t until) noexcept nogil
     cdef Waiter* _notify_ready(self) noexcept nogil
     cdef inline bint _is_ready(self, Waiter* w) noexcept nogil
@@ -59,7 +59,7 @@ cdef class Waiters:
 cdef class GreenletWaiters:
     cdef SocketSet sockets
     cdef Waiter* leader
-    cdef dict parked            # the followers: a Parker by the address of its waiter
+    cdef dict parked            # maps the address of each follower's `Waiter` to its `Parker`
 
     cdef int wait(self, Waiter* w, int64_t until, object hub) except -1
     cdef void wake_notified(self) noexcept
@@ -76,9 +76,9 @@ cdef class ThreadRunner:
     cdef Waiters waiters
     cdef GreenletWaiters greenlets
     cdef GilPolicy gil
-    cdef bint greenlet_flushes      # a greenlet is about to send what all have queued
-    # left to the owner of the client's lock
-    cdef int waiting_threads        # in the wait of `run`, or about to get the GIL after it
+    cdef bint greenlet_flushes      # a greenlet is about to send the commands of all greenlets
+    # For work that callers delegate to the owner of the client's lock:
+    cdef int waiting_threads        # threads that wait in `run`, or are reacquiring the GIL there
     cdef list unstarted
     cdef bint run_wanted
 
@@ -100,7 +100,7 @@ cdef class ThreadRunner:
     cdef int _wait(self, Waiter* w, int64_t until) except -1
     cdef int _wait_in_greenlet(self, Waiter* w, int64_t until, object hub) except -1
     cdef int _idle(self, int64_t timeout_ns, int64_t lock_ns=*) except -1
-    # with the client's lock
+    # These methods need the client's lock.
     cdef bint _prepare(self, Round round, int64_t* now) except -1
     cdef int _work_for_others(self) except -1
     cdef object _open(self)

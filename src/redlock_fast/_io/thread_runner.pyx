@@ -4,9 +4,9 @@
 A thread acquires the client's lock twice per round: to queue its commands, and after its wait, to
 handle the replies of all threads. It waits without the lock.
 
-In a TLS handshake, and with the TLS fallback, the lock's owner releases the GIL inside `ssl`.
-Beside computing threads it needs long to get it back. So no caller then waits for the lock: it
-leaves its work to the owner, who does that of all.
+In a TLS handshake, and with the TLS fallback, the lock's owner releases the GIL inside `ssl`, and
+CPU-bound threads make reacquiring it slow. So other callers do not wait for the lock then, but
+delegate their work to the owner.
 
 Signal handlers run between waits, when their thread has no lock and is not the leader. They also
 run inside `ssl`, with the client's lock held; calls of the client are then refused.
@@ -33,15 +33,16 @@ cdef int64_t TICK_NS = 100_000_000
 # A thread without a round waits this long for the client's lock, whose owner may be in a signal
 # handler inside `ssl`.
 cdef int64_t LOCK_NS = 10_000_000
-# The wait for an owner that is the native renewer or a fork; and that of `catch_up`, for any owner.
+# The timeout for the client's lock if its owner is outside `ssl`: the native renewer, or a thread
+# that forks. `catch_up` uses this timeout for any owner.
 cdef int64_t PATIENT_LOCK_NS = 500_000_000
-# How long a command may be left to other threads; see `_leaves_write`. With few callers, that would
-# cost more latency than it saves.
+# How long a command may wait for another thread to send it; see `_leaves_write`. With few callers,
+# this batching would cost more latency than it saves.
 cdef int64_t GATHER_NS = 500_000
 cdef enum:
     FEW_ROUNDS = 8
 
-cdef object is_finalizing = sys.is_finalizing     # outlives the module's dictionary
+cdef object is_finalizing = sys.is_finalizing     # cached: module globals are cleared at exit
 
 include "waiters.pxi"
 include "gil_policy.pxi"
@@ -50,10 +51,10 @@ include "any_round.pxi"
 
 
 cdef bint _leaves_write(ThreadRunner runner) except -1:
-    """With the TLS fallback: is the output left to a thread whose round has just ended?
+    """Return whether to let a thread whose round has just ended send this thread's output.
 
-    Each call of `ssl` switches threads, so one call for many commands saves CPU time. The last of
-    those threads writes in any case.
+    Only with the TLS fallback, where each call of `ssl` switches threads, so that one call for many
+    commands saves CPU time. The last of the returning threads always sends.
     """
     cdef Engine engine = runner.engine
     cdef Link* link = engine.open.after
@@ -65,7 +66,7 @@ cdef bint _leaves_write(ThreadRunner runner) except -1:
     while link != &engine.open:
         returning -= 1
         link = link.after
-    return returning > 0 and not is_finalizing()    # daemon threads no longer return then
+    return returning > 0 and not is_finalizing()    # at exit, daemon threads never return
 
 
 @cython.final
@@ -93,7 +94,7 @@ cdef class ThreadRunner:
             )
         return 0
 
-    # -- a round -----------------------------------------------------------------------------------
+    # -- running a round ---------------------------------------------------------------------------
 
     cpdef int64_t run(self, Round round) except -1:
         """Run a round to its end. Returns the time at which the caller can act on the result.
@@ -108,12 +109,14 @@ cdef class ThreadRunner:
         cdef int64_t now, checked, posts = -1, blocked_ns = 0
         cdef int64_t process = process_now()
         cdef object hub = main_hub()
-        cdef bint may_keep = self.keep_gil and round.item_count == 1    # a batch takes long
+        # Only a round for one lock may keep the GIL, because a batch takes too long.
+        cdef bint may_keep = self.keep_gil and round.item_count == 1
         self.enter()
         try:
             now = checked = self._start(round, hub is not None)
             if round.ended:
-                # As in a backoff. A loop of such rounds would keep out handlers and other threads.
+                # The round ended without a wait, for example during a backoff. Let signal handlers
+                # and other threads run, or a loop of such rounds would starve them.
                 raise_pending()
                 check_process(process)
                 return clock_ns()
@@ -128,7 +131,7 @@ cdef class ThreadRunner:
                 else:
                     self._wait_in_greenlet(w, now + self.tick_ns, hub)
                 if self.engine.encrypted:
-                    # Else `ssl` would run pending handlers, while the client's lock is held.
+                    # Run signal handlers now, or `ssl` would run them under the client's lock.
                     PyErr_CheckSignals()
                     check_process(process)
                 if self.closed:
@@ -170,7 +173,9 @@ cdef class ThreadRunner:
         try:
             if not self._prepare(round, &now):
                 return now
-            if round.combined and self.engine.active_rounds and not green:  # greenlets post later
+            # Take back unsent output, so that this command can share its script call. The output of
+            # greenlets has not been posted yet.
+            if round.combined and self.engine.active_rounds and not green:
                 self.reactor.sockets.dequeue()
             self.engine.start(round, now)
             (<Waiter*> round.waiter).notified = self.closed
@@ -182,7 +187,7 @@ cdef class ThreadRunner:
         return now
 
     cdef int _resume(self, Round round, bint green) except -1:
-        """After a wait, run the reactor, which may end the round, or leave that to another."""
+        """After a wait, run the reactor, or delegate that to the owner of the client's lock."""
         cdef bint locked = self._lock_for_run(green)
         try:
             if locked:
@@ -206,25 +211,26 @@ cdef class ThreadRunner:
     # -- the client's lock -------------------------------------------------------------------------
 
     cdef bint _lock(self) noexcept:
-        """Acquire the client's lock. False: the caller is to leave its work to the owner."""
+        """Acquire the client's lock. False: the caller must delegate its work to the owner."""
         return self.reactor.lock.take(0 if self.reactor.lock.calls_ssl else PATIENT_LOCK_NS)
 
     cdef inline bint _lock_for_run(self, bint green) noexcept:
-        """As `_lock`, and if that fails the owner is to run the reactor."""
+        """Acquire the client's lock. On failure, ask its owner to run the reactor."""
         if self._lock():
             return True
         self.run_wanted = True
         self.waiters.await_decryption()
         if green:
-            with nogil:     # a greenlet's wait may return at once, and the owner needs the GIL
+            with nogil:     # the lock's owner needs the GIL, and a greenlet may not release it
                 nap(LOCK_NS // 100)
         return False
 
     cdef int64_t _count_blocked(self, Round round, int64_t so_far_ns, int64_t took_ns) except -1:
-        """Add a tick to the time for which one thread has had the lock, and end the round if that
-        is too long: a signal handler inside `ssl` may be waiting for its caller.
+        """Return `so_far_ns` plus one tick: how long another thread has held the client's lock.
 
-        A late tick hardly counts, because the owner has to wait for the GIL too.
+        Fails the round if that is too long, because a signal handler inside `ssl` may be waiting
+        for the round's caller. A late tick counts less, because the owner must wait for the GIL
+        too.
         """
         so_far_ns += TICK_NS if took_ns < TICK_NS * 9 // 8 else TICK_NS // 4
         if so_far_ns >= max(self.engine.timeouts.reply_ns, PATIENT_LOCK_NS) and not round.ended:
@@ -232,10 +238,10 @@ cdef class ThreadRunner:
         return so_far_ns
 
     cdef object _open(self):
-        """Open the poller, unless it is open. Returns why that failed, or None."""
+        """Open the poller if necessary. Returns an error message, or None on success."""
         try:
             self.reactor.sockets.open(False)
-        except OSError as exc:      # never a signal handler's `TimeoutError`: none can run here
+        except OSError as exc:      # not a signal handler's `TimeoutError`: no handler runs here
             return exc.strerror
         return None
 
@@ -250,7 +256,7 @@ cdef class ThreadRunner:
         return True
 
     cdef int _work_for_others(self) except -1:
-        """Do what callers have left to the lock's owner."""
+        """Do the work that other callers have delegated: run the reactor and start their rounds."""
         cdef Round round
         cdef int64_t now = clock_ns()
         if self.run_wanted or self.reactor.needs_run(now):
@@ -258,7 +264,7 @@ cdef class ThreadRunner:
         while self.unstarted:
             round = self.unstarted.pop(0)
             if round.waiter == NULL or round.started_at:
-                continue        # its caller has stopped waiting, or has left it here twice
+                continue        # the round was abandoned, or was queued twice
             now = clock_ns()
             if self.reactor.sockets.poller.fd >= 0 or self._prepare(round, &now):
                 self.engine.start(round, now)
@@ -268,7 +274,7 @@ cdef class ThreadRunner:
         return 0
 
     cdef int _run_once(self, bint read, Round own) except -1:
-        """Run the reactor, and wake the callers that this concerns. `own`: this thread's round."""
+        """Run the reactor, and wake the affected callers. `own`: this thread's round."""
         cdef bint changed
         self.run_wanted = False
         if self.engine.unsent_ns and is_overdue(self.engine, clock_ns()):
@@ -277,7 +283,8 @@ cdef class ThreadRunner:
             return self.reactor.run_once(read)
         finally:
             changed, self.engine.changed = self.engine.changed, False
-            if changed:     # connections were opened or closed, so the marks are out of date
+            # Connections were opened or closed, so the awaited reply counts are stale.
+            if changed:
                 self.waiters.notify_all()
             if self.waiters.notify_ended(own) or changed:
                 self.greenlets.wake_notified()
@@ -285,7 +292,7 @@ cdef class ThreadRunner:
                 self.waiters.after_decryption()
 
     cdef int _unlock(self, bint waits) except -1:
-        """Post and release the client's lock. Send too, unless the caller `waits`, which sends."""
+        """Queue the output and release the client's lock. Also send, unless the caller `waits`."""
         cdef bint posted = False
         try:
             if self.run_wanted or self.unstarted:
@@ -296,20 +303,20 @@ cdef class ThreadRunner:
         finally:
             self._give()
         if self.engine.dirty and not (self.run_wanted or self.unstarted):
-            return self._post_and_send()    # a clean-up has come during the encryption
+            return self._post_and_send()    # a delete was queued during the encryption
         if posted and not waits:
             self._send()
         return 0
 
     cdef inline int _unlock_round(self, Round round, bint green) except -1:
-        """Release the client's lock. A greenlet leaves the sending to the next one that waits."""
+        """Release the client's lock. Greenlets defer sending until one of them waits."""
         if green and (self.greenlet_flushes or not round.ended):
             self._give()
             return 0
         return self._unlock(not round.ended)
 
     cdef inline void _give(self) noexcept:
-        """Release the client's lock. A waiting caller takes over the work that is left."""
+        """Release the client's lock. If delegated work remains, wake a waiting caller to do it."""
         self.reactor.lock.give()
         if self.run_wanted or self.unstarted:
             self.reactor.sockets.request_run()
@@ -317,22 +324,23 @@ cdef class ThreadRunner:
     # -- sending and waiting -----------------------------------------------------------------------
 
     cpdef int flush(self) except -1:
-        """Send what plans have queued, such as clean-ups, without waiting for replies."""
+        """Send queued commands, such as deletes, without waiting for replies."""
         if self.engine.dirty and not (self.greenlet_flushes and main_hub() is not None):
             self._post_and_send()
         return 0
 
     cdef int _post_and_send(self) except -1:
-        """Post and send, unless another thread has the client's lock, and so does that."""
+        """Send the engine's output. If the client's lock is unavailable, its owner sends it."""
         if not self.reactor.lock.is_mine() and self._lock():
             try:
                 self._unlock(True)
             finally:
-                self._send()    # also the bytes of an earlier caller that never got to wait
+                self._send()    # also sends output that an interrupted caller left queued
         return 0
 
     cdef void _send(self) noexcept:
-        # With the TLS fallback, no native renewer steps in if a renewal waits long for the GIL.
+        # With the TLS fallback, keep the GIL: reacquiring it could delay a renewal, and the native
+        # renewer cannot take over.
         if self.gil.waits or self.reactor.sockets.fallback_masters:
             self.reactor.sockets.send(False)
         elif self.reactor.sockets.pending:
@@ -342,7 +350,7 @@ cdef class ThreadRunner:
                 )
 
     cdef int _wait(self, Waiter* w, int64_t until) except -1:
-        """Send, and wait once, in a thread or in a greenlet."""
+        """Send the queued output, then wait once, in either a thread or a greenlet."""
         cdef object hub = main_hub()
         try:
             if hub is None:
@@ -361,18 +369,18 @@ cdef class ThreadRunner:
             self.greenlet_flushes = True
             try:
                 if self.engine.active_rounds > 1:
-                    gevent_support().sleep(0)       # runnable greenlets queue their commands
+                    gevent_support().sleep(0)       # let runnable greenlets queue their commands
             finally:
                 self.greenlet_flushes = False
                 self._post_and_send()
         return self.greenlets.wait(w, until, hub)
 
-    # -- without a round ---------------------------------------------------------------------------
+    # -- running the reactor outside a round -------------------------------------------------------
 
     cpdef int64_t poll(self) except -1:
         """Run the reactor if it was idle or a timer is due. Returns the time.
 
-        A round that starts right afterwards needs no run, so no other thread gets in between.
+        A round that starts right afterwards needs no reactor run, which could switch threads.
         """
         self.enter()
         if self.reactor.needs_run(clock_ns()):
@@ -389,11 +397,14 @@ cdef class ThreadRunner:
         self._idle(timeout_ns)
 
     def drain(self, int64_t timeout_ns):
-        """`idle` for a client that is being closed."""
+        """Like `idle`, but also allowed while the client is being closed."""
         self._idle(timeout_ns)
 
     cdef int _idle(self, int64_t timeout_ns, int64_t lock_ns=LOCK_NS) except -1:
-        """Returns whether the reactor ran. `lock_ns`: how long to wait for a thread in `ssl`."""
+        """Implement `idle`. Returns whether the reactor ran.
+
+        `lock_ns` is the timeout for the client's lock while its owner is inside `ssl`.
+        """
         cdef Waiter* w = NULL
         cdef int i
         cdef int64_t limit_ns = lock_ns if self.reactor.lock.calls_ssl else PATIENT_LOCK_NS
@@ -410,7 +421,7 @@ cdef class ThreadRunner:
                     w.mark[i] = (<Master> self.engine.topology.master_at[i]).next_reply()
         finally:
             self._unlock(True)
-        self._send()        # also the bytes of a socket that was blocked until now
+        self._send()        # includes the output of a socket that has just become writable
         if w != NULL:
             try:
                 self._wait(w, clock_ns() + timeout_ns)
@@ -421,14 +432,14 @@ cdef class ThreadRunner:
         return 1
 
     def wake(self):
-        """Have the current or the next leader run the reactor, because a look-up has ended."""
+        """Ask the current or the next leader to run the reactor, because a lookup has finished."""
         self.reactor.sockets.request_run()
 
     def shutdown(self):
         """Refuse new rounds, and end the waiting ones with `ClosedError`."""
         self.closed = True
         self.native_renewer.halt()
-        # Without the lock, the waiting threads notice at their next tick.
+        # If the lock is unavailable, the waiting threads see `closed` within `tick_ns`.
         if not self.reactor.lock.is_mine() and self.reactor.lock.take(LOCK_NS):
             self.waiters.notify_all()
             self.greenlets.wake_notified()
@@ -440,7 +451,7 @@ cdef class ThreadRunner:
         self._idle(0)
 
     def close_after_fork(self):
-        """Close what a forked child has inherited."""
+        """Close the descriptors that a forked child has inherited."""
         self.native_renewer.forget()
         self.reactor.close_after_fork()
         self.waiters.reset_after_fork()

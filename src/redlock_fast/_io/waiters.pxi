@@ -41,7 +41,10 @@ cdef class Waiters:
         self.first = self.last = self.polling = self.decrypter = NULL
 
     cdef inline Waiter* allocate(self) except NULL:
-        """A waiter, for `recycle` or `free`. Not on a stack: daemon threads vanish at exit."""
+        """Return a waiter, which the caller must `recycle` or `free`.
+
+        It is on the heap, because a daemon thread's stack can vanish at interpreter exit.
+        """
         cdef Waiter* w = self.spare
         if w != NULL:
             self.spare = w.after
@@ -63,14 +66,14 @@ cdef class Waiters:
         cdef bint decrypts = self.decrypter != NULL and self.decrypter == round.waiter
         round.waiter = NULL
         mutex_unlock(&self.sockets.mutex)
-        if decrypts:    # other waiters rely on it, until the next run of the reactor
+        if decrypts:    # other waiters rely on this thread to decrypt, so another must take over
             self.sockets.request_run()
 
     cdef void set_marks(self, Waiter* w, Round round, bint first) noexcept:
-        """Let `w` wait for a quorum of a round's replies the `first` time, later for any reply."""
+        """Set the reply counts that wake `w`: a quorum in the `first` wait, later any reply."""
         cdef int i, marks = 0
         cdef int64_t mark
-        # A Cluster has no mark, because any input from its nodes requests a run.
+        # Replies of a Cluster are not counted: any input from its nodes requests a reactor run.
         cdef uint32_t sharded = self.engine.topology.sharded
         cdef uint32_t marked = round.asked & ~(round.closed | round.unready_mask | sharded)
         cdef bint partial = sharded != 0
@@ -109,13 +112,13 @@ cdef class Waiters:
             mutex_unlock(&self.sockets.mutex)
             woken = semaphore_wait(&w.wakeup, until)
             if woken and not w.promoted:
-                return          # the thread that woke this one has unlinked it
+                return          # the waking thread has already removed `w` from the followers
             mutex_lock(&self.sockets.mutex)
             if not woken:
                 if w.following:
                     self._unlink(w)
                     break
-                # Another thread has just unlinked `w` and is about to post. Consume that post.
+                # Another thread has just unlinked `w`. Consume its imminent semaphore post.
                 mutex_unlock(&self.sockets.mutex)
                 while not semaphore_wait(&w.wakeup, clock_ns() + TICK_NS):
                     pass
@@ -141,7 +144,7 @@ cdef class Waiters:
                 self.sockets.due_taken = due == self.sockets.due_ns
             return False
         if self.sockets.fallback_masters:
-            self._is_ready(w)       # the leader is the first choice to decrypt: it is awake
+            self._is_ready(w)       # prefer the leader as `decrypter`, because it is awake
         woken = self._notify_ready()
         if woken != NULL:
             self._unlock_and_wake(woken)
@@ -163,7 +166,7 @@ cdef class Waiters:
         return woken
 
     cdef inline bint _is_ready(self, Waiter* w) noexcept nogil:
-        """Is the wait of `w` over? With the TLS fallback, it may then become `decrypter`."""
+        """Return whether `w` can stop waiting. With the TLS fallback, may make it `decrypter`."""
         cdef int i, reached = 0
         if w.notified:
             return True
@@ -242,14 +245,14 @@ cdef class Waiters:
         self._unlock_and_wake(woken)
 
     cdef void await_decryption(self) noexcept:
-        """The owner of the client's lock is to run the reactor, so no waiter leaves to decrypt."""
+        """Wake no waiter to decrypt until the owner of the client's lock has run the reactor."""
         if self.engine.encrypted:
             mutex_lock(&self.sockets.mutex)
             self.decrypter = &_no_waiter
             mutex_unlock(&self.sockets.mutex)
 
     cdef void after_decryption(self) noexcept:
-        """After a run, choose the next `decrypter`, if records have arrived meanwhile."""
+        """After a reactor run, choose the next waiter to decrypt, if more TLS records arrived."""
         cdef Waiter* woken = NULL
         mutex_lock(&self.sockets.mutex)
         self.sockets.count_decrypted()
@@ -277,6 +280,6 @@ cdef class Waiters:
         cdef Waiter* after
         mutex_unlock(&self.sockets.mutex)
         while woken != NULL:
-            after = woken.after     # after the post, the waiter belongs to its thread again
+            after = woken.after     # read first: once woken, the thread may free its waiter
             semaphore_post(&woken.wakeup)
             woken = after

@@ -46,7 +46,7 @@ class Watcher:
     def stop(self) -> None:
         """Stop watching. Call it once, before the sockets are closed."""
         if self._process != generation():
-            return  # the selector is the parent's
+            return  # in a forked child, the loop's selector is shared with the parent
         if self._thread is not None:
             self._thread.halt()
         elif not self._loop.is_closed():
@@ -54,7 +54,7 @@ class Watcher:
 
 
 class _WatcherThread:
-    """The thread of a `Watcher`, with the methods that `background` asks for."""
+    """The polling thread of a `Watcher`. It has the methods that `_platform.background` needs."""
 
     def __init__(
         self, sockets: SocketSet, loop: AbstractEventLoop, callback: Callable[[], object]
