@@ -1,14 +1,14 @@
-"""Background threads end before a fork, and are back after it; they end with the interpreter.
+"""Stops background threads before a fork and at interpreter exit, and restarts them after a fork.
 
-CPython warns of forks of a process that has threads, and a child has none of them. The owner of a
-thread asks `may_start` before, and has
+CPython warns if a process with threads forks, and the child inherits no thread. A thread's owner
+calls `may_start` before it starts the thread, and provides these methods:
 
-    start()     start it, if it is still needed
-    end()       end it before a fork, and wait for that unless it awaits a slow server
-    forget()    called in a forked child: there is no thread
-    at_exit()   end it for good; called after all exit hooks, which may hold locks
+    start()     start the thread, if it is still needed
+    end()       stop the thread before a fork, and join it unless it waits for a slow server
+    forget()    reset the state in a forked child, where the thread does not exist
+    at_exit()   stop the thread permanently; called after all exit hooks, which may hold locks
 
-It is held weakly, but while a fork is under way.
+Owners are referenced weakly, except during a fork.
 """
 
 import _thread
@@ -36,14 +36,14 @@ cdef extern from "Python.h":
     unsigned long PyThread_start_new_thread(void (*)(void*) noexcept nogil, void*)
     const unsigned long PYTHREAD_INVALID_THREAD_ID
 
-# A fork, a close or the end of the interpreter waits at most so long for a thread.
+# How long a fork, `close()` or interpreter exit waits for a thread to stop.
 cdef int64_t JOIN_NS = 1_000_000_000
 
-# Weak references to those that have a thread.
+# Weak references to the objects that own a background thread.
 cdef set _owners = set()
-# Forks that have begun in this process and are not over. Several threads may fork at a time.
+# The count of forks in progress. Several threads may fork at the same time.
 cdef int _forks = 0
-# Those whose threads start when there is none.
+# Owners whose threads must be started once no fork is in progress.
 cdef set _later = set()
 # Threads started during shutdown that have no interpreter state yet.
 cdef int _starting = 0
@@ -63,8 +63,8 @@ cdef class Daemon:
         """Call `work()` in the background.
 
         Args:
-            own: it keeps the rules of `unpatched`. Otherwise it may get a greenlet, under gevent.
-            undo: called instead if this raises, unless `work` has begun.
+            own: `work` makes no call that gevent patches. If false, it may run in a greenlet.
+            undo: called if this method raises before `work` has begun.
 
         Raises:
             RuntimeError: no thread can be started.
@@ -111,7 +111,7 @@ cdef class Daemon:
             self.ident = 0
 
     cpdef join(self, object is_stuck=None):
-        """Wait up to a second until the system no longer lists the thread, if it is another one.
+        """Wait up to a second for the thread to exit. Returns at once in the thread itself.
 
         Args:
             is_stuck: a function whose true result ends the wait.
@@ -132,7 +132,7 @@ cdef bint _start_during_shutdown(object run, object error) except -1:
     """Start a thread through the C API if `error` is CPython's refusal at shutdown.
 
     Some versions refuse as soon as the main thread has ended, while other threads and exit hooks
-    still hold locks. The thread must not outlast the interpreter unstarted, see `_AfterExitHooks`.
+    still hold locks. `_AfterExitHooks` delays finalization until the new thread has begun to run.
     """
     global _starting
     if not isinstance(error, RuntimeError) or "shutdown" not in str(error):
@@ -155,7 +155,10 @@ cdef void _attach_and_run(void* reference) noexcept with gil:
 
 
 cpdef bint may_start(object owner) except -1:
-    """Say that a thread is about to start. False: not now, `owner.start()` is called later."""
+    """Register an owner before it starts its thread.
+
+    Returns False during a fork, after which `owner.start()` is called.
+    """
     if _forks:
         _later.add(owner)
         return False
@@ -164,7 +167,7 @@ cpdef bint may_start(object owner) except -1:
 
 
 cpdef has_ended(object owner):
-    """Say that there is no thread any more."""
+    """Unregister an owner whose thread has stopped."""
     _owners.discard(ref(owner))
 
 
@@ -183,8 +186,8 @@ def _before_fork():
 def _after_fork_in_parent():
     global _forks
     _forks -= 1
-    # Some CPythons (3.12, 3.13.0) count threads only after this, and would warn of ours. What is
-    # pending is done by the main thread, between two instructions: at once, if it is this one.
+    # CPython 3.12 and 3.13.0 count threads after this hook, and would warn about restarted ones. So
+    # the main thread restarts them in a pending call, which runs right after `os.fork` returns.
     if _thread.get_ident() != main_thread().ident or Py_AddPendingCall(_start_later, NULL) != 0:
         _start_later(NULL)
 

@@ -7,7 +7,8 @@ cdef extern from "system.h" nogil:
     void nap "rl_nap"(int64_t ns)
 
 cdef extern from "<stdint.h>" nogil:
-    # Later than any time. FOREVER, which equals `rules.FOREVER`, has room to add a duration.
+    # Both are later than any real time. FOREVER equals `rules.FOREVER`, and adding a duration to it
+    # does not overflow.
     const int64_t NEVER "INT64_MAX"
     const int64_t FOREVER "(INT64_C(1) << 62)"
 

@@ -1,4 +1,4 @@
-"""The clocks."""
+"""The monotonic clock and the wall clock."""
 
 from cpython.time cimport PyTime_TimeRaw
 
@@ -9,5 +9,5 @@ cpdef int64_t now_ns() noexcept:
 
 
 def wall_us():
-    """The time of day in microseconds, for labels and hints only: it may be set."""
+    """Return the wall-clock time in microseconds. Only for labels and hints, as it can jump."""
     return PyTime_TimeRaw() // 1000

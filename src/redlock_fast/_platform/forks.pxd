@@ -10,12 +10,12 @@ cdef void may_sleep() noexcept nogil
 
 
 cdef inline int64_t process_now() noexcept:
-    """`generation()`, in line: each call of a client reads it some ten times."""
+    """Return `generation()`. Inlined, because each client call needs it about ten times."""
     return mark[0] if mark[0] else generation()
 
 
 cdef inline int check_process(int64_t process) except -1:
-    """End a call that began in `process`, if this is a child that was forked meanwhile."""
+    """Raise RuntimeError in a child that was forked since `process_now` returned `process`."""
     if process_now() != process:
         raise RuntimeError("this process was forked in the middle of the call")
     return 0

@@ -1,7 +1,7 @@
 """Fork detection.
 
-`generation()` is another number in a forked child than in its parent. What belongs to a process (a
-lock, a round, a connection) keeps the number it was made under, and compares.
+`generation()` differs between a forked child and its parent. An object that belongs to one process
+(a lock, a round, a connection) stores the number at its creation, and compares it later.
 
 Python's own hooks do not run when C code forks: uWSGI, a program that embeds Python, `ctypes`. So
 the number is zeroed in the child by `pthread_atfork`, and on Linux also by the kernel, which sees a
@@ -19,7 +19,7 @@ from redlock_fast._platform.clock cimport clock_ns, nap
 
 cdef extern from *:
     """
-    #if PY_VERSION_HEX < 0x030D0000  /* which has it under its public name */
+    #if PY_VERSION_HEX < 0x030D0000  /* the function is public only since 3.13 */
     #define PyThreadState_GetUnchecked _PyThreadState_UncheckedGet
     #endif
     static int holds_gil(void) {
@@ -43,11 +43,11 @@ cdef extern from "system.h" nogil:
     void rl_at_fork(
         void (*)() noexcept nogil, void (*)() noexcept nogil, void (*)() noexcept nogil
     )
-    void* rl_page_wiped_on_fork()       # NULL: the system has none
+    void* rl_page_wiped_on_fork()       # NULL: the system does not support such pages
 
 cdef list _hooks = []
-# Weak references. Not a WeakSet, which is Python code: a signal handler that raises in the middle
-# of it would leave a child with its parent's connections.
+# Weak references to the objects to notify in a forked child. A WeakSet runs Python code, where a
+# signal handler could raise and leave the child with its parent's connections.
 cdef set _owners = set()
 cdef int64_t _latest = 1
 cdef int64_t _plain_mark = 0
@@ -58,25 +58,25 @@ mark[0] = _latest
 
 
 cpdef int64_t generation() noexcept:
-    """The number of this process among its forked ancestors; runs the hooks if it is a new one."""
+    """Return a number that grows with each fork. A child's first call runs the fork hooks."""
     global _latest
     if mark[0] == 0:
         _latest += 1
         mark[0] = _latest
         for hook in _hooks:
             _run(hook)
-        _run(_tell_owners)      # last: they make new objects, which the hooks must not forget
+        _run(_tell_owners)      # last, or the hooks would discard the objects that owners create
     return mark[0]
 
 
 cdef void _run(object hook) noexcept:
-    hook()      # an exception is printed, and the other hooks run all the same
+    hook()      # `noexcept` prints an exception, so the remaining hooks still run
 
 
 cpdef after_fork_in_child(object hook):
-    """Have `hook()` called in each forked child, before anything else of ours happens there.
+    """Register `hook` to run in each forked child, before any other code of this library.
 
-    It must not give up the GIL: other threads of the child would find half of the work done.
+    The hook must not release the GIL, or other threads of the child would see half-reset state.
     """
     _hooks.append(hook)
 
@@ -89,7 +89,10 @@ def _tell_owners():
 
 
 cpdef tell_of_forks(object owner):
-    """Have `owner._after_fork()` called in each forked child, as long as it lives; as above."""
+    """Call `owner._after_fork()` in each forked child, for as long as `owner` lives.
+
+    That method must not release the GIL; see `after_fork_in_child`.
+    """
     _owners.add(ref(owner, _owners.discard))
 
 
@@ -102,15 +105,15 @@ def register_at_fork(**hooks):
 register_at_fork(after_in_child=generation)
 
 
-# C code forks without a word to Python. If a thread waits for the GIL just then, CPython hangs in
-# the child. So threads of ours that run Python code in the background call `stay_awake` before and
-# `may_sleep` after, and a fork waits until all of them sleep.
-# (Lines are not traced where a mutex is held: a trace function needs the GIL.)
+# C code can fork without notifying Python. If a thread is waiting for the GIL at that moment,
+# CPython hangs in the child. So background threads enclose their work in `stay_awake` and
+# `may_sleep`, and a fork waits until no thread is between the two calls. Line tracing is off where
+# a mutex is held, because a trace function needs the GIL.
 
-cdef rl_rwlock _awake               # threads that are awake read it, a fork writes
-cdef bint _asleep = False           # ... and has it
+cdef rl_rwlock _awake               # read-locked by working threads, write-locked by a fork
+cdef bint _asleep = False           # the fork in progress holds the write lock on `_awake`
 rl_rwlock_init(&_awake)
-cdef unsigned long _python_forker = 0   # a thread in `os.fork`, after which Python resets its GIL
+cdef unsigned long _python_forker = 0   # the thread in `os.fork`, which resets the child's GIL
 
 
 def _before_fork():
@@ -128,20 +131,20 @@ register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_chil
 
 @cython.linetrace(False)
 cdef void stay_awake() noexcept nogil:
-    """This thread is about to need the GIL; not while C code forks."""
+    """Make forks by C code wait until `may_sleep`. Call this before acquiring the GIL."""
     rl_rwlock_read(&_awake)
 
 
 @cython.linetrace(False)
 cdef void may_sleep() noexcept nogil:
-    """This thread needs the GIL no more for now."""
+    """End the section that `stay_awake` began, so that C code may fork again."""
     rl_rwlock_end_read(&_awake)
 
 
 @cython.linetrace(False)
 cdef void _prepare() noexcept nogil:
     _wait_until_all_sleep()
-    openssl.before_fork()       # last, because those threads may have had to encrypt
+    openssl.before_fork()       # last, because background threads may need OpenSSL to finish
 
 
 @cython.linetrace(False)
@@ -152,7 +155,7 @@ cdef void _wait_until_all_sleep() noexcept nogil:
     _asleep = rl_rwlock_try_write(&_awake)
     if _asleep or _python_forker == PyThread_get_thread_ident():
         return
-    # One may want the GIL, and uWSGI's master never lets go of it.
+    # Release the GIL: a background thread may need it, and uWSGI's master never releases it.
     if holds_gil():
         state = PyEval_SaveThread()
     until = clock_ns() + 1_000_000_000

@@ -1,5 +1,5 @@
 cdef class CallSite:
-    cdef void* frame    # only compared
+    cdef void* frame    # compared by address, never dereferenced
     cdef object code
     cdef int offset
 

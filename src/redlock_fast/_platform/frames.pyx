@@ -1,4 +1,4 @@
-"""Where a call was made, and whether that is a with statement without `as`."""
+"""Inspects a call site's bytecode to detect a `with` statement without `as`."""
 
 import sys
 from dis import opname
@@ -13,8 +13,9 @@ cdef extern from "Python.h":
     int PyFrame_GetLasti(PyFrameObject*)
     object code_of "(PyObject*) PyFrame_GetCode" (PyFrameObject*)
 
-# What begins a with statement, up to CPython 3.13 and from 3.14 on; and what stands between that
-# and the use of its value. With other bytecode every method says False, which is safe.
+# _WITH has the opcodes that begin a `with` statement (LOAD_SPECIAL since CPython 3.14). _ENTERING
+# has those between that opcode and the use of the result of `__enter__`. With unknown bytecode, the
+# checks return False, which is safe.
 _WITH = frozenset(("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL"))
 _ENTERING = frozenset((
     "CALL", "GET_AWAITABLE", "PUSH_NULL", "LOAD_CONST", "LOAD_COMMON_CONSTANT", "SEND",
@@ -29,18 +30,18 @@ cdef class CallSite:
     """An instruction of a running frame. It does not keep the frame, or its variables, alive."""
 
     def encloses_caller(self):
-        """Is it a with statement without `as`, in a frame that leads to the current call?"""
+        """Return whether this is a `with` without `as`, in a frame on the current call stack."""
         frame = sys._getframe() if PyEval_GetFrame() != NULL else None
         while frame is not None and <PyObject*> frame != self.frame:
             frame = frame.f_back
         return frame is not None and frame.f_code is self.code and self.is_bare_with()
 
     def is_bare_with(self):
-        """Is it a with statement without `as`?"""
+        """Return whether this call site is a `with` statement without `as`."""
         return self._first(True) == "POP_TOP" and self._first(False) in _WITH
 
     def _first(self, bint forwards):
-        """The first instruction after this one, or from it backwards, that is not `_ENTERING`."""
+        """Return the nearest opcode name not in `_ENTERING`, searching forwards or backwards."""
         cdef bytes code = self.code.co_code
         cdef Py_ssize_t at = self.offset + 2 * forwards
         while 0 <= at < len(code):
@@ -52,7 +53,7 @@ cdef class CallSite:
 
 
 cpdef CallSite call_site():
-    """Where the innermost Python frame stands; None if there is none."""
+    """Return the current instruction of the innermost Python frame; None without a frame."""
     cdef PyFrameObject* frame = PyEval_GetFrame()
     cdef CallSite site
     if frame == NULL:

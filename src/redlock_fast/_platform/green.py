@@ -1,4 +1,4 @@
-"""What the client uses of gevent. Imported only once gevent has patched the process."""
+"""Support for gevent. Imported only once gevent has patched the process."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ _BLOCKED_S = 0.25
 
 _start_new_thread = monkey.get_original("_thread", "start_new_thread")
 _SimpleQueue = monkey.get_original("queue", "SimpleQueue")
-codecs.lookup("idna")  # or the first thread that encodes a host name would import it
+codecs.lookup("idna")  # load the codec now, because background threads must not import
 
 _watchers: set[Any] = set()
-_main_hub: Any = None  # known once the main thread has started an own thread
-_probed_s = 0.0  # when that hub was given a callback that it has not run yet
+_main_hub: Any = None  # set when the main thread first starts one of the client's threads
+_probed_s = 0.0  # when `_is_blocked` gave the main hub a test callback; 0: none is pending
 
 
 def threads_are_greenlets() -> bool:
-    """Should the program's code that starts here run in a greenlet?
+    """Return whether background work that runs user code should get a greenlet, not a thread.
 
     Only the main thread's hub can be relied on to keep running. This creates the caller's hub.
     """
@@ -71,7 +71,7 @@ def start_own_thread(work: Callable[[], object]) -> None:
 
 
 def start_thread(work: Callable[[], object]) -> None:
-    """Run the program's code in a daemon thread of the operating system."""
+    """Run `work`, which may call user code, in a daemon thread of the operating system."""
 
     def run() -> None:
         try:
@@ -99,7 +99,7 @@ def _run_in_process(process: int, job: Callable[[], object]) -> None:
 def call(
     function: Callable[..., Any], args: tuple[object, ...], if_blocked: Callable[..., Any] | None
 ) -> Any:
-    """`unpatched.call_program` in an own thread.
+    """Call a user's function from one of the client's own threads, for `call_program`.
 
     The function may rely on the main thread's hub, so it runs there. If that hub is blocked, it is
     called again in a new thread, because a renewal may be waiting for the result.
@@ -141,9 +141,9 @@ def _end_probe() -> None:
 
 
 def repeat(hub: Any, seconds: float, step: Callable[[], float]) -> None:
-    """Call `step` in the hub after this delay, and again after each that it returns, until 0.
+    """Call `step` in the hub after `seconds`. It returns the delay until its next call; 0: stop.
 
-    No greenlet is used, because programs may join all of those.
+    Uses a timer instead of a greenlet, because a program may join all greenlets.
     """
     timer = hub.loop.timer(seconds, ref=False)
 
@@ -171,8 +171,8 @@ def wait_readable(hub: Any, fd: int, seconds: float) -> None:
 def call_in_thread(hub: Any, wait: Callable[[int], object], timeout_ns: int) -> None:
     """Yield to the hub while a thread runs `wait(timeout_ns)`.
 
-    Not in the hub's pool, which the program may have filled. The timer is for a forked child, where
-    the thread is gone.
+    The hub's thread pool is not used, because the program may have filled it. A timer ends the wait
+    in a forked child, where the thread does not exist.
     """
     waiter = Waiter(hub)
     loop = hub.loop
@@ -190,7 +190,7 @@ def call_in_thread(hub: Any, wait: Callable[[int], object], timeout_ns: int) -> 
 
 
 def _after_fork_in_child() -> None:
-    """Greenlets survive a fork, but the child closes the descriptors that they wait for."""
+    """Stop the inherited gevent watchers, because the child closes their descriptors."""
     global _main_hub
     _main_hub = None
     while _watchers:

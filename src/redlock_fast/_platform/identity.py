@@ -1,4 +1,4 @@
-"""Identifies threads and greenlets without their numbers, which later ones are given again."""
+"""Identifies threads and greenlets without their numeric IDs, which can be reused."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _thread = local()
 
 
 def current_owner() -> object:
-    """What is equal for all calls of the running thread or greenlet, and never for another's."""
+    """Return an identity of the running thread or greenlet that never equals that of another."""
     getcurrent = getattr(sys.modules.get("greenlet"), "getcurrent", None)
     if getcurrent is not None and getcurrent().parent is not None:
         return ref(getcurrent())

@@ -1,11 +1,11 @@
-"""Exceptions that another thread has set for this one (`PyThreadState_SetAsyncExc`).
+"""Delivers exceptions that another thread has set with `PyThreadState_SetAsyncExc`.
 
-Time limits of task queues, and debuggers, stop a thread so. Python raises such an exception between
-two instructions of its own, and compiled code that waits has none.
+Debuggers and the time limits of task queues stop a thread in this way. Python raises such an
+exception only between bytecode instructions, which a compiled wait loop does not execute.
 
-Never compiled.
+This module must therefore never be compiled.
 """
 
 
 def raise_pending() -> None:
-    """Raise what was set for this thread, and what signal handlers raise. Called by what waits."""
+    """Run bytecode, so that pending signal handlers run and asynchronous exceptions are raised."""

@@ -1,4 +1,4 @@
-"""The package's logger, whose handlers and filters cannot end one of the client's own threads.
+"""The package's logger. An exception in a handler or filter never ends a background thread.
 
 A record from such a thread is handled where the program runs: in the event loop of an asyncio
 client, or under gevent in a greenlet of the main thread.
@@ -40,8 +40,8 @@ def _handle(level: str, args: tuple[object, ...], options: dict[str, Any]) -> No
         getattr(_logger, level)(*args, stacklevel=4, **options)
     except BaseException:
         if not is_own_thread():
-            raise  # it may come from a signal handler, and is for the caller
-        if logging.raiseExceptions:  # as `logging` reports the errors of its own handlers
+            raise  # the exception may come from a signal handler, so the caller must get it
+        if logging.raiseExceptions:  # print the error, as `logging` does for its own handlers
             with suppress(Exception):
                 print_exc()
 

@@ -2,7 +2,7 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._platform.threads cimport Semaphore
 
-cdef set own_threads    # their identifiers
+cdef set own_threads    # the identifiers of the client's background threads
 
 cpdef bint is_own_thread() except -1
 cpdef object gevent_support()
@@ -13,8 +13,8 @@ cpdef object caller_id()
 cdef class Parker:
     cdef object hub
     cdef Semaphore semaphore
-    cdef object waiter          # gevent's, while a greenlet is parked
-    cdef unsigned long thread   # of that greenlet
+    cdef object waiter          # a gevent `Waiter`, while a greenlet is parked
+    cdef unsigned long thread   # the identifier of the parked greenlet's thread
     cdef bint permit
 
     cpdef park(self, int64_t timeout_ns)

@@ -24,7 +24,7 @@ after_fork_in_child(own_threads.clear)
 
 
 cpdef bint is_own_thread() except -1:
-    """Is this one of the client's background threads? They are no greenlets, and have no hub."""
+    """Return whether this is one of the client's background threads, which never use gevent."""
     return PyThread_get_thread_ident() in own_threads
 
 
@@ -78,7 +78,8 @@ cpdef object caller_id():
     green = gevent_support()
     if green is not None:
         current = green.getcurrent()
-        if current.parent is not None:      # a thread keeps its number across the patch
+        # A root greenlet uses the ID of its thread, so that patching does not change the result.
+        if current.parent is not None:
             return id(current)
     return PyThread_get_thread_ident()
 

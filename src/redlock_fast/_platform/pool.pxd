@@ -1,4 +1,4 @@
-# C types of pool.py, so that nothing comes in the middle of `submit`.
+# C types of pool.py, which is compiled so that `submit` cannot be interrupted.
 
 cdef class Workers:
     cdef int most

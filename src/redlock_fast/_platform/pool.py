@@ -1,9 +1,8 @@
-"""Daemon threads for what may take long: look-ups, callbacks of users.
+"""Pools of daemon threads for slow jobs: lookups and user callbacks.
 
-Never: holds the process up when it ends, keeps a thread without work.
+A thread exits as soon as it has no work, and never delays the process's exit.
 
-Compiled, so that `submit` is not interrupted half way: neither by a signal handler, nor by a
-thread.
+The module is compiled so that no signal handler or other thread can interrupt `submit`.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from redlock_fast._platform.unpatched import start_in_program
 
 
 class Workers:
-    """Runs jobs in `most` threads at a time: those of one key in order, and the keys in turn.
+    """A pool of up to `most` threads. Jobs start in order within a key, and round-robin by key.
 
     Args:
         own: see `Daemon.start`.
@@ -36,7 +35,7 @@ class Workers:
         after_fork_in_child(self._forget)
 
     def submit(self, job: Callable[[], Any], key: str = "") -> None:
-        """Have a job done soon; its exceptions are logged.
+        """Queue a job for a worker thread. The job's exceptions are logged.
 
         Raises:
             RuntimeError: there is no thread, and none can be started; the job is not done.
@@ -58,8 +57,8 @@ class Workers:
         self.running -= 1
 
     def _work(self, process: int) -> None:
-        busy = self.busy  # a job that forks must not change the child's
-        while process == generation():  # a greenlet survives a fork
+        busy = self.busy  # if a job forks, this thread must not change the child's new list
+        while process == generation():  # stop in a forked child, which inherits greenlets
             for key in self.waiting:
                 if busy.count(key) < self.most_per_key:
                     break
@@ -74,9 +73,9 @@ class Workers:
             try:
                 job()
             except BaseException:  # noqa: BLE001 - it is logged
-                with suppress(BaseException):  # from a handler; the other jobs need this thread
+                with suppress(BaseException):  # a failing log handler must not end this worker
                     log.exception("a job in the background failed")
-            del job  # or what it holds would live as long as the next one waits
+            del job  # free the job's references before the next job starts
             busy.remove(key)
 
     def _forget(self) -> None:
@@ -85,17 +84,17 @@ class Workers:
         self.busy: list[str] = []  # the key of each running job
 
 
-# A slow callback of one user must not keep the locks of others from being renewed.
+# User callbacks get their own threads, so that a slow callback delays no renewal.
 _callbacks = Workers(8, own=False)
 
 
 def in_thread(on_lost: Callable[[Any, str], object]) -> Callable[[Any, str], object]:
-    """Has `on_lost(lock, reason)` called in another thread or, under gevent, in a greenlet."""
+    """Wrap `on_lost` so that it runs in another thread or, under gevent, in a greenlet."""
 
     def tell(lock: Any, reason: str) -> None:
         try:
             _callbacks.submit(partial(on_lost, lock, reason))
-        except RuntimeError as exc:  # no more threads
+        except RuntimeError as exc:  # no thread can be started
             name = repr(lock.resource)[:80]
             extra = {"redlock_resource": lock.resource}
             log.warning("lock %s was lost, and on_lost is not called: %s", name, exc, extra=extra)

@@ -6,19 +6,19 @@ cdef extern from "system.h" nogil:
     const int INTERRUPTED "RL_INTERRUPTED"
     int last_error "rl_last_error"()
 
-    # Neither blocks. Both return a count of bytes, or -1 and set `last_error`.
+    # Non-blocking send and receive. Both return a count of bytes, or -1 and set `last_error`.
     Py_ssize_t send_now "rl_send"(int fd, const char* data, size_t size)
     Py_ssize_t receive_now "rl_receive"(int fd, char* data, size_t size)
     # The error code of a finished connect; 0: it succeeded.
     int connect_error "rl_connect_error"(int fd)
-    # Make `close_socket` discard what is in flight (RST).
+    # Make `close_socket` reset the connection (RST), discarding unsent bytes.
     void reset_on_close "rl_reset_on_close"(int fd)
     void close_socket "rl_close"(int fd)
 
     ctypedef struct Ready "rl_ready":       # an event of a `Poller`
         pass
-    uint64_t name_of "rl_name_of"(Ready*)   # 0: a wake-up or the alarm
-    bint is_readable "rl_is_readable"(Ready*)       # data, the end, or an error
+    uint64_t name_of "rl_name_of"(Ready*)   # the socket's ID; 0: a wake-up or the alarm
+    bint is_readable "rl_is_readable"(Ready*)       # data, end of file, or an error
     bint is_writable "rl_is_writable"(Ready*)
 
     # Waits for up to 1024 sockets, a wake-up and an alarm; level-triggered. Each socket has a name,
@@ -27,13 +27,15 @@ cdef extern from "system.h" nogil:
     ctypedef struct Poller "rl_poller":
         int fd      # -1: closed
     void poller_init "rl_poller_init"(Poller*)
-    # Returns an error code, after which the poller is to be closed, or 0. `timed`: with an alarm.
+    # Returns 0, or an error code, after which the caller must close the poller. `timed`: enable
+    # `poller_alarm`.
     int poller_open "rl_poller_open"(Poller*, bint timed)
     void poller_close "rl_poller_close"(Poller*)
-    void poller_close_in_child "rl_poller_close_in_child"(Poller*)      # the parent's is unaffected
+    # Close the descriptors in a forked child, without affecting the parent.
+    void poller_close_in_child "rl_poller_close_in_child"(Poller*)
     # Report once when the socket's connect has succeeded or failed.
     void poller_add "rl_poller_add"(Poller*, int fd, uint64_t name)
-    # Report when a connected socket can be read; `writable`: or written.
+    # Watch a connected socket for input and, if `writable`, also for room to write.
     void poller_change "rl_poller_change"(Poller*, int fd, uint64_t name, bint writable)
     void poller_remove "rl_poller_remove"(Poller*, int fd)
     # Returns the count of events; -1: interrupted or closed. `reset`: consume a wake-up.
@@ -41,7 +43,7 @@ cdef extern from "system.h" nogil:
     # Wait for an event, and leave it for `poller_wait`. Returns whether there is one.
     bint poller_peek "rl_poller_peek"(Poller*, int ms)
     void poller_wake "rl_poller_wake"(Poller*)      # ends the current or the next wait
-    # End waits at that time, unless an earlier alarm is set.
+    # Wake the poller at `at_ns`, unless an earlier alarm is set.
     void poller_alarm "rl_poller_alarm"(Poller*, int64_t at_ns)
 
 cdef extern from "system.h":

@@ -9,10 +9,10 @@ from socket import AF_INET, AF_INET6
 cdef extern from "system.h" nogil:
     const bint RL_POLLER_SELECTABLE
     const int RL_IN_PROGRESS
-    int rl_socket(int family)       # non-blocking, and not inherited by other programs
+    int rl_socket(int family)       # non-blocking and close-on-exec
     void rl_tune_tcp(int fd)
 
-    # The same on every system.
+    # The standard socket API, which has the same names on every system.
     const int AF_UNIX
     ctypedef unsigned int socklen_t
     struct sockaddr:
@@ -32,7 +32,7 @@ cdef extern from "system.h" nogil:
         in6_addr sin6_addr
         uint32_t sin6_scope_id
     struct sockaddr_un:
-        char* sun_path      # an array, whose size differs
+        char* sun_path      # really an array, whose size depends on the system
     int connect(int, const sockaddr*, socklen_t)
     int getsockname(int, sockaddr*, socklen_t*)
     uint16_t htons(uint16_t)
@@ -46,10 +46,10 @@ SELECTABLE = RL_POLLER_SELECTABLE
 
 
 # -- sockets ---------------------------------------------------------------------------------------
-# In C, where no signal handler can come in and the GIL is kept: nothing changes half way.
+# These functions call C directly and keep the GIL, so no signal handler or thread interrupts them.
 
 cdef socklen_t _pack(tuple place, sockaddr_storage* to) except 0:
-    """A (family, sockaddr) pair of the `socket` module, as C has it; returns its size."""
+    """Convert a Python (family, sockaddr) pair to a C sockaddr in `to`. Returns its size."""
     cdef sockaddr_in* four = <sockaddr_in*> to
     cdef sockaddr_in6* six = <sockaddr_in6*> to
     cdef sockaddr_un* path = <sockaddr_un*> to
@@ -63,7 +63,7 @@ cdef socklen_t _pack(tuple place, sockaddr_storage* to) except 0:
             raise OSError(0, "AF_UNIX path too long")
         memcpy(path.sun_path, <char*> text, len(text))
         return sizeof(sockaddr_un)
-    text = place[1][0].partition("%")[0].encode()       # the scope is a number of its own
+    text = place[1][0].partition("%")[0].encode()       # the IPv6 scope is passed as a number
     if family == AF_INET:
         four.sin_port = htons(place[1][1])
         if inet_pton(family, text, &four.sin_addr) == 1:
@@ -78,10 +78,10 @@ cdef socklen_t _pack(tuple place, sockaddr_storage* to) except 0:
 
 
 cdef int open_socket(tuple place) except -1:
-    """Begin a non-blocking connection to a place, a (family, sockaddr) pair. Returns a descriptor.
+    """Start a non-blocking connect to a (family, sockaddr) pair. Returns the descriptor.
 
     Raises:
-        OSError: also when the connect has failed at once.
+        OSError: the address is invalid, no socket can be created, or the connect failed at once.
     """
     cdef sockaddr_storage to
     cdef socklen_t size = _pack(place, &to)
@@ -99,7 +99,7 @@ cdef int open_socket(tuple place) except -1:
 
 
 cdef str local_address(int fd):
-    """Our own address on a connection, as the server sees it; "" for a UNIX socket."""
+    """Return the socket's local address as "host:port"; "" for a UNIX socket or on an error."""
     cdef sockaddr_storage own
     cdef socklen_t size = sizeof(own)
     cdef sockaddr_in* four = <sockaddr_in*> &own

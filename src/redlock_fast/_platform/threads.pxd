@@ -22,8 +22,8 @@ cdef extern from "system.h" nogil:
         pass
     bint thread_start "rl_thread_start"(NativeThread*, void (*)(void*) noexcept nogil, void*)
     void thread_join "rl_thread_join"(NativeThread*)
-    # Linux lists a thread for a moment after its end, and `os.fork` would warn of it. On other
-    # systems these two return 0.
+    # Linux lists a thread briefly after it exits, which would make `os.fork` warn. These two
+    # functions let a caller wait until the thread is gone. On other systems they return 0.
     int thread_id "rl_thread_id"()
     bint thread_exists "rl_thread_exists"(int id)
 
@@ -33,8 +33,8 @@ cdef class ClientLock:
     cdef object __weakref__
     cdef Semaphore free         # not a mutex, which has no timed wait on most systems
     cdef Semaphore lent         # available to the native renewer between `lend` and `reclaim`
-    cdef unsigned long owner    # the thread that has it; 0: none
-    cdef bint calls_ssl         # the owner is inside `ssl`, or each owner will be (TLS fallback)
+    cdef unsigned long owner    # the identifier of the thread that holds the lock; 0: none
+    cdef bint calls_ssl         # the owner is inside `ssl`; always true with the TLS fallback
 
     cdef bint is_mine(self) noexcept
     cdef bint take(self, int64_t limit_ns) noexcept

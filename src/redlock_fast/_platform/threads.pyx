@@ -10,29 +10,29 @@ from redlock_fast._platform.forks cimport after_fork_in_child
 
 from redlock_fast._platform.forks import register_at_fork
 
-cdef list _held_by_forks = []       # weak references to locks that a fork takes
-cdef list _taken = []               # those that it has
+cdef list _held_by_forks = []       # weak references to the locks to acquire before a fork
+cdef list _taken = []               # the locks that were acquired for a fork in progress
 
-# The parent's are of no use. The owners then make new ones.
+# A forked child forgets the parent's locks, because its clients create new ones.
 after_fork_in_child(_held_by_forks.clear)
 after_fork_in_child(_taken.clear)
 
-# The owner is a thread that has no interpreter.
+# The value of `ClientLock.owner` while the native renewer holds the lock.
 cdef unsigned long NATIVE = <unsigned long> -1
-# A fork waits so long for threads that are inside OpenSSL.
+# How long a fork waits for a client's lock, whose owner may be inside OpenSSL.
 cdef int64_t FORK_NS = 500_000_000
 
 
 @cython.final
 cdef class ClientLock:
-    """Guards all that the threads of a client share. It knows its owner.
+    """Guards the state that a client's threads share, and records which thread holds it.
 
-    A thread that waits for it gives up the GIL. It is not re-entrant: a signal handler or a
-    finalizer that comes in while its thread has the lock finds out by `is_mine`.
+    A thread releases the GIL while it waits for the lock. The lock is not reentrant: a signal
+    handler or finalizer uses `is_mine` to detect that it has interrupted the owner.
 
     Args:
-        forks_wait: the thread that has it may be inside OpenSSL, which has locks of the whole
-            process. A child would inherit them as they are, so a fork takes this lock before.
+        forks_wait: acquire this lock before each fork. Its owner may be inside OpenSSL, whose
+            process-wide locks the child would otherwise inherit while they are held.
     """
 
     def __cinit__(self, bint forks_wait):
@@ -42,25 +42,25 @@ cdef class ClientLock:
             _held_by_forks.append(ref(self, _lock_is_gone))
 
     cdef bint is_mine(self) noexcept:
-        """Has this thread the lock?"""
+        """Return whether the calling thread holds the lock."""
         return self.owner != 0 and self.owner == <unsigned long> PyThread_get_thread_ident()
 
     cdef bint take(self, int64_t limit_ns) noexcept:
-        """Take the lock, which this thread must not have. False: another one has had it so long."""
+        """Acquire the lock, which this thread must not hold. False: timed out after `limit_ns`."""
         if not (semaphore_try(&self.free) or limit_ns and self._wait(clock_ns() + limit_ns)):
             return False
         self.owner = PyThread_get_thread_ident()
         return True
 
     cdef bint _wait(self, int64_t until) noexcept:
-        """Wait for the semaphore without the GIL. Returns whether this thread has it."""
+        """Wait for the semaphore without the GIL. Returns whether it was acquired."""
         cdef bint taken, keeps
         while True:
             with nogil:
                 taken = semaphore_wait(&self.free, until)
                 # Do not wait for the GIL with the lock held: C code may keep the GIL for long, and
-                # the native renewer needs the lock. But if each owner releases the GIL in `ssl`,
-                # this thread might get the GIL only while the lock is taken.
+                # the native renewer needs the lock. But keep the lock if its owners release the GIL
+                # in `ssl`, or this thread might only ever run while another holds the lock.
                 keeps = taken and self.calls_ssl
                 if taken and not keeps:
                     semaphore_post(&self.free)
@@ -71,7 +71,7 @@ cdef class ClientLock:
 
     @cython.linetrace(False)
     cdef bint take_natively(self, int64_t limit_ns) noexcept nogil:
-        """The same for a thread that has no interpreter."""
+        """Acquire the lock from a native thread, without the GIL. False: timed out."""
         if not semaphore_wait(&self.free, clock_ns() + limit_ns):
             return semaphore_try(&self.lent)
         self.owner = NATIVE
@@ -87,7 +87,7 @@ cdef class ClientLock:
 
     @cython.linetrace(False)
     cdef void give(self) noexcept nogil:
-        """Let the next thread have it."""
+        """Release the lock."""
         self.owner = 0
         semaphore_post(&self.free)
 
@@ -104,13 +104,13 @@ cdef class ClientLock:
             pass
 
     cdef void forget_waiters(self) noexcept:
-        """In a forked child: the threads that were waiting for it do not exist here."""
+        """Reinitialise the semaphore in a forked child, where the waiting threads do not exist."""
         semaphore_init(&self.free, self.owner == 0)
         semaphore_init(&self.lent, 1)   # a signal handler may have forked before `reclaim`
 
 
 def _lock_is_gone(each):
-    if each in _held_by_forks:      # not a parent's
+    if each in _held_by_forks:      # a forked child has cleared the parent's entries
         _held_by_forks.remove(each)
 
 
@@ -118,7 +118,7 @@ def _before_fork():
     cdef ClientLock lock
     for each in list(_held_by_forks):
         lock = each()
-        # (It is mine where a signal handler forks that came in while this thread was inside.)
+        # This thread already holds the lock if a signal handler has interrupted it and forks.
         if lock is not None and not lock.is_mine() and lock.take(FORK_NS):
             _taken.append(lock)
 
@@ -126,7 +126,7 @@ def _before_fork():
 def _after_fork_in_parent():
     cdef ClientLock lock
     for lock in list(_taken):
-        if lock.is_mine():      # not of another thread that forks
+        if lock.is_mine():      # skip the locks of another thread that is also forking
             _taken.remove(lock)
             lock.give()
 
@@ -135,7 +135,7 @@ register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
 
 
 cpdef let_others_run(Py_ssize_t i):
-    """Called for each item of a batch: compiled loops keep the GIL, and a batch may be long."""
+    """Release the GIL briefly at every 4096th item `i`, because compiled loops never do."""
     if i % 4096 == 4095:
         with nogil:
             yield_cpu()

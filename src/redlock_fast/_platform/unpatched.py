@@ -1,4 +1,4 @@
-"""Keeps the client's own threads away from what gevent has patched.
+"""Keeps the client's own threads from calling functions that gevent has patched.
 
 A patched call would give such a thread a hub, and may import modules, whose locks are patched too:
 two threads that do so can deadlock. So these threads use the original functions, and leave the
@@ -24,7 +24,7 @@ def original(module: ModuleType, name: str) -> Any:
 def call_program(
     function: Callable[..., Any], *args: object, if_blocked: Callable[..., Any] | None = None
 ) -> Any:
-    """Call a function of the program, and return its result.
+    """Call user code and return its result. Under gevent, background threads use the main hub.
 
     Args:
         if_blocked: an unpatched equivalent, for when the main thread's hub does not run.
@@ -34,7 +34,7 @@ def call_program(
 
 
 def start_in_program(job: Callable[[], object]) -> None:
-    """Call `job` now or, from an own thread under gevent, as soon as the main thread's hub runs."""
+    """Call `job` now. Under gevent, a background thread schedules it in the main hub instead."""
     green = gevent_support() if is_own_thread() else None
     if green is None or not green.spawn_in_main(job):
         job()

@@ -1,4 +1,4 @@
-/* What gcc and clang spell differently from MSVC. */
+/* Wrappers for the features whose syntax differs between MSVC and gcc or clang. */
 #ifndef RL_COMPILER_H
 #define RL_COMPILER_H
 

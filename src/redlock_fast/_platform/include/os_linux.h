@@ -10,7 +10,7 @@
 #define RL_TCP_KEEPIDLE TCP_KEEPIDLE
 
 #if defined(__GLIBC__) && !defined(REDLOCK_PORTABLE)
-#if __GLIBC_PREREQ(2, 30) /* sem_clockwait */
+#if __GLIBC_PREREQ(2, 30) /* the first version with sem_clockwait */
 #define RL_NATIVE_SEMAPHORE
 #endif
 #endif
@@ -65,7 +65,7 @@ static inline void *rl_page_wiped_on_fork(void)
     void *page = mmap(NULL, 1, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (page == MAP_FAILED)
         return NULL;
-    if (madvise(page, 1, MADV_WIPEONFORK) == 0) /* Linux 4.14 */
+    if (madvise(page, 1, MADV_WIPEONFORK) == 0) /* needs Linux 4.14 */
         return page;
     munmap(page, 1);
 #endif

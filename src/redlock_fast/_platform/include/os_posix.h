@@ -1,4 +1,4 @@
-/* What Linux and macOS share. Their headers define the functions that are only declared here. */
+/* Code for Linux and macOS. Their headers define the functions that are only declared here. */
 #include <arpa/inet.h>
 #include <errno.h>
 #include <fcntl.h>
@@ -92,7 +92,7 @@ typedef pthread_rwlock_t rl_rwlock;
 
 static inline void rl_rwlock_init(rl_rwlock *lock)
 {
-    memset(lock, 0, sizeof *lock); /* in a forked child it may look busy */
+    memset(lock, 0, sizeof *lock); /* a forked child may inherit the lock as held */
     pthread_rwlock_init(lock, NULL);
 }
 

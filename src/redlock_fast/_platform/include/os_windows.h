@@ -77,7 +77,7 @@ static inline int rl_random(void *to, size_t size)
     return BCryptGenRandom(NULL, (PUCHAR)to, (ULONG)size, BCRYPT_USE_SYSTEM_PREFERRED_RNG) == 0;
 }
 
-/* -- forks, which never happen -- */
+/* -- forks: stubs, because Windows cannot fork -- */
 
 #define rl_at_fork(prepare, parent, child) ((void)(prepare), (void)(parent), (void)(child))
 #define rl_page_wiped_on_fork() NULL
@@ -91,7 +91,7 @@ typedef SRWLOCK rl_rwlock;
 
 /* -- sockets -- */
 
-#ifndef TCP_KEEPIDLE /* older MinGW headers */
+#ifndef TCP_KEEPIDLE /* missing from older MinGW headers */
 #define TCP_KEEPIDLE 3
 #define TCP_KEEPCNT 16
 #define TCP_KEEPINTVL 17
@@ -146,7 +146,7 @@ static inline int rl_socket_pair(int ends[2])
     return 0;
 }
 
-/* Not WSAPoll, which misses failed connects on older versions of Windows 10. */
+/* Uses select, because WSAPoll misses failed connects on older versions of Windows 10. */
 static inline int rl_poll(rl_watch *watches, int count, int ms)
 {
     struct timeval limit = {ms / 1000, ms % 1000 * 1000};

@@ -10,11 +10,11 @@ typedef rl_watch rl_ready;
 
 typedef struct {
     rl_mutex mutex;
-    int fd, wake_fd; /* the reading and the writing end of the pair */
+    int fd, wake_fd; /* the reading and the writing end of the wake-up socket pair */
     int sleepers;    /* threads in rl_poll */
     int count;
     int64_t alarm_ns;
-    rl_watch table[RL_MAX_WATCHES]; /* the first is `fd` */
+    rl_watch table[RL_MAX_WATCHES]; /* entry 0 watches the wake-up socket `fd` */
 } rl_poller;
 
 static inline void rl_poller_init(rl_poller *poller)
@@ -70,7 +70,7 @@ static inline rl_watch *rl_table_find(rl_poller *poller, int fd)
     return NULL;
 }
 
-/* Releases the mutex after a change. */
+/* Wakes the polling threads so that they see a change, and releases the mutex. */
 static inline void rl_table_commit(rl_poller *poller)
 {
     if (poller->sleepers)
@@ -120,7 +120,7 @@ static inline int rl_alarm_is_due(rl_poller *poller)
     return poller->alarm_ns != RL_NEVER && rl_clock_ns() >= poller->alarm_ns;
 }
 
-/* Polls a copy of the table. Returns its length if a socket is ready, else what rl_poll does. Needs
+/* Polls a copy of the table. Returns its length if a socket is ready, else rl_poll's result. Needs
  * the mutex, and releases it meanwhile. */
 static inline int rl_table_poll(rl_poller *poller, rl_watch *copy, int ms)
 {

@@ -1,4 +1,4 @@
-/* A counting semaphore for systems whose own cannot time out on a monotonic clock. */
+/* A counting semaphore for systems whose native semaphore cannot time out on a monotonic clock. */
 
 typedef struct {
     rl_mutex mutex;
@@ -17,7 +17,7 @@ static inline void rl_semaphore_post(rl_semaphore *semaphore)
 {
     rl_mutex_lock(&semaphore->mutex);
     semaphore->count++;
-    rl_condition_signal(&semaphore->posted); /* under the mutex: the waiter may free it next */
+    rl_condition_signal(&semaphore->posted); /* before unlocking: the waiter may then free it */
     rl_mutex_unlock(&semaphore->mutex);
 }
 
