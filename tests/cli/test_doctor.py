@@ -21,7 +21,7 @@ from support.tls_front import MakeTlsFront
 
 from redlock_fast import Redlock
 from redlock_fast.__main__ import main
-from redlock_fast._cli.checks import CHECKS
+from redlock_fast._cli.doctor.checks import CHECKS
 from redlock_fast._protocol import scripts
 from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 

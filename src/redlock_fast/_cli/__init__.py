@@ -1,4 +1,4 @@
-"""The commands of `redlock-fast`. Each is a module that defines
+"""The commands of `redlock-fast`. Each is a module or package that defines
 
     arguments(parser)       adds the command's arguments, except those for the servers
     main(options) -> int    runs the command, and returns an exit status from `statuses`

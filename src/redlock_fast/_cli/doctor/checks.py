@@ -12,9 +12,17 @@ import ssl
 from functools import partial
 from statistics import median_low
 
-from redlock_fast._cli.acl_checks import allows_quarantine, permissions, renamed_commands
+from redlock_fast._cli.doctor.acl_checks import allows_quarantine, permissions, renamed_commands
+from redlock_fast._cli.doctor.registry import (
+    CHECKS,
+    DANGER,
+    NOTE,
+    WARNING,
+    Case,
+    findings,
+    register,
+)
 from redlock_fast._cli.facts import MARKERS
-from redlock_fast._cli.registry import CHECKS, DANGER, NOTE, WARNING, Case, findings, register
 from redlock_fast._protocol.timeouts import PATIENCE_MS
 
 __all__ = ["CHECKS", "NOTE", "findings"]

@@ -7,8 +7,8 @@ import re
 from collections.abc import Collection
 from functools import partial
 
+from redlock_fast._cli.doctor.registry import DANGER, NOTE, Case, register
 from redlock_fast._cli.facts import MARKER_ACCESS, MARKERS
-from redlock_fast._cli.registry import DANGER, NOTE, Case, register
 
 _LOCKS = ("set", "get", "del", "pexpire", "eval", "evalsha")
 _QUARANTINE = (MARKERS, "pttl", "info")

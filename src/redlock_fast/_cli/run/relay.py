@@ -13,7 +13,7 @@ import socket
 import time
 from contextlib import suppress
 
-from redlock_fast._cli.processes import has_default_action, is_stopped, reap, tell
+from redlock_fast._cli.run.processes import has_default_action, is_stopped, reap, tell
 
 CATCHABLE = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 _STOPS = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}

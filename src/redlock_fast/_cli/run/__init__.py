@@ -108,6 +108,6 @@ def main(options: argparse.Namespace) -> int:
     grace = options.ttl / 6 if options.grace is None else options.grace
     if not timedelta(0) < grace <= options.ttl / 2:
         raise ValueError("--grace must be above 0, and at most half of --ttl")
-    from redlock_fast._cli.supervisor import supervise  # can be imported on Linux only
+    from redlock_fast._cli.run.supervisor import supervise  # can be imported on Linux only
 
     return supervise(options, settings, grace)

@@ -18,12 +18,13 @@ from typing import Any
 from urllib.parse import unquote
 
 from redlock_fast import Lock, LockLost, NoQuorum, NotAcquired, Redlock
-from redlock_fast._cli import nesting, statuses
+from redlock_fast._cli import statuses
 from redlock_fast._cli.exits import die_of
-from redlock_fast._cli.holder import CommandGuard
 from redlock_fast._cli.messages import say
-from redlock_fast._cli.processes import adopt_orphans, descendants, reap, tell
-from redlock_fast._cli.relay import CATCHABLE, Relay
+from redlock_fast._cli.run import nesting
+from redlock_fast._cli.run.holder import CommandGuard
+from redlock_fast._cli.run.processes import adopt_orphans, descendants, reap, tell
+from redlock_fast._cli.run.relay import CATCHABLE, Relay
 from redlock_fast._locking.label import owner_field
 from redlock_fast._locking.telemetry import shown
 

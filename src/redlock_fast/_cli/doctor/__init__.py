@@ -1,8 +1,8 @@
 """Check whether the servers are set up so that locks are safe.
 
-It takes and releases a lock on each primary, and changes nothing else. With Sentinel or a Cluster,
-it also checks the replicas. The exit status is 0 if there are notes at most, 1 if there is more,
-69 if too few servers can be reached.
+It acquires and releases a lock on each primary, and changes nothing else. With Sentinel or a
+Cluster, it also checks the replicas. The exit status is 0 if it finds only notes, 1 for a warning
+or a danger, and 69 if too few servers can be reached.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from redlock_fast._protocol.rules import quorum
 from redlock_fast._protocol.tls_stream import fallback_reason
 
 if TYPE_CHECKING:
+    from redlock_fast._cli.doctor.registry import Finding
     from redlock_fast._cli.facts import Master
-    from redlock_fast._cli.registry import Finding
 
 _COLOURS = {"danger": "1;31", "warning": "33", "note": "36"}
 
@@ -45,7 +45,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> int:
     """Check all servers, and print the findings."""
-    from redlock_fast._cli import checks, facts  # slow: they import redis-py
+    # These import redis-py, which is slow.
+    from redlock_fast._cli import facts
+    from redlock_fast._cli.doctor import checks
 
     names = masked(",".join(options.ignore)).lower().replace("_", "-")
     ignored = set(re.findall(r"""[^\s,'"]+""", names))

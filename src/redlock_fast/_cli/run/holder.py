@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 from redlock_fast._api.lock import BaseLock
 from redlock_fast._cli import statuses
 from redlock_fast._cli.messages import say
-from redlock_fast._cli.processes import (
+from redlock_fast._cli.run.processes import (
     adopt_orphans,
     descendants,
     hear_of_parent,
@@ -29,7 +29,7 @@ from redlock_fast._cli.processes import (
     reap,
     tell,
 )
-from redlock_fast._cli.relay import CATCHABLE, Relay
+from redlock_fast._cli.run.relay import CATCHABLE, Relay
 from redlock_fast._cli.text import masked, printable
 from redlock_fast._platform.clock import now_ns
 
