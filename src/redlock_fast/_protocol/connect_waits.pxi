@@ -1,0 +1,93 @@
+"""When a new round waits for connections before it sends anything (rule 6).
+
+It waits for a quorum to connect, then briefly for the remaining minority, or for the lookup of a
+Sentinel set whose view has ended. `Engine.waits` holds the state that all rounds share.
+"""
+
+# How long rounds that have a quorum wait for a master that is still connecting. Without this wait,
+# a short program would end before a repair gives that master the key.
+cdef int64_t MINORITY_WAIT_NS = 50_000_000
+# How long a round that has a quorum without a Sentinel set waits for its lookup.
+cdef int64_t VIEW_WAIT_NS = 250_000_000
+
+
+cdef bint _awaits_connections(Engine engine, Round round, int64_t now) except -1:
+    """Is it too early for a round's commands, because connections are still being made?
+
+    Without a quorum nothing is sent: two new services would each lock the first server that
+    they reach, and block each other. With one, rounds still wait briefly for the others,
+    because a lock on a bare quorum goes to a second client after one restart. A master whose
+    last connection failed is not waited for.
+    """
+    cdef int i, readiness
+    cdef uint32_t unready = 0, ready, soon = 0
+    cdef int64_t view_ns = 0
+    for i in range(engine.n):
+        readiness = (<Master> engine.topology.master_at[i]).readiness(round, now)
+        if readiness != AVAILABLE:
+            unready |= <uint32_t> 1 << i
+            if readiness == SOON and not round.closed >> i & 1:
+                soon |= <uint32_t> 1 << i
+                view_ns = max(view_ns, (<Master> engine.topology.master_at[i]).view_ns())
+    # A Cluster that is ready for this key may still be connecting for another one.
+    engine.waits.waited_for &= unready | engine.topology.sharded
+    if not unready or round.ended:
+        return False
+    ready = ((<uint64_t> 1 << engine.n) - 1) & ~unready
+    if not is_quorum(ready, engine.n):
+        engine.waits.waited_for &= ~engine.topology.sharded     # the client is reconnecting
+        return is_quorum(ready | soon, engine.n)
+    if view_ns:
+        return _awaits_view(engine, round, view_ns, now)
+    return soon & round.asked and _awaits_minority(engine, round, soon, now)
+
+
+cdef bint _awaits_minority(Engine engine, Round round, uint32_t connecting, int64_t now) noexcept:
+    """Should a round that has a connected quorum wait for these masters too?
+
+    A connecting master delays rounds only once: for `MINORITY_WAIT_NS`, or as long as the
+    quorum took to connect. The wait ends for all rounds when one has used half of its time.
+    """
+    cdef int64_t began_ns = round.started_at if round.awaits_quorum else now
+    cdef int64_t span_ns = min(round.patience_ns or engine.timeouts.connect_ns, round.wait_ns)
+    cdef int64_t ends_ns = min(round.give_up_at, round.lock_expires_at)
+    cdef int64_t least_ns
+    span_ns = min(max(span_ns, engine.timeouts.slow_ns), ends_ns - began_ns)
+    if connecting & ~engine.waits.waited_for:
+        engine.waits.waited_for |= connecting
+        least_ns = min(MINORITY_WAIT_NS, engine.timeouts.slow_ns)
+        engine.waits.minority_until_ns = now + max(now - began_ns, least_ns)
+    engine.waits.minority_until_ns = min(engine.waits.minority_until_ns, began_ns + span_ns // 2)
+    if round.awaits_quorum and now >= round.next_check_at:
+        return False
+    return now < engine.waits.minority_until_ns
+
+
+cdef bint _awaits_view(Engine engine, Round round, int64_t ended_ns, int64_t now) noexcept:
+    """Should a round wait for the lookup of a Sentinel set whose view ended at `ended_ns`?
+
+    A rarely used client's view expires before each call, so without this wait the set would
+    never vote. Each expiry delays rounds once, and only those with enough time. Unlike the wait
+    for a connection, this one recurs, so a short round must not end it for the others.
+    """
+    cdef int64_t limit_ns = round.next_check_at
+    cdef int64_t wait_ns = min(VIEW_WAIT_NS, engine.timeouts.connect_ns // 4)
+    if engine.waits.view_until_ns <= ended_ns:
+        engine.waits.view_until_ns = now + wait_ns
+    if not round.awaits_quorum:
+        limit_ns = now + min(round.patience_ns or engine.timeouts.connect_ns, round.wait_ns)
+    return now < engine.waits.view_until_ns < min(limit_ns, round.give_up_at) - wait_ns
+
+
+cdef int _count_connecting(Engine engine, Round round, uint32_t responsive, int64_t now) except -1:
+    """Subtract a round's wait for connections from its patience.
+
+    If a quorum is now connected and responsive, at least `Timeouts.step_ns` is left.
+    """
+    cdef Master master
+    for master in engine.topology.masters:
+        if master.readiness(round, now) != AVAILABLE:
+            responsive &= ~(<uint32_t> 1 << master.index)
+    kept_ns = engine.timeouts.step_ns if is_quorum(responsive, engine.n) else 1
+    spend_patience(round, engine.timeouts.patience_ns, now - round.timer_started_at, kept_ns)
+    return 0
