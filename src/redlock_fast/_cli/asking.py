@@ -20,7 +20,8 @@ from redis.retry import Retry
 from redlock_fast._cli.text import name_bytes
 from redlock_fast._config.masters import Endpoint, MasterOptions, MasterSpec, listed, parse_masters
 from redlock_fast._config.urls import group_of_url, keywords_of_url
-from redlock_fast._io.discovery import find_primary, find_slots
+from redlock_fast._io.discovery.cluster import find_slots
+from redlock_fast._io.discovery.sentinel import find_primary
 from redlock_fast._io.endpoints import LookupFailed, server_at, tls_names
 from redlock_fast._io.survey import Survey
 from redlock_fast._protocol.slots import slot_of

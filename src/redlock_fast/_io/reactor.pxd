@@ -71,7 +71,7 @@ cdef class SocketSet:
     cdef bint closed                # `close` was called; the last polling caller closes the poller
     cdef int64_t enqueues           # calls of `enqueue`
     cdef int64_t yield_from_ns      # `_yield_to_callers` does nothing before this time
-    cdef readonly int64_t sends     # system calls that sent something
+    cdef readonly int64_t sends     # the number of `send` system calls
 
     # These methods need the client's lock.
     cdef int open(self, bint timed) except -1

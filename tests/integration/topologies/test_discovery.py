@@ -13,7 +13,8 @@ from support.fakes import CLOSE, RESET, SILENCE
 
 from redlock_fast._config.masters import parse_masters
 from redlock_fast._io import names, survey
-from redlock_fast._io.discovery import find_primary, find_slots
+from redlock_fast._io.discovery.cluster import find_slots
+from redlock_fast._io.discovery.sentinel import find_primary
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._io.survey import Survey
 
