@@ -106,6 +106,8 @@ class ClientLifecycle:
         if self._session is not None:  # else the constructor has raised
             driver: Any = self._session.driver
             driver.leave_queues(self._session)
+        if (mixins_finalizer := getattr(super(), "__del__", None)) is not None:
+            mixins_finalizer()
 
     def _set_up(self, closed: bool, previous: Session | None = None) -> None:
         """Make all that belongs to one process, and that ends when the client is closed.

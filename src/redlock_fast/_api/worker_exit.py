@@ -16,7 +16,7 @@ _sessions: set[ref[Any]] = set()
 def watch_worker_exit(session: Any) -> None:
     """Register a new `Session`, weakly. A worker has always imported `multiprocessing` by then."""
     util = sys.modules.get("multiprocessing.util")
-    if hasattr(util, "Finalize"):
+    if hasattr(util, "Finalize") and hasattr(util, "register_after_fork"):
         _sessions.add(ref(session, _sessions.discard))
         _install(util)
 

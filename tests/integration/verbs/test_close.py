@@ -317,3 +317,25 @@ def test_closing_that_is_interrupted_closes(masters: LocalMasters) -> None:
     client.close()
     for i in range(3):
         masters.resume(i)
+
+
+@pytest.mark.timing
+def test_close_deletes_the_key_on_a_distant_server_after_an_idle_timeout(api, masters, make_proxy):
+    far = make_proxy(masters[2])
+    client = api.client([masters[0], masters[1], far])
+    lock = api.call(client.acquire, "res", HOUR)
+    eventually(lambda: masters[2].command("EXISTS", "res"))
+    assert api.call(lock.extend)
+    far.reset()
+    far.up.delay_ms = far.down.delay_ms = 60
+    time.sleep(0.1)
+    assert api.call(lock.release)
+    api.call(getattr(client, "aclose", None) or client.close)
+    eventually(lambda: not masters[2].command("EXISTS", "res"))
+
+
+def test_a_dropped_client_runs_the_finalizer_of_a_mixin(masters):
+    calls = []
+    mixin = type("Mixin", (), {"__del__": lambda _: calls.append("finalized")})
+    type("Client", (Redlock, mixin), {})(masters.urls).close()
+    assert calls == ["finalized"]

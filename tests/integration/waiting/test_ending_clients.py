@@ -102,3 +102,28 @@ def test_a_client_that_ends_with_its_lock_leaves_the_queue(make_local_masters, k
         vacate(servers, key)
     assert (program.result().returncode, program.result().stderr) == (0, "")
     eventually(lambda: not entries(), 0.5)  # an entry would last at least 1.4 s from the grant
+
+
+_END_BESIDE_A_PAUSED_SERVER = """
+import atexit, sys, time
+atexit.register(lambda: print(time.monotonic() - began))  # runs after the library's hook
+import redis
+from redlock_fast.compat.redis_lock import Lock
+
+client = redis.from_url(sys.argv[1])
+client.set("res", "other", px=500)
+assert Lock(client, "res", 60).acquire()
+client.client_pause(1500)
+began = time.monotonic()
+if sys.argv[2] == "close":
+    client.close()
+"""
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("ending", ["exit", "close"])
+def test_an_ending_client_does_not_wait_for_the_reply_to_its_queue_removal(
+    make_local_masters, ending
+):
+    done = run_script(_END_BESIDE_A_PAUSED_SERVER, make_local_masters(1)[0].url, ending)
+    assert float(done.stdout) < 0.8, done.stderr

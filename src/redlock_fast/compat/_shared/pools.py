@@ -137,12 +137,13 @@ def _evict(pool_id: int) -> None:
         for each in key[2:]:
             _keys.get(each, set()).discard(key)
         client = _cache.pop(key, None)
-        for made in list(client.by_loop.values()) if isinstance(client, FastByLoop) else [client]:
-            if isinstance(made, (Fast, AsyncFast)):
-                native.leave_queues(made)
         if isinstance(client, Fast):
             with suppress(RuntimeError):  # a finalizer that runs within a call of this client
                 native.settle(client)
+        # After `settle`, which would otherwise wait for the replies.
+        for made in list(client.by_loop.values()) if isinstance(client, FastByLoop) else [client]:
+            if isinstance(made, (Fast, AsyncFast)):
+                native.leave_queues(made)
 
 
 def _collected(pool_id: int) -> None:
