@@ -34,7 +34,7 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
     return run
 
 
-def test_it_measures(
+def test_bench_reports_latencies_as_json_and_svg_and_leaves_no_key(
     bench: Callable[..., int],
     masters: LocalMasters,
     capsys: pytest.CaptureFixture[str],
@@ -50,7 +50,7 @@ def test_it_measures(
     eventually(lambda: are_clean(masters), BEFORE_THE_TTL_S)
 
 
-def test_it_ends_in_time(
+def test_bench_stops_after_the_given_seconds(
     bench: Callable[..., int], masters: LocalMasters, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert bench(masters.urls, "--seconds", "0.2") == 0
@@ -59,7 +59,7 @@ def test_it_ends_in_time(
 
 
 @pytest.mark.extra
-def test_ctrl_c_ends_it_early(masters: LocalMasters) -> None:
+def test_ctrl_c_ends_bench_early_with_results_and_exit_status_0(masters: LocalMasters) -> None:
     """On a terminal, where it shows how far it is."""
     terminal, end = pty.openpty()
     command = [sys.executable, "-m", "redlock_fast", "bench", "--seconds", "60", "--threads", "4"]
@@ -81,7 +81,9 @@ def test_ctrl_c_ends_it_early(masters: LocalMasters) -> None:
     eventually(lambda: are_clean(masters), BEFORE_THE_TTL_S)
 
 
-def test_without_servers(bench: Callable[..., int], capfd: pytest.CaptureFixture[str]) -> None:
+def test_bench_exits_69_if_the_server_refuses_connections(
+    bench: Callable[..., int], capfd: pytest.CaptureFixture[str]
+) -> None:
     with closed_port() as port:
         assert bench([f"redis://127.0.0.1:{port}"], "--seconds", "0.1") == 69
     assert "refused" in capfd.readouterr().err

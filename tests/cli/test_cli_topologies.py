@@ -19,7 +19,7 @@ def findings(cli, url, settings=""):
     return {f["check"]: f["masters"] for f in cli([url], "doctor", "--json", file=settings)[1]}
 
 
-def test_a_cluster(cli, tmp_path):
+def test_doctor_finds_misconfigured_and_dead_nodes_of_a_cluster(cli, tmp_path):
     with LocalCluster(3, args=GOOD, password="tulip") as cluster:
         url, node = cluster.url, cluster.nodes[2]
         assert findings(cli, url) == {}
@@ -43,7 +43,7 @@ def test_a_cluster(cli, tmp_path):
         assert cli([url], "masters")[0] == 69
 
 
-def test_a_sentinel_set(cli):
+def test_doctor_finds_failover_risk_and_a_dead_majority_in_a_sentinel_set(cli):
     with LocalSentinel(args=GOOD, password="tulip") as servers:
         url, quarantine = servers.url, "quarantine = true"
         assert findings(cli, url) == {"failover": [servers.primary.address]}
@@ -57,7 +57,7 @@ def test_a_sentinel_set(cli):
 
 
 @pytest.mark.parametrize("sharded", [False, True], ids=["sentinel", "cluster"])
-def test_a_replica_grants_locks_once_its_findings_are_remedied(cli, sharded):
+def test_doctor_reports_a_misconfigured_replica_and_its_remedies_make_failover_work(cli, sharded):
     with LocalCluster(3, 1, args=GOOD) if sharded else LocalSentinel(args=GOOD) as servers:
         url, nodes = servers.url.replace("//", "//app:tulip@"), list(servers.nodes)
         primaries = servers.primaries if sharded else [servers.primary]
@@ -87,7 +87,7 @@ def test_a_replica_grants_locks_once_its_findings_are_remedied(cli, sharded):
         eventually(lambda: cli([url], "masters")[0] == 0)
 
 
-def test_a_quarantine_is_offered_only_with_its_conditions(cli):
+def test_doctor_suggests_quarantine_only_if_the_sentinel_set_meets_its_requirements(cli):
     def report(url):
         status, text, _ = cli([url], "doctor")
         assert status == 1

@@ -60,7 +60,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux
         (["/etc/passwd"], 126),
     ],
 )
-def test_the_status_is_that_of_the_command(
+def test_run_exits_with_the_status_of_the_command(
     call: Any, masters: LocalMasters, command: list[str], status: int
 ) -> None:
     assert call("run", "job", "--", *command)[0] == status
@@ -68,7 +68,9 @@ def test_the_status_is_that_of_the_command(
 
 
 @pytest.mark.extra
-def test_the_command_is_told_of_its_lock(call: Any, masters: LocalMasters, tmp_path: Path) -> None:
+def test_run_passes_lock_name_fence_deadline_and_token_to_the_command(
+    call: Any, masters: LocalMasters, tmp_path: Path
+) -> None:
     with Redlock(masters.urls, quarantine=True) as client:
         client.enroll()
     config = tmp_path / "locks.toml"
@@ -92,7 +94,9 @@ def test_the_command_is_told_of_its_lock(call: Any, masters: LocalMasters, tmp_p
 
 
 @pytest.mark.extra
-def test_closed_files_stay_apart(environment: dict[str, str]) -> None:
+def test_run_does_not_reuse_closed_standard_streams_for_its_own_descriptors(
+    environment: dict[str, str],
+) -> None:
     """None of ours becomes the command's input, or the place of what it says."""
     script = """
         "$0" -m redlock_fast run job -- sh -c "cat; echo lost >&2; exit 3" <&- 2>&-; echo $?
@@ -106,14 +110,14 @@ def test_closed_files_stay_apart(environment: dict[str, str]) -> None:
 
 
 @pytest.mark.extra
-def test_a_script_that_names_no_shell(call: Any, tmp_path: Path) -> None:
+def test_run_executes_a_script_without_a_shebang(call: Any, tmp_path: Path) -> None:
     script = tmp_path / "script"
     script.write_text("echo $1 $REDLOCK_NAME")
     script.chmod(0o755)
     assert call("run", "job", "--", script, "of") == (0, "of job\n", "")
 
 
-def test_signals_are_passed_on(start: Start) -> None:
+def test_run_forwards_signals_to_the_command(start: Start) -> None:
     script = "trap 'echo one' USR1; trap 'echo end; exit 3' TERM; echo; while :; do sleep .01; done"
     process = start("run", "job", "--", "sh", "-c", script)
     line_of(process)
@@ -133,7 +137,7 @@ COUNTER = """
 
 
 @pytest.mark.extra
-def test_a_signal_for_all_of_our_processes_comes_once(start: Start) -> None:
+def test_a_signal_sent_to_both_processes_of_run_reaches_the_command_once(start: Start) -> None:
     """As `pkill` sends it, by the name."""
     process = start("run", "job", "--", "sh", "-c", COUNTER)
     line_of(process)
@@ -146,7 +150,9 @@ def test_a_signal_for_all_of_our_processes_comes_once(start: Start) -> None:
 
 
 @pytest.mark.extra
-def test_a_terminal_hangs_up(environment: dict[str, str], tmp_path: Path) -> None:
+def test_a_terminal_hangup_reaches_the_command_as_sighup(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
     """The kernel tells the first process of the session alone, which is ours under `tmux new`."""
     told = tmp_path / "told"
     script = f"trap 'echo gone >{told}; exit' HUP; echo up; while :; do sleep .01; done"
@@ -162,7 +168,9 @@ def test_a_terminal_hangs_up(environment: dict[str, str], tmp_path: Path) -> Non
 
 
 @pytest.mark.extra
-def test_others_are_left_alone(environment: dict[str, str]) -> None:
+def test_run_does_not_kill_child_processes_inherited_through_exec(
+    environment: dict[str, str],
+) -> None:
     """`exec` makes us the parent of what the shell has started, also if the command is killed."""
     script = """
         (i=0; while [ $i -lt 8 ]; do sleep .2; echo $?; i=$((i+1)); done) &
@@ -176,7 +184,9 @@ def test_others_are_left_alone(environment: dict[str, str]) -> None:
 # -- run: a lock that is taken, or cannot be had -----------------------------------------------
 
 
-def test_a_lock_that_is_taken(call: Any, start: Start, masters: LocalMasters) -> None:
+def test_run_on_a_held_lock_waits_or_exits_75_with_try_or_an_expired_wait(
+    call: Any, start: Start, masters: LocalMasters
+) -> None:
     occupy(masters, "job")
     assert call("run", "job", "--try", "--", "echo") == (75, "", "")
     status, out, errors = call("run", "job", "--wait", "10ms", "--", "echo")
@@ -193,7 +203,7 @@ def test_a_lock_that_is_taken(call: Any, start: Start, masters: LocalMasters) ->
 
 
 @pytest.mark.extra
-def test_run_shares_permits_with_programs_and_with_a_nested_run(call, client):
+def test_run_with_limit_shares_semaphore_permits_with_library_clients_and_nested_runs(call, client):
     run, status = ["run", "s", "--limit=2", "--try", "--"], ["status", "s", "--limit=2"]
     code, out, _ = call(*run, *PROGRAM, *run, *PROGRAM, *status)
     assert (code, out.splitlines()[0]) == (0, "s: 2 of 2 permits held")
@@ -204,7 +214,7 @@ def test_run_shares_permits_with_programs_and_with_a_nested_run(call, client):
             assert call(*run, "true")[0] == 75
 
 
-def test_the_lock_stands_on_all_masters(
+def test_run_also_sets_the_key_on_a_master_that_connects_late(
     start: Start, masters: LocalMasters, make_proxy: MakeProxy
 ) -> None:
     """Not only on those that were connected first."""
@@ -218,7 +228,9 @@ def test_the_lock_stands_on_all_masters(
 
 
 @pytest.mark.extra
-def test_settings_that_cannot_work(call: Any, start: Start, masters: LocalMasters) -> None:
+def test_run_exits_69_for_a_missing_password_but_waits_for_servers_that_are_down(
+    call: Any, start: Start, masters: LocalMasters
+) -> None:
     """It does not wait for them. For servers that are down it does, and says so."""
     for master in masters:
         master.command("CONFIG", "SET", "requirepass", "secret")
@@ -235,7 +247,7 @@ def test_settings_that_cannot_work(call: Any, start: Start, masters: LocalMaster
     assert line_of(process) == "done"
 
 
-def test_too_few_masters(call: Any, masters: LocalMasters) -> None:
+def test_run_try_exits_69_with_a_majority_down(call: Any, masters: LocalMasters) -> None:
     masters.kill(0)
     masters.kill(1)
     status, out, errors = call("run", "job", "--try", "--", "echo")
@@ -260,7 +272,7 @@ def test_too_few_masters(call: Any, masters: LocalMasters) -> None:
         (["--master=rediss://h?ssl_password=x"], "others can read a password here"),
     ],
 )
-def test_wrong_use(call: Any, words: list[str], why: str) -> None:
+def test_invalid_run_options_exit_64_with_the_reason(call: Any, words: list[str], why: str) -> None:
     status, out, errors = call("run", "job", *words, "--", "echo")
     assert (status, out) == (64, "")
     assert why in errors
@@ -273,7 +285,9 @@ STUBBORN = "trap 'echo no' TERM; setsid sleep 60 & echo $$ $!; while :; do sleep
 
 
 @pytest.mark.extra
-def test_masters_that_are_away_for_too_long(start: Start, masters: LocalMasters) -> None:
+def test_run_kills_the_command_and_exits_79_if_a_majority_stays_down(
+    start: Start, masters: LocalMasters
+) -> None:
     process = start("run", "job", "--ttl=3s", "--grace=1s", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
     time.sleep(3.1)  # it is renewed
@@ -287,7 +301,7 @@ def test_masters_that_are_away_for_too_long(start: Start, masters: LocalMasters)
 
 
 @pytest.mark.extra
-def test_a_lock_that_was_deleted(call: Any) -> None:
+def test_run_ends_the_command_and_exits_79_if_the_key_is_deleted(call: Any) -> None:
     """The next renewal finds out, and the command is ended."""
     script = '"$0" -m redlock_fast release job --token-fd $REDLOCK_TOKEN_FD; sleep 60'
     status, _, errors = call("run", "job", "--ttl=2s", "--", "sh", "-c", script, sys.executable)
@@ -296,7 +310,9 @@ def test_a_lock_that_was_deleted(call: Any) -> None:
 
 
 @pytest.mark.extra
-def test_a_holder_that_is_killed(start: Start) -> None:
+def test_killing_the_lock_holding_process_of_run_kills_the_command_and_its_children(
+    start: Start,
+) -> None:
     """So is the command, with all that it has started."""
     process = start("run", "job", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
@@ -307,7 +323,9 @@ def test_a_holder_that_is_killed(start: Start) -> None:
 
 @pytest.mark.extra
 @pytest.mark.parametrize("kill", ["kill", "killpg"])
-def test_a_guard_that_is_killed(start: Start, masters: LocalMasters, kill: Any) -> None:
+def test_killing_the_outer_process_of_run_ends_the_command_and_releases_the_lock(
+    start: Start, masters: LocalMasters, kill: Any
+) -> None:
     """All that it runs ends at once, whether its process group was killed, too, or not."""
     process = start("run", "job", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
@@ -317,7 +335,9 @@ def test_a_guard_that_is_killed(start: Start, masters: LocalMasters, kill: Any) 
 
 
 @pytest.mark.extra
-def test_a_job_that_is_stopped(start: Start, masters: LocalMasters) -> None:
+def test_a_suspended_job_keeps_its_lock_and_is_killed_if_the_lock_is_lost(
+    start: Start, masters: LocalMasters
+) -> None:
     """It keeps its lock. If that is lost nevertheless, the job does not go on."""
     process = start("run", "job", "--ttl=2s", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
@@ -331,7 +351,9 @@ def test_a_job_that_is_stopped(start: Start, masters: LocalMasters) -> None:
 
 
 @pytest.mark.extra
-def test_what_a_command_leaves_running(call: Any, masters: LocalMasters) -> None:
+def test_run_ends_leftover_background_processes_before_it_releases_the_lock(
+    call: Any, masters: LocalMasters
+) -> None:
     """It has a moment to end by itself, then it is ended; only then is the lock released."""
     script = """
         (sleep .1; echo last) & setsid sleep 60 & echo $!
@@ -348,7 +370,9 @@ def test_what_a_command_leaves_running(call: Any, masters: LocalMasters) -> None
 
 
 @pytest.mark.slow
-def test_nothing_outlives_its_lock(start: Start, masters: LocalMasters, tmp_path: Path) -> None:
+def test_when_masters_hang_run_kills_all_processes_of_the_job_before_the_keys_expire(
+    start: Start, masters: LocalMasters, tmp_path: Path
+) -> None:
     """Masters fall silent at random moments of 200 runs; prints the least time that was left."""
     # None of these processes heeds SIGTERM, and three are in sessions of their own. When all have
     # ended, the fifo is closed.
@@ -390,7 +414,9 @@ def test_nothing_outlives_its_lock(start: Start, masters: LocalMasters, tmp_path
 # -- status, release, masters ------------------------------------------------------------------
 
 
-def test_status(cli: Any, masters: LocalMasters) -> None:
+def test_status_reports_a_lock_as_free_contended_held_or_without_quorum(
+    cli: Any, masters: LocalMasters
+) -> None:
     free = ["job: free", *(f"  {address}  free" for address in masters.addresses)]
     status, out, _ = cli(masters.urls, "status", "job")
     assert (status, out.splitlines()) == (1, free)
@@ -426,7 +452,7 @@ def test_status(cli: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.extra
-def test_release(call: Any) -> None:
+def test_release_inside_run_succeeds_once_and_makes_run_exit_79(call: Any) -> None:
     """A command that releases its own lock has lost it."""
     script = """
         for i in 1 2; do
@@ -438,7 +464,9 @@ def test_release(call: Any) -> None:
     assert "'job' is not held with this token" in errors
 
 
-def test_masters(cli: Any, masters: LocalMasters) -> None:
+def test_the_masters_command_lists_ready_unreachable_quarantined_and_read_only_servers(
+    cli: Any, masters: LocalMasters
+) -> None:
     with Redlock(masters.urls, quarantine=True, max_ttl=60_000) as client:
         client.enroll()
         masters.restart(0)
@@ -462,7 +490,7 @@ def test_masters(cli: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.extra
-def test_passwords_tls_sockets_and_databases(
+def test_commands_work_with_passwords_tls_unix_sockets_and_database_numbers(
     call: Any,
     make_local_masters: MakeLocalMasters,
     make_tls_front: MakeTlsFront,

@@ -60,7 +60,7 @@ def diskless(make_local_masters: MakeLocalMasters) -> LocalMasters:
 
 
 @pytest.mark.parametrize("keywords", [{}, {"password": "S3cr3t!"}, {"unix": True}], ids=str)
-def test_nothing_is_found(
+def test_well_configured_servers_give_no_findings_and_exit_0(
     doctor: Doctor, make_local_masters: MakeLocalMasters, keywords: dict[str, Any]
 ) -> None:
     masters = make_local_masters(3, args=GOOD, **keywords)
@@ -108,7 +108,7 @@ def _fill(master: LocalMaster) -> None:
         ),
     ],
 )
-def test_a_setting_is_found(
+def test_a_risky_config_setting_is_reported_for_its_server(
     doctor: Doctor,
     good: LocalMasters,
     check: str,
@@ -148,7 +148,7 @@ def test_a_slow_command_is_found(doctor: Doctor, diskless: LocalMasters) -> None
         ("no-password", ["--protected-mode", "no", "--bind", "127.0.0.1", "-192.0.2.1"]),
     ],
 )
-def test_an_argument_is_found(
+def test_a_risky_server_startup_option_is_reported_for_its_server(
     doctor: Doctor, make_local_masters: MakeLocalMasters, check: str, args: list[str]
 ) -> None:
     good, bad = make_local_masters(2, args=GOOD), make_local_masters(1, args=GOOD + args)
@@ -175,7 +175,7 @@ def _paste(master, findings):
         ("maxmemory-policy allkeys-lru, maxmemory 400mb", {"eviction"}),  # a cache in use
     ],
 )
-def test_a_loaded_server_survives_all_remedies(
+def test_applying_all_remedies_to_a_server_with_much_data_keeps_its_keys_and_locks(
     doctor, make_local_masters, make_client, settings, left
 ):
     (master,) = servers = make_local_masters(1, args=["--appendonly", "no"])
@@ -196,7 +196,9 @@ def test_a_loaded_server_survives_all_remedies(
 @pytest.mark.parametrize(
     "obstacle", [None, "CONFIG SET maxmemory-policy volatile-lru", "ACL SETUSER default -pttl"]
 )
-def test_a_quarantine_is_advised_where_it_works(doctor, make_local_masters, obstacle):
+def test_quarantine_is_advised_only_if_eviction_policy_and_acl_allow_it(
+    doctor, make_local_masters, obstacle
+):
     (master,) = make_local_masters(1, args=["--maxmemory", "256mb"])
     master.command(*(obstacle or "PING").split())
     finding = doctor([master.url])[1]["persistence"]
@@ -209,7 +211,9 @@ def test_a_quarantine_is_advised_where_it_works(doctor, make_local_masters, obst
 # -- who the client is -----------------------------------------------------------------------------
 
 
-def test_a_user_with_few_rights_names_a_prefix(doctor: Doctor, good: LocalMasters) -> None:
+def test_a_user_restricted_to_a_key_prefix_passes_only_with_that_prefix(
+    doctor: Doctor, good: LocalMasters
+) -> None:
     """The user of docs/operations/permissions.md."""
     for master in good:
         rules = (
@@ -243,7 +247,9 @@ def test_a_user_with_few_rights_names_a_prefix(doctor: Doctor, good: LocalMaster
         ("optional-permissions", "~* &* +@all -client", "+client|id +client|kill"),
     ],
 )
-def test_each_acl_remedy_is_complete(doctor, make_local_masters, check, rules, lacks):
+def test_applying_an_acl_remedy_removes_its_finding(
+    doctor, make_local_masters, check, rules, lacks
+):
     (master,) = make_local_masters(1)
     master.command("ACL", "SETUSER", "app", "on", ">pw", "resetchannels", *rules.split())
     words = [master.url.replace("//", "//app:pw@")], "--prefix", "a[1] "
@@ -269,7 +275,9 @@ def test_one_server_under_two_names_is_found(doctor: Doctor, good: LocalMasters)
 
 
 @pytest.mark.parametrize(("n", "check"), [(1, "one-server"), (2, "even-number")])
-def test_their_number_is_found(doctor: Doctor, good: LocalMasters, n: int, check: str) -> None:
+def test_a_single_server_or_an_even_number_of_servers_is_reported(
+    doctor: Doctor, good: LocalMasters, n: int, check: str
+) -> None:
     status, findings = doctor(good.urls[:n])
     assert (status, set(findings)) == (n - 1, {check})
 
@@ -284,7 +292,7 @@ def test_dead_servers_are_found(doctor: Doctor, good: LocalMasters) -> None:
     assert findings["no-locks"]["masters"] == good.addresses[:2]
 
 
-def test_a_watching_sentinel_is_found(doctor: Doctor, good: LocalMasters) -> None:
+def test_a_server_monitored_by_a_sentinel_is_reported(doctor: Doctor, good: LocalMasters) -> None:
     with closing(redis.Redis(port=good[1].port)) as client, client.pubsub() as sentinel:
         sentinel.subscribe("__sentinel__:hello")
         assert sentinel.get_message(timeout=5)
@@ -292,13 +300,15 @@ def test_a_watching_sentinel_is_found(doctor: Doctor, good: LocalMasters) -> Non
     assert (status, set(findings)) == (1, {"sentinel"})
 
 
-def test_a_sentinel_is_found(doctor: Doctor, make_local_masters: MakeLocalMasters) -> None:
+def test_a_sentinel_listed_as_a_plain_master_is_reported(
+    doctor: Doctor, make_local_masters: MakeLocalMasters
+) -> None:
     good, sentinel = make_local_masters(2, args=GOOD), make_local_masters(1, args=["--sentinel"])
     status, findings = doctor([*good.urls, *sentinel.urls])
     assert (status, set(findings)) == (1, {"sentinel"})
 
 
-def test_many_connections_are_found(doctor: Doctor, good: LocalMasters) -> None:
+def test_a_server_close_to_maxclients_is_reported(doctor: Doctor, good: LocalMasters) -> None:
     with ExitStack() as stack:
         for _ in range(20):
             stack.enter_context(socket.create_connection(("127.0.0.1", good[1].port)))
@@ -310,7 +320,9 @@ def test_many_connections_are_found(doctor: Doctor, good: LocalMasters) -> None:
 # -- quarantine ------------------------------------------------------------------------------------
 
 
-def test_the_state_of_a_quarantine_is_found(doctor: Doctor, good: LocalMasters) -> None:
+def test_new_quarantined_and_restarted_servers_give_a_quarantine_finding(
+    doctor: Doctor, good: LocalMasters
+) -> None:
     status, findings = doctor(good.urls, quarantine=True)
     assert (status, set(findings)) == (1, {"quarantine"})
     assert "it is new" in findings["quarantine"]["found"]
@@ -329,7 +341,7 @@ def test_the_state_of_a_quarantine_is_found(doctor: Doctor, good: LocalMasters) 
     assert findings["quarantine"]["masters"] == [good[1].address]
 
 
-def test_a_quarantine_after_a_failover_and_back_is_found(doctor, good):
+def test_a_changed_replication_id_gives_a_quarantine_finding(doctor, good):
     with Redlock(good.urls, quarantine=True, master_timeout=PATIENT) as client:
         client.enroll()
     assert doctor(good.urls, quarantine=True) == (0, {})
@@ -356,7 +368,7 @@ def _with_time(data: bytes) -> bytes:
     ("check", "planted", "change"),
     [("version", 1, _with_version), ("clock", 1, _with_time), ("own-clock", 3, _with_time)],
 )
-def test_what_a_server_says_is_judged(
+def test_an_old_server_version_or_a_clock_offset_is_reported(
     doctor: Doctor,
     good: LocalMasters,
     make_proxy: MakeProxy,
@@ -379,7 +391,9 @@ def test_what_a_server_says_is_judged(
         (b"noeviction", b"optimistic", {"eviction": "maxmemory-policy is not noeviction"}),
     ],
 )
-def test_only_a_visible_noeviction_is_safe(doctor, good, make_proxy, old, new, found):
+def test_an_eviction_policy_is_reported_unless_the_server_shows_noeviction(
+    doctor, good, make_proxy, old, new, found
+):
     proxy = make_proxy(good[0])
     proxy.down.change = lambda data: data.replace(old, new)
     status, findings = doctor([proxy.url, *good.urls[1:]])
@@ -387,7 +401,7 @@ def test_only_a_visible_noeviction_is_safe(doctor, good, make_proxy, old, new, f
     assert status == bool(found)
 
 
-def test_replicas_are_found(doctor, good):
+def test_a_master_with_a_replica_is_reported(doctor, good):
     good[1].command("REPLICAOF", "127.0.0.1", good[0].port)
     eventually(lambda: b"connected_slaves:1" in good[0].command("INFO", "replication"))
     status, findings = doctor(good.urls[:1], "--ignore", "One_Server, latency,")
@@ -395,13 +409,13 @@ def test_replicas_are_found(doctor, good):
     assert findings["replicas"]["found"] == "it has 1 replica"
 
 
-def test_an_unrelated_danger_does_not_hide_a_refusal(doctor, good):
+def test_a_persistence_finding_does_not_hide_that_the_server_refuses_locks(doctor, good):
     good[0].command("CONFIG", "SET", "appendonly", "no")
     good[0].command("CONFIG", "SET", "min-replicas-to-write", 1)
     assert set(doctor(good.urls)[1]) == {"persistence", "no-locks"}
 
 
-def test_a_server_that_cannot_be_asked_is_named(
+def test_a_server_that_disconnects_during_the_checks_is_reported_as_not_checked(
     doctor: Doctor, good: LocalMasters, make_proxy: MakeProxy
 ) -> None:
     proxy = make_proxy(good[0])
@@ -411,7 +425,9 @@ def test_a_server_that_cannot_be_asked_is_named(
 
 
 @pytest.mark.timing
-def test_a_long_way_is_found(doctor: Doctor, diskless: LocalMasters, make_proxy: MakeProxy) -> None:
+def test_high_latency_to_a_server_is_reported(
+    doctor: Doctor, diskless: LocalMasters, make_proxy: MakeProxy
+) -> None:
     proxy = make_proxy(diskless[0])
     proxy.down.delay_ms = 160  # just over half of the timeout
     urls = [proxy.url, diskless[1].url, diskless[2].url]
@@ -420,7 +436,7 @@ def test_a_long_way_is_found(doctor: Doctor, diskless: LocalMasters, make_proxy:
 
 
 @pytest.mark.extra
-def test_tls_is_spoken_as_the_settings_say(
+def test_doctor_uses_the_tls_settings_and_reports_disabled_verification(
     doctor: Doctor, good: LocalMasters, make_tls_front: MakeTlsFront, certs: Certs
 ) -> None:
     ports = [make_tls_front(master, client_certs=True).port for master in good]
@@ -440,7 +456,9 @@ def test_tls_is_spoken_as_the_settings_say(
     assert (status, set(findings)) == (0, {"plain-text"})
 
 
-def test_the_tls_path_is_shown(cli, good, make_tls_front, tls_path):
+def test_doctor_shows_whether_native_tls_or_the_fallback_is_used(
+    cli, good, make_tls_front, tls_path
+):
     shown = {"native": "native", "fallback": "fallback, because REDLOCK_TLS_FALLBACK is set"}
     _, output, _ = cli([make_tls_front(master).url for master in good], "doctor")
     assert output.count(f"TLS path: {shown[tls_path.expected]}\n") == 1
@@ -448,7 +466,7 @@ def test_the_tls_path_is_shown(cli, good, make_tls_front, tls_path):
 
 
 @pytest.mark.extra
-def test_a_certificate_that_ends_soon_is_found(
+def test_an_expiring_or_expired_certificate_is_reported(
     doctor: Doctor, good: LocalMasters, make_tls_front: MakeTlsFront, certs: Certs
 ) -> None:
     front = make_tls_front(good[0])
@@ -460,7 +478,7 @@ def test_a_certificate_that_ends_soon_is_found(
     assert "expired" in findings["no-locks"]["found"]
 
 
-def test_plain_text_is_found(
+def test_a_remote_server_without_tls_is_reported(
     doctor: Doctor, make_local_masters: MakeLocalMasters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     masters = make_local_masters(3, args=GOOD, password="S3cr3t!")
@@ -479,7 +497,7 @@ def test_plain_text_is_found(
 
 
 @pytest.mark.parametrize("no_color", ["", "1"])
-def test_a_terminal_gets_colour(
+def test_output_to_a_terminal_is_coloured_unless_no_color_is_set(
     good: LocalMasters,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -504,6 +522,6 @@ def test_a_terminal_gets_colour(
     )
 
 
-def test_each_check_has_a_section() -> None:
+def test_each_check_has_a_section_in_the_manual() -> None:
     page = Path(__file__).resolve().parents[2] / "docs" / "operations/doctor.md"
     assert re.findall("^### (.*)", page.read_text(), re.MULTILINE) == [c.name for c in CHECKS]

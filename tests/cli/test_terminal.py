@@ -79,7 +79,9 @@ def terminal(environment: dict[str, str]) -> Iterator[Terminal]:
     terminal.close()
 
 
-def test_a_command_at_a_terminal(terminal: Terminal) -> None:
+def test_a_command_under_run_reads_the_terminal_and_obeys_ctrl_z_fg_bg_and_ctrl_c(
+    terminal: Terminal,
+) -> None:
     """It reads what is typed; Ctrl-Z stops it, fg and bg go on with it, Ctrl-C ends it."""
     terminal.type(f"{RUN} job -- sed -u 's/^/got /'\n", "\n")
     terminal.type("one\n", "got one")
@@ -102,7 +104,7 @@ def is_pending(pid, number):
 
 
 @pytest.mark.extra
-def test_a_slow_holder_does_not_undo_ctrl_z(terminal):
+def test_a_delayed_sigcont_from_fg_does_not_resume_a_job_after_the_next_ctrl_z(terminal):
     """If the SIGCONT of `fg` were relayed, it could arrive after the next Ctrl-Z."""
     terminal.type(f"{RUN} job -- sh -c 'echo $((6*7))nd; exec sleep 60'\n", "42nd")
     front, holder, command = terminal.job()
@@ -123,7 +125,7 @@ def test_a_slow_holder_does_not_undo_ctrl_z(terminal):
     terminal.type("fg; echo status $?\n", f"status {128 + signal.SIGUSR1}")
 
 
-def test_sigcont_to_the_front_alone_resumes_the_command(terminal):
+def test_sigcont_to_only_the_outer_process_of_run_resumes_the_command(terminal):
     terminal.type(f"{RUN} job -- sh -c 'echo $((6*7))nd; exec sleep 60'\n", "42nd")
     terminal.stop()
     os.kill(terminal.job()[0], signal.SIGCONT)
@@ -150,7 +152,9 @@ for _ in range(6000):
 
 
 @pytest.mark.parametrize("sender", ["terminal", "kill", "command"])
-def test_the_job_stops_when_the_commands_handler_stops_it(terminal, tmp_path, sender):
+def test_the_job_is_suspended_when_the_command_suspends_itself_in_a_signal_handler(
+    terminal, tmp_path, sender
+):
     (tmp_path / "handler.py").write_text(HANDLER)
     terminal.type(f'{RUN} job -- "$PYTHON" "{tmp_path}/handler.py" stop\n', "ready")
     front, _, command = terminal.job()
@@ -164,7 +168,7 @@ def test_the_job_stops_when_the_commands_handler_stops_it(terminal, tmp_path, se
 
 
 @pytest.mark.extra
-def test_a_command_that_does_not_stop_stays_in_the_foreground(terminal, tmp_path):
+def test_a_command_that_handles_ctrl_z_without_stopping_stays_in_the_foreground(terminal, tmp_path):
     (tmp_path / "handler.py").write_text(HANDLER)
     terminal.type(f'{RUN} job -- "$PYTHON" "{tmp_path}/handler.py" go\n', "ready")
     assert "Stopped" not in terminal.type("\x1a", "handled")
@@ -175,14 +179,16 @@ def test_a_command_that_does_not_stop_stays_in_the_foreground(terminal, tmp_path
 
 
 @pytest.mark.extra
-def test_a_pager_reads_the_terminal(terminal: Terminal) -> None:
+def test_a_pager_piped_after_run_can_read_the_terminal(terminal: Terminal) -> None:
     pager = "(cat; read -r line </dev/tty; echo typed $line)"
     terminal.type(f"{RUN} job -- echo one | {pager}\n", "\r\none")
     terminal.type("two\n", "typed two")
 
 
 @pytest.mark.extra
-def test_scripts_end_with_ctrl_c_alone(terminal: Terminal) -> None:
+def test_ctrl_c_aborts_a_shell_script_around_run_but_exit_status_130_does_not(
+    terminal: Terminal,
+) -> None:
     """And not with a command whose exit status looks like it."""
     typed = f'{RUN} job -- sh -c "exit 130"; {RUN} job -- sed -u s/^/got./; echo next'
     terminal.type(f"bash -c '{typed}'\n", "\n")

@@ -64,7 +64,9 @@ async def _manager(places: Any, retry_count: int = 1, **settings: Any) -> AsyncI
 
 @pytest.mark.case("C34")
 @pytest.mark.case("C164")
-def test_a_lock(masters: LocalMasters, run: Run) -> None:
+def test_lock_sets_the_keys_extend_prolongs_them_and_unlock_deletes_them(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         async with _manager(masters) as manager:
             lock = await manager.lock("res", lock_timeout=1.5)
@@ -89,7 +91,9 @@ def test_a_lock(masters: LocalMasters, run: Run) -> None:
     run(main())
 
 
-def test_blocks(masters: LocalMasters, run: Run) -> None:
+def test_a_with_block_releases_on_exit_and_reports_a_lock_taken_by_a_rival(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         async with _manager(masters) as manager:
             async with await manager.lock("res", LONG) as lock:
@@ -113,7 +117,7 @@ def test_blocks(masters: LocalMasters, run: Run) -> None:
 
 @pytest.mark.case("C166")
 @pytest.mark.timing
-def test_without_a_timeout_it_is_renewed(
+def test_a_lock_without_a_timeout_is_renewed_until_a_rival_takes_the_key(
     masters: LocalMasters, run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -138,7 +142,7 @@ def test_without_a_timeout_it_is_renewed(
     run(main())
 
 
-def test_forms_of_masters(masters: LocalMasters, run: Run) -> None:
+def test_masters_are_accepted_as_dicts_tuples_and_clients(masters: LocalMasters, run: Run) -> None:
     async def main() -> None:
         client = redis.asyncio.Redis(port=masters.ports[2])
         places = [
@@ -155,7 +159,9 @@ def test_forms_of_masters(masters: LocalMasters, run: Run) -> None:
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
-def test_tries(masters: LocalMasters, run: Run) -> None:
+def test_acquiring_a_held_lock_raises_after_the_configured_attempts_and_delays(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         occupy(masters, "res")
         async with _manager(masters, 1, retry_delay_min=5, retry_delay_max=5) as manager:
@@ -175,7 +181,9 @@ def test_tries(masters: LocalMasters, run: Run) -> None:
     run(main())
 
 
-def test_locks_that_nobody_releases_are_forgotten(masters: LocalMasters, run: Run) -> None:
+def test_expired_unreleased_locks_are_removed_from_the_manager(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         async with _manager(masters, 100) as manager:  # an attempt may outlast its ttl
             await manager.lock("held")
@@ -192,7 +200,9 @@ def test_locks_that_nobody_releases_are_forgotten(masters: LocalMasters, run: Ru
 # -- identifiers that the caller chooses -------------------------------------------------------
 
 
-def test_an_identifier_is_taken_over_by_the_next_process(masters: LocalMasters, run: Run) -> None:
+def test_another_manager_can_take_over_a_lock_only_with_the_same_identifier(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         async with _manager(masters) as manager, _manager(masters) as other:
             lock = await manager.lock("res", 60, "worker 17")
@@ -215,7 +225,9 @@ def test_an_identifier_is_taken_over_by_the_next_process(masters: LocalMasters, 
 
 
 @pytest.mark.timing
-def test_an_identifier_that_is_held_here_is_extended(masters: LocalMasters, run: Run) -> None:
+def test_acquiring_again_with_the_same_identifier_extends_the_held_lock(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         async with _manager(masters, internal_lock_timeout=0.3) as manager:
             lock = await manager.lock("res", 60, "worker 17")
@@ -228,7 +240,9 @@ def test_an_identifier_that_is_held_here_is_extended(masters: LocalMasters, run:
     run(main())
 
 
-def test_a_lock_that_another_process_has_acquired(masters: LocalMasters, run: Run) -> None:
+def test_get_lock_lets_another_manager_extend_and_release_a_lock(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         async with _manager(masters) as manager, _manager(masters) as other:
             lock = await manager.lock("res", 60)
@@ -259,7 +273,9 @@ def test_a_lock_that_another_process_has_acquired(masters: LocalMasters, run: Ru
 
 @pytest.mark.case("C30")
 @pytest.mark.case("C31")
-def test_a_late_task_does_not_release_the_next_ones_lock(masters: LocalMasters, run: Run) -> None:
+def test_releasing_an_expired_lock_raises_and_keeps_the_next_holders_lock(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         async with _manager(masters, 100) as manager:  # an attempt may outlast its ttl
             late = await manager.lock("res", 0.1)
@@ -299,7 +315,9 @@ def test_a_cancelled_task_leaves_no_key(masters: LocalMasters, run: Run) -> None
     run(main())
 
 
-def test_a_coroutine_that_is_thrown_away(masters: LocalMasters, run: Run) -> None:
+def test_closing_an_async_generator_inside_a_with_block_releases_the_lock(
+    masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         async with _manager(masters) as manager:
 
@@ -321,7 +339,9 @@ def test_a_coroutine_that_is_thrown_away(masters: LocalMasters, run: Run) -> Non
 
 
 @pytest.mark.case("C167")
-def test_too_few_masters(masters: LocalMasters, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_a_majority_down_all_calls_but_release_raise_lock_runtime_error(
+    masters: LocalMasters, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Aioredlock, "master_timeout", SLACK_MS / 1000)
 
     async def main() -> None:
@@ -346,7 +366,9 @@ def test_too_few_masters(masters: LocalMasters, run: Run, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("identifier", [None, "worker 17"])
-def test_a_lost_reply_leaves_no_key(make_fake: MakeFake, run: Run, identifier: str | None) -> None:
+def test_an_acquire_whose_reply_is_lost_raises_and_leaves_no_key(
+    make_fake: MakeFake, run: Run, identifier: str | None
+) -> None:
     def answer(command: list[bytes], talk: Talk) -> Answer:
         if command[0] != b"SET":
             return PASS

@@ -102,7 +102,9 @@ def _lock(clients: Any, auto_release_time: float = LONG, **settings: Any) -> Red
 
 @pytest.mark.case("C34")
 @pytest.mark.case("C167")
-def test_a_lock(clients: Any, masters: LocalMasters) -> None:
+def test_acquire_excludes_others_release_frees_and_a_second_release_raises(
+    clients: Any, masters: LocalMasters
+) -> None:
     lock, other = _lock(clients, 1.5), _lock(clients)
     assert lock.locked() == 0
     assert lock.acquire() is True
@@ -121,7 +123,7 @@ def test_a_lock(clients: Any, masters: LocalMasters) -> None:
         assert (caught.value.key, caught.value.masters) == (KEY, clients)
 
 
-def test_the_original_and_the_drop_in_respect_each_other(
+def test_the_original_and_the_drop_in_exclude_each_other(
     clients: Any, masters: LocalMasters
 ) -> None:
     lock = _lock(clients)
@@ -134,7 +136,9 @@ def test_the_original_and_the_drop_in_respect_each_other(
 
 
 @pytest.mark.case("C34")
-def test_extensions(clients: Any, masters: LocalMasters) -> None:
+def test_extend_resets_the_ttl_and_raises_if_unlocked_or_over_num_extensions(
+    clients: Any, masters: LocalMasters
+) -> None:
     lock = _lock(clients, 5.0, num_extensions=2)
     with pytest.raises(ExtendUnlockedLock):
         lock.extend()
@@ -157,7 +161,9 @@ def test_extensions(clients: Any, masters: LocalMasters) -> None:
         lock.acquire()
 
 
-def test_with_blocks(clients: Any, masters: LocalMasters) -> None:
+def test_a_with_block_raises_if_the_lock_is_taken_already_released_or_expired(
+    clients: Any, masters: LocalMasters
+) -> None:
     lock = _lock(clients, context_manager_blocking=False)
     with lock as entered:
         assert entered is lock
@@ -174,7 +180,9 @@ def test_with_blocks(clients: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C135")
-def test_waiting(clients: Any, masters: LocalMasters, caplog: Any) -> None:
+def test_acquire_waits_as_blocking_and_timeout_specify_and_logs_the_wait(
+    clients: Any, masters: LocalMasters, caplog: Any
+) -> None:
     caplog.set_level(logging.INFO, "pottery")
     lock = _lock(clients)
     occupy(masters, KEY)
@@ -197,13 +205,13 @@ def test_waiting(clients: Any, masters: LocalMasters, caplog: Any) -> None:
 
 
 @pytest.mark.case("C135")
-def test_a_timeout_of_zero_is_one_try(clients: Any) -> None:
+def test_acquire_with_timeout_zero_gets_a_free_lock_unlike_the_original(clients: Any) -> None:
     assert not original.Redlock(key="res", masters=clients).acquire(timeout=0)  # without a try
     assert _lock(clients).acquire(timeout=0)
 
 
 @pytest.mark.parametrize("kind", [Redlock, original.Redlock])
-def test_what_one_thread_acquires_another_may_release(clients: Any, kind: Any) -> None:
+def test_a_lock_acquired_in_one_thread_can_be_released_in_another(clients: Any, kind: Any) -> None:
     lock = kind(key="res", masters=clients)
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(lock.acquire).result()
@@ -215,7 +223,9 @@ def test_what_one_thread_acquires_another_may_release(clients: Any, kind: Any) -
 
 
 @pytest.mark.case("C31")
-def test_a_second_acquire_does_not_lose_the_first(clients: Any, masters: LocalMasters) -> None:
+def test_a_failed_second_acquire_on_one_object_keeps_the_held_lock(
+    clients: Any, masters: LocalMasters
+) -> None:
     theirs = original.Redlock(key="theirs", masters=clients, auto_release_time=LONG)
     assert theirs.acquire()
     assert not theirs.acquire(blocking=False)
@@ -232,7 +242,9 @@ def test_a_second_acquire_does_not_lose_the_first(clients: Any, masters: LocalMa
 
 @pytest.mark.case("C30")
 @pytest.mark.parametrize("kind", [Redlock, original.Redlock])
-def test_a_late_thread_does_not_release_the_next_ones_lock(clients: Any, kind: Any) -> None:
+def test_a_thread_whose_lock_expired_cannot_release_the_next_holders_lock(
+    clients: Any, kind: Any
+) -> None:
     lock = kind(key="res", masters=clients, auto_release_time=0.1)
     assert lock.acquire()
     time.sleep(0.12)
@@ -252,7 +264,9 @@ def test_a_late_thread_does_not_release_the_next_ones_lock(clients: Any, kind: A
     lock.release()
 
 
-def test_the_exception_of_a_block_comes_out(clients: Any, monkeypatch: Any) -> None:
+def test_a_blocks_exception_is_not_replaced_by_the_release_error_unless_strict(
+    clients: Any, monkeypatch: Any
+) -> None:
     theirs = original.Redlock(key="res", masters=clients, auto_release_time=0.05)
     lock = _lock(clients, 0.05)
     for each, error in ((theirs, ReleaseUnlockedLock), (lock, OSError)):
@@ -267,7 +281,9 @@ def test_the_exception_of_a_block_comes_out(clients: Any, monkeypatch: Any) -> N
 
 
 @pytest.mark.usefixtures("_hasty")
-def test_a_majority_of_masters_down(clients: Any, masters: LocalMasters) -> None:
+def test_with_a_majority_down_calls_fail_and_optionally_raise_quorumisimpossible(
+    clients: Any, masters: LocalMasters
+) -> None:
     lock, held = _lock(clients), _lock(clients)
     held.key = "held"
     assert held.acquire()
@@ -289,7 +305,9 @@ def test_a_majority_of_masters_down(clients: Any, masters: LocalMasters) -> None
 
 
 @pytest.mark.usefixtures("_hasty")
-def test_work_that_went_well_is_not_reported_as_failed(clients: Any, masters: LocalMasters) -> None:
+def test_a_with_block_exits_without_an_error_if_a_majority_dies_inside_it(
+    clients: Any, masters: LocalMasters
+) -> None:
     theirs = original.Redlock(key="theirs", masters=clients)
     with pytest.raises(ReleaseUnlockedLock), theirs, _lock(clients):
         masters.kill(0)
@@ -297,7 +315,9 @@ def test_work_that_went_well_is_not_reported_as_failed(clients: Any, masters: Lo
 
 
 @pytest.mark.usefixtures("_hasty")
-def test_errors_are_raised_while_a_call_waits(clients: Any, masters: LocalMasters) -> None:
+def test_with_raise_on_redis_errors_an_outage_during_a_wait_raises(
+    clients: Any, masters: LocalMasters
+) -> None:
     lock = _lock(clients, raise_on_redis_errors=True)
     occupy(masters, KEY)
 
@@ -349,7 +369,7 @@ def test_locks_share_connections_until_the_masters_are_dropped(masters: LocalMas
     assert not pools._cache
 
 
-def test_the_same_master_twice_is_refused(masters: LocalMasters) -> None:
+def test_a_duplicate_master_raises_configuration_error(masters: LocalMasters) -> None:
     twice = {redis.Redis.from_url(masters.urls[0]) for _ in range(2)}
     with pytest.raises(ConfigurationError, match="each has one vote"):
         Redlock(key="res", masters=twice)
@@ -358,7 +378,9 @@ def test_the_same_master_twice_is_refused(masters: LocalMasters) -> None:
 # -- synchronize -------------------------------------------------------------------------------
 
 
-def test_synchronize(clients: Any, masters: LocalMasters, caplog: Any) -> None:
+def test_synchronize_serializes_calls_and_logs_wait_and_hold_times(
+    clients: Any, masters: LocalMasters, caplog: Any
+) -> None:
     caplog.set_level(logging.INFO, "pottery")
     inside: list[int] = []
 
@@ -384,7 +406,7 @@ def test_synchronize(clients: Any, masters: LocalMasters, caplog: Any) -> None:
     assert caplog.messages[-1].endswith(" ms; never acquired lock")
 
 
-def test_synchronize_coroutines_and_generators(
+def test_synchronize_holds_the_lock_in_a_coroutine_and_rejects_a_generator(
     clients: Any, masters: LocalMasters, run: Run
 ) -> None:
     async def locked() -> bool:
@@ -413,7 +435,9 @@ def aio_clients(masters: LocalMasters) -> frozenset[Any]:
 
 @pytest.mark.case("C34")
 @pytest.mark.case("C167")
-def test_asyncio(aio_clients: Any, masters: LocalMasters, run: Run, caplog: Any) -> None:
+def test_the_asyncio_lock_acquires_extends_releases_and_raises_like_the_sync_lock(
+    aio_clients: Any, masters: LocalMasters, run: Run, caplog: Any
+) -> None:
     caplog.set_level(logging.INFO, "pottery")
 
     async def main() -> None:
@@ -447,7 +471,9 @@ def test_asyncio(aio_clients: Any, masters: LocalMasters, run: Run, caplog: Any)
 
 
 @pytest.mark.case("C30")
-def test_a_late_task_does_not_release_the_next_ones_lock(aio_clients: Any, run: Run) -> None:
+def test_a_task_whose_lock_expired_cannot_release_the_next_holders_lock(
+    aio_clients: Any, run: Run
+) -> None:
     async def main() -> None:
         lock = AIORedlock(key="res", masters=aio_clients, auto_release_time=0.1)
 
@@ -472,7 +498,9 @@ def test_a_late_task_does_not_release_the_next_ones_lock(aio_clients: Any, run: 
     run(main())
 
 
-def test_asyncio_masters_down(aio_clients: Any, masters: LocalMasters, run: Run) -> None:
+def test_with_a_majority_down_the_asyncio_lock_fails_to_acquire_or_extend(
+    aio_clients: Any, masters: LocalMasters, run: Run
+) -> None:
     async def main() -> None:
         lock = AIORedlock(key="res", masters=aio_clients)
         assert await lock.acquire()
@@ -510,7 +538,9 @@ def test_a_cancelled_acquire_leaves_no_key(masters: LocalMasters, run: Run, kind
     run(main())
 
 
-def test_each_loop_has_its_client(aio_clients: Any, masters: LocalMasters) -> None:
+def test_successive_event_loops_share_a_connection_but_concurrent_loops_do_not(
+    aio_clients: Any, masters: LocalMasters
+) -> None:
     """One after the other they share it; at the same time they do not."""
     lock = AIORedlock(key="res", masters=aio_clients)
     before = clients_of(masters[0])

@@ -79,7 +79,9 @@ def _in_thread(work: Callable[[], Any]) -> threading.Thread:
 @pytest.mark.case("C165")
 @pytest.mark.case("C34")
 @BOTH
-def test_one_lock(server: redis.Redis, master: LocalMaster, kind: Any) -> None:
+def test_acquire_extend_and_release_change_the_keys_like_the_original(
+    server: redis.Redis, master: LocalMaster, kind: Any
+) -> None:
     lock = kind(server, "res", expire=9)
     assert not lock.locked()
     assert lock.get_owner_id() is None
@@ -107,7 +109,9 @@ def test_one_lock(server: redis.Redis, master: LocalMaster, kind: Any) -> None:
 
 
 @BOTH
-def test_a_lock_goes_by_its_id(server: redis.Redis, kind: Any) -> None:
+def test_another_object_with_the_same_id_can_extend_and_release_the_lock(
+    server: redis.Redis, kind: Any
+) -> None:
     first = kind(server, "res", expire=9)
     assert first.acquire()
     second = kind(server, "res", id=first.id)
@@ -129,7 +133,7 @@ def test_a_lock_goes_by_its_id(server: redis.Redis, kind: Any) -> None:
 
 
 @BOTH
-def test_an_id_that_was_asked_for_before(server: redis.Redis, kind: Any) -> None:
+def test_an_id_read_before_the_acquire_becomes_the_owner_id(server: redis.Redis, kind: Any) -> None:
     lock = kind(server, "res", expire=9)
     chosen = lock.id
     assert lock.acquire()
@@ -139,7 +143,7 @@ def test_an_id_that_was_asked_for_before(server: redis.Redis, kind: Any) -> None
 
 @pytest.mark.case("C167")
 @BOTH
-def test_others_see_the_lock_and_may_reset_it(
+def test_another_object_can_read_the_owner_id_and_reset_the_lock(
     server: redis.Redis, master: LocalMaster, kind: Any
 ) -> None:
     locks = [kind(server, name, expire=9) for name in ("res", "other", "ä")]
@@ -161,7 +165,9 @@ def test_others_see_the_lock_and_may_reset_it(
 
 @pytest.mark.case("C31")
 @BOTH
-def test_an_object_that_holds_already(server: redis.Redis, kind: Any) -> None:
+def test_a_second_acquire_on_the_holding_object_raises_already_acquired(
+    server: redis.Redis, kind: Any
+) -> None:
     lock = kind(server, "res", expire=9)
     assert lock.acquire()
     for arguments in ({}, {"blocking": False}):
@@ -173,7 +179,9 @@ def test_an_object_that_holds_already(server: redis.Redis, kind: Any) -> None:
 
 @pytest.mark.case("C30")
 @BOTH
-def test_threads_share_an_object(server: redis.Redis, kind: Any) -> None:
+def test_a_thread_whose_key_was_deleted_cannot_release_the_next_holders_lock(
+    server: redis.Redis, kind: Any
+) -> None:
     lock = kind(server, "res", expire=1)
     assert lock.acquire()
     server.delete(KEY)  # it has expired, say
@@ -186,7 +194,7 @@ def test_threads_share_an_object(server: redis.Redis, kind: Any) -> None:
     assert lock.locked() == (kind is Lock)
 
 
-def test_clients_that_decode_and_those_of_valkey_py(master: LocalMaster) -> None:
+def test_decoding_clients_work_and_valkey_clients_need_strict_false(master: LocalMaster) -> None:
     with redis.Redis(port=master.port, decode_responses=True) as client:
         with Lock(client, "res", expire=9) as lock:
             assert lock.get_owner_id() == lock.id
@@ -223,7 +231,9 @@ def test_a_lock_without_an_expiry_is_renewed(
                 lock.extend()
 
 
-def test_auto_renewal(server: redis.Redis, master: LocalMaster) -> None:
+def test_auto_renewal_renews_the_key_and_requires_expire(
+    server: redis.Redis, master: LocalMaster
+) -> None:
     with Lock(server, "res", 0.9, auto_renewal=True):
         eventually(is_renewed(master, KEY, 900))
     assert not master.command("EXISTS", KEY)
@@ -238,7 +248,9 @@ def test_auto_renewal(server: redis.Redis, master: LocalMaster) -> None:
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
-def test_expiries(server: redis.Redis, master: LocalMaster) -> None:
+def test_an_invalid_expire_raises_before_any_command_is_sent(
+    server: redis.Redis, master: LocalMaster
+) -> None:
     lock = Lock(server, "res", 10)
     assert lock.acquire()
     refresh_stats([master])
@@ -257,7 +269,9 @@ def test_expiries(server: redis.Redis, master: LocalMaster) -> None:
 
 
 @BOTH
-def test_timeouts_that_make_no_sense(server: redis.Redis, kind: Any) -> None:
+def test_invalid_acquire_timeouts_raise_the_same_errors_as_the_original(
+    server: redis.Redis, kind: Any
+) -> None:
     lock = kind(server, "res", expire=5)
     with pytest.raises(TimeoutNotUsable):
         lock.acquire(blocking=False, timeout=1)
@@ -271,7 +285,9 @@ def test_timeouts_that_make_no_sense(server: redis.Redis, kind: Any) -> None:
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
 @pytest.mark.parametrize("way", [{"blocking": False}, {"timeout": 0}])
-def test_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
+def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
+    server: redis.Redis, master: LocalMaster, way: Any
+) -> None:
     """(With a timeout of 0 the original waits without a limit.)"""
     occupy([master], KEY)
     lock = Lock(server, "res", 10)
@@ -294,7 +310,7 @@ def test_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
     ("holder", "waiter", "most_ms"),
     [(Lock, original.Lock, 200), (Lock, Lock, 200), (original.Lock, Lock, 1000)],
 )
-def test_a_released_lock_goes_to_who_waits(
+def test_a_waiter_acquires_soon_after_a_release_by_the_original_or_the_drop_in(
     server: redis.Redis, master: LocalMaster, holder: Any, waiter: Any, most_ms: float
 ) -> None:
     """(Of a release by the original ours learn when they ask the next time.)"""
@@ -319,7 +335,9 @@ def test_a_released_lock_goes_to_who_waits(
 
 @pytest.mark.parametrize("signals", [True, False])
 @pytest.mark.parametrize("how", ["random id", "chosen id", "another object"])
-def test_a_release_signals_if_the_acl_allows_it_and_succeeds_anyway(master, how, signals):
+def test_a_release_succeeds_and_writes_the_signal_key_only_if_the_acl_allows_it(
+    master, how, signals
+):
     rules = "reset on >secret ~lock:* +set +get +del +pexpire +eval +evalsha"
     rules += " ~lock-signal:* +rpush" * signals
     master.command("ACL", "SETUSER", "locks", *rules.split())
@@ -337,7 +355,7 @@ def test_a_release_signals_if_the_acl_allows_it_and_succeeds_anyway(master, how,
             master.command("DEL", "lock-signal:res")
 
 
-def test_the_signal_is_repeated_if_its_connection_breaks(master, make_proxy):
+def test_the_release_signal_is_resent_if_its_connection_breaks(master, make_proxy):
     proxy = make_proxy(master)
 
     def reset_once(data):
@@ -351,13 +369,17 @@ def test_the_signal_is_repeated_if_its_connection_breaks(master, make_proxy):
     assert master.keys() == [SIGNAL.encode()]
 
 
-def test_no_signal_where_it_is_not_wanted(server: redis.Redis, master: LocalMaster) -> None:
+def test_a_release_with_signal_expire_zero_writes_no_signal_key(
+    server: redis.Redis, master: LocalMaster
+) -> None:
     with Lock(server, "res", 10, signal_expire=0):
         pass
     assert master.keys() == []
 
 
-def test_a_release_while_the_server_hangs(master: LocalMaster) -> None:
+def test_a_release_on_a_hung_server_returns_at_the_timeout_and_deletes_later(
+    master: LocalMaster,
+) -> None:
     """The lock was ours until then, so it is no error; and redis-py is not asked to wait."""
     with redis.Redis(port=master.port, socket_timeout=0.1) as client:
         lock = Lock(client, "res", 10)
@@ -371,7 +393,9 @@ def test_a_release_while_the_server_hangs(master: LocalMaster) -> None:
 
 
 @BOTH
-def test_a_block_whose_lock_was_lost(server: redis.Redis, kind: Any) -> None:
+def test_a_with_block_that_lost_its_lock_raises_notacquired_unless_the_body_raised(
+    server: redis.Redis, kind: Any
+) -> None:
     def lose(error: Exception | None = None) -> None:
         with kind(server, "res", 10):
             server.delete(KEY)
@@ -392,7 +416,7 @@ def test_a_block_whose_lock_was_lost(server: redis.Redis, kind: Any) -> None:
 # -- a mixed fleet -----------------------------------------------------------------------------
 
 
-def test_a_release_never_takes_the_lock_that_another_thread_acquires_meanwhile(master):
+def test_releasing_a_lost_lock_never_frees_a_lock_that_another_thread_just_acquired(master):
     """The other thread acquires at each point of the look-up of the caller's lock, in turn."""
     client = redis.Redis.from_url(master.url)
     with client, ThreadPoolExecutor(1) as other:
@@ -419,7 +443,9 @@ def test_a_release_never_takes_the_lock_that_another_thread_acquires_meanwhile(m
     assert point >= 3
 
 
-def test_a_lock_that_another_thread_has_released_is_forgotten(master, monkeypatch):
+def test_after_a_cross_thread_release_the_first_thread_can_release_the_next_acquisition(
+    master, monkeypatch
+):
     """Also if the next thread acquires before that release has returned."""
     client = redis.Redis.from_url(master.url)
     with client, ThreadPoolExecutor(1) as releaser, ThreadPoolExecutor(1) as successor:

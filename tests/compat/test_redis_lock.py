@@ -91,7 +91,9 @@ def _is_lasting(master: LocalMaster, ms: float, key: str = "res") -> bool:
 
 @pytest.mark.case("C165")
 @pytest.mark.case("C34")
-def test_one_lock(server: redis.Redis, master: LocalMaster) -> None:
+def test_acquire_extend_reacquire_and_release_update_the_key_and_its_ttl(
+    server: redis.Redis, master: LocalMaster
+) -> None:
     lock = server.lock("res", timeout=9.5, lock_class=Lock)
     assert not lock.locked()
     assert not lock.owned()
@@ -118,7 +120,9 @@ def test_one_lock(server: redis.Redis, master: LocalMaster) -> None:
 
 @pytest.mark.case("C165")
 @pytest.mark.case("C34")
-def test_one_lock_under_asyncio(make_local_masters: MakeLocalMasters, run: Runner) -> None:
+def test_asyncio_acquire_extend_reacquire_and_release_update_the_key_and_its_ttl(
+    make_local_masters: MakeLocalMasters, run: Runner
+) -> None:
     async def main(client: Any, master: LocalMaster) -> None:
         lock = client.lock("res", timeout=9.5, lock_class=AioLock)
         assert not await lock.locked()
@@ -149,7 +153,9 @@ def test_one_lock_under_asyncio(make_local_masters: MakeLocalMasters, run: Runne
 
 @pytest.mark.case("C165")
 @pytest.mark.parametrize(("decode", "token"), [(False, "mine"), (True, b"mine")])
-def test_tokens_of_the_caller(master: LocalMaster, decode: bool, token: Any) -> None:
+def test_a_chosen_token_is_stored_as_the_value_and_cannot_acquire_twice(
+    master: LocalMaster, decode: bool, token: Any
+) -> None:
     with _client(master.port, decode_responses=decode) as server:
         lock = Lock(server, "res", 10)
         assert lock.acquire(token=token)
@@ -162,7 +168,7 @@ def test_tokens_of_the_caller(master: LocalMaster, decode: bool, token: Any) -> 
 
 
 @pytest.mark.case("C165")
-def test_locks_of_other_threads(server: redis.Redis) -> None:
+def test_another_thread_can_release_only_if_thread_local_is_false(server: redis.Redis) -> None:
     def elsewhere(work: Callable[[], Any]) -> list[Exception]:
         errors: list[Exception] = []
 
@@ -192,7 +198,9 @@ def test_locks_of_other_threads(server: redis.Redis) -> None:
 
 
 @pytest.mark.case("C165")
-def test_locks_that_are_lost(server: redis.Redis, master: LocalMaster) -> None:
+def test_extend_reacquire_and_release_of_a_lost_lock_raise_lock_not_owned_error(
+    server: redis.Redis, master: LocalMaster
+) -> None:
     lock = Lock(server, "res", 10)
     for verb in (lambda: lock.extend(1), lock.reacquire, lock.release):
         assert lock.acquire()
@@ -205,7 +213,9 @@ def test_locks_that_are_lost(server: redis.Redis, master: LocalMaster) -> None:
         master.command("DEL", "res")
 
 
-def test_the_original_and_the_drop_in_respect_each_other(server: redis.Redis) -> None:
+def test_the_original_and_the_drop_in_exclude_each_other_and_can_share_a_token(
+    server: redis.Redis,
+) -> None:
     theirs, ours = Original(server, "res", 10), Lock(server, "res", 10)
     for one, other in ((theirs, ours), (ours, theirs)):
         assert one.acquire()
@@ -237,7 +247,7 @@ def test_names_are_encoded_as_the_original_does(server: redis.Redis) -> None:
         ours.release()
 
 
-def test_clients_of_valkey_py_get_its_errors(master: LocalMaster) -> None:
+def test_a_lock_on_a_valkey_client_raises_valkey_exceptions(master: LocalMaster) -> None:
     with valkey.Valkey(port=master.port) as server:
         lock = server.lock("res", timeout=10, lock_class=Lock)
         with pytest.raises(valkey.exceptions.LockError):
@@ -252,7 +262,9 @@ def test_clients_of_valkey_py_get_its_errors(master: LocalMaster) -> None:
 
 
 @pytest.mark.case("C30")
-def test_threads_share_an_object(server: redis.Redis) -> None:
+def test_a_thread_whose_lock_expired_cannot_release_the_next_holders_lock(
+    server: redis.Redis,
+) -> None:
     lock = Lock(server, "res", 0.1)
     assert lock.acquire()
     lock.timeout = 60  # of the second one
@@ -271,7 +283,9 @@ def test_threads_share_an_object(server: redis.Redis) -> None:
 
 
 @pytest.mark.case("C30")
-def test_tasks_share_an_object(make_local_masters: MakeLocalMasters, run: Runner) -> None:
+def test_a_task_whose_lock_expired_cannot_release_the_next_holders_lock(
+    make_local_masters: MakeLocalMasters, run: Runner
+) -> None:
     async def share(client: Any, kind: Any) -> bool:
         """Whether the first task's release has left the second one's lock alone."""
         lock = kind(client, "res", 0.1, sleep=0.01)
@@ -303,7 +317,7 @@ def test_tasks_share_an_object(make_local_masters: MakeLocalMasters, run: Runner
 
 
 @pytest.mark.case("C165")
-def test_a_lock_that_a_child_task_acquired(
+def test_a_lock_can_be_acquired_in_one_task_and_released_in_its_parent_or_child(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
     """As `asyncio.wait_for` does, before CPython 3.12."""
@@ -322,7 +336,7 @@ def test_a_lock_that_a_child_task_acquired(
 
 @pytest.mark.case("C31")
 @pytest.mark.parametrize("seconds", [None, 30, 29.9995])
-def test_an_object_that_holds_already(
+def test_a_second_acquire_on_the_holding_object_fails_or_waits_until_the_key_is_gone(
     server: redis.Redis, monkeypatch: pytest.MonkeyPatch, seconds
 ) -> None:
     lock = Lock(server, "res")
@@ -393,7 +407,9 @@ def test_a_lock_with_a_token_of_the_caller_is_renewed(
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
-def test_timeouts(server: redis.Redis, master: LocalMaster) -> None:
+def test_an_invalid_timeout_raises_before_any_command_is_sent(
+    server: redis.Redis, master: LocalMaster
+) -> None:
     lock = Lock(server, "res", 10)
     assert lock.acquire()
     refresh_stats([master])
@@ -416,7 +432,9 @@ def test_timeouts(server: redis.Redis, master: LocalMaster) -> None:
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
 @pytest.mark.parametrize("way", [{"blocking": False}, {"blocking_timeout": 0}])
-def test_one_try(server: redis.Redis, master: LocalMaster, way: Any) -> None:
+def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
+    server: redis.Redis, master: LocalMaster, way: Any
+) -> None:
     occupy([master], "res")
     locks = [(Lock(server, "res", 10, **way), {}), (Lock(server, "res", 10), way)]
     for lock, arguments in locks:
@@ -471,7 +489,9 @@ def _latency_ms(server: redis.Redis, master: LocalMaster, kind: Any) -> float:
 
 
 @pytest.mark.timing
-def test_a_released_lock_goes_to_who_waits(server: redis.Redis, master: LocalMaster) -> None:
+def test_a_waiter_acquires_sooner_after_a_release_than_with_the_original(
+    server: redis.Redis, master: LocalMaster
+) -> None:
     assert _latency_ms(server, master, Original) > 150
     assert min(_latency_ms(server, master, Lock) for _ in range(2)) < 50
 
@@ -497,7 +517,7 @@ def test_a_key_that_was_taken_over_is_not_handed_to_a_local_waiter(server, maste
     assert (tokens, stats()["handovers"]) == ([True], 0)
 
 
-def test_a_deleted_key_is_free_without_a_wait(server, master):
+def test_a_lock_whose_key_was_deleted_is_acquired_again_without_waiting(server, master):
     locks = [Lock(server, "res", 60) for _ in range(3)]
     for lock in locks:
         assert lock.acquire()
@@ -505,7 +525,7 @@ def test_a_deleted_key_is_free_without_a_wait(server, master):
     assert locks[0]._route().stats()["waited_ms"]["count"] == 0
 
 
-def test_a_cancelled_acquire_leaves_nothing(
+def test_a_cancelled_acquire_leaves_no_key_and_blocks_no_later_acquire(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
     async def main(client: Any, master: LocalMaster) -> None:
@@ -524,7 +544,7 @@ def test_a_cancelled_acquire_leaves_nothing(
 
 
 @pytest.mark.parametrize("loud", [True, False])
-def test_a_block_whose_lock_was_lost(
+def test_a_with_block_reports_a_lost_lock_without_replacing_the_bodys_exception(
     server: redis.Redis, master: LocalMaster, caplog: pytest.LogCaptureFixture, loud: bool
 ) -> None:
     def lose(kind: Any, error: Exception | None = None) -> None:
@@ -546,7 +566,7 @@ def test_a_block_whose_lock_was_lost(
     assert "LockNotOwnedError" in caught.value.__notes__[0]
 
 
-def test_a_block_under_asyncio_whose_lock_was_lost(
+def test_an_async_with_block_that_lost_its_lock_raises_unless_the_body_raised(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
     async def main(client: Any, master: LocalMaster) -> None:
@@ -564,7 +584,7 @@ def test_a_block_under_asyncio_whose_lock_was_lost(
 # -- servers that fail -------------------------------------------------------------------------
 
 
-def test_a_server_that_refuses(run: Runner) -> None:
+def test_a_refused_connection_raises_connection_error_with_the_port(run: Runner) -> None:
     with closed_port() as port:
         with _client(port, retry=None) as server:
             lock = Lock(server, "res", 10)
@@ -593,7 +613,9 @@ def test_a_server_that_refuses(run: Runner) -> None:
         (2, b"OOM", None),
     ],
 )
-def test_a_call_has_the_retries_and_the_backoff_of_its_client(make_fake, run, errors, word, error):
+def test_an_acquire_is_retried_with_the_retry_count_and_backoff_of_the_users_client(
+    make_fake, run, errors, word, error
+):
     pauses = []
     also = {"retry_on_error": [redis.exceptions.OutOfMemoryError]}
 
@@ -631,7 +653,9 @@ def test_a_call_has_the_retries_and_the_backoff_of_its_client(make_fake, run, er
         check(call.exception() or call.result())
 
 
-def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
+def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
+    make_fake: MakeFake,
+) -> None:
     """The original asks again, is told that the lock is taken, and leaves its own key."""
 
     def answer(command: list[bytes], talk: Talk) -> Answer:
@@ -659,7 +683,7 @@ def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
         assert not fake.data
 
 
-def test_a_server_that_goes_away_while_a_caller_waits_for_ever(
+def test_a_server_that_dies_early_in_an_unlimited_wait_raises_connection_error(
     master: LocalMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It learns so within `PATIENCE_MS`; later it waits on, with a warning in the log."""
@@ -680,7 +704,9 @@ def test_a_server_that_goes_away_while_a_caller_waits_for_ever(
     killer.join()
 
 
-def test_a_release_that_is_not_answered(master: LocalMaster) -> None:
+def test_an_unanswered_release_raises_timeout_error_only_for_an_assigned_token(
+    master: LocalMaster,
+) -> None:
     """The lock was ours until then, so it is no error; the key is deleted later."""
     with _client(master.port, socket_timeout=0.1) as server:
         lock = Lock(server, "res", 10)
@@ -717,7 +743,7 @@ class Clock:
         self.now += seconds
 
 
-def test_overridden_verbs_are_called(
+def test_overridden_do_acquire_do_extend_and_do_release_are_called(
     server: redis.Redis, master: LocalMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Clock()
@@ -751,7 +777,7 @@ def test_overridden_verbs_are_called(
     assert not lock.acquire(blocking=False)
 
 
-def test_overridden_verbs_are_called_under_asyncio(
+def test_an_overridden_do_acquire_is_called_under_asyncio(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
     calls: list[bytes] = []
@@ -784,7 +810,7 @@ def test_locks_of_one_client_share_a_connection(server: redis.Redis, master: Loc
     assert clients_of(master) == before + 1
 
 
-def test_a_forked_child_releases_what_its_parent_holds(
+def test_a_forked_child_can_extend_and_release_its_parents_lock(
     server: redis.Redis, master: LocalMaster
 ) -> None:
     """As with the original: the token says whose lock it is, not the process."""
@@ -817,7 +843,9 @@ def test_no_token_is_logged_or_shown(
     assert "S3cr3t" not in f"{shown} {caught.value!r} {caplog.text}"
 
 
-def test_the_wire_is_the_originals(server: redis.Redis, master: LocalMaster) -> None:
+def test_the_set_command_matches_the_originals_except_for_the_token(
+    server: redis.Redis, master: LocalMaster
+) -> None:
     with Monitor(master) as monitor:
         for kind in (Original, Lock):
             with kind(server, "res", 10):

@@ -83,7 +83,9 @@ def _reentrant(factory: RedLockFactory, ttl: int = HOUR) -> ReentrantRedLock:
 
 @pytest.mark.case("C34")
 @pytest.mark.case("C164")
-def test_a_lock(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_acquire_sets_the_keys_and_excludes_others_until_the_release(
+    factory: RedLockFactory, masters: LocalMasters
+) -> None:
     lock, other = _lock(factory, 1500), _lock(factory)
     assert lock.release() is None
     assert lock.lock_key is None
@@ -105,7 +107,9 @@ def test_a_lock(factory: RedLockFactory, masters: LocalMasters) -> None:
     other.release()
 
 
-def test_with_blocks(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_a_with_block_gives_the_validity_or_raises_redlock_error_if_the_lock_is_held(
+    factory: RedLockFactory, masters: LocalMasters
+) -> None:
     with _lock(factory, 1500) as validity:
         assert 1500 - SLACK_MS < validity < 1500 * 0.99 - 2
         with pytest.raises(RedLockError), _lock(factory):
@@ -113,7 +117,9 @@ def test_with_blocks(factory: RedLockFactory, masters: LocalMasters) -> None:
     eventually(lambda: are_clean(masters))
 
 
-def test_an_exception_of_a_block_comes_out(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_an_exception_propagates_from_a_with_block_whose_lock_was_lost(
+    factory: RedLockFactory, masters: LocalMasters
+) -> None:
     with pytest.raises(KeyError, match="body"), _lock(factory):
         vacate(masters, "res")
         occupy(masters, "res")
@@ -122,7 +128,9 @@ def test_an_exception_of_a_block_comes_out(factory: RedLockFactory, masters: Loc
 
 
 @pytest.mark.case("C167")
-def test_whether_anyone_holds_it(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_locked_is_true_only_while_anyone_holds_a_majority_of_the_keys(
+    factory: RedLockFactory, masters: LocalMasters
+) -> None:
     lock, other = _lock(factory), _lock(factory)
     assert other.locked() is False
     with lock:
@@ -133,7 +141,7 @@ def test_whether_anyone_holds_it(factory: RedLockFactory, masters: LocalMasters)
 
 
 @pytest.mark.case("C164")
-def test_forms_of_masters(masters: LocalMasters) -> None:
+def test_masters_are_accepted_as_url_dicts_keyword_dicts_and_clients(masters: LocalMasters) -> None:
     client = redis.Redis.from_url(masters.urls[2])
     details: list[Any] = [
         {"url": masters.urls[0], "socket_timeout": 1},
@@ -155,7 +163,9 @@ def test_forms_of_masters(masters: LocalMasters) -> None:
 
 @pytest.mark.parametrize("hooked", [False, True])
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_loop_around_a_single_try_is_paced(factory, masters, monkeypatch, hooked, is_down):
+def test_a_failed_acquire_pauses_even_without_retries(
+    factory, masters, monkeypatch, hooked, is_down
+):
     monkeypatch.setattr("redlock_fast.compat.redlock.draw_jitter", lambda: 0.5)
     lock = _lock(factory, retry_delay=100)
     if hooked:
@@ -171,7 +181,9 @@ def test_a_loop_around_a_single_try_is_paced(factory, masters, monkeypatch, hook
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
-def test_tries(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_retry_times_zero_makes_one_attempt_and_a_higher_value_retries(
+    factory: RedLockFactory, masters: LocalMasters
+) -> None:
     """As in the repository: 0 is one try. (Release 1.2.0 makes none.)"""
     lock = factory.create_lock("res", retry_times=0, retry_delay=0)
     lock._route().connect()
@@ -198,7 +210,7 @@ def test_tries(factory: RedLockFactory, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C31")
-def test_a_second_acquire_does_not_lose_the_first(
+def test_a_failed_second_acquire_on_one_object_keeps_the_held_lock(
     factory: RedLockFactory, masters: LocalMasters
 ) -> None:
     lock = _lock(factory)
@@ -210,7 +222,7 @@ def test_a_second_acquire_does_not_lose_the_first(
 
 @pytest.mark.case("C30")
 @pytest.mark.parametrize("make", [_lock, _reentrant])
-def test_a_late_thread_does_not_release_the_next_ones_lock(
+def test_a_thread_whose_lock_expired_cannot_release_the_next_holders_lock(
     factory: RedLockFactory, make: Any
 ) -> None:
     lock = make(factory, 100)
@@ -225,7 +237,7 @@ def test_a_late_thread_does_not_release_the_next_ones_lock(
         assert not lock.locked()
 
 
-def test_what_one_thread_acquires_another_may_release(factory: RedLockFactory) -> None:
+def test_a_lock_acquired_in_one_thread_can_be_released_in_another(factory: RedLockFactory) -> None:
     lock = _lock(factory)
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(lock.acquire).result()
@@ -233,7 +245,9 @@ def test_what_one_thread_acquires_another_may_release(factory: RedLockFactory) -
     assert not lock.locked()
 
 
-def test_a_reentrant_lock(factory: RedLockFactory, masters: LocalMasters) -> None:
+def test_a_reentrant_lock_nests_in_one_thread_and_is_freed_by_the_last_release(
+    factory: RedLockFactory, masters: LocalMasters
+) -> None:
     lock = _reentrant(factory)
     assert lock.release() is False
     assert lock.acquire() is True
@@ -281,7 +295,9 @@ def test_a_forked_child_does_not_hold_its_parents_lock(factory: RedLockFactory) 
 # -- masters that fail -------------------------------------------------------------------------
 
 
-def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
+def test_an_acquire_whose_reply_is_lost_returns_false_and_leaves_no_key(
+    make_fake: MakeFake,
+) -> None:
     def answer(command: list[bytes], talk: Talk) -> Answer:
         if command[0] != b"SET":
             return PASS
@@ -294,7 +310,7 @@ def test_a_lost_reply_leaves_no_key(make_fake: MakeFake) -> None:
     eventually(lambda: not fake.data)
 
 
-def test_too_few_masters(
+def test_with_a_majority_down_acquire_returns_false_and_locked_raises(
     masters: LocalMasters, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(fast, "_open", set())  # keeps the clients, to be closed after the test
@@ -324,7 +340,7 @@ def test_locks_of_a_factory_share_connections(factory: RedLockFactory, masters: 
     assert clients_of(masters[0]) == before
 
 
-def test_the_same_master_twice_is_refused(masters: LocalMasters) -> None:
+def test_a_duplicate_master_raises_configuration_error(masters: LocalMasters) -> None:
     client = redis.Redis.from_url(masters.urls[0])
     for twice in ([{"url": masters.urls[0]}] * 2, [client, client]):
         for make in (RedLockFactory, lambda details: RedLock("res", details)):
@@ -342,6 +358,6 @@ with RedLock("res", [{"url": url} for url in sys.argv[1:]]):
 """
 
 
-def test_a_process_that_ends_at_once_leaves_no_key(masters: LocalMasters) -> None:
+def test_a_process_that_exits_right_after_a_release_leaves_no_key(masters: LocalMasters) -> None:
     subprocess.run([sys.executable, "-c", _EXIT, *masters.urls], check=True, timeout=60)
     eventually(lambda: are_clean(masters))

@@ -101,7 +101,9 @@ def _locked(dlm: Redlock, masters: Any, name: Any = "res", ttl: int = HOUR) -> L
 
 @pytest.mark.case("C164")
 @pytest.mark.case("C34")
-def test_lock_and_unlock(dlm: Redlock, masters: LocalMasters) -> None:
+def test_lock_sets_the_keys_and_excludes_others_until_unlock(
+    dlm: Redlock, masters: LocalMasters
+) -> None:
     lock = _locked(dlm, masters, ttl=1500)
     assert all(1500 - SLACK_MS < pttl <= 1500 for pttl in pttls_of(masters, "res"))
     assert type(lock) is Lock
@@ -141,7 +143,9 @@ class Ttl(enum.IntEnum):
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.parametrize("hooked", [False, True])
-def test_ttls(make_dlm: MakeDlm, masters: LocalMasters, hooked: bool) -> None:
+def test_an_invalid_ttl_raises_value_error_before_any_command_is_sent(
+    make_dlm: MakeDlm, masters: LocalMasters, hooked: bool
+) -> None:
     dlm = make_dlm(masters, 1, kind=Hooked if hooked else Patient)
     lock = dlm.lock("res", HOUR)
     assert lock
@@ -164,7 +168,9 @@ def test_ttls(make_dlm: MakeDlm, masters: LocalMasters, hooked: bool) -> None:
 
 
 @pytest.mark.case("C164")
-def test_masters_as_urls_dicts_and_clients(make_dlm: MakeDlm, masters: LocalMasters) -> None:
+def test_masters_are_accepted_as_urls_dicts_and_clients(
+    make_dlm: MakeDlm, masters: LocalMasters
+) -> None:
     client = redis.Redis(port=masters[2].port)
     connection = client.client_id()
     dicts = [{"host": "localhost", "port": port} for port in masters.ports]
@@ -196,7 +202,7 @@ def test_names_are_encoded_as_the_original_does(
     dlm.unlock(lock)
 
 
-def test_names_that_make_no_sense(dlm: Redlock) -> None:
+def test_a_none_bool_or_empty_lock_name_raises(dlm: Redlock) -> None:
     for name, error in ((None, TypeError), (True, TypeError), ("", ValueError)):
         with pytest.raises(error, match="resource"):
             dlm.lock(name, HOUR)  # type: ignore[arg-type]
@@ -224,7 +230,7 @@ with Redlock(sys.argv[2:]) as dlm:
 
 @pytest.mark.case("C164")
 @pytest.mark.case("C99")
-def test_another_process_unlocks_what_was_pickled(dlm: Redlock, masters: LocalMasters) -> None:
+def test_another_process_can_unlock_a_pickled_lock(dlm: Redlock, masters: LocalMasters) -> None:
     lock = _locked(dlm, masters)
     data = pickle.dumps(lock).hex()
     subprocess.run([sys.executable, "-c", _UNLOCK, data, *masters.urls], check=True, timeout=60)
@@ -232,7 +238,9 @@ def test_another_process_unlocks_what_was_pickled(dlm: Redlock, masters: LocalMa
     dlm.unlock(lock)
 
 
-def test_a_forked_child_unlocks_and_extends(dlm: Redlock, masters: LocalMasters) -> None:
+def test_a_forked_child_can_unlock_and_extend_its_parents_locks(
+    dlm: Redlock, masters: LocalMasters
+) -> None:
     """As with the original: the tuple says whose lock it is, not the process."""
     one, two = _locked(dlm, masters, "one"), _locked(dlm, masters, "two", 10_000)
 
@@ -253,7 +261,9 @@ def test_a_forked_child_unlocks_and_extends(dlm: Redlock, masters: LocalMasters)
     dlm.unlock(two)
 
 
-def test_threads_share_one(dlm: Redlock, masters: LocalMasters) -> None:
+def test_threads_can_lock_and_unlock_concurrently_through_one_manager(
+    dlm: Redlock, masters: LocalMasters
+) -> None:
     failed: list[str] = []
 
     def work(name: str) -> None:
@@ -273,7 +283,9 @@ def test_threads_share_one(dlm: Redlock, masters: LocalMasters) -> None:
     eventually(lambda: are_clean(masters))
 
 
-def test_what_is_dropped_is_closed(masters: LocalMasters) -> None:
+def test_a_dropped_manager_closes_its_connections_without_the_garbage_collector(
+    masters: LocalMasters,
+) -> None:
     """(The leak guard looks.) No cycle keeps it: the collector is off."""
     gc.collect()
     gc.disable()
@@ -296,7 +308,7 @@ dlm.unlock(Lock(1, "res", b"key"))
 """
 
 
-def test_what_was_unlocked_last_reaches_every_master(make_fake: MakeFake) -> None:
+def test_an_unlock_just_before_process_exit_reaches_every_master(make_fake: MakeFake) -> None:
     """Though the process ends without a close, as all programs of the original's users do."""
 
     def answer(command: list[bytes], talk: Talk) -> Answer:
@@ -337,7 +349,7 @@ def test_a_daemon_thread_in_a_call_prints_nothing_at_exit(masters: LocalMasters)
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
 @pytest.mark.parametrize(("count", "delay"), [(0, 0.2), (1, 0.2), (0, 0)])
-def test_one_try_and_one_pause(
+def test_a_refused_lock_without_retries_makes_one_attempt_and_one_pause(
     make_dlm: MakeDlm, masters: LocalMasters, count: int, delay: float
 ) -> None:
     dlm = make_dlm(masters, count, delay)
@@ -368,7 +380,9 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
 
 @pytest.mark.parametrize("hooked", [False, True])
 @pytest.mark.parametrize("why", ["held", "outage", "strict outage"])
-def test_a_loop_around_a_single_try_is_paced(make_dlm, masters, monkeypatch, hooked, why):
+def test_a_failed_lock_call_pauses_even_without_retries(
+    make_dlm, masters, monkeypatch, hooked, why
+):
     monkeypatch.setattr(redlock_py, "strict", why == "strict outage")
     dlm = make_dlm(masters, 1, 0.05, kind=Hooked if hooked else Patient)
     occupy(masters, "res")
@@ -382,7 +396,7 @@ def test_a_loop_around_a_single_try_is_paced(make_dlm, masters, monkeypatch, hoo
     assert watch.ms >= 300
 
 
-def test_a_manager_that_has_given_up_no_longer_sets_the_pace(masters):
+def test_polling_slows_again_when_the_waiter_with_the_shorter_retry_delay_gives_up(masters):
     clients = [redis.from_url(url) for url in masters.urls]
     occupy(masters, "res")
     refresh_stats(masters)
@@ -401,7 +415,7 @@ def test_a_manager_that_has_given_up_no_longer_sets_the_pace(masters):
         client.close()
 
 
-def test_a_manager_keeps_its_retry_delay_behind_one_with_a_longer_delay(masters):
+def test_a_waiter_keeps_its_short_retry_delay_when_queued_behind_a_slower_waiter(masters):
     clients = [redis.from_url(url) for url in masters.urls]
     occupy(masters, "res")
     refresh_stats(masters)
@@ -420,7 +434,7 @@ def test_a_manager_keeps_its_retry_delay_behind_one_with_a_longer_delay(masters)
 
 @pytest.mark.case("C174")
 @pytest.mark.parametrize("hooked", [False, True])
-def test_the_users_random_numbers_stay_as_they_are(
+def test_retries_do_not_change_the_state_of_the_random_module(
     make_dlm: MakeDlm, masters: LocalMasters, hooked: bool
 ) -> None:
     random.seed(1)
@@ -434,7 +448,7 @@ def test_the_users_random_numbers_stay_as_they_are(
 # -- better than the original: masters that fail -----------------------------------------------
 
 
-def test_a_quorum_is_a_lock_though_a_master_is_down(
+def test_lock_succeeds_with_one_of_three_masters_down_unlike_the_original(
     dlm: Redlock, original: redlock.Redlock, masters: LocalMasters
 ) -> None:
     masters.kill(0)
@@ -451,7 +465,7 @@ def test_a_quorum_is_a_lock_though_a_master_is_down(
     eventually(lambda: values_of(live, "res") == [None, None])
 
 
-def test_a_dead_master_is_owed_nothing_for_locks_it_never_saw(
+def test_a_dead_master_accumulates_no_pending_deletes_for_locks_it_was_not_sent(
     dlm: Redlock, masters: LocalMasters
 ) -> None:
     masters.kill(0)
@@ -462,7 +476,7 @@ def test_a_dead_master_is_owed_nothing_for_locks_it_never_saw(
     assert state_of(dlm._route(), 0)["pending_deletes"] <= 2  # of the tries that found out
 
 
-def test_no_quorum_raises_with_what_each_master_did(
+def test_lock_without_a_quorum_raises_with_the_error_of_each_failed_master(
     make_dlm: MakeDlm, original: redlock.Redlock, masters: LocalMasters
 ) -> None:
     class Usual(Redlock):
@@ -488,7 +502,7 @@ def test_no_quorum_raises_with_what_each_master_did(
     assert original.lock("res", HOUR) is False  # no word of why
 
 
-def test_no_quorum_in_the_way_of_the_original(
+def test_lock_without_a_quorum_returns_false_in_strict_mode(
     dlm: Redlock, masters: LocalMasters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(redlock_py, "strict", True)
@@ -511,7 +525,7 @@ def test_no_quorum_in_the_way_of_the_original(
         (b":1\r\n", redis.exceptions.InvalidResponse),
     ],
 )
-def test_errors_are_those_of_redis_py(
+def test_server_errors_are_reported_as_the_matching_redis_py_exceptions(
     make_fake: MakeFake, make_dlm: MakeDlm, reply: bytes, error: type[Exception]
 ) -> None:
     def answer(command: list[bytes], talk: Talk) -> Answer:
@@ -523,7 +537,9 @@ def test_errors_are_those_of_redis_py(
     assert [type(e) for e in caught.value.errors] == [error]
 
 
-def test_an_error_at_the_greeting(make_fake: MakeFake, make_dlm: MakeDlm) -> None:
+def test_a_wrong_password_is_reported_as_authentication_error_and_not_shown(
+    make_fake: MakeFake, make_dlm: MakeDlm
+) -> None:
     fake = make_fake(lambda command, talk: b"-WRONGPASS no\r\n" if command[0] == b"AUTH" else PASS)
     dlm = make_dlm([f"redis://:S3cr3t@127.0.0.1:{fake.port}"], 1)
     with pytest.raises(MultipleRedlockException) as caught:
@@ -532,7 +548,9 @@ def test_an_error_at_the_greeting(make_fake: MakeFake, make_dlm: MakeDlm) -> Non
     assert "S3cr3t" not in str(caught.value)
 
 
-def test_a_quorum_that_comes_too_late_is_none(make_fake: MakeFake, make_dlm: MakeDlm) -> None:
+def test_lock_returns_false_and_leaves_no_key_if_granted_after_the_ttl(
+    make_fake: MakeFake, make_dlm: MakeDlm
+) -> None:
     def answer(command: list[bytes], talk: Talk) -> Answer:
         return (0.1, PASS) if command[0] == b"SET" else PASS
 
@@ -542,7 +560,7 @@ def test_a_quorum_that_comes_too_late_is_none(make_fake: MakeFake, make_dlm: Mak
     eventually(lambda: not any(fake.data for fake in fakes))
 
 
-def test_unlock_is_silent_though_masters_are_down(
+def test_unlock_with_a_majority_down_logs_and_does_not_raise(
     make_dlm: MakeDlm, masters: LocalMasters, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Usual(Redlock):
@@ -565,7 +583,9 @@ def test_unlock_is_silent_though_masters_are_down(
 # -- extend, which the original has not --------------------------------------------------------
 
 
-def test_extend(dlm: Redlock, masters: LocalMasters) -> None:
+def test_extend_sets_the_new_ttl_and_returns_a_lock_with_the_same_token(
+    dlm: Redlock, masters: LocalMasters
+) -> None:
     lock = _locked(dlm, masters, ttl=10_000)
     for held in (lock, Lock(*lock)):  # known by this client, or just by its key
         longer = dlm.extend(held, HOUR)
@@ -581,7 +601,9 @@ def test_extend(dlm: Redlock, masters: LocalMasters) -> None:
     assert dlm.extend(lock, HOUR) is False
 
 
-def test_extend_of_a_lost_lock(dlm: Redlock, masters: LocalMasters) -> None:
+def test_extend_of_a_lost_lock_returns_false_and_deletes_the_remaining_keys(
+    dlm: Redlock, masters: LocalMasters
+) -> None:
     lock = _locked(dlm, masters)
     foreign = Lock(*_locked(dlm, masters, "other"))
     for name in ("res", "other"):
@@ -591,7 +613,9 @@ def test_extend_of_a_lost_lock(dlm: Redlock, masters: LocalMasters) -> None:
     eventually(lambda: are_clean(masters))
 
 
-def test_extend_without_a_quorum(dlm: Redlock, masters: LocalMasters) -> None:
+def test_extend_without_a_quorum_raises_multiple_redlock_exception(
+    dlm: Redlock, masters: LocalMasters
+) -> None:
     lock = _locked(dlm, masters)
     foreign = Lock(*_locked(dlm, masters, "other"))
     masters.kill(0)
@@ -607,7 +631,9 @@ def test_extend_without_a_quorum(dlm: Redlock, masters: LocalMasters) -> None:
 # -- what subclasses override ------------------------------------------------------------------
 
 
-def test_ids_of_a_subclass(make_dlm: MakeDlm, masters: LocalMasters) -> None:
+def test_an_overridden_get_unique_id_supplies_the_token_of_each_attempt(
+    make_dlm: MakeDlm, masters: LocalMasters
+) -> None:
     made: list[Any] = []
 
     class Named(Patient):
@@ -630,7 +656,7 @@ def test_ids_of_a_subclass(make_dlm: MakeDlm, masters: LocalMasters) -> None:
         eventually(lambda: are_clean(masters))
 
 
-def test_ids_that_cannot_be_sent(dlm: Redlock) -> None:
+def test_an_integer_token_raises_type_error(dlm: Redlock) -> None:
     with mock.patch.object(dlm, "get_unique_id", return_value=17), pytest.raises(TypeError):
         dlm.lock("res", HOUR)
     with pytest.raises(TypeError, match="key"):
@@ -653,7 +679,9 @@ class Hooked(Patient):
         super().unlock_instance(server, resource, val)
 
 
-def test_hooks_ask_the_servers(make_dlm: MakeDlm, masters: LocalMasters) -> None:
+def test_overridden_lock_instance_and_unlock_instance_are_called_for_each_server(
+    make_dlm: MakeDlm, masters: LocalMasters
+) -> None:
     dlm = make_dlm(masters, 2, 0.01, kind=Hooked)
     assert isinstance(dlm, Hooked)
     refresh_stats(masters)
@@ -675,7 +703,7 @@ def test_hooks_ask_the_servers(make_dlm: MakeDlm, masters: LocalMasters) -> None
     assert values_of(masters, "res") == [b"rival", b"rival", None]
 
 
-def test_hooks_of_failing_servers(
+def test_with_overridden_hooks_lock_survives_one_dead_master_and_raises_with_two(
     make_dlm: MakeDlm, masters: LocalMasters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dlm = make_dlm(masters, 1, kind=Hooked)
@@ -693,7 +721,7 @@ def test_hooks_of_failing_servers(
     assert dlm.lock("res", HOUR) is False
 
 
-def test_hooks_that_are_too_slow_or_are_interrupted(
+def test_a_slow_or_interrupted_lock_instance_override_leaves_no_key(
     make_dlm: MakeDlm, masters: LocalMasters
 ) -> None:
     class Slow(Patient):
@@ -719,7 +747,9 @@ def test_hooks_that_are_too_slow_or_are_interrupted(
     assert are_clean(masters)
 
 
-def test_unlock_hooks_that_raise(make_dlm: MakeDlm, masters: LocalMasters) -> None:
+def test_errors_of_an_unlock_instance_override_are_raised_together_by_unlock(
+    make_dlm: MakeDlm, masters: LocalMasters
+) -> None:
     """As in the original: what an overridden `unlock_instance` lets out is collected."""
 
     class Loud(Patient):
@@ -750,7 +780,7 @@ def test_the_unlock_script_deletes_only_its_own_key_and_notifies(masters):
         assert server.eval(Redlock.unlock_script, 1, "res", token) == 0
 
 
-def test_patches_and_another_script_count_as_overridden(
+def test_a_patched_lock_instance_and_a_custom_unlock_script_are_used(
     dlm: Redlock, make_dlm: MakeDlm, masters: LocalMasters
 ) -> None:
     with mock.patch.object(dlm, "lock_instance", return_value=True) as patched:

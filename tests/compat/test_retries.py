@@ -46,7 +46,7 @@ def counting(library, pauses):
 @pytest.mark.parametrize("kind", SINGLE + SEVERAL)
 @pytest.mark.parametrize("package", [redis, valkey])
 @pytest.mark.parametrize("errors", [[], [OSError]], ids=["default", "OSError"])
-def test_a_refused_connection_is_retried_only_if_the_client_does(
+def test_a_refused_connection_is_retried_only_if_the_users_client_would_retry(
     make_local_masters, kind, package, errors
 ):
     servers, pauses = make_local_masters(1), []
@@ -69,7 +69,9 @@ def test_a_refused_connection_is_retried_only_if_the_client_does(
 
 
 @pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio])
-def test_an_acquire_raises_its_clients_error_after_as_many_retries(make_local_masters, kind):
+def test_an_acquire_raises_connection_error_after_as_many_retries_as_the_original(
+    make_local_masters, kind
+):
     servers, pauses = make_local_masters(1), []
     with scene_of(kind) as scene:
         client = scene.client(servers[0], retry=counting(kind.library, pauses))
@@ -129,7 +131,7 @@ def cluster():
 @pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio])
 # The asyncio Cluster client of redis-py 7.4 passes its own deprecated arguments.
 @pytest.mark.filterwarnings("ignore:Call to '__init__'.*lib_name:DeprecationWarning")
-def test_each_clusterdown_is_followed_by_the_clients_pause(cluster, kind):
+def test_a_clusterdown_error_is_retried_after_the_same_pause_as_in_redis_py(cluster, kind):
     node = cluster.primary_of("res")
     slot = node.command("CLUSTER", "KEYSLOT", "res")
     retries = {"retry": counting(kind.library, [])}

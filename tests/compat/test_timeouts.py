@@ -35,12 +35,12 @@ def limits_ms(name, client):
 
 @pytest.mark.parametrize("name", NATIVE_CLIENTS)
 @pytest.mark.parametrize(("seconds", "ms"), [(0.2, 200), (30, 30_000), (None, 60_000)])
-def test_the_socket_timeout_is_followed(name, seconds, ms):
+def test_the_clients_socket_timeout_becomes_the_reply_timeout(name, seconds, ms):
     assert limits_ms(name, redis.Redis.from_url(URL, socket_timeout=seconds)) == (50, ms)
 
 
 @pytest.mark.parametrize("kind", [redis.Redis, redis.asyncio.Redis, valkey.Valkey])
-def test_the_default_of_the_library_is_followed(kind):
+def test_the_client_librarys_default_socket_timeout_becomes_the_reply_timeout(kind):
     client = kind.from_url(URL)
     seconds = client.connection_pool.make_connection().socket_timeout
     assert timeouts_of([client]).reply_ns == (seconds or 60) * 10**9
@@ -58,7 +58,9 @@ def test_the_default_of_the_library_is_followed(kind):
         *[([{"socket_timeout": odd}], 60_000, 60_000) for odd in (0, -1, "x", "nan", "inf")],
     ],
 )
-def test_limits_of_urls_and_dicts(servers, reply_ms, connect_ms):
+def test_socket_timeouts_in_urls_and_dicts_set_the_reply_and_connect_timeouts(
+    servers, reply_ms, connect_ms
+):
     timeouts = timeouts_of(servers)
     assert (timeouts.reply_ns, timeouts.connect_ns) == (reply_ms * 10**6, connect_ms * 10**6)
 
@@ -76,7 +78,7 @@ def test_master_timeout_can_be_read_and_assigned(name, kind, default, monkeypatc
     assert limits_ms(name, client) == (50, 3000)
 
 
-def test_the_timeout_of_aioredis_is_for_connecting():
+def test_the_aioredis_timeout_option_sets_only_the_connect_timeout():
     timeouts = aioredlock.Aioredlock(
         [{"host": "127.0.0.1", "timeout": 3}]
     )._client._driver.io.engine.timeouts

@@ -53,11 +53,13 @@ def run(scenario, url, patches):
         ("one_client", ""),
     ],
 )
-def test_the_switch_keeps_the_fast_path_and_one_warning_names_it(masters, scenario, patches):
+def test_traced_clients_warn_once_and_take_the_fast_path_only_after_opting_in(
+    masters, scenario, patches
+):
     run(scenario, masters[0].url, patches)
 
 
-def test_the_switch_keeps_the_fast_path_of_cluster_clients():
+def test_traced_cluster_clients_take_the_fast_path_after_opting_in():
     with LocalCluster(3, replicas=0) as cluster:
         run("cluster", cluster.nodes[0].url, ALL)
 
@@ -75,5 +77,7 @@ def test_the_switch_keeps_the_fast_path_of_cluster_clients():
         ("another_reason", "sentry"),
     ],
 )
-def test_any_other_cause_takes_the_direct_path_without_a_warning(masters, scenario, patches):
+def test_a_traced_client_with_other_customizations_is_never_bypassed_and_gets_no_warning(
+    masters, scenario, patches
+):
     run(scenario, masters[0].url, patches)

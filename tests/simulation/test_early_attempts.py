@@ -24,7 +24,7 @@ def contend(clients=6, n=1, kind="plain", hold=0.2, round_trip_ns=ROUND_TRIP_NS,
     return world
 
 
-def test_they_shorten_the_idle_time_between_holders():
+def test_early_attempts_shorten_the_idle_time_between_holders():
     world = contend(times=30)
     world.run(3000 * MS)
     times = [lock.client.clock.when(lock.hold.granted_ns) for lock in world.history[20:-10]]
@@ -38,14 +38,14 @@ def test_they_shorten_the_idle_time_between_holders():
     [{"n": 3}, {"kind": "fair"}, {"hold": EARLY_ATTEMPTS}, {"round_trip_ns": MS // 5}],
     ids=["several masters", "fair", "long holds", "loopback"],
 )
-def test_they_are_not_made_with(setting):
+def test_no_early_attempts_with_several_masters_fairness_long_holds_or_low_latency(setting):
     world = contend(times=4, **setting)
     world.run(2000 * MS)
     assert len(world.history) == 24
     assert not world.counts["second in the queue"]
 
 
-def test_a_slow_client_is_passed_at_most_once_a_turn():
+def test_early_attempts_overtake_a_slow_client_at_most_once_per_turn():
     world = contend(times=30)
     slow = world.clients[0]
     world.run(100 * MS)
@@ -78,7 +78,7 @@ def become_second(kinds, cancel=False):
     return world, client
 
 
-def test_a_client_makes_a_bounded_number_for_all_its_callers():
+def test_early_attempts_are_limited_per_client_not_per_caller():
     world, client = become_second(["plain"] * 3)
     before = len(client.tokens)
     world.run(5000 * MS)
@@ -86,7 +86,7 @@ def test_a_client_makes_a_bounded_number_for_all_its_callers():
 
 
 @pytest.mark.parametrize(("kind", "passes"), [("plain", True), ("fair", False)])
-def test_a_fair_caller_makes_none_with_the_entry_of_a_plain_one(kind, passes):
+def test_a_fair_caller_that_inherits_a_queue_entry_makes_no_early_attempt(kind, passes):
     world, _ = become_second(["plain", kind], cancel=True)
     before = len(world.history)
     del world.servers[0].keys[b"a"]

@@ -51,7 +51,7 @@ PAIRS = [
 @pytest.mark.parametrize(("busy", "waiting"), PAIRS)
 @pytest.mark.parametrize("confirm", [True, False])
 @pytest.mark.parametrize("clients", [1, 2])
-def test_no_kind_starves_another(busy, waiting, confirm, clients):
+def test_no_kind_of_lock_starves_a_waiter_of_another_kind(busy, waiting, confirm, clients):
     world = healthy(clients)
     for _ in range(1 + (busy in ("reader", "permit"))):  # these overlap
         start(world.clients[0], repeat(world.clients[0], busy, FOREVER, 20 * MS, confirm))
@@ -73,7 +73,7 @@ def test_a_reader_goes_before_writers_that_came_later():
     assert served == [True]
 
 
-def test_a_writer_whose_wait_ends_behind_a_plain_callers_round_is_refused():
+def test_a_fair_wait_that_times_out_during_another_local_callers_attempt_is_refused():
     world = healthy(2)
     world.slowest_ns = 10 * MS
     holder, client = world.clients
@@ -88,7 +88,7 @@ def test_a_writer_whose_wait_ends_behind_a_plain_callers_round_is_refused():
 
 
 @pytest.mark.extra
-def test_clients_beyond_the_stored_entries_keep_their_order_and_ask_rarely():
+def test_clients_that_overflow_the_stored_queue_keep_their_order_with_few_rejoins():
     world = healthy(4 * MAX_ENTRIES)
     world.check = lambda: None  # it takes time for each client
     for client in world.clients:
@@ -126,7 +126,7 @@ def test_a_client_that_waits_for_many_names_refreshes_and_polls_them_in_batches(
     assert {names[i] for i, result in enumerate(served) if result} & {b"7", b"8"}
 
 
-def test_a_failing_server_is_not_asked_more_often_than_a_healthy_one():
+def test_waiters_send_a_failing_server_no_more_commands_than_a_healthy_one():
     world = healthy(6)
     (server,) = world.servers
     server.keys[b"a"] = (b"rival", FOREVER)
@@ -142,7 +142,7 @@ def test_a_failing_server_is_not_asked_more_often_than_a_healthy_one():
     assert 0 < world.counts["error BUSY"] <= world.counts["commands"] <= before
 
 
-def test_a_semaphores_last_races_end_soon_after_a_positive_wait():
+def test_a_semaphore_caller_that_loses_every_race_gives_up_soon_after_its_wait_ends():
     """Rivals take each permit that the caller has seen free, and release the others."""
     world = healthy(1)
     world.latency = lambda: 5 * MS

@@ -7,7 +7,7 @@ from simulation.run import SCENARIOS
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.what)
-def test_each_bug_has_its_place_and_its_finder(mutant):
+def test_each_mutant_matches_the_source_once_and_names_an_existing_test_or_scenario(mutant):
     assert (SOURCES / mutant.file).read_text().count(mutant.old) == 1
     if mutant.finder not in SCENARIOS:
         file, test = mutant.finder.split("::")

@@ -42,7 +42,7 @@ class ShortQuarantine(SentinelFailovers):
 
 
 @pytest.mark.parametrize("kind", [SentinelFailovers, ShortQuarantine])
-def test_a_holder_that_never_hears_of_the_failover(kind):
+def test_a_holder_unaware_of_a_failover_overlaps_a_rival_only_if_quarantine_is_too_short(kind):
     world = kind(0, **CALM)
     holder, rival = world.clients[:2]
     acquire(holder, b"a", 1000)
@@ -58,7 +58,7 @@ def test_a_holder_that_never_hears_of_the_failover(kind):
     assert world.history[-1].client is rival
 
 
-def test_a_set_does_not_follow_a_redirect_after_its_delete():
+def test_the_set_of_a_cancelled_acquire_does_not_follow_a_moved_redirect():
     world = Resharding(0, **CALM)
     client, (source, target, _) = world.clients[0], world.servers
     world.owners[0, slot_of(b"b")] = target
@@ -85,7 +85,7 @@ class OneSlowSet(SentinelFailovers):
         return self.delay_ns if answer.endpoint == self.primaries[2].endpoint else MS
 
 
-def test_a_quiet_client_locks_and_extends_on_every_sentinel_set():
+def test_an_idle_client_acquires_and_renews_on_all_sentinel_sets_though_one_is_slow():
     world = OneSlowSet(0, **CALM | {"n": 3, "ttls_ms": (60_000,)})
     client = world.clients[0]
     acquire(client, b"b", 60_000)
@@ -116,7 +116,7 @@ def test_slow_sentinels_delay_only_the_first_call_after_a_pause():
 @pytest.mark.parametrize(
     ("kind", "most"), [(DisagreeingSentinels, 60), (SentinelFailovers, 120), (Resharding, 12)]
 )
-def test_few_seeds_are_asked_while_nothing_changes(kind, most):
+def test_a_stable_topology_causes_only_few_lookup_connections_to_seeds(kind, most):
     world = kind(0, **CALM | {"ttls_ms": (1000,)})
     client = world.clients[0]
     world.distances_s[client], world.missed = defaultdict(int), [None]
@@ -157,7 +157,9 @@ class OneSeed(DisagreeingSentinels):
 
 
 @pytest.mark.parametrize(("epoch", "moves_after_s"), [(2, 1), (1, 3), (0, 3)])
-def test_a_single_seed_must_insist_on_a_change_that_is_no_failover(epoch, moves_after_s):
+def test_a_sole_sentinels_new_primary_is_followed_after_a_delay_unless_the_epoch_rose(
+    epoch, moves_after_s
+):
     world = OneSeed(0, **CALM)
     client, (old, new, _) = world.clients[0], world.servers
     world.announce(old, 1)
@@ -169,7 +171,7 @@ def test_a_single_seed_must_insist_on_a_change_that_is_no_failover(epoch, moves_
 
 
 @pytest.mark.parametrize("removed", [0, 1])
-def test_two_halves_of_the_known_cluster_need_a_third_seed(removed):
+def test_a_lookup_fails_if_two_seeds_each_report_half_of_the_known_cluster(removed):
     world = Resharding(0, n=1, missed=[0])  # the third node does not reply
     world.servers[removed].stranger = "removed"
     world.owners[0, None] = world.servers[2]

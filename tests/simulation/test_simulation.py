@@ -57,18 +57,18 @@ def first_seeds(name):
 @pytest.mark.case("C70")
 @pytest.mark.case("C100")
 @pytest.mark.parametrize("name", run.SCENARIOS)
-def test_whatever_happens(name):
+def test_the_first_seeds_of_each_scenario_grant_locks_and_break_no_invariant(name):
     counts, _ = first_seeds(name)
     assert counts["locks"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", run.SCENARIOS)
-def test_more_seeds(name):
+def test_fifty_more_seeds_of_each_scenario_break_no_invariant(name):
     assert [seed for seed in range(200, 250) if run.failure(run.SCENARIOS[name], seed)] == []
 
 
-def test_every_option_and_verb_is_generated():
+def test_the_scenarios_exercise_every_option_and_every_simulated_public_method():
     counts, options = zip(*map(first_seeds, run.SCENARIOS), strict=True)
     values = Counter(name for name, _ in set().union(*options))
     assert "max_hold_ns" in OPTIONS
@@ -82,19 +82,19 @@ def test_every_option_and_verb_is_generated():
     assert methods.difference(*counts) == set(NOT_SIMULATED)
 
 
-def test_a_seed_decides_its_run():
+def test_the_same_seed_gives_the_same_run():
     first, second = (run.play(Mixed, 1, story=[], verbose=True).story for _ in range(2))
     assert first == second
 
 
-def test_without_a_quarantine_two_hold_a_lock():
+def test_the_simulator_finds_two_holders_after_data_loss_without_quarantine():
     """Or the simulator would not see what a quarantine is for."""
     failures = (run.failure(DataLoss, seed, guarded=False, n=1) for seed in range(200))
     assert any(why.startswith("two callers hold") for why in failures)
 
 
 @pytest.mark.parametrize("kill", ["works", "refused", "proxy"])
-def test_a_shorter_extension_that_arrives_late(kill):
+def test_a_delayed_shorter_extension_limits_the_deadline_unless_client_kill_succeeds(kill):
     """Its connection is given up. Only a server that ends that one proves that it never comes."""
     # The fixed limit replaces the silent connection within the short ttl.
     world = Mixed(0, n=1, kill=kill, slowest_ns=MS, timeouts=Timeouts.fixed(50, 200))
@@ -115,7 +115,7 @@ def test_a_shorter_extension_that_arrives_late(kill):
     world.run(2000 * MS)  # which checks the deadline against the server
 
 
-def test_a_client_that_leaves_the_queue_while_it_joins_is_served():
+def test_all_callers_acquire_if_their_client_leaves_the_queue_with_a_join_in_flight():
     """One caller learns that subscriptions are refused while a fair one's JOIN is in flight."""
 
     def block(client, fair):
@@ -134,7 +134,7 @@ def test_a_client_that_leaves_the_queue_while_it_joins_is_served():
 
 
 @pytest.mark.extra
-def test_a_failure_is_shrunk_and_reported(monkeypatch):
+def test_a_failing_seed_is_reduced_to_a_short_report(monkeypatch):
     """Clocks that drift more than the drift factor allows break the lock."""
     monkeypatch.setattr(clock, "PPM", 100_000)
     seed = next(seed for seed in range(200) if run.failure(Mixed, seed))

@@ -11,7 +11,7 @@ from simulation import program
 from simulation.test_fairness import healthy, start
 
 
-def test_a_new_ttl_does_not_discard_a_renewal_whose_reply_is_unread():
+def test_extend_with_a_new_ttl_counts_a_native_renewal_whose_reply_is_still_unread():
     world = healthy(1)
     world.latency = lambda: 5 * MS
     (client,), (server,) = world.clients, world.servers
@@ -62,7 +62,7 @@ def _renewed_natively_until_just_before_the_deadline():
 
 
 @pytest.mark.parametrize("verb", ["extend", "start_renewal", "stop_renewal"])
-def test_a_deadline_that_passes_within_a_call_does_not_discard_renewals(verb):
+def test_native_renewals_still_count_if_the_old_deadline_passes_during_a_call(verb):
     world, client, lock = _renewed_natively_until_just_before_the_deadline()
     checked_ns = client.now()
     world.now += 2 * MS  # the thread is preempted after its check

@@ -64,7 +64,7 @@ class Bytes(bytes):
 
 @pytest.mark.case("C118")
 @pytest.mark.parametrize("name", [Text("name"), Bytes(b"name"), "name", b"name"])
-def test_subclasses_are_what_they_hold(name: Any) -> None:
+def test_a_str_or_bytes_subclass_as_lock_name_is_converted_to_plain_bytes(name: Any) -> None:
     key = arguments.resource_key(name)
     assert key == b"name"
     assert type(key) is bytes
@@ -94,7 +94,7 @@ def test_subclasses_are_what_they_hold(name: Any) -> None:
     ],
     ids=lambda name: type(name).__name__,
 )
-def test_other_types(name: Any) -> None:
+def test_a_lock_name_that_is_neither_str_nor_bytes_raises_type_error(name: Any) -> None:
     with pytest.raises(TypeError, match="expected a resource of type str or bytes, not ") as info:
         arguments.resource_key(name)
     assert str(info.value).endswith(type(name).__name__)
@@ -102,7 +102,7 @@ def test_other_types(name: Any) -> None:
 
 @pytest.mark.case("C120")
 @pytest.mark.parametrize("name", ["\ud800", "a\udfffb"])
-def test_lone_surrogates(name: str) -> None:
+def test_a_lock_name_with_a_lone_surrogate_raises_value_error(name: str) -> None:
     with pytest.raises(ValueError, match="resource cannot be encoded as UTF-8") as info:
         arguments.resource_key(name)
     str(info.value).encode()
@@ -110,14 +110,14 @@ def test_lone_surrogates(name: str) -> None:
 
 @pytest.mark.case("C121")
 @pytest.mark.parametrize("name", ["", b"", Text(""), Bytes(b"")])
-def test_empty(name: Any) -> None:
+def test_an_empty_lock_name_raises_value_error(name: Any) -> None:
     with pytest.raises(ValueError, match="resource is empty"):
         arguments.resource_key(name)
 
 
 @pytest.mark.case("C121")
 @pytest.mark.parametrize("unit", ["x", b"x", "é", "\U0001f512", "\0"])
-def test_64_kib_and_no_byte_more(unit: Any) -> None:
+def test_a_lock_name_of_64_kib_is_accepted_and_a_longer_one_raises_value_error(unit: Any) -> None:
     size = len(arguments.resource_key(unit))
     assert len(arguments.resource_key(unit * (65536 // size))) == 65536
     with pytest.raises(ValueError, match="resource is too long"):
@@ -126,7 +126,7 @@ def test_64_kib_and_no_byte_more(unit: Any) -> None:
 
 @pytest.mark.case("C121")
 @pytest.mark.parametrize("make", [lambda: "x" * 2**20, lambda: bytes(2**20), lambda: bytes(2**26)])
-def test_huge(make: Callable[[], Any]) -> None:
+def test_a_huge_lock_name_raises_value_error_with_a_short_message(make: Callable[[], Any]) -> None:
     with pytest.raises(ValueError, match="too long") as info:
         arguments.resource_key(make())
     assert len(str(info.value)) < 100
@@ -134,7 +134,7 @@ def test_huge(make: Callable[[], Any]) -> None:
 
 @given(st.text(min_size=1))
 @QUICK
-def test_any_text_is_its_utf8_or_refused(name: str) -> None:
+def test_any_str_lock_name_is_encoded_as_utf8_or_raises_value_error(name: str) -> None:
     try:
         expected = name.encode()
     except UnicodeEncodeError:
@@ -165,7 +165,7 @@ def test_any_text_is_its_utf8_or_refused(name: str) -> None:
         (timedelta(days=365), 365 * 86_400_000),
     ],
 )
-def test_what_is_a_duration(value: Any, ms: int) -> None:
+def test_integers_and_timedeltas_are_converted_to_int_milliseconds(value: Any, ms: int) -> None:
     found = arguments.milliseconds("ttl", value)
     assert found == ms
     assert type(found) is int
@@ -198,26 +198,28 @@ def test_what_is_a_duration(value: Any, ms: int) -> None:
     ],
     ids=lambda each: re.sub(" object at 0x.*", "", repr(each)),
 )
-def test_what_is_none(value: Any, error: type[Exception]) -> None:
+def test_an_invalid_duration_raises_an_error_that_names_the_argument(
+    value: Any, error: type[Exception]
+) -> None:
     with pytest.raises(error, match="^ttl: expected ") as info:
         arguments.milliseconds("ttl", value)
     assert type(info.value) is error
 
 
 @pytest.mark.case("C123")
-def test_a_float_is_told_about_the_unit() -> None:
+def test_a_float_ttl_raises_a_type_error_that_mentions_seconds() -> None:
     with pytest.raises(TypeError, match="seconds"):
         arguments.milliseconds("ttl", 0.5)  # type: ignore[arg-type]
 
 
-def test_what_an_index_raises_comes_out() -> None:
+def test_an_exception_from_the_index_method_of_a_ttl_propagates() -> None:
     with pytest.raises(ZeroDivisionError):
         arguments.milliseconds("ttl", BadIndex())
 
 
 @pytest.mark.extra
 @pytest.mark.case("C123")
-def test_numpy_integers_are_integers() -> None:
+def test_numpy_integers_are_accepted_and_other_numpy_values_raise_type_error() -> None:
     # Apart, since numpy brings threads, which tests that fork would be warned of.
     code = """
 import numpy
@@ -254,7 +256,7 @@ for odd in (numpy.float64(10_000), numpy.bool_(True), numpy.array([10_000, 1])):
         pytest.param(10**5000, id="huge"),
     ],
 )
-def test_too_long(value: Any) -> None:
+def test_a_ttl_or_wait_above_the_maximum_raises_value_error(value: Any) -> None:
     with pytest.raises(ValueError, match="expected at most 2\\*\\*42 ms") as info:
         arguments.ttl_ms(value, 0.01)
     assert len(str(info.value)) < 100
@@ -268,7 +270,7 @@ def test_too_long(value: Any) -> None:
 @pytest.mark.parametrize(
     "value", [-(2**63), -(2**64), -(10**30), pytest.param(-(10**5000), id="huge")]
 )
-def test_too_negative(value: int) -> None:
+def test_a_hugely_negative_ttl_raises_value_error_with_a_short_message(value: int) -> None:
     with pytest.raises(ValueError, match="expected at least 1 ms") as info:
         arguments.ttl_ms(value, 0.01)
     assert len(str(info.value)) < 100
@@ -276,7 +278,7 @@ def test_too_negative(value: int) -> None:
 
 @pytest.mark.case("C122")
 @pytest.mark.parametrize("value", [0, -1, -5, Index(0), timedelta(0), timedelta(seconds=-1)])
-def test_ttl_of_nothing(value: Any) -> None:
+def test_a_zero_or_negative_ttl_raises_value_error(value: Any) -> None:
     with pytest.raises(ValueError, match="^ttl: expected at least 1 ms"):
         arguments.ttl_ms(value, 0.01)
 
@@ -285,7 +287,7 @@ def test_ttl_of_nothing(value: Any) -> None:
 @pytest.mark.parametrize(
     ("factor", "least"), [(0.0, 3), (0.01, 3), (0.1, 3), (0.5, 5), (0.9, 21), (0.99, 201)]
 )
-def test_a_ttl_is_above_its_own_drift(factor: float, least: int) -> None:
+def test_a_ttl_that_does_not_exceed_its_drift_raises_value_error(factor: float, least: int) -> None:
     assert arguments.ttl_ms(timedelta(milliseconds=least), factor) == least
     for ms in range(1, least):
         with pytest.raises(ValueError, match=f"^ttl: {ms} ms is not above its own drift"):
@@ -294,14 +296,14 @@ def test_a_ttl_is_above_its_own_drift(factor: float, least: int) -> None:
 
 @pytest.mark.case("C180")
 @pytest.mark.parametrize("value", [10, 999, Index(10)])
-def test_a_short_int_is_warned_of(value: Any) -> None:
+def test_an_int_ttl_below_one_second_emits_short_ttl_warning(value: Any) -> None:
     with pytest.warns(ShortTTLWarning, match=r"^ttl=(\d+) is \1 ms: write \1_000 or timedelta"):
         assert arguments.ttl_ms(value, 0.01) == int(value)
 
 
 @given(st.integers() | st.floats() | st.booleans() | st.text() | st.none() | st.timedeltas())
 @QUICK
-def test_a_duration_is_whole_milliseconds_or_refused(value: Any) -> None:
+def test_any_duration_is_rounded_up_to_whole_milliseconds_or_rejected(value: Any) -> None:
     with contextlib.suppress(TypeError, ValueError):
         ms = arguments.milliseconds("x", value)
         assert type(ms) is int
@@ -332,7 +334,7 @@ def test_a_duration_is_whole_milliseconds_or_refused(value: Any) -> None:
         (Index(5), 5 * MS),
     ],
 )
-def test_waits(value: Any, ns: int | None) -> None:
+def test_a_valid_wait_is_converted_to_nanoseconds(value: Any, ns: int | None) -> None:
     assert arguments.wait_ns(value) == ns
 
 
@@ -352,7 +354,9 @@ def test_waits(value: Any, ns: int | None) -> None:
     ],
     ids=repr,
 )
-def test_no_waits(value: Any, error: type[Exception]) -> None:
+def test_an_invalid_wait_raises_an_error_that_names_the_argument(
+    value: Any, error: type[Exception]
+) -> None:
     with pytest.raises(error, match="^wait: expected "):
         arguments.wait_ns(value)
 
@@ -368,12 +372,14 @@ def test_no_waits(value: Any, error: type[Exception]) -> None:
         (timedelta(milliseconds=60), "raise it"),
     ],
 )
-def test_a_short_max_hold_suggests_seconds_only_if_they_are_likely(value: Any, remedy: str) -> None:
+def test_the_error_for_a_max_hold_below_the_ttl_suggests_seconds_only_if_plausible(
+    value: Any, remedy: str
+) -> None:
     with pytest.raises(ValueError, match=f"than the ttl, 10000 ms: {remedy}, or lower the ttl$"):
         arguments.max_hold_ns(value, 10_000)
 
 
-def test_for_ever_is_longer_than_any_wait() -> None:
+def test_the_forever_constant_exceeds_the_longest_wait_and_fits_int64() -> None:
     assert MAX_MS * MS < FOREVER < 2**63
 
 
@@ -385,7 +391,7 @@ def test_for_ever_is_longer_than_any_wait() -> None:
     ("value", "number"),
     [(0, 0), (3, 3), (2**31 - 1, 2**31 - 1), (Index(4), 4), (Thousand.MS, 1000)],
 )
-def test_counts(value: Any, number: int) -> None:
+def test_a_valid_retry_count_is_converted_to_int(value: Any, number: int) -> None:
     found = arguments.count("retries", value)
     assert found == number
     assert type(found) is int
@@ -411,14 +417,16 @@ def test_counts(value: Any, number: int) -> None:
     ],
     ids=repr,
 )
-def test_no_counts(value: Any, error: type[Exception]) -> None:
+def test_an_invalid_retry_count_raises_a_short_error_that_names_the_argument(
+    value: Any, error: type[Exception]
+) -> None:
     with pytest.raises(error, match="^retries: expected ") as info:
         arguments.count("retries", value)
     assert len(str(info.value)) < 100
 
 
 @pytest.mark.parametrize("value", [0, 0.0, 0.01, 0.5, 0.999999, -0.0])
-def test_drift_factors(value: float) -> None:
+def test_a_drift_factor_from_zero_to_below_one_is_converted_to_float(value: float) -> None:
     found = arguments.drift_factor(value)
     assert found == value
     assert type(found) is float
@@ -442,7 +450,9 @@ def test_drift_factors(value: float) -> None:
     ],
     ids=repr,
 )
-def test_no_drift_factors(value: Any, error: type[Exception]) -> None:
+def test_an_invalid_drift_factor_raises_an_error_that_names_the_argument(
+    value: Any, error: type[Exception]
+) -> None:
     with pytest.raises(error, match="^clock_drift_factor: expected "):
         arguments.drift_factor(value)
 
@@ -453,7 +463,7 @@ TOKEN = "0123456789abcdef0123456789abcdef01234567"
 
 
 @pytest.mark.parametrize("value", [TOKEN, TOKEN.encode(), "0" * 40])
-def test_tokens(value: Any) -> None:
+def test_a_valid_token_is_converted_to_bytes(value: Any) -> None:
     found = arguments.token(value)
     assert type(found) is bytes
     assert found == (value if isinstance(value, bytes) else value.encode())
@@ -478,13 +488,13 @@ def test_tokens(value: Any) -> None:
         TOKEN[:-1] + "?",
     ],
 )
-def test_no_tokens_and_no_message_repeats_them(value: Any) -> None:
+def test_a_malformed_token_raises_a_value_error_that_does_not_show_the_token(value: Any) -> None:
     with pytest.raises(ValueError, match="^expected a token of 40 lower-case hex digits$"):
         arguments.token(value)
 
 
 @pytest.mark.parametrize("value", [None, 1, bytearray(TOKEN.encode()), [TOKEN]])
-def test_tokens_of_other_types(value: Any) -> None:
+def test_a_token_that_is_neither_str_nor_bytes_raises_type_error(value: Any) -> None:
     with pytest.raises(TypeError, match="expected a token of type str or bytes, not ") as info:
         arguments.token(value)
     assert TOKEN not in str(info.value)

@@ -23,7 +23,7 @@ def _import_after(code: str) -> str:
 
 
 @pytest.mark.case("C116")
-def test_another_interpreter_of_the_process_is_refused() -> None:
+def test_import_in_a_subinterpreter_raises_import_error() -> None:
     code = """
 import redlock_fast
 try:
@@ -44,7 +44,7 @@ redlock_fast.Redlock("redis://127.0.0.1").close()
     assert _import_after(code) == "refused\n"
 
 
-def test_the_import_is_silent_and_brings_no_greenlets() -> None:
+def test_import_prints_nothing_and_loads_neither_gevent_nor_eventlet() -> None:
     code = """
 import atexit, sys
 def tell():

@@ -66,7 +66,7 @@ def shape(signature: inspect.Signature) -> list[tuple[Any, ...]]:
 @pytest.mark.sampled
 @pytest.mark.parametrize("cls", COMPILED)
 @pytest.mark.case("C173")
-def test_methods_take_what_the_sources_say(cls: type) -> None:
+def test_compiled_method_signatures_match_the_source(cls: type) -> None:
     assert len(methods(cls)) > 5
     for name in methods(cls):
         found, expected = inspect.signature(getattr(cls, name)), written(cls, name)
@@ -76,13 +76,13 @@ def test_methods_take_what_the_sources_say(cls: type) -> None:
 
 @pytest.mark.parametrize("cls", [redlock_fast.Redlock, aio.Redlock])
 @pytest.mark.case("C173")
-def test_clients_are_made_from_what_the_sources_say(cls: type) -> None:
+def test_client_constructor_signatures_match_the_source(cls: type) -> None:
     assert shape(inspect.signature(cls)) == shape(written(cls, "__init__"))[1:]
 
 
 @pytest.mark.parametrize("cls", PUBLIC)
 @pytest.mark.case("C173")
-def test_there_is_help(cls: type) -> None:
+def test_every_public_method_has_a_signature_and_a_docstring(cls: type) -> None:
     assert inspect.signature(cls)
     assert cls.__name__ in pydoc.render_doc(cls)
     for name in methods(cls):
@@ -92,7 +92,7 @@ def test_there_is_help(cls: type) -> None:
 
 @pytest.mark.parametrize("cls", [redlock_fast.Redlock, aio.Redlock])
 @pytest.mark.case("C173")
-def test_mocks_refuse_what_clients_refuse(cls: Any) -> None:
+def test_an_autospec_mock_of_a_client_raises_type_error_for_wrong_arguments(cls: Any) -> None:
     async def call(verb: Any, *args: Any, **keywords: Any) -> None:
         result = verb(*args, **keywords)
         if inspect.isawaitable(result):

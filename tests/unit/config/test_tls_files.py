@@ -78,7 +78,9 @@ def test_a_rewritten_file_in_the_ca_directory_is_detected(certs, tmp_path):
 
 @pytest.mark.parametrize("option", ["ssl_ca_certs", "ssl_certfile", "ssl_keyfile"])
 @pytest.mark.parametrize("size", [None, 0, 100], ids=["missing", "empty", "partial"])
-def test_an_unusable_file_keeps_the_context_and_warns_once(files, option, size, caplog):
+def test_an_unusable_tls_file_keeps_the_previous_context_and_warns_once(
+    files, option, size, caplog
+):
     tls = tls_of(**files)
     before, path = tls.context, Path(files[option])
     content = path.read_bytes()
@@ -94,7 +96,7 @@ def test_an_unusable_file_keeps_the_context_and_warns_once(files, option, size, 
     assert refreshed(tls) is not before
 
 
-def test_a_transient_failure_is_retried(files, certs, monkeypatch):
+def test_a_failed_reload_keeps_the_old_context_and_is_retried(files, certs, monkeypatch):
     monkeypatch.setattr(tls_context, "_RETRY_S", 0)
     tls = tls_of(**files)
     shutil.copy(certs.other_ca, files["ssl_ca_certs"])
@@ -103,7 +105,7 @@ def test_a_transient_failure_is_retried(files, certs, monkeypatch):
     assert certs.ca_der not in authorities(refreshed(tls))
 
 
-def test_a_swap_during_the_load_is_no_error(files, certs):
+def test_a_key_file_replaced_during_loading_is_loaded_again_without_an_error(files, certs):
     shutil.copy(certs.server.cert, files["ssl_certfile"])
     load = ssl.SSLContext.load_cert_chain
     calls = []
@@ -129,7 +131,7 @@ def test_a_relative_path_survives_chdir(files, certs, tmp_path, monkeypatch):
     assert certs.ca_der not in authorities(refreshed(tls))
 
 
-def test_the_cache_is_bounded_and_evicted_contexts_still_rotate(files, certs):
+def test_a_context_evicted_from_the_cache_still_reloads_changed_files(files, certs):
     tls = tls_of(**files)
     for number in range(tls_context.MAX_CONTEXTS):
         tls_of(ssl_password=str(number))
@@ -147,7 +149,7 @@ def test_concurrent_connections_build_one_context(files, certs):
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_child_forked_during_a_build_can_build(files, monkeypatch):
+def test_a_child_forked_while_a_context_is_being_built_can_build_its_own(files, monkeypatch):
     monkeypatch.setattr(tls_context, "_FORK_WAIT_S", 0.01)
     entered, finish = threading.Event(), threading.Event()
     create = ssl.create_default_context
@@ -170,7 +172,7 @@ def test_a_child_forked_during_a_build_can_build(files, monkeypatch):
 
 
 @pytest.mark.linux("/dev/fd")
-def test_pipes_with_one_path_share_no_context(certs):
+def test_different_ca_certificates_from_the_same_pipe_path_get_different_contexts(certs):
     found, paths = [], set()
     for authority in certs.ca, certs.other_ca:
         read, write = os.pipe()

@@ -100,7 +100,9 @@ def accepted(options: MasterOptions, server: ssl.SSLContext) -> bool:
         ("stranger", "localhost", False),
     ],
 )
-def test_certificate_and_name_are_checked(certs: Certs, who: str, host: str, good: bool) -> None:
+def test_the_server_certificate_and_host_name_are_verified_by_default(
+    certs: Certs, who: str, host: str, good: bool
+) -> None:
     server = certs.server_context(getattr(certs, who))
     place = f"[{host}]" if ":" in host else host
     query = f"ssl_ca_certs={quote(certs.ca)}"
@@ -116,14 +118,16 @@ def test_certificate_and_name_are_checked(certs: Certs, who: str, host: str, goo
 
 
 @case("C64")
-def test_an_authority_that_is_not_known(certs: Certs) -> None:
+def test_a_certificate_from_an_unknown_ca_is_rejected(certs: Certs) -> None:
     assert not accepted(one("rediss://localhost"), certs.server_context())
 
 
 @pytest.mark.sampled
 @case("C64", "C129")
 @pytest.mark.parametrize("value", ["false", "False", "0", "no", "NO", "n", "f", "off"])
-def test_no_check_of_the_host_name_as_text(certs: Certs, value: str) -> None:
+def test_check_hostname_set_to_a_false_string_skips_only_the_host_name_check(
+    certs: Certs, value: str
+) -> None:
     url = certs.url(6379, "redis.example", ssl_check_hostname=value)
     keywords = {"host": "redis.example", "ssl_ca_certs": certs.ca, "ssl_check_hostname": value}
     for master in (url, {"ssl": True, **keywords}):
@@ -133,7 +137,7 @@ def test_no_check_of_the_host_name_as_text(certs: Certs, value: str) -> None:
 
 
 @case("C64")
-def test_no_check_of_the_host_name_as_a_bool(certs: Certs) -> None:
+def test_check_hostname_false_or_zero_skips_the_check_but_none_does_not(certs: Certs) -> None:
     for value, good in (
         (False, True),
         (0, True),
@@ -153,7 +157,9 @@ def test_no_check_of_the_host_name_as_a_bool(certs: Certs) -> None:
     "value", ["none", "NONE", "None", "CERT_NONE", "cert_none", "0", 0, ssl.CERT_NONE, None]
 )
 @pytest.mark.parametrize("check", [{}, {"ssl_check_hostname": True}, {"ssl_check_hostname": None}])
-def test_no_check_at_all(certs: Certs, value: Any, check: dict[str, Any]) -> None:
+def test_cert_reqs_none_accepts_any_certificate(
+    certs: Certs, value: Any, check: dict[str, Any]
+) -> None:
     options = [one({"ssl": True, "ssl_cert_reqs": value, **check})]
     if isinstance(value, str):
         options.append(one(f"rediss://localhost?ssl_cert_reqs={value}&ssl_check_hostname=true"))
@@ -175,18 +181,20 @@ def test_no_check_at_all(certs: Certs, value: Any, check: dict[str, Any]) -> Non
         (1, ssl.CERT_OPTIONAL),
     ],
 )
-def test_levels_of_verification(value: Any, mode: ssl.VerifyMode) -> None:
+def test_each_form_of_cert_reqs_sets_the_matching_verify_mode(
+    value: Any, mode: ssl.VerifyMode
+) -> None:
     context = context_of(ssl_cert_reqs=value)
     assert (context.verify_mode, context.check_hostname) == (mode, True)
 
 
 @pytest.mark.parametrize("value", ["", "nope", "3", -1, 3, True, False, 1.0, b"none", [], object()])
-def test_other_levels_of_verification(value: Any) -> None:
+def test_an_invalid_cert_reqs_value_is_rejected(value: Any) -> None:
     message = refused([{"ssl": True, "ssl_cert_reqs": value}])
     assert message == "masters[0]: ssl_cert_reqs must be 'none', 'optional' or 'required'"
 
 
-def test_the_name_for_the_server(certs: Certs) -> None:
+def test_sni_is_sent_for_host_names_but_not_for_ip_addresses(certs: Certs) -> None:
     seen: list[str | None] = []
     server = certs.server_context()
     server.sni_callback = lambda tls, name, context: seen.append(name)
@@ -202,7 +210,9 @@ def test_the_name_for_the_server(certs: Certs) -> None:
 @pytest.mark.sampled
 @case("C64")
 @CLIENTS
-def test_tls_of_clients(module: Any, name: str, certs: Certs) -> None:
+def test_the_verification_settings_of_a_client_object_are_followed(
+    module: Any, name: str, certs: Certs
+) -> None:
     make = getattr(module, name)
     url = certs.url(7, "localhost")
     good, wrong = certs.server_context(), certs.server_context(certs.other)
@@ -230,7 +240,9 @@ def test_tls_of_clients(module: Any, name: str, certs: Certs) -> None:
 
 @case("C64")
 @CLIENTS
-def test_a_default_is_no_wish(module: Any, name: str, certs: Certs) -> None:
+def test_a_clients_check_hostname_false_is_ignored_if_it_is_the_library_default(
+    module: Any, name: str, certs: Certs
+) -> None:
     """False may be what the library says by itself: only where it does not is it followed."""
     client = getattr(module, name)(
         host="localhost", ssl=True, ssl_ca_certs=certs.ca, ssl_check_hostname=False
@@ -244,7 +256,9 @@ def test_a_default_is_no_wish(module: Any, name: str, certs: Certs) -> None:
 
 
 @CLIENTS
-def test_tls_options_of_a_newer_client(module: Any, name: str) -> None:
+def test_an_unknown_tls_option_of_a_client_object_is_rejected_unless_none(
+    module: Any, name: str
+) -> None:
     """One that is not known is refused, unless it is as if it were not there."""
     client = getattr(module, name)(ssl=True)
     kind = client.connection_pool.connection_class
@@ -260,7 +274,7 @@ def test_tls_options_of_a_newer_client(module: Any, name: str) -> None:
 # ---- whose certificates count ----------------------------------------------------------------
 
 
-def test_authorities(certs: Certs) -> None:
+def test_a_ca_given_as_file_directory_or_data_is_trusted(certs: Certs) -> None:
     pem = Path(certs.other_ca).read_text()
     for keywords, good in (
         ({"ssl_ca_certs": certs.ca}, True),
@@ -281,7 +295,7 @@ def test_authorities(certs: Certs) -> None:
     assert accepted(one(url), certs.server_context())
 
 
-def test_file_names_of_any_bytes(certs: Certs, tmp_path: Path) -> None:
+def test_a_ca_file_with_a_non_utf8_name_is_loaded(certs: Certs, tmp_path: Path) -> None:
     path = os.fsencode(tmp_path) + b"/\xff \xc3\xa9%2F.pem"
     with open(path, "wb") as file:
         file.write(certs.ca_pem.encode())
@@ -293,7 +307,9 @@ def test_file_names_of_any_bytes(certs: Certs, tmp_path: Path) -> None:
         assert accepted(one(master), certs.server_context())
 
 
-def test_the_systems_authorities_count_too(monkeypatch: pytest.MonkeyPatch, certs: Certs) -> None:
+def test_system_ca_certificates_are_trusted_in_addition_to_the_configured_ca(
+    monkeypatch: pytest.MonkeyPatch, certs: Certs
+) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", certs.ca)
     for keywords in ({}, {"ssl_ca_certs": certs.other_ca}):
         assert accepted(one({"ssl": True, **keywords}), certs.server_context())
@@ -302,7 +318,7 @@ def test_the_systems_authorities_count_too(monkeypatch: pytest.MonkeyPatch, cert
 # ---- the client's own certificate ------------------------------------------------------------
 
 
-def test_client_certificate(certs: Certs) -> None:
+def test_a_configured_client_certificate_is_presented_to_the_server(certs: Certs) -> None:
     server = certs.server_context(client_certs=True)
     trust = {"ssl": True, "ssl_ca_certs": certs.ca}
     with pytest.raises(ssl.SSLError):
@@ -327,7 +343,9 @@ def keypair(identity: Identity, **changes: Any) -> dict[str, Any]:
 
 
 @case("C151")
-def test_files_that_are_refused(certs: Certs, tmp_path: Path) -> None:
+def test_invalid_tls_files_and_options_are_rejected_with_the_reason_and_no_secret(
+    certs: Certs, tmp_path: Path
+) -> None:
     missing = str(tmp_path / LEAKY)
     half = tmp_path / "half.pem"
     half.write_text(certs.ca_pem[:200])
@@ -379,7 +397,7 @@ def test_files_that_are_refused(certs: Certs, tmp_path: Path) -> None:
         assert "_ssl.c" not in message
 
 
-def test_the_password_of_a_key_is_not_asked_for(certs: Certs) -> None:
+def test_an_encrypted_key_without_a_password_causes_no_openssl_prompt(certs: Certs) -> None:
     """Without one, OpenSSL would wait for somebody to type it."""
     for password in (None, "", b""):
         keywords = keypair(certs.client, ssl_keyfile=certs.locked_key, ssl_password=password)
@@ -403,7 +421,9 @@ def test_the_password_of_a_key_is_not_asked_for(certs: Certs) -> None:
         ("772", "TLSv1_3"),
     ],
 )
-def test_lowest_version(certs: Certs, value: Any, lowest: str) -> None:
+def test_ssl_min_version_sets_the_lowest_accepted_tls_version(
+    certs: Certs, value: Any, lowest: str
+) -> None:
     options = one({"ssl": True, "ssl_ca_certs": certs.ca, "ssl_min_version": value})
     assert tls_of(options).context.minimum_version == ssl.TLSVersion[lowest]
     old = certs.server_context(version=ssl.TLSVersion.TLSv1_2)
@@ -418,12 +438,12 @@ def test_lowest_version(certs: Certs, value: Any, lowest: str) -> None:
 @pytest.mark.parametrize(
     "value", [0, 1, 770, 773, True, "TLSv1_2", "", ssl.TLSVersion.MINIMUM_SUPPORTED, 771.5, b"771"]
 )
-def test_versions_that_are_refused(value: Any) -> None:
+def test_an_invalid_ssl_min_version_is_rejected(value: Any) -> None:
     message = refused([{"ssl": True, "ssl_min_version": value}])
     assert message.endswith("ssl_min_version must be 771 (TLSv1_2) or 772 (TLSv1_3)")
 
 
-def test_a_version_in_a_url() -> None:
+def test_ssl_min_version_in_a_url_is_applied_if_valid_and_otherwise_rejected() -> None:
     tls = tls_of(one("rediss://localhost?ssl_min_version=772"))
     assert tls.context.minimum_version == ssl.TLSVersion.TLSv1_3
     for text in ("770", "3"):
@@ -431,7 +451,7 @@ def test_a_version_in_a_url() -> None:
     assert "is not a number" in refused(["rediss://localhost?ssl_min_version=x"])
 
 
-def test_never_less_than_the_system_demands(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ssl_min_version_never_lowers_the_system_minimum(monkeypatch: pytest.MonkeyPatch) -> None:
     make = ssl.create_default_context
 
     def strict() -> ssl.SSLContext:
@@ -445,7 +465,7 @@ def test_never_less_than_the_system_demands(monkeypatch: pytest.MonkeyPatch) -> 
         assert context.minimum_version == ssl.TLSVersion.TLSv1_3
 
 
-def test_ciphers(certs: Certs) -> None:
+def test_ssl_ciphers_determines_the_negotiated_cipher(certs: Certs) -> None:
     wanted = "ECDHE-ECDSA-AES256-GCM-SHA384"
     server = certs.server_context(version=ssl.TLSVersion.TLSv1_2)
     for text in (wanted, f"nonesuch:{wanted}", wanted.encode()):
@@ -465,7 +485,7 @@ def test_ciphers(certs: Certs) -> None:
         "[VERIFY_CRL_CHECK_LEAF, VERIFY_X509_STRICT]",
     ],
 )
-def test_flags(value: Any) -> None:
+def test_included_verify_flags_are_set_and_excluded_ones_are_cleared(value: Any) -> None:
     flags = ssl.VERIFY_CRL_CHECK_LEAF | ssl.VERIFY_X509_STRICT
     plain = context_of().verify_flags
     assert context_of(ssl_include_verify_flags=value).verify_flags == plain | flags
@@ -478,7 +498,7 @@ def test_flags(value: Any) -> None:
 
 
 @pytest.mark.parametrize("value", [None, [], "", "[]"])
-def test_no_flags(value: Any) -> None:
+def test_an_empty_list_of_excluded_verify_flags_keeps_the_defaults(value: Any) -> None:
     assert context_of(ssl_exclude_verify_flags=value).verify_flags == context_of().verify_flags
 
 
@@ -486,7 +506,7 @@ def test_no_flags(value: Any) -> None:
     "value",
     ["S3cr3t!", "VERIFY_X509_STRICT,x", ["x"], [None], [-1], [2**31], [1.0], 5, b"x", {1: 2}],
 )
-def test_flags_that_are_refused(value: Any) -> None:
+def test_invalid_verify_flags_are_rejected(value: Any) -> None:
     for name in ("ssl_include_verify_flags", "ssl_exclude_verify_flags"):
         assert name in refused([{"ssl": True, name: value}], LEAKY)
 
@@ -502,7 +522,7 @@ OCSP = [
 
 
 @pytest.mark.parametrize("name", OCSP)
-def test_ocsp(name: str) -> None:
+def test_an_enabled_ocsp_option_is_rejected_as_unsupported(name: str) -> None:
     for value in (True, 1, "true", object()):
         message = refused([{"ssl": True, name: value}])
         assert message == f"masters[0]: {name} is not supported: no OCSP responses are looked at"
@@ -513,7 +533,7 @@ def test_ocsp(name: str) -> None:
     one(f"rediss://localhost?{name}=false")
 
 
-def test_a_unix_socket() -> None:
+def test_tls_over_a_unix_socket_is_rejected() -> None:
     for master in (
         {"ssl": True, "unix_socket_path": "/tmp/x"},
         "unix:///tmp/x?ssl=true",
@@ -522,7 +542,7 @@ def test_a_unix_socket() -> None:
 
 
 @pytest.mark.parametrize("scheme", ["rediss", "valkeys"])
-def test_a_scheme_and_its_opposite(scheme: str) -> None:
+def test_a_tls_url_with_ssl_false_is_rejected(scheme: str) -> None:
     for value in ("false", "0", "no"):
         message = refused([f"{scheme}://localhost?ssl={value}"])
         assert message.endswith(f"{scheme}:// means TLS, and its option ssl says the opposite")
@@ -530,7 +550,9 @@ def test_a_scheme_and_its_opposite(scheme: str) -> None:
 
 
 @pytest.mark.parametrize("place", ["redis://localhost", "valkey://localhost", "unix:///tmp/x"])
-def test_a_url_with_tls_options_but_without_tls(place: str, certs: Certs) -> None:
+def test_a_plain_url_with_tls_options_is_rejected_unless_ssl_is_false(
+    place: str, certs: Certs
+) -> None:
     """It would be silently plain; redis-py fails when it connects."""
     for name, value in (
         ("ssl_ca_certs", quote(certs.ca)),
@@ -545,13 +567,15 @@ def test_a_url_with_tls_options_but_without_tls(place: str, certs: Certs) -> Non
 
 
 @case("C151")
-def test_an_environment_that_does_not_work(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_an_unwritable_sslkeylogfile_raises_configuration_error(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("SSLKEYLOGFILE", str(tmp_path / "nowhere" / "keys"))
     message = refused([{"ssl": True, "password": LEAKY}], LEAKY)
     assert message.endswith("TLS cannot be set up: No such file or directory")
 
 
-def test_a_python_without_ssl(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tls_is_rejected_if_python_lacks_the_ssl_module(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redlock_fast._config.tls", None)
     assert "built without its ssl module" in refused([{"ssl": True}])
     assert one({}).tls is None
@@ -570,7 +594,7 @@ def test_equal_settings_share_a_context(certs: Certs) -> None:
     assert tls_of(one(urls[0])).context is tls_of(same[0]).context
 
 
-def test_other_settings_have_another_context(certs: Certs) -> None:
+def test_different_tls_settings_get_different_contexts(certs: Certs) -> None:
     locked = keypair(certs.client, ssl_keyfile=certs.locked_key, ssl_password=KEY_PASSWORD)
     changes: list[dict[str, Any]] = [
         {},
@@ -598,7 +622,7 @@ def test_other_settings_have_another_context(certs: Certs) -> None:
 
 
 @case("C151")
-def test_settings_show_no_secret(certs: Certs) -> None:
+def test_the_repr_of_tls_options_shows_neither_key_password_nor_key_path(certs: Certs) -> None:
     locked = keypair(certs.client, ssl_keyfile=certs.locked_key, ssl_password=KEY_PASSWORD)
     options = one({"ssl": True, **locked})
     for text in (repr(options), str(options.tls), f"{options.tls}"):

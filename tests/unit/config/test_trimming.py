@@ -23,13 +23,13 @@ each_form = pytest.mark.parametrize("form", FORMS, ids=ascii)
 
 
 @each_form
-def test_a_url_is_trimmed(form):
+def test_spaces_and_quotes_around_a_url_are_removed(form):
     for url in URLS:
         assert one(form.format(url)) == one(url)
 
 
 @each_form
-def test_keywords_are_trimmed(form, certs):
+def test_spaces_and_quotes_around_dict_values_are_removed(form, certs):
     tls = {"ssl": "true", "ssl_ca_certs": certs.ca, "ssl_check_hostname": "false"}
     for keywords in (
         {"host": "name.example", "port": "7000", "db": "2", "ssl": "false"},
@@ -46,7 +46,7 @@ def test_parts_of_a_url_are_trimmed(certs):
     assert one(f'rediss://127.0.0.1:1?ssl_ca_certs="{certs.ca}"') == one(certs.url(1))
 
 
-def test_credentials_and_existing_paths_are_kept(certs, tmp_path):
+def test_credentials_and_existing_paths_are_not_trimmed(certs, tmp_path):
     options = one({"username": " user ", "password": '"pass" '})
     assert (options.username, options.password.reveal()) == (" user ", b'"pass" ')
     assert one("redis://host?password=pass'").password.reveal() == b"pass'"
@@ -57,7 +57,7 @@ def test_credentials_and_existing_paths_are_kept(certs, tmp_path):
 
 
 @pytest.mark.parametrize("blank", [" ", '""'])
-def test_a_blank_value_switches_no_protection_off(blank):
+def test_a_blank_value_disables_neither_tls_nor_the_host_name_check(blank):
     assert one({"ssl": blank, "ssl_check_hostname": blank}).tls.context.check_hostname
     refused([{"host": blank}])
     refused([f"redis://{blank}:7000"])
@@ -75,7 +75,7 @@ def test_a_blank_value_switches_no_protection_off(blank):
         {"port": "7000'"},
     ],
 )
-def test_stray_quotes_are_named(master):
+def test_a_stray_quote_in_a_master_raises_an_error_that_mentions_quotes(master):
     assert "quote" in refused([master], "S3cr3t")
 
 
@@ -103,7 +103,7 @@ def test_the_default_url_of_pottery_is_trimmed(form, monkeypatch):
 @pytest.mark.parametrize(
     "make", [redlock_py.Redlock, redlock.RedLockFactory, aioredlock.Aioredlock]
 )
-def test_drop_ins_name_stray_quotes(make):
+def test_drop_ins_raise_configuration_error_for_a_stray_quote(make):
     for master in '"redis://name.example', {"host": "name.example'"}:
         with pytest.raises(ConfigurationError, match="quote"):
             make([master])

@@ -39,7 +39,7 @@ def test_splitting_drops_only_separators():
 
 @settings(QUICK, max_examples=100)
 @given(st.lists(URLS, min_size=2, max_size=3), st.sampled_from([",", ", ", " ", ";", "", '","']))
-def test_a_list_is_never_one_master(urls, separator):
+def test_a_string_of_several_urls_as_one_master_raises_configuration_error(urls, separator):
     with pytest.raises(ConfigurationError):
         parse_masters(separator.join(urls))
 
@@ -65,7 +65,7 @@ TEMPLATES = [
 @example(TEMPLATES[0], "k@tulip?retry=")
 @example(TEMPLATES[2], "k&tulip")
 @example(TEMPLATES[5], "k@tulip/Zq81")
-def test_no_piece_of_a_password_is_shown(template, password):
+def test_no_part_of_an_unescaped_url_password_appears_in_a_repr_or_error(template, password):
     try:
         shown = repr(parse_masters(template.format(password)))
     except ConfigurationError as error:

@@ -33,7 +33,7 @@ def lose_command(world, kind, key, token, ttl_ms, masters=(0,)):
         (OWNED, b"k", None, -1, [0, 1], 29_698),
     ],
 )
-def test_only_a_shorter_extension_of_its_own_limits_a_lock(
+def test_only_a_lost_shorter_extension_of_the_same_lock_limits_its_deadline(
     kind, key, token, ttl_ms, masters, lasts_ms
 ):
     world = World(3)
@@ -55,7 +55,7 @@ def test_a_lost_shorter_extension_also_limits_a_lock_that_adopts_its_token(maste
     assert hold.deadline_ns == world.now + lasts_ms * MS
 
 
-def test_only_the_chosen_token_whose_delete_was_lost_is_refused():
+def test_a_lost_delete_blocks_an_acquire_only_with_the_same_key_and_chosen_token():
     def acquire(key, token):
         return world.run(acquire_as(world.session, Request(1000, 0), key, key, token))
 

@@ -63,7 +63,7 @@ VERBS = {
 
 @pytest.mark.parametrize("n", [1, 3])
 @pytest.mark.parametrize("verb", VERBS)
-def test_a_stall_delays_every_verb_and_fails_none(verb, n):
+def test_a_short_server_stall_delays_every_operation_and_fails_none(verb, n):
     world = default(n)
     hold = world.acquire(ttl_ms=TTL)
     stall(world, 1500)
@@ -79,7 +79,7 @@ def test_a_stall_of_over_a_third_of_the_ttl_fails_no_acquire(ttl_ms):
     assert len(sets(world.masters[0])) == 2
 
 
-def test_an_extension_fails_while_its_holder_can_still_stop_but_a_detach_waits():
+def test_during_a_stall_extend_fails_after_a_third_of_the_ttl_but_detach_waits():
     world = default()
     hold = world.acquire(ttl_ms=3000)
     stall(world, 2500)
@@ -88,7 +88,7 @@ def test_an_extension_fails_while_its_holder_can_still_stop_but_a_detach_waits()
     assert (world.values(), ms) == ([token], 1500)
 
 
-def test_a_spare_connection_is_opened_before_a_short_extension_fails():
+def test_a_short_extension_on_a_silent_server_opens_a_spare_before_it_times_out():
     world = default()
     hold = world.acquire(ttl_ms=TTL)
     world.masters[0].stopped = True
@@ -101,7 +101,9 @@ def test_a_spare_connection_is_opened_before_a_short_extension_fails():
     ("connect_ms", "handshake", "limit_ms"),
     [(300, False, 2000), (300, True, 2000), (1500, False, 2500), (1500, True, 1500 + 1875)],
 )
-def test_the_time_to_connect_counts_but_leaves_time_for_a_step(n, connect_ms, limit_ms, handshake):
+def test_connect_time_counts_against_the_patience_but_each_step_gets_extra_time(
+    n, connect_ms, limit_ms, handshake
+):
     world = default(n, ready=False)
     world.masters[-1].stopped = n > 1
     world.masters[0].connect_ns = connect_ms * MS
@@ -114,7 +116,7 @@ def test_the_time_to_connect_counts_but_leaves_time_for_a_step(n, connect_ms, li
     assert limit_ms <= ms <= limit_ms + 50
 
 
-def test_a_hung_server_does_not_use_up_a_short_wait_of_a_new_client():
+def test_a_new_client_acquires_within_a_short_wait_although_one_server_hangs():
     world = default(3, ready=False)
     world.masters[0].connect_ns = 200 * MS
     world.masters[2].stopped = True
@@ -122,7 +124,7 @@ def test_a_hung_server_does_not_use_up_a_short_wait_of_a_new_client():
     assert (hold.state, ms) == (HELD, 200)
 
 
-def test_a_break_after_an_outage_is_repeated():
+def test_an_acquire_is_retried_if_the_first_connection_after_an_outage_breaks():
     world = default(ready=False)
     (master,) = world.masters
     master.up = False
@@ -135,7 +137,7 @@ def test_a_break_after_an_outage_is_repeated():
 
 @pytest.mark.parametrize("executed", [False, True])
 @pytest.mark.parametrize("verb", VERBS)
-def test_every_verb_is_repeated_when_its_connection_breaks(verb, executed):
+def test_every_operation_is_retried_when_its_connection_breaks(verb, executed):
     world = default()
     hold = world.acquire(ttl_ms=TTL)
     (master,) = world.masters
@@ -153,7 +155,7 @@ def test_every_verb_is_repeated_when_its_connection_breaks(verb, executed):
 
 @pytest.mark.parametrize("verb", VERBS)
 @pytest.mark.parametrize("breaks", [1, 2])
-def test_every_verb_is_repeated_when_its_handshake_breaks(verb, breaks):
+def test_every_operation_is_retried_when_its_handshake_breaks(verb, breaks):
     world = default()
     hold = world.acquire(ttl_ms=TTL)
     world.cut(0)
@@ -169,7 +171,7 @@ def test_every_verb_is_repeated_when_its_handshake_breaks(verb, breaks):
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_a_hung_server_does_not_delay_the_repeat_on_another(verb):
+def test_a_hung_server_does_not_delay_the_retry_on_another_server(verb):
     world = default(3)
     hold = world.acquire(ttl_ms=TTL)
     world.masters[0].stopped = world.masters[2].stopped = True
@@ -179,7 +181,7 @@ def test_a_hung_server_does_not_delay_the_repeat_on_another(verb):
     assert ms <= 50
 
 
-def test_the_time_of_a_failed_dial_counts_beside_a_hung_server():
+def test_a_hung_reconnect_and_a_hung_server_raise_noquorum_within_one_patience():
     world = default(3)
     world.acquire(b"first", TTL)
     world.cut(0)
@@ -190,7 +192,7 @@ def test_the_time_of_a_failed_dial_counts_beside_a_hung_server():
     assert ms <= 2100
 
 
-def test_a_server_that_is_back_is_dialled_beside_a_hung_one():
+def test_a_recovered_server_is_redialled_at_once_while_another_server_hangs():
     world = default(3, ready=False)
     world.masters[0].up = False
     world.masters[2].stopped = True
@@ -201,7 +203,7 @@ def test_a_server_that_is_back_is_dialled_beside_a_hung_one():
     assert (hold.state, ms) == (HELD, 0)
 
 
-def test_polls_dial_a_server_that_is_away_ten_times_a_second_but_a_new_call_at_once():
+def test_polls_dial_a_down_server_ten_times_a_second_but_a_new_call_dials_at_once():
     world = World(1, timeouts=Timeouts.adaptive(), retry_delay_ms=20, ready=False)
     (master,) = world.masters
     master.up = False
@@ -224,7 +226,7 @@ def test_a_server_that_is_back_just_before_the_end_of_a_wait_grants_the_lock(ear
     assert world.acquire(ttl_ms=TTL, wait_ns=1000 * MS).state is HELD
 
 
-def test_a_release_waits_for_a_new_connection_beside_a_dead_server():
+def test_with_one_server_dead_a_release_waits_for_another_server_to_reconnect():
     world = default(3, ready=False)
     world.masters[2].up = False
     world.settle(1000)
@@ -237,7 +239,7 @@ def test_a_release_waits_for_a_new_connection_beside_a_dead_server():
 
 @pytest.mark.parametrize("outage_ms", [300, 20_000])
 @pytest.mark.parametrize("word", ["closed", "timeout", "unresolved"])
-def test_a_dial_that_an_earlier_call_left_fails_no_call(outage_ms, word):
+def test_an_acquire_succeeds_although_a_dial_begun_by_an_earlier_call_fails(outage_ms, word):
     world = default(ready=False)
     (master,) = world.masters
     master.stopped = True
@@ -250,7 +252,7 @@ def test_a_dial_that_an_earlier_call_left_fails_no_call(outage_ms, word):
 
 @pytest.mark.parametrize("sent", [False, True])
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_release_waits_for_a_new_connection(sent, count):
+def test_a_release_whose_connection_breaks_waits_to_reconnect_and_deletes_the_key(sent, count):
     world = default()
     holds = world.acquire_many([b"%d" % i for i in range(count)], TTL)
     (master,) = world.masters
@@ -272,7 +274,7 @@ def test_detach_sends_an_extension_behind_an_unanswered_one():
     assert (world.values(), ms) == ([token], 500)
 
 
-def test_a_peer_that_closes_at_every_set_gets_three():
+def test_an_acquire_raises_noquorum_after_three_sets_that_each_break_the_connection():
     world = default()
     world.masters[0].mute = True
 
@@ -286,7 +288,7 @@ def test_a_peer_that_closes_at_every_set_gets_three():
     assert len(sets(world.masters[0])) == 3
 
 
-def test_a_call_that_begins_during_a_stall_waits_too():
+def test_an_acquire_that_begins_during_a_stall_waits_and_succeeds():
     world = default()
     stall(world, 3000)
     assert isinstance(timed(world, lambda: world.acquire(ttl_ms=TTL))[0], NoQuorum)
@@ -307,7 +309,9 @@ def test_a_call_that_begins_during_a_stall_waits_too():
         (TTL, 5000, 4999, 5050, "wait is over"),
     ],
 )
-def test_when_silence_is_an_outage(ttl_ms, wait_ms, low, high, remedy, many):
+def test_a_silent_server_fails_an_acquire_at_the_time_limit_and_the_error_suggests_a_fix(
+    ttl_ms, wait_ms, low, high, remedy, many
+):
     world = default()
     world.masters[0].stopped = True
     wait_ns = wait_ms and wait_ms * MS
@@ -321,7 +325,7 @@ def test_when_silence_is_an_outage(ttl_ms, wait_ms, low, high, remedy, many):
 
 @pytest.mark.parametrize("wait_ns", [0, None])
 @pytest.mark.parametrize("pause_at_ms", [1, 15, 25])
-def test_a_pause_of_the_process_while_it_connects_is_no_outage(pause_at_ms, wait_ns):
+def test_an_acquire_succeeds_although_the_process_pauses_while_connecting(pause_at_ms, wait_ns):
     world = default(ready=False)
     world.masters[0].delay_ns = world.masters[0].connect_ns = 10 * MS
 
@@ -365,7 +369,7 @@ def test_a_refused_connection_fails_at_once():
     assert (error.reports[0].outcome, ms) == ("refused", 1)
 
 
-def test_an_error_tells_a_server_that_died_during_the_call_from_one_that_was_dead():
+def test_a_noquorum_error_records_whether_a_connection_broke_during_the_call():
     world = default()
     world.masters[0].stopped, world.masters[0].up = True, False
     after(world, 10, lambda: world.cut(0))
@@ -374,7 +378,7 @@ def test_an_error_tells_a_server_that_died_during_the_call_from_one_that_was_dea
     assert [error._follows_break for error in errors] == [True, False]
 
 
-def test_a_known_failure_is_reported_while_the_next_connection_is_made():
+def test_a_timeout_during_a_reconnect_reports_the_earlier_connection_refusal():
     world = default(ready=False)
     world.masters[0].up = False
     world.settle(0)
@@ -385,7 +389,7 @@ def test_a_known_failure_is_reported_while_the_next_connection_is_made():
 
 
 @pytest.mark.parametrize(("trip_ms", "limit_ms"), [(0, 50), (80, 320)])
-def test_a_split_vote_ends_when_the_third_server_is_slow(trip_ms, limit_ms):
+def test_a_split_vote_is_refused_in_bounded_time_if_the_third_server_hangs(trip_ms, limit_ms):
     world = default(3, ready=False)
     for master in world.masters:
         master.delay_ns = trip_ms * MS
@@ -400,7 +404,7 @@ def test_a_split_vote_ends_when_the_third_server_is_slow(trip_ms, limit_ms):
     assert ms <= 5 * limit_ms  # two attempts, two queries and a pause
 
 
-def test_a_release_waits_only_until_the_server_is_slow():
+def test_a_release_on_a_stalled_server_returns_once_the_reply_is_overdue():
     world = default()
     hold = world.acquire(ttl_ms=TTL)
     stall(world, 500)
@@ -410,7 +414,7 @@ def test_a_release_waits_only_until_the_server_is_slow():
     assert world.clean()
 
 
-def test_a_drop_in_waits_whatever_the_ttl_and_for_its_release():
+def test_with_drop_in_timeouts_acquire_and_release_wait_out_a_long_stall():
     world = World(1, timeouts=Timeouts.adaptive(patience_ms=5000, uniform=True))
     stall(world, 2500)
     hold, ms = timed(world, lambda: world.acquire(ttl_ms=6000))
@@ -436,7 +440,7 @@ def test_a_distant_server_works_from_the_first_call(trip_ms):
     assert world.engine.topology.nodes[0].spare is None
 
 
-def test_slow_follows_the_round_trip_but_hardly_a_stall():
+def test_the_overdue_threshold_follows_latency_but_barely_rises_after_one_stall():
     world = default()
     connection = world.engine.topology.nodes[0].connection
     stall(world, 1500)
@@ -479,7 +483,7 @@ KINDS = pytest.mark.parametrize(
 
 @KINDS
 @pytest.mark.parametrize("wait_ns", [0, None])
-def test_a_stall_delays_every_kind_and_fails_none(kind, wait_ns):
+def test_a_short_stall_delays_acquiring_every_kind_of_lock_and_fails_none(kind, wait_ns):
     world = default()
     stall(world, 1500)
     assert timed(world, lambda: kind(world, wait_ns)) == (True, 1500)
@@ -487,7 +491,7 @@ def test_a_stall_delays_every_kind_and_fails_none(kind, wait_ns):
 
 @KINDS
 @pytest.mark.parametrize("wait_ns", [0, None])
-def test_every_kind_is_repeated_when_its_connection_breaks(kind, wait_ns):
+def test_acquiring_any_kind_of_lock_is_retried_when_the_connection_breaks(kind, wait_ns):
     world = default()
     world.masters[0].stopped = True
     after(world, 10, lambda: (world.cut(0), setattr(world.masters[0], "stopped", False)))
@@ -498,7 +502,7 @@ def test_every_kind_is_repeated_when_its_connection_breaks(kind, wait_ns):
 
 @KINDS
 @pytest.mark.parametrize(("wait_ns", "limit_ms"), [(0, 2000), (None, 2000), (300 * MS, 300)])
-def test_silence_is_an_outage_for_every_kind_after_the_same_time(kind, wait_ns, limit_ms):
+def test_a_silent_server_fails_every_kind_of_lock_after_the_same_timeout(kind, wait_ns, limit_ms):
     world = default()
     world.masters[0].stopped = True
     error, ms = timed(world, lambda: kind(world, wait_ns))
@@ -506,7 +510,7 @@ def test_silence_is_an_outage_for_every_kind_after_the_same_time(kind, wait_ns, 
     assert limit_ms - 1 <= ms <= limit_ms + 50
 
 
-def test_the_query_after_a_split_vote_has_what_is_left_of_the_limit():
+def test_the_query_after_a_split_vote_ends_at_the_time_limit_of_the_call():
     world = default(3)
     world.plant(0)
     world.masters[2].stopped = True
@@ -516,7 +520,7 @@ def test_the_query_after_a_split_vote_has_what_is_left_of_the_limit():
 
 
 @pytest.mark.parametrize("trip_ms", range(40, 201, 10))
-def test_a_refusal_stands_if_the_limit_passes_during_a_query_that_gets_errors(trip_ms):
+def test_a_refused_acquire_returns_none_even_if_the_split_vote_query_gets_errors(trip_ms):
     def refuse_query(words):
         return b"-ERR\r\n" if words[1] in (FINGERPRINT.sha, FINGERPRINT.text) else None
 
@@ -533,7 +537,7 @@ def test_a_refusal_stands_if_the_limit_passes_during_a_query_that_gets_errors(tr
     ("trip_ms", "death_ms", "is_retried"),
     [(20, 1990, True), (1500, 2100, False), (1500, 2400, False)],
 )
-def test_servers_that_die_during_a_split_vote_query_fail_only_a_further_attempt(
+def test_servers_dying_during_a_split_vote_query_raise_noquorum_only_on_a_retry(
     trip_ms, death_ms, is_retried
 ):
     def kill_all():
@@ -551,7 +555,7 @@ def test_servers_that_die_during_a_split_vote_query_fail_only_a_further_attempt(
     assert isinstance(result, NoQuorum) if is_retried else result is None
 
 
-def test_no_retry_of_a_split_vote_begins_after_the_limit():
+def test_a_split_vote_is_not_retried_after_the_time_limit_of_the_call():
     world = default(3)
     world.plant(0)
     world.masters[2].stopped = True
@@ -566,7 +570,9 @@ def test_no_retry_of_a_split_vote_begins_after_the_limit():
 @KINDS
 @pytest.mark.parametrize("wait_ns", [0, 30 * MS])
 @pytest.mark.parametrize("hung", [False, True])
-def test_two_servers_of_three_that_disagree_are_no_outage(kind, wait_ns, hung):
+def test_a_split_vote_with_the_third_server_down_counts_as_contention_not_outage(
+    kind, wait_ns, hung
+):
     world = default(3)
     world.masters[2].stopped, world.masters[2].up = hung, hung
     if not hung:
@@ -579,7 +585,7 @@ def test_two_servers_of_three_that_disagree_are_no_outage(kind, wait_ns, hung):
 
 
 @KINDS
-def test_a_stall_at_the_end_of_a_wait_is_no_outage(kind):
+def test_a_stall_at_the_end_of_a_wait_for_a_held_lock_counts_as_contention(kind):
     world = default()
     for key in b"k", b"k:permit:0", b"k:permit:1":
         world.plant(0, key)
@@ -590,7 +596,7 @@ def test_a_stall_at_the_end_of_a_wait_is_no_outage(kind):
 
 
 @KINDS
-def test_silence_for_most_of_a_wait_is_an_outage(kind):
+def test_server_silence_for_most_of_a_wait_raises_noquorum(kind):
     """The keys expire meanwhile, so "held" would be wrong."""
     world = default()
     for key in b"k", b"k:permit:0", b"k:permit:1":

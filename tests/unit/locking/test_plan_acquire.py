@@ -35,7 +35,7 @@ from redlock_fast.errors import NoQuorum
 @pytest.mark.case("C01")
 @pytest.mark.case("C02")
 @pytest.mark.parametrize("n", range(1, 8))
-def test_acquired_if_half_and_one_can_grant_else_clean(n: int) -> None:
+def test_acquire_succeeds_with_a_majority_and_otherwise_leaves_no_key(n: int) -> None:
     for k in range(n + 1):
         world = taken(n, n - k)
         hold = world.acquire()
@@ -66,7 +66,7 @@ def test_acquired_if_half_and_one_can_grant_else_clean(n: int) -> None:
         (1, [0], [], NoQuorum),
     ],
 )
-def test_masters_that_are_down(
+def test_acquire_raises_noquorum_only_if_too_few_masters_are_up_for_a_majority(
     n: int, down: list[int], held: list[int], expected: Any, since: str
 ) -> None:
     world = World(n, ready=since == "after")
@@ -92,7 +92,7 @@ def test_masters_that_are_down(
 
 
 @pytest.mark.case("C37")
-def test_an_outage_is_not_contention() -> None:
+def test_an_outage_raises_noquorum_but_contention_returns_none() -> None:
     world = World(3)
     for i in (1, 2):
         world.masters[i].up = False
@@ -114,7 +114,7 @@ def test_an_outage_is_not_contention() -> None:
 
 @pytest.mark.case("C163")
 @pytest.mark.case("C54")
-def test_every_masters_own_reason() -> None:
+def test_a_noquorum_error_reports_the_outcome_of_each_master() -> None:
     world = World(5, patience_ms=50)
     world.plant(1)
     world.masters[2].up = False
@@ -138,7 +138,7 @@ def test_every_masters_own_reason() -> None:
 
 
 @pytest.mark.case("C153")
-def test_no_token_in_an_error() -> None:
+def test_a_noquorum_message_is_printable_and_shows_no_token() -> None:
     world = taken(3, 1)
     world.masters[1].answers["SET"] = b"-OOM no\r\n"
     world.masters[0].answers["SET"] = b"-MISCONF no\r\n"
@@ -151,7 +151,7 @@ def test_no_token_in_an_error() -> None:
 
 @pytest.mark.case("C50")
 @pytest.mark.parametrize("n", [1, 3])
-def test_misconf(n: int) -> None:
+def test_one_misconf_reply_fails_an_acquire_with_one_master_but_not_with_three(n: int) -> None:
     world = World(n)
     world.masters[-1].answers["SET"] = (
         b"-MISCONF Redis is configured to save RDB snapshots, but it's currently unable to persist "
@@ -166,7 +166,7 @@ def test_misconf(n: int) -> None:
 
 @pytest.mark.case("C38")
 @pytest.mark.case("C40")
-def test_hung_masters() -> None:
+def test_one_hung_master_adds_no_delay_but_three_raise_noquorum_at_the_timeout() -> None:
     world = World(3, patience_ms=50)
     world.masters[2].stopped = True
     for j in range(20):
@@ -197,7 +197,7 @@ def test_hung_masters() -> None:
 @pytest.mark.case("C11")
 @pytest.mark.case("C12")
 @pytest.mark.parametrize("granted", [True, False])
-def test_a_master_whose_reply_is_lost_is_cleaned_too(granted: bool) -> None:
+def test_the_key_is_also_deleted_on_a_master_whose_reply_was_lost(granted: bool) -> None:
     world = World(3) if granted else taken(3, 2)
     lossy = world.masters[0]
     lossy.mute = True  # it executes, nobody hears
@@ -216,7 +216,9 @@ def test_a_master_whose_reply_is_lost_is_cleaned_too(granted: bool) -> None:
 @pytest.mark.parametrize(
     ("ttl_ms", "elapsed_ms", "validity"), [(10_000, 300, 9598), (100, 20, 77), (1000, 0, 988)]
 )
-def test_validity(ttl_ms: int, elapsed_ms: int, validity: int) -> None:
+def test_validity_is_the_ttl_minus_elapsed_time_and_drift(
+    ttl_ms: int, elapsed_ms: int, validity: int
+) -> None:
     world = World(3, patience_ms=1000)
     for master in world.masters:
         master.delay_ns = elapsed_ms * MS
@@ -236,7 +238,7 @@ def test_validity(ttl_ms: int, elapsed_ms: int, validity: int) -> None:
     st.sampled_from([0.0, 0.01, 0.1]),
 )
 @QUICK
-def test_never_longer_than_a_quorum_of_servers_grants(
+def test_validity_never_exceeds_the_remaining_ttl_on_a_quorum_of_servers(
     delays: list[int], ttl_ms: int, drift_factor: float
 ) -> None:
     world = World(3, patience_ms=100, drift_factor=drift_factor)
@@ -252,7 +254,9 @@ def test_never_longer_than_a_quorum_of_servers_grants(
 
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
-def test_acquire_at_the_very_end_of_the_validity(left_ms: int) -> None:
+def test_acquire_succeeds_with_1_ms_of_validity_left_and_raises_noquorum_with_none(
+    left_ms: int,
+) -> None:
     world = World(3, patience_ms=1000)
     for master in world.masters:
         master.delay_ns = (300 - 5 - left_ms) * MS  # drift of 300 ms: 5 ms
@@ -268,7 +272,7 @@ def test_acquire_at_the_very_end_of_the_validity(left_ms: int) -> None:
 
 
 @pytest.mark.case("C05")
-def test_grants_that_come_too_late() -> None:
+def test_grants_that_arrive_after_the_ttl_raise_noquorum_and_are_deleted() -> None:
     world = World(3, patience_ms=1000)
     for master in world.masters:
         master.delay_ns = 400 * MS
@@ -284,7 +288,7 @@ def test_grants_that_come_too_late() -> None:
 
 
 @pytest.mark.case("C05")
-def test_too_late_is_tried_again_within_the_wait() -> None:
+def test_an_attempt_granted_too_late_is_retried_within_the_wait() -> None:
     world = World(3, patience_ms=1000, retry_delay_ms=1000, jitter=0.5)
     slow_tries(world, 400 * MS, 0)
     hold = world.acquire(ttl_ms=300, wait_ns=2000 * MS)
@@ -295,7 +299,7 @@ def test_too_late_is_tried_again_within_the_wait() -> None:
     assert world.values() == [hold.token] * 3
 
 
-def test_calls_are_timed_from_their_beginning() -> None:
+def test_latency_stats_measure_each_call_from_its_start_including_retries() -> None:
     world = World(3, patience_ms=1000, retry_delay_ms=1000, jitter=0.5)
 
     def sums() -> list[float]:
@@ -317,7 +321,7 @@ def test_calls_are_timed_from_their_beginning() -> None:
 
 
 @pytest.mark.case("C08")
-def test_validity_counts_from_the_try_that_won() -> None:
+def test_validity_counts_from_the_start_of_the_successful_attempt() -> None:
     world = World(3, retry_delay_ms=50, jitter=0.99)
     for i in range(3):
         world.plant(i, ms=800)
@@ -327,7 +331,7 @@ def test_validity_counts_from_the_try_that_won() -> None:
     assert hold.deadline_ns == world.rounds[-1].started_at + 988 * MS
 
 
-def test_rounds_begin_with_the_time_of_their_first_byte() -> None:
+def test_the_deadline_counts_from_the_start_of_the_round_not_its_creation() -> None:
     world = World(3, patience_ms=70)
     steps = acquire(world.session, Request(1000, 0), b"k")
     round = next(steps)
@@ -341,13 +345,13 @@ def test_rounds_begin_with_the_time_of_their_first_byte() -> None:
     assert stop.value.value.deadline_ns == T0 + (500 + 988) * MS
 
 
-def test_lasting() -> None:
+def test_lasting_ns_subtracts_the_drift_from_the_ttl_without_overflow() -> None:
     world = World(1, drift_factor=0.1)
     assert world.settings.lasting_ns(1000) == 898 * MS
     assert world.settings.lasting_ns(2**42) > 2**41 * MS
 
 
-def test_a_scripted_master_is_a_master() -> None:
+def test_the_simulated_master_stores_a_key_until_its_ttl_ends() -> None:
     master = Master()
     assert master([b"SET", b"k", b"t", b"NX", b"PX", b"10"], T0) == OK
     assert master.get(b"k", T0 + 10 * MS - 1) == b"t"

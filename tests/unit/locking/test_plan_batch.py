@@ -29,7 +29,7 @@ from redlock_fast._protocol.rules import FOREVER
 from redlock_fast.errors import NoQuorum
 
 
-def test_acquire_many_is_item_by_item() -> None:
+def test_acquire_many_grants_or_refuses_each_name_separately_in_one_round() -> None:
     world = World(3)
     for i in range(3):
         world.plant(i, b"1")
@@ -47,7 +47,7 @@ def test_acquire_many_is_item_by_item() -> None:
     assert counted(world) == {"acquired": 3, "contended": 2}
 
 
-def test_acquire_many_tries_again_only_what_is_left() -> None:
+def test_acquire_many_retries_only_the_refused_names() -> None:
     world = World(3, retry_delay_ms=50, jitter=0.5)
     for i in range(3):
         world.plant(i, b"b", ms=60)
@@ -63,7 +63,7 @@ def test_acquire_many_tries_again_only_what_is_left() -> None:
     assert world.masters[0].count("SET") == 6
 
 
-def test_acquire_many_stops_while_what_was_granted_keeps_half_its_validity() -> None:
+def test_acquire_many_stops_waiting_before_granted_locks_lose_half_their_validity() -> None:
     world = World(3, retry_delay_ms=50, jitter=0.5)
     for i in range(3):
         world.plant(i, b"b")
@@ -74,7 +74,7 @@ def test_acquire_many_stops_while_what_was_granted_keeps_half_its_validity() -> 
     assert world.values(b"a") == [holds[0].token] * 3
 
 
-def test_acquire_many_of_nothing_granted_waits_as_long_as_it_is_told() -> None:
+def test_acquire_many_uses_the_whole_wait_if_no_name_is_granted() -> None:
     world = World(3, retry_delay_ms=50, jitter=0.5)
     for key in (b"a", b"b"):
         for i in range(3):
@@ -106,7 +106,7 @@ def test_acquire_many_without_a_quorum_releases_everything(when: str) -> None:
 
 
 @pytest.mark.case("C163")
-def test_acquire_many_says_why_an_item_failed() -> None:
+def test_acquire_many_reports_the_server_error_of_a_failed_name_in_noquorum() -> None:
     world = World(3)
     for master in world.masters:
         master.answers["SET"] = lambda w: b"-OOM no\r\n" if w[1] == b"b" else None
@@ -115,7 +115,7 @@ def test_acquire_many_says_why_an_item_failed() -> None:
     assert "OOM" in outcomes(info.value)
 
 
-def test_acquire_many_in_an_outage() -> None:
+def test_acquire_many_in_an_outage_raises_noquorum_and_leaves_no_key() -> None:
     world = away(World(3), 0, 1)
     with pytest.raises(NoQuorum):
         world.acquire_many([b"a", b"b"])
@@ -123,7 +123,7 @@ def test_acquire_many_in_an_outage() -> None:
     assert world.clean()
 
 
-def test_acquire_many_too_late() -> None:
+def test_acquire_many_granted_after_the_ttl_raises_noquorum_and_leaves_no_key() -> None:
     world = World(3, patience_ms=1000)
     slow(world, 400 * MS)
     with pytest.raises(NoQuorum, match="too late"):
@@ -134,7 +134,7 @@ def test_acquire_many_too_late() -> None:
 
 
 @pytest.mark.case("C05")
-def test_acquire_many_never_returns_a_lock_that_has_run_out() -> None:
+def test_acquire_many_never_returns_an_expired_lock() -> None:
     world = World(3, patience_ms=1000, retry_delay_ms=10, jitter=0.5)
     for i in range(3):
         world.plant(i, b"b", ms=3)
@@ -148,7 +148,7 @@ def test_acquire_many_never_returns_a_lock_that_has_run_out() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("k", [1, 2, 257, 1500, 3000])
-def test_acquire_and_release_many_of_any_size(k: int) -> None:
+def test_batches_of_any_size_are_acquired_and_released_on_all_masters(k: int) -> None:
     world = World(3)
     keys = [b"%d" % j for j in range(k)]
     holds = world.acquire_many(keys, ttl_ms=60_000)
@@ -164,7 +164,7 @@ def test_acquire_and_release_many_of_any_size(k: int) -> None:
 
 
 @pytest.mark.extra
-def test_a_long_batch_lets_others_run() -> None:
+def test_a_large_batch_yields_to_the_driver_between_slices() -> None:
     """Compiled loops keep the GIL, so the driver gets a turn every so many items."""
     world = World(3)
     keys = [b"%d" % j for j in range(2 * SLICE)]
@@ -187,7 +187,9 @@ def test_a_long_batch_lets_others_run() -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("state", ["hung", "away", "slow"])
-def test_many_locks_with_a_master_less(state: str) -> None:
+def test_a_large_batch_is_acquired_and_released_despite_one_failed_or_slow_master(
+    state: str,
+) -> None:
     world = World(3, patience_ms=50)
     third = world.masters[2]
     if state == "hung":

@@ -24,7 +24,7 @@ from redlock_fast.errors import NoQuorum
 
 @pytest.mark.case("C07")
 @pytest.mark.case("C23")
-def test_a_fast_extend_moves_the_deadline_of_the_same_object() -> None:
+def test_a_successful_extend_updates_the_deadline_of_the_lock() -> None:
     world, hold = acquired(ttl_ms=1000)
     for _ in range(3):
         world.sleep(500 * MS)
@@ -37,7 +37,7 @@ def test_a_fast_extend_moves_the_deadline_of_the_same_object() -> None:
 
 
 @pytest.mark.case("C07")
-def test_a_slow_extend_is_a_lost_lock() -> None:
+def test_an_extension_confirmed_after_the_deadline_loses_the_lock() -> None:
     world, hold = acquired(ttl_ms=300, patience_ms=1000)
     slow(world, 400 * MS)
     assert world.extend(hold, 300) is False
@@ -51,7 +51,9 @@ def test_a_slow_extend_is_a_lost_lock() -> None:
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
 @pytest.mark.parametrize("new_ttl_ms", [60_000, 400])
-def test_extend_answered_at_the_very_end_of_the_old_deadline(left_ms: int, new_ttl_ms: int) -> None:
+def test_extend_succeeds_only_if_the_replies_arrive_before_the_old_deadline(
+    left_ms: int, new_ttl_ms: int
+) -> None:
     world, hold = acquired(ttl_ms=400, patience_ms=1000)
     slow(world, hold.deadline_ns - left_ms * MS - world.now)
     began = world.now
@@ -66,7 +68,9 @@ def test_extend_answered_at_the_very_end_of_the_old_deadline(left_ms: int, new_t
 
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
-def test_extend_answered_at_the_very_end_of_the_new_deadline(left_ms: int) -> None:
+def test_a_shortening_extend_succeeds_only_if_confirmed_before_the_new_deadline(
+    left_ms: int,
+) -> None:
     world, hold = acquired(ttl_ms=60_000, patience_ms=1000)
     slow(world, (300 - 5 - left_ms) * MS)
     result = world.extend(hold, 300)
@@ -77,7 +81,7 @@ def test_extend_answered_at_the_very_end_of_the_new_deadline(left_ms: int) -> No
 
 @pytest.mark.case("C06")
 @pytest.mark.parametrize("left_ms", [-1, 0, 1])
-def test_extend_begun_at_the_very_end_of_the_deadline(left_ms: int) -> None:
+def test_extend_succeeds_only_if_it_starts_before_the_deadline(left_ms: int) -> None:
     world, hold = acquired(ttl_ms=400)
     world.sleep(hold.deadline_ns - left_ms * MS - world.now)
     assert world.extend(hold, 400) is (left_ms > 0)
@@ -93,7 +97,7 @@ def test_extend_begun_at_the_very_end_of_the_deadline(left_ms: int) -> None:
     ("old_ms", "new_ms", "lowered"), [(60_000, 1000, True), (1000, 60_000, False)]
 )
 @pytest.mark.parametrize("end", ["ours", "no quorum", "lost"])
-def test_before_it_is_sent_the_deadline_is_the_earlier_of_both(
+def test_until_an_extension_is_confirmed_the_earlier_of_both_deadlines_applies(
     old_ms: int, new_ms: int, lowered: bool, end: str
 ) -> None:
     world, hold = acquired(ttl_ms=old_ms)
@@ -131,7 +135,7 @@ def test_before_it_is_sent_the_deadline_is_the_earlier_of_both(
 
 
 @pytest.mark.case("C22")
-def test_a_shorter_extension_counts_everywhere() -> None:
+def test_extend_with_a_shorter_ttl_lowers_the_deadline_and_all_key_ttls() -> None:
     world, hold = acquired(ttl_ms=5000)
     assert world.extend(hold, 100) is True
     assert hold.deadline_ns == world.now + 97 * MS
@@ -139,7 +143,7 @@ def test_a_shorter_extension_counts_everywhere() -> None:
 
 
 @pytest.mark.case("C19")
-def test_extend_never_makes_a_key() -> None:
+def test_extend_after_all_keys_are_gone_loses_the_lock_and_creates_no_key() -> None:
     world, hold = acquired(ttl_ms=5000)
     for master in world.masters:
         master.keys.clear()
@@ -150,7 +154,7 @@ def test_extend_never_makes_a_key() -> None:
 
 
 @pytest.mark.case("C20")
-def test_a_minority_cannot_be_extended() -> None:
+def test_extend_with_keys_on_only_a_minority_fails_and_deletes_those_keys() -> None:
     world, hold = acquired(5, ttl_ms=5000)
     for i in (2, 3, 4):
         world.masters[i].keys.clear()
@@ -164,7 +168,7 @@ def test_a_minority_cannot_be_extended() -> None:
 
 
 @pytest.mark.case("C20")
-def test_the_clean_up_of_a_lost_extension_lasts_as_long_as_its_key() -> None:
+def test_the_delete_after_a_failed_extension_is_retried_beyond_the_old_ttl() -> None:
     world, hold = acquired(ttl_ms=1000)
     for i in (1, 2):
         world.masters[i].keys.clear()
@@ -184,7 +188,7 @@ def test_the_clean_up_of_a_lost_extension_lasts_as_long_as_its_key() -> None:
 
 
 @pytest.mark.case("C21")
-def test_masters_that_restart_empty_one_after_the_other() -> None:
+def test_extend_restores_the_key_on_masters_that_restart_empty_in_turn() -> None:
     world, hold = acquired(3, ttl_ms=5000)
     for i in (2, 1, 0, 2):
         world.masters[i].keys.clear()
@@ -199,7 +203,7 @@ def test_masters_that_restart_empty_one_after_the_other() -> None:
     assert world.clean()
 
 
-def test_a_key_that_another_client_has_is_not_healed() -> None:
+def test_key_repair_does_not_overwrite_the_key_of_another_client() -> None:
     world, hold = acquired(3, ttl_ms=5000)
     world.masters[2].keys[b"k"] = (b"theirs", world.now + 5000 * MS)
     assert world.extend(hold, 5000) is True
@@ -208,7 +212,7 @@ def test_a_key_that_another_client_has_is_not_healed() -> None:
     assert world.values() == [hold.token, hold.token, b"theirs"]
 
 
-def test_a_lock_that_is_released_while_it_heals_leaves_nothing() -> None:
+def test_a_release_during_key_repair_leaves_no_key() -> None:
     """Another thread releases it just before the key is set again."""
     world, hold = acquired(3, ttl_ms=5000)
     world.masters[2].keys.clear()
@@ -230,7 +234,7 @@ def test_a_lock_that_is_released_while_it_heals_leaves_nothing() -> None:
 
 
 @pytest.mark.case("C24")
-def test_a_quorum_that_changed_under_us_is_noticed() -> None:
+def test_extend_fails_after_a_rival_has_acquired_a_quorum() -> None:
     world = World(3)
     world.masters[2].up = False
     world.cut(2)
@@ -247,7 +251,7 @@ def test_a_quorum_that_changed_under_us_is_noticed() -> None:
 
 
 @pytest.mark.case("C28")
-def test_an_alias_is_never_two_votes() -> None:
+def test_one_server_under_two_names_has_one_vote_in_an_extension() -> None:
     """Masters 0 and 1 are one server; 2 loses the key. One server is no quorum of three."""
     world = World(3)
     world.masters[1].keys = world.masters[0].keys
@@ -259,7 +263,7 @@ def test_an_alias_is_never_two_votes() -> None:
 
 
 @pytest.mark.case("C28")
-def test_an_alias_is_never_two_votes_in_a_batch_either() -> None:
+def test_one_server_under_two_names_has_one_vote_in_a_batch_extension() -> None:
     """Masters 0 and 1 are one server: 0 granted `a`, 1 granted `b`. 2 loses both."""
     world = World(3, patience_ms=50)
     world.masters[1].keys = world.masters[0].keys
@@ -276,7 +280,7 @@ def test_an_alias_is_never_two_votes_in_a_batch_either() -> None:
 
 
 @pytest.mark.case("C140")
-def test_no_quorum_keeps_the_lock_until_its_deadline() -> None:
+def test_extend_without_a_quorum_keeps_the_lock_and_its_old_deadline() -> None:
     world, hold = acquired(ttl_ms=1500, patience_ms=50)
     old = hold.deadline_ns
     for master in world.masters:
@@ -290,7 +294,7 @@ def test_no_quorum_keeps_the_lock_until_its_deadline() -> None:
     assert hold.deadline_ns > old
 
 
-def test_no_quorum_that_lasts_beyond_the_deadline_is_a_loss() -> None:
+def test_extend_without_a_quorum_by_the_deadline_loses_the_lock() -> None:
     world, hold = acquired(ttl_ms=130, patience_ms=50)
     for master in world.masters:
         master.stopped = True
@@ -299,7 +303,7 @@ def test_no_quorum_that_lasts_beyond_the_deadline_is_a_loss() -> None:
     assert hold.reason == "expired"
 
 
-def test_extend_of_what_is_not_held_sends_nothing() -> None:
+def test_extend_of_a_released_lock_returns_false_and_sends_nothing() -> None:
     world, hold = acquired()
     world.release(hold)
     before = [len(master.seen) for master in world.masters]
@@ -325,7 +329,7 @@ def test_a_lock_that_was_released_during_its_extension_is_not_held_again() -> No
     assert hold.state == RELEASED
 
 
-def test_extend_of_many() -> None:
+def test_a_batch_extension_extends_held_locks_and_returns_false_for_the_others() -> None:
     world = World(3)
     holds = world.acquire_many([b"0", b"1", b"2", b"4"], ttl_ms=1000)
     holds.insert(3, world.acquire(b"3", ttl_ms=12))

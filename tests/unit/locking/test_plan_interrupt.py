@@ -110,7 +110,7 @@ def failing(world: World, reply: bytes) -> World:
 @pytest.mark.case("C101")
 @pytest.mark.case("C104")
 @pytest.mark.parametrize("name", WORLDS)
-def test_acquire_closed_at_every_point_leaves_no_key(name: str) -> None:
+def test_an_acquire_interrupted_at_any_point_leaves_no_key(name: str) -> None:
     reached = 0
     for stop_at, point in product(range(5), POINTS):
         world = WORLDS[name]()
@@ -130,7 +130,7 @@ def test_acquire_closed_at_every_point_leaves_no_key(name: str) -> None:
 
 @pytest.mark.case("C104")
 @pytest.mark.parametrize("name", WORLDS)
-def test_acquire_many_closed_at_every_point_leaves_no_key(name: str) -> None:
+def test_acquire_many_interrupted_at_any_point_leaves_no_key(name: str) -> None:
     for stop_at, point in product(range(5), POINTS):
         world = WORLDS[name]()
         keys = [b"k", b"a", b"b"]
@@ -142,7 +142,7 @@ def test_acquire_many_closed_at_every_point_leaves_no_key(name: str) -> None:
 
 
 @pytest.mark.case("C104")
-def test_the_plan_itself_sees_to_it_that_no_set_goes_out_later() -> None:
+def test_an_acquire_interrupted_while_connecting_never_sends_its_set() -> None:
     """`finish` is the driver's courtesy; what closing achieves stands in plan's contract."""
     world = World(3, ready=False)
     for master in world.masters:
@@ -160,7 +160,7 @@ def test_the_plan_itself_sees_to_it_that_no_set_goes_out_later() -> None:
 @pytest.mark.parametrize("many", [False, True])
 @pytest.mark.parametrize("point", ["queued", "sent", "one answer", "decided"])
 @pytest.mark.parametrize("name", ["free", "taken", "one hung", "replies lost", "no scripts"])
-def test_connections_that_break_at_the_interruption_keep_their_debts(
+def test_an_interrupted_acquire_deletes_its_keys_even_if_the_connections_break(
     name: str, point: str, many: bool
 ) -> None:
     world = WORLDS[name]()
@@ -180,7 +180,7 @@ def test_connections_that_break_at_the_interruption_keep_their_debts(
 
 @pytest.mark.case("C105")
 @pytest.mark.parametrize("point", POINTS[:-1])
-def test_release_closed_at_any_point_is_sent_all_the_same(point: str) -> None:
+def test_a_release_interrupted_at_any_point_still_deletes_the_keys(point: str) -> None:
     world, hold = acquired()
     assert drive_to(world, release(world.session, hold), 0, point)
     assert hold.state == RELEASED
@@ -190,7 +190,7 @@ def test_release_closed_at_any_point_is_sent_all_the_same(point: str) -> None:
 
 
 @pytest.mark.parametrize("point", POINTS[:-1])
-def test_extend_closed_at_any_point_leaves_the_earlier_deadline(point: str) -> None:
+def test_an_extend_interrupted_at_any_point_keeps_the_old_deadline(point: str) -> None:
     world, hold = acquired(ttl_ms=1000)
     old = hold.deadline_ns
     steps = extend(world.session, [hold], 60_000)

@@ -19,7 +19,7 @@ from redlock_fast._locking.hold import LOST, RELEASED
 from redlock_fast._locking.telemetry import reports_of
 
 
-def test_release() -> None:
+def test_release_returns_true_and_deletes_the_key_on_all_masters() -> None:
     world, hold = acquired()
     assert world.release(hold) is True
     assert hold.state == RELEASED
@@ -28,7 +28,7 @@ def test_release() -> None:
 
 
 @pytest.mark.case("C16")
-def test_of_a_lock_that_somebody_else_holds_now() -> None:
+def test_release_of_an_expired_lock_returns_false_and_keeps_the_new_holders_key() -> None:
     world, hold = acquired(ttl_ms=200)
     world.sleep(300 * MS)
     rival = World(world.masters, now=world.now)
@@ -44,7 +44,7 @@ def test_of_a_lock_that_somebody_else_holds_now() -> None:
 @pytest.mark.case("C17")
 @pytest.mark.case("C25")
 @pytest.mark.parametrize("lost", [1, 2, 3])
-def test_keys_that_are_gone(lost: int) -> None:
+def test_release_reports_a_loss_only_if_a_majority_of_the_keys_is_gone(lost: int) -> None:
     world, hold = acquired()
     for i in range(lost):
         del world.masters[i].keys[b"k"]
@@ -58,7 +58,9 @@ def test_keys_that_are_gone(lost: int) -> None:
 @pytest.mark.case("C18")
 @pytest.mark.parametrize("how", ["errors", "silence", "away"])
 @pytest.mark.case("C179")
-def test_a_release_that_no_master_confirms(how: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unconfirmed_release_returns_true_warns_and_deletes_the_keys_later(
+    how: str, caplog: pytest.LogCaptureFixture
+) -> None:
     world, hold = acquired(ttl_ms=60_000, patience_ms=50)
     for i, master in enumerate(world.masters):
         if how == "errors":
@@ -88,7 +90,7 @@ def test_a_release_that_no_master_confirms(how: str, caplog: pytest.LogCaptureFi
 
 
 @pytest.mark.case("C29")
-def test_many_locks_of_one_client() -> None:
+def test_locks_can_be_released_in_another_order_than_they_were_acquired() -> None:
     world = World(3)
     holds = {key: world.acquire(key) for key in (b"r1", b"r2", b"r3")}
     for key in (b"r2", b"r1", b"r3"):
@@ -97,7 +99,7 @@ def test_many_locks_of_one_client() -> None:
     assert world.clean()
 
 
-def test_release_asks_only_where_the_set_went() -> None:
+def test_release_is_sent_only_to_masters_that_were_sent_the_set() -> None:
     world = World(3, ready=False)
     world.masters[2].connect_ns = 80 * MS
     hold = world.acquire()
@@ -108,7 +110,7 @@ def test_release_asks_only_where_the_set_went() -> None:
     assert world.masters[2].count("script") == 0
 
 
-def test_release_many() -> None:
+def test_release_many_returns_true_for_held_locks_and_false_for_lost_ones() -> None:
     world = World(3)
     holds = world.acquire_many([b"%d" % j for j in range(4)])
     for master in world.masters[:2]:
@@ -129,7 +131,7 @@ def test_release_many() -> None:
 
 
 @pytest.mark.case("C179")
-def test_release_many_without_a_quorum_for_some() -> None:
+def test_release_many_returns_true_for_an_unconfirmed_delete_and_keeps_it_pending() -> None:
     world = World(3)
     holds = world.acquire_many([b"a", b"b"])
 
@@ -145,7 +147,7 @@ def test_release_many_without_a_quorum_for_some() -> None:
 
 @pytest.mark.case("C60")
 @pytest.mark.parametrize("k", [500, 3000])
-def test_releases_of_many_after_script_flush_on_one(k: int) -> None:
+def test_release_many_after_a_script_flush_sends_the_script_text_once(k: int) -> None:
     world = World(3)
     holds = world.acquire_many([b"%d" % j for j in range(k)], ttl_ms=60_000)
     assert all(holds)
@@ -161,7 +163,7 @@ def test_releases_of_many_after_script_flush_on_one(k: int) -> None:
 
 
 @pytest.mark.case("C59")
-def test_script_flush_everywhere() -> None:
+def test_extend_and_release_succeed_after_a_script_flush_on_all_masters() -> None:
     world = forgetful(World(3))
     hold = world.acquire()
     assert world.extend(hold, 2000) is True
@@ -175,7 +177,7 @@ def test_script_flush_everywhere() -> None:
 
 
 @pytest.mark.case("C55")
-def test_without_scripts_extend_has_no_quorum_and_release_leaves_the_keys() -> None:
+def test_if_the_acl_forbids_scripts_extend_has_no_quorum_and_release_stays_pending() -> None:
     world, hold = acquired(ttl_ms=1000)
     refusal = b"-NOPERM User lock has no permissions to run the 'evalsha' command\r\n"
     for master in world.masters:

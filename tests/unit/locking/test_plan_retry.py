@@ -39,7 +39,7 @@ from redlock_fast.errors import NoQuorum
 @pytest.mark.case("C135")
 @pytest.mark.parametrize("retry_delay_ms", [0, 200, 2000])
 @pytest.mark.parametrize(("retries", "wait_ns"), [(0, None), (0, 0), (3, 0)])
-def test_exactly_one_try_and_no_sleep(
+def test_acquire_with_zero_wait_or_zero_retries_makes_one_attempt_without_a_pause(
     retries: int, wait_ns: int | None, retry_delay_ms: int
 ) -> None:
     world = taken(3, retries=retries, retry_delay_ms=retry_delay_ms)
@@ -54,7 +54,7 @@ def test_exactly_one_try_and_no_sleep(
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C130")
-def test_retries_after_the_first_try() -> None:
+def test_three_retries_make_four_attempts_with_random_pauses() -> None:
     world = taken(3, retries=3, retry_delay_ms=200, jitter=iter([0.5, 0.0, 0.999, 0.1]))
     assert world.acquire(wait_ns=None) is None
     assert world.pauses == [100 * MS, int(199.8 * MS)]  # the second draw is none
@@ -63,7 +63,7 @@ def test_retries_after_the_first_try() -> None:
 
 
 @pytest.mark.parametrize("retries", [0, 2])
-def test_a_request_with_settings_has_their_retries_pauses_and_tokens(retries: int) -> None:
+def test_per_request_settings_override_the_clients_retries_pauses_and_tokens(retries: int) -> None:
     world = taken(3, retries=7, retry_delay_ms=1)
     tokens = [b"first", b"second", b"third"]
     left = iter(tokens)
@@ -74,7 +74,9 @@ def test_a_request_with_settings_has_their_retries_pauses_and_tokens(retries: in
 
 
 @pytest.mark.parametrize("retries", [0, 2])
-def test_a_request_with_settings_queues_only_if_they_let_it_wait(retries: int) -> None:
+def test_a_request_queues_behind_a_local_holder_only_if_its_own_settings_allow_retries(
+    retries: int,
+) -> None:
     world = World(3, retries=2 - retries, retry_delay_ms=100)
     assert world.acquire()
     request = Request(1000, settings=Settings(retries, 100 * MS, 0, lambda count: [b"own"], float))
@@ -82,7 +84,7 @@ def test_a_request_with_settings_queues_only_if_they_let_it_wait(retries: int) -
 
 
 @pytest.mark.case("C126")
-def test_retries_without_a_delay() -> None:
+def test_a_zero_retry_delay_retries_without_pauses() -> None:
     world = taken(3, retries=5, retry_delay_ms=0)
     assert world.acquire(wait_ns=None) is None
     assert len(world.rounds) == 6
@@ -92,7 +94,7 @@ def test_retries_without_a_delay() -> None:
 
 @pytest.mark.case("C128")
 @pytest.mark.parametrize("retries", [0, 1, 1000])
-def test_wait_decides_whatever_retries_says(retries: int) -> None:
+def test_an_explicit_wait_overrides_the_retry_count(retries: int) -> None:
     world = taken(3, retries=retries, retry_delay_ms=100, jitter=0.5)
     assert world.acquire(wait_ns=200 * MS) is None
     assert starts(world) == [0, 50, 100, 150, 199]
@@ -106,7 +108,7 @@ def test_wait_decides_whatever_retries_says(retries: int) -> None:
     st.integers(0, 40 * MS),
 )
 @QUICK
-def test_a_last_try_is_made_just_before_the_limit(
+def test_the_last_attempt_is_made_just_before_the_wait_ends(
     wait_ns: int, retry_delay_ms: int, draws: list[float], delay_ns: int
 ) -> None:
     jitter = (draws[j % len(draws)] for j in count())
@@ -132,7 +134,7 @@ def test_a_short_wait_has_one_attempt_in_its_last_millisecond(wait_ns: int, atte
     assert sum(world.pauses) == max(wait_ns - MS, 0)
 
 
-def test_a_try_that_outlasts_the_limit_is_the_last() -> None:
+def test_an_attempt_that_outlasts_the_wait_is_not_retried() -> None:
     world = World(3, patience_ms=50)
     for master in world.masters:
         master.stopped = True
@@ -142,7 +144,7 @@ def test_a_try_that_outlasts_the_limit_is_the_last() -> None:
     assert world.now == T0 + 50 * MS
 
 
-def test_waiting_for_a_turn_counts_as_waiting() -> None:
+def test_time_queued_before_the_first_attempt_counts_against_the_wait() -> None:
     """A driver that lets a try wait for its turn says since when: the limit runs from then."""
     world = taken(3)
     steps = acquire(world.session, Request(1000, 30 * MS), b"k")
@@ -156,7 +158,7 @@ def test_waiting_for_a_turn_counts_as_waiting() -> None:
 
 
 @pytest.mark.case("C37")
-def test_the_last_try_decides() -> None:
+def test_the_last_attempt_decides_between_returning_none_and_raising_noquorum() -> None:
     """Down at first, held by a rival at the end: contention; and the reverse: no quorum."""
     world = taken(3, retries=1, retry_delay_ms=100, jitter=0.5)
     for master in world.masters:
@@ -195,7 +197,7 @@ def test_the_last_try_decides() -> None:
 
 @pytest.mark.case("C136")
 @pytest.mark.case("C133")
-def test_for_ever_goes_on_until_it_is_granted() -> None:
+def test_an_unlimited_wait_retries_until_the_lock_is_granted() -> None:
     world = World(3, retry_delay_ms=0)
     for i in range(3):
         world.plant(i, ms=5_000)
@@ -207,7 +209,7 @@ def test_for_ever_goes_on_until_it_is_granted() -> None:
 
 
 @pytest.mark.case("C136")
-def test_for_ever_without_masters_warns_once_a_minute(
+def test_an_unlimited_wait_with_all_masters_down_warns_once_a_minute(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     world = World(3, retry_delay_ms=100, ready=False)
@@ -271,7 +273,7 @@ def test_an_outage_during_an_endless_wait_is_logged_with_its_end(caplog):
 
 
 @pytest.mark.case("C156")
-def test_an_error_carries_the_last_round_only() -> None:
+def test_a_noquorum_error_after_retries_reports_only_the_last_attempt() -> None:
     world = World(3, retries=50)
     for master in world.masters:
         master.answers["SET"] = b"-OOM no\r\n"
@@ -281,7 +283,7 @@ def test_an_error_carries_the_last_round_only() -> None:
     assert len(info.value.reports) == 3
 
 
-def test_every_try_has_a_token_of_its_own() -> None:
+def test_every_attempt_has_a_fresh_token() -> None:
     world = taken(3, 2, retries=9)
     world.acquire(wait_ns=None)
     tokens = [round.tokens[0] for round in world.rounds if round.command == ACQUIRE]
@@ -294,7 +296,7 @@ def test_every_try_has_a_token_of_its_own() -> None:
 
 
 @pytest.mark.case("C14")
-def test_a_lost_reply_of_the_first_try_does_not_block_the_second() -> None:
+def test_a_lost_reply_to_the_first_attempt_does_not_block_the_second() -> None:
     world = World(3, retry_delay_ms=50, jitter=0.9, patience_ms=50)
     world.plant(2, ms=100)
     world.masters[1].mute = True
@@ -314,7 +316,7 @@ def test_a_lost_reply_of_the_first_try_does_not_block_the_second() -> None:
 
 
 @pytest.mark.case("C15")
-def test_connections_that_break_after_the_set_was_executed() -> None:
+def test_a_retry_after_connections_break_leaves_no_key_of_the_first_attempt() -> None:
     world = World(3, retries=1)
     steps = acquire(world.session, Request(10_000), b"k")
     round = next(steps)
@@ -344,7 +346,9 @@ def test_connections_that_break_after_the_set_was_executed() -> None:
 @pytest.mark.case("C131")
 @given(st.lists(st.permutations(range(3)), min_size=2, max_size=6))
 @QUICK
-def test_two_clients_never_both_hold(orders: list[list[int]]) -> None:
+def test_concurrent_attempts_in_any_order_grant_the_lock_to_at_most_one_client(
+    orders: list[list[int]],
+) -> None:
     """Tries of as many clients, whose SETs arrive in any order: at most one is granted."""
     first = World(3)
     worlds = [first] + [World(first.masters, now=first.now) for _ in orders[1:]]

@@ -26,7 +26,7 @@ from redlock_fast._protocol.commands import LOCKED, OWNED
 from redlock_fast.errors import NoQuorum
 
 
-def test_adopt_takes_over_by_token() -> None:
+def test_adopt_gives_another_client_the_lock_with_the_same_token_and_a_new_ttl() -> None:
     world, hold = acquired(ttl_ms=1000)
     other = World(world.masters, now=world.now + 100 * MS)
     taken_over = other.run(adopt(other.session, Request(5000), b"k", b"k", hold.token))
@@ -38,7 +38,7 @@ def test_adopt_takes_over_by_token() -> None:
     assert other.clean()
 
 
-def test_adopt_of_what_is_gone_or_foreign_is_none() -> None:
+def test_adopt_returns_none_if_the_key_is_missing_or_has_another_token() -> None:
     world = taken(3)
     steps = adopt(world.session, Request(5000), b"k", b"k", b"0" * 40)
     assert world.run(steps) is None
@@ -49,7 +49,7 @@ def test_adopt_of_what_is_gone_or_foreign_is_none() -> None:
 
 
 @pytest.mark.case("C20")
-def test_adopt_of_a_lost_lock_cleans_up_what_is_left_of_it() -> None:
+def test_adopt_of_a_lost_lock_deletes_its_remaining_keys() -> None:
     world, hold = acquired(5, ttl_ms=1000)
     for i in (2, 3, 4):
         world.masters[i].keys.clear()
@@ -60,7 +60,7 @@ def test_adopt_of_a_lost_lock_cleans_up_what_is_left_of_it() -> None:
     assert other.values() == [None] * 5
 
 
-def test_adopt_without_a_quorum_or_too_late() -> None:
+def test_adopt_returns_none_if_confirmed_too_late_and_raises_without_a_quorum() -> None:
     world, hold = acquired(ttl_ms=60_000, patience_ms=1000)
     slow(world, 400 * MS)
     steps = adopt(world.session, Request(300), b"k", b"k", hold.token)
@@ -75,7 +75,7 @@ def _take_as(world: World, secret: bytes = b"chosen") -> Any:
     return world.run(acquire_as(world.session, Request(60_000), b"k", b"k", secret))
 
 
-def test_a_chosen_token_acquires_and_adopts() -> None:
+def test_a_chosen_token_acquires_a_free_lock_or_one_held_with_the_same_token() -> None:
     world = World(3, retries=2, retry_delay_ms=10)
     hold = _take_as(world)
     assert hold.token == b"chosen"
@@ -91,7 +91,7 @@ def test_a_chosen_token_acquires_and_adopts() -> None:
         hold = _take_as(world)
 
 
-def test_a_chosen_token_whose_last_lock_ends_just_now() -> None:
+def test_a_chosen_token_acquires_even_if_its_previous_key_expires_during_the_call() -> None:
     """Perhaps after we saw it, and before we could extend it: then the lock is free."""
     missed = 0
     for left_ns in range(0, 10 * MS, MS // 10):
@@ -105,7 +105,7 @@ def test_a_chosen_token_whose_last_lock_ends_just_now() -> None:
 
 
 @pytest.mark.parametrize("how", ["refused", "broken"])
-def test_a_late_deletion_does_not_meet_a_chosen_token_again(how: str) -> None:
+def test_a_chosen_token_is_not_sent_to_a_master_with_an_unconfirmed_delete_of_it(how: str) -> None:
     """Where it may still be carried out, the next lock with this token does not count on a key."""
     world = World(3)
 
@@ -135,7 +135,7 @@ def test_a_late_deletion_does_not_meet_a_chosen_token_again(how: str) -> None:
         assert world.values() == [None] * 3
 
 
-def test_an_interrupted_try_with_a_chosen_token_is_cleaned_up() -> None:
+def test_an_interrupted_acquire_with_a_chosen_token_leaves_no_key() -> None:
     world = World(3)
     steps = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
     world.run_round(next(steps))
@@ -151,7 +151,7 @@ def test_an_interrupted_try_with_a_chosen_token_is_cleaned_up() -> None:
 
 @pytest.mark.case("C167")
 @pytest.mark.parametrize(("held", "expected"), [(0, False), (1, False), (2, True), (3, True)])
-def test_locked_whoever_holds_it(held: int, expected: bool) -> None:
+def test_locked_is_true_if_a_majority_has_the_key_with_any_token(held: int, expected: bool) -> None:
     world = taken(3, held)
     found = world.run(look(world.session, LOCKED, b"k", b"", ALL_MASTERS))
     assert found is expected
@@ -160,7 +160,7 @@ def test_locked_whoever_holds_it(held: int, expected: bool) -> None:
         world.run(look(world.session, LOCKED, b"k", b"", ALL_MASTERS))
 
 
-def test_owned_asks_for_our_token() -> None:
+def test_owned_is_true_only_while_a_majority_has_the_holders_token() -> None:
     world, hold = acquired()
 
     def owned() -> Any:
@@ -174,7 +174,7 @@ def test_owned_asks_for_our_token() -> None:
     assert [master.count("SET") for master in world.masters] == [1, 1, 1]
 
 
-def test_release_token() -> None:
+def test_release_by_token_returns_whether_the_lock_was_held_or_raises_noquorum() -> None:
     world, hold = acquired()
     assert world.run(release_token(world.session, b"k", hold.token)) is True
     assert world.clean()
@@ -184,7 +184,7 @@ def test_release_token() -> None:
         world.run(release_token(world.session, b"k", hold.token))
 
 
-def test_a_stall_is_not_waited_for_again_with_a_chosen_token():
+def test_a_process_stall_does_not_lengthen_the_next_pause_of_a_chosen_token_acquire():
     world = World(3, patience_ms=50)
     steps = acquire_as(world.session, Request(60_000), b"k", b"k", b"chosen")
     world.run_round(next(steps))

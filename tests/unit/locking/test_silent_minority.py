@@ -52,7 +52,7 @@ def test_only_the_first_split_vote_waits_for_a_hung_server(keys, timeouts):
 
 
 @pytest.mark.parametrize("stage", ["connect", "handshake"])
-def test_a_server_that_never_connects_is_waited_for_only_around_each_dial(stage):
+def test_a_server_that_never_connects_delays_split_votes_only_briefly_per_dial(stage):
     world = split_world(ready=False)
     world.masters[2].stopped = True
     world.masters[2].connect_ns = 60_000 * MS * (stage == "connect")
@@ -90,7 +90,7 @@ def test_a_silent_server_that_resumes_before_the_quorum_has_replied_is_waited_fo
 
 
 @pytest.mark.parametrize("breaks", [False, True])
-def test_a_distant_server_is_waited_for_beside_a_silent_one(breaks):
+def test_a_split_vote_waits_for_a_distant_server_but_not_for_a_silent_one(breaks):
     world = hang_last(split_world(5))
     world.masters[3].delay_ns = 40 * MS
     if breaks:
@@ -119,7 +119,7 @@ def test_a_distant_server_does_not_lengthen_the_pause_before_a_retry():
     assert world.pauses == [4 * MS]
 
 
-def test_a_group_tries_again_if_it_has_waited_with_a_split_vote_on_a_later_name():
+def test_a_group_acquire_retries_and_succeeds_after_a_split_vote_on_a_later_name():
     """Its key has made the rival that had the first name give up meanwhile."""
     world = World(3, timeouts=Timeouts.adaptive())
     world.masters[2].stopped = True

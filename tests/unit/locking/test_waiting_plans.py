@@ -12,7 +12,7 @@ from redlock_fast._locking.waiting.position import UNKNOWN, Position
 from redlock_fast._protocol.queue_scripts import QUEUE
 
 
-def test_a_late_reply_does_not_revive_an_entry_that_was_left():
+def test_a_late_join_reply_does_not_requeue_a_waiter_that_left_the_queue():
     world = World(1)
     rival = b"%015d%024d1" % (1, 0)
     world.masters[0].keys[b"k" + QUEUE] = (Queue({rival: 1 << 62}), 1 << 62)
@@ -29,7 +29,7 @@ def test_a_late_reply_does_not_revive_an_entry_that_was_left():
     assert list(world.values(b"k" + QUEUE)[0]) == [rival]
 
 
-def test_a_caller_that_cannot_wait_is_not_refused_while_a_permit_is_free():
+def test_a_semaphore_acquire_with_zero_wait_retries_while_a_permit_is_free():
     """Rivals take the permit that it has seen free, and release the other one, five times."""
     world = World(1)
     (master,) = world.masters
@@ -43,7 +43,7 @@ def test_a_caller_that_cannot_wait_is_not_refused_while_a_permit_is_free():
     assert master.count("SET") == 6
 
 
-def test_the_size_of_a_semaphores_waiter_does_not_depend_on_the_limit():
+def test_memory_per_semaphore_waiter_does_not_grow_with_the_permit_limit():
     def bytes_per_waiter(limit):
         world = World(1)
         for permit in range(limit):

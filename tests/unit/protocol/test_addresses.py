@@ -95,7 +95,7 @@ def serve(engine: Engine, now: int) -> None:
     assert engine.topology.nodes[0].state == READY
 
 
-def test_all_are_tried_before_the_dial_has_failed(engine: Engine) -> None:
+def test_a_dial_fails_only_after_all_addresses_were_tried(engine: Engine) -> None:
     round = Round(ACQUIRE, 1, [b"key"], [b"t" * 40], 1000)
     engine.start(round, T0)
     assert list(tried(engine, T0, A, B, C)) == [A, B, C]
@@ -109,7 +109,7 @@ def test_all_are_tried_before_the_dial_has_failed(engine: Engine) -> None:
     assert master.stats()["reconnects"] == 0  # one dial
 
 
-def test_a_round_waits_for_the_next_address(engine: Engine) -> None:
+def test_a_round_waits_for_the_next_address_if_the_first_refuses(engine: Engine) -> None:
     round = Round(ACQUIRE, 1, [b"key"], [b"t" * 40], 1000)
     engine.start(round, T0)
     dial(engine, T0, A, B)
@@ -122,7 +122,7 @@ def test_a_round_waits_for_the_next_address(engine: Engine) -> None:
     assert resp("SET", "key", "t" * 40, "NX", "PX", 1000) in take(engine, 0)
 
 
-def test_the_one_that_worked_is_the_first_next_time(engine: Engine) -> None:
+def test_the_last_working_address_is_dialled_first(engine: Engine) -> None:
     dial(engine, T0, A, B, C)
     lose(engine, 0, "refused", "connection refused", T0)
     assert go_on(engine, T0) == B
@@ -133,7 +133,7 @@ def test_the_one_that_worked_is_the_first_next_time(engine: Engine) -> None:
     assert list(tried(engine, T0, C, A)) == [C, A]
 
 
-def test_one_that_only_accepted_is_the_last_next_time(engine: Engine) -> None:
+def test_an_address_that_accepts_and_then_closes_is_dialled_last_next_time(engine: Engine) -> None:
     dial(engine, T0, A, B)
     opened(engine, 0, T0)
     lose(engine, 0, "closed", "connection closed by the server", T0)
@@ -162,7 +162,7 @@ def silent(engine: Engine, now: int, *places: Any) -> list[int]:
 
 
 @pytest.mark.case("C69")
-def test_the_limit_is_shared(engine: Engine) -> None:
+def test_the_connect_timeout_is_divided_among_the_addresses(engine: Engine) -> None:
     # connect_timeout is 1000 ms.
     assert silent(engine, T0, A, B, C) == [334, 333, 333]
     assert silent(engine, T0, A, B) == [500, 500]
@@ -170,7 +170,7 @@ def test_the_limit_is_shared(engine: Engine) -> None:
     assert engine.topology.nodes[0].health.cause == "the connect took longer than 1000 ms"
 
 
-def test_a_look_up_that_takes_too_long(engine: Engine) -> None:
+def test_a_slow_dns_lookup_times_out_and_the_next_dial_uses_its_result(engine: Engine) -> None:
     begin_dial(engine, 0, T0)
     assert must_ask(engine, 0)
     answer = LookupResult()
@@ -195,7 +195,7 @@ def test_a_look_up_that_takes_too_long(engine: Engine) -> None:
     assert master.locator.lookup is None
 
 
-def test_an_old_answer_is_not_used(engine: Engine) -> None:
+def test_a_dns_result_from_a_minute_ago_is_looked_up_again(engine: Engine) -> None:
     begin_dial(engine, 0, T0)
     answer = LookupResult()
     was_asked(engine, 0, answer, T0)
@@ -206,7 +206,9 @@ def test_an_old_answer_is_not_used(engine: Engine) -> None:
     assert must_ask(engine, 0)
 
 
-def test_a_dial_that_was_given_up_is_not_gone_on_with(engine: Engine) -> None:
+def test_after_an_abandoned_dial_the_next_starts_afresh_at_the_first_address(
+    engine: Engine,
+) -> None:
     dial(engine, T0, A, B)
     # The loop was closed, say, and the next one comes a minute later.
     lose(engine, 0, "closed", "its event loop was closed", T0 + 1 * MS)
@@ -215,7 +217,7 @@ def test_a_dial_that_was_given_up_is_not_gone_on_with(engine: Engine) -> None:
     assert connection_of(engine, 0).dial.limit_ns == T0 + 61_000 * MS
 
 
-def test_a_master_that_has_moved() -> None:
+def test_after_readonly_the_host_is_resolved_again_and_the_new_server_gets_the_delete() -> None:
     """It is asked for again, and gets the deletes that the former one has refused."""
     engine = make_engine(masters=["redis://name.example"])
     assert dial(engine, T0, A) == A
@@ -229,7 +231,7 @@ def test_a_master_that_has_moved() -> None:
     assert verbs(take(engine, 0))[-1] == "release"
 
 
-def test_credentials_are_not_kept() -> None:
+def test_credentials_from_a_provider_are_dropped_after_the_handshake() -> None:
     """Neither when the connection is ready nor when it has failed."""
     provider = type("Provider", (), {"get_credentials": lambda self: None})()
     engine = make_engine(
@@ -259,7 +261,7 @@ def test_credentials_are_not_kept() -> None:
         lose(engine, 0, "closed", "connection closed by the server", T0)
 
 
-def test_a_name_that_is_not_found(engine: Engine) -> None:
+def test_a_failed_dns_lookup_marks_the_master_down_with_a_backoff(engine: Engine) -> None:
     round = Round(ACQUIRE, 1, [b"key"], [b"t" * 40], 1000)
     engine.start(round, T0)
     begin_dial(engine, 0, T0)
@@ -270,7 +272,7 @@ def test_a_name_that_is_not_found(engine: Engine) -> None:
     assert master.health.retry_ns > T0
 
 
-def test_known_places_need_no_answer() -> None:
+def test_localhost_is_dialled_on_ipv4_then_ipv6_without_a_dns_lookup() -> None:
     engine = make_engine(masters=["redis://localhost:7001"])
     begin_dial(engine, 0, T0)
     assert not must_ask(engine, 0)

@@ -70,7 +70,7 @@ def grant(engine, round, now):
     return asked
 
 
-def test_a_hung_shard_delays_only_its_first_lock():
+def test_a_hung_shard_delays_only_the_first_acquire_of_a_key_on_that_shard():
     """Although the Cluster is ready in between, for the locks of another shard."""
     engine = engine_without_node_3()
     first = set_round(3, ON_3)

@@ -41,13 +41,13 @@ def shake_hands(*pieces, ask=ask):
     return connection
 
 
-def test_the_table_may_be_split_at_any_byte():
+def test_a_cluster_slots_reply_split_at_any_byte_completes_the_handshake():
     reply = table(b"a", b"b")
     for cut in range(1, len(reply)):
         assert shake_hands(reply[:cut], reply[cut:]).state == READY
 
 
-def test_one_of_two_nodes_is_not_the_cluster():
+def test_a_server_that_lists_only_half_of_the_known_nodes_is_rejected():
     assert shake_hands(table(b"a"), ask=partial(ask, ids=[b"a", b"b"])).outcome == "unresolved"
 
 
@@ -68,6 +68,6 @@ def test_one_of_two_nodes_is_not_the_cluster():
         (b"+OK\r\n", "PROTO"),
     ],
 )
-def test_any_other_reply_gives_no_vote(reply, outcome):
+def test_a_foreign_or_invalid_cluster_slots_reply_fails_the_handshake(reply, outcome):
     connection = shake_hands(reply)
     assert (connection.state != READY, connection.outcome) == (True, outcome)

@@ -54,7 +54,9 @@ def run(world, kind, count):
         ("Ea Eb Ra Rb", ["extend many", "release many"]),
     ],
 )
-def test_what_is_combined(queued, sent):
+def test_queued_releases_or_extensions_are_combined_unless_a_command_between_conflicts(
+    queued, sent
+):
     world = make_world()
     kinds = {"R": RELEASE, "S": ACQUIRE, "E": EXTEND, "J": JOIN}
     for _ in range(2):  # nothing joins what has left
@@ -65,7 +67,7 @@ def test_what_is_combined(queued, sent):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(10))
-def test_any_mix_ends_as_it_does_with_single_commands(seed):
+def test_combined_commands_give_the_same_results_and_keys_as_single_commands(seed):
     def play(mode):
         world, draw = make_world(mode), random.Random(seed)
         for _ in range(400):
@@ -88,7 +90,7 @@ def test_any_mix_ends_as_it_does_with_single_commands(seed):
 
 
 @pytest.mark.parametrize("kind", [RELEASE, EXTEND])
-def test_a_batch_goes_in_bounded_calls(kind):
+def test_a_large_batch_is_sent_in_script_calls_of_at_most_64_keys(kind):
     world = make_world()
     run(world, ACQUIRE, 2000)
     assert run(world, kind, 2000) == [YES] * 2000
@@ -98,7 +100,7 @@ def test_a_batch_goes_in_bounded_calls(kind):
 
 @pytest.mark.parametrize("kind", [RELEASE, EXTEND])
 @pytest.mark.parametrize("error", ["NOPERM", "CROSSSLOT", "ERR", "MOVED", "NOSCRIPT"])
-def test_a_refused_call_is_sent_again_key_by_key(kind, error):
+def test_a_refused_combined_call_is_resent_key_by_key(kind, error):
     world = make_world()
     refusal = f"-{error} no\r\n".encode()
     world.masters[0].answers["script"] = lambda words: refusal if is_combined(words) else None
@@ -109,7 +111,7 @@ def test_a_refused_call_is_sent_again_key_by_key(kind, error):
 
 
 @pytest.mark.parametrize("kind", [RELEASE, EXTEND])
-def test_a_proxy_that_routes_a_call_to_one_shard_is_noticed(kind):
+def test_combining_is_disabled_if_a_proxy_routes_a_call_to_one_shard(kind):
     world = make_world()
     world.masters[0].answers["script"] = lambda words: b"+---0\r\n" if is_combined(words) else None
     run(world, ACQUIRE, 3)
@@ -120,7 +122,7 @@ def test_a_proxy_that_routes_a_call_to_one_shard_is_noticed(kind):
 @pytest.mark.parametrize(
     "reply", [b"+110", b"+11110", b"+1130", b"+1118", b"+OK", b":1110", b"$-1", b"-READONLY no"]
 )
-def test_a_call_that_ends_its_connection_is_no_vote_and_its_deletes_arrive(reply):
+def test_a_bad_reply_to_a_combined_release_gives_no_vote_and_the_deletes_are_retried(reply):
     world = make_world()
     answers = world.masters[0].answers
     answers["script"] = lambda words: reply + b"\r\n" if is_combined(words) else None

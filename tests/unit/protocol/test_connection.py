@@ -72,7 +72,7 @@ DAY_NS = 86_400_000 * MS
 # -- greeting -------------------------------------------------------------------------------------
 
 
-def test_greeting_of_a_master_without_settings_is_the_proof_of_life() -> None:
+def test_the_default_handshake_sends_client_id_and_then_info() -> None:
     engine = greet()
     assert take(engine, 0) == CLIENT_ID
     receive(engine, 0, b":42\r\n", T0)
@@ -86,7 +86,7 @@ def test_greeting_of_a_master_without_settings_is_the_proof_of_life() -> None:
 
 
 @pytest.mark.case("C53")
-def test_nothing_goes_out_before_auth_was_answered() -> None:
+def test_no_other_command_is_sent_before_the_reply_to_auth() -> None:
     engine = greet(password=PASSWORD, db=3, client_name="me")
     round = set_round(1)
     engine.start(round, T0)
@@ -120,7 +120,9 @@ def test_nothing_goes_out_before_auth_was_answered() -> None:
         ({"password": "a\r\nFLUSHALL\r\n"}, ["AUTH", "a\r\nFLUSHALL\r\n"]),
     ],
 )
-def test_words_of_auth(options: dict[str, Any], words: list[str]) -> None:
+def test_auth_is_sent_with_the_configured_username_and_password(
+    options: dict[str, Any], words: list[str]
+) -> None:
     assert take(greet(**options), 0) == resp(*words)
 
 
@@ -133,7 +135,9 @@ def test_words_of_auth(options: dict[str, Any], words: list[str]) -> None:
         ({"client_name": "x"}, [["CLIENT", "SETNAME", "x"]]),
     ],
 )
-def test_steps_without_auth(options: dict[str, Any], after: list[list[Any]]) -> None:
+def test_select_and_setname_are_sent_only_if_a_db_or_client_name_is_set(
+    options: dict[str, Any], after: list[list[Any]]
+) -> None:
     expected = b"".join(resp(*words) for words in after) + CLIENT_ID
     assert take(greet(**options), 0) == expected
 
@@ -189,7 +193,9 @@ def refuse(step: str, reply: bytes) -> tuple[Engine, Round]:
         ("ID", b":x", "PROTO"),
     ],
 )
-def test_a_refused_step_fails_the_master(step: str, reply: bytes, word: str, cut: str) -> None:
+def test_a_refused_handshake_step_marks_the_master_down_with_the_cause(
+    step: str, reply: bytes, word: str, cut: str
+) -> None:
     engine, round = refuse(step, b"")
     data = reply + b"\r\n"
     for part in [data] if cut == "whole" else [bytes([b]) for b in data]:
@@ -219,7 +225,9 @@ def test_a_refused_step_fails_the_master(step: str, reply: bytes, word: str, cut
         ("ID", b"-READONLY what"),
     ],
 )
-def test_a_refusal_of_what_is_optional_is_silent(step: str, reply: bytes) -> None:
+def test_a_refused_optional_handshake_step_is_ignored_without_a_log_entry(
+    step: str, reply: bytes
+) -> None:
     engine, _ = refuse(step, reply + b"\r\n")
     if step != "ID":
         receive(engine, 0, b":5\r\n", T0)
@@ -241,7 +249,9 @@ def test_a_refusal_of_what_is_optional_is_silent(step: str, reply: bytes) -> Non
     ],
 )
 @pytest.mark.parametrize("options", [{}, {"password": PASSWORD}])
-def test_banners(banner: bytes, word: str, options: dict[str, Any]) -> None:
+def test_a_max_clients_or_protected_mode_error_on_connect_marks_the_master_down(
+    banner: bytes, word: str, options: dict[str, Any]
+) -> None:
     engine = greet(**options)
     round = set_round(1)
     engine.start(round, T0)
@@ -270,7 +280,9 @@ def test_banners(banner: bytes, word: str, options: dict[str, Any]) -> None:
         (b"\xff\xfe\n", "not a Redis reply"),
     ],
 )
-def test_other_protocols(data: bytes, hint: str, when: str) -> None:
+def test_a_reply_in_another_protocol_closes_the_connection_with_a_hint(
+    data: bytes, hint: str, when: str
+) -> None:
     engine = greet() if when == "greeting" else ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -283,7 +295,7 @@ def test_other_protocols(data: bytes, hint: str, when: str) -> None:
 
 
 @pytest.mark.case("C63")
-def test_tls_alert_is_a_breach_at_once() -> None:
+def test_a_tls_alert_on_a_plain_connection_is_a_protocol_error_at_once() -> None:
     engine = greet()
     round = set_round(1)
     engine.start(round, T0)
@@ -298,7 +310,7 @@ def test_tls_alert_is_a_breach_at_once() -> None:
 @pytest.mark.parametrize(
     "reply", [b"-WRONGPASS no\r\n", b"-LOADING wait\r\n", b"HTTP/1.0 400 no\r\n", b"+QUEUED\r\n"]
 )
-def test_failed_greetings_back_off(reply: bytes) -> None:
+def test_failed_handshakes_back_off_exponentially(reply: bytes) -> None:
     engine = greet(password=PASSWORD)
     master = engine.topology.nodes[0]
     now = T0
@@ -336,7 +348,7 @@ def test_failure_and_recovery_are_each_reported_once() -> None:
 
 
 @pytest.mark.case("C151")
-def test_a_server_that_repeats_the_password() -> None:
+def test_a_password_echoed_in_a_server_error_is_not_shown() -> None:
     engine = greet(password=PASSWORD)
     round = set_round(1)
     engine.start(round, T0)
@@ -352,7 +364,7 @@ def test_a_server_that_repeats_the_password() -> None:
 
 
 @pytest.mark.case("C153")
-def test_a_server_that_repeats_the_token() -> None:
+def test_a_token_echoed_in_an_unknown_command_error_is_not_shown() -> None:
     engine = ready_engine()
     round = one_round(RELEASE)
     engine.start(round, T0)
@@ -369,7 +381,7 @@ def test_a_server_that_repeats_the_token() -> None:
 
 @pytest.mark.case("C153")
 @pytest.mark.parametrize("token", [TOKEN, b"22LettersDigitsRandom0"], ids=["ours", "redlock-py's"])
-def test_a_server_with_words_of_its_own(token: bytes) -> None:
+def test_a_token_echoed_in_an_unrecognized_server_error_is_not_shown(token: bytes) -> None:
     engine = ready_engine()
     round = one_round(RELEASE, token)
     engine.start(round, T0)
@@ -377,7 +389,7 @@ def test_a_server_with_words_of_its_own(token: bytes) -> None:
     assert token.decode() not in repr((round.outcomes(), stats_of(engine), engine.events))
 
 
-def test_causes_are_one_printable_line_of_bounded_length() -> None:
+def test_a_long_binary_server_error_is_reported_as_one_short_printable_line() -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -387,7 +399,7 @@ def test_causes_are_one_printable_line_of_bounded_length() -> None:
     assert len(cause(round)) <= 200
 
 
-def test_a_new_connection_counts_as_alive_only_after_one_answer() -> None:
+def test_a_connection_without_a_handshake_reply_times_out_and_gets_no_set() -> None:
     engine = make_engine(connect_ms=1000)
     round = set_round(1)
     begin_dial(engine, 0, T0)
@@ -432,7 +444,7 @@ def answered(engine: Engine, connection: Any) -> None:
 
 
 @pytest.mark.parametrize("state", FOLLOWS)
-def test_each_state_is_followed_by_what_the_table_says(state: int) -> None:
+def test_connection_state_transitions_match_the_transition_table(state: int) -> None:
     seen = set()
     for event in (
         lambda _, connection: connection.connected(T0),
@@ -466,7 +478,9 @@ def greet_until(part: int) -> Engine:
 
 
 @pytest.mark.parametrize("step", USUAL, ids=lambda step: step.name)
-def test_each_step_of_the_greeting_goes_by_the_table(step: Any) -> None:
+def test_a_bad_handshake_reply_closes_the_connection_except_a_refused_optional_step(
+    step: Any,
+) -> None:
     others = [other for other in USUAL if other.part == step.part]
     before = b"".join(ANSWER[other.answer] for other in others[: others.index(step)])
     after = b"".join(ANSWER[other.answer] for other in others[others.index(step) + 1 :])
@@ -572,7 +586,7 @@ STREAMS: dict[str, tuple[list[int], bytes]] = {
 @pytest.mark.case("C72")
 @pytest.mark.case("C73")
 @pytest.mark.parametrize("name", STREAMS)
-def test_whole_split_and_byte_by_byte_are_the_same(name: str) -> None:
+def test_replies_give_the_same_result_whole_split_or_byte_by_byte(name: str) -> None:
     kinds, data = STREAMS[name]
     whole = feed(kinds, [data])
     assert feed(kinds, [bytes([byte]) for byte in data]) == whole
@@ -597,7 +611,9 @@ ROUNDS = st.sampled_from(list(ANSWERS)).flatmap(
 @pytest.mark.case("C72")
 @given(st.lists(ROUNDS, min_size=1, max_size=12), st.data())
 @QUICK
-def test_any_cut_of_any_pipeline(rounds: list[tuple[int, bytes]], data: st.DataObject) -> None:
+def test_pipelined_replies_split_at_random_points_give_the_same_result(
+    rounds: list[tuple[int, bytes]], data: st.DataObject
+) -> None:
     kinds = [kind for kind, _ in rounds]
     stream = b"".join(answer for _, answer in rounds)
     cuts = sorted(data.draw(st.sets(st.integers(1, len(stream) - 1), max_size=8)))
@@ -624,7 +640,9 @@ def test_any_cut_of_any_pipeline(rounds: list[tuple[int, bytes]], data: st.DataO
         (LOCKED, MISSING, "missing", NO),
     ],
 )
-def test_what_each_answer_means(kind: int, reply: bytes, word: str, verdict: int) -> None:
+def test_each_valid_reply_gives_the_matching_outcome_and_verdict(
+    kind: int, reply: bytes, word: str, verdict: int
+) -> None:
     engine = ready_engine()
     round = one_round(kind)
     engine.start(round, T0)
@@ -740,7 +758,7 @@ def must_break(kind: int, data: bytes) -> None:
 
 @pytest.mark.case("C76")
 @pytest.mark.parametrize("reply", BAD_INTEGERS)
-def test_bad_integers(reply: bytes) -> None:
+def test_an_invalid_integer_reply_closes_the_connection(reply: bytes) -> None:
     for kind in (RELEASE, EXTEND, OWNED, LOCKED):
         must_break(kind, reply + b"\r\n")
 
@@ -748,27 +766,27 @@ def test_bad_integers(reply: bytes) -> None:
 @pytest.mark.case("C76")
 @pytest.mark.case("C77")
 @pytest.mark.parametrize("reply", WRONG_FOR_SCRIPTS)
-def test_wrong_types_for_scripts(reply: bytes) -> None:
+def test_a_script_reply_of_the_wrong_type_closes_the_connection(reply: bytes) -> None:
     for kind in (RELEASE, EXTEND):
         must_break(kind, reply + b"\r\n")
 
 
 @pytest.mark.case("C77")
 @pytest.mark.parametrize("reply", WRONG_FOR_SET)
-def test_wrong_types_for_set(reply: bytes) -> None:
+def test_a_set_reply_of_the_wrong_type_closes_the_connection(reply: bytes) -> None:
     must_break(ACQUIRE, reply + b"\r\n")
 
 
 @pytest.mark.case("C75")
 @pytest.mark.parametrize("reply", HUGE)
-def test_giant_counts(reply: bytes) -> None:
+def test_a_reply_with_a_huge_length_closes_the_connection(reply: bytes) -> None:
     for kind in (ACQUIRE, RELEASE):
         must_break(kind, reply + b"\r\n")
 
 
 @pytest.mark.case("C74")
 @pytest.mark.parametrize("depth", [1, 9, 100_000, 1_000_000])
-def test_deep_nesting(depth: int) -> None:
+def test_a_nested_array_reply_closes_the_connection(depth: int) -> None:
     must_break(ACQUIRE, b"*1\r\n" * depth)
 
 
@@ -782,12 +800,12 @@ def test_deep_nesting(depth: int) -> None:
         b">0\r\n",
     ],
 )
-def test_pushes_are_a_breach(data: bytes) -> None:
+def test_a_resp3_push_message_closes_the_connection(data: bytes) -> None:
     must_break(ACQUIRE, data)
 
 
 @pytest.mark.case("C79")
-def test_push_behind_an_answer_never_is_one() -> None:
+def test_a_push_message_after_a_valid_reply_fails_only_the_next_command() -> None:
     engine = ready_engine()
     first, second = set_round(1), set_round(1)
     engine.start(first, T0)
@@ -802,7 +820,7 @@ def test_push_behind_an_answer_never_is_one() -> None:
 @pytest.mark.case("C80")
 @pytest.mark.parametrize("start", [b"-ERR ", b"+", b":", b"$-", b"$", b"*", b"x"])
 @pytest.mark.parametrize("step", [1000, 16_384, 65_536, 300_000])
-def test_endless_line_is_bounded(start: bytes, step: int) -> None:
+def test_an_endless_reply_line_closes_the_connection_after_64_kib(start: bytes, step: int) -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -817,7 +835,7 @@ def test_endless_line_is_bounded(start: bytes, step: int) -> None:
 
 
 @pytest.mark.case("C80")
-def test_long_line_that_ends() -> None:
+def test_a_complete_error_line_closes_the_connection_only_if_over_64_kib() -> None:
     for size, state in ((65_000, READY), (65_535, DOWN), (200_000, DOWN)):
         data = b"-ERR " + b"x" * (size - 5) + b"\r\n"
         for parts in ([data], [data[:30_000], data[30_000:60_000], data[60_000:]]):
@@ -831,7 +849,7 @@ def test_long_line_that_ends() -> None:
 
 
 @pytest.mark.case("C80")
-def test_many_whole_lines_and_an_endless_one() -> None:
+def test_an_oversized_line_after_valid_batch_replies_closes_the_connection() -> None:
     engine = ready_engine()
     round = many(ACQUIRE, 1, 200, 1000)
     engine.start(round, T0)
@@ -843,14 +861,14 @@ def test_many_whole_lines_and_an_endless_one() -> None:
 
 
 @pytest.mark.parametrize("data", [OK, OURS, NIL, b"-ERR x\r\n", b"+O\r\n", b">1\r\n+k\r\n"])
-def test_unasked_replies_close_an_idle_connection(data: bytes) -> None:
+def test_an_unsolicited_reply_closes_an_idle_connection(data: bytes) -> None:
     engine = ready_engine()
     receive(engine, 0, data, T0)
     assert engine.topology.nodes[0].state == DOWN
     assert engine.topology.nodes[0].stats()["errors"] == {"PROTO": 1}
 
 
-def test_more_replies_than_were_asked_for() -> None:
+def test_more_replies_than_commands_close_the_connection_and_grant_nothing() -> None:
     engine = ready_engine()
     first, second = set_round(1), set_round(1)
     engine.start(first, T0)
@@ -861,7 +879,7 @@ def test_more_replies_than_were_asked_for() -> None:
 
 
 @pytest.mark.parametrize("before", [b"", OK])
-def test_half_a_reply_that_nobody_asked_for_is_no_answer(before: bytes) -> None:
+def test_a_partial_unsolicited_reply_does_not_grant_the_next_set(before: bytes) -> None:
     engine = ready_engine()
     if before:
         engine.start(set_round(1), T0)
@@ -884,7 +902,7 @@ def test_half_a_reply_that_nobody_asked_for_is_no_answer(before: bytes) -> None:
         b"-NOAUTH x\r\n" + OURS,
     ],
 )
-def test_what_a_broken_connection_still_said_counts_for_nobody(first: bytes) -> None:
+def test_bytes_left_by_a_broken_connection_do_not_count_for_another_master(first: bytes) -> None:
     """The parser is shared by all masters: the rest of one's chunk is never another's answer."""
     engine = ready_engine(3)
     one, two = Round(RELEASE, 3, [b"a"], [b"t"]), Round(RELEASE, 3, [b"b"], [b"t"])
@@ -902,7 +920,7 @@ def test_what_a_broken_connection_still_said_counts_for_nobody(first: bytes) -> 
 
 @given(st.binary(max_size=60), st.lists(st.integers(1, 59), max_size=3))
 @QUICK
-def test_garbage_never_votes_yes(data: bytes, cuts: list[int]) -> None:
+def test_random_reply_bytes_never_count_as_a_grant(data: bytes, cuts: list[int]) -> None:
     for kind, grants in ((ACQUIRE, b"+OK\r\n"), (RELEASE, b":1\r\n")):
         engine = ready_engine()
         round = one_round(kind)
@@ -929,7 +947,9 @@ LINES = st.lists(
 
 @given(LINES, st.lists(st.sampled_from([ACQUIRE, RELEASE, EXTEND]), min_size=1, max_size=4))
 @QUICK
-def test_nearly_right_streams_never_vote_twice_nor_shift(data: bytes, kinds: list[int]) -> None:
+def test_corrupted_replies_never_vote_twice_or_for_another_command(
+    data: bytes, kinds: list[int]
+) -> None:
     """Whatever comes: at most one vote per command, and a YES only for its own line."""
     engine = ready_engine()
     rounds = [one_round(kind) for kind in kinds]
@@ -946,7 +966,7 @@ def test_nearly_right_streams_never_vote_twice_nor_shift(data: bytes, kinds: lis
 # -- order ----------------------------------------------------------------------------------------
 
 
-def test_stragglers_of_ended_rounds_are_dropped() -> None:
+def test_late_replies_to_an_ended_round_do_not_count_for_the_next_round() -> None:
     engine = ready_engine()
     late = set_round(1, b"late")
     engine.start(late, T0)
@@ -969,7 +989,7 @@ def test_stragglers_of_ended_rounds_are_dropped() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 63, 64, 65, 200, 1000])
-def test_fifo_of_many_rounds(count: int) -> None:
+def test_replies_are_matched_to_pipelined_rounds_in_order(count: int) -> None:
     engine = ready_engine()
     rounds: list[Round] = []
     done = 0
@@ -987,7 +1007,7 @@ def test_fifo_of_many_rounds(count: int) -> None:
     assert engine.topology.nodes[0].in_flight == 0
 
 
-def test_rounds_are_let_go_when_they_are_answered_or_lost() -> None:
+def test_a_round_is_no_longer_referenced_after_its_reply_or_a_disconnect() -> None:
     engine = ready_engine()
     round = set_round(1)
     before = sys.getrefcount(round)
@@ -1020,7 +1040,9 @@ NAMES = [(RELEASE, "release"), (EXTEND, "extend"), (OWNED, "look"), (LOCKED, "lo
 
 @pytest.mark.case("C59")
 @pytest.mark.parametrize(("kind", "name"), NAMES)
-def test_a_connection_needs_the_text_once(kind: int, name: str) -> None:
+def test_a_script_text_is_sent_once_per_connection_and_then_only_its_hash(
+    kind: int, name: str
+) -> None:
     """Whether by NOSCRIPT or ahead of it, by then the text was sent, and the hash is enough."""
     engine = ready_engine()
     seen = []
@@ -1041,7 +1063,9 @@ def test_a_connection_needs_the_text_once(kind: int, name: str) -> None:
 
 @pytest.mark.case("C59")
 @pytest.mark.parametrize(("kind", "name"), NAMES)
-def test_text_after_noscript_and_the_hash_again_afterwards(kind: int, name: str) -> None:
+def test_noscript_resends_the_script_text_and_later_calls_use_the_hash(
+    kind: int, name: str
+) -> None:
     engine = warm(ready_engine())
     round = one_round(kind)
     engine.start(round, T0)
@@ -1063,7 +1087,7 @@ def test_text_after_noscript_and_the_hash_again_afterwards(kind: int, name: str)
 
 
 @pytest.mark.case("C60")
-def test_what_was_under_way_follows_by_hash() -> None:
+def test_after_noscript_only_the_first_resent_command_carries_the_script_text() -> None:
     engine = warm(ready_engine())
     rounds = [Round(RELEASE, 1, [b"k%d" % j], [b"t"]) for j in range(4)]
     granted = set_round(1)
@@ -1083,7 +1107,7 @@ def test_what_was_under_way_follows_by_hash() -> None:
 
 
 @pytest.mark.case("C60")
-def test_batch_of_500() -> None:
+def test_noscript_within_a_batch_resends_only_the_refused_releases() -> None:
     engine = warm(ready_engine())
     round = many(RELEASE, 1, 500)
     engine.start(round, T0)
@@ -1114,7 +1138,7 @@ def test_texts_of_two_scripts_are_sent_once_each() -> None:
     assert [round.verdict() for round in rounds] == [YES] * 4
 
 
-def test_a_new_connection_knows_nothing_of_what_the_old_one_sent() -> None:
+def test_the_script_text_is_sent_again_on_a_new_connection() -> None:
     engine = warm(ready_engine())
     engine.start(one_round(RELEASE), T0)
     take(engine, 0)
@@ -1128,7 +1152,9 @@ def test_a_new_connection_knows_nothing_of_what_the_old_one_sent() -> None:
 
 
 @pytest.mark.parametrize("make", [ready_engine, lambda: warm(ready_engine())], ids=["new", "warm"])
-def test_endless_noscript_is_bounded(make: Callable[[], Engine]) -> None:
+def test_repeated_noscript_replies_fail_the_round_after_a_few_resends(
+    make: Callable[[], Engine],
+) -> None:
     engine = make()
     round = one_round(RELEASE)
     engine.start(round, T0)
@@ -1142,7 +1168,7 @@ def test_endless_noscript_is_bounded(make: Callable[[], Engine]) -> None:
     assert engine.topology.nodes[0].state == READY
 
 
-def test_noscript_is_no_answer_to_set() -> None:
+def test_a_noscript_reply_to_set_fails_the_round_without_a_resend() -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)

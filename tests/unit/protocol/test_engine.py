@@ -85,7 +85,7 @@ def make_suspect(engine: Engine, i: int, now: int = T0) -> Round:
 
 
 @pytest.mark.parametrize("kind", [ACQUIRE, EXTEND, RELEASE, OWNED, LOCKED])
-def test_a_master_that_becomes_ready_during_a_round_is_asked_then(kind: int) -> None:
+def test_a_master_that_connects_during_a_round_is_sent_the_command_and_votes(kind: int) -> None:
     engine = make_engine(3)
     for i in (0, 1):
         connect(engine, i)
@@ -125,7 +125,7 @@ def test_a_master_that_becomes_ready_after_the_round_gets_no_set() -> None:
     assert decided.reached() == late.reached() == 0b011
 
 
-def test_a_decided_round_is_not_asked_any_more_even_before_it_is_finished() -> None:
+def test_a_master_that_connects_after_the_quorum_has_granted_gets_no_set() -> None:
     engine = make_engine(3)
     for i in (0, 1):
         connect(engine, i)
@@ -137,7 +137,7 @@ def test_a_decided_round_is_not_asked_any_more_even_before_it_is_finished() -> N
     assert take(engine, 2) == b""
 
 
-def test_the_answer_that_decides_a_round_asks_nobody_else() -> None:
+def test_a_master_whose_backoff_ends_as_the_round_is_decided_gets_no_set() -> None:
     """Although the third master's back-off ends at that very moment."""
     engine = ready_engine(3)
     first = set_round(3, b"first")
@@ -158,7 +158,7 @@ def test_the_answer_that_decides_a_round_asks_nobody_else() -> None:
 
 @pytest.mark.case("C36")
 @pytest.mark.case("C41")
-def test_a_dead_master_is_counted_out_at_once() -> None:
+def test_a_round_fails_at_once_if_a_majority_has_just_failed_to_connect() -> None:
     engine = make_engine(3)
     connect(engine, 0)
     for i, word in ((1, "refused"), (2, "timeout")):
@@ -188,7 +188,7 @@ def back_off(engine: Engine, i: int, word: str, times: int = 8) -> int:
 
 @pytest.mark.case("C136")
 @pytest.mark.parametrize("word", ["refused", "timeout", "closed"])
-def test_masters_that_were_away_are_dialled_early_if_no_quorum_is_possible_otherwise(
+def test_down_masters_are_redialled_before_their_backoff_ends_if_the_quorum_needs_them(
     word: str,
 ) -> None:
     engine = make_engine(3)
@@ -209,7 +209,7 @@ def test_masters_that_were_away_are_dialled_early_if_no_quorum_is_possible_other
     assert round.verdict() == YES
 
 
-def test_masters_that_were_away_are_left_alone_if_a_quorum_is_possible_without() -> None:
+def test_down_masters_stay_in_backoff_if_the_quorum_does_not_need_them() -> None:
     engine = make_engine(3)
     for i in (0, 1):
         connect(engine, i)
@@ -221,7 +221,7 @@ def test_masters_that_were_away_are_left_alone_if_a_quorum_is_possible_without()
 
 
 @pytest.mark.parametrize("reply", [b"-WRONGPASS no\r\n", b"-LOADING no\r\n", b"HTTP/1.1 400 x\r\n"])
-def test_masters_that_refuse_to_work_are_not_hammered_even_if_they_are_needed(
+def test_a_master_that_rejects_the_handshake_stays_in_backoff_even_if_needed(
     reply: bytes,
 ) -> None:
     engine = make_engine(1)
@@ -240,7 +240,7 @@ def test_masters_that_refuse_to_work_are_not_hammered_even_if_they_are_needed(
     assert 3 <= dials <= 12
 
 
-def test_masters_that_are_away_are_not_dialled_more_often_than_every_10_ms() -> None:
+def test_a_down_master_is_dialled_at_most_every_10_ms() -> None:
     engine = make_engine(1)
     dials = 0
     for ms in range(1000):
@@ -255,7 +255,7 @@ def test_masters_that_are_away_are_not_dialled_more_often_than_every_10_ms() -> 
     assert 90 <= dials <= 101
 
 
-def test_a_dead_master_is_hoped_for_when_its_back_off_ends_within_the_round() -> None:
+def test_a_master_whose_backoff_ends_during_a_round_is_redialled_and_sent_the_set() -> None:
     engine = ready_engine(3)
     lose(engine, 2, "closed", "reset", T0)
     connect(engine, 2, T0)
@@ -272,7 +272,7 @@ def test_a_dead_master_is_hoped_for_when_its_back_off_ends_within_the_round() ->
     assert verbs(take(engine, 2)) == ["SET"]
 
 
-def test_a_connect_that_fails_during_the_round_settles_it() -> None:
+def test_a_split_vote_ends_as_refused_when_the_last_master_fails_to_connect() -> None:
     engine = ready_engine(3)
     lose(engine, 2, "closed", "reset", T0)
     end_lingering(engine)
@@ -290,7 +290,7 @@ def test_a_connect_that_fails_during_the_round_settles_it() -> None:
 
 @pytest.mark.case("C38")
 @pytest.mark.case("C40")
-def test_suspects_are_sent_no_set_but_clean_ups() -> None:
+def test_a_suspect_master_is_sent_deletes_but_no_set() -> None:
     engine = ready_engine(3)
     old = make_suspect(engine, 2)
     round = set_round(3)
@@ -309,7 +309,7 @@ def test_suspects_are_sent_no_set_but_clean_ups() -> None:
     assert sent(engine) == [["release"], ["release"], ["release"]]
 
 
-def test_a_clean_up_goes_before_the_next_try() -> None:
+def test_the_delete_of_an_attempt_is_sent_before_the_next_attempt() -> None:
     """Or the keys of the last try refuse this one."""
     engine = ready_engine(3)
     last = set_round(3)
@@ -320,7 +320,7 @@ def test_a_clean_up_goes_before_the_next_try() -> None:
 
 
 @pytest.mark.parametrize("kind", [EXTEND, OWNED, LOCKED])
-def test_suspects_are_not_asked_about_locks(kind: int) -> None:
+def test_a_suspect_master_is_sent_no_extension_or_query(kind: int) -> None:
     engine = ready_engine(3)
     make_suspect(engine, 2)
     round = Round(kind, 3, [b"k"], [b"t"], 1000 if kind == EXTEND else -1)
@@ -353,7 +353,7 @@ def test_a_suspect_is_waited_for_only_if_a_quorum_of_replies_needs_it(
     assert round.verdict() == verdict
 
 
-def test_a_suspect_is_one_until_it_sends_a_whole_reply() -> None:
+def test_a_master_stays_suspect_until_it_sends_a_complete_reply() -> None:
     engine = ready_engine(1)
     old, round = set_round(1), set_round(1)
     engine.start(old, T0 - 50 * MS)
@@ -384,7 +384,7 @@ def test_a_master_that_answers_slowly_but_steadily_is_not_suspect() -> None:
     assert not engine.topology.nodes[0].suspect
 
 
-def test_silence_is_counted_from_when_it_began_to_owe() -> None:
+def test_idle_time_before_a_command_does_not_count_towards_becoming_suspect() -> None:
     engine = ready_engine(1)
     later = T0 + 10**10
     engine.start(set_round(1), later)
@@ -395,7 +395,7 @@ def test_silence_is_counted_from_when_it_began_to_owe() -> None:
 
 
 @pytest.mark.case("C48")
-def test_masters_in_back_off_are_not_asked() -> None:
+def test_a_master_in_backoff_is_sent_the_set_only_when_the_backoff_ends() -> None:
     engine = ready_engine(3)
     first = set_round(3)
     engine.start(first, T0)
@@ -418,7 +418,7 @@ def test_masters_in_back_off_are_not_asked() -> None:
     assert round.verdict() == YES
 
 
-def test_a_back_off_longer_than_the_round_counts_a_master_out() -> None:
+def test_a_round_fails_at_once_if_its_only_masters_backoff_outlasts_the_timeout() -> None:
     engine = ready_engine(1, patience_ms=50)
     now = T0
     for _ in range(4):
@@ -438,7 +438,7 @@ def test_a_back_off_longer_than_the_round_counts_a_master_out() -> None:
 
 @pytest.mark.case("C70")
 @pytest.mark.parametrize("jitter", [0.0, 0.5, 0.99])
-def test_back_off_has_jitter(jitter: float) -> None:
+def test_jitter_shortens_the_reconnect_backoff_by_up_to_half(jitter: float) -> None:
     engine = make_engine(jitter=lambda: jitter)
     now = T0
     for full in (10, 20, 40, 80, 160, 320, 500, 500):
@@ -452,7 +452,7 @@ def test_back_off_has_jitter(jitter: float) -> None:
 # -- who did not answer, and why ------------------------------------------------------------------
 
 
-def test_outcome_words_of_those_who_did_not_answer() -> None:
+def test_a_timed_out_round_reports_why_each_master_did_not_reply() -> None:
     engine = make_engine(7)
     for i in (0, 1, 2, 5, 6):
         connect(engine, i)
@@ -491,7 +491,7 @@ def make_suspect_of_two(engine: Engine) -> None:
     assert engine.topology.nodes[2].suspect
 
 
-def test_outcome_of_a_master_in_back_off_is_its_error() -> None:
+def test_a_timed_out_round_reports_the_last_error_of_a_master_in_backoff() -> None:
     engine = ready_engine(2)
     make_suspect(engine, 0)
     lose(engine, 1, "closed", "reset", T0)
@@ -509,7 +509,7 @@ def test_outcome_of_a_master_in_back_off_is_its_error() -> None:
     ]
 
 
-def test_a_master_never_dialled_is_connecting() -> None:
+def test_a_master_that_was_never_dialled_is_reported_as_connecting() -> None:
     engine = make_engine(1)
     round = set_round(1)
     engine.start(round, T0)
@@ -521,7 +521,7 @@ def test_a_master_never_dialled_is_connecting() -> None:
 
 
 @pytest.mark.parametrize("third", ["comes", "fails", "is silent"])
-def test_the_first_round_waits_for_more_than_a_quorum(third: str) -> None:
+def test_the_first_round_waits_up_to_50_ms_for_the_last_master_to_connect(third: str) -> None:
     """For 50 ms: a lock is to stand on all masters."""
     engine = make_engine(3)
     round = set_round(3)
@@ -539,7 +539,7 @@ def test_the_first_round_waits_for_more_than_a_quorum(third: str) -> None:
     assert sent(engine) == [["SET"], ["SET"], ["SET"] if third == "comes" else []]
 
 
-def test_each_connection_in_progress_delays_rounds_once():
+def test_rounds_wait_for_a_reconnecting_master_only_once_per_reconnect():
     engine = ready_engine(3)
     for now in T0, T0 + 1000 * MS:
         lose(engine, 2, "closed", "idle", now)
@@ -574,7 +574,7 @@ def test_a_short_round_waits_for_a_connection_for_half_of_its_time(limit):
     assert sent(engine) == [["extend"], ["extend"], []]
 
 
-def test_a_connect_has_its_own_limit_that_outlives_rounds() -> None:
+def test_a_connect_outlasts_timed_out_rounds_and_ends_at_its_own_timeout() -> None:
     engine = make_engine(1, patience_ms=50, connect_ms=1000)
     begin_dial(engine, 0, T0)
     for j in range(19):
@@ -595,7 +595,7 @@ def test_a_connect_has_its_own_limit_that_outlives_rounds() -> None:
 # -- bounds ---------------------------------------------------------------------------------------
 
 
-def test_no_set_goes_where_4096_replies_are_owed() -> None:
+def test_no_set_is_sent_to_a_master_with_4096_commands_in_flight() -> None:
     engine = ready_engine(2)
     for _ in range(4096):
         engine.start(release_round(2, 0b01), T0)
@@ -611,7 +611,7 @@ def test_no_set_goes_where_4096_replies_are_owed() -> None:
     assert engine.topology.nodes[0].in_flight == 4096
 
 
-def test_busy_is_what_a_master_is_that_owes_too_much() -> None:
+def test_a_master_with_too_many_commands_in_flight_is_reported_as_busy() -> None:
     engine = ready_engine(1)
     for _ in range(4097):
         engine.start(release_round(1), T0)
@@ -623,7 +623,7 @@ def test_busy_is_what_a_master_is_that_owes_too_much() -> None:
     assert round.outcomes() == [("busy", "too many commands are in flight", None)]
 
 
-def test_clean_ups_still_go_past_the_bound_and_twice_it_is_the_end() -> None:
+def test_deletes_may_exceed_the_in_flight_limit_and_twice_the_limit_disconnects() -> None:
     engine = ready_engine(1)
     tries = [set_round(1, b"%d" % j) for j in range(4096)]
     for round in tries:
@@ -652,7 +652,9 @@ def test_clean_ups_still_go_past_the_bound_and_twice_it_is_the_end() -> None:
 
 
 @pytest.mark.parametrize(("unsent", "asked"), [(1024 * 1024 - 1, True), (1024 * 1024, False)])
-def test_no_set_goes_where_a_mebibyte_is_unsent(unsent: int, asked: bool) -> None:
+def test_no_set_is_sent_to_a_master_with_a_mebibyte_of_unsent_data(
+    unsent: int, asked: bool
+) -> None:
     engine = ready_engine(1)
     connection_of(engine, 0).unsent = unsent
     round = set_round(1)
@@ -664,7 +666,7 @@ def test_no_set_goes_where_a_mebibyte_is_unsent(unsent: int, asked: bool) -> Non
     assert engine.topology.nodes[0].state == READY
 
 
-def test_two_mebibytes_unsent_are_the_end() -> None:
+def test_over_two_mebibytes_of_unsent_data_close_the_connection() -> None:
     engine = ready_engine(1)
     round = set_round(1)
     engine.start(round, T0)
@@ -682,7 +684,7 @@ def test_two_mebibytes_unsent_are_the_end() -> None:
 # -- batches --------------------------------------------------------------------------------------
 
 
-def test_a_batch_leaves_in_chunks_as_replies_arrive() -> None:
+def test_a_batch_is_sent_in_chunks_as_replies_arrive() -> None:
     engine = ready_engine(1)
     round = many(ACQUIRE, 1, 3000, 1000)
     engine.start(round, T0)
@@ -711,7 +713,7 @@ def test_a_batch_leaves_in_chunks_as_replies_arrive() -> None:
     assert engine.topology.nodes[0].in_flight == 0
 
 
-def test_a_batch_of_long_names_leaves_in_chunks_of_256_kib() -> None:
+def test_a_batch_of_long_names_is_sent_in_chunks_of_bounded_byte_size() -> None:
     engine = ready_engine(1)
     names = [b"%05d" % j + b"n" * 65_000 for j in range(40)]
     round = Round(ACQUIRE, 1, names, [b"t"] * 40, 1000)
@@ -730,7 +732,7 @@ def test_a_batch_of_long_names_leaves_in_chunks_of_256_kib() -> None:
     assert seen == names
 
 
-def test_masters_of_a_batch_go_on_at_their_own_pace() -> None:
+def test_a_silent_master_does_not_delay_a_batch_on_the_other_masters() -> None:
     engine = ready_engine(3)
     round = many(ACQUIRE, 3, 2000, 1000)
     engine.start(round, T0)
@@ -748,7 +750,7 @@ def test_masters_of_a_batch_go_on_at_their_own_pace() -> None:
     assert round.verdicts() == bytes([YES]) * 2000
 
 
-def test_a_batch_ends_so_long_after_its_last_reply() -> None:
+def test_each_complete_reply_restarts_the_timeout_of_a_batch() -> None:
     engine = ready_engine(1)
     round = many(ACQUIRE, 1, 3, 1000)
     engine.start(round, T0)
@@ -764,7 +766,7 @@ def test_a_batch_ends_so_long_after_its_last_reply() -> None:
     assert single.next_check_at == T0 + 130 * MS
 
 
-def test_a_single_round_is_not_prolonged() -> None:
+def test_a_reply_does_not_extend_the_timeout_of_a_single_lock_round() -> None:
     engine = ready_engine(3)
     round = set_round(3)
     engine.start(round, T0)
@@ -773,7 +775,7 @@ def test_a_single_round_is_not_prolonged() -> None:
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["stays away", "comes again"])
-def test_a_link_that_breaks_half_way_through_a_batch(again: bool) -> None:
+def test_a_disconnect_during_a_batch_fails_only_that_masters_unanswered_votes(again: bool) -> None:
     """Master 0 answers 300 of 600 and breaks: exact results, and nothing is voted twice."""
     engine = ready_engine(3)
     k = 600
@@ -808,7 +810,7 @@ def test_a_link_that_breaks_half_way_through_a_batch(again: bool) -> None:
     assert [len(commands(take(engine, i))) for i in range(3)] == [lost] * 3
 
 
-def test_a_link_that_breaks_before_the_rest_of_a_batch_was_sent() -> None:
+def test_the_unsent_rest_of_a_batch_is_not_sent_to_a_master_that_reconnects() -> None:
     engine = ready_engine(3)
     round = many(ACQUIRE, 3, 2000, 1000)
     engine.start(round, T0)
@@ -848,7 +850,7 @@ def test_an_error_half_way_through_a_batch_ends_it_for_that_master() -> None:
     assert words(round) == ["OOM"]
 
 
-def test_a_batch_of_releases_that_breaks_half_way_is_owed() -> None:
+def test_a_disconnect_during_a_batch_release_resends_the_unconfirmed_deletes() -> None:
     engine = ready_engine(1)
     round = many(RELEASE, 1, 2000)
     engine.start(round, T0)
@@ -878,7 +880,7 @@ def pay_all(engine: Engine, i: int, now: int) -> list[bytes]:
         receive(engine, i, OURS * len(found), now)
 
 
-def test_a_release_of_many_reaches_the_slowest_master_all_the_same() -> None:
+def test_a_batch_release_still_reaches_the_slowest_master_after_the_quorum() -> None:
     engine = ready_engine(3)
     k = 3000
     round = many(RELEASE, 3, k)
@@ -898,7 +900,7 @@ def test_a_release_of_many_reaches_the_slowest_master_all_the_same() -> None:
     assert not engine.has_deletes()
 
 
-def test_a_release_of_a_few_reaches_a_master_that_owes_much() -> None:
+def test_a_batch_release_reaches_a_master_that_was_at_its_in_flight_limit() -> None:
     engine = ready_engine(3)
     for _ in range(4096):
         engine.start(release_round(3, 0b100), T0)
@@ -914,7 +916,9 @@ def test_a_release_of_a_few_reaches_a_master_that_owes_much() -> None:
 
 
 @pytest.mark.parametrize("sent_already", [0, 1024])
-def test_the_rest_of_a_release_is_owed_by_a_master_that_breaks(sent_already: int) -> None:
+def test_the_unsent_rest_of_a_finished_batch_release_is_sent_after_a_reconnect(
+    sent_already: int,
+) -> None:
     """The round is decided and over before anybody had more of it queued there."""
     engine = ready_engine(3)
     if not sent_already:
@@ -935,7 +939,7 @@ def test_the_rest_of_a_release_is_owed_by_a_master_that_breaks(sent_already: int
     assert sorted(pay_all(engine, 2, T0 + 10 * MS)) == sorted(round.keys[sent_already:])
 
 
-def test_an_item_that_is_asked_again_does_not_take_its_successors_along() -> None:
+def test_a_busy_reply_in_a_batch_release_resends_only_that_delete() -> None:
     """A batch of releases; master 0 is BUSY for the first and fine for the second."""
     engine = ready_engine(3)
     round = many(RELEASE, 3, 2)
@@ -952,7 +956,7 @@ def test_an_item_that_is_asked_again_does_not_take_its_successors_along() -> Non
     assert [w[3] for w in again] == [b"k0"]
 
 
-def test_a_large_release_at_a_master_that_comes_back_is_voted_once() -> None:
+def test_a_master_that_connects_during_a_large_release_votes_once_per_lock() -> None:
     engine = make_engine(3)
     for i in (1, 2):
         connect(engine, i)
@@ -977,7 +981,7 @@ def test_a_large_release_at_a_master_that_comes_back_is_voted_once() -> None:
 # -- clean-ups ------------------------------------------------------------------------------------
 
 
-def test_a_clean_up_reaches_exactly_the_masters_the_set_went_to() -> None:
+def test_a_delete_goes_to_exactly_the_masters_that_were_sent_the_set() -> None:
     engine = make_engine(5)
     for i in (0, 1, 2):
         connect(engine, i)
@@ -1010,7 +1014,7 @@ def test_a_clean_up_reaches_exactly_the_masters_the_set_went_to() -> None:
     assert not engine.has_deletes()
 
 
-def test_a_try_that_was_given_up_before_anybody_was_ready_is_never_sent() -> None:
+def test_an_attempt_abandoned_before_any_master_connects_is_never_sent() -> None:
     engine = make_engine(3)
     round = set_round(3)
     engine.start(round, T0)
@@ -1020,7 +1024,7 @@ def test_a_try_that_was_given_up_before_anybody_was_ready_is_never_sent() -> Non
     assert sent(engine) == [[], [], []]
 
 
-def test_clean_up_of_some_items() -> None:
+def test_cleaning_up_part_of_a_batch_deletes_only_the_given_locks() -> None:
     engine = ready_engine(3)
     round = many(ACQUIRE, 3, 4, 1000)
     engine.start(round, T0)
@@ -1035,7 +1039,7 @@ def test_clean_up_of_some_items() -> None:
     assert sent(engine) == [[], [], []]
 
 
-def test_answers_to_clean_ups_are_nobodys_business() -> None:
+def test_replies_to_cleanup_deletes_leave_masters_ready_and_nothing_pending() -> None:
     engine = ready_engine(3)
     round = set_round(3)
     engine.start(round, T0)
@@ -1048,7 +1052,7 @@ def test_answers_to_clean_ups_are_nobodys_business() -> None:
     assert not engine.has_deletes()
 
 
-def test_clean_up_behind_a_slow_set_on_the_same_connection() -> None:
+def test_the_delete_of_a_timed_out_set_follows_it_on_the_same_connection() -> None:
     """The late SET of an abandoned try cannot win: its clean-up is behind it."""
     engine = ready_engine(1)
     round = set_round(1, b"k", b"mine")
@@ -1062,7 +1066,7 @@ def test_clean_up_behind_a_slow_set_on_the_same_connection() -> None:
 
 
 @pytest.mark.case("C49")
-def test_a_release_waits_for_a_connection_that_is_to_come() -> None:
+def test_an_undecided_release_waits_for_a_master_to_reconnect() -> None:
     engine = ready_engine(3)
     engine.start(set_round(3), T0)
     for i in range(3):
@@ -1083,7 +1087,7 @@ def test_a_release_waits_for_a_connection_that_is_to_come() -> None:
     assert not engine.has_deletes()
 
 
-def test_a_release_is_owed_to_a_master_that_is_away() -> None:
+def test_a_release_is_sent_to_a_down_master_when_it_reconnects() -> None:
     engine = ready_engine(3)
     now = T0
     for _ in range(8):
@@ -1108,7 +1112,7 @@ def test_a_release_is_owed_to_a_master_that_is_away() -> None:
 # -- timers and counters --------------------------------------------------------------------------
 
 
-def test_next_ns() -> None:
+def test_next_ns_returns_the_time_of_the_earliest_timeout_or_needed_redial() -> None:
     never = 2**63 - 1
     engine = make_engine(2)
     assert engine.next_ns() == never  # nobody needs anything
@@ -1133,7 +1137,7 @@ def test_next_ns() -> None:
     assert engine.next_ns() == never
 
 
-def test_connecting_and_unsettled() -> None:
+def test_topology_is_connecting_until_ready_and_unsettled_while_a_reply_is_pending() -> None:
     engine = make_engine(1)
     assert not engine.topology.connecting
     begin_dial(engine, 0, T0)
@@ -1156,7 +1160,7 @@ def test_connecting_and_unsettled() -> None:
     assert not engine.has_deletes()
 
 
-def test_a_time_counts_for_each_bound_that_it_does_not_exceed() -> None:
+def test_latency_histogram_buckets_are_cumulative_and_include_their_upper_bound() -> None:
     engine = make_engine(1)
     for ns in (0, 62_500, 62_501, 125_000, 65_536 * MS, 65_536 * MS + 1):
         engine.counters.time(0, ns)
@@ -1168,7 +1172,7 @@ def test_a_time_counts_for_each_bound_that_it_does_not_exceed() -> None:
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="there, finalizers run between bytecodes")
-def test_a_finalizer_that_begins_a_round_in_the_middle_of_another() -> None:
+def test_if_a_finalizer_starts_a_round_during_another_start_both_are_sent() -> None:
     """The garbage collector may run wherever an object is made."""
     within: list[bool] = []
 
@@ -1224,7 +1228,7 @@ def _greet(engine: Engine, i: int, now: int, run_id: bytes = b"") -> None:
     receive(engine, i, b"$%d\r\n%s\r\n" % (len(text), text) if run_id else NO_INFO, now)
 
 
-def test_pending_deletes_end_with_their_keys_while_the_master_is_away() -> None:
+def test_pending_deletes_for_a_down_master_are_dropped_when_their_keys_expire() -> None:
     engine = ready_engine(1)
     round = set_round(1, ttl_ms=1000)
     engine.start(round, T0)
@@ -1240,7 +1244,7 @@ def test_pending_deletes_end_with_their_keys_while_the_master_is_away() -> None:
 
 
 @pytest.mark.parametrize("how", ["begun", "refused", "abandoned"])
-def test_a_release_by_token_outlasts_half_a_minute_without_its_master(how: str) -> None:
+def test_a_release_by_token_is_still_sent_after_a_30_second_outage(how: str) -> None:
     engine = make_engine(1)
     lose(engine, 0, "refused", "x", T0)
     round = Round(RELEASE, 1, [b"k"], [b"t"])
@@ -1283,7 +1287,7 @@ def test_a_master_out_of_memory_is_reported_once() -> None:
     assert len(world.engine.events) == 1
 
 
-def test_pending_deletes_leave_room_for_releases() -> None:
+def test_new_releases_on_top_of_many_pending_deletes_do_not_close_the_connection() -> None:
     engine = ready_engine(1)
     lose(engine, 0, "closed", "x", T0)
     round = many(RELEASE, 1, 10_000)

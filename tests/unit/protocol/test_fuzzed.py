@@ -30,11 +30,11 @@ BYTES = st.integers(0x81, 0x80 + len(MOVES)) | st.integers(0, 255)
 
 @given(st.sampled_from([b"", ANSWER]), st.lists(BYTES, max_size=40).map(bytes))
 @MANY
-def test_any_bytes_of_servers(greeting: bytes, data: bytes) -> None:
+def test_random_server_bytes_do_not_crash_the_engine(greeting: bytes, data: bytes) -> None:
     fuzzed.replies(greeting + data)
 
 
-def test_half_a_reply_is_no_answer_to_what_follows() -> None:
+def test_a_partial_reply_received_before_a_resend_does_not_confirm_the_resent_script() -> None:
     """A script is sent again after NOSCRIPT: what had come before cannot be its answer."""
     engine = ready_engine()
     round = one_round(EXTEND)
@@ -70,7 +70,7 @@ URLS += [":", "/", "?", "&", "=", "@", "[", "]", "1", "#", "%00", "%ff", "0", "t
 @pytest.mark.extra
 @given(st.lists(st.sampled_from(URLS) | st.text(max_size=3), max_size=12).map("".join))
 @MANY
-def test_any_text_as_a_master(text: str) -> None:
+def test_any_string_as_a_master_is_parsed_or_raises_configuration_error(text: str) -> None:
     fuzzed.masters(text.encode(errors="surrogateescape"))
 
 
@@ -84,7 +84,7 @@ NAMES = st.sampled_from(sorted(KNOWN)) | st.none() | st.integers() | st.text(max
 @pytest.mark.extra
 @given(st.dictionaries(NAMES, ANYTHING))
 @MANY
-def test_any_keywords(keywords: dict[Any, Any]) -> None:
+def test_random_master_options_never_reveal_the_password(keywords: dict[Any, Any]) -> None:
     try:
         told = repr(parse_masters([{"password": SECRET, **keywords}]))
     except ConfigurationError as error:
@@ -94,6 +94,6 @@ def test_any_keywords(keywords: dict[Any, Any]) -> None:
 
 @given(ANYTHING | st.lists(ANYTHING, max_size=3))
 @QUICK
-def test_anything_but_masters(masters: Any) -> None:
+def test_arbitrary_objects_as_masters_raise_configuration_error(masters: Any) -> None:
     with pytest.raises(ConfigurationError):
         parse_masters(masters)

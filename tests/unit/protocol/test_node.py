@@ -67,7 +67,9 @@ LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
         (b"-DENIED Redis is running in protected mode", "CONFIG"),
     ],
 )
-def test_errors_that_end_the_connection(reply: bytes, word: str) -> None:
+def test_a_fatal_error_reply_closes_the_connection_and_fails_all_commands_in_flight(
+    reply: bytes, word: str
+) -> None:
     engine = ready_engine()
     round, behind = set_round(1), one_round(EXTEND)
     engine.start(round, T0)
@@ -83,7 +85,7 @@ def test_errors_that_end_the_connection(reply: bytes, word: str) -> None:
 
 
 @pytest.mark.case("C49")
-def test_a_connection_that_served_is_dialled_again_at_once_but_not_for_ever() -> None:
+def test_after_a_disconnect_the_first_redial_is_immediate_and_later_ones_back_off() -> None:
     engine = ready_engine()
     engine.start(set_round(1), T0)
     receive(engine, 0, OK, T0)
@@ -105,7 +107,7 @@ def test_a_connection_that_served_is_dialled_again_at_once_but_not_for_ever() ->
     "word",
     ["LOADING", "BUSY", "MASTERDOWN", "CLUSTERDOWN", "TRYAGAIN", "OOM", "MISCONF", "ERR"],
 )
-def test_errors_that_pass_keep_the_connection_and_back_off(word: str) -> None:
+def test_a_transient_error_reply_keeps_the_connection_and_starts_a_backoff(word: str) -> None:
     engine = ready_engine()
     master = engine.topology.nodes[0]
     now = T0
@@ -134,7 +136,7 @@ def test_errors_that_pass_keep_the_connection_and_back_off(word: str) -> None:
     assert (master.health.retry_ns - now) // MS == 10  # it had recovered
 
 
-def test_back_off_holds_up_sets_only() -> None:
+def test_backoff_delays_sets_but_not_extensions_releases_or_queries() -> None:
     engine = ready_engine()
     engine.start(set_round(1), T0)
     take(engine, 0)
@@ -158,7 +160,9 @@ def test_errors_are_counted_by_kind() -> None:
 
 @pytest.mark.case("C61")
 @pytest.mark.parametrize("reply", [b"-MOVED 15784 10.9.9.9:7003\r\n", b"-CROSSSLOT Keys\r\n"])
-def test_cluster_errors_are_failures_and_lead_nowhere_else(reply: bytes) -> None:
+def test_a_cluster_error_from_a_standalone_master_fails_the_vote_without_a_redirect(
+    reply: bytes,
+) -> None:
     engine = ready_engine()
     for round in (set_round(1), one_round(RELEASE)):
         engine.start(round, T0)
@@ -169,7 +173,7 @@ def test_cluster_errors_are_failures_and_lead_nowhere_else(reply: bytes) -> None
 
 
 @pytest.mark.case("C61")
-def test_says_that_this_is_cluster_mode() -> None:
+def test_a_moved_reply_from_a_standalone_master_is_reported_as_a_configuration_error() -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -183,7 +187,7 @@ def test_says_that_this_is_cluster_mode() -> None:
 
 @pytest.mark.case("C45")
 @pytest.mark.parametrize("part", [b"", b"+O", b"+OK\r", b"$", b"$-"])
-def test_half_a_reply_is_forgotten_with_its_connection(part: bytes) -> None:
+def test_a_partial_reply_is_discarded_when_its_connection_closes(part: bytes) -> None:
     engine = ready_engine()
     round = set_round(1, ttl_ms=1000)
     engine.start(round, T0)
@@ -218,7 +222,7 @@ def test_a_set_is_never_sent_twice() -> None:
     assert commands(sent)[0][3:5] == [b"k", b"first"]
 
 
-def test_debts_go_first_on_the_next_connection() -> None:
+def test_pending_deletes_are_sent_before_new_sets_after_a_reconnect() -> None:
     engine = ready_engine()
     rounds = [set_round(1, b"k%d" % j, b"t%d" % j) for j in range(3)]
     for round in rounds:
@@ -250,7 +254,7 @@ def test_debts_go_first_on_the_next_connection() -> None:
     assert not engine.has_deletes()
 
 
-def test_a_clean_up_that_was_under_way_is_sent_again() -> None:
+def test_a_delete_in_flight_at_a_disconnect_is_resent() -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -276,7 +280,7 @@ def test_bytes_that_were_never_sent_are_dropped_with_the_connection() -> None:
     assert verbs(take(engine, 0)) == ["release"]
 
 
-def test_the_part_of_a_batch_of_debts_that_was_answered_is_not_sent_again() -> None:
+def test_confirmed_deletes_of_a_batch_are_not_resent_after_a_reconnect() -> None:
     engine = ready_engine()
     round = many(ACQUIRE, 1, 600, 1000)
     engine.start(round, T0)
@@ -295,7 +299,7 @@ def test_the_part_of_a_batch_of_debts_that_was_answered_is_not_sent_again() -> N
     assert engine.topology.nodes[0].in_flight == 0
 
 
-def test_debts_survive_connections_that_never_serve() -> None:
+def test_pending_deletes_survive_failed_handshakes() -> None:
     engine = ready_engine()
     round = set_round(1, ttl_ms=60_000)
     engine.start(round, T0)
@@ -316,7 +320,7 @@ def test_debts_survive_connections_that_never_serve() -> None:
 
 
 @pytest.mark.parametrize("ttl_ms", [1000, 60_000, 30 * 86_400_000])
-def test_a_debt_ends_with_its_key(ttl_ms: int) -> None:
+def test_a_pending_delete_is_dropped_after_its_key_has_expired(ttl_ms: int) -> None:
     for late_ms, expected in ((0, ["release"]), (60_000, [])):
         engine = ready_engine()
         round = set_round(1, ttl_ms=ttl_ms)
@@ -331,7 +335,7 @@ def test_a_debt_ends_with_its_key(ttl_ms: int) -> None:
 
 @pytest.mark.case("C52")
 @pytest.mark.parametrize("word", [b"LOADING", b"BUSY", b"MASTERDOWN", b"TRYAGAIN"])
-def test_a_clean_up_that_a_busy_master_refused_is_sent_again(word: bytes) -> None:
+def test_a_delete_refused_with_a_transient_error_is_resent_after_the_backoff(word: bytes) -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -350,7 +354,7 @@ def test_a_clean_up_that_a_busy_master_refused_is_sent_again(word: bytes) -> Non
 
 
 @pytest.mark.case("C52")
-def test_a_release_that_a_busy_master_refused_is_asked_again_in_its_round() -> None:
+def test_a_release_refused_with_busy_is_retried_within_its_round() -> None:
     engine = ready_engine()
     round = one_round(RELEASE)
     engine.start(round, T0)
@@ -365,7 +369,7 @@ def test_a_release_that_a_busy_master_refused_is_asked_again_in_its_round() -> N
 
 
 @pytest.mark.case("C43")
-def test_an_idle_connection_that_was_closed_is_no_trouble() -> None:
+def test_a_closed_idle_connection_is_redialled_without_backoff_or_log_entry() -> None:
     engine = ready_engine()
     engine.start(set_round(1), T0)
     receive(engine, 0, OK, T0)
@@ -376,7 +380,7 @@ def test_an_idle_connection_that_was_closed_is_no_trouble() -> None:
     assert engine.topology.nodes[0].stats()["reconnects"] == 1
 
 
-def test_a_connection_that_broke_is_down_and_says_nothing() -> None:
+def test_a_broken_connection_sends_nothing_and_ignores_further_replies() -> None:
     engine = ready_engine()
     engine.start(set_round(1), T0)
     lose(engine, 0, "closed", "reset", T0)
@@ -388,7 +392,7 @@ def test_a_connection_that_broke_is_down_and_says_nothing() -> None:
     assert take(engine, 0) == b""
 
 
-def test_only_answers_that_a_round_waits_for_are_timed() -> None:
+def test_replies_after_the_quorum_count_as_late_and_not_in_the_latency_stats() -> None:
     engine = ready_engine(3)
     engine.start(set_round(3), T0)
     for i, ms in enumerate((1, 2, 900)):
@@ -398,7 +402,7 @@ def test_only_answers_that_a_round_waits_for_are_timed() -> None:
     assert [row["late"] for row in rows] == [0, 0, 1]
 
 
-def test_stats_of_a_link() -> None:
+def test_node_stats_report_the_connection_state_counters_and_latency() -> None:
     engine = ready_engine()
     round = set_round(1)
     engine.start(round, T0)
@@ -472,7 +476,7 @@ def _refusals(engine: Engine, now: int) -> None:
 @pytest.mark.parametrize("collector", [True, False])
 @pytest.mark.parametrize("fail", [_errors, _half_replies, _refusals])
 @pytest.mark.parametrize("count", [3000, pytest.param(50_000, marks=pytest.mark.slow)])
-def test_failures_leave_no_object(
+def test_repeated_failures_leak_no_memory(
     fail: Callable[[Engine, int], None], collector: bool, count: int
 ) -> None:
     """Also no cycle, which only the collector would find. (`_errors` are four replies each.)"""

@@ -10,7 +10,9 @@ from redlock_fast._protocol.timeouts import Timeouts
 
 @pytest.mark.parametrize("is_drop_in", [False, True])
 @pytest.mark.parametrize(("left_ms", "logged"), [(2000, ["timeout"]), (20, [])])
-def test_silence_for_a_third_of_the_ttl_is_logged_but_no_late_renewal(is_drop_in, left_ms, logged):
+def test_a_renewal_timeout_is_logged_unless_the_renewal_began_just_before_the_deadline(
+    is_drop_in, left_ms, logged
+):
     world = World(1, timeouts=Timeouts.adaptive(patience_ms=60_000, uniform=is_drop_in))
     world.masters[0].stopped = True
     round = Round(RENEW, 1, [b"k"], [b"t"], 3000)

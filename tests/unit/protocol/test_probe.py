@@ -12,7 +12,7 @@ ALERT = 0x15
 @pytest.mark.parametrize(
     ("host", "name"), [("cache.example", "cache.example"), ("127.0.0.1", None), ("::1", None)]
 )
-def test_a_probe_names_its_server_and_gets_only_an_alert(certs, host, name):
+def test_a_tls_probe_sends_the_server_name_and_gets_only_an_alert(certs, host, name):
     context, names = certs.server_context(), []
     context.sni_callback = lambda _, seen, __: names.append(seen)
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()

@@ -60,7 +60,9 @@ QUARANTINE = (b"1000", b"1100", b"")
         (EXTEND, OWNED, b"t", True),
     ],
 )
-def test_a_command_that_was_overtaken_is_not_resent(kind, later, token, resent):
+def test_noscript_resends_no_command_if_a_later_write_for_its_lock_is_in_flight(
+    kind, later, token, resent
+):
     engine = ready_engine()
     rounds = one_round(kind, b"t"), one_round(later, token)
     for round in rounds:
@@ -83,7 +85,7 @@ def test_an_abandoned_extension_is_not_resent():
 
 
 @pytest.mark.parametrize(("reply", "adrift"), [(b":1", 0), (b":0", 1), (b"-NOPERM no", 1)])
-def test_only_a_kill_that_found_the_connection_proves_it_gone(reply, adrift):
+def test_only_a_client_kill_reply_of_1_clears_the_doubt_about_an_orphan(reply, adrift):
     engine = make_engine()
 
     def reconnect():
@@ -102,7 +104,7 @@ def test_only_a_kill_that_found_the_connection_proves_it_gone(reply, adrift):
     assert engine.topology.in_doubt(b"k", TOKEN, 0, FOREVER) == adrift
 
 
-def test_a_command_that_a_proxy_gave_up_on_may_still_run():
+def test_a_timeout_error_from_a_proxy_puts_the_lock_in_doubt():
     engine = ready_engine()
     engine.start(one_round(EXTEND), T0)
     receive(engine, 0, b"-ERR Connection timed out\r\n", T0)
@@ -131,7 +133,7 @@ def test_a_doubt_that_is_evicted_counts_for_all_older_locks():
         "ERR Connection refused",
     ],
 )
-def test_a_release_refused_for_a_passing_reason_is_retried(error):
+def test_a_release_refused_with_a_transient_error_is_retried(error):
     world = World(1)
     world.plant(0, value=b"t")
     world.masters[0].answers["script"] = f"-{error}\r\n".encode()
@@ -143,7 +145,7 @@ def test_a_release_refused_for_a_passing_reason_is_retried(error):
 
 @pytest.mark.parametrize("policy", [None, "volatile-lru", "a-future-policy"])
 @pytest.mark.parametrize("limit", [None, "1000000"])
-def test_a_quarantine_needs_to_see_noeviction(policy, limit):
+def test_with_quarantine_a_server_that_may_evict_keys_is_rejected(policy, limit):
     engine = greet(QUARANTINE)
     receive(engine, 0, b":7\r\n", T0)
     receive(engine, 0, info("run", maxmemory=limit, maxmemory_policy=policy), T0)
@@ -167,7 +169,7 @@ def test_a_handshake_completes_though_its_replies_are_read_seconds_apart():
     assert engine.topology.nodes[0].state == READY
 
 
-def test_a_round_redials_a_master_that_it_does_not_ask():
+def test_a_round_triggers_the_redial_of_a_down_master_that_is_not_among_its_voters():
     engine = make_engine(3)
     connect(engine, 1)
     connect(engine, 2)
@@ -185,7 +187,7 @@ def quarantined(n):
 
 
 @pytest.mark.parametrize("kind", [ACQUIRE, EXTEND, COUNTER, FINGERPRINT, OWNED])
-def test_any_vote_after_a_quarantine_shows_the_lost_counter(kind):
+def test_any_reply_after_a_quarantine_marks_the_fencing_counter_for_restoring(kind):
     world = quarantined(1)
     engine = world.engine
     assert engine.quarantine.ends_ns() == T0 + 1101 * MS
@@ -202,7 +204,7 @@ def test_any_vote_after_a_quarantine_shows_the_lost_counter(kind):
     assert (counter.counts, engine.quarantine.uncounted(world.now)) == ([{0: 42}], 0)
 
 
-def test_the_end_of_a_dead_masters_quarantine_is_due_once():
+def test_the_ended_quarantine_of_a_dead_master_schedules_no_further_wakeup():
     world = quarantined(1)
     world.masters[0].up = False
     world.cut(0)
@@ -211,7 +213,7 @@ def test_the_end_of_a_dead_masters_quarantine_is_due_once():
     assert world.engine.quarantine.ends_ns() == FOREVER
 
 
-def test_a_guarded_key_repair_survives_a_script_flush():
+def test_with_quarantine_key_repair_succeeds_after_a_script_flush():
     world = quarantined(3)
     world.settle(2000)
     world.run_round(Round(ACQUIRE, 3, [b"other"], [b"t"], 1000))
@@ -221,7 +223,7 @@ def test_a_guarded_key_repair_survives_a_script_flush():
     assert world.values() == [b"t", None, None]
 
 
-def test_what_a_server_refuses_to_a_release_is_not_tried_again():
+def test_later_releases_omit_the_notification_commands_that_the_server_refused():
     engine = ready_engine()
     for ending, reply, may in (
         (b"t", 5, True),
@@ -240,7 +242,7 @@ def test_what_a_server_refuses_to_a_release_is_not_tried_again():
         )
 
 
-def test_a_replica_that_answers_queries_has_not_recovered():
+def test_a_replica_that_replies_to_queries_is_not_logged_as_recovered():
     engine = ready_engine()
     for now in range(T0, T0 + 60_000 * MS, 20_000 * MS):
         engine.start(set_round(1), now)
@@ -251,7 +253,7 @@ def test_a_replica_that_answers_queries_has_not_recovered():
     assert [word for _, word, _ in engine.events] == ["READONLY"]
 
 
-def test_a_server_that_refuses_now_and_then_recovers_after_ten_good_seconds():
+def test_a_flapping_server_is_logged_as_recovered_after_ten_seconds_without_errors():
     engine = ready_engine()
     for second, reply in enumerate([b"-OOM no\r\n", OK] * 20 + [OK] * 10):
         assert len(engine.events) == min(second, 3)
@@ -279,7 +281,7 @@ def test_a_round_reaches_the_server_whose_handshake_it_has_awaited():
     assert round.reached() == 0b111
 
 
-def test_a_connection_that_was_well_is_dialled_in_the_tick_after_its_last_read():
+def test_a_healthy_connection_closed_by_readonly_is_redialled_in_the_next_tick():
     engine = ready_engine()
     for _ in range(2):
         engine.start(set_round(1), T0)
@@ -310,7 +312,9 @@ def exchange(engine, kind, reply, now=T0):
         ("OOM", OURS, False),
     ],
 )
-def test_an_extension_shows_a_recovery_if_the_error_would_have_refused_it(error, reply, recovers):
+def test_a_successful_extension_logs_recovery_only_from_errors_that_block_extensions(
+    error, reply, recovers
+):
     engine = ready_engine()
     exchange(engine, ACQUIRE, f"-{error} no\r\n".encode())
     exchange(engine, EXTEND, reply, T0 + 1000 * MS)
@@ -318,7 +322,7 @@ def test_an_extension_shows_a_recovery_if_the_error_would_have_refused_it(error,
 
 
 @pytest.mark.parametrize(("until_ms", "events"), [(5, []), (1999, []), (2000, ["timeout"])])
-def test_a_round_that_its_callers_limit_ends_says_nothing_of_the_server(until_ms, events):
+def test_a_round_cut_short_by_the_callers_time_limit_logs_no_server_timeout(until_ms, events):
     engine, round = ready_engine(timeouts=Timeouts.adaptive()), one_round(OWNED)
     round.give_up_by(T0 + until_ms * MS)
     engine.start(round, T0)
@@ -326,7 +330,7 @@ def test_a_round_that_its_callers_limit_ends_says_nothing_of_the_server(until_ms
     assert (round.ended, logged(engine)) == (True, events)
 
 
-def test_a_replica_is_logged_although_each_connection_gets_a_usable_reply():
+def test_readonly_is_logged_once_although_releases_succeed_in_between():
     engine = ready_engine()
     for _ in range(3):
         exchange(engine, RELEASE, b":-1\r\n")
@@ -345,7 +349,7 @@ def test_the_crash_of_a_server_that_refuses_locks_is_logged_once(error):
 
 
 @pytest.mark.parametrize(("reply", "waits"), [(b"-READONLY no\r\n", False), (OK, True)])
-def test_no_round_waits_for_the_next_connection_to_a_replica(reply, waits):
+def test_rounds_do_not_wait_for_the_reconnect_of_a_server_that_replied_readonly(reply, waits):
     engine = ready_engine(3)
     for _ in range(3):
         for kind, answer in (OWNED, OURS), (ACQUIRE, reply):

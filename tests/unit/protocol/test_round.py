@@ -86,7 +86,7 @@ class Rounds:
 
 @pytest.mark.case("C02")
 @pytest.mark.parametrize("n", [1, 2, 3, 4])
-def test_acquire_ends_at_the_earliest_answer_for_every_order(n: int) -> None:
+def test_an_attempt_ends_at_the_first_decisive_reply_in_every_reply_order(n: int) -> None:
     rounds = Rounds(n)
     for answers in product([OK, NIL, ERROR], repeat=n):
         for order in permutations(range(n)):
@@ -94,7 +94,7 @@ def test_acquire_ends_at_the_earliest_answer_for_every_order(n: int) -> None:
 
 
 @pytest.mark.case("C02")
-def test_acquire_ends_at_the_earliest_answer_of_five() -> None:
+def test_an_attempt_on_five_masters_ends_at_the_first_decisive_reply() -> None:
     rounds = Rounds(5)
     for answers in product([OK, NIL, ERROR], repeat=5):  # every sequence of answers there is,
         for order in [(0, 1, 2, 3, 4), (4, 2, 0, 3, 1)]:  # and from different masters
@@ -103,7 +103,9 @@ def test_acquire_ends_at_the_earliest_answer_of_five() -> None:
 
 @pytest.mark.parametrize("kind", [EXTEND, RELEASE, OWNED, LOCKED])
 @pytest.mark.parametrize("n", [1, 2, 3])
-def test_holders_round_ends_at_the_earliest_answer_for_every_order(n: int, kind: int) -> None:
+def test_extend_release_and_query_end_at_the_first_decisive_reply_in_every_order(
+    n: int, kind: int
+) -> None:
     rounds = Rounds(n)
     for answers in product([OURS, FOREIGN, MISSING, ERROR], repeat=n):
         for order in permutations(range(n)):
@@ -112,7 +114,9 @@ def test_holders_round_ends_at_the_earliest_answer_for_every_order(n: int, kind:
 
 @pytest.mark.parametrize("kind", [EXTEND, LOCKED])
 @pytest.mark.parametrize("n", [4, 5])
-def test_holders_round_ends_at_the_earliest_answer_of_more(n: int, kind: int) -> None:
+def test_extend_and_query_on_four_or_five_masters_end_at_the_first_decisive_reply(
+    n: int, kind: int
+) -> None:
     rounds = Rounds(n)
     for answers in product([OURS, MISSING, ERROR], repeat=n):
         rounds.play(kind, tuple(range(n)), answers)
@@ -130,7 +134,9 @@ def test_holders_round_ends_at_the_earliest_answer_of_more(n: int, kind: int) ->
         ([OK, NIL, ERROR], NO, 3),
     ],
 )
-def test_examples_of_early_verdicts(answers: list[bytes], verdict: int, at: int) -> None:
+def test_an_attempt_on_three_masters_ends_as_soon_as_its_verdict_is_certain(
+    answers: list[bytes], verdict: int, at: int
+) -> None:
     engine = ready_engine(3)
     round = set_round(3)
     engine.start(round, T0)
@@ -185,7 +191,9 @@ def test_each_item_of_a_batch_has_its_own_verdict(data: st.DataObject) -> None:
         (3, b":3\r\n"),
     ],
 )
-def test_the_table_of_commands(kind: int, answer: Any, reply: bytes) -> None:
+def test_an_expected_reply_counts_as_a_vote_and_any_other_closes_the_connection(
+    kind: int, answer: Any, reply: bytes
+) -> None:
     """What each answer means; one that the command cannot have ends the connection."""
     engine = ready_engine()
     round = Round(kind, 1, [b"k"], [b"t"], 1000 if kind in (ACQUIRE, EXTEND) else -1)
@@ -202,7 +210,7 @@ def test_the_table_of_commands(kind: int, answer: Any, reply: bytes) -> None:
     assert engine.has_deletes() == COMMANDS[kind].must_arrive
 
 
-def test_answers_after_the_end_change_no_verdict() -> None:
+def test_grants_after_a_round_has_timed_out_do_not_change_its_verdict() -> None:
     engine = ready_engine(3)
     round = set_round(3)
     engine.start(round, T0)
@@ -221,7 +229,7 @@ def bits(*masters: int) -> int:
     return sum(1 << i for i in masters)
 
 
-def test_who_is_not_asked_counts_as_missing() -> None:
+def test_a_master_excluded_from_a_round_is_sent_nothing_and_counts_as_a_no_vote() -> None:
     round = Round(RELEASE, 3, [b"k"], [b"t"], -1, bits(0, 2))
     assert round.asked == bits(0, 2)
     assert round.votes() == (0, 1, 0)
@@ -236,7 +244,7 @@ def test_who_is_not_asked_counts_as_missing() -> None:
     ("n", "asked", "ended"),
     [(3, [0], True), (3, [], True), (5, [0, 1], True), (5, [0, 1, 2], False)],
 )
-def test_a_round_that_cannot_be_ours_is_over_before_it_begins(
+def test_an_extension_addressed_to_less_than_a_quorum_fails_before_it_starts(
     n: int, asked: list[int], ended: bool
 ) -> None:
     round = Round(EXTEND, n, [b"k"], [b"t"], 1000, bits(*asked))
@@ -244,13 +252,13 @@ def test_a_round_that_cannot_be_ours_is_over_before_it_begins(
     assert round.verdict() == (NO if ended else UNDECIDED)
 
 
-def test_everybody_is_asked_by_default() -> None:
+def test_a_round_addresses_all_masters_by_default() -> None:
     for n in (1, 5, 31, 32):
         assert set_round(n).asked == (1 << n) - 1
 
 
 @pytest.mark.parametrize("n", [31, 32])
-def test_32_masters(n: int) -> None:
+def test_a_round_on_31_or_32_masters_is_granted_exactly_at_the_quorum(n: int) -> None:
     engine = ready_engine(n)
     round = set_round(n)
     engine.start(round, T0)
@@ -263,14 +271,14 @@ def test_32_masters(n: int) -> None:
     assert round.reached() == (1 << n) - 1
 
 
-def test_engine_of_none_or_of_33() -> None:
+def test_an_engine_with_0_or_33_masters_raises_value_error() -> None:
     nobody: Any = None
     for masters in ([], [nobody] * 33):
         with pytest.raises(ValueError, match="expected 1 to 32 masters"):
             Engine(masters, Timeouts.fixed(1), float)
 
 
-def test_attributes_of_a_round() -> None:
+def test_a_round_exposes_its_command_keys_tokens_and_start_time() -> None:
     round = many(ACQUIRE, 3, 4, 1000)
     assert (round.command, round.master_count, round.item_count, round.ttl_ms) == (
         ACQUIRE,
@@ -290,7 +298,7 @@ def test_attributes_of_a_round() -> None:
 
 
 @pytest.mark.parametrize("item", [-1, 1, 1000])
-def test_items_out_of_range(item: int) -> None:
+def test_an_item_index_out_of_range_raises_index_error(item: int) -> None:
     round = set_round(3)
     with pytest.raises(IndexError):
         round.verdict(item)
@@ -299,7 +307,7 @@ def test_items_out_of_range(item: int) -> None:
 
 
 @pytest.mark.case("C99")
-def test_rounds_are_neither_pickled_nor_copied() -> None:
+def test_pickling_or_copying_a_round_raises_type_error() -> None:
     round = set_round(3)
     for act in (pickle.dumps, copy.copy, copy.deepcopy):
         with pytest.raises(TypeError, match="a round cannot be pickled or copied"):
@@ -307,7 +315,7 @@ def test_rounds_are_neither_pickled_nor_copied() -> None:
 
 
 @pytest.mark.case("C163")
-def test_outcomes_say_what_each_master_did_and_when() -> None:
+def test_outcomes_give_the_result_cause_and_latency_of_each_master() -> None:
     engine = ready_engine(5)
     round = set_round(5)
     engine.start(round, T0)

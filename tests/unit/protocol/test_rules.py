@@ -34,13 +34,13 @@ source = _load_source()
 both = pytest.mark.parametrize("rules", [compiled, source], ids=["compiled", "source"])
 
 
-def test_both_worlds_are_there() -> None:
+def test_the_rules_are_loaded_both_compiled_and_as_python_source() -> None:
     assert not compiled.__file__.endswith(".py")
     assert source.__file__.endswith(".py")
 
 
 @both
-def test_numbers_of_the_verdicts(rules: Any) -> None:
+def test_verdict_constants_have_their_expected_values(rules: Any) -> None:
     assert (rules.UNDECIDED, rules.YES, rules.NO, rules.NO_QUORUM) == (
         UNDECIDED,
         YES,
@@ -55,7 +55,7 @@ def test_numbers_of_the_verdicts(rules: Any) -> None:
 @pytest.mark.case("C02")
 @pytest.mark.case("C03")
 @both
-def test_quorum(rules: Any) -> None:
+def test_the_quorum_is_the_smallest_majority(rules: Any) -> None:
     assert [rules.quorum(n) for n in range(1, 9)] == [1, 2, 2, 3, 3, 4, 4, 5]
     for n in range(1, 33):
         q = rules.quorum(n)
@@ -92,7 +92,9 @@ def holder_class(yes: int, no: int, n: int) -> int:
 @pytest.mark.parametrize("n", range(1, 10))
 @pytest.mark.parametrize("name", ["acquire", "holder"])
 @both
-def test_verdicts_by_brute_force(rules: Any, name: str, n: int) -> None:
+def test_a_verdict_is_reached_exactly_when_the_remaining_replies_cannot_change_it(
+    rules: Any, name: str, n: int
+) -> None:
     """Decided if, and only if, every way to answer that is left leads to the same class."""
     verdict = getattr(rules, f"{name}_verdict")
     final = acquire_class if name == "acquire" else holder_class
@@ -119,14 +121,16 @@ def test_acquire_needs_a_majority(rules: Any, n: int) -> None:
     ("n", "up", "expected"), [(2, 1, NO_QUORUM), (4, 2, NO_QUORUM), (4, 3, YES), (5, 2, NO_QUORUM)]
 )
 @both
-def test_quorum_counts_the_configured(rules: Any, n: int, up: int, expected: int) -> None:
+def test_the_quorum_counts_configured_masters_not_reachable_ones(
+    rules: Any, n: int, up: int, expected: int
+) -> None:
     assert rules.acquire_verdict(up, 0, 0, n) == expected
     assert rules.holder_verdict(up, 0, 0, n) == expected
 
 
 @pytest.mark.case("C37")
 @both
-def test_contention_is_not_an_outage(rules: Any) -> None:
+def test_refusals_give_the_verdict_no_and_too_few_replies_give_no_quorum(rules: Any) -> None:
     assert rules.acquire_verdict(1, 0, 0, 3) == NO_QUORUM  # two are down
     assert rules.acquire_verdict(0, 3, 0, 3) == NO
     assert rules.acquire_verdict(1, 1, 0, 3) == NO  # one is down, one is held, one grants
@@ -134,7 +138,7 @@ def test_contention_is_not_an_outage(rules: Any) -> None:
 
 @given(st.data())
 @QUICK
-def test_verdicts_agree_for_many_masters(data: st.DataObject) -> None:
+def test_compiled_and_source_verdicts_agree_for_10_to_32_masters(data: st.DataObject) -> None:
     n = data.draw(st.integers(10, 32))
     yes = data.draw(st.integers(0, n))
     no = data.draw(st.integers(0, n - yes))
@@ -152,7 +156,7 @@ def test_verdicts_agree_for_many_masters(data: st.DataObject) -> None:
 
 
 @both
-def test_drift_by_example(rules: Any) -> None:
+def test_drift_is_the_ttl_times_the_factor_plus_2_ms(rules: Any) -> None:
     assert rules.drift_ns(10_000 * MS, 0.01) == 102 * MS
     assert rules.drift_ns(100 * MS, 0.01) == 3 * MS
     assert rules.drift_ns(1000 * MS, 0.0) == 2 * MS
@@ -174,13 +178,15 @@ def test_drift_is_rounded_up(ttl_ns: int, factor: float) -> None:
     [(1, 0.01, 1), (100, 0.01, 1), (101, 0.01, 2), (3, 0.5, 2), (4, 0.5, 2), (1, 0.0, 0)],
 )
 @both
-def test_drift_is_rounded_up_by_example(rules: Any, ttl_ns: int, factor: float, share: int) -> None:
+def test_a_fractional_drift_is_rounded_up_to_the_next_nanosecond(
+    rules: Any, ttl_ns: int, factor: float, share: int
+) -> None:
     assert rules.drift_ns(ttl_ns, factor) == 2 * MS + share
 
 
 @pytest.mark.case("C04")
 @both
-def test_drift_and_elapsed_are_taken_off_once(rules: Any) -> None:
+def test_validity_is_the_ttl_minus_drift_and_elapsed_time(rules: Any) -> None:
     for ttl_ms, elapsed_ms, most_ms in ((10_000, 300, 9598), (100, 20, 77)):
         start = 123_456_789
         ttl = ttl_ms * MS
@@ -190,7 +196,7 @@ def test_drift_and_elapsed_are_taken_off_once(rules: Any) -> None:
 
 
 @both
-def test_a_quorum_of_bits(rules: Any) -> None:
+def test_is_quorum_is_true_only_for_a_bit_mask_with_a_majority(rules: Any) -> None:
     assert [bits for bits in range(8) if rules.is_quorum(bits, 3)] == [3, 5, 6, 7]
     assert not rules.is_quorum(0xFFFF0000, 32)
     assert rules.is_quorum(0xFFFF0001, 32)
@@ -210,7 +216,7 @@ def test_long_ttls_do_not_overflow(rules: Any, ttl_ms: int) -> None:
 
 
 @both
-def test_products_fit_into_int64(rules: Any) -> None:
+def test_the_maximum_ttl_and_its_drift_in_nanoseconds_fit_into_int64(rules: Any) -> None:
     assert rules.NS_PER_MS == MS
     assert rules.MAX_MS == 2**42
     assert rules.MAX_MS * rules.NS_PER_MS < INT64 // 2
@@ -219,7 +225,7 @@ def test_products_fit_into_int64(rules: Any) -> None:
 
 @given(st.integers(0, 2**42 * MS), st.floats(0, 1, exclude_max=True))
 @QUICK
-def test_drift_is_the_same_in_both_worlds(ttl_ns: int, factor: float) -> None:
+def test_compiled_and_source_drift_are_equal(ttl_ns: int, factor: float) -> None:
     assert compiled.drift_ns(ttl_ns, factor) == source.drift_ns(ttl_ns, factor)
     assert compiled.drift_ns(ttl_ns, factor) >= 2 * MS
 
@@ -245,5 +251,5 @@ def test_backoff_jitter_takes_off_half_at_most(failures: int, jitter: float) -> 
 
 
 @both
-def test_backoff_is_not_the_same_for_everybody(rules: Any) -> None:
+def test_different_jitter_values_give_different_backoffs(rules: Any) -> None:
     assert len({rules.backoff_ns(3, jitter / 10) for jitter in range(10)}) == 10

@@ -97,7 +97,7 @@ def entry(number, client, exclusive=True):
     return b"%015d%024x%d" % (number, client, exclusive)
 
 
-def test_the_wait_queue(twins):
+def test_random_wait_queue_scripts_behave_alike_on_the_model_and_a_real_server(twins):
     draw = random.Random(1)
     entries = [entry(10**14 + i // 3, 12 - i, i % 3 == 0) for i in range(7)]
     twins.subscribe(*[b"q:%s:released" % each[15:39] for each in entries])
@@ -128,7 +128,7 @@ def test_a_long_queue_stores_its_front_and_its_last_entry(twins, tie):
         assert queue_entries(twins.real.get(b"q")) == sorted(twins.model.get(b"q", twins.now))
 
 
-def test_dead_entries_do_not_pile_up_behind_the_head(twins):
+def test_a_join_removes_expired_queue_entries_behind_the_first(twins):
     twins.run("join", [b"q"], entry(1, 1), HOUR_MS)
     twins.run("join", [b"q"], entry(2, 2), 1)
     twins.pass_ms(5)
@@ -138,7 +138,7 @@ def test_dead_entries_do_not_pile_up_behind_the_head(twins):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("guard", ["", "guarded "])
-def test_readers_beside_writers(twins, guard):
+def test_random_read_and_write_lock_scripts_behave_alike_on_model_and_real_server(twins, guard):
     draw = random.Random(2)
     twins.subscribe(b"k:released")
     twins.set(scripts.RUN_KEY, b"run 1")
@@ -155,7 +155,7 @@ def test_readers_beside_writers(twins, guard):
     "command",
     [("SET", "k", ""), ("SET", "k", "x" * 88), ("ZADD", "k", 1, "redlock_fast"), ("SADD", "k", 1)],
 )
-def test_a_foreign_key_is_never_changed(twins, command):
+def test_queue_and_reader_scripts_never_change_a_key_with_unrelated_data(twins, command):
     twins.real.execute_command(*command)
     twins.model.keys[b"k"] = (b"foreign", 1 << 62)
     before = twins.real.dump("k")
@@ -164,7 +164,7 @@ def test_a_foreign_key_is_never_changed(twins, command):
     assert (twins.real.dump("k"), twins.real.pttl("k")) == (before, -1)
 
 
-def test_combined_scripts(twins):
+def test_multi_key_scripts_behave_alike_on_the_model_and_a_real_server(twins):
     draw = random.Random(3)
     names, tokens = [b"a", b"b", b"c", b"readers"], [b"x", b"y"]
     assert twins.run("guarded extend many", [b"a"], 0, b"x", 1) == "UNMARKED"
@@ -183,7 +183,7 @@ def test_combined_scripts(twins):
             assert abs(twins.real.pttl(key) - twins.model.pttl(key, T0) // MS) < HOUR_MS // 2
 
 
-def test_the_counter(twins):
+def test_the_fencing_counter_script_gives_a_value_only_if_seeded_and_not_quarantined(twins):
     key = [scripts.COUNT_KEY]
     assert twins.run("counter", key, b"") == "UNMARKED"
     twins.set(scripts.RUN_KEY, b"run 1")
@@ -195,7 +195,7 @@ def test_the_counter(twins):
 
 
 @pytest.mark.parametrize(("kind", "value"), [(JOIN, Queue), (SHARE, Readers)])
-def test_a_clean_up_undoes_its_own_kind(kind, value):
+def test_cleanup_of_a_queue_join_or_read_lock_removes_its_entry(kind, value):
     world = World()
     round = Round(kind, 3, [b"k"], [entry(1, 1)], 1000)
     world.run_round(round)
@@ -207,7 +207,7 @@ def test_a_clean_up_undoes_its_own_kind(kind, value):
 
 @pytest.mark.parametrize("kind", [NUMBER, JOIN, LEAVE])
 @pytest.mark.parametrize("error", ["NOPERM", "ERR", "OOM", "MOVED"])
-def test_an_error_of_the_queue_does_not_affect_locks(kind, error):
+def test_an_error_reply_to_a_queue_script_leaves_the_master_ready_for_locks(kind, error):
     world = World(1)
     world.masters[0].answers["script"] = f"-{error} no\r\n".encode()
     round = Round(kind, 1, [b"q"], [entry(1, 1)], 1000)
@@ -225,7 +225,7 @@ def run_on(real, stand_in, name, *args):
     return real.eval(prefix.encode() + SCRIPTS[name].text, 1, "k", *args)
 
 
-def test_readers_where_a_score_reaches_lua_as_a_number(twins):
+def test_reader_scripts_work_if_the_server_passes_scores_to_lua_as_numbers(twins):
     stand_in = """local reply = call(command, ...)
         if command == 'zrange' then reply[2] = tonumber(reply[2]) end
         return command == 'zscore' and reply and tonumber(reply) or reply"""
@@ -236,7 +236,9 @@ def test_readers_where_a_score_reaches_lua_as_a_number(twins):
 
 @pytest.mark.parametrize("name", ["share", "share extend", "share release"])
 @pytest.mark.parametrize("tick", range(1, 16))
-def test_the_readers_clock_does_not_drift_if_time_passes_in_a_script(twins, name, tick):
+def test_a_read_locks_key_expiry_matches_its_last_reader_if_time_passes_in_a_script(
+    twins, name, tick
+):
     """As before Redis 7.2: the clock moves from 1000 to 1001 ms at the command number `tick`."""
     stand_in = f"""local ms = call('incr', 'commands') < {tick} and 1000 or 1001
         if command == 'time' then return {{'1', tostring(ms % 1000 * 1000)}} end
@@ -253,7 +255,9 @@ def test_the_readers_clock_does_not_drift_if_time_passes_in_a_script(twins, name
 
 @pytest.mark.parametrize("refused", ["", "gt", "gt pttl"])
 @pytest.mark.parametrize("ms", [HOUR_MS, 3 * HOUR_MS, None])
-def test_a_renewal_shortens_a_key_only_without_both_gt_and_pttl(twins, refused, ms):
+def test_a_renewal_shortens_a_key_only_if_the_server_refuses_pexpire_gt_and_pttl(
+    twins, refused, ms
+):
     prefix = f"""local real, redis = redis.pcall, setmetatable({{}}, {{__index = redis}})
         redis.pcall = function(...)
             local words = {{...}}

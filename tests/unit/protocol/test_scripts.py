@@ -24,7 +24,7 @@ def test_the_hash_is_the_sha1_of_the_text(script: scripts.Script) -> None:
 
 
 @pytest.mark.case("C157")
-def test_texts_are_constants() -> None:
+def test_script_hashes_match_their_pinned_values() -> None:
     """Pinned, so that a change is meant: every text stays in the masters' caches for ever."""
     assert {name: script.sha.decode() for name, script in ALL.items()} == {
         "release": "aad28a30ccb478a1df0cde236b27c050657ab765",
@@ -67,7 +67,7 @@ def test_texts_are_constants() -> None:
 
 @pytest.mark.case("C58")
 @each_plain
-def test_only_keys_1_is_touched(script: scripts.Script) -> None:
+def test_plain_lock_scripts_access_only_their_first_key(script: scripts.Script) -> None:
     text = script.text.decode("ascii")
     calls = re.findall(r"redis\.p?call\((.*?)\)", text)
     assert calls
@@ -79,7 +79,7 @@ def test_only_keys_1_is_touched(script: scripts.Script) -> None:
 
 @pytest.mark.case("C81")
 @each_plain
-def test_the_comparison_is_done_on_the_server(script: scripts.Script) -> None:
+def test_plain_lock_scripts_compare_the_token_on_the_server(script: scripts.Script) -> None:
     lines = script.text.decode("ascii").replace(scripts.PUBLISH, "").split("\n")
     returned = {
         line.rpartition("return ")[2].removesuffix(" end") for line in lines if "return" in line
@@ -96,7 +96,7 @@ def test_the_comparison_is_done_on_the_server(script: scripts.Script) -> None:
 
 
 @each_plain
-def test_least_permission(script: scripts.Script) -> None:
+def test_plain_lock_scripts_require_only_get_del_and_pexpire(script: scripts.Script) -> None:
     """Rule 10: +get +del +pexpire. All else is optional, so it is called by `pcall`."""
     commands = set(re.findall(r"redis\.p?call\('(\w+)'", script.text.decode()))
     assert commands - {"publish", "pubsub"} <= {"get", "del", "pexpire"}
@@ -105,7 +105,7 @@ def test_least_permission(script: scripts.Script) -> None:
         assert commands == {"get"}
 
 
-def test_all_differ_and_are_tested() -> None:
+def test_all_scripts_are_distinct_and_listed_in_these_tests() -> None:
     assert len({script.sha for script in ALL.values()}) == len(ALL)
     values = [*vars(scripts).values(), *vars(queue_scripts).values()]
     found = [value for value in values if isinstance(value, scripts.Script)]
@@ -113,5 +113,5 @@ def test_all_differ_and_are_tested() -> None:
 
 
 @pytest.mark.parametrize("name", ["extend", "look"])
-def test_a_guarded_script_goes_on_as_the_plain_one(name: str) -> None:
+def test_a_quarantine_guarded_script_ends_with_the_text_of_the_plain_script(name: str) -> None:
     assert ALL[f"guarded {name}"].text.endswith(b"\n" + PLAIN[name].text)

@@ -123,7 +123,9 @@ def acquire(engine: Engine, count: int = 1, now: int = T0) -> Round:
 
 @pytest.mark.parametrize("cut", [whole, bytewise])
 @pytest.mark.parametrize("version", VERSIONS, ids=lambda version: version.name)
-def test_a_round_over_tls(engine_of: Any, certs: Certs, version: Any, cut: Any) -> None:
+def test_an_acquire_over_tls_is_encrypted_and_granted(
+    engine_of: Any, certs: Certs, version: Any, cut: Any
+) -> None:
     context = certs.server_context(version=version)
     engine, server = engine_of(), Server(context)
     greet(engine, server, cut)
@@ -140,7 +142,9 @@ def test_a_round_over_tls(engine_of: Any, certs: Certs, version: Any, cut: Any) 
 
 
 @pytest.mark.case("C92")
-def test_replies_in_one_record_and_one_in_many(engine_of: Any, certs: Certs) -> None:
+def test_replies_are_parsed_when_they_share_a_tls_record_or_span_several(
+    engine_of: Any, certs: Certs
+) -> None:
     engine, server = engine_of(), Server(certs.server_context())
     greet(engine, server)
     first, second = acquire(engine), acquire(engine)
@@ -160,7 +164,7 @@ def test_replies_in_one_record_and_one_in_many(engine_of: Any, certs: Certs) -> 
 
 
 @pytest.mark.case("C92")
-def test_a_ticket_right_before_the_reply(engine_of: Any, certs: Certs) -> None:
+def test_a_reply_that_follows_tls_session_tickets_is_parsed(engine_of: Any, certs: Certs) -> None:
     context = certs.server_context(version=ssl.TLSVersion.TLSv1_3, tickets=2)
     engine, server = engine_of(), Server(context)
     # The tickets are written when the server has the client's last word; they go out only with
@@ -184,7 +188,7 @@ def test_a_ticket_right_before_the_reply(engine_of: Any, certs: Certs) -> None:
         ({"ssl_check_hostname": True}, False),
     ],
 )
-def test_a_certificate_for_another_host(
+def test_a_certificate_for_another_host_is_rejected_unless_the_check_is_disabled(
     engine_of: Any, certs: Certs, keywords: Any, accepted: bool
 ) -> None:
     engine = engine_of(**keywords)
@@ -201,7 +205,9 @@ def test_a_certificate_for_another_host(
 
 
 @pytest.mark.case("C64")
-def test_a_certificate_of_unknown_origin(engine_of: Any, certs: Certs) -> None:
+def test_a_certificate_from_an_unknown_ca_is_rejected_unless_verification_is_off(
+    engine_of: Any, certs: Certs
+) -> None:
     engine = engine_of(ssl_ca_certs=None)
     meet(engine, Server(certs.server_context()))
     assert engine.topology.nodes[0].health.outcome == "CONFIG"
@@ -210,7 +216,9 @@ def test_a_certificate_of_unknown_origin(engine_of: Any, certs: Certs) -> None:
     assert meet(engine, Server(certs.server_context()))
 
 
-def test_a_server_that_wants_a_certificate(engine_of: Any, certs: Certs) -> None:
+def test_a_missing_client_certificate_is_reported_as_a_configuration_error(
+    engine_of: Any, certs: Certs
+) -> None:
     context = certs.server_context(version=ssl.TLSVersion.TLSv1_3, client_certs=True)
     engine, server = engine_of(), Server(context)
     with pytest.raises(ssl.SSLError):
@@ -226,7 +234,9 @@ def test_a_server_that_wants_a_certificate(engine_of: Any, certs: Certs) -> None
 
 @pytest.mark.case("C63")
 @pytest.mark.parametrize("answer", [b"-ERR unknown command\r\n", b"HTTP/1.1 400 Bad Request\r\n"])
-def test_a_port_that_speaks_no_tls(engine_of: Any, answer: bytes) -> None:
+def test_a_plain_text_reply_to_the_tls_handshake_is_a_protocol_error_with_a_hint(
+    engine_of: Any, answer: bytes
+) -> None:
     engine = engine_of()
     begin_dial(engine, 0, T0)
     opened(engine, 0, T0)
@@ -238,7 +248,7 @@ def test_a_port_that_speaks_no_tls(engine_of: Any, answer: bytes) -> None:
 
 
 @pytest.mark.case("C63")
-def test_a_port_that_is_silent(engine_of: Any) -> None:
+def test_an_unanswered_tls_handshake_times_out_and_suggests_a_plain_url(engine_of: Any) -> None:
     engine = engine_of()
     begin_dial(engine, 0, T0)
     opened(engine, 0, T0)
@@ -254,7 +264,9 @@ def test_a_port_that_is_silent(engine_of: Any) -> None:
     )
 
 
-def test_goodbye_behind_a_reply(engine_of: Any, certs: Certs) -> None:
+def test_a_reply_just_before_the_tls_close_notify_still_counts(
+    engine_of: Any, certs: Certs
+) -> None:
     engine, server = engine_of(), Server(certs.server_context())
     greet(engine, server)
     first, second = acquire(engine), acquire(engine)
@@ -270,7 +282,9 @@ def test_goodbye_behind_a_reply(engine_of: Any, certs: Certs) -> None:
 
 
 @pytest.mark.parametrize("cut", [whole, bytewise])
-def test_a_record_that_was_tampered_with(engine_of: Any, certs: Certs, cut: Any) -> None:
+def test_a_corrupted_tls_record_closes_the_connection_but_earlier_replies_count(
+    engine_of: Any, certs: Certs, cut: Any
+) -> None:
     engine, server = engine_of(), Server(certs.server_context())
     greet(engine, server)
     first, second = acquire(engine), acquire(engine)
@@ -286,7 +300,9 @@ def test_a_record_that_was_tampered_with(engine_of: Any, certs: Certs, cut: Any)
     assert second.ended
 
 
-def test_a_new_connection_begins_with_tls_again(engine_of: Any, certs: Certs) -> None:
+def test_a_reconnect_makes_a_new_tls_handshake_and_sends_the_pending_delete(
+    engine_of: Any, certs: Certs
+) -> None:
     engine = engine_of()
     context = certs.server_context()
     greet(engine, Server(context))
@@ -301,14 +317,16 @@ def test_a_new_connection_begins_with_tls_again(engine_of: Any, certs: Certs) ->
     assert engine.topology.nodes[0].in_flight == 1
 
 
-def test_no_secret_is_in_the_clear(engine_of: Any, certs: Certs) -> None:
+def test_the_password_is_sent_inside_tls_and_hidden_from_repr(engine_of: Any, certs: Certs) -> None:
     engine = engine_of(username="app", password="S3cr3t!")
     server = Server(certs.server_context())
     assert meet(engine, server) == resp("AUTH", "app", "S3cr3t!")
     assert "S3cr3t" not in repr(engine.topology.masters[0].options)
 
 
-def test_files_are_read_once(certs: Certs, tmp_path: Path, engine_of: Any) -> None:
+def test_a_handshake_succeeds_after_the_loaded_ca_file_is_deleted(
+    certs: Certs, tmp_path: Path, engine_of: Any
+) -> None:
     copy = tmp_path / "ca.pem"
     copy.write_text(certs.ca_pem)
     engine = engine_of(ssl_ca_certs=str(copy))

@@ -31,7 +31,7 @@ def batch_size(client, now):
     return 0 if joins is None else joins.item_count
 
 
-def test_frequent_refreshes_share_their_searches_and_miss_no_entry():
+def test_frequent_queue_refreshes_are_batched_and_miss_no_entry():
     """An entry falls due between any two refreshes, so each search shows as a batch."""
     names, apart_ns = 40, MS // 10
     client = waiting_for(names, apart_ns)
@@ -42,7 +42,7 @@ def test_frequent_refreshes_share_their_searches_and_miss_no_entry():
     assert 1 < len(batches) <= names * apart_ns // gap_ns + 2
 
 
-def test_a_full_batch_does_not_delay_the_next_search(monkeypatch):
+def test_after_a_full_refresh_batch_the_remaining_entries_are_refreshed_at_once(monkeypatch):
     monkeypatch.setattr(batching, "MAX_BATCH", 8)
     client = waiting_for(11, 0)
     now = client.now() + REFRESH_NS * 2 // 3

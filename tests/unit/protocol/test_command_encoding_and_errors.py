@@ -44,14 +44,14 @@ def test_set_is_one_command_with_token_and_expiry() -> None:
     )
 
 
-def test_script_by_its_hash() -> None:
+def test_a_script_call_by_hash_is_encoded_as_evalsha() -> None:
     assert wire.build_script(scripts.RELEASE, False, b"lock:a", TOKEN) == (
         b"*5\r\n$7\r\nEVALSHA\r\n$40\r\n" + scripts.RELEASE.sha + b"\r\n"
         b"$1\r\n1\r\n$6\r\nlock:a\r\n$40\r\n" + TOKEN + b"\r\n"
     )
 
 
-def test_script_in_full_with_an_argument() -> None:
+def test_a_script_call_with_full_text_and_ttl_is_encoded_as_eval() -> None:
     text = scripts.EXTEND.text
     assert wire.build_script(scripts.EXTEND, True, b"a", b"t", 70) == (
         b"*6\r\n$4\r\nEVAL\r\n$%d\r\n%s\r\n$1\r\n1\r\n$1\r\na\r\n$1\r\nt\r\n$2\r\n70\r\n"
@@ -62,14 +62,16 @@ def test_script_in_full_with_an_argument() -> None:
 @pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.parametrize("full", [False, True])
 @pytest.mark.parametrize("arg_ms", [-1, 0, 1, 1000, 2**42])
-def test_script_words(script: Any, full: bool, arg_ms: int) -> None:
+def test_every_script_call_is_encoded_with_key_token_and_optional_ttl(
+    script: Any, full: bool, arg_ms: int
+) -> None:
     head = [b"EVAL", script.text] if full else [b"EVALSHA", script.sha]
     tail = [] if arg_ms < 0 else [arg_ms]
     found = wire.build_script(script, full, b"key", TOKEN, arg_ms)
     assert found == resp(*head, 1, b"key", TOKEN, *tail)
 
 
-def test_the_argument_is_left_out_by_default() -> None:
+def test_a_script_call_has_no_ttl_argument_by_default() -> None:
     assert commands(wire.build_script(scripts.LOOK, False, b"k", b"t"))[0][-1] == b"t"
 
 
@@ -79,7 +81,7 @@ def test_the_argument_is_left_out_by_default() -> None:
     "ttl_ms",
     [0, 1, 9, 10, 11, 99, 100, 1000, 2**31 - 1, 2**31, 2**32, 10**12, 2**42, 2**63 - 1],
 )
-def test_numbers(ttl_ms: int) -> None:
+def test_ttls_up_to_int64_are_encoded_in_decimal(ttl_ms: int) -> None:
     assert wire.build_set(b"k", b"t", ttl_ms) == resp("SET", "k", "t", "NX", "PX", ttl_ms)
     assert wire.build_script(scripts.EXTEND, False, b"k", b"t", ttl_ms) == resp(
         "EVALSHA", scripts.EXTEND.sha, 1, "k", "t", ttl_ms
@@ -88,7 +90,7 @@ def test_numbers(ttl_ms: int) -> None:
 
 @pytest.mark.case("C119")
 @hostile
-def test_a_name_is_its_exact_bytes(name: bytes) -> None:
+def test_a_lock_name_is_sent_byte_for_byte(name: bytes) -> None:
     assert wire.build_set(name, TOKEN, 1) == resp("SET", name, TOKEN, "NX", "PX", 1)
     for full in (False, True):
         words = commands(wire.build_script(scripts.RELEASE, full, name, TOKEN))
@@ -96,13 +98,15 @@ def test_a_name_is_its_exact_bytes(name: bytes) -> None:
 
 
 @pytest.mark.case("C119")
-def test_names_that_differ_behind_a_nul_stay_two() -> None:
+def test_names_that_differ_after_a_nul_byte_are_encoded_differently() -> None:
     assert wire.build_set(b"a\0b", TOKEN, 1) != wire.build_set(b"a\0c", TOKEN, 1)
 
 
 @given(st.binary(), st.binary(), st.integers(0, 2**63 - 1))
 @QUICK
-def test_any_words(key: bytes, token: bytes, ttl_ms: int) -> None:
+def test_any_key_token_and_ttl_match_the_reference_resp_encoding(
+    key: bytes, token: bytes, ttl_ms: int
+) -> None:
     assert wire.build_set(key, token, ttl_ms) == resp("SET", key, token, "NX", "PX", ttl_ms)
     assert wire.build_script(scripts.EXTEND, True, key, token, ttl_ms) == resp(
         "EVAL", scripts.EXTEND.text, 1, key, token, ttl_ms
@@ -110,13 +114,13 @@ def test_any_words(key: bytes, token: bytes, ttl_ms: int) -> None:
 
 
 @pytest.mark.parametrize("size", [9, 10, 99, 100, 507, 508, 512, 999, 1000, 65535, 65536])
-def test_lengths_around_the_edges_of_digits_and_buffers(size: int) -> None:
+def test_names_with_lengths_at_digit_and_buffer_boundaries_are_encoded_correctly(size: int) -> None:
     name = b"n" * size
     assert wire.build_set(name, name, 7) == resp("SET", name, name, "NX", "PX", 7)
 
 
 @pytest.mark.parametrize("wrong", [None, "k", 1, bytearray(b"k"), memoryview(b"k")])
-def test_only_bytes_are_taken(wrong: Any) -> None:
+def test_a_key_or_token_that_is_not_bytes_raises_type_error(wrong: Any) -> None:
     with pytest.raises(TypeError):
         wire.build_set(wrong, b"t", 1)
     with pytest.raises(TypeError):
@@ -163,7 +167,7 @@ def test_only_bytes_are_taken(wrong: Any) -> None:
         ("NOSCRIPT", "NOSCRIPT"),
     ],
 )
-def test_error_kind(text: str, kind: str) -> None:
+def test_a_server_error_text_is_classified_by_its_error_kind(text: str, kind: str) -> None:
     assert wire.error_kind(text) == kind
 
 
@@ -185,12 +189,12 @@ def test_error_kind(text: str, kind: str) -> None:
         ("OOM S3cr3t!", "OOM in words that are not shown: they may repeat what was sent"),
     ],
 )
-def test_only_known_words_are_told(text: str, told: str) -> None:
+def test_only_known_phrases_of_a_server_error_are_shown(text: str, told: str) -> None:
     assert wire.error_text(wire.error_kind(text), text) == told
 
 
 @pytest.mark.case("C49")
-def test_error_wrapped_by_the_script_engine() -> None:
+def test_readonly_wrapped_in_a_script_error_is_classified_as_readonly() -> None:
     text = (  # redis 6, from `redis.call('del', ...)` on a replica
         "ERR Error running script (call to f_cd4d41cc936df6deb6be1aaa7979150b317b0b9e): "
         "@user_script:2: @user_script: 2: -READONLY You can't write against a read only replica."

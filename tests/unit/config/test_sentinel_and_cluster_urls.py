@@ -9,7 +9,7 @@ from redlock_fast import ConfigurationError
 from redlock_fast._config.masters import Secret, parse_masters
 
 
-def test_a_sentinel_url():
+def test_a_sentinel_url_is_parsed_into_seeds_service_credentials_and_db():
     (master,) = parse_masters(
         "rediss+sentinel://app:p,w@a,[::1]:7,A:26379/my%40locks/3?sentinel_password=%FF"
     )
@@ -27,7 +27,7 @@ def test_sentinels_do_not_get_the_password_of_the_data_servers():
     assert (master.seeds[0].password, master.seeds[0].tls) == (None, None)
 
 
-def test_a_cluster_url():
+def test_a_cluster_url_is_parsed_into_seeds_that_share_the_password():
     (master,) = parse_masters("valkey+cluster://:p@a,b:7000/0")
     assert (master.address, master.sharded) == ("cluster:a:6379,b:7000", True)
     assert {seed.password for seed in master.seeds} == {Secret(b"p")}
@@ -44,7 +44,7 @@ def test_the_settings_of_a_sentinel_object_are_copied():
     "force_master_ip" not in inspect.signature(redis.Sentinel).parameters,
     reason="this redis-py has no force_master_ip",
 )
-def test_a_forced_address_of_a_sentinel_object_is_copied():
+def test_force_master_ip_of_a_sentinel_object_replaces_the_announced_host():
     (master,) = parse_masters(redis.Sentinel([("a", 1)], force_master_ip="b").master_for("locks"))
     assert master.remap(("c", 5)) == ("b", 5)
 
@@ -68,7 +68,7 @@ def test_services_of_the_same_sentinels_are_separate_masters():
         (["redis+sentinel://a,b/locks/1", "redis+sentinel://b/locks/2"], "one vote"),
     ],
 )
-def test_what_is_refused(masters, words):
+def test_an_invalid_sentinel_or_cluster_url_raises_configuration_error(masters, words):
     with pytest.raises(ConfigurationError, match=words):
         parse_masters(masters)
 

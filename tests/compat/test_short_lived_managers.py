@@ -54,7 +54,9 @@ def held(servers, name="res"):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("delay_ms", [15, 70])
-def test_a_manager_that_is_dropped_at_once_unlocks_a_distant_server(servers, far, urls, delay_ms):
+def test_an_unlock_reaches_a_distant_server_even_if_the_manager_is_dropped_at_once(
+    servers, far, urls, delay_ms
+):
     far.up.delay_ms = far.down.delay_ms = delay_ms
     for name in "abc":
         Redlock(urls).unlock(held(servers, name))
@@ -64,7 +66,7 @@ def test_a_manager_that_is_dropped_at_once_unlocks_a_distant_server(servers, far
 @pytest.mark.timing
 @pytest.mark.linux("fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_child_that_ends_without_atexit_unlocks_a_distant_server(servers, urls):
+def test_an_unlock_reaches_a_distant_server_even_if_the_forked_child_exits_at_once(servers, urls):
     with Redlock(urls) as manager:
         manager.unlock(held(servers, "parent's"))
         lock = held(servers)
@@ -80,7 +82,7 @@ def test_a_child_that_ends_without_atexit_unlocks_a_distant_server(servers, urls
 @pytest.mark.timing
 @pytest.mark.linux("fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_close_on_given_clients_reconnects_for_a_delete(servers, far, urls):
+def test_closing_a_manager_on_user_supplied_clients_reconnects_to_send_a_delete(servers, far, urls):
     far.up.delay_ms = far.down.delay_ms = 2
     if not (pid := os.fork()):
         try:
@@ -99,7 +101,9 @@ def test_close_on_given_clients_reconnects_for_a_delete(servers, far, urls):
 
 
 @pytest.mark.timing
-def test_an_asyncio_manager_that_is_destroyed_at_once_unlocks_a_distant_server(servers, far):
+def test_a_release_reaches_a_distant_server_even_if_the_asyncio_manager_closes_at_once(
+    servers, far
+):
     far.up.delay_ms = far.down.delay_ms = 70
     occupy(servers, "res")
     with scene_of(dropins.Aioredlock) as scene:
@@ -159,7 +163,7 @@ def test_a_dropped_manager_goes_on_deleting_until_a_quorum_has_replied(servers, 
     eventually(lambda: thread_count() <= threads)  # the reply has passed the proxy
 
 
-def test_a_manager_that_stays_deletes_on_a_server_that_returns(servers, far, urls):
+def test_a_long_lived_manager_deletes_the_key_on_a_server_that_recovers(servers, far, urls):
     far.refusing = True
     with Redlock(urls) as manager:
         manager.unlock(held(servers))
@@ -169,7 +173,9 @@ def test_a_manager_that_stays_deletes_on_a_server_that_returns(servers, far, url
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["distant", "hung", "hung from the start"])
-def test_a_manager_that_stays_waits_for_a_slow_server_only_once(servers, far, urls, fault):
+def test_a_long_lived_manager_waits_for_a_slow_server_only_on_its_first_unlock(
+    servers, far, urls, fault
+):
     locks = [held(servers, f"res {i}") for i in range(41)]
     clients = [redis.from_url(url) for url in urls]
     far.down.holding = fault == "hung from the start"
@@ -206,7 +212,7 @@ def test_close_does_not_wait_for_another_managers_deletes(servers, far, urls):
 @pytest.mark.parametrize(
     "kind", [dropins.Glasslion, dropins.RedlockPy, dropins.Pottery, dropins.PotteryAsyncio]
 )
-def test_a_dropped_lock_object_frees_a_distant_server_after_an_idle_timeout(
+def test_a_release_reaches_a_disconnected_distant_server_after_the_lock_is_dropped(
     servers, far, monkeypatch, kind
 ):
     monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)

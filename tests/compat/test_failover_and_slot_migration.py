@@ -67,7 +67,9 @@ def watched() -> Iterator[LocalSentinel]:
     ],
     indirect=["api"],
 )
-def test_locks_outlive_a_fail_over(watched: LocalSentinel, api: Any, planned: bool) -> None:
+def test_held_locks_and_waiters_survive_a_sentinel_failover(
+    watched: LocalSentinel, api: Any, planned: bool
+) -> None:
     manager = api.sentinel([("127.0.0.1", watched.sentinels[0].port)])
     client = manager.master_for(watched.service)
 
@@ -131,7 +133,9 @@ where_slots_move = pytest.mark.parametrize(
 
 
 @where_slots_move
-def test_locks_follow_their_slot(servers: LocalCluster, cluster: Any, api: Any) -> None:
+def test_lock_operations_succeed_after_the_cluster_slot_migrates(
+    servers: LocalCluster, cluster: Any, api: Any
+) -> None:
     lock = cluster.lock("res", timeout=60, lock_class=api.lock)
     assert api.call(lock.acquire)
     assert not api.call(
@@ -155,7 +159,7 @@ def test_locks_follow_their_slot(servers: LocalCluster, cluster: Any, api: Any) 
 
 
 @where_slots_move
-def test_renewals_and_waiting_callers_follow_a_slot(
+def test_renewal_and_waiting_continue_after_the_cluster_slot_migrates(
     servers: LocalCluster, cluster: Any, api: Any
 ) -> None:
     held = cluster.lock("res", lock_class=api.lock)
@@ -176,7 +180,9 @@ def test_renewals_and_waiting_callers_follow_a_slot(
 
 
 @pytest.mark.parametrize("api", ["redis threads", "valkey threads"], indirect=True)
-def test_python_redis_lock_in_a_cluster(servers: LocalCluster, cluster: Any) -> None:
+def test_python_redis_lock_acquires_signals_and_resets_in_a_cluster(
+    servers: LocalCluster, cluster: Any
+) -> None:
     """Its release is told by a key that another node may have."""
     lock = python_redis_lock.Lock(cluster, "res", expire=60, strict=False)
     with lock:
@@ -187,7 +193,9 @@ def test_python_redis_lock_in_a_cluster(servers: LocalCluster, cluster: Any) -> 
     assert not lock.locked()
 
 
-def test_many_names_in_a_cluster(servers: LocalCluster, cluster: Any, api: Any) -> None:
+def test_70_locks_in_a_cluster_are_all_acquired_and_released(
+    servers: LocalCluster, cluster: Any, api: Any
+) -> None:
     """More than have a connection that stays."""
     locks = [cluster.lock(f"res {i}", timeout=60, lock_class=api.lock) for i in range(70)]
     assert all(api.call(lock.acquire) for lock in locks)

@@ -31,7 +31,7 @@ def is_found(*symptoms, scenario=Kinds):
     return any(symptom in why for why in failures for symptom in symptoms)
 
 
-def test_each_master_counts_the_holders_of_a_semaphore(monkeypatch):
+def test_the_simulator_catches_a_semaphore_that_counts_holders_per_master(monkeypatch):
     def counting(server, name, words, now, sound=Server.run_readers):
         holders = server.get(words[0], now) if name == "share" and words[0] in PERMITS else None
         full = sum(now < end for end in (holders or {}).values()) >= LIMIT
@@ -42,7 +42,7 @@ def test_each_master_counts_the_holders_of_a_semaphore(monkeypatch):
     assert is_found("more holders than its limit")
 
 
-def test_the_release_of_one_reader_deletes_the_key(monkeypatch):
+def test_the_simulator_catches_a_reader_release_that_deletes_the_whole_key(monkeypatch):
     def deleting(server, name, words, now, sound=Server.run_readers):
         if name == "share release" and server.expiry_ns(*words[:2]):
             return server.free(words[0])
@@ -52,12 +52,12 @@ def test_the_release_of_one_reader_deletes_the_key(monkeypatch):
     assert is_found("claims more time", "two callers")
 
 
-def test_a_refused_group_keeps_what_it_got(monkeypatch):
+def test_the_simulator_catches_a_refused_group_that_keeps_some_of_its_locks(monkeypatch):
     monkeypatch.setattr(group, "send_releases", lambda *_: None)
     assert is_found("waits for a lock that is free", "keeps waiting state", "still has")
 
 
-def test_a_group_is_granted_though_a_lock_was_lost_during_the_wait(monkeypatch):
+def test_the_simulator_catches_a_group_granted_after_one_of_its_locks_was_lost(monkeypatch):
     assert not run.failure(WaitingGroups, 0, n=3)
     monkeypatch.setattr(group._Acquisition, "_first_lost", lambda _: None)
     assert is_found("held in part", scenario=WaitingGroups)

@@ -31,7 +31,7 @@ def _shape(function: Any) -> list[tuple[Any, ...]]:
     return [(each.name, each.kind, each.default) for each in parameters]
 
 
-def test_names_and_defaults_of_the_original() -> None:
+def test_names_signatures_and_defaults_match_the_original() -> None:
     assert _shape(synchronize) == _shape(original.synchronize)
     pairs: Any = ((Redlock, original.Redlock), (AIORedlock, original.AIORedlock))
     for ours, theirs in pairs:
@@ -44,7 +44,9 @@ def test_names_and_defaults_of_the_original() -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_object(kind: Any) -> None:
+def test_a_lock_prefixes_its_key_validates_masters_and_can_be_subclassed_or_patched(
+    kind: Any,
+) -> None:
     lock = kind(key="printer", masters=ONE)
     assert repr(lock) == f"<{kind.__name__} key=redlock:printer>"
     assert lock.masters == ONE
@@ -70,7 +72,7 @@ class Seconds(enum.IntEnum):
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
 @pytest.mark.parametrize("kind", KINDS)
-def test_auto_release_times(kind: Any) -> None:
+def test_auto_release_time_accepts_positive_numbers_and_rejects_invalid_values(kind: Any) -> None:
     lock = kind(key="x", masters=ONE)
     for good in (1, 1.5, 0.001, Seconds.TEN, numpy.int64(2), numpy.float64(2.5)):
         lock.auto_release_time = good
@@ -86,7 +88,7 @@ def test_auto_release_times(kind: Any) -> None:
 
 
 @pytest.mark.case("C122")
-def test_too_short_for_any_lock() -> None:
+def test_with_a_ttl_below_the_drift_acquire_returns_false_or_raises_if_unlimited() -> None:
     lock = Redlock(key="x", masters=ONE, auto_release_time=0.002)
     assert lock.acquire(blocking=False) is False
     assert lock.acquire(timeout=10) is False
@@ -95,7 +97,7 @@ def test_too_short_for_any_lock() -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_timeout_needs_a_blocking_call(kind: Any) -> None:
+def test_a_timeout_on_a_non_blocking_acquire_raises_value_error(kind: Any) -> None:
     with pytest.raises(ValueError, match="timeout"):
         kind(key="x", masters=ONE, context_manager_blocking=False, context_manager_timeout=1)
     lock = Redlock(key="x", masters=ONE)
@@ -104,14 +106,14 @@ def test_a_timeout_needs_a_blocking_call(kind: Any) -> None:
             lock.acquire(blocking=False, timeout=timeout)
 
 
-def test_masters() -> None:
+def test_empty_masters_raise_and_omitted_masters_default_to_port_6379() -> None:
     with pytest.raises(ConfigurationError, match="masters must be 1 to"):
         AIORedlock(key="x", masters=[])
     (master,) = Redlock(key="x").masters
     assert master.connection_pool.connection_kwargs["port"] == 6379
 
 
-def test_errors_are_the_originals_where_it_is_installed() -> None:
+def test_the_original_exception_classes_are_used_if_pottery_is_installed() -> None:
     for name in pottery.__all__:
         if isinstance(getattr(pottery, name), type) and issubclass(
             getattr(pottery, name), Exception
@@ -127,7 +129,7 @@ def test_errors_are_the_originals_where_it_is_installed() -> None:
 
 
 @pytest.mark.extra
-def test_without_pottery() -> None:
+def test_the_drop_in_has_its_own_exceptions_if_pottery_is_not_installed() -> None:
     code = """
 import sys
 from importlib import util
@@ -144,7 +146,9 @@ print(ReleaseUnlockedLock.__module__)
 
 
 @pytest.mark.parametrize("kind", [ContextTimer, original.ContextTimer])
-def test_a_timer(kind: Any) -> None:
+def test_context_timer_measures_elapsed_time_and_raises_on_misuse_like_the_original(
+    kind: Any,
+) -> None:
     timer = kind()
     for call in (timer.elapsed, timer.stop):
         with pytest.raises(RuntimeError):

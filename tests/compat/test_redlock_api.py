@@ -19,7 +19,7 @@ ONE = [redis.Redis("127.0.0.1", 7001)]
 SECRET = "S3cr3tPassw0rd"
 
 
-def test_names_and_defaults() -> None:
+def test_a_lock_has_the_original_defaults_and_a_factory_passes_on_its_settings() -> None:
     lock = RedLock("name")
     assert (lock.resource, lock.retry_times, lock.retry_delay, lock.ttl) == ("name", 3, 200, 100000)
     assert (lock.quorum, lock.factory) == (1, None)
@@ -31,7 +31,7 @@ def test_names_and_defaults() -> None:
     assert (made.factory, made.redis_nodes, made.quorum) == (factory, ONE, 1)
 
 
-def test_a_subclass_with_its_own_constructor() -> None:
+def test_a_subclass_constructor_can_set_the_resource_name() -> None:
     class Named(ReentrantRedLock):
         def __init__(self, name: str) -> None:
             super().__init__(f"app:{name}", ONE)
@@ -42,7 +42,7 @@ def test_a_subclass_with_its_own_constructor() -> None:
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
-def test_ttls() -> None:
+def test_an_invalid_ttl_makes_acquire_raise() -> None:
     """Nothing listens there, so what is sent comes to `False`."""
     lock = RedLock("name", ONE, retry_times=0)
     # (2: not above its own drift; the original never gets such a lock.)
@@ -53,7 +53,7 @@ def test_ttls() -> None:
 
 
 @pytest.mark.case("C126")
-def test_tries_and_pauses() -> None:
+def test_retry_times_and_retry_delay_accept_zero_and_reject_invalid_values() -> None:
     lock = RedLock("name", ONE, retry_times=0, retry_delay=0)
     settings = lock._call_settings()
     assert (settings.retries, settings.retry_delay_ns) == (0, 0)
@@ -74,7 +74,7 @@ def test_tries_and_pauses() -> None:
         [None],
     ],
 )
-def test_masters_that_make_no_sense(details: Any) -> None:
+def test_invalid_masters_raise_configuration_error_without_the_password(details: Any) -> None:
     for make in (RedLockFactory, lambda details: RedLock("name", details)):
         with pytest.raises(ConfigurationError, match="masters") as caught:
             make(details)
@@ -105,12 +105,12 @@ def _run(code: str, path: Path) -> list[str]:
 
 
 @pytest.mark.extra
-def test_install_serves_the_submodule_too(tmp_path: Path) -> None:
+def test_install_also_replaces_the_redlock_lock_submodule(tmp_path: Path) -> None:
     assert _run(_INSTALL, tmp_path) == ["redlock_fast.compat.redlock"] * 2
 
 
 @pytest.mark.extra
-def test_the_error_is_the_originals_where_it_is_installed(tmp_path: Path) -> None:
+def test_the_original_exception_class_is_used_if_the_original_is_installed(tmp_path: Path) -> None:
     package = tmp_path / "redlock"
     package.mkdir()
     (package / "__init__.py").write_text("from .lock import RedLockError\n")

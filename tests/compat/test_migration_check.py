@@ -216,7 +216,7 @@ SAMPLES = {
 
 
 @pytest.mark.parametrize("sample", SAMPLES.values(), ids=SAMPLES)
-def test_what_differs(sample: str) -> None:
+def test_each_behaviour_difference_in_sample_code_is_reported_on_its_line(sample: str) -> None:
     expected = [
         (number, what)
         for number, line in enumerate(sample.splitlines(), 1)
@@ -226,7 +226,7 @@ def test_what_differs(sample: str) -> None:
     assert sorted((line, text.partition(": ")[0]) for line, text in found) == sorted(expected)
 
 
-def test_each_kind_of_difference_is_in_a_sample() -> None:
+def test_the_code_samples_cover_every_known_difference() -> None:
     known = {each.why for each in DIFFERENCES}
     found = [
         each.text
@@ -266,12 +266,14 @@ def _new(text: str) -> list[str]:
         ),
     ],
 )
-def test_new_imports(old: str, new: str) -> None:
+def test_an_import_of_an_original_library_gets_the_drop_in_import_as_suggestion(
+    old: str, new: str
+) -> None:
     assert _new(old) == [new.format("redlock_fast.compat")]
 
 
 @pytest.mark.parametrize("drop_in", compat._REPLACES)
-def test_drop_ins_have_the_names_that_new_imports_take(drop_in: str) -> None:
+def test_drop_ins_export_every_name_that_a_suggested_import_uses(drop_in: str) -> None:
     module = importlib.import_module(f"redlock_fast.compat.{drop_in}")
     for name in REPLACED[drop_in].split():
         assert hasattr(module, name.rpartition(".")[2]), name
@@ -287,7 +289,7 @@ def test_drop_ins_have_the_names_that_new_imports_take(drop_in: str) -> None:
         "import threading\nlock = threading.Lock()\nlock.acquire(timeout=0)",
     ],
 )
-def test_what_is_no_use_of_a_package(text: str) -> None:
+def test_code_without_a_recognized_use_of_a_lock_library_gets_no_suggestion(text: str) -> None:
     assert _new(text) == []
 
 
@@ -310,11 +312,11 @@ def test_what_is_no_use_of_a_package(text: str) -> None:
         "def f():\n global Redlock\n Redlock = None\n Redlock = a\nRedlock(a, 0)",
     ],
 )
-def test_what_a_source_does_not_show_is_not_claimed(text: str) -> None:
+def test_no_difference_is_reported_where_the_source_does_not_prove_one(text: str) -> None:
     assert len(_new(f"from redlock import Redlock\n{text}")) == 1
 
 
-def test_names_that_are_bound_in_a_function_for_the_module() -> None:
+def test_a_difference_is_found_for_a_manager_assigned_to_a_global_in_a_function() -> None:
     text = b"import redlock\ndlm = None\ndef f():\n global dlm\n dlm = redlock.Redlock(a)\n"
     found = check.differences(check.read(text + b"dlm.lock(a, 1.5)"))
     assert [each.line for each in found] == [6]
@@ -328,7 +330,7 @@ def test_names_that_are_bound_in_a_function_for_the_module() -> None:
         *((call, []) for call in ("mutex.lock()", "redlock_fast.Redlock(a).lock(b)")),
     ],
 )
-def test_calls_that_cannot_be_followed_are_named(call, lines):
+def test_lock_calls_that_cannot_be_analysed_are_listed_as_unchecked(call, lines):
     source = check.read(f"import redis, redlock_fast\n{call}".encode())
     assert ([each.line for each in check.unchecked(source)], check.differences(source)) == (
         lines,
@@ -336,7 +338,7 @@ def test_calls_that_cannot_be_followed_are_named(call, lines):
     )
 
 
-def test_no_password_is_shown() -> None:
+def test_a_reported_difference_shows_no_password_from_the_source() -> None:
     text = "import redlock\nredlock.Redlock(['redis://:S3cr3t@a', 'redis://:S3cr3t@a'])"
     (found,) = check.differences(check.read(text.encode()))
     assert "S3cr3t" not in found.text
@@ -358,7 +360,9 @@ def _run(*args: str | Path, cwd: Path) -> tuple[int, list[str], str]:
     return done.returncode, done.stdout.splitlines(), done.stderr
 
 
-def test_a_folder(tmp_path: Path) -> None:
+def test_checking_a_folder_reports_its_python_files_and_skips_hidden_dirs_and_venvs(
+    tmp_path: Path,
+) -> None:
     fine = "from redlock import Redlock\n"
     differs = f"{fine}Redlock(a, 0)\n"
     (tmp_path / "plain.py").write_text(fine)
@@ -397,7 +401,7 @@ def test_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root can read all")
-def test_what_may_not_be_read(tmp_path: Path) -> None:
+def test_a_path_without_read_permission_is_reported_and_exits_1(tmp_path: Path) -> None:
     (tmp_path / "x.py").touch(0o000)
     (tmp_path / "closed").mkdir(0o000)
     status, lines, _ = _run("check", "x.py", "closed", cwd=tmp_path)
@@ -406,7 +410,7 @@ def test_what_may_not_be_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.extra
-def test_exit_status(tmp_path: Path) -> None:
+def test_exit_status_is_0_if_clean_1_for_findings_and_2_for_usage_errors(tmp_path: Path) -> None:
     (tmp_path / "script").write_text("from redlock import Redlock\n")
     status, lines, _ = _run("check", "script", cwd=tmp_path)
     assert (status, lines[-1]) == (0, "files: 1, with differences: 0, not read: 0")

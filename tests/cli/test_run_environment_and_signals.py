@@ -27,7 +27,7 @@ while received := signal.sigtimedwait(signal.valid_signals(), 30):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=str)
-def test_the_environment_is_unchanged(environment, locale):
+def test_run_changes_the_environment_only_by_adding_its_four_variables(environment, locale):
     kept = ("PATH", "PYTHONPATH", "LD_PRELOAD", "ASAN_OPTIONS", "REDLOCK_MASTERS", "REDLOCK_CONFIG")
     env = {name: environment[name] for name in kept if name in environment}
     env |= {"odd.name": "caf\udce9=\n", "EMPTY": "", **locale}
@@ -40,14 +40,14 @@ def test_the_environment_is_unchanged(environment, locale):
 
 
 @pytest.mark.extra
-def test_a_python_without_memfd_create(environment):
+def test_run_passes_the_token_descriptor_even_without_memfd_create(environment):
     code = "import os, runpy; vars(os).pop('memfd_create', 0)"
     code += "; runpy.run_module('redlock_fast', {}, '__main__')"
     words = ["run", "job", "--", "sh", "-c", "cat /dev/fd/$REDLOCK_TOKEN_FD"]
     assert len(subprocess.check_output([sys.executable, "-c", code, *words], env=environment)) == 40
 
 
-def test_every_signal_is_passed_on_once(start):
+def test_run_forwards_every_catchable_signal_once(start):
     process = start("run", "job", "--", sys.executable, "-c", PRINT_SIGNALS)
     line_of(process)
     for number in sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}):
@@ -55,7 +55,7 @@ def test_every_signal_is_passed_on_once(start):
         assert line_of(process) == str(number)
 
 
-def test_the_wrapper_stops_and_continues_with_the_command(start):
+def test_run_is_suspended_and_resumed_together_with_the_command(start):
     process = start("run", "job", "--", "sh", "-c", "echo $$; exec sleep 60")
     status = Path(f"/proc/{line_of(process)}/status")
     for number in signal.SIGTSTP, signal.SIGTTIN:
@@ -77,14 +77,14 @@ def test_the_wrapper_stops_and_continues_with_the_command(start):
         ["other", "--", *PROGRAM, "run", "job"],
     ],
 )
-def test_a_nested_run_of_the_same_lock_says_so(call, inner):
+def test_a_nested_run_of_the_same_lock_exits_75_with_an_explanation(call, inner):
     status, out, errors = call("run", "job", "--", *PROGRAM, "run", *inner, "--", "echo")
     assert (status, out) == (75, "")
     assert "'job' is held by an enclosing" in errors
 
 
 @pytest.mark.extra
-def test_the_same_name_on_other_servers_is_another_lock(call, masters):
+def test_a_nested_run_of_the_same_name_in_another_database_succeeds(call, masters):
     inner = ("run", "job", "--master", f"{masters.addresses[0]}/1", "--", "echo", "ran")
     assert call("run", "job", "--", *PROGRAM, *inner) == (0, "ran\n", "")
 
@@ -102,7 +102,9 @@ def test_the_same_name_on_other_servers_is_another_lock(call, masters):
         ("status job 1</dev/null", 64),
     ],
 )
-def test_exit_statuses_with_unusable_streams(environment, words, status):
+def test_closed_or_full_standard_streams_give_a_defined_exit_status_and_no_traceback(
+    environment, words, status
+):
     environment.pop("PYTHONUNBUFFERED", None)
     shell = ["sh", "-c", f'"$@" {words}', "sh", *PROGRAM]
     done = subprocess.run(shell, env=environment, capture_output=True, check=False)

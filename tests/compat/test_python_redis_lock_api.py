@@ -18,7 +18,7 @@ original: Any = import_module("redis_lock")  # mypy would take a file in bench f
 
 
 @pytest.mark.case("C164")
-def test_names_and_defaults_of_the_original() -> None:
+def test_names_signatures_and_defaults_match_the_original() -> None:
     # Scripts, which the drop-in has no use for.
     scripts = {name for name in dir(original.Lock) if name.endswith(("_script", "_scripts"))}
     names = {name for name in dir(original.Lock) if not name.startswith("_")} - scripts
@@ -33,7 +33,7 @@ def test_names_and_defaults_of_the_original() -> None:
     assert Lock(redis.Redis(), "name").blocking is original.Lock(redis.Redis(), "name").blocking
 
 
-def test_errors_are_the_originals_where_it_is_installed() -> None:
+def test_the_original_exception_classes_are_used_if_the_original_is_installed() -> None:
     errors = [
         name
         for name, thing in vars(original).items()
@@ -53,7 +53,7 @@ def _run(code: str) -> str:
 
 
 @pytest.mark.extra
-def test_without_the_original() -> None:
+def test_the_drop_in_has_its_own_exceptions_if_the_original_is_not_installed() -> None:
     code = """
 import sys
 from importlib import util

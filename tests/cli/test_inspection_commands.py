@@ -91,7 +91,7 @@ def test_status_shows_the_owners_of_readers_and_permits(cli, masters, make_clien
         assert text.endswith(", owner one")
 
 
-def test_an_owner_needs_a_quorum(cli, masters):
+def test_status_shows_an_owner_only_if_a_quorum_has_the_same_label(cli, masters):
     """After a transfer, a master that has missed it has the same token with the old label."""
     for master, value in zip(masters, (labelled("old"), TOKEN, TOKEN), strict=True):
         master.command("SET", "job", value, "PX", HOUR)
@@ -101,13 +101,13 @@ def test_an_owner_needs_a_quorum(cli, masters):
     assert cli(masters.urls, "status", "job", "--json")[1]["owner"] == "old"
 
 
-def test_durations_are_readable(cli, masters):
+def test_status_formats_durations_in_days_hours_and_minutes(cli, masters):
     for seconds, words in (-500, "0ms"), (7530, "2h5m"), (3 * 86400 + 60, "3d0h"):
         masters[0].command("SET", "job", labelled("a", seconds), "PX", 12 * HOUR - 1)
         assert f", 11h59m left, age {words}, " in cli(masters.urls[:1], "status", "job")[1]
 
 
-def test_queues_count_live_clients_and_estimate_long_ones(cli, masters):
+def test_status_counts_unexpired_waiters_and_estimates_long_queues(cli, masters):
     def waiting(entries):
         lines = [f"{number:015}{number:024x}1 {2 * 10**12 + end}\n" for number, end in entries]
         value = f"redlock_fast:queue {2 * 10**12 + HOUR}\n" + "".join(lines)
@@ -119,7 +119,7 @@ def test_queues_count_live_clients_and_estimate_long_ones(cli, masters):
     assert waiting([*full, (300, HOUR)]) == "job: free, about 300 waiting"
 
 
-def test_large_values_are_not_transferred(cli, masters, make_proxy):
+def test_status_and_list_do_not_download_large_values(cli, masters, make_proxy):
     proxy = make_proxy(masters[0])
     for key in "job", "job:redlock-queue":
         masters[0].command("SET", key, TOKEN * 100_000, "PX", HOUR)
@@ -132,7 +132,7 @@ def test_large_values_are_not_transferred(cli, masters, make_proxy):
 
 
 @pytest.mark.parametrize("rules", [MINIMAL, ("+get",), ("+getrange",)])
-def test_status_with_few_permissions(cli, masters, rules):
+def test_status_works_with_minimal_acl_permissions(cli, masters, rules):
     urls = restricted(masters[0], "~lock:*", *rules)
     masters[0].command("SET", "lock:a", labelled("web:1", 7530), "PX", HOUR)
     status, out, errors = cli(urls, "status", "lock:a")
@@ -153,7 +153,9 @@ def test_status_with_few_permissions(cli, masters, rules):
         *((text.encode(), text) for text in ("café", "'job'", r"C:\xfer", r"'\q'")),
     ],
 )
-def test_names_stay_text_and_are_taken_as_printed(cli, masters, name, shown):
+def test_list_escapes_odd_names_and_status_and_release_accept_the_escaped_form(
+    cli, masters, name, shown
+):
     urls = masters.urls[:1]
     masters[0].command("SET", name, labelled("%1B[31m%0Ab:%20free%E2%80%AE%FF"), "PX", HOUR)
     out = cli(urls, "list")[1]
@@ -167,7 +169,7 @@ def test_names_stay_text_and_are_taken_as_printed(cli, masters, name, shown):
 # -- list --------------------------------------------------------------------------------------
 
 
-def test_list_shows_locks_and_no_data(cli, masters, make_client):
+def test_list_shows_locks_but_neither_other_keys_nor_tokens(cli, masters, make_client):
     data = {"text": "secret", "sha1": TOKEN, "empty": "", "redlock_fast:x": labelled("x")}
     for key, value in data.items():
         on_all(masters, "SET", key, value)
@@ -196,7 +198,7 @@ def test_list_shows_locks_and_no_data(cli, masters, make_client):
 @pytest.mark.parametrize(
     "rules", [["+@all"], ["+@all", "-client"], ["+@all", "-client", "-getrange"]]
 )
-def test_list_leaves_other_keys_alone(cli, masters, rules):
+def test_list_avoids_raising_the_lfu_counters_of_unrelated_keys(cli, masters, rules):
     (server, *_), kinds = masters, [("SET",), ("HSET", "field"), ("ZADD", 1)]
     server.command("CONFIG", "SET", "maxmemory-policy", "allkeys-lfu")
     server.command("CONFIG", "SET", "lfu-log-factor", 0)  # so that each access counts
@@ -219,7 +221,7 @@ def test_list_leaves_other_keys_alone(cli, masters, rules):
     assert touched <= {i for i in range(1, 60, 2) if not no_touch and kinds[i % 3][0] != "HSET"}
 
 
-def test_a_prefix_is_no_pattern(cli, masters):
+def test_list_treats_glob_characters_in_a_prefix_literally(cli, masters):
     keys = ["a*1", "a?1", "a[b]1", "a\\1", "ab1", "a^1", "é1"]
     for key in keys:
         masters[0].command("SET", key, TOKEN, "PX", HOUR)
@@ -228,7 +230,7 @@ def test_a_prefix_is_no_pattern(cli, masters):
 
 
 @pytest.mark.extra
-def test_list_stops_at_its_limits(cli, masters):
+def test_list_stops_at_limit_or_timeout_and_reports_an_incomplete_result(cli, masters):
     fill = "for i = 1, 5000 do redis.call('set', ARGV[1] .. i, ARGV[2], 'px', 3600000) end"
     on_all(masters, "EVAL", fill, 0, "lock:", TOKEN)
     on_all(masters, "CONFIG", "RESETSTAT")
@@ -244,7 +246,7 @@ def test_list_stops_at_its_limits(cli, masters):
         assert cli(masters.urls, "list", flag)[0] == 64
 
 
-def test_list_needs_a_quorum(cli, masters):
+def test_list_warns_with_one_master_down_and_exits_69_without_a_quorum(cli, masters):
     on_all(masters, "SET", "job", TOKEN, "PX", HOUR)
     masters.kill(0)
     status, out, errors = cli(masters.urls, "list")
@@ -254,7 +256,7 @@ def test_list_needs_a_quorum(cli, masters):
     assert cli(masters.urls, "list")[:2] == (69, "job: no quorum\n")
 
 
-def test_list_with_few_permissions(cli, masters):
+def test_list_needs_the_scan_permission_and_warns_of_unreadable_keys(cli, masters):
     for key in "lock:a", "other":
         masters[0].command("SET", key, TOKEN, "PX", HOUR)
     status, _, errors = cli(restricted(masters[0], "~lock:*", *MINIMAL), "list")
@@ -267,7 +269,7 @@ def test_list_with_few_permissions(cli, masters):
 # -- prefix, owner and release -----------------------------------------------------------------
 
 
-def test_the_flag_replaces_the_prefix_of_the_file(cli, masters):
+def test_the_prefix_flag_overrides_the_prefix_in_the_config_file(cli, masters):
     for key in "app:job", "app:x:1", "other:job":
         on_all(masters, "SET", key, TOKEN, "PX", HOUR)
 
@@ -293,7 +295,7 @@ def test_the_flag_replaces_the_prefix_of_the_file(cli, masters):
 
 @pytest.mark.parametrize("form", ["{}\n", '"{}"\r\n'])
 @pytest.mark.parametrize("value", [f"{TOKEN} since=1 owner=Web%201:7", "xK3 q+/Z=", TOKEN.upper()])
-def test_release_takes_a_whole_value(cli, masters, form, value):
+def test_release_accepts_the_full_stored_value_as_token_even_if_quoted(cli, masters, form, value):
     on_all(masters, "SET", "job", value, "PX", HOUR)
     release = partial(cli, masters.urls, "release", "job")
     assert release(given=form.format("c" + value[1:]))[0] == 1
@@ -309,7 +311,7 @@ def test_release_takes_a_whole_value(cli, masters, form, value):
 
 
 @linux
-def test_run_records_a_process_that_can_be_stopped(start, cli, masters):
+def test_run_owner_records_the_host_and_a_pid_that_terminates_the_job(start, cli, masters):
     process = start("run", "job", "--prefix=app:", "--owner", "--", "sh", "-c", "echo; sleep 60")
     line_of(process)
     host, pid = cli(masters.urls, "status", "app:job", "--json")[1]["owner"].rsplit(":", 1)
@@ -336,14 +338,14 @@ def test_run_takes_owner_and_prefix_from_the_file(call, tmp_path, line, flags, o
 
 @linux
 @pytest.mark.extra
-def test_nested_runs_compare_whole_keys(call):
+def test_a_nested_run_detects_the_same_lock_by_prefix_and_name_together(call):
     outer = ("run", "job", "--prefix=a:", "--", *PROGRAM, "run")
     assert call(*outer, "job", "--prefix=b:", "--", "true") == (0, "", "")
     assert "enclosing" in call(*outer, "a:job", "--", "true")[2]
 
 
 @linux
-def test_bad_owners_and_prefixes(cli, masters, call):
+def test_an_invalid_owner_or_prefix_exits_64_and_names_the_setting(cli, masters, call):
     for line in "owner = 1", 'owner = ""', 'owner = "a\\nb"', "prefix = 1", "prefix = true":
         status, _, errors = cli(masters.urls, "list", file=line)
         assert (status, line.split()[0] in errors.partition("locks.toml")[2]) == (64, True)
@@ -356,7 +358,7 @@ def test_bad_owners_and_prefixes(cli, masters, call):
 
 
 @pytest.mark.parametrize("words", [["masters"], ["bench", "--pairs=1"]])
-def test_probes_stay_under_the_prefix_of_the_file(cli, masters, words):
+def test_masters_and_bench_use_only_keys_under_the_configured_prefix(cli, masters, words):
     urls = restricted(masters[0], "~app:*", *MINIMAL)
     assert cli(urls, *words, file='prefix = "app:"')[0] == 0
     assert cli(urls, *words, "--prefix=app:", file='prefix = "other:"')[0] == 0
@@ -364,7 +366,9 @@ def test_probes_stay_under_the_prefix_of_the_file(cli, masters, words):
 
 
 @pytest.mark.extra
-def test_masters_judges_a_distant_server_as_the_client_does(cli, masters, make_proxy):
+def test_the_masters_command_reports_a_timeout_for_a_server_slower_than_master_timeout(
+    cli, masters, make_proxy
+):
     proxy = make_proxy(masters[0])
     proxy.down.delay_ms = 70
     status, (row,), _ = cli([proxy.url], "masters", "--json", file="master_timeout = 20")
@@ -377,7 +381,7 @@ def test_masters_judges_a_distant_server_as_the_client_does(cli, masters, make_p
 
 @pytest.mark.extra
 @pytest.mark.parametrize("topology", [LocalSentinel, LocalCluster])
-def test_on_topologies(cli, make_client, topology):
+def test_list_status_masters_and_release_work_on_sentinel_and_cluster(cli, make_client, topology):
     with topology(password="tulip") as servers, ExitStack() as stack:
         urls, file = [servers.url], 'prefix = "app:"'
         client = make_client(urls, owner="me", prefix="app:")

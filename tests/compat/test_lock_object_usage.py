@@ -42,7 +42,9 @@ def outlasts_its_ttl(master):
 @SYNC
 @pytest.mark.timing
 @pytest.mark.usefixtures("brief")
-def test_an_acquired_lock_without_a_timeout_outlives_its_object(kind, server, masters, caplog):
+def test_a_lock_without_a_timeout_is_still_renewed_after_its_object_is_dropped(
+    kind, server, masters, caplog
+):
     assert kind(server, "res").acquire()
     assert outlasts_its_ttl(masters[0])
     eventually(lambda: "was lost" in caplog.text)
@@ -51,7 +53,7 @@ def test_an_acquired_lock_without_a_timeout_outlives_its_object(kind, server, ma
 @SYNC
 @pytest.mark.case("C166")
 @pytest.mark.usefixtures("brief")
-def test_a_block_in_an_abandoned_generator_ends(kind, server, masters):
+def test_a_with_block_in_a_garbage_collected_generator_leaves_no_key(kind, server, masters):
     def rows():
         with kind(server, "res"):
             yield
@@ -68,7 +70,7 @@ def test_a_block_in_an_abandoned_generator_ends(kind, server, masters):
 @pytest.mark.timing
 @pytest.mark.usefixtures("brief")
 @pytest.mark.parametrize("kind", ["redis-py", "aioredlock"])
-def test_asyncio_locks_outlive_their_objects_too(kind, run, masters, caplog):
+def test_an_asyncio_lock_is_still_renewed_after_its_object_is_dropped(kind, run, masters, caplog):
     async def main():
         async with redis.asyncio.Redis.from_url(masters.urls[0]) as client:
             if kind == "redis-py":
@@ -99,7 +101,7 @@ class Frozen(Exception):
     pass
 
 
-def test_a_frozen_exception_leaves_a_block_whose_lock_is_lost(server):
+def test_an_immutable_exception_propagates_from_a_block_whose_lock_is_lost(server):
     def body():
         server.flushall()
         raise Frozen

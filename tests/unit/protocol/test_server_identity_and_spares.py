@@ -71,7 +71,7 @@ def connected(
 
 
 @pytest.mark.case("C71")
-def test_info_cut_anywhere() -> None:
+def test_an_info_reply_split_at_any_byte_gives_the_run_id() -> None:
     data = info("0123abc")
     cuts = [[data], [bytes([byte]) for byte in data]]
     cuts += [[data[:at], data[at:]] for at in range(1, len(data))]
@@ -96,7 +96,7 @@ def test_info_cut_anywhere() -> None:
         b"$13\r\nno_run_id:x\r\n\r\n",
     ],
 )
-def test_info_is_optional(reply: bytes) -> None:
+def test_a_refused_or_empty_info_reply_still_completes_the_handshake(reply: bytes) -> None:
     engine = make_engine()
     master = greeted(engine)
     receive(engine, 0, reply, T0)
@@ -129,7 +129,7 @@ def test_info_is_optional(reply: bytes) -> None:
         b"$ 3\r\nabc\r\n",
     ],
 )
-def test_other_answers_to_info(reply: bytes) -> None:
+def test_a_malformed_info_reply_is_a_protocol_error(reply: bytes) -> None:
     for parts in ([reply], [bytes([byte]) for byte in reply]):
         engine = make_engine()
         master = greeted(engine)
@@ -143,7 +143,7 @@ def test_other_answers_to_info(reply: bytes) -> None:
 
 
 @pytest.mark.parametrize("more", [OK, b"+", b"\r\n", info()])
-def test_more_than_the_answer_to_info(more: bytes) -> None:
+def test_extra_bytes_after_the_info_reply_close_the_connection(more: bytes) -> None:
     engine = make_engine()
     master = greeted(engine)
     round = set_round(1)
@@ -163,7 +163,7 @@ def test_more_than_the_answer_to_info(more: bytes) -> None:
         b"$60000\r\n",
     ],
 )
-def test_endless_answer_to_info_is_bounded(start: bytes) -> None:
+def test_an_endless_info_reply_closes_the_connection(start: bytes) -> None:
     engine = make_engine()
     master = greeted(engine)
     receive(engine, 0, start, T0)
@@ -193,7 +193,7 @@ def test_one_server_under_two_addresses_never_votes_twice() -> None:
 
 
 @pytest.mark.case("C28")
-def test_an_alias_that_becomes_ready_in_a_round_is_not_asked() -> None:
+def test_a_duplicate_of_a_server_that_connects_during_a_round_gets_no_set() -> None:
     engine = make_engine(3)
     connected(engine, 0, run_id="same")
     connected(engine, 2, run_id="other")
@@ -211,7 +211,7 @@ def test_an_alias_that_becomes_ready_in_a_round_is_not_asked() -> None:
 
 
 @pytest.mark.case("C28")
-def test_of_two_that_become_ready_together_the_first_one_stays() -> None:
+def test_of_two_simultaneous_connections_to_one_server_the_first_master_is_kept() -> None:
     engine = make_engine(3)
     for i in (0, 1):
         greeted(engine, i)
@@ -223,7 +223,7 @@ def test_of_two_that_become_ready_together_the_first_one_stays() -> None:
 
 
 @pytest.mark.case("C28")
-def test_an_alias_is_not_hammered() -> None:
+def test_a_duplicate_of_a_server_is_redialled_with_backoff_and_logged_once() -> None:
     engine = make_engine(2)
     connected(engine, 0, run_id="same")
     now, pauses = T0, []
@@ -236,7 +236,7 @@ def test_an_alias_is_not_hammered() -> None:
 
 
 @pytest.mark.case("C28")
-def test_two_databases_of_one_server_are_worth_one_warning() -> None:
+def test_two_databases_of_one_server_are_both_usable_with_one_warning() -> None:
     engine = make_engine(masters=["redis://127.0.0.1:7001/0", "redis://127.0.0.1:7001/1"])
     now = T0
     for _ in range(3):
@@ -254,7 +254,7 @@ def test_two_databases_of_one_server_are_worth_one_warning() -> None:
     )
 
 
-def test_servers_that_do_not_tell_are_not_taken_for_one() -> None:
+def test_servers_without_a_run_id_are_not_treated_as_duplicates() -> None:
     engine = ready_engine(3)  # INFO is refused
     assert [connection_of(engine, i).handshake.run_id for i in range(3)] == ["", "", ""]
     assert [master.state for master in engine.topology.nodes] == [READY] * 3
@@ -267,7 +267,7 @@ def kill(client_id: int = 7) -> bytes:
     return resp("CLIENT", "KILL", "ID", client_id, "ADDR", LOCAL)
 
 
-def test_the_connection_of_an_unanswered_set_is_killed_before_all_else() -> None:
+def test_a_reconnect_first_sends_client_kill_for_an_orphan_with_an_unanswered_set() -> None:
     engine = make_engine()
     connected(engine)
     round = set_round(1, b"k", b"old")
@@ -290,7 +290,7 @@ def test_the_connection_of_an_unanswered_set_is_killed_before_all_else() -> None
 
 
 @pytest.mark.parametrize("reply", [b":0\r\n", b"-ERR No such client\r\n", b"-NOPERM no\r\n"])
-def test_a_kill_that_is_refused_is_no_trouble(reply: bytes) -> None:
+def test_a_refused_client_kill_leaves_the_connection_ready(reply: bytes) -> None:
     engine = make_engine()
     connected(engine)
     round = set_round(1)
@@ -304,7 +304,7 @@ def test_a_kill_that_is_refused_is_no_trouble(reply: bytes) -> None:
 
 
 @pytest.mark.parametrize("reply", [OK, NIL, b"$2\r\nOK\r\n"])
-def test_a_wrong_answer_to_kill_breaks_the_connection(reply: bytes) -> None:
+def test_a_client_kill_reply_of_the_wrong_type_closes_the_connection(reply: bytes) -> None:
     engine = make_engine()
     connected(engine)
     engine.start(set_round(1), T0)
@@ -315,7 +315,7 @@ def test_a_wrong_answer_to_kill_breaks_the_connection(reply: bytes) -> None:
 
 
 @pytest.mark.parametrize("run_id", ["b" * 40, ""])
-def test_nobody_is_killed_on_another_server(run_id: str) -> None:
+def test_no_client_kill_is_sent_if_the_run_id_has_changed(run_id: str) -> None:
     engine = make_engine()
     connected(engine)
     round = set_round(1)
@@ -326,7 +326,7 @@ def test_nobody_is_killed_on_another_server(run_id: str) -> None:
     assert verbs(take(engine, 0)) == ["release"]
 
 
-def test_nobody_is_killed_when_every_set_was_answered() -> None:
+def test_no_client_kill_is_sent_if_every_set_got_a_reply() -> None:
     engine = make_engine()
     connected(engine)
     round = set_round(1)
@@ -338,7 +338,7 @@ def test_nobody_is_killed_when_every_set_was_answered() -> None:
     assert verbs(take(engine, 0)) == ["release"]
 
 
-def test_a_kill_outlasts_connections_that_do_not_become_ready() -> None:
+def test_client_kill_is_still_sent_after_a_failed_handshake_in_between() -> None:
     engine = make_engine()
     connected(engine)
     engine.start(set_round(1), T0)
@@ -351,7 +351,7 @@ def test_a_kill_outlasts_connections_that_do_not_become_ready() -> None:
     assert take(engine, 0) == kill()
 
 
-def test_a_kill_that_was_not_answered_is_sent_again() -> None:
+def test_an_unanswered_client_kill_is_resent_on_the_next_connection() -> None:
     engine = make_engine()
     connected(engine)
     engine.start(set_round(1), T0)
@@ -363,7 +363,7 @@ def test_a_kill_that_was_not_answered_is_sent_again() -> None:
     assert kill() in take(engine, 0)
 
 
-def test_two_broken_connections_are_both_killed() -> None:
+def test_a_reconnect_sends_client_kill_for_each_of_two_orphans() -> None:
     engine = make_engine()
     connected(engine, client_id=7)
     engine.start(set_round(1), T0)
@@ -392,7 +392,7 @@ def silent(engine: Engine) -> None:
 
 
 @pytest.mark.case("C42")
-def test_a_second_connection_is_tried_beside_a_silent_one() -> None:
+def test_a_spare_replaces_a_silent_connection_after_its_handshake() -> None:
     engine = ready_engine(3)
     assert due(engine, T0) == due(engine, T0, spare=True) == 0
     silent(engine)
@@ -413,7 +413,7 @@ def test_a_second_connection_is_tried_beside_a_silent_one() -> None:
 
 
 @pytest.mark.case("C42")
-def test_a_second_connection_that_fails_backs_off_and_disturbs_nobody() -> None:
+def test_a_failed_spare_backs_off_without_a_failed_vote_or_log_entry() -> None:
     engine = ready_engine(3)
     silent(engine)
     round = set_round(3)
@@ -434,7 +434,7 @@ def test_a_second_connection_that_fails_backs_off_and_disturbs_nobody() -> None:
     assert engine.events == []
 
 
-def test_a_paused_server_gets_no_second_spare_connection_at_once():
+def test_after_a_spare_times_out_the_next_spare_is_delayed():
     engine = ready_engine(timeouts=Timeouts.adaptive())
     now = T0 + spare_after_ms(engine, T0) * MS
     begin_dial(engine, 0, now, spare=True)
@@ -465,7 +465,9 @@ def spare_after_ms(engine, now, round=None):
         (Timeouts.fixed(80), 10_000, 80, 80),
     ],
 )
-def test_a_spare_connection_is_late_but_in_time(timeouts, renewed_ms, earliest_ms, latest_ms):
+def test_a_spare_opens_after_a_jittered_delay_that_is_shorter_for_short_extensions(
+    timeouts, renewed_ms, earliest_ms, latest_ms
+):
     for jitter, ms in (0.999, earliest_ms), (0.0, latest_ms):
         engine = ready_engine(timeouts=timeouts, jitter=lambda jitter=jitter: jitter)
         round = Round(EXTEND, 1, [b"res"], [b"0" * 40], renewed_ms)
@@ -473,13 +475,13 @@ def test_a_spare_connection_is_late_but_in_time(timeouts, renewed_ms, earliest_m
 
 
 @pytest.mark.parametrize(("ttl_ms", "wait_ms"), [(10_000, 500), (1500, 5000)])
-def test_a_short_acquire_hastens_no_plain_spare_connection(ttl_ms, wait_ms):
+def test_without_tls_a_short_ttl_or_wait_of_an_acquire_opens_no_early_spare(ttl_ms, wait_ms):
     engine, round = ready_engine(timeouts=Timeouts.adaptive()), set_round(1, ttl_ms=ttl_ms)
     round.apply_wait(wait_ms * MS)
     assert spare_after_ms(engine, T0, round) == 600
 
 
-def test_a_short_lock_hastens_the_spare_connection_only_for_its_own_silence():
+def test_an_early_spare_for_a_short_extension_does_not_make_later_spares_early():
     engine = ready_engine(timeouts=Timeouts.adaptive())
     assert spare_after_ms(engine, T0, Round(EXTEND, 1, [b"res"], [b"0" * 40], 1500)) == 250
     receive(engine, 0, b":1\r\n", now := T0 + 250 * MS)
@@ -489,7 +491,9 @@ def test_a_short_lock_hastens_the_spare_connection_only_for_its_own_silence():
 @pytest.mark.parametrize(
     ("replaces", "serves", "next_ms"), [(False, True, 600), (True, True, 600), (True, False, 3600)]
 )
-def test_only_a_replacement_that_is_silent_too_delays_the_next_spare(replaces, serves, next_ms):
+def test_the_next_spare_is_delayed_only_if_the_previous_spare_also_went_silent(
+    replaces, serves, next_ms
+):
     engine = ready_engine(timeouts=Timeouts.adaptive())
     now = T0 + spare_after_ms(engine, T0) * MS
     begin_dial(engine, 0, now, spare=True)
@@ -506,7 +510,7 @@ def test_only_a_replacement_that_is_silent_too_delays_the_next_spare(replaces, s
     assert spare_after_ms(engine, now) == next_ms
 
 
-def test_there_is_one_second_connection() -> None:
+def test_no_second_spare_is_dialled_while_one_is_connecting() -> None:
     engine = ready_engine(3)
     silent(engine)
     begin_dial(engine, 0, T0, spare=True)

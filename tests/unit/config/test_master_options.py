@@ -83,14 +83,14 @@ def test_one_master_needs_no_list(master: Any) -> None:
     assert [options.address for options in parse_masters(master)] == ["127.0.0.1:6379"]
 
 
-def test_any_sequence_will_do() -> None:
+def test_masters_in_a_list_tuple_or_user_list_are_parsed_alike() -> None:
     want = parse_masters(["redis://127.0.0.1:1", {"host": "127.0.0.1", "port": 2}])
     assert [master.address for master in want] == ["127.0.0.1:1", "127.0.0.1:2"]
     assert parse_masters(("redis://127.0.0.1:1", UserDict(host="127.0.0.1", port=2))) == want
     assert parse_masters(UserList(["redis://127.0.0.1:1", "redis://127.0.0.1:2"])) == want
 
 
-def test_number_of_masters() -> None:
+def test_32_masters_are_accepted_and_0_or_33_are_rejected() -> None:
     urls = [f"redis://127.0.0.1:{port}" for port in range(1, MAX_MASTERS + 2)]
     assert MAX_MASTERS == 32
     assert len(parse_masters(urls[:-1])) == MAX_MASTERS
@@ -99,7 +99,7 @@ def test_number_of_masters() -> None:
 
 
 @pytest.mark.parametrize("master", [None, 5, b"redis://127.0.0.1", ["127.0.0.1", 6379], object()])
-def test_a_master_of_another_type(master: Any) -> None:
+def test_a_master_of_an_unsupported_type_is_rejected_with_its_type_name(master: Any) -> None:
     message = refused([master])
     if not isinstance(master, (bytes, list)):
         assert refused(master) == message
@@ -107,11 +107,11 @@ def test_a_master_of_another_type(master: Any) -> None:
     assert message.endswith(f"not {type(master).__name__}")
 
 
-def test_the_message_names_the_master() -> None:
+def test_an_error_message_gives_the_index_of_the_invalid_master() -> None:
     assert refused(["redis://127.0.0.1", {"port": 0}]).startswith("masters[1]: port must be")
 
 
-def test_error_is_also_a_value_error() -> None:
+def test_a_configuration_error_is_a_value_error_and_a_redlock_error() -> None:
     with pytest.raises(ValueError):
         parse_masters([])
     with pytest.raises(RedlockError):
@@ -150,13 +150,13 @@ def test_error_is_also_a_value_error() -> None:
         ("redis://KÄSE.example", "redis://käse。example", "xn--kse-qla.example:6379 db 0"),
     ],
 )
-def test_the_same_master_twice(first: Any, second: Any, shown: str) -> None:
+def test_a_duplicate_master_is_rejected(first: Any, second: Any, shown: str) -> None:
     message = refused([first, "redis://192.0.2.1", second])
     assert message == f"masters[2]: {shown} is masters[0] already: each has one vote"
 
 
 @case("C28")
-def test_relative_and_absolute_path_of_one_socket(
+def test_relative_and_absolute_paths_of_one_socket_are_rejected_as_duplicates(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -165,7 +165,7 @@ def test_relative_and_absolute_path_of_one_socket(
 
 
 @case("C28")
-def test_what_is_not_the_same() -> None:
+def test_masters_that_differ_in_host_port_path_or_db_are_not_duplicates() -> None:
     urls = ["redis://127.0.0.1/0", "redis://127.0.0.1/1", "redis://127.0.0.1:6380", "redis://[::1]"]
     urls += ["redis://r.example", "redis://r.example/1", "redis://r.example:7", "redis://r"]
     urls += ["redis://localhost:7", "redis://localhost:8"]
@@ -206,7 +206,9 @@ def test_what_is_not_the_same() -> None:
         ("unix://:0000@/@nowhere:x/y", "unix:/@nowhere:x/y", 0),
     ],
 )
-def test_url_forms(url: str, address: str, db: int) -> None:
+def test_each_url_form_gives_the_same_address_and_db_as_in_redis_py(
+    url: str, address: str, db: int
+) -> None:
     options = one(url)
     assert (options.address, options.db) == (address, db)
     parsed = redis.connection.parse_url(url)  # redis-py sees the same
@@ -291,12 +293,12 @@ def test_url_forms(url: str, address: str, db: int) -> None:
         ("unix:///run/%00", "without NUL"),
     ],
 )
-def test_urls_that_are_refused(url: str, why: str) -> None:
+def test_an_invalid_url_is_rejected_with_the_reason(url: str, why: str) -> None:
     assert why in refused([url])
 
 
 @case("C129")
-def test_unknown_options_of_a_url_are_named() -> None:
+def test_unknown_options_are_rejected_by_name() -> None:
     url = "redis://:S3cr3t!@127.0.0.1/0?socket_timeout=0.2&ssl_check_hostname=false&{}unknown=1"
     assert refused([url.format("retry_count=0&")], "S3cr3t!").endswith(
         "unknown option 'retry_count', 'unknown'"
@@ -308,7 +310,7 @@ def test_unknown_options_of_a_url_are_named() -> None:
 
 
 @case("C129")
-def test_values_of_a_url_are_typed() -> None:
+def test_numeric_url_options_accept_numbers_and_reject_other_text() -> None:
     options = one(
         "redis://127.0.0.1/1?socket_timeout=0.2&ssl_check_hostname=false&socket_keepalive=no"
         "&health_check_interval=3&protocol=3&retry_on_timeout=0&max_connections=4&timeout=1e3"
@@ -320,7 +322,7 @@ def test_values_of_a_url_are_typed() -> None:
 
 @case("C129")
 @pytest.mark.parametrize("value", ["false", "False", "0", "no", "N", "f", "", "off", "disabled"])
-def test_false_texts(value: str) -> None:
+def test_ssl_option_strings_that_mean_false_disable_tls(value: str) -> None:
     assert one(f"redis://127.0.0.1?ssl={value}").address == "127.0.0.1:6379"
     assert one({"ssl": value}).address == "localhost:6379"
     assert one(f"redis://127.0.0.1?ssl={value}").tls is one({"ssl": value}).tls is None
@@ -328,12 +330,12 @@ def test_false_texts(value: str) -> None:
 
 @case("C129")
 @pytest.mark.parametrize("value", ["true", "1", "yes", "x"])
-def test_true_texts(value: str) -> None:
+def test_ssl_option_strings_that_do_not_mean_false_enable_tls(value: str) -> None:
     assert one(f"redis://127.0.0.1?ssl={value}").tls is not None
     assert one({"ssl": value}).tls is not None
 
 
-def test_urls_of_valkey() -> None:
+def test_valkey_urls_are_parsed_like_redis_urls() -> None:
     for rest in ("", "u:p@10.0.0.7:7/3?client_name=n", "[::1]", "r.example?db=2"):
         assert one(f"valkey://{rest}") == one(f"redis://{rest}")
         parsed = valkey.ConnectionPool.from_url(f"valkey://{rest}").connection_kwargs
@@ -350,7 +352,7 @@ PIECES += ["%25", "1", "0", "00", "+", " ", "a", "::1", "ü", ";", "=", "path=/x
 
 @settings(QUICK, max_examples=100)
 @given(st.sampled_from(PIECES[:2]), st.lists(st.sampled_from(PIECES), max_size=9).map("".join))
-def test_where_it_is_accepted_redis_py_means_the_same(scheme: str, rest: str) -> None:
+def test_any_accepted_url_gives_the_same_settings_as_in_redis_py(scheme: str, rest: str) -> None:
     try:
         options = one(scheme + rest)
     except ConfigurationError:
@@ -382,7 +384,7 @@ def test_where_it_is_accepted_redis_py_means_the_same(scheme: str, rest: str) ->
 
 
 @case("C91")
-def test_special_characters_in_credentials() -> None:
+def test_special_characters_in_credentials_are_preserved() -> None:
     escaped = quote(PASSWORD, safe="")
     want = PASSWORD.encode()
     for master in (
@@ -415,7 +417,9 @@ def test_special_characters_in_credentials() -> None:
     username=st.text(st.characters(exclude_categories=["Cs"])),
     safe=st.sampled_from(["", "!$&'()*+,;=", ":"]),
 )
-def test_password_round_trip(password: str, username: str, safe: str) -> None:
+def test_any_percent_encoded_password_in_a_url_is_decoded_to_the_original(
+    password: str, username: str, safe: str
+) -> None:
     escaped = quote(password, safe=safe)
     url = f"redis://{quote(username, safe='')}:{escaped}@10.0.0.7:7/1"
     options = one(url)
@@ -435,7 +439,7 @@ def test_password_round_trip(password: str, username: str, safe: str) -> None:
 @case("C91")
 @settings(QUICK, max_examples=100)
 @given(password=st.binary(min_size=1))
-def test_password_round_trip_of_bytes(password: bytes) -> None:
+def test_any_bytes_password_is_preserved_in_a_url_or_dict(password: bytes) -> None:
     escaped = quote(password, safe="")
     for master in (
         f"redis://:{escaped}@127.0.0.1",
@@ -465,7 +469,7 @@ def test_password_round_trip_of_bytes(password: bytes) -> None:
         ({"username": b"u", "password": Secret(b"")}, "u", None),
     ],
 )
-def test_missing_and_empty_credentials(
+def test_a_missing_or_empty_username_or_password_is_parsed_as_none(
     master: Any, username: str | None, password: bytes | None
 ) -> None:
     options = one(master)
@@ -473,20 +477,20 @@ def test_missing_and_empty_credentials(
 
 
 @pytest.mark.parametrize("value", [1234, True, 1.5, ["S3cr3t!"], bytearray(b"S3cr3t!"), object()])
-def test_credentials_of_another_type(value: Any) -> None:
+def test_credentials_that_are_neither_str_nor_bytes_are_rejected(value: Any) -> None:
     for name in ("password", "username", "client_name"):
         message = refused([{name: value}], "S3cr3t!", "1234")
         assert message == f"masters[0]: {name} must be str or bytes, not {type(value).__name__}"
 
 
-def test_credentials_that_are_no_text() -> None:
+def test_credentials_that_are_not_valid_utf8_are_rejected() -> None:
     for name in ("password", "username", "client_name"):
         assert f"{name} is not valid UTF-8" in refused([{name: "S3cr3t!\ud800"}], "S3cr3t!")
     for name in ("username", "client_name"):
         assert f"{name} is not valid UTF-8" in refused([{name: b"S3cr3t!\xff"}], "S3cr3t!")
 
 
-def test_client_name() -> None:
+def test_a_client_name_is_accepted_only_if_printable_ascii_without_spaces() -> None:
     assert one("redis://127.0.0.1?client_name=worker").client_name == "worker"
     assert one({"client_name": "a-b:c"}).client_name == "a-b:c"
     assert one({"client_name": ""}).client_name is None
@@ -517,7 +521,7 @@ class Async:
 
 
 @CLIENTS
-def test_credential_providers(module: Any, name: str) -> None:
+def test_a_credential_provider_is_accepted_and_hidden_from_repr(module: Any, name: str) -> None:
     make = getattr(module, name)
     library = importlib.import_module(f"{name.lower()}.credentials")
     of_the_library = library.UsernamePasswordCredentialProvider("u5er", "S3cr3t!")
@@ -544,20 +548,22 @@ def test_credential_providers(module: Any, name: str) -> None:
     "provider",
     ["S3cr3t!", b"S3cr3t!", ("u5er", "S3cr3t!"), 5, object(), lambda: "S3cr3t!", Provider, True],
 )
-def test_what_is_no_credential_provider(provider: Any) -> None:
+def test_a_credential_provider_without_get_credentials_is_rejected(provider: Any) -> None:
     message = refused([{"credential_provider": provider}], "S3cr3t!", "u5er")
     assert message.endswith("credential_provider must be an object with a get_credentials method")
 
 
 @case("C151")
-def test_a_credential_provider_for_asyncio_only() -> None:
+def test_an_async_credential_provider_is_rejected() -> None:
     message = refused([{"credential_provider": Async()}], "S3cr3t!", "u5er")
     assert message.endswith("get_credentials must be no coroutine function")
 
 
 @case("C151")
 @CLIENTS
-def test_a_credential_provider_beside_a_password(module: Any, name: str) -> None:
+def test_a_credential_provider_together_with_a_username_or_password_is_rejected(
+    module: Any, name: str
+) -> None:
     for more in ({"username": "u5er"}, {"password": "S3cr3t!"}, {"password": b"S3cr3t!"}):
         keywords = {"credential_provider": Provider(), **more}
         for master in (keywords, getattr(module, name)(**keywords)):
@@ -637,14 +643,14 @@ KWARGS = {"password": LEAKY, "username": "u5er"}
         Secret(LEAKY.encode()),
     ],
 )
-def test_refusals_keep_the_secret(master: Any) -> None:
+def test_the_error_for_an_invalid_master_shows_no_credentials(master: Any) -> None:
     for masters in ([master], ["redis://192.0.2.1", master], [*[master] * (MAX_MASTERS + 1)]):
         message = refused(masters, LEAKY, "u5er", "1234")
         assert "redis://u5er" not in message
 
 
 @case("C151")
-def test_a_duplicate_keeps_the_secret() -> None:
+def test_the_error_for_a_duplicate_master_shows_no_credentials() -> None:
     urls = [f"redis://u5er:{LEAKY}@127.0.0.1", f"redis://u5er:{LEAKY}@127.0.0.1/0"]
     assert "127.0.0.1:6379" in refused(urls, LEAKY, "u5er")
 
@@ -654,7 +660,9 @@ def test_a_duplicate_keeps_the_secret() -> None:
 @given(secret=st.text(min_size=6), scheme=st.sampled_from(["redis", "rediss", "unix", "http"]))
 @example(secret="0000@/", scheme="unix")
 @example(secret="00/0@/", scheme="unix")
-def test_a_raw_secret_of_any_kind_stays_inside(secret: str, scheme: str) -> None:
+def test_the_error_for_an_invalid_url_never_shows_an_unescaped_password(
+    secret: str, scheme: str
+) -> None:
     secret = f"\u2620{secret}"  # so that it is not by chance part of a message
     for url in (f"{scheme}://:{secret}@nowhere:x/y", f"{scheme}://{secret}:0/y", secret):
         if scheme == "unix" and "@/" in secret:  # may be a valid URL, since a path may have "@"
@@ -665,7 +673,7 @@ def test_a_raw_secret_of_any_kind_stays_inside(secret: str, scheme: str) -> None
 
 
 @case("C151")
-def test_a_refusal_does_not_pass_on_what_was_handled() -> None:
+def test_a_configuration_error_has_only_the_callers_exception_as_context() -> None:
     with pytest.raises(ConfigurationError) as info:
         try:
             raise KeyError("before")
@@ -676,7 +684,7 @@ def test_a_refusal_does_not_pass_on_what_was_handled() -> None:
 
 
 @case("C151", "C54")
-def test_settings_show_no_secret() -> None:
+def test_parsed_options_hide_credentials_in_repr_and_cannot_be_pickled() -> None:
     options = one(f"redis://u5er:{LEAKY}@127.0.0.1:6379/2?client_name=w1")
     for text in (repr(options), str(options), f"{options}", f"{[options]!r:>9}", options.address):
         assert LEAKY not in text
@@ -691,7 +699,7 @@ def test_settings_show_no_secret() -> None:
 
 
 @case("C151")
-def test_secret() -> None:
+def test_a_secret_is_masked_when_formatted_and_cannot_be_copied_or_serialized() -> None:
     secret = Secret(b"S3cr3t!")
     assert secret.reveal() == b"S3cr3t!"
     assert {repr(secret), str(secret), f"{secret}", f"{secret:>40}", f"{secret!s}"} == {
@@ -721,7 +729,7 @@ def test_secret() -> None:
         assert "S3cr3t!" not in str(info.value)
 
 
-def test_settings_are_frozen() -> None:
+def test_parsed_options_are_immutable_and_compare_by_value() -> None:
     options = one("redis://:p@127.0.0.1")
     with pytest.raises(dataclasses.FrozenInstanceError):
         options.db = 1  # type: ignore[misc]
@@ -748,7 +756,9 @@ def test_settings_are_frozen() -> None:
         ({"redis_connect_func": None, "connection_pool": None}, "localhost:6379", 0),
     ],
 )
-def test_keywords(keywords: dict[str, Any], address: str, db: int) -> None:
+def test_a_dict_master_gives_its_address_and_db_and_is_not_modified(
+    keywords: dict[str, Any], address: str, db: int
+) -> None:
     before = dict(keywords)
     options = one(keywords)
     assert (options.address, options.db) == (address, db)
@@ -761,7 +771,7 @@ class Index:
         return 7
 
 
-def test_integers_like_other_libraries_have_them() -> None:
+def test_port_and_db_accept_objects_with_an_index_method() -> None:
     assert one({"port": Index(), "db": Index()}).address == "localhost:7"
 
 
@@ -785,7 +795,7 @@ def test_integers_like_other_libraries_have_them() -> None:
         [7],
     ],
 )
-def test_ports_that_are_refused(port: Any) -> None:
+def test_an_invalid_port_is_rejected_with_the_valid_range(port: Any) -> None:
     message = "masters[0]: port must be an integer from 1 to 65535"
     assert refused([{"port": port}]) == message
 
@@ -809,7 +819,7 @@ def test_ports_that_are_refused(port: Any) -> None:
         ("tcp://10.0.0.1:6379", "begins with redis://"),
     ],
 )
-def test_a_url_in_the_wrong_place_is_told(master: Any, why: str) -> None:
+def test_a_url_given_as_host_or_port_is_rejected_with_an_explanation(master: Any, why: str) -> None:
     message = refused(["redis://127.0.0.1", master], "S3cr3t!")
     assert message.startswith("masters[1]: ")
     assert why in message
@@ -818,7 +828,7 @@ def test_a_url_in_the_wrong_place_is_told(master: Any, why: str) -> None:
 
 
 @pytest.mark.parametrize("db", ["x", "", "-1", -1, 2**31, 1.0, False, [0], b"1"])
-def test_dbs_that_are_refused(db: Any) -> None:
+def test_an_invalid_db_is_rejected_with_the_valid_range(db: Any) -> None:
     assert refused([{"db": db}]) == "masters[0]: db must be an integer from 0 to 2147483647"
 
 
@@ -843,18 +853,18 @@ def test_dbs_that_are_refused(db: Any) -> None:
         ({"unix_socket_path": "/tmp/\ud800"}, "cannot be used"),
     ],
 )
-def test_keywords_that_are_refused(keywords: Any, why: str) -> None:
+def test_an_invalid_dict_master_is_rejected_with_the_reason(keywords: Any, why: str) -> None:
     assert why in refused([keywords])
 
 
-def test_options_without_effect() -> None:
+def test_irrelevant_redis_py_options_are_accepted_and_ignored() -> None:
     names = keywords_module.NO_EFFECT | keywords_module.TLS_OPTIONS
     assert one(dict.fromkeys(names, object())) == one({})
     assert one({"ssl": False, "ssl_cert_reqs": "required"}) == one({})
 
 
 @pytest.mark.parametrize("library", ["redis", "valkey"])
-def test_the_lists_of_options_are_complete(library: str) -> None:
+def test_every_keyword_of_redis_py_and_valkey_py_is_a_known_option(library: str) -> None:
     """Each keyword of the libraries that are installed has a place in one of them."""
     lists = [
         keywords_module.HONOURED,
@@ -899,7 +909,9 @@ def test_the_lists_of_options_are_complete(library: str) -> None:
         (redis.Redis(host="::1", port=7), ("::1", 7, 0, 0), "[::1]:7"),
     ],
 )
-def test_ipv6(master: Any, sockaddr: Any, address: str) -> None:
+def test_an_ipv6_host_is_parsed_into_an_ipv6_socket_address(
+    master: Any, sockaddr: Any, address: str
+) -> None:
     options = one(master)
     assert place(options) == (socket.AF_INET6, sockaddr)
     assert options.address == address
@@ -907,7 +919,9 @@ def test_ipv6(master: Any, sockaddr: Any, address: str) -> None:
 
 @case("C90")
 @pytest.mark.parametrize("host", ["fe80::1%lo", "fe80::1%25lo", "fe80::1%1"])
-def test_ipv6_scope(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_ipv6_scope_name_or_number_is_parsed_into_the_interface_index(
+    host: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(socket, "if_nametoindex", {"lo": 1}.__getitem__)
     monkeypatch.setattr(socket, "if_indextoname", {1: "lo"}.__getitem__)
     for master in (f"redis://[{host}]:7", {"host": host.replace("%25", "%"), "port": 7}):
@@ -920,14 +934,14 @@ def test_ipv6_scope(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "host", ["fe80::1%", "fe80::1%nosuchif", "fe80::1%999999", "fe80::1%0", "::1%lo", "fe80::1%a%b"]
 )
-def test_ipv6_scopes_that_are_refused(host: str) -> None:
+def test_an_invalid_ipv6_scope_is_rejected(host: str) -> None:
     assert "scope id" in refused([{"host": host}])
     assert "scope id" in refused([f"redis://[{host.replace('%', '%25')}]"])
 
 
 @case("C90")
 @pytest.mark.parametrize("host", ["::1:6379", "1::2::3", "[::1", "::1]", "[[::1]]", ":", "::g"])
-def test_ipv6_that_is_refused(host: str) -> None:
+def test_a_malformed_ipv6_address_is_rejected(host: str) -> None:
     """A port in the address would be one more group of it: '::1:6379' is an address, alas."""
     if host == "::1:6379":
         assert place(one({"host": host}))[1] == ("::1:6379", 6379, 0, 0)
@@ -955,7 +969,9 @@ def test_ipv6_that_is_refused(host: str) -> None:
         (f"{'a' * 63}.{'b' * 63}.{'c' * 63}.{'d' * 61}.", None),
     ],
 )
-def test_host_names(given: str, host: str | None) -> None:
+def test_a_host_name_is_normalized_but_not_resolved_during_parsing(
+    given: str, host: str | None
+) -> None:
     host = host or given
     for master in (
         f"redis://{given}:7/1",
@@ -971,7 +987,7 @@ def test_host_names(given: str, host: str | None) -> None:
 
 
 @pytest.mark.parametrize("given", ["localhost", "LocalHost", "localhost.", "ｌocalhost"])
-def test_localhost_needs_no_look_up(given: str) -> None:
+def test_localhost_gives_both_loopback_addresses_without_a_dns_lookup(given: str) -> None:
     options = one({"host": given, "port": 7})
     assert options.places == (
         (socket.AF_INET, ("127.0.0.1", 7)),
@@ -1023,7 +1039,7 @@ def test_localhost_needs_no_look_up(given: str) -> None:
         "ß.\u200f",
     ],
 )
-def test_host_names_that_are_refused(host: str) -> None:
+def test_an_invalid_host_name_is_rejected_without_being_shown(host: str) -> None:
     message = refused([{"host": host, "password": "S3cr3t!"}], "S3cr3t!")
     assert message.startswith("masters[0]: host ")
     assert message.isascii()
@@ -1034,19 +1050,19 @@ def test_host_names_that_are_refused(host: str) -> None:
 @pytest.mark.parametrize(
     "host", ["127.1", "0", "2130706433", "0x7f.1", "0x7f000001", "10.0.0.256", "127.0.0.01", "1.2."]
 )
-def test_what_a_resolver_would_take_for_an_address(host: str) -> None:
+def test_a_numeric_host_that_is_not_a_standard_ipv4_address_is_rejected(host: str) -> None:
     """As getaddrinfo reads it: 127.1 is 127.0.0.1, and 010.0.0.1 is 8.0.0.1."""
     assert "host ends in a number, but is no IPv4 address" in refused([{"host": host}])
 
 
 @pytest.mark.parametrize("host", ["straße.example", "ς.example", "a\u200db", "a\u200cb"])
-def test_names_that_two_standards_encode_differently(host: str) -> None:
+def test_a_host_name_with_an_ambiguous_idna_encoding_is_rejected(host: str) -> None:
     assert "use xn--" in refused([{"host": host}])
 
 
 @settings(QUICK, max_examples=100)
 @given(st.text(max_size=30))
-def test_any_text_as_a_host(host: str) -> None:
+def test_any_host_string_is_rejected_or_gives_a_printable_ascii_address(host: str) -> None:
     try:
         options = one({"host": host})
     except ConfigurationError:
@@ -1058,7 +1074,7 @@ def test_any_text_as_a_host(host: str) -> None:
         assert trimmed(host).encode("idna").decode().lower() == options.host
 
 
-def test_ipv4_mapped_ipv6() -> None:
+def test_an_ipv4_mapped_ipv6_address_is_parsed_as_ipv4() -> None:
     options = one("redis://[::ffff:10.0.0.7]:7")
     assert place(options) == (socket.AF_INET, ("10.0.0.7", 7))
     assert options.address == "10.0.0.7:7"
@@ -1067,7 +1083,7 @@ def test_ipv4_mapped_ipv6() -> None:
 @settings(QUICK, max_examples=100)
 @given(packed=st.binary(min_size=16, max_size=16), port=st.integers(1, 65535))
 @case("C90")
-def test_ipv6_in_general(packed: bytes, port: int) -> None:
+def test_any_ipv6_address_and_port_are_preserved_by_parsing(packed: bytes, port: int) -> None:
     host = socket.inet_ntop(socket.AF_INET6, packed)
     options = one(f"redis://[{host}]:{port}")
     assert options == one({"host": host, "port": port})
@@ -1082,7 +1098,7 @@ def test_ipv6_in_general(packed: bytes, port: int) -> None:
 
 @case("C89")
 @pytest.mark.parametrize("length", [107, 108, 200])
-def test_length_of_a_unix_path(length: int) -> None:
+def test_a_unix_socket_path_over_107_bytes_is_rejected(length: int) -> None:
     path = "/tmp/" + "x" * (length - 5)
     for master in ({"unix_socket_path": path}, f"unix://{path}", f"unix://:S3cr3t!@{path}"):
         if length <= 107:
@@ -1093,12 +1109,14 @@ def test_length_of_a_unix_path(length: int) -> None:
 
 
 @case("C89")
-def test_length_counts_bytes() -> None:
+def test_the_length_limit_of_a_unix_socket_path_counts_bytes_not_characters() -> None:
     assert "has 109" in refused([{"unix_socket_path": "/tmp/" + "é" * 52}])
 
 
 @case("C89")
-def test_relative_unix_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_relative_unix_socket_path_is_made_absolute(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     for path in ("r.sock", "./r.sock", "d//r.sock"):
         options = one({"unix_socket_path": path})
@@ -1124,7 +1142,7 @@ def test_relative_unix_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
         ("unix://u%3A:p%2F@/tmp/x?db=1", "/tmp/x"),
     ],
 )
-def test_unix_urls(url: str, path: str) -> None:
+def test_the_path_of_a_unix_url_is_percent_decoded(url: str, path: str) -> None:
     options = one(url)
     assert place(options) == (socket.AF_UNIX, os.fsencode(path))
 
@@ -1135,13 +1153,17 @@ def test_address_of_a_unix_socket_is_printable() -> None:
 
 
 @case("C89")
-def test_a_working_directory_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_relative_socket_path_is_rejected_if_the_working_directory_is_deleted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(os, "getcwd", mock.Mock(side_effect=FileNotFoundError("gone")))
     assert "cannot be used" in refused([{"unix_socket_path": "x"}])
 
 
 @case("C89")
-def test_the_socket_takes_the_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_socket_can_connect_to_a_parsed_unix_or_tcp_address(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)  # the absolute path would be too long for some tmp_path
     path = tmp_path / "ü"
     if len(os.fsencode(path)) > 107:
@@ -1160,7 +1182,9 @@ def test_the_socket_takes_the_address(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 @CLIENTS
-def test_clients(module: Any, name: str) -> None:
+def test_a_client_object_as_master_gives_its_address_credentials_db_and_tls(
+    module: Any, name: str
+) -> None:
     make = getattr(module, name)
     client = make(
         host="10.0.0.7", port=7, db=2, username="u", password="p", client_name="n", socket_timeout=1
@@ -1195,14 +1219,14 @@ class MyConnection(redis.Connection):  # type: ignore[misc, name-defined]
     pass
 
 
-def test_a_client_class_of_ones_own() -> None:
+def test_a_client_subclass_is_accepted_but_a_custom_connection_class_is_rejected() -> None:
     assert one(MyRedis(host="10.0.0.7")).address == "10.0.0.7:6379"
     pool = redis.ConnectionPool(connection_class=MyConnection)
     message = refused([redis.Redis(connection_pool=pool)])
     assert "MyConnection are not supported" in message
 
 
-def test_what_a_newer_client_gives_its_connections() -> None:
+def test_an_unknown_option_is_accepted_only_if_the_redis_py_connection_declares_it() -> None:
     """A parameter of redis-py's own connection class is known, whatever its name."""
     client = redis.Redis(host="10.0.0.7")
     base = type("Base", (redis.connection.Connection,), {"__module__": "redis.connection"})
@@ -1215,7 +1239,7 @@ def test_what_a_newer_client_gives_its_connections() -> None:
 
 
 @CLIENTS
-def test_clients_that_are_refused(module: Any, name: str) -> None:
+def test_an_unsupported_client_object_is_rejected_with_the_reason(module: Any, name: str) -> None:
     make = getattr(module, name)
     cluster = getattr(module, f"{name}Cluster")
     sentinel = module.sentinel.Sentinel([("127.0.0.1", 26379)])
@@ -1239,7 +1263,7 @@ def test_clients_that_are_refused(module: Any, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["FakeRedis", "FakeStrictRedis"])
-def test_fake_clients(name: str) -> None:
+def test_a_fakeredis_client_is_rejected(name: str) -> None:
     fake = type(name, (redis.Redis,), {"__module__": "fakeredis._clients._sync"})
     assert "fake client is not supported" in refused([fake()])
     client = redis.Redis()
@@ -1249,7 +1273,7 @@ def test_fake_clients(name: str) -> None:
     assert "fake client is not supported" in refused([client])
 
 
-def test_a_python_without_ssl() -> None:
+def test_without_the_ssl_module_only_tls_urls_raise_configuration_error() -> None:
     code = (
         "import sys; sys.modules['_ssl'] = None\n"
         "from redlock_fast import ConfigurationError, Redlock\n"
@@ -1264,7 +1288,7 @@ def test_a_python_without_ssl() -> None:
     assert done.stdout == "masters[0]: this Python was built without its ssl module\n"
 
 
-def test_neither_library_nor_ssl_is_imported() -> None:
+def test_parsing_plain_urls_imports_neither_redis_nor_valkey_nor_ssl() -> None:
     code = (
         "import sys, redlock_fast; from redlock_fast._config.masters import parse_masters\n"
         "before = sys.modules.keys() & {'redis', 'valkey', 'ssl', 'redlock_fast._config.tls'}\n"

@@ -52,7 +52,7 @@ print(Redlock.__module__)
 
 
 @pytest.mark.extra
-def test_install_does_not_replace_what_is_imported() -> None:
+def test_install_raises_runtime_error_if_the_original_is_already_imported() -> None:
     code = """
 import redlock, sys
 from redlock_fast import compat
@@ -65,7 +65,7 @@ assert sys.modules["redlock"] is redlock
     assert _run(code) == "cannot replace redlock: it is imported already\n"
 
 
-def test_install_of_something_else() -> None:
+def test_install_of_an_unknown_name_raises_value_error() -> None:
     with pytest.raises(ValueError, match=r"'redis'; there is redlock_py"):
         compat.install("redis")
 
@@ -75,7 +75,9 @@ DROP_INS = ["redlock_py", "pottery", "redis_lock", "redis_lock_asyncio"]
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("names", [DROP_INS, DROP_INS[::-1]], ids=["forwards", "backwards"])
-def test_install_all(names: list[str]) -> None:
+def test_drop_ins_can_be_installed_twice_in_any_order_and_each_is_logged_once(
+    names: list[str],
+) -> None:
     """In any order, twice, and each is told once."""
     code = f"""
 import logging, sys
@@ -109,7 +111,7 @@ assert RedisDict.__module__ == "pottery.dict"
 
 
 @pytest.mark.extra
-def test_install_without_pottery() -> None:
+def test_install_makes_pottery_importable_if_the_original_is_missing() -> None:
     code = """
 from importlib import util
 find = util.find_spec
@@ -129,7 +131,9 @@ print(pottery.__name__, pottery.redlock.Redlock.__module__, ReleaseUnlockedLock.
     ("name", "replaced"),
     [("pottery", "pottery.Redlock"), ("redis_lock", "redis.lock.Lock")],
 )
-def test_install_changes_nothing_if_other_code_has_the_lock(name: str, replaced: str) -> None:
+def test_install_raises_and_changes_nothing_if_the_lock_class_is_already_imported(
+    name: str, replaced: str
+) -> None:
     module, _, lock = replaced.rpartition(".")
     code = f"""
 import {module}
@@ -153,7 +157,7 @@ print({replaced}.__module__)
 
 
 @pytest.mark.case("C164")
-def test_names_and_defaults_of_the_original() -> None:
+def test_names_and_defaults_match_the_original() -> None:
     for name in ("default_retry_count", "default_retry_delay", "clock_drift_factor"):
         assert getattr(Redlock, name) == getattr(redlock.Redlock, name)
     assert Lock._fields == redlock.Lock._fields
@@ -172,7 +176,7 @@ def test_names_and_defaults_of_the_original() -> None:
 
 
 @pytest.mark.case("C164")
-def test_a_lock_is_a_tuple() -> None:
+def test_a_lock_is_a_picklable_named_tuple_equal_to_the_originals() -> None:
     lock = Lock(987, "name", b"key")
     assert lock == redlock.Lock(987, "name", b"key")
     assert repr(lock) == repr(redlock.Lock(987, "name", b"key"))
@@ -183,7 +187,7 @@ def test_a_lock_is_a_tuple() -> None:
         assert twin == lock
 
 
-def test_keys_hold_every_letter_and_digit_alike() -> None:
+def test_generated_tokens_use_all_letters_and_digits_uniformly() -> None:
     dlm = Redlock(ONE)
     text = b"".join(dlm.get_unique_id() for _ in range(2000))
     counts = {letter: text.count(letter) for letter in set(text)}
@@ -192,7 +196,7 @@ def test_keys_hold_every_letter_and_digit_alike() -> None:
     assert all(abs(count - expected) < 175 for count in counts.values())
 
 
-def test_the_error() -> None:
+def test_multiple_redlock_exception_joins_its_messages_and_can_be_pickled() -> None:
     error = MultipleRedlockException([ValueError("one"), KeyError("two")], "more")
     assert str(error) == repr(error) == "one :: 'two'"
     twin = pickle.loads(pickle.dumps(error))
@@ -203,7 +207,7 @@ def test_the_error() -> None:
 # -- redlock_py: what it is made of ------------------------------------------------------------
 
 
-def test_forms_of_masters() -> None:
+def test_url_dict_and_client_masters_all_appear_as_clients_in_servers() -> None:
     caller = redis.Redis(port=7003)
     config: dict[str, Any] = {"host": "127.0.0.1", "port": 7002, "db": 2, "password": "x"}
     before = dict(config)
@@ -238,7 +242,7 @@ SECRET = "S3cr3tPassw0rd"
         [UserDict({"host": "127.0.0.1"}), 1],
     ],
 )
-def test_bad_connection_info(masters: Any) -> None:
+def test_invalid_masters_raise_configuration_error_without_the_password(masters: Any) -> None:
     with pytest.raises(Warning, match="masters") as caught:
         Redlock(masters)
     error = caught.value
@@ -254,7 +258,9 @@ def test_bad_connection_info(masters: Any) -> None:
     assert SECRET not in f"{error} {error!r} {error.args} {shown}"
 
 
-def test_what_redis_py_alone_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_from_the_redis_py_constructor_is_reported_without_the_password(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def refuse(**_: Any) -> None:
         raise TypeError(SECRET)
 
@@ -277,7 +283,7 @@ def test_one_master_needs_no_list() -> None:
             assert client.connection_pool.connection_kwargs["host"] == "127.0.0.1"
 
 
-def test_no_master_at_all() -> None:
+def test_an_empty_master_list_raises_cannot_obtain_lock() -> None:
     for kind in (Redlock, redlock.Redlock):
         with pytest.raises((CannotObtainLock, redlock.CannotObtainLock)):
             kind([])
@@ -285,7 +291,7 @@ def test_no_master_at_all() -> None:
 
 @pytest.mark.case("C126")
 @pytest.mark.case("C127")
-def test_retry_count_and_delay() -> None:
+def test_valid_retry_count_and_delay_are_applied_and_invalid_ones_raise() -> None:
     dlm = Redlock(ONE, 0, 0)
     assert (dlm.retry_count, dlm.retry_delay) == (1, 0)
     assert (dlm._call_settings().retries, dlm._call_settings().retry_delay_ns) == (0, 0)
@@ -322,14 +328,16 @@ def test_pauses_are_random_and_not_shorter_than_asked() -> None:
 
 
 @pytest.mark.case("C126")
-def test_zeros_where_the_original_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_strict_mode_zero_retry_settings_mean_the_defaults_as_in_the_original(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(redlock_py, "strict", True)
     for kind in (Redlock, redlock.Redlock):
         thing = kind(ONE, retry_count=0, retry_delay=0)
         assert (thing.retry_count, thing.retry_delay) == (3, 0.2)
 
 
-def test_defaults_of_a_subclass() -> None:
+def test_class_attributes_of_a_subclass_override_the_default_settings() -> None:
     class Patient(Redlock):
         default_retry_count = 7
         default_retry_delay = 3
@@ -347,7 +355,7 @@ def test_defaults_of_a_subclass() -> None:
 
 
 @pytest.mark.case("C99")
-def test_the_client_is_not_copied() -> None:
+def test_copying_or_pickling_a_manager_raises_type_error() -> None:
     dlm = Redlock(ONE)
     for duplicate in (copy.copy, copy.deepcopy, pickle.dumps):
         with pytest.raises(TypeError, match="pickled or copied"):
@@ -364,7 +372,9 @@ LOCKS: list[Any] = [
 
 @pytest.mark.case("C165")
 @pytest.mark.parametrize(("ours", "theirs", "client"), LOCKS)
-def test_names_and_defaults_of_redis_pys_lock(ours: Any, theirs: Any, client: Any) -> None:
+def test_names_signatures_and_defaults_match_the_redis_py_lock(
+    ours: Any, theirs: Any, client: Any
+) -> None:
     lock, original = ours(client(), "name"), theirs(client(), "name")
     scripts = {name for name in dir(theirs) if name.lower().startswith("lua_")}
     scripts.add("register_scripts")
@@ -384,7 +394,9 @@ def test_names_and_defaults_of_redis_pys_lock(ours: Any, theirs: Any, client: An
 
 
 @pytest.mark.parametrize(("ours", "theirs", "client"), LOCKS)
-def test_lock_objects_are_plain_python(ours: Any, theirs: Any, client: Any) -> None:
+def test_a_lock_subclass_with_its_own_attributes_works_as_lock_class(
+    ours: Any, theirs: Any, client: Any
+) -> None:
     class Named(ours):  # type: ignore[misc]
         def __init__(self, *args: Any, **keywords: Any) -> None:
             super().__init__(*args, **keywords)
@@ -394,7 +406,7 @@ def test_lock_objects_are_plain_python(ours: Any, theirs: Any, client: Any) -> N
     assert (lock.prefixed, lock.timeout, lock.thread_local) == ("app:name", 5, False)
 
 
-def test_a_master_that_moves_keeps_its_login() -> None:
+def test_credentials_of_sentinel_and_cluster_clients_are_passed_to_the_native_client() -> None:
     sentinel = redis.Sentinel([("127.0.0.1", 26379)])
     plain = sentinel.master_for("name", username="app", password=SECRET, db=3)
     options = redis_lock.Lock(plain, "name")._route()._session.engine.topology.masters[0].options
@@ -414,7 +426,9 @@ def test_a_master_that_moves_keeps_its_login() -> None:
 
 
 @pytest.mark.parametrize("kind", [redis_lock.Lock, redis_lock_asyncio.Lock])
-def test_what_is_no_client(kind: Any) -> None:
+def test_a_lock_on_an_object_that_is_not_a_redis_client_raises_configuration_error(
+    kind: Any,
+) -> None:
     for client in (None, "redis://127.0.0.1", object()):
         with pytest.raises(ConfigurationError, match="expected a client of redis-py"):
             kind(client, "name")

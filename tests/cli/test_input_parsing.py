@@ -59,7 +59,7 @@ def command(monkeypatch, capfd, make_local_masters, tmp_path):
         (5_400_000, ["1.5h", "1H30M"]),
     ],
 )
-def test_durations(ms, texts):
+def test_common_spellings_of_a_duration_are_parsed_to_the_same_milliseconds(ms, texts):
     assert {milliseconds(text) for text in texts} == {ms}
 
 
@@ -72,7 +72,7 @@ def test_durations(ms, texts):
         ("0.5ms", "whole number"),
     ],
 )
-def test_unclear_durations(text, cause):
+def test_an_ambiguous_duration_raises_value_error_with_the_reason(text, cause):
     with pytest.raises(ValueError, match=cause):
         milliseconds(text)
 
@@ -86,13 +86,13 @@ def test_unclear_durations(text, cause):
         *("127.0.0.1:1,127.0.0.1:2", "127.0.0.1:1, 127.0.0.1:2", f"{A} 127.0.0.1:2"),
     ],
 )
-def test_lists_of_servers(settings, text):
+def test_server_lists_with_any_common_separator_or_quoting_are_parsed_alike(settings, text):
     assert settings(variable=text) == {"masters": [A, B]}
     assert settings("--master", text) == {"masters": [A, B]}
     assert settings(file=f"masters = '''{text} '''") == {"masters": [A, B]}
 
 
-def test_a_list_is_not_read_as_an_option_of_its_first_url(settings):
+def test_a_comma_after_a_urls_query_string_separates_the_next_server(settings):
     urls = [f"{url}?client_name=cron" for url in (A, B)]
     assert settings(variable=",".join(urls)) == {"masters": urls}
     with pytest.raises(ValueError, match="REDLOCK_MASTERS: "):
@@ -107,7 +107,7 @@ def test_a_list_is_not_read_as_an_option_of_its_first_url(settings):
         f"{A}?password=a\xa0b,",
     ],
 )
-def test_passwords_in_a_file_are_unchanged(settings, url):
+def test_passwords_with_commas_spaces_or_quotes_in_a_config_file_are_preserved(settings, url):
     assert settings(file=f'masters =\xa0["{url}"]') == {"masters": [url]}
 
 
@@ -120,13 +120,17 @@ def test_passwords_in_a_file_are_unchanged(settings, url):
         (f"{A},{A}", "one vote"),
     ],
 )
-def test_errors_name_the_variable(settings, text, cause):
+def test_an_error_in_redlock_masters_names_the_variable_and_hides_the_password(
+    settings, text, cause
+):
     with pytest.raises(ValueError, match=f"^REDLOCK_MASTERS: .*{cause}") as error:
         settings(variable=text)
     assert "horse" not in str(error.value)
 
 
-def test_overriding_the_file_with_other_servers_warns(settings, capfd):
+def test_a_warning_is_printed_if_the_environment_overrides_the_config_files_masters(
+    settings, capfd
+):
     settings(variable=f"{B}/0 {A}", file=FILE)
     settings("--master", A, file=FILE)
     assert capfd.readouterr().err == ""
@@ -144,7 +148,7 @@ def test_overriding_the_file_with_other_servers_warns(settings, capfd):
         FILE.replace("true", '"Yes"').replace("= 2", '= "2"'),
     ],
 )
-def test_files(settings, file):
+def test_config_files_in_different_encodings_and_spellings_give_the_same_settings(settings, file):
     clean = {"masters": [A, B], "master_timeout": 100, "quarantine": True, "retries": 2}
     assert settings(file=file) == clean
 
@@ -169,12 +173,12 @@ def test_files(settings, file):
         (FILE.encode() + b"# caf\xe9", "line 5.*UTF-8"),
     ],
 )
-def test_errors_name_the_file(settings, file, cause):
+def test_an_error_in_a_config_file_names_the_file_and_the_cause(settings, file, cause):
     with pytest.raises(ValueError, match=f"^--config .*locks.toml: .*{cause}"):
         settings(file=file)
 
 
-def test_an_owner_is_a_boolean_or_a_text(settings):
+def test_the_owner_setting_is_parsed_as_a_boolean_or_a_string(settings):
     for text, owner in {
         "true": True,
         '"True"': True,
@@ -200,7 +204,9 @@ def test_an_owner_is_a_boolean_or_a_text(settings):
         ("release job --token hunter2", "release", "redis-cli GET KEY | "),
     ],
 )
-def test_a_usage_error_shows_its_command_and_no_value(command, line, usage, message):
+def test_a_usage_error_shows_the_subcommands_usage_and_no_argument_value(
+    command, line, usage, message
+):
     status, _, errors = command(*line.split())
     assert status == 64
     assert errors.startswith(f"usage: redlock-fast {usage}")
@@ -218,7 +224,7 @@ def test_a_usage_error_shows_its_command_and_no_value(command, line, usage, mess
         "app:hunter2@127.0.0.1:1/0",
     ],
 )
-def test_a_url_in_the_wrong_place_is_not_repeated(command, monkeypatch, url):
+def test_a_misplaced_url_exits_64_without_showing_its_password(command, monkeypatch, url):
     required = {"status": ["job"], "release": ["job"], "bench": ["--pairs=1"]}
     uses = [[url], [f"--url={url}", "masters"], [f"--version={url}"]]
     for name in COMMANDS:
@@ -244,7 +250,9 @@ def test_a_url_in_the_wrong_place_is_not_repeated(command, monkeypatch, url):
         ("redis://:tulip@{}/99", "ERR DB index is out of range"),
     ],
 )
-def test_a_refused_login_is_explained(command, make_local_masters, monkeypatch, words, url, cause):
+def test_a_refused_login_exits_69_with_the_cause(
+    command, make_local_masters, monkeypatch, words, url, cause
+):
     (master,) = make_local_masters(1, password="tulip")
     monkeypatch.setenv("REDLOCK_MASTERS", url.format(master.address))
     status, out, errors = command(*words)
@@ -264,7 +272,7 @@ def test_status_explains_tls_mistakes(command, make_tls_front):
             assert cause in command("status", "job", "--master", url)[1]
 
 
-def test_names_are_checked(command):
+def test_an_invalid_lock_name_or_prefix_exits_64_with_the_reason(command):
     for name, cause in ("", "empty"), ("caf\udce9", "UTF-8"), ("x" * 65537, "too long"):
         uses = [("run", name)]
         if cause != "UTF-8":
@@ -280,7 +288,7 @@ def test_names_are_checked(command):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="its sockets and terminals have no descriptors")
 @pytest.mark.parametrize("kind", ["file", "pipe", "socket", "terminal"])
-def test_a_token_comes_from_any_descriptor(command, tmp_path, kind):
+def test_release_reads_the_token_from_a_file_pipe_socket_or_terminal(command, tmp_path, kind):
     token = "ab" * 20
     command.masters[0].command("SET", "job", token, "PX", HOUR)
     reader, writer = {
@@ -298,14 +306,14 @@ def test_a_token_comes_from_any_descriptor(command, tmp_path, kind):
     assert not command.masters[0].command("EXISTS", "job")
 
 
-def test_an_invalid_descriptor_is_named(command):
+def test_an_invalid_token_fd_exits_64_and_shows_the_number(command):
     for number in -1, 99_999, 2**70:
         status, _, errors = command("release", "job", f"--token-fd={number}")
         assert status == 64
         assert f"--token-fd {number}: " in errors
 
 
-def test_run_says_that_it_needs_linux(command, monkeypatch):
+def test_run_on_macos_exits_64_and_says_that_it_needs_linux(command, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")
         status, _, errors = command("run", "job", "--", "true")
@@ -328,7 +336,7 @@ for words in "status a,release a --token-fd 0,masters,doctor,bench --pairs 9,enr
 
 
 @pytest.mark.extra
-def test_other_commands_need_neither_linux_calls_nor_utf8_output(command):
+def test_commands_other_than_run_work_without_linux_calls_or_utf8_output(command):
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_POSIX],
         input=b"ab" * 20,

@@ -79,7 +79,7 @@ def check_exclusion(scene, client, reason):
 # -- clients -----------------------------------------------------------------------------------
 
 
-def test_a_prefixing_client_meets_the_prefixed_key(scene, master):
+def test_a_client_that_prefixes_keys_locks_the_prefixed_key(scene, master):
     client, key = scene.client(master, Prefixing), PREFIX + scene.kind.key.encode()
     check_exclusion(scene, client, "overrides execute_command")
     master.command("SET", key, "an old process")
@@ -87,7 +87,7 @@ def test_a_prefixing_client_meets_the_prefixed_key(scene, master):
     assert all(each.startswith(PREFIX) for each in master.command("KEYS", "*"))
 
 
-def test_the_direct_path_loads_a_script_that_the_server_has_lost(scene, master):
+def test_a_release_through_the_users_client_succeeds_after_a_script_flush(scene, master):
     subject = scene.subject(scene.client(master, encoding="latin-1"))
     assert subject.acquire()
     master.command("SCRIPT", "FLUSH")
@@ -105,7 +105,7 @@ def test_plain_clients_take_the_fast_path(scene, master):
 
 
 @pytest.mark.parametrize("library", [redis, valkey])
-def test_the_libraries_own_pools_and_connections_are_plain(library, master):
+def test_standard_pool_and_connection_classes_take_the_fast_path(library, master):
     blocking = library.BlockingConnectionPool.from_url(master.url)
     sentinel = library.Sentinel([("127.0.0.1", master.port)])
     for client in (
@@ -120,7 +120,7 @@ def test_the_libraries_own_pools_and_connections_are_plain(library, master):
 
 
 @pytest.mark.extra
-def test_other_clients_do_the_work_themselves(scene, master):
+def test_with_a_customized_or_fake_client_commands_go_through_that_client(scene, master):
     watched = type("Watched", (scene.kind.library.Connection,), {"__module__": __name__})
 
     async def greet(connection):
@@ -140,7 +140,7 @@ def test_other_clients_do_the_work_themselves(scene, master):
 
 
 @pytest.mark.extra
-def test_patches_count_while_they_last(scene, master):
+def test_commands_go_through_the_users_client_only_while_its_methods_are_patched(scene, master):
     client, seen = scene.client(master), []
     check_exclusion(scene, client, "")
     execute = type(client).execute_command
@@ -158,7 +158,7 @@ def test_patches_count_while_they_last(scene, master):
     check_exclusion(scene, client, "")
 
 
-def test_a_new_aioredlock_sees_a_pool_that_was_patched_meanwhile(monkeypatch):
+def test_a_new_aioredlock_does_not_bypass_a_client_whose_pool_was_patched(monkeypatch):
     client = redis.asyncio.Redis()
     assert path_of(Aioredlock([client])).fast
     monkeypatch.setattr(client.connection_pool, "get_connection", lambda *_: None)
@@ -168,7 +168,7 @@ def test_a_new_aioredlock_sees_a_pool_that_was_patched_meanwhile(monkeypatch):
 @only(
     dropins.RedisPy, dropins.PythonRedisLock, dropins.Pottery, dropins.RedlockPy, dropins.Glasslion
 )
-def test_mocks_decide_but_a_coroutine_is_no_grant(scene):
+def test_a_mock_clients_set_decides_the_acquire_but_an_async_mock_raises_type_error(scene):
     client = mock.MagicMock()
     assert scene.subject(client).acquire()
     client.set.return_value = None
@@ -179,7 +179,7 @@ def test_mocks_decide_but_a_coroutine_is_no_grant(scene):
 
 
 @only(dropins.RedisPy)
-def test_each_path_is_logged_once(scene, master, caplog):
+def test_the_choice_of_fast_or_direct_path_is_logged_once(scene, master, caplog):
     caplog.set_level(logging.INFO, "redlock_fast")
     log_path.cache_clear()
     for _ in range(2):
@@ -197,7 +197,7 @@ _SET_TO_77 = "redis.call('EXPIRE', KEYS[1], 77) return {}"
 
 @only(dropins.RedisPy, dropins.RedisPyAsyncio)
 @pytest.mark.parametrize("how", ["before", "while held", "source", "reset source"])
-def test_scripts_of_redis_py_are_used(scene, master, how):
+def test_an_overridden_extend_script_of_a_redis_py_lock_is_run(scene, master, how):
     client = scene.client(master)
     subject, source = scene.subject(client), _SET_TO_77.format(1)
     if how == "before":
@@ -215,7 +215,7 @@ def test_scripts_of_redis_py_are_used(scene, master, how):
 
 
 @only(dropins.RedisPy)
-def test_scripts_of_other_locks_are_used(scene, master):
+def test_overridden_extend_scripts_of_pottery_and_python_redis_lock_are_run(scene, master):
     client = scene.client(master)
 
     class Single(python_redis_lock.Lock):
@@ -234,7 +234,7 @@ def test_scripts_of_other_locks_are_used(scene, master):
 
 
 @only(dropins.RedisPy)
-def test_a_replaced_local_gets_the_token(scene, master):
+def test_an_object_assigned_to_lock_local_receives_the_token(scene, master):
     lock = redis_lock.Lock(scene.client(master), "res")
     lock.local = SimpleNamespace(token=None)
     with lock:
@@ -244,7 +244,7 @@ def test_a_replaced_local_gets_the_token(scene, master):
 
 
 @only(dropins.Glasslion)
-def test_node_hooks_and_an_assigned_lock_key(scene, master):
+def test_redlock_calls_an_overridden_acquire_node_and_releases_an_assigned_lock_key(scene, master):
     class Noting(redlock.RedLock):
         def acquire_node(self, node):
             node.set("seen", self.lock_key)
@@ -260,7 +260,7 @@ def test_node_hooks_and_an_assigned_lock_key(scene, master):
 
 
 @only(dropins.RedlockPy)
-def test_assigned_servers_and_quorum_are_used(scene, master):
+def test_servers_and_quorum_assigned_to_a_manager_apply_to_the_next_acquire(scene, master):
     subject = scene.subject(scene.client(master))
     subject.lock.quorum = 2
     assert not subject.acquire()
@@ -297,7 +297,7 @@ def test_a_failed_minority_delays_no_call_and_keeps_no_key(scene, masters, fault
 
 @pytest.mark.extra
 @only(*SEVERAL)
-def test_a_quorum_of_the_users_clients_decides(scene, masters):
+def test_an_acquire_through_the_users_clients_needs_a_quorum(scene, masters):
     subject = scene.subject(*[scene.client(each, Prefixing) for each in masters])
     masters.kill(0)
     assert subject.acquire()
@@ -340,7 +340,7 @@ def test_a_cancelled_attempt_leaves_no_key(scene, master):
 
 @pytest.mark.extra
 @only(dropins.PythonRedisLock, dropins.Aioredlock)
-def test_renewal_through_the_users_client(scene, master):
+def test_a_lock_is_renewed_through_a_customized_client(scene, master):
     client, key = scene.client(master, Prefixing), PREFIX + scene.kind.key.encode()
     subject = scene.subject(client, seconds=None)
     if scene.bridge:
@@ -356,7 +356,7 @@ def test_renewal_through_the_users_client(scene, master):
 
 @pytest.mark.extra
 @only(dropins.RedisPy, dropins.PythonRedisLock, dropins.Pottery)
-def test_waiting_through_the_users_client(scene, master):
+def test_a_waiter_on_a_customized_client_times_out_or_acquires_after_the_release(scene, master):
     client = scene.client(master, Prefixing)
     first, second = scene.subject(client), scene.subject(client)
     assert first.acquire()
@@ -374,7 +374,9 @@ def test_waiting_through_the_users_client(scene, master):
 
 
 @pytest.mark.extra
-def test_a_lock_that_was_extended_elsewhere_outlives_its_deadline(scene, make_local_masters):
+def test_a_lapsed_lock_whose_key_was_extended_elsewhere_can_be_released_or_extended(
+    scene, make_local_masters
+):
     masters = make_local_masters(2)
     key, subjects = scene.kind.key, [scene.subject(scene.client(m), seconds=1) for m in masters]
     for master, subject in zip(masters, subjects, strict=True):
@@ -395,7 +397,7 @@ def test_a_lock_that_was_extended_elsewhere_outlives_its_deadline(scene, make_lo
 
 
 @only(*SINGLE, *SEVERAL[:-1])  # aioredlock's manager has `destroy`
-def test_connections_close_with_the_client(scene, master):
+def test_closing_the_users_client_closes_the_drop_ins_connections(scene, master):
     client = scene.client(master)
     subject = scene.subject(client)
     for held in (False, True):  # as the client, the lock works again after a close
@@ -409,7 +411,7 @@ def test_connections_close_with_the_client(scene, master):
 
 
 @pytest.mark.extra
-def test_install_keeps_other_submodules():
+def test_install_keeps_other_submodules_of_the_original_package_importable():
     code = """
 from importlib.util import find_spec
 from redlock_fast import compat
@@ -422,7 +424,7 @@ assert (redis_lock.Lock, redlock.cli.redlock) == (ours[0].Lock, ours[1])
 
 
 @pytest.mark.extra
-def test_greenlets_do_not_share_a_lock_after_a_late_patch(master):
+def test_greenlets_do_not_share_lock_ownership_if_gevent_patches_after_the_import(master):
     code = f"""
 from redlock_fast.compat import redis_lock, redlock
 import gevent.monkey, redis

@@ -123,7 +123,7 @@ def test_an_extension_whose_reply_comes_after_the_old_timeout_keeps_the_key(serv
     [(redis, redis_lock, Retry), (redis.asyncio, redis_lock_asyncio, AioRetry)],
 )
 @pytest.mark.parametrize("is_back", [True, False])
-def test_a_release_has_the_retries_of_its_client(
+def test_a_release_is_retried_according_to_the_clients_retry_policy(
     server, make_proxy, run, library, drop_in, retry, is_back
 ):
     proxy = make_proxy(server)
@@ -149,7 +149,7 @@ def test_a_release_has_the_retries_of_its_client(
     run(main())
 
 
-def test_renewal_follows_an_extension_whose_reply_was_late(server, make_proxy):
+def test_renewal_continues_with_the_new_ttl_after_a_late_extension_reply(server, make_proxy):
     proxy = make_proxy(server)
     with redis.Redis.from_url(proxy.url) as client:
         lock = python_redis_lock.Lock(client, "name", expire=1, auto_renewal=True)
@@ -165,7 +165,7 @@ def test_renewal_follows_an_extension_whose_reply_was_late(server, make_proxy):
 
 
 @pytest.mark.parametrize("name", ["redis-py", "aioredlock"])
-def test_an_extension_that_a_release_overtakes_leaves_the_next_holder_of_its_token_alone(
+def test_an_extend_racing_a_release_does_not_shorten_the_next_lock_with_that_token(
     server, make_proxy, run, name
 ):
     proxy = make_proxy(server)

@@ -102,7 +102,7 @@ def test_a_lock_is_extended_each_third_of_its_ttl(keeper: MaintenanceThread) -> 
     assert keeper.told == []
 
 
-def test_with_several_servers_a_drop_ins_lock_is_lost_at_its_deadline():
+def test_with_a_majority_of_servers_down_a_drop_in_lock_is_lost_at_its_deadline():
     keeper = MaintenanceThread(world := World(3))
     world.settings.local_state, world.settings.servers_decide = False, True
     keeper.add(lock := world.acquire(ttl_ms=3000))
@@ -114,7 +114,7 @@ def test_with_several_servers_a_drop_ins_lock_is_lost_at_its_deadline():
 
 
 @pytest.mark.parametrize("survives", [True, False])
-def test_if_one_server_decides_renewal_goes_on_past_the_deadline(survives):
+def test_with_its_only_server_down_a_lapsed_drop_in_lock_is_still_retried_for_renewal(survives):
     keeper = MaintenanceThread(world := World(1))
     world.settings.local_state, world.settings.servers_decide = False, True
     keeper.add(lock := world.acquire(ttl_ms=3000))
@@ -134,7 +134,7 @@ def test_if_one_server_decides_renewal_goes_on_past_the_deadline(survives):
         assert master.pttl(b"k", world.now) == (ends_ns - world.now if survives else -1)
 
 
-def test_renewals_dial_a_server_that_is_away_ten_times_a_second():
+def test_renewals_dial_a_down_server_about_ten_times_a_second():
     keeper = MaintenanceThread(world := World(1))
     (master,) = world.masters
     keeper.add(lock := world.acquire(ttl_ms=1500))
@@ -151,7 +151,7 @@ def test_renewals_dial_a_server_that_is_away_ten_times_a_second():
 @pytest.mark.extra
 @pytest.mark.case("C146")
 @pytest.mark.parametrize("seed", range(5))
-def test_masters_that_are_slow_now_and_then(seed: int) -> None:
+def test_occasional_slow_replies_lose_no_renewed_lock(seed: int) -> None:
     draw = random.Random(seed)
 
     class Slow(Master):
@@ -174,7 +174,7 @@ def test_masters_that_are_slow_now_and_then(seed: int) -> None:
 
 @pytest.mark.extra
 @pytest.mark.case("C148")
-def test_many_are_extended_together_and_no_server_is_busy_for_long(
+def test_many_locks_are_renewed_in_batches_of_bounded_size(
     keeper: MaintenanceThread,
 ) -> None:
     locks = _taken(keeper.world, 2000)
@@ -188,7 +188,7 @@ def test_many_are_extended_together_and_no_server_is_busy_for_long(
 
 
 @pytest.mark.extra
-def test_locks_share_rows_and_only_those_that_have_ended_are_dropped(keeper):
+def test_the_schedule_groups_locks_by_due_time_and_drops_only_released_ones(keeper):
     world, schedule = keeper.world, keeper.session.schedule
     kept = []
     for i in range(2000):
@@ -207,7 +207,7 @@ def test_locks_share_rows_and_only_those_that_have_ended_are_dropped(keeper):
 
 
 @pytest.mark.case("C149")
-def test_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> None:
+def test_released_locks_are_removed_from_the_schedule(keeper: MaintenanceThread) -> None:
     (held,) = _taken(keeper.world, ttl_ms=600_000)
     keeper.add(held)
     for i in range(1000):
@@ -221,7 +221,9 @@ def test_released_locks_leave_nothing_behind(keeper: MaintenanceThread) -> None:
 
 
 @pytest.mark.case("C145")
-def test_the_last_renewal_asks_for_what_is_left(keeper: MaintenanceThread) -> None:
+def test_the_last_renewal_is_shortened_so_that_the_lock_expires_at_max_hold(
+    keeper: MaintenanceThread,
+) -> None:
     (lock,) = _taken(keeper.world)
     began = keeper.world.now
     keeper.add(lock, max_hold_ns=5000 * MS)
@@ -234,7 +236,9 @@ def test_the_last_renewal_asks_for_what_is_left(keeper: MaintenanceThread) -> No
     assert keeper.world.clean()
 
 
-def test_a_lock_that_is_only_watched(keeper: MaintenanceThread) -> None:
+def test_a_watched_lock_without_renewal_is_reported_lost_at_its_deadline(
+    keeper: MaintenanceThread,
+) -> None:
     (lock,) = _taken(keeper.world)
     deadline = lock.deadline_ns
     keeper.add(lock, renew=False)
@@ -247,7 +251,9 @@ def test_a_lock_that_is_only_watched(keeper: MaintenanceThread) -> None:
 
 @pytest.mark.case("C140")
 @pytest.mark.parametrize("gone_ms", [1500, 2500, 10_000])
-def test_silence_is_tried_again_until_the_deadline(keeper: MaintenanceThread, gone_ms: int) -> None:
+def test_renewal_on_silent_masters_is_retried_until_the_deadline(
+    keeper: MaintenanceThread, gone_ms: int
+) -> None:
     world = keeper.world
     (lock,) = _taken(world)
     keeper.add(lock)
@@ -268,7 +274,7 @@ def test_silence_is_tried_again_until_the_deadline(keeper: MaintenanceThread, go
         assert world.clean()
 
 
-def test_the_loss_comes_at_the_deadline_though_masters_are_silent(
+def test_a_loss_is_reported_at_the_deadline_while_masters_are_silent(
     keeper: MaintenanceThread,
 ) -> None:
     world = keeper.world
@@ -285,7 +291,7 @@ def test_the_loss_comes_at_the_deadline_though_masters_are_silent(
 
 @pytest.mark.parametrize("count", [2, 10, 3 * MOST])
 @pytest.mark.parametrize("seed", range(5))
-def test_no_lock_delays_the_report_of_another_ones_loss(count, seed):
+def test_with_many_locks_on_a_silent_majority_each_loss_is_reported_at_its_deadline(count, seed):
     draw = random.Random(seed)
     world = World(3, patience_ms=5000)
     keeper = MaintenanceThread(world)
@@ -301,7 +307,7 @@ def test_no_lock_delays_the_report_of_another_ones_loss(count, seed):
 
 @pytest.mark.parametrize("renew", [False, True])
 @pytest.mark.parametrize("one_down", [False, True])
-def test_deadlines_closer_than_a_round_trip_do_not_stop_renewal(renew, one_down):
+def test_renewal_continues_while_other_locks_expire_in_quick_succession(renew, one_down):
     world = World(3, patience_ms=200)
     keeper = MaintenanceThread(world)
     world.masters[2].stopped = one_down
@@ -322,7 +328,7 @@ def test_deadlines_closer_than_a_round_trip_do_not_stop_renewal(renew, one_down)
     assert max(late) <= 1 * MS
 
 
-def test_one_slow_reply_does_not_delay_a_later_report():
+def test_one_slow_reply_does_not_delay_a_later_loss_report():
     world = World(3, patience_ms=5000)
     keeper = MaintenanceThread(world)
     keeper.add(world.acquire(b"long", 12_000))
@@ -363,7 +369,7 @@ def test_key_repair_in_a_busy_process_loses_no_lock(keeper):
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("count", [2, MOST, 3 * MOST])
-def test_a_lock_without_a_verdict_is_lost_alone(count):
+def test_a_lock_whose_renewal_gets_no_quorum_is_lost_without_affecting_others(count):
     world = World(5, patience_ms=30_000)
     keeper = MaintenanceThread(world)
     for lock in [*_taken(world, count, 9000), world.acquire(b"short", 1000)]:
@@ -375,7 +381,7 @@ def test_a_lock_without_a_verdict_is_lost_alone(count):
     assert [lock.key for lock, _ in keeper.told] == [b"0"]
 
 
-def test_a_stop_before_a_fork_waits_for_open_rounds():
+def test_stopping_the_maintenance_thread_waits_for_renewals_in_flight():
     world = World(3, patience_ms=1000)
     keeper = MaintenanceThread(world)
     for i in range(30):
@@ -392,7 +398,7 @@ def test_a_stop_before_a_fork_waits_for_open_rounds():
     assert {round.verdict(0) for round in rounds} == {YES}
 
 
-def test_a_backlog_is_sent_one_batch_at_a_time():
+def test_a_backlog_of_renewals_is_sent_one_batch_at_a_time():
     world = World(3, patience_ms=5000)
     keeper = MaintenanceThread(world)
     for lock in _taken(world, 5 * MOST):
@@ -405,7 +411,9 @@ def test_a_backlog_is_sent_one_batch_at_a_time():
     assert [count for _, _, count in keeper.rounds] == [MOST] * 5
 
 
-def test_the_end_of_one_lock_leaves_time_for_the_others(keeper: MaintenanceThread) -> None:
+def test_a_renewal_that_is_due_when_another_lock_expires_succeeds(
+    keeper: MaintenanceThread,
+) -> None:
     """One that is due at that very deadline is extended, and its replies are waited for."""
     world = keeper.world
     lock, ends = world.acquire(b"a", 4000), world.acquire(b"b", 3000)
@@ -420,7 +428,9 @@ def test_the_end_of_one_lock_leaves_time_for_the_others(keeper: MaintenanceThrea
     assert lock.state == HELD
 
 
-def test_a_loss_that_masters_tell_of(keeper: MaintenanceThread) -> None:
+def test_a_renewal_that_finds_most_keys_gone_reports_the_loss_once_and_stops(
+    keeper: MaintenanceThread,
+) -> None:
     (lock,) = _taken(keeper.world)
     keeper.add(lock)
     for master in keeper.world.masters[:2]:
@@ -443,7 +453,9 @@ def test_a_dropped_lock_is_not_renewed(keeper: MaintenanceThread) -> None:
     assert keeper.session.schedule.heap == []
 
 
-def test_an_extension_of_the_users_moves_the_next_renewal(keeper: MaintenanceThread) -> None:
+def test_a_manual_extension_sets_the_time_and_ttl_of_later_renewals(
+    keeper: MaintenanceThread,
+) -> None:
     (lock,) = _taken(keeper.world, ttl_ms=600_000)
     keeper.add(lock)
     assert keeper.world.extend(lock, 3000)
@@ -452,7 +464,7 @@ def test_an_extension_of_the_users_moves_the_next_renewal(keeper: MaintenanceThr
     assert {ttl for _, ttl, _ in keeper.rounds} == {3000}
 
 
-def test_a_start_late_in_the_ttl(keeper):
+def test_renewal_started_late_in_the_ttl_keeps_the_lock(keeper):
     """More than two thirds of it are over."""
     (lock,) = _taken(keeper.world, ttl_ms=600)
     keeper.world.sleep(450 * MS)
@@ -463,7 +475,7 @@ def test_a_start_late_in_the_ttl(keeper):
     assert keeper.world.release(lock)
 
 
-def test_a_shorter_ttl_that_no_quorum_has_confirmed():
+def test_after_an_unconfirmed_shorter_extension_renewal_precedes_the_new_deadline():
     """Some may have set it, so the deadline is near, and the next renewal comes before it."""
     world = World(3, patience_ms=50)
     keeper = MaintenanceThread(world)
@@ -487,7 +499,7 @@ def test_a_shorter_ttl_that_no_quorum_has_confirmed():
 @pytest.mark.parametrize(
     "how", ["renewed", "another's", "stopped", "watched", "limited", "released"]
 )
-def test_only_the_callers_own_renewed_lock_is_a_deadlock(keeper, how):
+def test_an_unlimited_wait_raises_runtime_error_only_for_the_callers_own_renewed_lock(keeper, how):
     lock = keeper.world.acquire(b"k")
     max_hold_ns = 5000 * MS if how == "limited" else FOREVER
     keeper.add(lock, how != "watched", max_hold_ns, mine=how != "another's")
@@ -513,7 +525,9 @@ def _bare_quorum(keeper, rival_ms):
 
 
 @pytest.mark.parametrize(("rival_ms", "within_ms"), [(5, 160), (150, 260), (700, 1000)])
-def test_a_lock_on_a_bare_quorum_soon_regains_the_other_master(keeper, rival_ms, within_ms):
+def test_a_renewed_lock_on_a_bare_quorum_soon_gets_its_key_on_the_remaining_master(
+    keeper, rival_ms, within_ms
+):
     lock = _bare_quorum(keeper, rival_ms)
     keeper.work(within_ms)
     assert keeper.world.values() == [lock.token] * 3
@@ -523,7 +537,7 @@ def test_a_lock_on_a_bare_quorum_soon_regains_the_other_master(keeper, rival_ms,
     assert keeper.told == []
 
 
-def test_early_renewals_back_off_and_end(keeper):
+def test_early_renewals_back_off_and_stop_if_a_rival_keeps_the_key_on_one_master(keeper):
     lock = _bare_quorum(keeper, 600_000)
     keeper.work(60_000)
     ages = [(when - lock.granted_ns) // MS for when, _, _ in keeper.rounds]
@@ -538,7 +552,7 @@ def test_early_renewals_end_once_all_masters_have_confirmed(keeper):
     assert len(keeper.rounds) == 2  # before the repair, and to confirm it
 
 
-def test_short_holds_and_complete_locks_are_not_renewed_early(keeper):
+def test_short_holds_and_locks_on_all_masters_are_not_renewed_early(keeper):
     world = keeper.world
     world.settle()
     keeper.add(world.acquire(b"complete", 30_000))

@@ -75,7 +75,9 @@ def renewed(scene, client, monkeypatch):
 
 @pytest.mark.parametrize("kind", ALL)
 @pytest.mark.parametrize("seconds", [100, pytest.param(0.4, marks=pytest.mark.timing)])
-def test_a_release_is_retried_before_and_after_the_local_deadline(server, proxy, kind, seconds):
+def test_a_release_is_retried_after_a_disconnect_even_if_the_lock_has_lapsed(
+    server, proxy, kind, seconds
+):
     with scene_of(kind) as scene:
         subject = scene.subject(healing(scene, proxy), seconds=seconds)
         assert subject.acquire()
@@ -87,7 +89,7 @@ def test_a_release_is_retried_before_and_after_the_local_deadline(server, proxy,
 
 
 @pytest.mark.parametrize("kind", [each for each in ALL if each is not dropins.Aioredlock])
-def test_an_acquire_is_retried(server, proxy, kind):
+def test_an_acquire_is_retried_after_a_refused_connection(server, proxy, kind):
     with scene_of(kind) as scene:
         proxy.refusing = True
         assert scene.subject(healing(scene, proxy)).acquire()
@@ -95,7 +97,7 @@ def test_an_acquire_is_retried(server, proxy, kind):
 
 
 @pytest.mark.parametrize("kind", [*RENEWED, dropins.Pottery, dropins.PotteryAsyncio])
-def test_a_release_reports_a_rival_that_it_finds_after_a_reconnect(server, proxy, kind):
+def test_a_release_raises_if_a_rival_has_the_key_after_a_reconnect(server, proxy, kind):
     with scene_of(kind) as scene:
         subject = scene.subject(healing(scene, proxy))
         assert subject.acquire()
@@ -106,7 +108,7 @@ def test_a_release_reports_a_rival_that_it_finds_after_a_reconnect(server, proxy
         assert server.command("GET", kind.key) == b"rival"
 
 
-def test_a_delete_that_was_sent_twice_proves_no_loss(server, proxy):
+def test_a_release_resent_after_a_lost_reply_does_not_report_a_lost_lock(server, proxy):
     with redis.from_url(proxy.url) as client, ThreadPoolExecutor(1) as pool:
         lock = redis_lock.Lock(client, "res", 100, thread_local=False)
         assert lock.acquire()
@@ -121,7 +123,7 @@ def test_a_delete_that_was_sent_twice_proves_no_loss(server, proxy):
 
 @pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio, dropins.Aioredlock])
 @pytest.mark.parametrize("is_chosen", [True, False])
-def test_only_a_generated_token_is_deleted_after_its_release(
+def test_a_failed_release_is_completed_later_only_for_a_generated_token(
     server, proxy, caplog, kind, is_chosen
 ):
     with scene_of(kind) as scene:
@@ -156,7 +158,9 @@ def test_the_failed_release_of_a_chosen_token_can_be_repeated(server, proxy, kin
 
 @pytest.mark.parametrize("kind", RENEWED)
 @pytest.mark.parametrize("fault", ["cut", "stall"])
-def test_the_release_of_a_chosen_token_raises_only_after_its_retries(server, proxy, kind, fault):
+def test_the_release_of_a_chosen_token_succeeds_by_retrying_after_a_disconnect_or_stall(
+    server, proxy, kind, fault
+):
     with scene_of(kind) as scene:
         subject = scene.subject(healing(scene, proxy, socket_timeout=0.5))
         assert subject.acquire_as()
@@ -183,7 +187,9 @@ def test_a_failed_release_does_not_replace_the_exception_of_a_block(server, prox
 
 @pytest.mark.parametrize("kind", [*SINGLE, dropins.RedlockPy, dropins.Glasslion])
 @pytest.mark.parametrize("is_there", [True, False])
-def test_a_release_by_another_object_logs_only_a_true_loss(server, caplog, kind, is_there):
+def test_a_release_by_another_lock_object_logs_a_loss_only_if_the_key_is_gone(
+    server, caplog, kind, is_there
+):
     with scene_of(kind) as scene:
         client = scene.client(server)
         first, second = scene.subject(client), scene.subject(client)
@@ -256,7 +262,7 @@ def test_renewal_ends_when_the_server_lacks_the_key(server, proxy, caplog, monke
 
 
 @pytest.mark.parametrize("kind", ALL)
-def test_a_held_lock_follows_the_credentials_of_its_pool(server, kind):
+def test_a_release_uses_the_pool_password_that_was_changed_after_the_acquire(server, kind):
     server.command("ACL", "SETUSER", "app", "on", ">first", "~*", "&*", "+@all")
     with scene_of(kind) as scene:
         client = scene.client(server, username="app", password="first")
@@ -283,7 +289,7 @@ def test_a_corrected_password_works_in_the_next_call(make_local_masters):
 
 
 @pytest.mark.parametrize("library", [redis, valkey])
-def test_retry_options_without_a_retry_object_count_as_in_the_client(library):
+def test_retry_options_without_a_retry_object_give_as_many_attempts_as_the_client(library):
     def attempts(client):
         calls = []
 
@@ -306,7 +312,7 @@ def test_retry_options_without_a_retry_object_count_as_in_the_client(library):
 
 
 @pytest.mark.timing
-def test_a_waiter_polls_as_its_sleep_says(server):
+def test_a_waiter_polls_at_the_interval_of_its_sleep_argument(server):
     server.command("SET", "res", "rival")
     refresh_stats([server])
     with redis.from_url(server.url) as client:
@@ -316,7 +322,9 @@ def test_a_waiter_polls_as_its_sleep_says(server):
 
 @pytest.mark.parametrize("kind", SINGLE)
 @pytest.mark.parametrize("seconds", [None, 100])
-def test_without_a_default_timeout_a_key_has_no_ttl(server, monkeypatch, kind, seconds):
+def test_a_key_has_no_ttl_if_timeout_and_default_timeout_are_both_none(
+    server, monkeypatch, kind, seconds
+):
     with scene_of(kind) as scene:
         subject = scene.subject(scene.client(server), seconds=seconds)
         monkeypatch.setattr(subject.module.Lock, "default_timeout", None)
@@ -327,7 +335,7 @@ def test_without_a_default_timeout_a_key_has_no_ttl(server, monkeypatch, kind, s
         assert not server.command("EXISTS", kind.key)
 
 
-def test_managers_share_a_connection_but_not_their_tokens_or_their_end(server, proxy):
+def test_managers_share_a_connection_but_have_own_tokens_and_close_independently(server, proxy):
     class Signing(redlock_py.Redlock):
         def get_unique_id(self):
             return "mine"
@@ -347,7 +355,7 @@ def test_managers_share_a_connection_but_not_their_tokens_or_their_end(server, p
         assert not server.command("EXISTS", "res")
 
 
-def test_retry_settings_need_no_connection_of_their_own(server, proxy):
+def test_managers_with_different_retry_settings_share_a_connection(server, proxy):
     with redis.from_url(proxy.url) as client:
         manager = redlock_py.Redlock([client])
         for manager.retry_count in range(1, 10):
@@ -371,7 +379,7 @@ def test_managers_that_share_a_connection_keep_their_own_retries(server):
 
 
 @pytest.mark.parametrize("closed", ["maker", "borrower"])
-def test_close_spares_another_manager_on_the_same_clients(server, closed):
+def test_closing_a_manager_leaves_another_on_the_same_clients_working(server, closed):
     maker = redlock_py.Redlock([server.url], 10**6, 0.01)
     borrower = redlock_py.Redlock(maker.servers, 10**6, 0.01)
     ended, other = (maker, borrower) if closed == "maker" else (borrower, maker)
@@ -385,7 +393,7 @@ def test_close_spares_another_manager_on_the_same_clients(server, closed):
         assert not server.command("EXISTS", "res")
 
 
-def test_close_spares_other_managers_on_the_same_pool(server):
+def test_closing_a_manager_leaves_others_on_the_same_pool_working(server):
     masters = [{"connection_pool": (pool := redis.ConnectionPool.from_url(server.url))}]
     with redlock_py.Redlock(masters) as other:
         lock = other.lock("res", HOUR)
@@ -397,7 +405,7 @@ def test_close_spares_other_managers_on_the_same_pool(server):
     pool.disconnect()
 
 
-def test_a_locks_local_is_thread_local_and_ends_with_the_thread_or_the_lock(server):
+def test_the_local_attribute_is_per_thread_and_freed_with_the_thread_or_the_lock(server):
     class Token:
         pass
 
@@ -420,7 +428,9 @@ def test_a_locks_local_is_thread_local_and_ends_with_the_thread_or_the_lock(serv
 
 
 @pytest.mark.parametrize("breaks", [True, False])
-def test_a_failed_attempt_deletes_a_chosen_token_only_behind_its_set(server, proxy, breaks):
+def test_a_failed_attempt_sends_no_late_delete_of_its_chosen_token_after_a_reconnect(
+    server, proxy, breaks
+):
     def change(data):
         if b"\r\nSET\r\n" in data:
             proxy.refusing = proxy.down.holding = True
@@ -438,7 +448,7 @@ def test_a_failed_attempt_deletes_a_chosen_token_only_behind_its_set(server, pro
         assert subject.locked()
 
 
-def test_a_thread_that_assigns_the_same_lock_key_leaves_the_lock_to_its_holder(server):
+def test_the_holder_can_release_after_another_thread_assigns_the_same_lock_key(server):
     with scene_of(dropins.Glasslion) as scene, ThreadPoolExecutor(1) as pool:
         lock = scene.subject(scene.client(server)).lock
         assert lock.acquire()
@@ -448,7 +458,7 @@ def test_a_thread_that_assigns_the_same_lock_key_leaves_the_lock_to_its_holder(s
 
 
 @pytest.mark.timing
-def test_a_subclass_with_its_own_auto_renewal_gets_no_native_one(server):
+def test_a_subclass_that_defines_auto_renewal_is_not_renewed_by_the_drop_in(server):
     class Watched(redis_lock.Lock):
         def _auto_renewal(self):
             self.reacquire()
@@ -461,7 +471,9 @@ def test_a_subclass_with_its_own_auto_renewal_gets_no_native_one(server):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("n", [1, 3])
-def test_direct_renewal_outlasts_its_deadline_only_on_one_server(masters, caplog, n):
+def test_renewal_through_the_users_client_revives_a_lapsed_lock_only_with_one_server(
+    masters, caplog, n
+):
     class Failing:
         is_down = False
 
@@ -487,7 +499,7 @@ def test_direct_renewal_outlasts_its_deadline_only_on_one_server(masters, caplog
 
 @pytest.mark.parametrize("kind", [dropins.RedisPy, dropins.RedisPyAsyncio])
 @pytest.mark.slow
-def test_a_wait_with_a_limit_slows_down_to_its_sleep(server, kind):
+def test_polling_during_a_limited_wait_slows_down_to_the_sleep_interval(server, kind):
     server.command("SET", "res", "rival")
     with scene_of(kind) as scene:
         lock = scene.subject(scene.client(server)).lock

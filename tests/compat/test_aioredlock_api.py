@@ -21,7 +21,7 @@ ONE = [("127.0.0.1", 7001)]
 SECRET = "S3cr3tPassw0rd"
 
 
-def test_defaults() -> None:
+def test_manager_and_lock_have_the_default_settings_of_aioredlock() -> None:
     manager = Aioredlock()
     assert (manager.retry_count, manager.internal_lock_timeout) == (3, 10.0)
     assert (manager.retry_delay_min, manager.retry_delay_max) == (0.1, 0.3)
@@ -29,7 +29,7 @@ def test_defaults() -> None:
     assert (lock.id, lock.lock_timeout, lock.valid) == ("id", 10.0, False)
 
 
-def test_settings() -> None:
+def test_invalid_retry_settings_raise_and_valid_ones_set_retries_and_pauses() -> None:
     for name in ("retry_count", "retry_delay_min", "retry_delay_max", "internal_lock_timeout"):
         for value, error in ((0, ValueError), (-1, ValueError), (None, TypeError)):
             odd: dict[str, Any] = {name: value}
@@ -44,7 +44,7 @@ def test_settings() -> None:
 @pytest.mark.case("C122")
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
-def test_timeouts() -> None:
+def test_an_invalid_lock_timeout_raises_before_anything_is_awaited() -> None:
     """Raised before anything is awaited."""
     manager = Aioredlock(ONE)
     odd: list[Any] = [0, -1, 0.0005, 0.002, "10", True, math.nan, math.inf, 2**53, 10**30]
@@ -65,7 +65,7 @@ def test_timeouts() -> None:
         [None],
     ],
 )
-def test_masters_that_make_no_sense(masters: Any) -> None:
+def test_invalid_masters_raise_configuration_error_without_the_password(masters: Any) -> None:
     with pytest.raises(ConfigurationError, match="masters|SSLContext") as caught:
         Aioredlock(masters)
     frames = [
@@ -86,7 +86,7 @@ def test_a_connection_hook_is_ignored_with_a_warning(hook: str) -> None:
     Aioredlock([{"host": "127.0.0.1", hook: None}])  # no warning
 
 
-def test_sentinel_is_refused() -> None:
+def test_creating_an_aioredlock_sentinel_raises_configuration_error() -> None:
     with pytest.raises(ConfigurationError, match="master_for"):
         Sentinel(("127.0.0.1", 26379), master="name")
 
@@ -104,7 +104,9 @@ print(Aioredlock.__module__, aioredlock.errors.AioredlockError.__module__)
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("state", ["absent", "installed", "broken"])
-def test_install_and_whose_the_errors_are(tmp_path: Path, state: str) -> None:
+def test_install_uses_the_original_exceptions_only_if_aioredlock_is_importable(
+    tmp_path: Path, state: str
+) -> None:
     """Python 3.12 lacks a module that the original imports."""
     if state != "absent":
         package = tmp_path / "aioredlock"
