@@ -355,8 +355,10 @@ def test_a_refused_lock_without_retries_makes_one_attempt_and_one_pause(
     dlm = make_dlm(masters, count, delay)
     occupy(masters, "res")
     refresh_stats(masters)
-    with Stopwatch() as watch:
+    with mock.patch.object(redlock_py, "time", wraps=time) as spy, Stopwatch() as watch:
         assert dlm.lock("res", HOUR) is False
+    spy.sleep.assert_called_once()  # the slack of the time limit would hide further pauses
+    assert delay <= spy.sleep.call_args.args[0] <= delay * 1.25
     assert delay * 1000 <= watch.ms < delay * 1250 + SLACK_MS
     assert dlm._route().locked("res")  # behind the last SET
     assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]

@@ -66,7 +66,6 @@ from redlock_fast._protocol.round import Round
 PASSWORD = "S3cr3t!"
 CLIENT_ID = resp("CLIENT", "ID")
 NOSCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
-DAY_NS = 86_400_000 * MS
 
 
 # -- greeting -------------------------------------------------------------------------------------
