@@ -10,7 +10,7 @@ from typing import Any
 
 import anyio
 import pytest
-from support.helpers import HOUR, Monitor, are_clean, eventually, ms, vacate
+from support.helpers import HOUR, Monitor, are_clean, eventually, ms, occupy, vacate
 
 from redlock_fast import asyncio as redlock_asyncio
 from redlock_fast._locking.plan import Wait
@@ -312,9 +312,7 @@ def test_a_block_that_is_thrown_away_after_its_loop(
     losses: list[Any] = []
 
     async def work() -> None:
-        async with client.lock(
-            "res", ms(200), wait=5000, renew=False, on_lost=lambda *_: losses.append(_)
-        ):
+        async with client.lock("res", 1000, wait=5000, on_lost=lambda *_: losses.append(_)):
             loop.stop()
             await asyncio.Event().wait()
 
@@ -323,7 +321,7 @@ def test_a_block_that_is_thrown_away_after_its_loop(
     task = loop.create_task(coroutine)
     loop.run_forever()
     loop.close()
-    eventually(lambda: are_clean(masters))  # it has expired
+    occupy(masters, "res")  # the next renewal finds the loss
     eventually(lambda: "lock 'res' was lost, and on_lost is not called" in caplog.text)
     coroutine.close()  # raises nothing
     assert not losses

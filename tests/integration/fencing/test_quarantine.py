@@ -37,8 +37,8 @@ def client(make: Any) -> Any:
 
 
 def test_new_masters_have_no_vote_until_then(make: Any) -> None:
-    client = make(retries=0)
     began = time.monotonic()
+    client = make(retries=0)  # its handshakes start the quarantine
     with pytest.raises(NoQuorum) as error:
         client.acquire("res", TTL)
     assert outcomes(error.value).count("QUARANTINED") >= 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -116,8 +117,12 @@ def test_only_the_locks_own_keys_are_touched(fresh: LocalMasters, make_client: M
     places = _let_in(fresh, *RULES)
     with Monitor(fresh[0]) as monitor:
         client = make_client(places, retry_delay=5)
-        occupy(fresh, "lock:a", 100)
-        lock = client.acquire("lock:a", HOUR, wait=5000)
+        occupy(fresh, "lock:a")
+        with ThreadPoolExecutor(1) as pool:
+            waiter = pool.submit(client.acquire, "lock:a", HOUR, wait=5000)
+            eventually(lambda: any(b"lock:a:redlock-queue" in words for words in monitor.inner()))
+            occupy(fresh, "lock:a", 1)  # it expires: a DEL would be among the recorded commands
+            lock = waiter.result()
         assert lock
         assert client.extend(lock)
         assert client.owned(lock)

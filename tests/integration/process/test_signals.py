@@ -576,11 +576,20 @@ def test_a_handler_closes_the_client_under_a_call(
     occupy([masters[0]], "res")
     masters.pause(1)
     masters.pause(2)
-    healer = threading.Timer(0.5, _heal, (masters,))
-    healer.start()
+    refresh_stats([masters[0]])
+    caller = threading.get_ident()
+
+    def signal_after_the_set() -> None:
+        eventually(lambda: "set" in calls_of(masters[0]))
+        signal.pthread_kill(caller, _OTHER)
+
+    sender = threading.Thread(target=signal_after_the_set)
+    alarm.armed = True
+    sender.start()
     with pytest.raises(ClosedError):
-        alarm.after(0.1, lambda: client.acquire("res", HOUR))
-    healer.join()
+        client.acquire("res", HOUR)
+    sender.join()
+    _heal(masters)
     eventually(lambda: keys_of(masters) == [[b"res"], [], []])
     with pytest.raises(ClosedError):
         client.acquire("res", HOUR)

@@ -348,6 +348,12 @@ def test_connect_does_not_raise(masters: LocalMasters, make_client: MakeClient) 
 def test_the_shape_of_stats(client: Redlock, masters: LocalMasters) -> None:
     lock = _held(client, masters)
     assert client.release(lock)
+
+    def all_replies_are_read() -> bool:
+        client.connect()  # a sync client reads only during a call
+        return not any(row["in_flight"] for row in client.stats()["masters"])
+
+    eventually(all_replies_are_read)
     stats = client.stats()
     counters = ["acquired", "contended", "no_quorum", "too_late", "released", "extended", "lost"]
     waits = ["waiting", "handovers", "handovers_total_ms", "notified", "notified_total_ms"]
