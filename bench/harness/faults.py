@@ -51,8 +51,8 @@ class Fault:
                 self.master.resume() if self.kind == "pause" else self.master.restart()
 
 
-def recover(contestant: Contestant, master: Any, calls: int = 50) -> float:
-    """Make pairs until the client is healthy again; in how many ms from the master's first answer.
+def recover(contestant: Contestant, master: Any, calls: int = 50) -> None:
+    """Make pairs until the client is healthy again.
 
     Healthy: `calls` good pairs in a row, and, where the client counts replies, answers to them from
     every master, and no more in flight than the last pair's (they are read by the next call).
@@ -66,7 +66,6 @@ def recover(contestant: Contestant, master: Any, calls: int = 50) -> float:
             if time.monotonic() > limit:
                 raise RuntimeError("the master does not answer after the fault") from error
             time.sleep(0.01)
-    start = time.monotonic()
     row, before = 0, contestant.replies()
     while time.monotonic() < limit:
         try:
@@ -82,10 +81,10 @@ def recover(contestant: Contestant, master: Any, calls: int = 50) -> float:
         time.sleep(0.005)
         after = contestant.replies()
         if before is None or after is None:
-            return (time.monotonic() - start) * 1e3
+            return
         answered = all(b - a >= 2 * calls for a, b in zip(before, after, strict=True))
         if answered and (contestant.in_flight() or 0) <= 2 * len(after):
-            return (time.monotonic() - start) * 1e3
+            return
         if row >= 3 * calls:  # some master took no part: count anew
             row, before = 0, after
     raise RuntimeError(f"{contestant.name} is not healthy {RECOVERY:.0f} s after the fault")
@@ -101,7 +100,6 @@ class FaultRound:
     faulty: Result
     blocked: bool
     """A call was still waiting when the fault had to be lifted."""
-    recovered_ms: float
 
     @property
     def slowest_ms(self) -> float:
@@ -126,7 +124,7 @@ def fault_round(
         detecting = contestant.run(DETECTION, warm_up=0, rate_too=False)
         faulty = detecting if fault.expired else contestant.run(seconds, warm_up=0, rate_too=False)
         blocked = fault.expired
-    recovered = recover(contestant, masters[which])
+    recover(contestant, masters[which])
     if contestant.ours:
         expect_no_keys(masters, contestant.names.prefix)
-    return FaultRound(healthy, detecting, faulty, blocked, recovered)
+    return FaultRound(healthy, detecting, faulty, blocked)

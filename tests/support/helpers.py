@@ -33,7 +33,7 @@ T = TypeVar("T")
 MakeClient = Callable[..., Redlock]  # the fixture `make_client`
 
 # What a busy machine of two cores may add to any call or effect, in ms. Tests that bound a time
-# bound it by what the library promises plus this. (The catalogue of cases proposes 50 to 100.)
+# bound it by what the library promises plus this.
 SLACK_MS = 600
 # `master_timeout` of clients that meet hung masters, in ms.
 SHORT_TIMEOUT_MS = 150
@@ -47,7 +47,7 @@ LATE = {"timeout", "suspect"}
 
 
 def ms(count: int) -> timedelta:
-    """A ttl of less than a second, which no int may be."""
+    """A ttl in milliseconds. Unlike an int below 1000, it causes no `ShortTTLWarning`."""
     return timedelta(milliseconds=count)
 
 

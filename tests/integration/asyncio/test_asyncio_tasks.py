@@ -34,9 +34,8 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 # -- the loop is never blocked -------------------------------------------------------------------
 
-# Between two ticks that are meant to be 5 ms apart: twice the catalogue's bound, as some machines
-# are slow, for the time that the loop's thread has computed in between. In all it may take longer,
-# by what other processes add; a call that blocks takes `SHORT_TIMEOUT_MS` or more.
+# The most CPU time and wall time between two ticks that are scheduled 5 ms apart. Other processes
+# add to the wall time; a call that blocks takes `SHORT_TIMEOUT_MS` or more.
 GAP_MS = 60
 WALL_GAP_MS = GAP_MS + 60
 

@@ -111,9 +111,6 @@ class Puppet:
             self._from.close()
 
 
-MakePuppet = Callable[..., Puppet]
-
-
 @pytest.fixture(scope="module")
 def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
     compiler = shutil.which(os.environ.get("CC", "cc")) or shutil.which("gcc")
