@@ -32,7 +32,7 @@ from bench.tests.test_comparison import ROUND_S
 from redlock_fast.testing import LocalMasters
 
 
-def test_builds_are_compared_and_the_other_one_is_really_imported(tmp_path):
+def test_comparing_two_builds_gives_a_ratio_and_raises_if_the_other_build_is_broken(tmp_path):
     (tmp_path / "redlock_fast.py").write_text("raise SystemExit(input())")
     with LocalMasters(1) as servers:
         (ratio,) = builds.ratios(builds.SOURCES, "1 task", servers.urls, EFFORTS["smoke"])
@@ -42,7 +42,7 @@ def test_builds_are_compared_and_the_other_one_is_really_imported(tmp_path):
 
 
 @pytest.mark.parametrize("name", scenarios.names())
-def test_scenario_runs_and_renders(name, tmp_path):
+def test_each_benchmark_scenario_runs_and_renders_a_table(name, tmp_path):
     section = runner.run_section(name, "smoke", tmp_path)
     assert not section.error
     if section.unavailable:
@@ -52,7 +52,9 @@ def test_scenario_runs_and_renders(name, tmp_path):
     assert bool(page.body(section)) == (name in scenarios.published())
 
 
-def test_a_failed_section_keeps_the_others_and_can_be_repeated(tmp_path, monkeypatch, capsys):
+def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_results(
+    tmp_path, monkeypatch, capsys
+):
     broken = {"batches"}
 
     def run_section(name, effort, folder):
@@ -98,12 +100,12 @@ def test_the_comparison_reports_locks_per_second_and_the_change_from_a_saved_run
     assert re.search(rf"drop-in for redis-py Lock +{rate} +\d+% +[+-]\d+%\n", output)
 
 
-def test_a_section_that_runs_too_long_fails(tmp_path, monkeypatch):
+def test_a_benchmark_section_over_its_time_limit_is_reported_as_failed(tmp_path, monkeypatch):
     monkeypatch.setattr(runner, "LIMIT_S", 0)
     assert runner.run_section("renewal", "full", tmp_path).error == "the run did not finish"
 
 
-def test_a_failed_call_of_ours_is_an_error(masters):
+def test_a_benchmark_raises_if_a_redlock_fast_call_fails(masters):
     class Refused(RedlockFast):
         def pair(self, name):
             return False
@@ -112,7 +114,7 @@ def test_a_failed_call_of_ours_is_an_error(masters):
         compare(masters, [Row(Refused)], EFFORTS["smoke"], floor=None)
 
 
-def test_a_headline_names_the_fastest_python_peer_and_a_missing_library_has_no_row(masters):
+def test_results_are_compared_with_the_fastest_installed_python_library(masters):
     def row(name, rate, **traits):
         client = type(name, (RedisLock,), {"name": name, **traits})
         return Row(client, lambda *_: Result(1, 0, rate, 0, 0, 0, 0))
@@ -131,7 +133,7 @@ def test_the_page_says_why_a_library_is_missing(tmp_path):
 
 
 @pytest.mark.parametrize("library", dict.fromkeys(refusals.SINGLE + refusals.REDLOCKS))
-def test_only_a_refusal_counts_as_one(library):
+def test_each_benchmarked_library_returns_false_when_its_lock_is_refused(library):
     if library.missing:
         pytest.skip(library.missing)
     with LocalMasters(1) as servers, closing(library(servers.urls)) as client:
@@ -140,19 +142,19 @@ def test_only_a_refusal_counts_as_one(library):
         assert not client.pair("")
 
 
-def test_without_pytest_benchmark_the_remedy_is_named():
+def test_without_pytest_benchmark_the_error_gives_the_install_command():
     command = [sys.executable, "-m", "pytest", "bench", "-p", "no:benchmark"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == pytest.ExitCode.USAGE_ERROR
     assert "pip install -r requirements/bench.txt" in done.stderr
 
 
-def test_a_failed_process_is_an_error():
+def test_a_crashed_benchmark_worker_process_raises_eof_error():
     with pytest.raises(EOFError):
         in_processes(2, lambda ready: ready() / 0)
 
 
-def test_the_coalescing_floor_deletes_every_key_with_one_script_per_chunk():
+def test_the_batching_c_client_deletes_every_key_with_one_script_per_chunk():
     with LocalMasters(1) as servers:
         FloorClock(servers.urls, 250, "coalescing").close()
         assert servers[0].keys() == []
@@ -183,7 +185,7 @@ def test_the_relay_can_delay_commands(masters):
         assert time.monotonic() - start >= 0.2
 
 
-def test_a_distant_server_does_not_delay_a_near_one(masters):
+def test_the_latency_relay_delays_each_server_independently(masters):
     with (
         delayed(masters.urls[:1] * 2, 60_000, 1) as (far, near),
         socket.create_connection(("127.0.0.1", urlsplit(far).port)) as waiting,
@@ -195,7 +197,7 @@ def test_a_distant_server_does_not_delay_a_near_one(masters):
         assert not select.select([waiting], [], [], 0)[0]
 
 
-def test_a_paced_load_makes_its_number_of_locks_and_is_never_early(masters):
+def test_a_rate_limited_load_acquires_the_planned_number_of_locks_within_its_rate(masters):
     found = compare(masters, [Row(RedlockFast, Paced(100))], Effort(0.1, 1, True), floor=None)
     assert found.values(RedlockFast.name, "pairs") == [10]
     assert found.median(RedlockFast.name) <= 100
@@ -218,7 +220,7 @@ def test_a_plot_has_its_longest_bar_first():
         (1, {}, ""),
     ],
 )
-def test_verdicts(value, target, verdict):
+def test_a_figure_is_reported_as_met_or_missed_against_its_target(value, target, verdict):
     assert page.figure_row(Figure("", value, **target))[2] == verdict
 
 

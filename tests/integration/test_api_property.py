@@ -676,7 +676,7 @@ class Machine(RuleBasedStateMachine):
         assert all(lock.lost and reason in ("expired", "foreign") for lock, reason in losses)
 
 
-def test_every_verb_and_option_is_generated():
+def test_the_property_test_covers_every_public_method_and_option():
     assert set(API) == GENERATED
     assert set().union(*API.values()) == set(VALUES)
 

@@ -32,13 +32,13 @@ def test_each_parameter_works_by_keyword_and_by_position():
 
 
 @pytest.mark.slow
-def test_all_values_work_with_waits_and_holds_of_up_to_70_seconds():
+def test_all_argument_values_work_with_waits_and_holds_of_up_to_70_seconds():
     status, output = run(RUN, "--long")
     assert status == 0, output
 
 
 @pytest.mark.extra
-def test_a_wrong_result_a_warning_and_an_addition_without_cases_fail():
+def test_the_checker_fails_on_a_wrong_result_a_warning_or_an_api_without_cases():
     status, output = run("-c", PLANTED, RUN, "threads/ask/*")
     assert status == 1
     assert "Redlock.locked()/keyword/held: Mismatch" in output

@@ -245,7 +245,7 @@ def test_no_python_code_runs_inside_a_section(client, name):
     check(client, SECTIONS[name])
 
 
-def test_a_python_frame_in_the_middle_of_a_change_is_found(client):
+def test_the_checker_detects_a_python_frame_inside_an_atomic_section(client):
     def prepare(case):
         section = case.release()
         wait = Wait(FOREVER)
@@ -259,7 +259,7 @@ def test_a_python_frame_in_the_middle_of_a_change_is_found(client):
 
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="collections start only in Python code")
 @pytest.mark.parametrize(("make", "points"), [(float, 0), (list, 1), (dict, 1), (set, 1)])
-def test_each_new_container_is_found(make, points):
+def test_the_checker_detects_each_container_allocation(make, points):
     found = []
     interrupt(make, lambda: found.append(None))
     assert len(found) == points

@@ -23,7 +23,9 @@ V1 = {"cpu,cpuacct/cpu.cfs_period_us": "100000"}
         (4, "2:cpu,cpuacct:/", V1 | {"cpu,cpuacct/cpu.cfs_quota_us": "-1"}, 4),
     ],
 )
-def test_the_build_uses_the_usable_cpus(cpus, groups, files, expected, tmp_path, monkeypatch):
+def test_the_number_of_build_workers_respects_cpu_affinity_and_cgroup_limits(
+    cpus, groups, files, expected, tmp_path, monkeypatch
+):
     files = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in (files | {"proc/self/cgroup": groups}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)

@@ -12,7 +12,7 @@ DEMO = Path(__file__).resolve().parents[2] / "demo" / "demo.py"
 
 
 @pytest.mark.extra
-def test_the_demonstration_fits_one_screen() -> None:
+def test_the_demo_succeeds_and_its_output_fits_one_screen() -> None:
     done = subprocess.run(
         [sys.executable, str(DEMO)], capture_output=True, text=True, timeout=120, check=False
     )

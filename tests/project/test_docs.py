@@ -158,7 +158,7 @@ def names(page: Path, masters: LocalMasters, request: pytest.FixtureRequest) -> 
     return found
 
 
-def test_pages_run(
+def test_the_examples_of_each_page_run_as_written(
     page: Path,
     masters: LocalMasters,
     names: dict[str, int],
@@ -205,14 +205,14 @@ def test_pages_run(
     eventually(lambda: are_clean(masters))
 
 
-def test_every_setting_has_a_row() -> None:
+def test_every_setting_has_a_row_in_the_settings_reference() -> None:
     page = (ROOT / "docs" / "reference" / "settings.md").read_text()
     rows = " ".join(re.findall(r"^\| \[(.*?)\]", page, re.MULTILINE))
     names = {*signature(Redlock).parameters, *signature(Redlock.lock).parameters}
     assert set(re.findall(r"\w+", rows)) == names - {"self", "masters", "resource"}
 
 
-def test_the_links_of_the_readme_lead_somewhere() -> None:
+def test_the_local_links_of_the_readme_point_to_existing_files_and_headings() -> None:
     """Sphinx checks the links of all other pages."""
     links = re.findall(r"\]\((?!http)([^)#]+)#?([^)]*)\)", (ROOT / "README.md").read_text())
     assert links
@@ -223,7 +223,9 @@ def test_the_links_of_the_readme_lead_somewhere() -> None:
 
 
 @pytest.mark.case("C183")
-def test_a_job_runs_once(make_client: MakeClient, masters: LocalMasters) -> None:
+def test_the_run_once_recipe_runs_a_job_once_among_ten_workers(
+    make_client: MakeClient, masters: LocalMasters
+) -> None:
     """Of ten workers that follow the recipe, one does the job, and a late one does not."""
     recipe = next(
         b for b in _blocks(ROOT / "docs" / "guides/recipes.md") if "def run_once" in b.text

@@ -61,7 +61,9 @@ def in_postgres(tmp_path, monkeypatch):
         pytest.param("in_postgres", marks=pytest.mark.slow),  # with packages of `make recipes`
     ],
 )
-def test_a_late_writer_is_refused(store: str, request: pytest.FixtureRequest) -> None:
+def test_each_documented_store_refuses_a_write_with_a_stale_fencing_token(
+    store: str, request: pytest.FixtureRequest
+) -> None:
     load, save = request.getfixturevalue(store)
     first, second, third = range(2**53 - 3, 2**53)
     assert save(100, first)

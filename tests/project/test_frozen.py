@@ -29,7 +29,9 @@ asyncio.run(main())
 
 
 @pytest.mark.case("C175")
-def test_a_frozen_program_runs(masters: LocalMasters, tmp_path: Path) -> None:
+def test_a_program_frozen_by_pyinstaller_can_acquire_locks(
+    masters: LocalMasters, tmp_path: Path
+) -> None:
     """Frozen without any option that concerns this library."""
     (tmp_path / "program.py").write_text(_PROGRAM)
     freeze = [sys.executable, "-m", "PyInstaller", "--log-level=WARN", "program.py"]

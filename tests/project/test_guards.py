@@ -41,7 +41,7 @@ def test_passes(restart_limit):
 
 
 @pytest.mark.extra
-def test_hangs_and_stray_children_fail_by_name_and_the_run_continues(tmp_path):
+def test_a_test_that_hangs_or_leaks_a_process_fails_and_the_run_continues(tmp_path):
     (tmp_path / "test_it.py").write_text(SUITE)
     path = os.pathsep.join([str(Path(__file__).parents[1]), *sys.path])
     done = subprocess.run(
@@ -71,7 +71,7 @@ def test_hangs_and_stray_children_fail_by_name_and_the_run_continues(tmp_path):
         ("SAVE", True),
     ],
 )
-def test_the_pool_undoes_what_a_test_has_done(command, restarts):
+def test_the_server_pool_resets_keys_config_acl_and_scripts_between_tests(command, restarts):
     def state(master):
         return master.keys(), master.command("CONFIG GET maxmemory"), master.command("ACL LIST")
 

@@ -44,11 +44,11 @@ def imports():
     return graph
 
 
-def test_every_layer_has_a_row():
+def test_every_layer_has_a_row_in_the_design_page():
     assert set(rows()) == {layer(module(path)) for path in FILES}
 
 
-def test_imports_point_down():
+def test_each_layer_imports_only_from_lower_layers():
     row = rows()
     wrong = [
         (name, other)
@@ -60,17 +60,17 @@ def test_imports_point_down():
     assert wrong == []
 
 
-def test_there_is_no_cycle():
+def test_the_import_graph_has_no_cycle():
     graph = imports()
     assert set(TopologicalSorter(graph).static_order()) >= graph.keys()
 
 
-def test_imports_and_cimports_are_seen():
+def test_the_import_graph_includes_both_imports_and_cimports():
     graph = imports()
     assert graph["_io.reactor"] >= {"_protocol.engine", "_protocol.wire"}
     assert graph["client"] >= {"_api.client", "errors"}
 
 
-def test_the_top_folder_is_small():
+def test_the_top_package_folder_has_at_most_12_source_files():
     files = [path for path in SOURCES.glob("*.*") if path.suffix not in {".so", ".pyd", ".c"}]
     assert len(files) <= 12

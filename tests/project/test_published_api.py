@@ -82,7 +82,7 @@ def is_kept(key, old, new):
         (None, False),
     ],
 )
-def test_only_additions_to_a_signature_pass(new, kept):
+def test_the_signature_check_accepts_additions_and_rejects_other_changes(new, kept):
     assert is_kept("name f", "def f(a, b=1, *, c=2)", new) is kept
 
 
@@ -102,7 +102,7 @@ def test_names_signatures_stats_metrics_and_flags_are_kept(version, current):
 
 
 @pytest.mark.parametrize("version", PUBLISHED)
-def test_stored_pickles_load(version):
+def test_pickles_from_earlier_releases_still_load(version):
     fresh = dict(surface.picklable())
     for path, text in PUBLISHED[version]["pickles"].items():
         stored = base64.b64decode(text)
@@ -162,7 +162,7 @@ def test_the_old_names_in_stats_are_aliases(api, masters):
     assert row["debts"] == row["pending_deletes"]
 
 
-def test_a_short_integer_ttl_works_and_warns_in_every_verb(api, masters):
+def test_a_short_integer_ttl_works_and_warns_in_every_method(api, masters):
     client = api.client(masters)
     first, second, third = api.call(client.acquire_many, ["a", "b", "c"], HOUR)
     token = api.call(third.detach)

@@ -169,7 +169,9 @@ def _post(listener: socket.socket, path: str) -> int:
         return error.code
 
 
-def test_fastapi(recipe: Recipe, listener: socket.socket) -> None:
+def test_the_fastapi_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
+    recipe: Recipe, listener: socket.socket
+) -> None:
     recipe.write("main.py", "await desk.work_async()")
     fd = listener.fileno()
     recipe.start("uvicorn", "--fd", str(fd), fds=[fd])
@@ -201,7 +203,7 @@ def test_report(web, local_masters, year):
 """
 
 
-def test_a_module_level_client_serves_several_test_clients(recipe):
+def test_a_module_level_client_works_across_several_fastapi_tests(recipe):
     """With the fixture of docs/guides/testing.md."""
     recipe.write("main.py", "pass")
     page = (DOCS / "guides/testing.md").read_text()
@@ -217,7 +219,9 @@ def test_a_module_level_client_serves_several_test_clients(recipe):
 
 
 @pytest.mark.parametrize("server", ["gunicorn", "uwsgi"])
-def test_flask(recipe: Recipe, listener: socket.socket, server: str) -> None:
+def test_the_flask_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
+    recipe: Recipe, listener: socket.socket, server: str
+) -> None:
     recipe.write("reports.py", "desk.work()")
     fd = listener.fileno()
     how = {"gunicorn": ["--bind", f"fd://{fd}"], "uwsgi": ["--virtualenv", sys.prefix]}
@@ -241,7 +245,7 @@ def test_flask(recipe: Recipe, listener: socket.socket, server: str) -> None:
 
 
 @pytest.mark.case("C183")
-def test_celery(recipe: Recipe) -> None:
+def test_the_celery_recipe_skips_duplicate_tasks(recipe: Recipe) -> None:
     recipe.write("tasks.py", "desk.work()")
     worker = recipe.start("celery", "--concurrency=2", "--without-mingle")
 
@@ -296,7 +300,7 @@ def fail(kind):
 """
 
 
-def test_exceptions_survive_a_celery_result(recipe):
+def test_lock_exceptions_keep_their_type_and_message_through_a_celery_result(recipe):
     caller = """if True:
         import redlock_fast, tasks
         for kind in "NotAcquired", "NoQuorum", "LockLost":
@@ -335,7 +339,7 @@ class ShipTests(TestCase):
 """
 
 
-def test_django(recipe: Recipe) -> None:
+def test_the_django_recipe_passes_under_the_django_test_runner(recipe: Recipe) -> None:
     (recipe.folder / "manage.py").write_text(
         "from django.conf import settings\n"
         "from django.core.management import execute_from_command_line\n"
@@ -460,7 +464,7 @@ def _log_in(recipe: Recipe, name: str, port: int, setup: str, work: str) -> None
     assert recipe.start(f"python {name}").wait() == 0
 
 
-def test_aws_iam(recipe: Recipe, make_fake) -> None:
+def test_the_aws_iam_recipe_authenticates_with_a_signed_token(recipe: Recipe, make_fake) -> None:
     server = make_fake(lambda command, _: b"+OK\r\n" if command[0] == b"AUTH" else PASS)
     recipe.env = {name: value for name, value in recipe.env.items() if name[:4] != "AWS_"} | {
         "AWS_ACCESS_KEY_ID": "fake-id",
@@ -502,7 +506,9 @@ async def wait_for_a_new_login(cache):
 """
 
 
-def test_entra_renews_the_login_of_the_application_although_a_lock_came_first(recipe) -> None:
+def test_the_entra_recipe_still_refreshes_the_application_login_after_a_lock_was_used(
+    recipe,
+) -> None:
     port = recipe.locks.port
     work = "await wait_for_a_new_login(cache)"
     _log_in(recipe, "entra_login.py", port, ENTRA.format(port=port), work)

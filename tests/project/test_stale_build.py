@@ -46,7 +46,7 @@ def package(root):
 
 
 @pytest.mark.parametrize("name", COMPILED + NOT_COMPILED)
-def test_an_edit_of_a_compiled_source_is_found_until_the_next_build(root, package, name):
+def test_an_edited_compiled_source_is_stale_until_the_next_build(root, package, name):
     write(package / name, EDITED)
     expected = [package / name] if name in COMPILED else []
     assert changed_sources(root, package, root / ".venv") == expected
@@ -54,7 +54,7 @@ def test_an_edit_of_a_compiled_source_is_found_until_the_next_build(root, packag
     assert changed_sources(root, package, root / ".venv") == []
 
 
-def test_make_setup_clears_it_for_the_tree_and_its_copies_without_compiling(root, package):
+def test_make_setup_marks_the_tree_and_its_copies_as_current_without_compiling(root, package):
     write(package / "not_included.pxi", EDITED)
     copy = root / "build" / "mutants"
     shutil.copytree(root / "src", copy / "src")
@@ -64,7 +64,7 @@ def test_make_setup_clears_it_for_the_tree_and_its_copies_without_compiling(root
             assert len(changed_sources(tree, tree / "src/redlock_fast", root / ".venv")) == count
 
 
-def test_builds_of_another_tree_or_interpreter_do_not_clear_it(root, package):
+def test_a_source_stays_stale_after_a_build_of_another_tree_or_interpreter(root, package):
     write(package / "engine.pyx", EDITED)
     write(package / "engine.cpython-310-x86_64-linux-gnu.so", REBUILT)
     write(stamp := root.with_name("other") / ".venv" / "built", REBUILT)
@@ -84,19 +84,19 @@ def test_a_package_outside_src_is_not_stale(root, package, folder):
     assert changed_sources(root, installed, root / ".venv") == []
 
 
-def test_a_source_that_is_dated_in_the_future_does_not_stop_every_run(root, package):
+def test_a_source_dated_in_the_future_is_not_stale(root, package):
     write(package / "engine.pyx", 3600)
     assert changed_sources(root, package, root / ".venv") == []
 
 
-def test_make_rebuilds_for_the_same_files():
+def test_the_makefile_and_the_stale_check_watch_the_same_sources():
     rule = "sources:\n\t@echo $(CYTHON_SOURCES)\n"
     command = ["make", "-s", "--no-print-directory", "-f", "Makefile", "-f", "-", "sources"]
     names = subprocess.check_output(command, input=rule, cwd=ROOT, text=True).split()
     assert {ROOT / name for name in names} == set(compiled_sources(ROOT / "src/redlock_fast"))
 
 
-def test_pytest_stops_before_it_imports_a_conftest(root, package):
+def test_a_stale_build_stops_pytest_before_conftest_is_imported(root, package):
     write(package / "engine.pyx", EDITED)
     (root / "tests/support").mkdir(parents=True)
     for name in "pyproject.toml", "tests/support/stale_build.py":

@@ -69,7 +69,7 @@ def test_a_failed_call_that_does_not_repeat_is_intermittent(sweep):
 
 
 @pytest.mark.timing
-def test_excused_failures_and_faults_that_never_strike_are_not_passes(sweep):
+def test_excused_failures_and_faults_that_never_trigger_are_not_counted_as_passes(sweep):
     faults = "none@idle", "none@idle+reset@subscribed", "pause3@sent"
     status, output = sweep("pass", *(ENTER + fault for fault in faults))
     assert status == 0
@@ -83,7 +83,7 @@ def test_a_lost_block_that_is_not_cancelled_fails_the_sweep(sweep):
     assert "\n    not-cancelled: " in output
 
 
-def test_the_rival_gets_a_lock_that_only_seems_to_be_renewed(sweep):
+def test_a_planted_renewal_bug_fails_the_sweep_with_two_holders(sweep):
     bug = (
         "change_lock(Redlock, renew=False); sys.path.append(os.path.dirname(sys.argv[0])); "
         "import callers; callers.Native.remaining = lambda *_: 1000"

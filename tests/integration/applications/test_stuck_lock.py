@@ -80,7 +80,7 @@ def shape(output):
     )
 
 
-def test_a_hung_worker_is_found_and_stopped(hang, shell, server, make_client):
+def test_the_documented_commands_find_and_kill_a_hung_holder(hang, shell, server, make_client):
     worker = hang(3000)
     client = make_client([server], prefix="lock:")
     assert make_client([server], prefix="lock:", owner=True).acquire("report:monday", HOUR)
@@ -97,7 +97,9 @@ def test_a_hung_worker_is_found_and_stopped(hang, shell, server, make_client):
     assert worker.wait(10) < 0
 
 
-def test_its_lock_is_released_by_hand(hang, shell, server, make_client):
+def test_the_documented_command_releases_the_lock_of_a_hung_holder(
+    hang, shell, server, make_client
+):
     worker = hang(3_600_000)
     client = make_client([server], prefix="lock:")
     assert client.holder("import:north").owner.endswith(f":{worker.pid}")

@@ -42,7 +42,9 @@ async def cancelled_after(ms: float, coroutine: Any) -> Any:
 @pytest.mark.sampled
 @pytest.mark.case("C104")
 @pytest.mark.parametrize("verb", ["acquire", "acquire_many", "wait", "context"])
-def test_an_acquire_cancelled_at_any_time(run: Run, make_fake: MakeFake, verb: str) -> None:
+def test_an_acquire_cancelled_at_any_time_leaves_no_key_and_a_usable_client(
+    run: Run, make_fake: MakeFake, verb: str
+) -> None:
     """While it connects, greets, asks, pauses before a retry; and then all is as if it never was.
 
     Each step takes 10 ms here: connecting is over after two, a try after one, a pause is any.
@@ -87,7 +89,7 @@ def test_an_acquire_cancelled_at_any_time(run: Run, make_fake: MakeFake, verb: s
 
 @pytest.mark.case("C104")
 @pytest.mark.parametrize("turns", range(12))
-def test_an_acquire_cancelled_after_so_many_turns(
+def test_an_acquire_cancelled_at_any_loop_iteration_leaves_no_key(
     run: Run, masters: LocalMasters, turns: int
 ) -> None:
     async def main() -> None:
@@ -111,7 +113,7 @@ def test_an_acquire_cancelled_after_so_many_turns(
 
 @pytest.mark.case("C105")
 @pytest.mark.parametrize("turns", [*range(8), 1000])
-def test_a_release_cancelled_after_so_many_turns(
+def test_a_release_cancelled_after_it_has_started_still_deletes_the_key(
     run: Run, masters: LocalMasters, turns: int
 ) -> None:
     """Before it has begun nothing has happened; afterwards it is not stopped any more."""
@@ -139,7 +141,7 @@ def test_a_release_cancelled_after_so_many_turns(
     run(main())
 
 
-def test_a_cancelled_extend_never_claims_more(
+def test_a_cancelled_extend_does_not_raise_the_deadline(
     run: Run, masters: LocalMasters, make_proxy: MakeProxy
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -163,7 +165,9 @@ def test_a_cancelled_extend_never_claims_more(
 
 
 @pytest.mark.case("C107")
-def test_a_storm_of_cancellations(run: Run, masters: LocalMasters) -> None:
+def test_cancelling_500_acquires_leaves_no_running_round_and_a_usable_client(
+    run: Run, masters: LocalMasters
+) -> None:
     """Five hundred tasks, a cold client, everything cancelled within 30 ms."""
     chance = random.Random(107)
 
@@ -191,7 +195,7 @@ def test_a_storm_of_cancellations(run: Run, masters: LocalMasters) -> None:
     eventually(lambda: are_clean(masters))
 
 
-def test_what_a_hung_master_was_sent_is_cleaned_up_when_it_goes_on(
+def test_a_key_on_a_hung_master_is_deleted_in_the_background_when_the_master_resumes(
     run: Run, masters: LocalMasters
 ) -> None:
     """In the background: no call comes along, and there is no thread for it."""
@@ -213,7 +217,9 @@ def test_what_a_hung_master_was_sent_is_cleaned_up_when_it_goes_on(
     run(main())
 
 
-def test_a_lock_that_was_handed_to_a_cancelled_task(run: Run, masters: LocalMasters) -> None:
+def test_a_lock_handed_to_a_cancelled_task_goes_to_the_next_waiter_or_is_released(
+    run: Run, masters: LocalMasters
+) -> None:
     """It goes to the next one in line; if there is none, it is released."""
 
     async def handed_on(client: aio.Redlock, others: int) -> list[asyncio.Future[Any]]:

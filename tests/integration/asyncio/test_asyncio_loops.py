@@ -45,7 +45,9 @@ async def until_a_caller_pauses(client: aio.Redlock) -> None:
 
 @pytest.mark.case("C108")
 @pytest.mark.parametrize("kind", LOOPS)
-def test_one_client_for_one_loop_after_the_other(masters: LocalMasters, kind: str) -> None:
+def test_a_client_works_in_successive_loops_without_leaking_descriptors(
+    masters: LocalMasters, kind: str
+) -> None:
     clients = [aio.Redlock(masters.urls)]
     before = len(descriptors())
 
@@ -69,7 +71,7 @@ def test_one_client_for_one_loop_after_the_other(masters: LocalMasters, kind: st
 
 
 @pytest.mark.case("C108")
-def test_not_from_two_loops_at_once(masters: LocalMasters) -> None:
+def test_a_call_from_a_second_running_loop_raises_runtime_error(masters: LocalMasters) -> None:
     async def use(client: aio.Redlock, other: aio.Lock) -> None:
         here = [clients_of(master) for master in masters]
         calls: list[Any] = [
@@ -112,7 +114,9 @@ def test_not_from_two_loops_at_once(masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C108")
-def test_callers_of_a_closed_loop_are_not_waited_for(masters: LocalMasters) -> None:
+def test_a_waiter_left_in_a_closed_loop_does_not_block_waiters_in_the_next_loop(
+    masters: LocalMasters,
+) -> None:
     client = aio.Redlock(masters.urls, retry_delay=60_000)
     held: list[Any] = []
 
@@ -138,7 +142,9 @@ def test_callers_of_a_closed_loop_are_not_waited_for(masters: LocalMasters) -> N
 
 
 @pytest.mark.case("C108")
-def test_what_a_closed_loop_left_is_cleaned_up_on_the_next(masters: LocalMasters) -> None:
+def test_the_next_loop_deletes_the_keys_of_an_acquire_that_a_closed_loop_abandoned(
+    masters: LocalMasters,
+) -> None:
     client = aio.Redlock(masters.urls, master_timeout=1000)
     held: list[aio.Lock] = []
 
@@ -168,7 +174,9 @@ def test_what_a_closed_loop_left_is_cleaned_up_on_the_next(masters: LocalMasters
 
 
 @pytest.mark.case("C108")
-def test_an_unconfirmed_release_finds_new_connections(masters: LocalMasters) -> None:
+def test_an_unconfirmed_release_in_a_new_loop_reconnects_and_deletes_the_key(
+    masters: LocalMasters,
+) -> None:
     """The next loop sees to the connections, though no call waits for an answer."""
     client = aio.Redlock(masters.urls)
 
@@ -190,7 +198,9 @@ def test_an_unconfirmed_release_finds_new_connections(masters: LocalMasters) -> 
 
 
 @pytest.mark.case("C108")
-def test_a_task_that_its_loop_left_behind(masters: LocalMasters) -> None:
+def test_a_task_pending_in_a_closed_loop_is_collected_without_a_warning_or_a_key_left(
+    masters: LocalMasters,
+) -> None:
     """The loop is closed with a task inside; it is thrown away without a sound."""
     client = aio.Redlock(masters.urls)
     loop = asyncio.new_event_loop()
@@ -256,7 +266,9 @@ async def wait():
         ("pass", "loop = asyncio.new_event_loop(); loop.run_until_complete(use()); loop.close()"),
     ],
 )
-def test_no_noise_at_exit(masters: LocalMasters, kind: str, more: str, go: str) -> None:
+def test_an_asyncio_program_exits_without_warnings_or_error_output(
+    masters: LocalMasters, kind: str, more: str, go: str
+) -> None:
     use_uvloop = ""
     if kind == "uvloop":
         pytest.importorskip("uvloop")
@@ -269,7 +281,9 @@ def test_no_noise_at_exit(masters: LocalMasters, kind: str, more: str, go: str) 
 
 
 @pytest.mark.parametrize("kind", LOOPS)
-def test_calls_thrown_away_after_their_loop(masters: LocalMasters, kind: str) -> None:
+def test_closing_pending_acquires_after_their_loop_raises_nothing_and_leaves_no_key(
+    masters: LocalMasters, kind: str
+) -> None:
     """Some had begun, others waited for their turn: nothing is raised, nothing stays."""
     client = aio.Redlock(masters.urls, master_timeout=10_000)
     loop = new_loop(kind)
@@ -298,7 +312,9 @@ def test_calls_thrown_away_after_their_loop(masters: LocalMasters, kind: str) ->
     loop.close()
 
 
-def test_a_client_that_is_dropped_while_its_loop_goes_on(run: Run, masters: LocalMasters) -> None:
+def test_a_client_dropped_in_a_running_loop_warns_once_and_closes_its_connections(
+    run: Run, masters: LocalMasters
+) -> None:
     """One warning, as asyncio's own; and its connections are closed."""
 
     async def main() -> None:
@@ -326,7 +342,7 @@ def test_a_client_never_used_is_dropped_silently() -> None:
         gc.collect()
 
 
-def test_aclose_ends_who_connects(run: Run, make_fake: MakeFake) -> None:
+def test_aclose_makes_a_pending_connect_raise_closed_error(run: Run, make_fake: MakeFake) -> None:
     fake = make_fake(lambda _command, _talk: b"")
 
     async def main() -> None:
@@ -341,7 +357,9 @@ def test_aclose_ends_who_connects(run: Run, make_fake: MakeFake) -> None:
 
 
 @pytest.mark.case("C93")
-def test_a_forked_child_starts_as_new(masters: LocalMasters) -> None:
+def test_a_forked_child_holds_no_lock_of_its_parent_and_can_acquire_its_own(
+    masters: LocalMasters,
+) -> None:
     """It has nothing of the parent's, touches nothing of it, and can take locks of its own."""
 
     def child(client: aio.Redlock, lock: aio.Lock, suspended: Any) -> None:
@@ -391,7 +409,9 @@ def test_a_forked_child_starts_as_new(masters: LocalMasters) -> None:
     assert are_clean(masters)
 
 
-def test_a_client_closed_within_a_block_rests(run: Run, masters: LocalMasters) -> None:
+def test_a_client_closed_inside_a_block_does_not_busy_loop_afterwards(
+    run: Run, masters: LocalMasters
+) -> None:
     """Its lock ends later, and is renewed no more."""
 
     async def main() -> None:

@@ -26,7 +26,9 @@ async def _client(masters: LocalMasters, **settings: Any) -> Redlock:
 
 @pytest.mark.case("C181")
 @pytest.mark.timing
-def test_a_long_await(run: Any, masters: LocalMasters) -> None:
+def test_a_lock_stays_held_during_an_await_longer_than_its_ttl(
+    run: Any, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with await _client(masters) as client, await _client(masters) as rival:
             before = threading.active_count(), len(asyncio.all_tasks())
@@ -70,7 +72,9 @@ def test_a_loss_cancels_the_block(run: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.timing
-def test_a_block_whose_renewal_begins_late(run: Any, masters: LocalMasters) -> None:
+def test_a_loss_cancels_a_block_whose_renewal_was_started_inside_the_block(
+    run: Any, masters: LocalMasters
+) -> None:
     """The loss cancels it all the same."""
     losses: list[Any] = []
 
@@ -89,7 +93,9 @@ def test_a_block_whose_renewal_begins_late(run: Any, masters: LocalMasters) -> N
 
 
 @pytest.mark.timing
-def test_a_payment_goes_on(run: Any, masters: LocalMasters) -> None:
+def test_with_cancel_false_a_lost_block_finishes_and_then_raises_lock_lost(
+    run: Any, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with await _client(masters) as client:
             done = False
@@ -104,7 +110,9 @@ def test_a_payment_goes_on(run: Any, masters: LocalMasters) -> None:
     run(main())
 
 
-def test_the_bodys_own_exception_wins(run: Any, masters: LocalMasters) -> None:
+def test_an_exception_from_a_lost_block_propagates_with_lock_lost_as_a_note(
+    run: Any, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with await _client(masters) as client:
             with pytest.raises(ValueError, match="clean-up") as caught:
@@ -122,7 +130,9 @@ def test_the_bodys_own_exception_wins(run: Any, masters: LocalMasters) -> None:
     run(main())
 
 
-def test_a_body_that_swallows_the_cancellation(run: Any, masters: LocalMasters) -> None:
+def test_a_lost_block_that_swallows_its_cancellation_still_raises_lock_lost(
+    run: Any, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with await _client(masters) as client:
             with pytest.raises(LockLost):
@@ -172,7 +182,7 @@ async def _in_anyio() -> None:
 @pytest.mark.parametrize("outside", [_timeout_outside, _task_group, _anyio_scope])
 @pytest.mark.parametrize("inside", [_in_timeout, _in_task_group, _in_anyio])
 @pytest.mark.timing
-def test_within_and_around_other_scopes(
+def test_a_loss_inside_or_around_a_timeout_scope_raises_lock_lost(
     run: Any, masters: LocalMasters, outside: Any, inside: Any
 ) -> None:
     """A loss is a loss, and no scope's timeout; the scopes go on working."""
@@ -196,7 +206,9 @@ def test_within_and_around_other_scopes(
 
 
 @pytest.mark.timing
-def test_cancelled_from_outside_at_the_same_moment(run: Any, masters: LocalMasters) -> None:
+def test_an_external_cancellation_that_coincides_with_a_loss_still_cancels_the_task(
+    run: Any, masters: LocalMasters
+) -> None:
     """The cancellation from outside is not swallowed."""
 
     async def main() -> None:
@@ -220,7 +232,9 @@ def test_cancelled_from_outside_at_the_same_moment(run: Any, masters: LocalMaste
 
 
 @pytest.mark.timing
-def test_two_locks_are_lost_at_once(run: Any, masters: LocalMasters) -> None:
+def test_losing_two_nested_locks_at_once_raises_lock_lost_for_the_outer_lock(
+    run: Any, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with await _client(masters) as client:
             with pytest.raises(LockLost, match="outer"):
@@ -238,7 +252,9 @@ def test_two_locks_are_lost_at_once(run: Any, masters: LocalMasters) -> None:
 
 @pytest.mark.case("C147")
 @pytest.mark.timing
-def test_a_loop_that_stood_still(run: Any, masters: LocalMasters) -> None:
+def test_a_loss_while_the_loop_is_blocked_raises_lock_lost_at_the_next_await(
+    run: Any, masters: LocalMasters
+) -> None:
     """If the keys go meanwhile, that is told at the first chance, and leaving takes no time."""
 
     async def main() -> None:
@@ -257,7 +273,9 @@ def test_a_loop_that_stood_still(run: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C142")
-def test_cancelled_at_any_point(run: Any, masters: LocalMasters) -> None:
+def test_a_task_cancelled_at_any_point_leaves_no_key_and_no_renewal(
+    run: Any, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with await _client(masters) as client:
 
@@ -281,7 +299,9 @@ def test_cancelled_at_any_point(run: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.timing
-def test_start_stop_and_the_next_loop(masters: LocalMasters) -> None:
+def test_renewal_started_in_one_loop_continues_in_the_next_until_stopped(
+    masters: LocalMasters,
+) -> None:
     client = Redlock(masters.urls)
 
     async def take() -> Any:
@@ -305,7 +325,7 @@ def test_start_stop_and_the_next_loop(masters: LocalMasters) -> None:
     asyncio.run(wait(lock))
 
 
-def test_a_block_that_is_thrown_away_after_its_loop(
+def test_a_loss_after_the_loop_has_closed_is_logged_and_on_lost_is_not_called(
     masters: LocalMasters, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = Redlock(masters.urls)
@@ -328,7 +348,9 @@ def test_a_block_that_is_thrown_away_after_its_loop(
     del task
 
 
-def test_a_block_that_another_task_leaves(run: Any, masters: LocalMasters) -> None:
+def test_a_lost_block_exited_by_another_cancelled_task_keeps_the_cancelled_error(
+    run: Any, masters: LocalMasters
+) -> None:
     """As fixtures and dependencies do. Its cancellation is not mistaken for the loss."""
 
     async def main() -> None:
@@ -354,7 +376,9 @@ def test_a_block_that_another_task_leaves(run: Any, masters: LocalMasters) -> No
     run(main())
 
 
-def test_many_locks_outlive_their_loop(masters: LocalMasters) -> None:
+def test_a_batch_acquired_in_a_closed_loop_can_be_released_in_the_next_loop(
+    masters: LocalMasters,
+) -> None:
     """What was granted is held, though the loop is closed."""
     client = Redlock(masters.urls, master_timeout=2000)
 
@@ -369,5 +393,5 @@ def test_many_locks_outlive_their_loop(masters: LocalMasters) -> None:
     asyncio.run(release(asyncio.run(take())))
 
 
-def test_errors_are_in_the_module_too() -> None:
+def test_the_asyncio_module_exports_the_exception_classes() -> None:
     assert {"NotAcquired", "NoQuorum", "LockLost"} <= set(redlock_asyncio.__all__)

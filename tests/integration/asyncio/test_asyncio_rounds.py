@@ -45,7 +45,7 @@ if sys.version_info >= (3, 12):
 @pytest.mark.sampled
 @pytest.mark.parametrize("factory", FACTORIES)
 @pytest.mark.parametrize("debug", [False, True])
-def test_each_task_goes_on_as_itself(
+def test_tasks_woken_together_each_keep_their_own_context_and_current_task(
     run: Run, masters: LocalMasters, factory: Any, debug: bool
 ) -> None:
     """Many are woken in a row, each in its own context, as the task that is running."""
@@ -77,7 +77,9 @@ def test_each_task_goes_on_as_itself(
     assert are_clean(masters)
 
 
-def test_a_task_that_is_woken_cancels_the_others(run: Run, masters: LocalMasters) -> None:
+def test_tasks_cancelled_after_their_grants_arrived_leave_no_keys(
+    run: Run, masters: LocalMasters
+) -> None:
     """Their rounds have ended as well, in the same read: what they were granted is deleted."""
 
     async def main() -> None:
@@ -103,7 +105,9 @@ def test_a_task_that_is_woken_cancels_the_others(run: Run, masters: LocalMasters
     run(main())
 
 
-def test_the_ways_to_bound_a_call(run: Run, masters: LocalMasters) -> None:
+def test_acquire_works_with_wait_for_shield_timeout_and_task_groups(
+    run: Run, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with ready(masters, master_timeout=5000) as client:
             assert await asyncio.wait_for(client.acquire("a", HOUR), 5)
@@ -144,7 +148,9 @@ def test_the_ways_to_bound_a_call(run: Run, masters: LocalMasters) -> None:
 
 
 @pytest.mark.parametrize("kind", LOOPS)
-def test_who_ends_the_loop_takes_nobody_along(masters: LocalMasters, kind: str) -> None:
+def test_system_exit_in_one_woken_task_does_not_keep_the_others_from_finishing(
+    masters: LocalMasters, kind: str
+) -> None:
     """A task raises SystemExit, in the middle of a row of tasks that are woken."""
     loop = new_loop(kind)
     client = aio.Redlock([master.url for master in masters], master_timeout=5000)
@@ -189,7 +195,9 @@ async def until_it_waits(coroutine: Coroutine[Any, Any, Any]) -> Any:
     return future
 
 
-def test_who_is_no_task_is_called_as_well(masters: LocalMasters) -> None:
+def test_done_callbacks_of_a_round_future_run_in_order_and_in_their_contexts(
+    masters: LocalMasters,
+) -> None:
     """Whatever waits for the future of a round, and however many."""
     problems: list[dict[str, Any]] = []
     heard: list[Any] = []
@@ -233,7 +241,9 @@ def test_who_is_no_task_is_called_as_well(masters: LocalMasters) -> None:
     asyncio.run(main())
 
 
-def test_a_round_that_is_cancelled(masters: LocalMasters) -> None:
+def test_cancelling_a_round_future_runs_its_callbacks_and_leaves_no_key(
+    masters: LocalMasters,
+) -> None:
     async def main() -> None:
         async with ready(masters) as client:
             for master in masters:  # or quick replies would end the rounds
@@ -267,7 +277,7 @@ def test_a_round_that_is_cancelled(masters: LocalMasters) -> None:
     asyncio.run(main())
 
 
-def test_no_future_outlives_its_round(run: Run, masters: LocalMasters) -> None:
+def test_futures_and_tasks_are_freed_when_their_rounds_end(run: Run, masters: LocalMasters) -> None:
     """Nor does a task that waited for it, or was cancelled."""
 
     def futures() -> int:
@@ -319,7 +329,7 @@ async def as_it_is(future: asyncio.Future[None]) -> None:
 @pytest.mark.parametrize(
     "wait", [as_it_is, asyncio.shield, lambda it: asyncio.wait([it]), lambda it: wait_for(it)]
 )
-def test_a_task_that_waits_for_the_future_itself(
+def test_a_task_that_awaits_the_round_future_directly_gets_its_result(
     run: Run, masters: LocalMasters, wait: Callable[[Any], Any]
 ) -> None:
     """It has to find it resolved, and nobody else may be given it."""
@@ -343,7 +353,7 @@ async def wait_for(future: asyncio.Future[None]) -> None:
     await asyncio.wait_for(future, 20)
 
 
-def test_what_a_cancelled_task_was_told_is_not_kept(run: Run, masters: LocalMasters) -> None:
+def test_the_cancel_message_of_a_cancelled_task_is_freed(run: Run, masters: LocalMasters) -> None:
     class Why:
         pass
 
@@ -372,7 +382,9 @@ def test_what_a_cancelled_task_was_told_is_not_kept(run: Run, masters: LocalMast
     run(main())
 
 
-def test_a_task_that_could_not_be_woken_harms_no_other(masters: LocalMasters) -> None:
+def test_a_task_that_cannot_be_woken_in_a_nested_loop_does_not_break_other_tasks(
+    masters: LocalMasters,
+) -> None:
     """Some run a loop inside one of its tasks, where asyncio lets no other task run."""
     problems: list[str] = []
     loop: Any = asyncio.new_event_loop()
@@ -441,7 +453,9 @@ asyncio.run(main())
 """
 
 
-def test_futures_and_tasks_in_python(masters: LocalMasters) -> None:
+def test_the_client_works_with_the_pure_python_future_and_task_classes(
+    masters: LocalMasters,
+) -> None:
     """As where there are none in C."""
     command = [sys.executable, "-c", OF_PYTHON, *[master.url for master in masters]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -449,7 +463,9 @@ def test_futures_and_tasks_in_python(masters: LocalMasters) -> None:
     eventually(lambda: are_clean(masters))
 
 
-def test_answers_that_another_call_has_read(run: Run, masters: LocalMasters) -> None:
+def test_an_acquire_succeeds_when_another_call_has_read_its_replies(
+    run: Run, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with ready(masters, master_timeout=50) as client:
             call = asyncio.ensure_future(client.acquire("res", HOUR))
@@ -465,7 +481,9 @@ def test_answers_that_another_call_has_read(run: Run, masters: LocalMasters) -> 
     run(main())
 
 
-def test_a_master_comes_back_while_the_loop_is_busy(run: Run, masters: LocalMasters) -> None:
+def test_a_restarted_master_is_reconnected_while_the_loop_is_busy(
+    run: Run, masters: LocalMasters
+) -> None:
     """Whenever it may be connected again, the answers of the round that wants it are there, too."""
 
     async def main() -> None:
@@ -489,7 +507,9 @@ def test_a_master_comes_back_while_the_loop_is_busy(run: Run, masters: LocalMast
 
 @pytest.mark.extra
 @pytest.mark.timing
-def test_long_names_while_the_loop_is_busy(run: Run, masters: LocalMasters) -> None:
+def test_a_batch_larger_than_the_socket_buffers_succeeds_while_the_loop_is_busy(
+    run: Run, masters: LocalMasters
+) -> None:
     """More than sockets take at once; and when they take more, all answers have come."""
 
     async def keep_busy() -> None:
@@ -510,7 +530,7 @@ def test_long_names_while_the_loop_is_busy(run: Run, masters: LocalMasters) -> N
     run(main())
 
 
-def test_a_closed_client_is_freed_at_once(masters: LocalMasters) -> None:
+def test_a_closed_client_is_freed_without_the_garbage_collector(masters: LocalMasters) -> None:
     """No cycle keeps it: the collector is off."""
 
     async def main() -> weakref.ref[Any]:
@@ -525,7 +545,9 @@ def test_a_closed_client_is_freed_at_once(masters: LocalMasters) -> None:
         gc.enable()
 
 
-def test_a_fork_in_the_middle_of_a_call(masters: LocalMasters) -> None:
+def test_a_fork_during_an_acquire_raises_in_the_child_and_grants_in_the_parent(
+    masters: LocalMasters,
+) -> None:
     """The child owns nothing of what its parent is about to get."""
 
     async def main() -> None:
@@ -552,7 +574,7 @@ def test_a_fork_in_the_middle_of_a_call(masters: LocalMasters) -> None:
 
 
 @pytest.mark.parametrize("kind", LOOPS)
-def test_a_loop_dropped_with_calls_under_way_leaves_nothing(
+def test_a_loop_dropped_with_pending_calls_leaks_no_memory(
     masters: LocalMasters, kind: str
 ) -> None:
     """Tasks and rounds refer to each other: the garbage collector must see through that."""
@@ -592,7 +614,7 @@ def test_a_loop_dropped_with_calls_under_way_leaves_nothing(
 
 
 @pytest.mark.parametrize("verb", ["acquire", "acquire_many"])
-def test_a_task_that_nobody_keeps_is_kept_while_it_waits(
+def test_an_unreferenced_task_is_not_collected_while_it_waits_for_replies(
     run: Run, masters: LocalMasters, verb: str
 ) -> None:
     """asyncio itself holds tasks weakly; whoever has them wait has to keep them alive."""

@@ -86,7 +86,7 @@ async def contend(client: aio.Redlock, tasks: int, seconds: float) -> None:
 @pytest.mark.case("C111")
 @pytest.mark.parametrize("fault", ["none", "hung", "dead", "black hole", "mute"])
 @pytest.mark.timing
-def test_the_loop_is_never_blocked(
+def test_the_loop_is_never_blocked_by_hung_or_dead_masters(
     run: Run, make_local_masters: MakeLocalMasters, make_fake: MakeFake, fault: str
 ) -> None:
     """Two hundred tasks while masters hang, are gone, take no connection, or say nothing.
@@ -134,7 +134,9 @@ def test_the_loop_is_never_blocked(
 # -- many tasks ----------------------------------------------------------------------------------
 
 
-def test_who_waits_for_a_turn_may_be_cancelled(run: Run, masters: LocalMasters) -> None:
+def test_cancelling_half_of_2000_queued_acquires_lets_the_rest_succeed(
+    run: Run, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with ready(masters, master_timeout=5000) as client:
             for master in masters:
@@ -157,7 +159,7 @@ def test_who_waits_for_a_turn_may_be_cancelled(run: Run, masters: LocalMasters) 
 
 @pytest.mark.extra
 @pytest.mark.parametrize("connected", [False, True])
-def test_queued_tasks_learn_of_an_outage_within_their_own_limits(
+def test_queued_tasks_raise_no_quorum_within_their_own_time_limits_in_an_outage(
     run, make_local_masters, connected
 ):
     """Each 1,024 tasks would otherwise wait for those before them, 2 s at a time."""
@@ -184,7 +186,9 @@ def test_queued_tasks_learn_of_an_outage_within_their_own_limits(
     run(main())
 
 
-def test_a_round_knows_since_when_it_waits_for_its_turn(run: Run, masters: LocalMasters) -> None:
+def test_rounds_queued_beyond_the_concurrency_limit_record_their_request_time(
+    run: Run, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with ready(masters, master_timeout=5000) as client:
             session, request = client._session, Request(HOUR)
@@ -209,7 +213,9 @@ def test_a_round_knows_since_when_it_waits_for_its_turn(run: Run, masters: Local
 
 @pytest.mark.slow
 @pytest.mark.parametrize("distinct", [False, True])
-def test_ten_thousand_tasks(run: Run, masters: LocalMasters, distinct: bool) -> None:
+def test_ten_thousand_tasks_all_finish_and_their_memory_is_freed(
+    run: Run, masters: LocalMasters, distinct: bool
+) -> None:
     """For one lock or for distinct ones: all finish, and memory returns."""
 
     async def main() -> None:
@@ -243,7 +249,9 @@ def test_ten_thousand_tasks(run: Run, masters: LocalMasters, distinct: bool) -> 
     run(main())
 
 
-def test_extends_of_one_lock_take_turns(run: Run, masters: LocalMasters) -> None:
+def test_concurrent_extends_of_one_lock_all_succeed_and_the_last_ttl_applies(
+    run: Run, masters: LocalMasters
+) -> None:
     """The last one that was asked for is what counts."""
 
     async def main() -> None:
@@ -259,7 +267,7 @@ def test_extends_of_one_lock_take_turns(run: Run, masters: LocalMasters) -> None
 
 
 @pytest.mark.extra
-def test_a_stalled_loop_is_not_the_masters_fault(run: Run, masters: LocalMasters) -> None:
+def test_a_stalled_loop_causes_no_timeout_and_no_reconnect(run: Run, masters: LocalMasters) -> None:
     """Something else keeps the loop for longer than a round may take, at every point of one."""
 
     async def main() -> None:
@@ -282,7 +290,9 @@ def test_a_stalled_loop_is_not_the_masters_fault(run: Run, masters: LocalMasters
 
 
 @pytest.mark.case("C109")
-def test_a_body_that_is_cancelled_or_thrown_away(run: Run, masters: LocalMasters) -> None:
+def test_a_block_releases_its_lock_when_cancelled_or_when_its_coroutine_is_closed(
+    run: Run, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with ready(masters) as client:
             entered = asyncio.Event()

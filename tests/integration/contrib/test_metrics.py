@@ -57,7 +57,7 @@ def check(times: dict[str, Any], count: int, least_ms: float, most_ms: float) ->
 # -- stats() -----------------------------------------------------------------------------------
 
 
-def test_calls_are_timed(
+def test_stats_has_histograms_of_acquire_time_validity_and_round_trips(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -84,7 +84,7 @@ def test_calls_are_timed(
     assert sum(row["round_trip_ms"]["count"] for row in stats["masters"]) >= 8
 
 
-def test_waits_are_timed(client: Redlock) -> None:
+def test_stats_records_the_wait_time_of_each_contended_acquire(client: Redlock) -> None:
     for pause_s in (0.05, 0):  # the second time the lock may be handed on
         lock = client.acquire("res", HOUR)
         assert lock
@@ -102,7 +102,9 @@ def test_waits_are_timed(client: Redlock) -> None:
     assert stats["acquire_ms"]["count"] == stats["validity_ms"]["count"] == 4
 
 
-def test_batches_are_timed(client: Redlock, masters: LocalMasters) -> None:
+def test_stats_records_an_acquire_time_for_each_lock_of_a_batch(
+    client: Redlock, masters: LocalMasters
+) -> None:
     """Each lock counts, as in the other figures."""
     occupy(masters, "taken")
     assert not all(client.acquire_many(["a", "b", "taken"], HOUR))
@@ -112,7 +114,7 @@ def test_batches_are_timed(client: Redlock, masters: LocalMasters) -> None:
     assert stats["validity_ms"]["count"] == 2
 
 
-def test_cancelled_releases_count(masters: LocalMasters) -> None:
+def test_a_cancelled_release_is_counted_as_released(masters: LocalMasters) -> None:
     async def main() -> None:
         async with redlock_fast.asyncio.Redlock(masters.urls, master_timeout=PATIENT) as client:
             lock = await client.acquire("res", HOUR)
@@ -160,7 +162,7 @@ def served(masters: LocalMasters) -> Iterator[tuple[Any, dict[str, Any]]]:
     thread.join()
 
 
-def test_prometheus_scrapes_clients(
+def test_a_prometheus_scrape_has_the_stats_of_each_client(
     served: Any, masters: LocalMasters, make_client: MakeClient
 ) -> None:
     port, clients = served
@@ -217,7 +219,9 @@ def test_databases_of_one_server_have_separate_series(masters):
     assert labels == [address, f"{address}#2", f"{address}#3"]
 
 
-def test_the_recipe(masters: LocalMasters) -> None:
+def test_the_documented_prometheus_setup_exports_metrics_from_forked_workers(
+    masters: LocalMasters,
+) -> None:
     """That of metrics.md: an application, and two workers that it forks."""
     page = (DOCS / "operations/metrics.md").read_text()
     files = re.findall(r"<!-- file: \S+ -->\n```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
@@ -243,7 +247,7 @@ def test_the_recipe(masters: LocalMasters) -> None:
     in_child(application)
 
 
-def test_the_dashboard_and_the_alerts_know_their_metrics(served, client, masters):
+def test_the_documented_dashboard_and_alerts_use_only_exported_metrics(served, client, masters):
     port, clients = served
     refuse_a_lock(client, masters)
     clients["orders"] = client
@@ -308,7 +312,9 @@ LOST = [("acquire", "granted"), ("hold", "lost")]
 LEFT = [("acquire", "granted"), ("hold", "expired")]
 
 
-def test_locks_make_spans(client: Redlock, masters: LocalMasters, telemetry: Telemetry) -> None:
+def test_locks_emit_acquire_and_hold_spans_with_their_outcomes(
+    client: Redlock, masters: LocalMasters, telemetry: Telemetry
+) -> None:
     telemetry.instrument(client)
     lock = client.acquire("res", HOUR)
     assert lock
@@ -352,7 +358,7 @@ def test_spans_belong_to_the_callers_span(client: Redlock, telemetry: Telemetry)
     assert hold.end_time - hold.start_time > 10_000_000
 
 
-def test_spans_follow_the_conventions_and_keep_secrets(
+def test_spans_have_the_standard_attributes_and_no_lock_name_or_token(
     masters: LocalMasters, make_client: MakeClient, telemetry: Telemetry
 ) -> None:
     client = make_client([masters[0]])
@@ -380,7 +386,7 @@ def test_spans_follow_the_conventions_and_keep_secrets(
     assert lock.token not in text
 
 
-def test_the_name_of_a_lock_is_an_attribute_on_request(
+def test_with_resources_true_spans_include_the_lock_name(
     client: Redlock, telemetry: Telemetry
 ) -> None:
     telemetry.instrument(client, resources=True)
@@ -391,7 +397,9 @@ def test_the_name_of_a_lock_is_an_attribute_on_request(
     assert names == ["res", "res"]
 
 
-def test_locks_of_tasks_make_spans(masters: LocalMasters, telemetry: Telemetry) -> None:
+def test_asyncio_locks_emit_acquire_and_hold_spans(
+    masters: LocalMasters, telemetry: Telemetry
+) -> None:
     async def main() -> None:
         async with redlock_fast.asyncio.Redlock(masters.urls, master_timeout=PATIENT) as client:
             telemetry.instrument(client)
@@ -411,7 +419,7 @@ def test_locks_of_tasks_make_spans(masters: LocalMasters, telemetry: Telemetry) 
 
 @pytest.mark.extra
 @pytest.mark.timing
-def test_a_slow_tracer_does_not_age_locks(client: Redlock) -> None:
+def test_a_slow_tracer_does_not_use_up_the_validity_of_a_lock(client: Redlock) -> None:
     def trace(*_: Any) -> None:
         time.sleep(0.3)
 
@@ -421,7 +429,7 @@ def test_a_slow_tracer_does_not_age_locks(client: Redlock) -> None:
             assert lock.held
 
 
-def test_a_tracer_that_fails_or_uses_the_client(
+def test_a_tracer_that_raises_or_calls_the_client_breaks_no_call(
     client: Redlock, caplog: pytest.LogCaptureFixture
 ) -> None:
     told = []
@@ -441,7 +449,7 @@ def test_a_tracer_that_fails_or_uses_the_client(
     assert lock.release()
 
 
-def test_locks_that_are_left_to_their_ttl_make_spans(
+def test_dropped_and_detached_locks_still_emit_hold_spans(
     client: Redlock, masters: LocalMasters, telemetry: Telemetry
 ) -> None:
     telemetry.instrument(client)
@@ -463,7 +471,9 @@ def test_locks_that_are_left_to_their_ttl_make_spans(
     assert telemetry.names() == HELD
 
 
-def test_a_meter_reads_metrics(client: Redlock, telemetry: Telemetry) -> None:
+def test_opentelemetry_metrics_report_the_stats_of_the_client(
+    client: Redlock, telemetry: Telemetry
+) -> None:
     telemetry.instrument(client)
     pair(client)
     pair(client)
@@ -480,7 +490,9 @@ def test_a_meter_reads_metrics(client: Redlock, telemetry: Telemetry) -> None:
     assert len(points["redlock.master.up"]) == 3
 
 
-def test_durations_are_real_histograms(client, masters, telemetry):
+def test_acquire_and_hold_durations_are_exported_as_opentelemetry_histograms(
+    client, masters, telemetry
+):
     telemetry.instrument(client)
     occupy(masters, "other")
     assert client.acquire("other", HOUR) is None
@@ -502,7 +514,7 @@ def test_durations_are_real_histograms(client, masters, telemetry):
 # -- logs --------------------------------------------------------------------------------------
 
 
-def test_log_records_have_fields(
+def test_log_records_have_master_outcome_and_resource_attributes(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = make_client(masters)

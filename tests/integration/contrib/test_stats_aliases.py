@@ -11,7 +11,9 @@ PATIENCE_MS = 30_000
 @pytest.mark.parametrize(
     ("key", "alias", "same_client"), [("handovers", "handed_on", True), ("notified", "told", False)]
 )
-def test_a_grant_to_a_waiter_counts_under_both_names(masters, make_client, key, alias, same_client):
+def test_a_grant_to_a_waiter_is_counted_under_the_stats_key_and_its_alias(
+    masters, make_client, key, alias, same_client
+):
     client = make_client(masters)
     holder = client if same_client else make_client(masters)
 

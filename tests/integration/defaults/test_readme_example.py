@@ -10,7 +10,7 @@ from support.relay import Relay
 README = Path(__file__).resolve().parents[3] / "README.md"
 
 
-def test_it_runs_over_tls_at_any_distance(make_local_masters, net, certs):
+def test_the_readme_example_runs_over_tls_at_1_to_300_ms_latency(make_local_masters, net, certs):
     example = re.search(r"```python\n(.*?)```", README.read_text(), re.DOTALL)[1]
     before, after = re.split(r"rediss?://[^\"]+", example)
     masters = make_local_masters(3)

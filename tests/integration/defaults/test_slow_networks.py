@@ -314,28 +314,28 @@ def run_jobs(make_local_masters, net, certs, monkeypatch):
     return run
 
 
-def test_a_sample(run_jobs):
+def test_a_lock_block_and_the_drop_ins_succeed_with_latency_and_short_stalls(run_jobs):
     jobs = for_both_facades({"lock": partial(block, BLOCKS["lock without waiting"])}) | DROP_INS
     run_jobs(jobs, [(80, 150)])
 
 
 @pytest.mark.extra
-def test_a_near_server_that_stalls(run_jobs):
+def test_all_calls_succeed_on_a_near_server_that_stalls(run_jobs):
     run_jobs(NATIVE | DROP_INS, [(1, 150), (1, 900)])
 
 
 @pytest.mark.extra
-def test_a_distant_server(run_jobs):
+def test_all_calls_succeed_on_a_distant_server(run_jobs):
     run_jobs(NATIVE | DROP_INS, [(80, 0), (300, 0)])
 
 
 @pytest.mark.extra
-def test_three_distant_servers_that_stall(run_jobs):
+def test_all_calls_succeed_on_three_distant_servers_that_stall(run_jobs):
     run_jobs(NATIVE | DROP_INS | DIRECT, [(80, 300)], servers=3)
 
 
 @pytest.mark.slow
-def test_drop_ins_survive_the_long_stalls_that_their_originals_do(run_jobs):
+def test_drop_ins_succeed_despite_stalls_of_several_seconds(run_jobs):
     run_jobs(DROP_INS | DIRECT, [(1, 3500)])
 
 

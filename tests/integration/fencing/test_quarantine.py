@@ -36,7 +36,7 @@ def client(make: Any) -> Any:
     return client
 
 
-def test_new_masters_have_no_vote_until_then(make: Any) -> None:
+def test_new_masters_have_no_vote_until_their_quarantine_ends(make: Any) -> None:
     began = time.monotonic()
     client = make(retries=0)  # its handshakes start the quarantine
     with pytest.raises(NoQuorum) as error:
@@ -46,7 +46,7 @@ def test_new_masters_have_no_vote_until_then(make: Any) -> None:
     assert time.monotonic() - began > 0.6
 
 
-def test_enrolled_masters_vote_at_once(client: Any, make: Any) -> None:
+def test_masters_vote_without_a_quarantine_delay_after_enroll(client: Any, make: Any) -> None:
     lock = client.acquire("res", TTL)
     assert lock
     assert client.owned(lock)
@@ -66,7 +66,7 @@ def forget(masters: LocalMasters, how: str) -> None:
 
 @pytest.mark.parametrize("how", ["restart", "flush"])
 @pytest.mark.parametrize("quarantine", [True, False])
-def test_a_master_that_lost_its_keys(
+def test_a_master_that_lost_its_keys_allows_two_holders_only_without_quarantine(
     client: Any,
     make: Any,
     masters: LocalMasters,
@@ -90,7 +90,7 @@ def test_a_master_that_lost_its_keys(
     assert other.acquire("res", TTL, wait=5000)
 
 
-def test_a_promoted_replica_has_no_vote_at_first(client: Any, masters: LocalMasters) -> None:
+def test_a_promoted_replica_is_quarantined(client: Any, masters: LocalMasters) -> None:
     """It knows none of the locks that were granted at its address."""
     masters[0].command("CONFIG", "SET", "repl-diskless-sync-delay", 0)
     replica = masters[1]
@@ -105,7 +105,9 @@ def test_a_promoted_replica_has_no_vote_at_first(client: Any, masters: LocalMast
 
 @pytest.mark.slow
 @pytest.mark.parametrize("quarantine", [True, False])
-def test_many_restarts(masters: LocalMasters, make_client: MakeClient, quarantine: bool) -> None:
+def test_random_restarts_cause_overlapping_holders_only_without_quarantine(
+    masters: LocalMasters, make_client: MakeClient, quarantine: bool
+) -> None:
     """Masters restart without their keys, while 16 clients want three locks."""
     guard = {"quarantine": True, "max_ttl": TTL} if quarantine else {}
     if quarantine:
@@ -145,7 +147,9 @@ def test_many_restarts(masters: LocalMasters, make_client: MakeClient, quarantin
     assert bool(counts["overlaps"]) != quarantine, counts
 
 
-def test_it_does_not_extend_in_quarantine(client: Any, masters: LocalMasters) -> None:
+def test_a_quarantined_master_does_not_vote_for_an_extension_or_get_the_key_back(
+    client: Any, masters: LocalMasters
+) -> None:
     """Its vote would prove nothing, and it does not get the key again."""
     lock = client.acquire("res", TTL)
     masters.restart(1)
@@ -156,13 +160,15 @@ def test_it_does_not_extend_in_quarantine(client: Any, masters: LocalMasters) ->
         lock.extend()
 
 
-def test_masters_of_which_some_vote_are_not_enrolled(client: Any, masters: LocalMasters) -> None:
+def test_enroll_raises_if_only_some_masters_are_quarantined(
+    client: Any, masters: LocalMasters
+) -> None:
     masters.restart(1)
     with pytest.raises(RuntimeError, match=str(masters[1].port)):
         client.enroll()
 
 
-def test_all_clients_need_the_same_max_ttl(
+def test_a_ttl_above_max_ttl_or_a_different_max_ttl_is_refused(
     client: Any, make_client: MakeClient, masters: LocalMasters
 ) -> None:
     with pytest.raises(ValueError, match="max_ttl"):
@@ -174,7 +180,7 @@ def test_all_clients_need_the_same_max_ttl(
         other.acquire("res", TTL)
 
 
-def test_scripts_are_forgotten(client: Any, masters: LocalMasters) -> None:
+def test_acquire_and_release_work_after_script_flush(client: Any, masters: LocalMasters) -> None:
     """It is sent again, but never behind its own deletion."""
     for _ in range(3):
         lock = client.acquire("res", TTL)
@@ -191,12 +197,16 @@ def test_masters_that_may_evict_keys_have_no_vote(make: Any, masters: LocalMaste
         make(retries=0).acquire("res", TTL)
 
 
-def test_it_is_for_clients_that_have_one(make_client: MakeClient, masters: LocalMasters) -> None:
+def test_enroll_without_quarantine_raises_value_error(
+    make_client: MakeClient, masters: LocalMasters
+) -> None:
     with pytest.raises(ValueError, match="quarantine=True"):
         make_client(masters).enroll()
 
 
-def test_the_least_permission(make_client: MakeClient, masters: LocalMasters) -> None:
+def test_quarantine_works_with_the_documented_minimal_acl(
+    make_client: MakeClient, masters: LocalMasters
+) -> None:
     """As docs/operations/permissions.md has it."""
     rules = ["~res", "~redlock_fast:*", "+set", "+get", "+del", "+pexpire", "+eval", "+evalsha"]
     rules += ["+mget", "+pttl", "+info"]
@@ -211,7 +221,9 @@ def test_the_least_permission(make_client: MakeClient, masters: LocalMasters) ->
     assert lock.release()
 
 
-def test_without_info_there_is_no_vote(make_client: MakeClient, masters: LocalMasters) -> None:
+def test_a_master_that_denies_the_info_command_has_no_vote(
+    make_client: MakeClient, masters: LocalMasters
+) -> None:
     for master in masters:
         master.command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-info")
     urls = [f"redis://app:secret@127.0.0.1:{port}" for port in masters.ports]

@@ -32,7 +32,7 @@ def has_no_state(client):
     return not (session.owners or queues.holds or queues.queues or queues.servers.watches)
 
 
-def test_it_excludes_a_plain_lock_and_is_notified_of_its_release(api, masters, make, key):
+def test_each_kind_excludes_a_plain_lock_and_is_notified_of_its_release(api, masters, make, key):
     client, other = api.client(masters, retry_delay=1000 * HOUR), api.client(masters)
     plain = api.call(other.acquire, key, HOUR)
     for wait in 0, 10:
@@ -71,7 +71,7 @@ def test_a_loss_is_reported_once(api, masters, make, key):
 
 
 @pytest.mark.extra
-def test_it_is_renewed_and_repaired_with_a_quarantine(masters, make_client, make, key):
+def test_each_kind_gets_a_deleted_key_repaired_with_quarantine_on(masters, make_client, make, key):
     client = make_client(masters, quarantine=True)
     client.enroll()
     with make(client, ttl=1500, wait=10_000) as lock:
@@ -83,7 +83,7 @@ def test_it_is_renewed_and_repaired_with_a_quarantine(masters, make_client, make
 
 
 @pytest.mark.slow
-def test_it_is_renewed_while_other_code_keeps_the_gil(client, make, key):
+def test_each_kind_is_renewed_while_other_code_keeps_the_gil(client, make, key):
     with make(client, ttl=1000) as lock:
         eventually(lambda: client.stats()["extended"])
         PyDLL(None).usleep(1_500_000)
@@ -91,7 +91,7 @@ def test_it_is_renewed_while_other_code_keeps_the_gil(client, make, key):
 
 
 @pytest.mark.extra
-def test_a_waiter_finds_out_that_a_dead_holder_has_expired(masters, client, make, key):
+def test_a_waiter_acquires_when_the_key_of_a_dead_holder_expires(masters, client, make, key):
     occupy(masters, key, px=100)
     with make(client, wait=HANG_S * 1000) as lock:
         assert lock.held
@@ -112,7 +112,9 @@ def test_max_hold_cancels_the_task(run, masters, make, key):
 
 @pytest.mark.extra
 @pytest.mark.parametrize("contended", [False, True])
-def test_a_cancellation_at_any_step_leaves_nothing(run, masters, make, key, contended):
+def test_a_cancellation_at_any_step_leaves_no_key_or_client_state(
+    run, masters, make, key, contended
+):
     async def use(client):
         async with make(client, ttl=HOUR, wait=math.inf):
             await asyncio.sleep(0)
@@ -137,7 +139,7 @@ def test_a_cancellation_at_any_step_leaves_nothing(run, masters, make, key, cont
 
 
 @pytest.mark.extra
-def test_a_signal_during_the_wait_leaves_nothing(masters, client, make, key):
+def test_an_interrupt_during_the_wait_leaves_no_key_or_client_state(masters, client, make, key):
     def interrupt(*_):
         if client.stats()["waiting"]:
             raise KeyboardInterrupt
@@ -158,7 +160,7 @@ def test_a_signal_during_the_wait_leaves_nothing(masters, client, make, key):
 
 
 @pytest.mark.extra
-def test_closing_ends_the_wait_and_leaves_nothing(api, masters, make, key):
+def test_close_makes_a_waiter_raise_closed_error_and_leaves_no_key(api, masters, make, key):
     client = api.client(masters)
     occupy(masters, key)
     block = api.block(make(client, ttl=HOUR, wait=math.inf))
@@ -170,7 +172,9 @@ def test_closing_ends_the_wait_and_leaves_nothing(api, masters, make, key):
 
 
 @pytest.mark.extra
-def test_it_needs_a_quorum_and_no_more(masters, client, make, key):
+def test_each_kind_works_with_one_of_three_masters_down_and_raises_with_two(
+    masters, client, make, key
+):
     masters.kill(0)
     with make(client) as lock:
         assert lock.held
@@ -194,7 +198,7 @@ def test_concurrent_callers_do_not_mistake_an_outage_for_contention(run, masters
 
 
 @pytest.mark.extra
-def test_a_dropped_block_is_forgotten(client, make, key):
+def test_a_block_dropped_without_an_exit_leaves_no_client_state(client, make, key):
     make(client).__enter__()
     gc.collect()
     assert has_no_state(client)

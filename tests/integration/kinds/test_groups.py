@@ -26,7 +26,7 @@ def test_free_names_are_granted_by_one_round(client):
         assert not group
 
 
-def test_misuse_is_refused_and_a_decorator_makes_names(client):
+def test_lock_all_rejects_invalid_names_and_can_derive_names_from_call_arguments(client):
     for names, error in ("ab", TypeError), ([], ValueError), ([1], TypeError), ([""], ValueError):
         with pytest.raises(error):
             client.lock_all(names)
@@ -38,7 +38,7 @@ def test_misuse_is_refused_and_a_decorator_makes_names(client):
     assert transfer("b", target="a") == (True, True)
 
 
-def test_one_held_name_leaves_none(masters, client):
+def test_lock_all_raises_not_acquired_and_keeps_no_key_if_one_name_is_held(masters, client):
     occupy(masters, "b")
     for wait in 0, 20:
         with pytest.raises(NotAcquired, match="'b'"), client.lock_all([*"abc"], HOUR, wait=wait):
@@ -46,7 +46,7 @@ def test_one_held_name_leaves_none(masters, client):
         eventually(lambda: keys_of(masters) == [[b"b"]] * 3)
 
 
-def test_no_order_of_names_deadlocks(api, masters):
+def test_groups_that_list_the_same_names_in_any_order_do_not_deadlock(api, masters):
     clients = itertools.cycle([api.client(masters), api.client(masters)])
     orders = [*itertools.permutations("abc", 2), *itertools.permutations("abc")]
     contexts = [next(clients).lock_all(names, HOUR, wait=math.inf) for names in orders]
@@ -81,7 +81,7 @@ def test_each_name_gets_a_growing_fence(masters, make_client):
 
 
 @pytest.mark.parametrize("stop_first", [False, True])
-def test_a_members_own_callback_leaves_the_groups_in_place(api, masters, stop_first):
+def test_a_loss_calls_on_lost_of_both_the_member_and_its_group(api, masters, stop_first):
     told = set()
     client = api.client(masters)
     block = api.block(client.lock_all([*"ab"], HOUR, on_lost=lambda *_: told.add("group")))
@@ -96,7 +96,7 @@ def test_a_members_own_callback_leaves_the_groups_in_place(api, masters, stop_fi
         block.leave()
 
 
-def test_two_losses_cancel_once_and_the_rest_stays_until_the_end(run, masters):
+def test_losing_two_members_cancels_the_task_once_and_keeps_the_third_until_exit(run, masters):
     losses = []
 
     async def on_lost(group, reason):
@@ -125,7 +125,9 @@ def test_two_losses_cancel_once_and_the_rest_stays_until_the_end(run, masters):
 
 
 @pytest.mark.parametrize("inside", [False, True])
-def test_a_block_of_one_member_leaves_the_groups_cancellation_alone(run, masters, inside):
+def test_a_loss_cancels_the_group_block_during_or_after_a_nested_block_of_a_member(
+    run, masters, inside
+):
     async def lose_b(group):
         await soon(lambda: all(values_of(masters, "b")))
         vacate(masters, "b")

@@ -16,7 +16,7 @@ def topology(request):
         yield started
 
 
-def test_each_kind_excludes_and_notifies(topology, api):
+def test_each_lock_kind_blocks_a_rival_until_release_on_sentinel_and_cluster(topology, api):
     one, other = (api.client([topology], retry_delay=1000 * HOUR) for _ in range(2))
     options = {"ttl": HOUR, "wait": math.inf}
     for contexts, blocked in (

@@ -63,7 +63,7 @@ def test_a_read_lock_is_never_handed_to_a_local_plain_waiter(api, masters):
     assert api.call(client.owned, plain.lock)
 
 
-def test_a_nested_reader_passes_the_writer_that_waits_for_it(masters, client):
+def test_a_nested_read_lock_is_granted_although_a_writer_is_waiting(masters, client):
     with ThreadPoolExecutor(1) as pool, client.read_lock("res") as outer:
         written = pool.submit(client.write_lock("res", wait=math.inf)(lambda: True))
         eventually(lambda: is_queued(masters))
@@ -87,14 +87,16 @@ def test_upgrades_and_downgrades_are_refused(api, masters):
         api.call(api.block(client.read_lock("res")).lock.detach)
 
 
-def test_an_endless_plain_wait_inside_a_read_lock_is_logged(api, masters, caplog):
+def test_an_endless_wait_for_a_plain_lock_inside_its_read_lock_logs_a_deadlock_warning(
+    api, masters, caplog
+):
     client = api.client(masters)
     inner = client.lock("res", wait=math.inf)
     api.start(api.within, client.read_lock("res"), lambda: api.within(inner, bool))
     eventually(lambda: "deadlock" in caplog.text)
 
 
-def test_a_reader_outlasts_a_move_to_a_server_whose_clock_is_ahead(masters, make_client):
+def test_a_read_lock_stays_held_when_the_server_clock_jumps_ahead(masters, make_client):
     client = make_client([masters[0]])
     with client.read_lock("res", HOUR) as lock:
         masters[0].command("ZINCRBY", "res", -2 * HOUR, lock.token)  # MIGRATE keeps only the ttl
@@ -103,7 +105,9 @@ def test_a_reader_outlasts_a_move_to_a_server_whose_clock_is_ahead(masters, make
         assert client.acquire("res", HOUR) is None
 
 
-def test_a_reader_that_may_not_set_the_expiry_changes_nothing(masters, make_client):
+def test_a_reader_denied_pexpire_raises_no_quorum_and_leaves_other_readers_intact(
+    masters, make_client
+):
     client, other = make_client([masters[0]]), make_client([masters[0]])
     with client.read_lock("res", HOUR) as lock:
         masters[0].command("ACL", "SETUSER", "default", "-pexpire", "-zrem")
@@ -113,7 +117,7 @@ def test_a_reader_that_may_not_set_the_expiry_changes_nothing(masters, make_clie
         masters[0].command("ACL", "SETUSER", "default", "+@all")
 
 
-def test_batches_take_read_locks_beside_others(masters, client):
+def test_extend_many_and_release_many_accept_read_locks_mixed_with_plain_locks(masters, client):
     with client.read_lock("a", HOUR) as reader, client.lock("b", HOUR) as plain:
         assert not client.release_token("a", reader.token)
         assert client.extend_many([reader, plain]) == [True, True]
@@ -121,7 +125,7 @@ def test_batches_take_read_locks_beside_others(masters, client):
         eventually(lambda: are_clean(masters))
 
 
-def test_readers_without_a_wait_are_not_refused_for_queued_readers(run, masters):
+def test_a_reader_with_wait_zero_succeeds_when_only_readers_are_queued(run, masters):
     async def main():
         async with ready(masters) as client:
             read = client.read_lock("res", wait=0)(asyncio.sleep)
@@ -149,7 +153,9 @@ def test_a_writer_excludes_readers_and_writers(masters, make_client, hasty):
     eventually(lambda: are_clean(masters))
 
 
-def test_a_full_server_refuses_new_readers_and_keeps_the_old(masters, make_client):
+def test_a_server_out_of_memory_refuses_new_readers_and_extends_existing_readers(
+    masters, make_client
+):
     client = make_client([masters[0]])
     with client.read_lock("res", HOUR) as lock:
         masters[0].command("CONFIG", "SET", "maxmemory", 1)

@@ -38,7 +38,7 @@ def test_nested_blocks_share_one_lock_that_only_the_outermost_releases(client):
     assert not client.locked("res")
 
 
-def test_one_context_is_nested_and_shared_like_an_rlock(client):
+def test_one_context_object_can_be_nested_and_shared_between_threads(client):
     guard = reentrant(client, wait=10_000)
 
     def work(_):
@@ -52,7 +52,7 @@ def test_one_context_is_nested_and_shared_like_an_rlock(client):
     assert not client.locked("res")
 
 
-def test_the_exit_from_a_shared_context_leaves_the_lock_of_the_next_owner(client):
+def test_exiting_a_shared_context_does_not_release_the_lock_of_the_next_owner(client):
     guard = reentrant(client, wait=10_000)
     with ThreadPoolExecutor(1) as pool:
         with guard as first:
@@ -63,7 +63,7 @@ def test_the_exit_from_a_shared_context_leaves_the_lock_of_the_next_owner(client
     assert not second.held
 
 
-def test_both_blocks_must_be_reentrant_and_in_one_process(client):
+def test_reentry_is_refused_for_a_non_reentrant_block_or_in_a_forked_child(client):
     with client.lock("res"):
         is_refused(reentrant(client))
     with reentrant(client):
@@ -71,7 +71,7 @@ def test_both_blocks_must_be_reentrant_and_in_one_process(client):
         in_child(lambda: is_refused(reentrant(client)))
 
 
-def test_a_new_thread_does_not_inherit_from_one_that_has_ended(client):
+def test_a_new_thread_cannot_reenter_the_lock_of_a_thread_that_has_ended(client):
     context = reentrant(client)
     for step in context.__enter__, *[lambda: is_refused(reentrant(client))] * 5:
         with ThreadPoolExecutor(1) as pool:  # such threads mostly get the same number
@@ -80,7 +80,7 @@ def test_a_new_thread_does_not_inherit_from_one_that_has_ended(client):
     assert not client.locked("res")
 
 
-def test_the_last_block_to_end_releases(client):
+def test_blocks_exited_out_of_order_release_the_lock_at_the_last_exit(client):
     first = reentrant(client)
     first.__enter__()
     with reentrant(client) as lock:
@@ -89,7 +89,7 @@ def test_the_last_block_to_end_releases(client):
     assert not client.locked("res")
 
 
-def test_a_lost_lock_is_not_acquired_anew(masters, client):
+def test_reentering_a_lost_lock_raises_lock_lost(masters, client):
     outer, inner = reentrant(client), reentrant(client)
     outer.__enter__()
     lock = inner.__enter__()
@@ -114,7 +114,7 @@ def test_an_inner_block_cannot_add_a_fence(masters, make_client):
         assert lock.release()
 
 
-def test_a_child_task_does_not_inherit(run, masters):
+def test_a_child_task_cannot_reenter_the_lock_of_its_parent(run, masters):
     async def main():
         async with ready(masters) as client, reentrant(client) as lock:
             nested = reentrant(client)(asyncio.sleep)

@@ -13,7 +13,7 @@ from support.world import queue_entries
 from redlock_fast import NotAcquired
 
 
-def test_every_permit_is_found_without_waiting(masters, make_client):
+def test_all_permits_can_be_acquired_with_wait_zero_and_one_more_is_refused(masters, make_client):
     clients = [make_client(masters), make_client(masters)]
     with ExitStack() as stack:
         locks = [stack.enter_context(clients[i % 2].semaphore("s", 12, wait=0)) for i in range(12)]
@@ -25,7 +25,7 @@ def test_every_permit_is_found_without_waiting(masters, make_client):
             assert (larger.resource, plain.permit) == (b"s:permit:12", None)
 
 
-def test_different_free_permits_on_each_master_are_no_quorum(masters, client):
+def test_permits_that_are_each_free_on_only_a_minority_are_not_granted(masters, client):
     occupy([masters[0], masters[1]], "s:permit:0")
     occupy([masters[1], masters[2]], "s:permit:1")
     with pytest.raises(NotAcquired), client.semaphore("s", 2, wait=20):
@@ -61,14 +61,14 @@ def test_clients_are_served_in_order(api, masters):
         assert successor.lock.permit == block.lock.permit
 
 
-def test_an_endless_wait_for_the_callers_own_permit_is_logged(api, masters, caplog):
+def test_an_endless_wait_for_the_callers_own_permit_logs_a_deadlock_warning(api, masters, caplog):
     client = api.client(masters)
     outer, inner = (client.semaphore("s", 1, wait=math.inf) for _ in range(2))
     api.start(api.within, outer, lambda: api.within(inner, bool))
     eventually(lambda: "deadlock" in caplog.text)
 
 
-def test_local_waiters_need_no_notification(api, masters):
+def test_a_local_waiter_gets_a_released_permit_without_pubsub(api, masters):
     for master in masters:
         master.command("ACL", "SETUSER", "default", "-@pubsub", "-time")
     client = api.client(masters, retry_delay=1000 * HOUR)

@@ -37,7 +37,7 @@ from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 
 
 @pytest.mark.case("C41")
-def test_a_black_hole_delays_nobody(
+def test_a_master_that_drops_connection_attempts_delays_no_call(
     masters: LocalMasters, make_client: MakeClient, make_fake: MakeFake
 ) -> None:
     with black_hole() as hole:
@@ -78,7 +78,7 @@ def _used(client: Redlock, fake: Any) -> bool:
 
 
 @pytest.mark.case("C44")
-def test_the_end_of_a_half_closed_connection_is_noticed(
+def test_a_half_closed_connection_fails_the_call_at_once_without_a_busy_loop(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     """At once, and without turning in circles while the other half stays open."""
@@ -131,7 +131,7 @@ def _is_refused(client: Redlock) -> None:
 
 
 @pytest.mark.case("C46")
-def test_no_room_for_a_client(
+def test_a_master_at_maxclients_fails_no_call_and_is_reconnected_later(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     masters = make_local_masters(3)
@@ -150,7 +150,7 @@ def test_no_room_for_a_client(
 @pytest.mark.slow
 @pytest.mark.case("C46")
 @pytest.mark.parametrize("real", [True, False])
-def test_a_thousand_refusals(
+def test_a_thousand_refused_connections_leak_no_descriptors(
     make_local_masters: MakeLocalMasters, make_fake: MakeFake, make_client: MakeClient, real: bool
 ) -> None:
     """A thousand connections that come to nothing: 20 of each of 50 clients, which take turns."""
@@ -243,7 +243,7 @@ class _Stubborn:
 @pytest.mark.parametrize(
     "count", [pytest.param(5000, id="short"), pytest.param(200_000, marks=pytest.mark.slow)]
 )
-def test_both_sides_write(
+def test_a_batch_that_fills_the_socket_buffers_in_both_directions_does_not_deadlock(
     make_client: MakeClient, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     """A batch of releases whose answers, longer than the commands, fill the way back."""
@@ -272,7 +272,7 @@ def test_both_sides_write(
 
 
 @pytest.mark.case("C157")
-def test_no_script_but_ours_is_ever_cached(
+def test_varying_names_and_ttls_cache_only_three_scripts_on_the_server(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     masters = make_local_masters(3)

@@ -52,7 +52,7 @@ def _assert_silent(text: str, *secrets: str) -> None:
 
 @pytest.mark.case("C54")
 @pytest.mark.parametrize("form", ["url", "dict"])
-def test_a_wrong_password_is_a_matter_of_configuration(
+def test_a_wrong_password_is_reported_as_a_config_error_and_never_shown(
     make_local_masters: MakeLocalMasters,
     make_client: MakeClient,
     caplog: pytest.LogCaptureFixture,
@@ -88,7 +88,7 @@ def test_a_wrong_password_is_a_matter_of_configuration(
     assert masters.addresses[0] in texts[0]
 
 
-def test_no_password_where_one_is_needed(
+def test_a_missing_password_raises_no_quorum_at_once_with_noauth(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     masters = make_local_masters(3, password=SECRET)
@@ -124,7 +124,7 @@ def test_a_bad_url_does_not_show_its_password(url: str, caplog: pytest.LogCaptur
     _assert_silent(caplog.text, "S3cr3t")
 
 
-def test_a_token_is_nowhere_to_be_read(
+def test_the_token_appears_in_no_repr_error_stats_or_log(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
@@ -151,7 +151,7 @@ def test_a_token_is_nowhere_to_be_read(
 
 
 @pytest.mark.case("C62")
-def test_a_port_that_speaks_http(
+def test_a_master_that_replies_with_http_gets_a_protocol_error_and_is_outvoted(
     masters: LocalMasters, make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     fake = make_fake(lambda *_: HTTP)
@@ -169,7 +169,9 @@ def test_a_port_that_speaks_http(
     eventually(lambda: client.locked("res") or fake.open == 0)
 
 
-def test_bytes_that_nobody_asked_for(make_fake: MakeFake, make_client: MakeClient) -> None:
+def test_unsolicited_bytes_are_not_taken_as_the_reply_to_the_next_command(
+    make_fake: MakeFake, make_client: MakeClient
+) -> None:
     """The link is closed before anything is booked wrongly."""
     fakes = [make_fake() for _ in range(3)]
     client = make_client(fakes)
@@ -185,7 +187,7 @@ def test_bytes_that_nobody_asked_for(make_fake: MakeFake, make_client: MakeClien
     assert client.release(lock) is False
 
 
-def test_a_hung_peer_is_left_after_connect_timeout(
+def test_a_hung_handshake_is_replaced_by_a_new_connection_after_connect_timeout(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     fake = make_fake(lambda *_: b"")
@@ -258,7 +260,7 @@ def _sockets(found: dict[str, str]) -> list[str]:
 
 
 @pytest.mark.case("C163")
-def test_every_master_says_why(
+def test_no_quorum_reports_the_outcome_of_every_master(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     masters = with_scripts_loaded(make_local_masters(3))
@@ -303,7 +305,7 @@ def test_every_master_says_why(
         masters.resume(2)
 
 
-def test_trouble_and_recovery_are_logged_once_each(
+def test_the_failure_and_recovery_of_a_master_are_logged_once_each(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = make_client(masters)

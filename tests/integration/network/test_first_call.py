@@ -39,7 +39,7 @@ def delay_handshakes(proxy: Proxy) -> None:
 
 
 @pytest.mark.parametrize("wait", [0, None, 2000])
-def test_connections_that_take_longer_than_a_round(
+def test_the_first_acquire_succeeds_when_connecting_takes_longer_than_master_timeout(
     masters: LocalMasters, make_proxy: Any, make_client: MakeClient, wait: int | None
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -56,7 +56,7 @@ def test_connections_that_take_longer_than_a_round(
 
 
 @pytest.mark.timing
-def test_the_first_lock_stands_on_all_masters(
+def test_the_first_lock_reaches_a_master_that_connects_more_slowly(
     masters: LocalMasters, make_proxy: Any, make_client: MakeClient
 ) -> None:
     """Also if one takes half as long again to connect to; else one restart gives the lock away."""
@@ -70,7 +70,7 @@ def test_the_first_lock_stands_on_all_masters(
 
 
 @pytest.mark.extra
-def test_after_a_fork_and_after_an_idle_close(
+def test_acquire_waits_for_slow_reconnects_after_a_fork_or_an_idle_disconnect(
     masters: LocalMasters, make_proxy: Any, make_client: MakeClient
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -116,7 +116,9 @@ def test_nothing_is_sent_before_a_quorum_is_connected(
         masters.resume(i)
 
 
-def test_no_call_waits_for_a_tick(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_the_first_acquire_connects_without_waiting_for_the_periodic_wake_up(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     """What opens the first connections is due at once, and not when signals are looked for."""
     client = make_client(masters, warm=False)
     client._driver.io.tick_ns = 10**12

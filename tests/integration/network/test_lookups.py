@@ -79,7 +79,7 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Names]:
 # -- names -------------------------------------------------------------------------------------
 
 
-def test_masters_are_reached_by_name(
+def test_host_names_are_resolved_once_at_the_first_call(
     masters: LocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     for i, master in enumerate(masters):
@@ -96,7 +96,9 @@ def test_masters_are_reached_by_name(
     assert len(resolver.asked) == len(masters)
 
 
-def test_the_system_resolver_is_asked(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_name_unknown_to_the_system_resolver_is_reported_as_unresolved(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(
         [*masters.urls[:2], "redis://no-such-host.invalid"], warm=False, connect_timeout=60_000
     )
@@ -105,7 +107,7 @@ def test_the_system_resolver_is_asked(masters: LocalMasters, make_client: MakeCl
 
 
 @pytest.mark.case("C66")
-def test_a_name_that_is_not_found(
+def test_an_unknown_host_name_is_reported_as_unresolved_and_retried(
     masters: LocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     places = [*masters.urls[:2], f"redis://gone.test:{masters[2].port}"]
@@ -134,7 +136,7 @@ class _Forbidden(BaseException):
 
 
 @pytest.mark.case("C66")
-def test_a_look_up_that_raises_anything(
+def test_any_exception_from_a_lookup_raises_no_quorum_and_the_client_recovers(
     masters: LocalMasters, make_client: MakeClient, resolver: Names, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def forbid(*args: Any, **keywords: Any) -> Any:
@@ -158,7 +160,7 @@ def _fails(client: Redlock) -> bool:
 
 
 @pytest.mark.case("C68")
-def test_a_name_that_moves(
+def test_a_reconnect_uses_the_new_address_of_a_host_name(
     make_local_masters: MakeLocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     first, second = make_local_masters(2)
@@ -172,7 +174,7 @@ def test_a_name_that_moves(
 
 
 @pytest.mark.case("C69")
-def test_the_first_of_several_addresses_is_a_black_hole(
+def test_the_next_address_is_tried_when_the_first_drops_connection_attempts(
     masters: LocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     with black_hole(socket.AF_INET6, "::1") as hole, closed_port() as closed:
@@ -192,7 +194,9 @@ def test_the_first_of_several_addresses_is_a_black_hole(
         assert state_of(client, 0)["reconnects"] == 1
 
 
-def test_localhost_is_ipv6_too(make_client: MakeClient, make_fake: MakeFake) -> None:
+def test_localhost_reaches_a_server_that_listens_only_on_ipv6(
+    make_client: MakeClient, make_fake: MakeFake
+) -> None:
     fake = make_fake()
     with socket.socket(socket.AF_INET6) as only:
         try:
@@ -208,7 +212,7 @@ def test_localhost_is_ipv6_too(make_client: MakeClient, make_fake: MakeFake) -> 
 # -- look-ups that hang ------------------------------------------------------------------------
 
 
-def test_a_look_up_that_hangs_delays_nobody(
+def test_a_hung_lookup_of_one_master_delays_no_call(
     masters: LocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     resolver.hanging = True
@@ -230,7 +234,7 @@ def test_a_look_up_that_hangs_delays_nobody(
     eventually(lambda: ready(client, 2))
 
 
-def test_look_ups_have_few_threads(make_client: MakeClient, resolver: Names) -> None:
+def test_hung_lookups_use_at_most_32_threads(make_client: MakeClient, resolver: Names) -> None:
     resolver.hanging = True
     threads = thread_count()
     clients = [
@@ -251,7 +255,9 @@ def test_look_ups_have_few_threads(make_client: MakeClient, resolver: Names) -> 
     eventually(lambda: thread_count() <= threads)
 
 
-def test_a_name_that_hangs_fails_no_client_of_one_request(masters, facade, resolver):
+def test_one_hung_host_name_does_not_fail_a_series_of_short_lived_clients(
+    masters, facade, resolver
+):
     resolver.places = {f"m{i}.test": [v4(masters[i].port)] for i in range(2)}
     threads = thread_count()
     for _ in range(36):
@@ -278,7 +284,7 @@ def test_a_hanging_look_up_does_not_hold_up_close(make_client: MakeClient, resol
 
 
 @pytest.mark.sync_only
-def test_a_look_up_that_an_interrupt_kept_from_starting_is_made_up_for(
+def test_a_lookup_interrupted_before_its_start_is_retried_by_the_next_call(
     masters, make_client, resolver
 ):
     resolver.places["m.test"] = [v4(masters[0].port)]
@@ -325,7 +331,7 @@ asyncio.run(use())
 
 
 @pytest.mark.sync_only
-def test_a_forked_child_looks_up_for_itself(
+def test_a_forked_child_resolves_names_although_a_lookup_hangs_in_its_parent(
     masters: LocalMasters, make_client: MakeClient, resolver: Names
 ) -> None:
     for i, master in enumerate(masters):
@@ -372,7 +378,7 @@ def _with(provider: Any, masters: LocalMasters) -> list[dict[str, Any]]:
     ]
 
 
-def test_credentials_are_asked_for_at_each_connection(
+def test_the_credential_provider_is_called_for_each_new_connection(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     masters = make_local_masters(3, password="first")
@@ -409,7 +415,7 @@ def test_credentials_are_asked_for_at_each_connection(
     ],
     ids=["raises", "three", "none", "number", "exits", "wrong"],
 )
-def test_providers_that_fail(
+def test_a_failing_credential_provider_gives_a_config_error_without_secrets(
     make_local_masters: MakeLocalMasters,
     make_client: MakeClient,
     give: Any,
@@ -426,7 +432,7 @@ def test_providers_that_fail(
     assert are_clean(masters)
 
 
-def test_a_provider_that_hangs_delays_nobody(
+def test_a_hung_credential_provider_of_one_master_delays_no_call(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     over = threading.Event()
@@ -449,7 +455,7 @@ def test_a_provider_that_hangs_delays_nobody(
     eventually(lambda: ready(client, 2))
 
 
-def test_what_a_provider_gave_is_what_the_master_hears(
+def test_credentials_from_a_provider_are_sent_unchanged_in_auth(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     heard = []

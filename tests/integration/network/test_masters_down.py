@@ -42,7 +42,9 @@ def _acquire_soon(client: Redlock, name: str = "res") -> Lock:
 
 
 @pytest.mark.case("C36")
-def test_one_master_down(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_all_operations_work_with_one_of_three_masters_down(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     with closed_port() as port:
         client = make_client([*masters.urls[:2], f"redis://127.0.0.1:{port}"])
         for _ in range(20):
@@ -60,7 +62,9 @@ def test_one_master_down(masters: LocalMasters, make_client: MakeClient) -> None
 
 
 @pytest.mark.case("C37")
-def test_two_of_three_down_is_no_quorum(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_acquire_raises_no_quorum_with_two_of_three_masters_down(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     masters.kill(1)
     masters.kill(2)
     client = make_client(masters)
@@ -77,7 +81,9 @@ def test_two_of_three_down_is_no_quorum(masters: LocalMasters, make_client: Make
     eventually(lambda: are_clean(masters))
 
 
-def test_all_masters_restart(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_after_all_masters_restart_the_old_lock_is_lost_and_acquire_works(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters)
     lock = _acquire_soon(client)
     for i in range(3):
@@ -89,7 +95,7 @@ def test_all_masters_restart(masters: LocalMasters, make_client: MakeClient) -> 
     assert client.release(lock)
 
 
-def test_a_broken_idle_connection_costs_nothing(
+def test_a_call_succeeds_after_all_idle_connections_were_killed(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """All connections are cut while nothing is under way: the next call just works."""
@@ -109,7 +115,7 @@ def test_a_broken_idle_connection_costs_nothing(
 
 
 @pytest.mark.case("C43")
-def test_the_end_of_a_connection_that_was_only_opened_is_no_news(
+def test_a_killed_connection_that_was_never_used_logs_no_warning(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = make_client(masters)
@@ -125,7 +131,7 @@ def test_the_end_of_a_connection_that_was_only_opened_is_no_news(
 
 
 @pytest.mark.case("C38")
-def test_one_hung_master_delays_nobody(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_one_hung_master_delays_no_call(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters)
     assert client.release(_acquire_soon(client))
     masters.pause(2)
@@ -147,7 +153,9 @@ def test_one_hung_master_delays_nobody(masters: LocalMasters, make_client: MakeC
 
 
 @pytest.mark.case("C40")
-def test_all_masters_hung(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_with_all_masters_hung_acquire_raises_no_quorum_in_time_and_leaves_no_key(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     held = _acquire_soon(client, "held")
     all_have(masters, "held", held.token)
@@ -176,7 +184,9 @@ def test_all_masters_hung(masters: LocalMasters, make_client: MakeClient) -> Non
 
 
 @pytest.mark.case("C65")
-def test_writes_are_paused(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_with_writes_paused_calls_end_in_time_and_leave_no_key_or_renewal(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     held = client.acquire("held", HOUR, wait=5000, renew=True)
     assert held
@@ -232,7 +242,7 @@ def _refusal(text: bytes) -> Answer:
         (SILENCE, "late"),
     ],
 )
-def test_every_outcome_has_its_word(
+def test_no_quorum_names_the_outcome_for_each_kind_of_bad_reply(
     make_fake: MakeFake, make_client: MakeClient, answer: Answer, word: str
 ) -> None:
     sound = make_fake()
@@ -259,7 +269,7 @@ def test_every_outcome_has_its_word(
 @pytest.mark.parametrize(
     "answer", [_refusal(b"OOM"), _refusal(b"LOADING"), b"$2\r\nOK\r\n", RESET, SILENCE]
 )
-def test_one_bad_answer_is_outvoted(
+def test_a_bad_reply_from_one_master_is_outvoted(
     masters: LocalMasters, make_fake: MakeFake, make_client: MakeClient, answer: Answer
 ) -> None:
     fake = make_fake(lambda c, _: answer if c[0] == b"SET" else PASS)

@@ -125,7 +125,7 @@ def network() -> Iterator[Network]:
 
 @pytest.mark.parametrize("ways", WAYS.values(), ids=WAYS)
 @pytest.mark.timing
-def test_locks_go_on_while_a_minority_is_cut_off(
+def test_locks_work_while_a_minority_is_cut_off(
     network: Network, make_client: MakeClient, ways: tuple[bool, bool]
 ) -> None:
     client = make_client(network.urls, master_timeout=SHORT_TIMEOUT_MS)
@@ -184,7 +184,7 @@ def _works(client: Any) -> bool:
 
 
 @pytest.mark.slow
-def test_nobody_holds_what_another_holds_while_the_network_breaks_and_heals(
+def test_random_partitions_never_give_a_lock_two_holders(
     network: Network, make_client: MakeClient
 ) -> None:
     """REDLOCK_SEED says what happens."""

@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.both_facades, pytest.mark.extra]
 
 
 @pytest.mark.case("C11")
-def test_a_failed_acquire_cleans_up_where_no_reply_came_from(
+def test_a_failed_acquire_deletes_its_key_on_a_master_that_did_not_reply(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxy = make_proxy(masters[2])
@@ -54,7 +54,7 @@ def test_a_failed_acquire_cleans_up_where_no_reply_came_from(
 
 @pytest.mark.case("C12")
 @pytest.mark.parametrize("verb", ["release", "acquire"])
-def test_on_a_late_master_that_does_not_know_the_script(
+def test_a_delete_succeeds_on_a_slow_master_without_the_cached_script(
     make_local_masters: MakeLocalMasters,
     make_proxy: MakeProxy,
     make_client: MakeClient,
@@ -95,7 +95,7 @@ def _break_after_the_set(proxy: Proxy, broken: list[Proxy]) -> None:
 
 @pytest.mark.case("C15")
 @pytest.mark.parametrize("how_many", [1, 2, 3])
-def test_reset_after_the_set_was_applied(
+def test_a_key_is_deleted_when_the_connection_resets_after_its_set(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, how_many: int
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -136,7 +136,7 @@ def _lose_deletes(proxy: Proxy) -> threading.Event:
 
 
 @pytest.mark.sync_only
-def test_the_janitor_pays_when_the_master_can_be_reached_again(
+def test_a_pending_delete_is_sent_in_the_background_when_the_master_returns(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     """Without any further call."""
@@ -165,7 +165,7 @@ def test_the_janitor_pays_when_the_master_can_be_reached_again(
 
 
 @pytest.mark.parametrize("verb", ["acquire", "release"])
-def test_the_janitor_pays_for_a_clean_up_that_was_lost_with_its_connection(
+def test_a_delete_lost_with_its_connection_is_resent_in_the_background(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, verb: str
 ) -> None:
     """It was sent, and then the connection broke: without any further call, as above."""
@@ -193,7 +193,7 @@ def test_the_janitor_pays_for_a_clean_up_that_was_lost_with_its_connection(
     eventually(lambda: keys_of(masters)[2] == [], in_time(1000))
 
 
-def test_close_pays_over_a_new_connection(
+def test_close_reconnects_to_send_pending_deletes(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     """The old one broke; the master can be reached again within `master_timeout`."""
@@ -215,7 +215,9 @@ def test_close_pays_over_a_new_connection(
     eventually(lambda: are_clean(masters), in_time(100))
 
 
-def test_an_idle_client_has_no_janitor(client: Redlock, masters: LocalMasters) -> None:
+def test_a_client_without_pending_deletes_keeps_no_background_thread(
+    client: Redlock, masters: LocalMasters
+) -> None:
     before = thread_count()
     for _ in range(20):
         lock = client.acquire("res", HOUR)
@@ -226,7 +228,7 @@ def test_an_idle_client_has_no_janitor(client: Redlock, masters: LocalMasters) -
 
 
 @pytest.mark.sync_only
-def test_a_dead_master_keeps_one_janitor_only(
+def test_all_pending_deletes_for_a_dead_master_share_one_thread(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters)
@@ -244,7 +246,7 @@ def test_a_dead_master_keeps_one_janitor_only(
     eventually(lambda: thread_count() == before)
 
 
-def test_a_lost_grant_of_a_held_lock_is_no_debt(
+def test_a_lost_set_reply_does_not_delete_the_key_of_a_held_lock(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     """The third master's reply is lost with its connection; the lock goes on being held there."""

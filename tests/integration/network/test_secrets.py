@@ -84,7 +84,7 @@ def _assert_silent(texts: list[str], fakes: list[FakeMaster]) -> None:
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize("names", ["AUTH", "SET", "EVAL EVALSHA"])
 @pytest.mark.case("C178")
-def test_what_a_peer_sends_back_is_not_repeated(
+def test_secrets_echoed_by_a_server_appear_in_no_error_stats_or_log(
     make_fake: MakeFake,
     make_tls_front: MakeTlsFront,
     certs: Certs,
@@ -124,7 +124,7 @@ def test_what_a_peer_sends_back_is_not_repeated(
 @pytest.mark.sampled
 @pytest.mark.parametrize("names", ["AUTH", "SET", "EVAL EVALSHA"])
 @pytest.mark.case("C178")
-def test_the_drop_in_does_not_repeat_it_either(
+def test_secrets_echoed_by_a_server_appear_in_no_error_or_log_of_a_drop_in(
     make_fake: MakeFake, caplog: pytest.LogCaptureFixture, names: str
 ) -> None:
     caplog.set_level(logging.DEBUG)

@@ -33,7 +33,7 @@ def field(server, name):
     return server.command("INFO").partition(name + b":")[2].split()[0]
 
 
-def test_a_server_that_was_a_replica_meanwhile_is_quarantined(make_local_masters, make_client):
+def test_a_server_demoted_and_promoted_again_is_quarantined(make_local_masters, make_client):
     server, other = make_local_masters(2)
     urls = as_user(server, QUARANTINE)
     make_client(urls, quarantine=True).enroll()
@@ -46,7 +46,9 @@ def test_a_server_that_was_a_replica_meanwhile_is_quarantined(make_local_masters
 
 
 @pytest.mark.parametrize("history", [None, "an-earlier-run 0123"])
-def test_a_run_that_an_older_client_marked_keeps_vote_and_counter(server, make_client, history):
+def test_a_server_enrolled_by_an_older_version_keeps_its_vote_and_counter(
+    server, make_client, history
+):
     marker = field(server, b"run_id") + b" 60000"
     server.command("MSET", RUN_KEY, marker, COUNT_KEY, 2**52)
     if history:
@@ -73,7 +75,7 @@ def test_native_renewals_do_not_rely_on_the_script_cache(server, make_client):
         assert [words[0] for words in monitor.commands("EVAL", "EVALSHA")][:3] == [b"EVAL"] * 3
 
 
-def test_a_pattern_subscriber_is_no_waiter(server, make_client):
+def test_a_release_does_not_publish_when_only_a_pattern_subscriber_listens(server, make_client):
     with redis.from_url(server.url) as other, other.pubsub() as listener:
         listener.psubscribe("*")
         assert listener.get_message(timeout=30)
@@ -92,7 +94,7 @@ def test_a_pattern_subscriber_is_no_waiter(server, make_client):
         ("~* &* +@all", True),
     ],
 )
-def test_releases_notify_as_permitted_and_spare_the_acl_log(
+def test_releases_publish_if_the_acl_allows_and_cause_no_repeated_denials(
     server, make_client, rules, notifies, batch
 ):
     client = make_client(as_user(server, rules))

@@ -36,7 +36,7 @@ def report_of_quick_refusals(api, client):
 @pytest.mark.parametrize("is_connected", [True, False])
 @pytest.mark.parametrize("fault", ["paused", "dropped"])
 @pytest.mark.parametrize("tls", [False, True])
-def test_a_silent_server_delays_few_refusals_and_votes_when_it_is_back(
+def test_a_refused_acquire_stops_waiting_for_a_silent_server_until_it_replies_again(
     api, masters, make_proxy, make_tls_front, certs, tls, fault, is_connected
 ):
     occupy([masters[0]], "job")
@@ -56,7 +56,7 @@ def test_a_silent_server_delays_few_refusals_and_votes_when_it_is_back(
     eventually(lambda: try_job(api, client))
 
 
-def test_a_host_that_drops_connects_delays_few_refusals(api, masters):
+def test_a_refused_acquire_stops_waiting_for_a_host_that_drops_connection_attempts(api, masters):
     occupy([masters[0]], "job")
     with black_hole() as hole:
         client = api.client(
@@ -83,7 +83,7 @@ def sentinel_set(running_set):
 
 @pytest.mark.parametrize("is_connected", [True, False])
 @pytest.mark.parametrize("with_sentinels", [False, True])
-def test_a_silent_sentinel_set_delays_few_refusals(
+def test_a_refused_acquire_stops_waiting_for_a_silent_sentinel_set(
     api, masters, sentinel_set, with_sentinels, is_connected
 ):
     occupy([masters[0]], "job")
@@ -95,7 +95,9 @@ def test_a_silent_sentinel_set_delays_few_refusals(
 
 
 @pytest.mark.slow
-def test_silent_sentinels_delay_few_refusals_after_their_view_has_ended(api, masters, sentinel_set):
+def test_a_refused_acquire_stops_waiting_for_silent_sentinels_once_their_view_has_ended(
+    api, masters, sentinel_set
+):
     client = api.client([masters[0], masters[1], sentinel_set], quarantine=True, max_ttl=5000)
     occupy([masters[0]], "job")
     assert api.call(client.acquire, "other", 5000, wait=20_000)  # outlasts the quarantine

@@ -47,14 +47,18 @@ def _stopped(work: Callable[[], Any]) -> float:
 
 
 @pytest.mark.parametrize("wait", [4000, math.inf])
-def test_between_two_tries(client: Redlock, masters: LocalMasters, wait: float) -> None:
+def test_an_exception_from_another_thread_promptly_ends_a_wait_between_retries(
+    client: Redlock, masters: LocalMasters, wait: float
+) -> None:
     occupy(masters, "res")
     assert _stopped(lambda: client.acquire("res", HOUR, wait=wait)) < 0.2
     vacate(masters, "res")
     eventually(lambda: are_clean(masters))
 
 
-def test_while_masters_are_silent(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_an_exception_from_another_thread_promptly_ends_a_wait_for_silent_masters(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, master_timeout=10_000)
     for i in range(3):
         masters.pause(i)
@@ -64,13 +68,15 @@ def test_while_masters_are_silent(masters: LocalMasters, make_client: MakeClient
     eventually(lambda: are_clean(masters))
 
 
-def test_wait_lost(client: Redlock) -> None:
+def test_an_exception_from_another_thread_promptly_ends_wait_lost(client: Redlock) -> None:
     with client.lock("res") as lock:
         assert _stopped(lock.wait_lost) < 0.2
         assert lock.held
 
 
-def test_close(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_an_exception_from_another_thread_promptly_ends_close(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, master_timeout=4000)
     lock = client.acquire("res", HOUR)
     assert lock

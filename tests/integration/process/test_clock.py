@@ -155,7 +155,7 @@ def _stopped_while(
 
 @pytest.mark.extra
 @pytest.mark.case("C27")
-def test_a_client_that_is_stopped_for_longer_than_the_ttl(
+def test_an_acquire_stopped_for_longer_than_its_ttl_raises_no_quorum(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
     _stopped_while(
@@ -183,7 +183,7 @@ def test_a_client_that_is_stopped_for_longer_than_the_ttl(
 
 
 @pytest.mark.case("C27")
-def test_suspended_during_an_acquire(
+def test_a_suspend_past_the_ttl_during_an_acquire_raises_no_quorum(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
     """The masters' clocks went on as the machine's own monotonic clock did not."""
@@ -202,7 +202,9 @@ def test_suspended_during_an_acquire(
 
 
 @pytest.mark.case("C27")
-def test_suspended_while_a_lock_is_held(puppet: Puppet, masters: LocalMasters) -> None:
+def test_time_in_suspend_counts_against_the_validity_of_a_held_lock(
+    puppet: Puppet, masters: LocalMasters
+) -> None:
     puppet.do("lock = client.acquire('res', 20_000)")
     all_have(masters, "res", puppet.do("lock.token"))
     assert puppet.do("lock.held") is True
@@ -217,7 +219,7 @@ def test_suspended_while_a_lock_is_held(puppet: Puppet, masters: LocalMasters) -
 
 
 @pytest.mark.case("C27")
-def test_suspended_during_an_extension(
+def test_a_suspend_past_the_deadline_during_an_extend_loses_the_lock(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
     """Every master has extended it, but the old deadline has passed when that is read."""
@@ -242,7 +244,7 @@ def test_suspended_during_an_extension(
 @pytest.mark.sampled
 @pytest.mark.case("C26")
 @pytest.mark.parametrize("jump_ns", [HOUR_NS, -HOUR_NS], ids=["forth", "back"])
-def test_the_wall_clock_decides_nothing(
+def test_a_wall_clock_jump_changes_no_validity_or_wait(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters, jump_ns: int
 ) -> None:
     wall = puppet.do("time.time()")

@@ -58,7 +58,7 @@ def _run(script: str, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C85")
-def test_descriptors_above_1024(masters: LocalMasters) -> None:
+def test_locks_work_with_descriptors_above_1024(masters: LocalMasters) -> None:
     script = """
 limit(min(4096, most))
 null = os.open("/dev/null", os.O_RDONLY)
@@ -81,7 +81,9 @@ print("done")
     ("free", "master_timeout"),
     [(0, 50), (2, 50), (3, 50), pytest.param(3, 400, marks=pytest.mark.slow)],
 )
-def test_no_descriptor_left(masters: LocalMasters, free: int, master_timeout: int) -> None:
+def test_calls_raise_no_quorum_without_free_descriptors_and_recover_later(
+    masters: LocalMasters, free: int, master_timeout: int
+) -> None:
     """None at all; two, that are needed to wait with; one more, for one of three masters.
 
     With time enough an acquire waits for the end of the back-off, so most of them try to connect.
@@ -130,7 +132,7 @@ print("done")
     _run(script, masters)
 
 
-def test_no_descriptor_left_in_a_forked_child(masters: LocalMasters) -> None:
+def test_a_forked_child_without_free_descriptors_raises_no_quorum(masters: LocalMasters) -> None:
     """It has none to wait with, which is not the same as a fork in the middle of the call."""
     script = """
 client.connect()

@@ -135,7 +135,9 @@ def _settled(client: Any, masters: Iterable[LocalMaster] = ()) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.case("C154")
-def test_a_million_pairs(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_million_locks_in_64_threads_leak_no_memory(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters)
 
     def pairs(name: str, count: int) -> None:
@@ -153,7 +155,9 @@ def test_a_million_pairs(masters: LocalMasters, make_client: MakeClient) -> None
 
 @pytest.mark.slow
 @pytest.mark.case("C154")
-def test_few_threads_and_batches(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_locks_in_one_thread_eight_threads_and_batches_leak_no_memory(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters)
 
     def eight(name: str, count: int) -> None:
@@ -176,7 +180,7 @@ def test_few_threads_and_batches(masters: LocalMasters, make_client: MakeClient)
 
 @pytest.mark.slow
 @pytest.mark.case("C154")
-def test_a_million_pairs_of_tasks(masters: LocalMasters) -> None:
+def test_a_million_locks_in_1000_tasks_leak_no_memory(masters: LocalMasters) -> None:
     async def pairs(client: aio.Redlock, name: str, count: int) -> None:
         for turn in range(count):
             lock = await client.acquire(f"{name}:{turn}", HOUR)
@@ -203,7 +207,7 @@ def test_a_million_pairs_of_tasks(masters: LocalMasters) -> None:
 
 @pytest.mark.slow
 @pytest.mark.case("C154")
-def test_50_000_renewals(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_50_000_renewals_leak_no_memory(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters)
     locks = client.acquire_many([f"res:{i}" for i in range(1000)], 3000)
 
@@ -224,7 +228,7 @@ def test_50_000_renewals(masters: LocalMasters, make_client: MakeClient) -> None
 @pytest.mark.slow
 @pytest.mark.case("C154")
 @BOTH_FACADES
-def test_50_000_reconnections(
+def test_50_000_reconnections_leak_no_memory(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL, "redlock_fast")  # its records would be what grows
@@ -281,7 +285,7 @@ def _all_ready(client: Any) -> bool:
 @pytest.mark.slow
 @pytest.mark.case("C154")
 @BOTH_FACADES
-def test_10_000_clients(masters: LocalMasters, facade: Any) -> None:
+def test_10_000_clients_leak_no_memory(masters: LocalMasters, facade: Any) -> None:
     def lives(count: int) -> None:
         for turn in range(count):
             with facade(masters.urls, master_timeout=1000) as client:
@@ -371,7 +375,7 @@ def _errors_of(client: Redlock, kind: str) -> list[int]:
     ],
     ids=["errors", "halves", "refusals"],
 )
-def test_failures_leave_no_object(
+def test_repeated_failed_calls_leak_no_objects(
     make_client: MakeClient,
     caplog: pytest.LogCaptureFixture,
     what: str,
@@ -424,7 +428,9 @@ def test_failures_leave_no_object(
 
 
 @pytest.mark.slow
-def test_a_batch_of_200_000(make_local_masters: MakeLocalMasters, make_client: MakeClient) -> None:
+def test_a_batch_of_200_000_locks_uses_bounded_memory_and_frees_it(
+    make_local_masters: MakeLocalMasters, make_client: MakeClient
+) -> None:
     """Memory is that of the locks themselves: commands and replies pass through in chunks."""
     masters = with_scripts_loaded(make_local_masters(3))
     client = make_client(masters)

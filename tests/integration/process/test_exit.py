@@ -95,7 +95,7 @@ def _ends(body: str, *urls: str, code: int = 0, within_s: float = 5.0) -> str:
         ("client.me = client", 0),  # a cycle
     ],
 )
-def test_a_lock_is_held(masters: LocalMasters, how: str, code: int) -> None:
+def test_exit_is_clean_while_a_lock_is_held(masters: LocalMasters, how: str, code: int) -> None:
     body = f"""
 client.connect()
 lock = client.acquire("res", timedelta(milliseconds=300))
@@ -108,7 +108,7 @@ assert lock
 
 
 @pytest.mark.case("C114")
-def test_a_lock_is_held_and_masters_hang(masters: LocalMasters) -> None:
+def test_exit_is_clean_with_a_release_pending_on_hung_masters(masters: LocalMasters) -> None:
     body = """
 client = Redlock(urls, retries=0, master_timeout=100)
 client.connect()
@@ -124,7 +124,9 @@ print(lock.release(), lock.release_pending)
     eventually(lambda: are_clean(masters))
 
 
-def test_an_unconfirmed_release_is_delivered(masters: LocalMasters, make_proxy: MakeProxy) -> None:
+def test_an_unconfirmed_release_is_delivered_before_exit(
+    masters: LocalMasters, make_proxy: MakeProxy
+) -> None:
     """Also where it is still on its way when the program has nothing more to do."""
     proxies = [make_proxy(master) for master in masters]
     for proxy in proxies:
@@ -142,7 +144,9 @@ with client.lock("res", 60_000):
 @pytest.mark.sampled
 @pytest.mark.case("C115")
 @pytest.mark.parametrize("close", ["", "client.close()"])
-def test_the_janitor_is_at_work(masters: LocalMasters, close: str) -> None:
+def test_exit_is_clean_while_a_delete_is_retried_in_the_background(
+    masters: LocalMasters, close: str
+) -> None:
     body = f"""
 client.connect()
 lock = client.acquire("res", 60_000)
@@ -167,7 +171,9 @@ assert client._driver.deleting
         ("long_round", "slow.close()"),
     ],
 )
-def test_daemon_threads_inside(masters: LocalMasters, work: str, close: str) -> None:
+def test_exit_is_clean_while_daemon_threads_are_inside_calls(
+    masters: LocalMasters, work: str, close: str
+) -> None:
     occupy(masters, "rival")
     body = f"slow = Redlock(urls, master_timeout=60_000)\ndaemons(16, {work})\n{close}\n"
     if work == "long_round":
@@ -185,7 +191,7 @@ def test_daemon_threads_inside(masters: LocalMasters, work: str, close: str) -> 
 
 
 @pytest.mark.case("C115")
-def test_daemon_threads_against_closed_ports() -> None:
+def test_exit_is_clean_while_daemon_threads_dial_closed_ports() -> None:
     with closed_port() as one, closed_port() as two:
         _ends("daemons(16, refused)", *(f"redis://127.0.0.1:{port}" for port in (one, two)))
 
@@ -193,7 +199,9 @@ def test_daemon_threads_against_closed_ports() -> None:
 @pytest.mark.slow
 @pytest.mark.case("C115")
 @pytest.mark.parametrize("work", ["pairs", "forever", "refused"])
-def test_exits_at_random_moments(masters: LocalMasters, work: str) -> None:
+def test_exit_is_clean_at_random_moments_of_busy_daemon_threads(
+    masters: LocalMasters, work: str
+) -> None:
     occupy(masters, "rival")
     draw = random.Random(1)
     with closed_port() as one, closed_port() as two:
@@ -206,7 +214,7 @@ def test_exits_at_random_moments(masters: LocalMasters, work: str) -> None:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("daemon", ["", "daemons(8, pairs)"])
-def test_atexit_handlers_use_the_client(masters: LocalMasters, daemon: str) -> None:
+def test_atexit_handlers_can_acquire_and_release(masters: LocalMasters, daemon: str) -> None:
     body = f"""
 def leave(name):
     with client.lock(name, 60_000) as lock:
@@ -231,7 +239,9 @@ threading.excepthook = lambda args: None
     ("daemon", "debts"),
     [("", False), ("", True), ("daemons(8, pairs)", False), ("daemons(8, forever)", True)],
 )
-def test_finalizers_use_the_client(masters: LocalMasters, daemon: str, debts: bool) -> None:
+def test_a_finalizer_can_release_during_interpreter_shutdown(
+    masters: LocalMasters, daemon: str, debts: bool
+) -> None:
     """When the interpreter is half gone, and no thread can be started any more."""
     body = f"""
 class Holder:
@@ -255,7 +265,9 @@ sys.modules["extra"].holder = Holder()
         eventually(lambda: keys_of(masters) == [[b"rival"]] * 3)
 
 
-def test_a_finalizer_leaves_no_tls_write_to_dead_threads(masters, make_tls_front):
+def test_a_finalizer_sends_its_tls_releases_although_daemon_threads_died_in_calls(
+    masters, make_tls_front
+):
     """The daemon threads die in their wait. No tick or timeout can send a write that is left."""
     body = f"""
 client = Redlock(urls, master_timeout=600_000)
@@ -281,7 +293,7 @@ daemons(16, lambda i: client.locked(str(i)))
     assert are_clean(masters)
 
 
-def test_an_unclosed_asyncio_client_outlives_the_modules(masters):
+def test_exit_is_clean_when_an_unclosed_asyncio_client_outlives_the_modules(masters):
     body = """
 import asyncio, redlock_fast.asyncio
 client = redlock_fast.asyncio.Redlock(urls)
@@ -310,7 +322,7 @@ print(set(os.listdir("/dev/fd")) <= before, threading.active_count())
     eventually(lambda: are_clean(masters))
 
 
-def test_a_renewed_lock_that_is_freed_after_the_modules(masters):
+def test_exit_is_clean_when_a_renewed_lock_is_freed_after_the_modules(masters):
     body = """
 sys.kept = client.acquire("res", 60_000, wait=5000, renew=True)  # `sys` is cleared last
 client.close()
@@ -319,7 +331,7 @@ client.close()
 
 
 @pytest.mark.timing
-def test_all_clients_together_wait_a_second_for_a_server_that_is_down(make_local_masters):
+def test_exit_waits_about_a_second_in_total_for_all_clients_of_a_dead_server(make_local_masters):
     (master,) = make_local_masters(1)
     body = f"""
 import socket

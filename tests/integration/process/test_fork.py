@@ -95,7 +95,9 @@ def _descriptors_to(masters: LocalMasters) -> set[str]:
 
 @pytest.mark.case("C93")
 @pytest.mark.case("C94")
-def test_child_of_an_idle_client(client: Redlock, masters: LocalMasters) -> None:
+def test_a_child_inherits_no_lock_or_socket_and_opens_its_own_connections(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock
     all_have(masters, "res", lock.token)
@@ -151,7 +153,9 @@ def test_tokens_of_parent_and_child_differ(client: Redlock, masters: LocalMaster
 
 @pytest.mark.case("C94")
 @pytest.mark.parametrize("works", [False, True])
-def test_close_in_a_child(client: Redlock, masters: LocalMasters, works: bool) -> None:
+def test_close_in_a_child_leaves_the_lock_and_connections_of_the_parent_intact(
+    client: Redlock, masters: LocalMasters, works: bool
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock
     all_have(masters, "res", lock.token)
@@ -200,7 +204,9 @@ with client.lock(f"after {os.getpid()}", 60_000):
 @pytest.mark.parametrize(
     ("how", "code"), [("_exit", 3), ("exit", 3), ("delete", 3), ("fall", 1), ("pass", 0)]
 )
-def test_a_child_leaves_a_with_block(masters: LocalMasters, how: str, code: int) -> None:
+def test_a_child_that_exits_a_with_block_does_not_release_the_lock_of_its_parent(
+    masters: LocalMasters, how: str, code: int
+) -> None:
     done = run_script(_PARENT, how, *masters.urls)
     # (The child that passes has connections and counters of its own.)
     told = ["0"] * (how == "pass") + [f"{code} True True", "0"]
@@ -210,7 +216,9 @@ def test_a_child_leaves_a_with_block(masters: LocalMasters, how: str, code: int)
     eventually(lambda: are_clean(masters))
 
 
-def test_a_child_of_a_child(client: Redlock, masters: LocalMasters) -> None:
+def test_a_grandchild_holds_no_inherited_lock_and_can_acquire_its_own(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock
 
@@ -280,7 +288,7 @@ def _busy(client: Redlock, count: int) -> Iterator[list[int]]:
 @pytest.mark.extra
 @pytest.mark.case("C93")
 @pytest.mark.parametrize("times", [12, pytest.param(200, marks=pytest.mark.slow)])
-def test_forks_under_busy_threads(
+def test_a_fork_beside_busy_threads_leaves_parent_and_child_working(
     make_local_masters: MakeLocalMasters, make_client: MakeClient, times: int
 ) -> None:
     masters = with_scripts_loaded(make_local_masters(5))
@@ -312,7 +320,7 @@ def test_forks_under_busy_threads(
 
 @pytest.mark.case("C93")
 @pytest.mark.parametrize("children", [4, pytest.param(8, marks=pytest.mark.slow)])
-def test_nobody_overlaps(
+def test_parent_and_children_never_hold_the_same_lock_at_once(
     masters: LocalMasters, make_client: MakeClient, tmp_path: Path, children: int
 ) -> None:
     client = make_client(masters, retry_delay=5)
@@ -339,7 +347,9 @@ def test_nobody_overlaps(
     eventually(lambda: are_clean(masters))
 
 
-def test_while_a_thread_has_the_reading_role(masters: LocalMasters, make_client: Any) -> None:
+def test_a_fork_while_threads_wait_for_replies_leaves_parent_and_child_working(
+    masters: LocalMasters, make_client: Any
+) -> None:
     """And another one waits for it to have read."""
     client = make_client(masters, master_timeout=10_000)
     masters.pause(0)
@@ -372,7 +382,9 @@ def test_while_a_thread_has_the_reading_role(masters: LocalMasters, make_client:
 
 
 @pytest.mark.extra
-def test_while_a_thread_waits_for_its_connections(make_fake: MakeFake) -> None:
+def test_a_fork_while_a_thread_connects_leaves_parent_and_child_working(
+    make_fake: MakeFake,
+) -> None:
     """They are open, and not ready yet; the child opens its own."""
     fakes = [make_fake(lambda _, talk: PASS if talk.index else SILENCE) for _ in range(3)]
     with Redlock([fake.url for fake in fakes], connect_timeout=2000) as client:
@@ -384,7 +396,7 @@ def test_while_a_thread_waits_for_its_connections(make_fake: MakeFake) -> None:
         _works(client, "parent")
 
 
-def test_debts_and_the_janitor_stay_with_the_parent(
+def test_a_child_inherits_no_pending_deletes(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters)
@@ -455,7 +467,7 @@ def _forking_handler(work: Callable[[], Any]) -> Iterator[list[Child]]:
 
 
 @pytest.mark.parametrize("where", ["round", "sleep", "grant"])
-def test_forked_by_a_handler_in_the_middle_of_an_acquire(
+def test_a_fork_in_a_signal_handler_during_an_acquire_grants_only_to_the_parent(
     masters: LocalMasters, make_client: MakeClient, where: str
 ) -> None:
     """Parent and child are in the same call, and only one of them may get the lock."""
@@ -524,7 +536,9 @@ def _use(urls: list[str], client: Redlock | None) -> None:
 @pytest.mark.sampled
 @pytest.mark.case("C99")
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-def test_multiprocessing(client: Redlock, masters: LocalMasters, method: str) -> None:
+def test_multiprocessing_children_can_lock_with_each_start_method(
+    client: Redlock, masters: LocalMasters, method: str
+) -> None:
     context: Any = multiprocessing.get_context(method)
     lock = client.acquire("res", HOUR)
     assert lock

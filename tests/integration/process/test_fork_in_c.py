@@ -89,7 +89,7 @@ def _sleeps(thread: threading.Thread) -> bool:
 
 
 @pytest.mark.parametrize("fork", FORKS)
-def test_a_child_owns_nothing_and_shares_nothing(
+def test_a_child_holds_no_lock_and_shares_no_connection_of_its_parent(
     client: Redlock, masters: LocalMasters, fork: Fork
 ) -> None:
     lock = client.acquire("res", HOUR)
@@ -116,7 +116,9 @@ def test_a_child_owns_nothing_and_shares_nothing(
 
 
 @pytest.mark.parametrize("verb", ["acquire", "acquire_many", "locked", "connect", "stats", "close"])
-def test_whatever_a_child_calls_first(client: Redlock, masters: LocalMasters, verb: str) -> None:
+def test_any_first_call_in_a_child_detects_the_fork(
+    client: Redlock, masters: LocalMasters, verb: str
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock
     all_have(masters, "res", lock.token)
@@ -139,7 +141,9 @@ def test_whatever_a_child_calls_first(client: Redlock, masters: LocalMasters, ve
     assert client.release(lock) is True
 
 
-def test_while_other_threads_wait(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_fork_while_other_threads_wait_leaves_parent_and_child_working(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     """One waits for answers, one sleeps between two tries, and deletions are pending.
 
     Both sleep soundly: a thread of Python's that wants the GIL at a fork in C hangs the child.
@@ -185,7 +189,9 @@ def test_while_other_threads_wait(masters: LocalMasters, make_client: MakeClient
     assert not sleeper.is_alive()
 
 
-def test_asyncio(masters: LocalMasters) -> None:
+def test_an_asyncio_client_works_in_a_child_and_holds_no_lock_of_the_parent(
+    masters: LocalMasters,
+) -> None:
     client = redlock_asyncio.Redlock(masters.urls, master_timeout=5000)
     loop = asyncio.new_event_loop()
     loop.run_until_complete(client.connect())

@@ -58,7 +58,7 @@ def check(masters, body, order="client first"):
 
 
 @pytest.mark.extra
-def test_greenlets_share_writes(masters):
+def test_commands_of_concurrent_greenlets_are_combined_into_fewer_writes(masters):
     body = """
     together(100, pairs)
     assert servers[0].info()["total_reads_processed"] < 100 * 20 / 2
@@ -78,7 +78,7 @@ def test_the_hub_runs_while_servers_are_silent(masters, order):
 
 
 @pytest.mark.extra
-def test_a_timeout_or_kill_leaves_no_key_and_others_go_on(masters):
+def test_a_gevent_timeout_or_kill_leaves_no_key_and_other_greenlets_finish(masters):
     body = """
     client.connect()
     signal_servers(signal.SIGSTOP)
@@ -123,7 +123,7 @@ def test_greenlets_of_two_clients_exclude_each_other(masters, order):
 
 
 @pytest.mark.extra
-def test_real_threads_beside_greenlets(masters):
+def test_native_threads_and_greenlets_on_one_client_exclude_each_other(masters):
     body = """
     inside = []
     def work(i):
@@ -143,7 +143,7 @@ def test_real_threads_beside_greenlets(masters):
 
 
 @pytest.mark.extra
-def test_close_ends_waiting_greenlets(masters):
+def test_close_makes_waiting_greenlets_raise_closed_error(masters):
     body = """
     with other.lock("job"):
         waiters = [gevent.spawn(gevent.util.wrap_errors(ClosedError, client.acquire), "job", 60_000,
@@ -175,7 +175,7 @@ def test_a_loss_is_reported_in_the_main_thread(masters):
 
 
 @pytest.mark.extra
-def test_greenlets_that_a_child_inherits_get_no_lock(masters):
+def test_acquires_inherited_by_a_forked_child_raise_runtime_error(masters):
     body = """
     acquire = gevent.util.wrap_errors(RuntimeError, client.acquire)
     with other.lock("job"):
@@ -211,7 +211,7 @@ def test_a_call_in_the_hub_blocks_instead_of_failing(masters):
 
 @pytest.mark.extra
 @pytest.mark.tls_path("fallback")
-def test_a_greenlet_starts_its_round_after_another_thread_had_the_lock(masters, make_tls_front):
+def test_a_greenlet_can_acquire_while_a_native_thread_is_inside_ssl(masters, make_tls_front):
     body = f"""
     import ssl
     client = Redlock({make_tls_front(masters[0]).url!r})
@@ -235,7 +235,7 @@ def test_a_greenlet_starts_its_round_after_another_thread_had_the_lock(masters, 
     check(masters, body)
 
 
-def test_greenlets_over_tls(masters, make_tls_front):
+def test_concurrent_greenlets_acquire_and_release_over_tls(masters, make_tls_front):
     urls = [make_tls_front(master).url for master in masters]
     check(masters, f"client = Redlock({urls}, master_timeout=10_000); together(20, pairs)")
 
@@ -285,7 +285,7 @@ assert os.waitpid(pid, 0)[1] == 0
 
 @pytest.mark.extra
 @pytest.mark.parametrize("kind", ["tls", "provider", "sentinel", "cluster"])
-def test_own_threads_import_nothing_get_no_hub_and_run_no_code_of_the_program(
+def test_background_threads_import_nothing_create_no_hub_and_run_no_user_code(
     masters, make_tls_front, certs, kind
 ):
     """Two threads that each create a hub can deadlock in an import."""

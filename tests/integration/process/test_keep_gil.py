@@ -33,7 +33,7 @@ def test_the_gil_is_released_when_replies_are_late(masters, make_client):
 
 
 @pytest.mark.parametrize("keep_gil", [True, False])
-def test_the_switch_survives_a_fork(masters, make_client, keep_gil):
+def test_the_keep_gil_setting_survives_a_fork(masters, make_client, keep_gil):
     client = make_client(masters, keep_gil=keep_gil)
 
     def check():
@@ -44,6 +44,6 @@ def test_the_switch_survives_a_fork(masters, make_client, keep_gil):
     in_child(check)
 
 
-def test_the_switch_is_a_bool():
+def test_a_keep_gil_that_is_not_a_bool_raises_type_error():
     with pytest.raises(TypeError, match="keep_gil"):
         Redlock("redis://127.0.0.1", keep_gil="no")

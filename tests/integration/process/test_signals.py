@@ -238,7 +238,7 @@ def _storm(
 @pytest.mark.case("C101")
 @pytest.mark.case("C102")
 @pytest.mark.parametrize("verb", VERBS)
-def test_interrupted_anywhere(
+def test_an_interrupt_at_any_point_of_a_call_breaks_no_connection_or_other_thread(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, verb: str
 ) -> None:
     client = make_client(masters, retry_delay=3)
@@ -257,7 +257,7 @@ def test_interrupted_anywhere(
 
 @pytest.mark.case("C102")
 @pytest.mark.timing
-def test_interrupted_while_masters_are_slow(
+def test_an_interrupt_while_masters_are_slow_leaves_no_key(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, alarm: Alarm
 ) -> None:
     """Almost every exception hits in the middle of a round, with SETs on their way."""
@@ -275,7 +275,7 @@ def test_interrupted_while_masters_are_slow(
 @pytest.mark.slow
 @pytest.mark.case("C102")
 @pytest.mark.parametrize("verb", ["pair", "with"])
-def test_ten_thousands_of_interrupted_calls(
+def test_50_000_interrupted_calls_almost_never_leave_a_key(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, verb: str
 ) -> None:
     client = make_client(masters)
@@ -303,7 +303,7 @@ def test_a_batch_is_deleted_if_a_signal_comes_while_its_lock_objects_are_made(
 
 
 @pytest.mark.case("C101")
-def test_the_last_moment_in_which_a_grant_is_cleaned_up(
+def test_an_interrupt_while_logging_after_the_last_vote_deletes_the_granted_keys(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """News for the log are told after the last vote, in Python code: a handler may run there."""
@@ -325,7 +325,7 @@ def test_the_last_moment_in_which_a_grant_is_cleaned_up(
 
 
 @pytest.mark.extra
-def test_a_handler_closes_the_client_while_a_try_fails(
+def test_close_in_a_handler_during_a_refused_attempt_deletes_the_minority_key(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
     """Answers come during the close, one for us and two against; ours is deleted before the end."""
@@ -359,7 +359,7 @@ def _reconnected(client: Redlock) -> bool:
 
 @pytest.mark.case("C84")
 @pytest.mark.parametrize("cycles", [300, pytest.param(5000, marks=pytest.mark.slow)])
-def test_signals_without_an_exception_change_nothing(
+def test_signals_whose_handlers_return_fail_no_call_and_repeat_no_command(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, cycles: int
 ) -> None:
     client = make_client(masters)
@@ -435,7 +435,7 @@ def test_a_waiting_thread_wakes_for_signals(
     all_have(masters, "other", lock.token)
 
 
-def test_an_interrupted_reader_hands_its_role_on(
+def test_another_thread_takes_over_reading_when_the_leader_is_interrupted(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
     """The main thread reads for a second one when it is interrupted."""
@@ -470,7 +470,7 @@ def test_an_interrupted_reader_hands_its_role_on(
 
 
 @pytest.mark.extra
-def test_a_handler_locks_and_unlocks_anywhere(
+def test_a_handler_can_acquire_and_release_at_any_point_of_another_call(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
     """In the middle of rounds and of sleeps, and sleeping itself."""
@@ -499,7 +499,7 @@ def test_a_handler_locks_and_unlocks_anywhere(
 
 
 @pytest.mark.extra
-def test_a_handler_sleeps_in_the_middle_of_a_sleep(
+def test_a_handler_can_wait_for_a_lock_while_its_thread_is_already_waiting(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
     """Nothing that a sleep holds can be waited for by another one, at any of many moments."""
@@ -534,7 +534,7 @@ def _ring_in_a_round(alarm: Alarm, masters: LocalMasters, call: Callable[[], Any
         healer.join()
 
 
-def test_a_handler_cannot_extend_what_it_has_interrupted(
+def test_extend_in_a_handler_that_interrupted_an_extend_of_that_lock_raises(
     client: Redlock, masters: LocalMasters, alarm: Alarm
 ) -> None:
     lock = client.acquire("res", HOUR)
@@ -554,7 +554,7 @@ def test_a_handler_cannot_extend_what_it_has_interrupted(
     assert client.release(lock)
 
 
-def test_a_handler_releases_what_is_being_extended(
+def test_release_in_a_handler_makes_the_interrupted_extend_return_false(
     client: Redlock, masters: LocalMasters, alarm: Alarm
 ) -> None:
     lock = client.acquire("res", HOUR)
@@ -567,7 +567,7 @@ def test_a_handler_releases_what_is_being_extended(
     eventually(lambda: are_clean(masters))
 
 
-def test_a_handler_closes_the_client_under_a_call(
+def test_close_in_a_handler_during_a_round_raises_closed_error_and_leaves_no_key(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
     """The call ends, and what it had sent is cleaned up on the same connections."""
@@ -595,7 +595,7 @@ def test_a_handler_closes_the_client_under_a_call(
         client.acquire("res", HOUR)
 
 
-def test_a_handler_closes_the_client_under_a_sleep(
+def test_close_in_a_handler_between_retries_raises_closed_error_promptly(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
     client = make_client(masters, retry_delay=20_000)
@@ -610,7 +610,7 @@ def test_a_handler_closes_the_client_under_a_sleep(
 # -- interrupted between steps -----------------------------------------------------------------
 
 
-def test_an_interrupted_batch_of_extends_frees_its_locks(
+def test_locks_can_be_extended_again_after_an_interrupted_extend_many(
     client: Redlock, masters: LocalMasters, alarm: Alarm
 ) -> None:
     """It was interrupted while it waited for another thread's extension of one of them."""
@@ -638,7 +638,7 @@ def test_an_interrupted_batch_of_extends_frees_its_locks(
     assert client.release_many(locks) == [True, True]
 
 
-def test_an_interrupted_release_can_be_repeated(
+def test_an_interrupted_release_still_deletes_the_key_and_a_repeat_returns_false(
     make_client: MakeClient, masters: LocalMasters, alarm: Alarm
 ) -> None:
     client = make_client(masters, master_timeout=3000)  # by default, a release waits only briefly

@@ -164,7 +164,7 @@ def _strike(masters: LocalMasters, crowd: Crowd, draw: random.Random) -> None:
 @pytest.mark.parametrize(
     "seconds", [pytest.param(5, id="short"), pytest.param(60, id="long", marks=pytest.mark.slow)]
 )
-def test_threads_while_masters_fail(
+def test_threads_never_share_a_lock_or_leave_a_key_while_masters_fail_at_random(
     seconds: float,
     make_local_masters: MakeLocalMasters,
     make_tls_front: MakeTlsFront,

@@ -72,7 +72,9 @@ def _in_threads(count: int, work: Callable[[int], Any], seconds: float = 60.0) -
     assert not any(thread.is_alive() for thread in threads), "threads hang"
 
 
-def test_distinct_names(make_local_masters: MakeLocalMasters, make_client: MakeClient) -> None:
+def test_threads_locking_distinct_names_all_succeed_on_one_connection_per_master(
+    make_local_masters: MakeLocalMasters, make_client: MakeClient
+) -> None:
     masters = with_scripts_loaded(make_local_masters(5))
     client = make_client(masters)
 
@@ -92,7 +94,7 @@ def test_distinct_names(make_local_masters: MakeLocalMasters, make_client: MakeC
 
 
 @pytest.mark.parametrize("shared_client", [True, False])
-def test_one_common_name(
+def test_threads_contending_for_one_name_all_acquire_and_never_overlap(
     masters: LocalMasters, make_client: MakeClient, shared_client: bool
 ) -> None:
     room = Room()
@@ -114,7 +116,9 @@ def test_one_common_name(
     eventually(lambda: are_clean(masters))
 
 
-def test_all_verbs_at_once(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_mixed_operations_in_concurrent_threads_succeed_and_leave_no_key(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters)
 
     def work(i: int) -> None:
@@ -204,7 +208,9 @@ def test_200_threads_share_one_connection(masters: LocalMasters, make_client: Ma
     eventually(lambda: are_clean(masters))
 
 
-def test_64_threads_and_names_that_collide(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_64_threads_with_overlapping_single_and_batch_acquires_never_share_a_lock(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     """Three names, in singles and in batches: never two holders of one."""
     client = make_client(masters, retry_delay=5)
     rooms = [Room() for _ in range(3)]
@@ -232,7 +238,9 @@ def test_64_threads_and_names_that_collide(masters: LocalMasters, make_client: M
 
 
 @pytest.mark.usefixtures("hasty")
-def test_threads_that_come_and_go(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_waiters_are_all_served_while_short_lived_threads_use_the_client(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     """Each reads for the others for a moment, and is gone: none of those who stay is forgotten."""
     client = make_client(masters, retry_delay=5)
     occupy(masters, "res")
@@ -330,7 +338,7 @@ def test_no_waiter_starves(
 @pytest.mark.parametrize(
     "rounds", [pytest.param(4, id="short"), pytest.param(100, id="long", marks=pytest.mark.slow)]
 )
-def test_split_votes(
+def test_20_simultaneous_clients_resolve_split_votes_to_one_holder_quickly(
     make_local_masters: MakeLocalMasters,
     make_proxy: MakeProxy,
     make_client: MakeClient,
@@ -375,7 +383,7 @@ def _only_holder(masters: LocalMasters, name: str, token: bytes) -> bool:
     return eventually(lambda: {m.command("GET", name) for m in masters} <= {token, None}, 2)
 
 
-def test_two_threads_release_one_lock(client: Redlock) -> None:
+def test_of_two_concurrent_releases_of_one_lock_exactly_one_returns_true(client: Redlock) -> None:
     """One of them did, and no client has lost it."""
     for i in range(100):
         lock = client.acquire(f"res:{i}", HOUR)

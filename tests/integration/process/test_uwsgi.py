@@ -82,7 +82,9 @@ def _ask(url: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("options", [(), ("--lazy-apps",)], ids=["default", "lazy-apps"])
 @pytest.mark.case("C168")
-def test_uwsgi(masters: LocalMasters, tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_uwsgi_workers_neither_hold_nor_release_a_lock_acquired_before_their_fork(
+    masters: LocalMasters, tmp_path: Path, options: tuple[str, ...]
+) -> None:
     with _uwsgi(masters, tmp_path, *options) as url, ThreadPoolExecutor(8) as pool:
         told = list(pool.map(_ask, [url] * 400))
         assert len({each["pid"] for each in told}) == 2

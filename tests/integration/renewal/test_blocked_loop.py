@@ -108,7 +108,7 @@ def outlasts_its_expiry(server):
     assert server.command("EXISTS", "job")
 
 
-def test_over_tls_and_across_a_reconnect(blocked, server, front):
+def test_a_blocked_loop_keeps_its_lock_over_tls_and_across_a_reconnect(blocked, server, front):
     with blocked(front.url):
         outlasts_its_expiry(server)
         front.reset()
@@ -118,14 +118,14 @@ def test_over_tls_and_across_a_reconnect(blocked, server, front):
 
 
 @pytest.mark.slow
-def test_across_a_plain_reconnect(blocked, server, make_proxy):
+def test_a_blocked_loop_keeps_its_lock_across_a_tcp_reconnect(blocked, server, make_proxy):
     proxy = make_proxy(server)
     with blocked(proxy.url.replace("127.0.0.1", "redis.test")):
         proxy.reset()
         outlasts_its_expiry(server)
 
 
-def test_during_and_after_a_slot_migration(blocked):
+def test_a_blocked_loop_keeps_its_lock_during_and_after_a_slot_migration(blocked):
     with LocalCluster(2) as cluster, blocked(cluster.url):
         with cluster.migrating("job") as target:
             source = next(node for node in cluster.primaries if node is not target)
@@ -137,14 +137,14 @@ def test_during_and_after_a_slot_migration(blocked):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["forced", "crash", "pause"])
-def test_across_a_sentinel_failover(blocked, how):
+def test_a_blocked_loop_keeps_its_lock_across_a_sentinel_failover(blocked, how):
     with LocalSentinel() as servers, blocked(servers.url, FAILOVER_TTL):
         eventually(lambda: all(node.command("EXISTS", "job") for node in servers.nodes))
         outlasts_its_expiry(servers.failover(how))
 
 
 @pytest.mark.slow
-def test_across_a_cluster_failover(blocked):
+def test_a_blocked_loop_keeps_its_lock_across_a_cluster_failover(blocked):
     with LocalCluster(3, replicas=1) as cluster, blocked(cluster.url, FAILOVER_TTL):
         eventually(lambda: sum(len(node.keys()) for node in cluster.nodes) == 2)
         outlasts_its_expiry(cluster.failover("job", "crash"))
@@ -152,7 +152,9 @@ def test_across_a_cluster_failover(blocked):
 
 @needs_gevent
 @pytest.mark.parametrize("blocked", ["gevent"], indirect=True)
-def test_a_look_up_that_the_hub_cannot_finish_is_repeated(blocked, server, make_proxy):
+def test_a_lookup_stuck_in_a_blocked_gevent_hub_is_repeated_and_the_lock_is_kept(
+    blocked, server, make_proxy
+):
     proxy = make_proxy(server)
     body = """
     import gevent
@@ -176,13 +178,13 @@ def test_a_look_up_that_the_hub_cannot_finish_is_repeated(blocked, server, make_
 
 
 @pytest.mark.slow
-def test_a_read_lock(blocked, server, front):
+def test_a_blocked_loop_keeps_its_read_lock(blocked, server, front):
     with blocked(front.url, block="client.read_lock('job', ttl)"):
         outlasts_its_expiry(server)
 
 
 @pytest.mark.slow
-def test_after_a_fork(blocked, server, front):
+def test_a_blocked_loop_keeps_its_lock_after_a_fork(blocked, server, front):
     body = """
     if (pid := os.fork()) == 0:
         os._exit(lock.held)
@@ -195,7 +197,7 @@ def test_after_a_fork(blocked, server, front):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["await client.aclose()", "interrupt()"])
-def test_an_end_while_a_renewal_is_unanswered(blocked, server, front, end):
+def test_close_and_exit_do_not_hang_while_a_renewal_is_unanswered(blocked, server, front, end):
     """Neither `close` nor an exit by a signal hangs, or prints anything."""
     body = f"""
     import ctypes
@@ -224,7 +226,7 @@ def test_an_extension_that_the_blocked_loop_cannot_finish_stops_no_renewal(run, 
     run(main())
 
 
-def test_a_loss_is_final_and_max_hold_holds(run, server, front):
+def test_a_deleted_key_and_max_hold_end_locks_while_the_loop_is_blocked(run, server, front):
     async def main():
         async with aio.Redlock(front.url) as client:
             gone = await client.acquire("gone", 1000, renew=True)
@@ -257,7 +259,7 @@ def test_a_renewal_that_waits_for_a_connection_does_not_undo_an_extension(run, s
     run(main())
 
 
-def test_close_ends_the_thread(run, front):
+def test_close_ends_the_maintenance_thread(run, front):
     async def main():
         before = thread_count()
         async with aio.Redlock(front.url) as client, client.lock("job", 1500):

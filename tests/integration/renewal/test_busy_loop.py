@@ -46,7 +46,9 @@ with Redlock(sys.argv[1]) as client, client.lock("res", {TTL}):
 
 
 @pytest.mark.parametrize("loop", PROGRAMS)
-def test_the_key_keeps_two_fifths_of_its_ttl(masters, make_tls_front, loop):
+def test_renewal_beside_a_busy_loop_keeps_the_key_above_two_fifths_of_its_ttl(
+    masters, make_tls_front, loop
+):
     ttls = []
     with ThreadPoolExecutor() as pool:
         run = pool.submit(run_script, PROGRAMS[loop], make_tls_front(masters[0]).url, limit_s=50)

@@ -32,7 +32,7 @@ def watch_until_lost(api, masters, *locks):
 
 @pytest.mark.extra
 @pytest.mark.parametrize("stalled", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_an_extension_past_max_hold_lasts_as_it_says_and_no_longer(api, masters, stalled):
+def test_a_manual_extension_past_max_hold_lasts_exactly_its_ttl(api, masters, stalled):
     client = api.client(masters)
     locks = [api.block(client.lock(name, 1000, max_hold=1100)).lock for name in "ab"]
     locks.append(api.call(client.acquire, "c", 1000))
@@ -55,7 +55,7 @@ def test_an_extension_past_max_hold_lasts_as_it_says_and_no_longer(api, masters,
 
 
 @pytest.mark.extra
-def test_max_hold_ends_a_lock_safely_after_any_change_of_terms(api, masters):
+def test_with_max_hold_keys_outlast_the_deadline_after_any_change_of_ttl_or_limit(api, masters):
     client = api.client(masters)
     locks = api.call(client.acquire_many, ["shorter", "undone", "limited", "restarted"], 1000)
     shorter, undone, limited, restarted = locks
@@ -100,7 +100,7 @@ def test_a_delayed_last_renewal_does_not_shorten_the_lock(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["down at the grant", "restarted", "deleted", "taken"])
-def test_a_repaired_key_counts_while_python_is_stalled(api, masters, cause):
+def test_a_repaired_key_counts_for_the_quorum_of_native_renewals(api, masters, cause):
     if cause == "down at the grant":
         masters.kill(0)
     elif cause == "taken":

@@ -23,7 +23,9 @@ def handler_of(function):
 @pytest.mark.sampled
 @pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
 @pytest.mark.parametrize("hook", ["handlers", "filters"])
-def test_losses_are_reported_and_other_locks_renewed(api, masters, monkeypatch, hook, error):
+def test_losses_are_reported_and_other_locks_renewed_although_user_callbacks_raise(
+    api, masters, monkeypatch, hook, error
+):
     def fail(*_):
         raise error
 
@@ -47,7 +49,7 @@ def test_losses_are_reported_and_other_locks_renewed(api, masters, monkeypatch, 
     kept.leave()
 
 
-def test_an_asyncio_clients_records_are_handled_in_its_loop(masters, monkeypatch):
+def test_log_records_of_an_asyncio_client_are_handled_in_its_loop(masters, monkeypatch):
     seen = Future()
     handler = handler_of(lambda _: seen.done() or seen.set_result(asyncio.get_running_loop()))
     monkeypatch.setattr(LOGGER, "handlers", [handler])
@@ -58,7 +60,7 @@ def test_an_asyncio_clients_records_are_handled_in_its_loop(masters, monkeypatch
 
 
 @pytest.mark.parametrize("verb", ["extend_many", "release_many"])
-def test_a_caller_gets_a_handlers_error_after_all_losses_are_reported(
+def test_an_error_in_a_log_handler_reaches_the_caller_after_all_losses_are_reported(
     api, masters, monkeypatch, verb
 ):
     client, told = api.client(masters[:1]), []

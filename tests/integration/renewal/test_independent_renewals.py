@@ -7,7 +7,9 @@ from support.helpers import all_have, eventually, occupy, vacate
 
 
 @pytest.mark.extra
-def test_a_lock_without_a_quorum_is_lost_alone(masters, make_client, make_tls_front):
+def test_a_lock_that_loses_its_quorum_does_not_stop_the_renewal_of_another(
+    masters, make_client, make_tls_front
+):
     """Over TLS, where the native renewer cannot step in."""
     client = make_client([make_tls_front(master) for master in masters], master_timeout=2000)
     occupy([masters[2]], "bare")
@@ -24,7 +26,9 @@ def test_a_lock_without_a_quorum_is_lost_alone(masters, make_client, make_tls_fr
 
 @pytest.mark.extra
 @pytest.mark.parametrize("renew", [False, True])
-def test_a_lock_acquired_while_a_renewal_hangs(api, masters, make_tls_front, renew):
+def test_a_new_lock_is_renewed_or_expires_on_time_while_another_renewal_hangs(
+    api, masters, make_tls_front, renew
+):
     client = api.client([make_tls_front(master) for master in masters], master_timeout=20_000)
     occupy([masters[2]], "bare")
     bare = api.call(client.acquire, "bare", 6000, renew=True)
@@ -43,7 +47,9 @@ def test_a_lock_acquired_while_a_renewal_hangs(api, masters, make_tls_front, ren
 
 
 @pytest.mark.extra
-def test_a_lock_without_a_verdict_does_not_hold_up_its_batch(api, masters, make_tls_front):
+def test_one_undecided_renewal_does_not_delay_the_other_locks_of_its_batch(
+    api, masters, make_tls_front
+):
     client = api.client([make_tls_front(master) for master in masters], master_timeout=20_000)
     api.call(client.connect)
     evicted, good = api.call(client.acquire_many, ["evicted", "good"], 2000)

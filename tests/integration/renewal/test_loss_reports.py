@@ -22,7 +22,9 @@ def losses(caplog, name="job"):
 
 
 @pytest.mark.extra
-def test_every_observer_of_a_block_is_told_whatever_the_cause(api, masters, make_proxy, caplog):
+def test_any_loss_reaches_on_lost_wait_lost_the_log_and_the_block_exit(
+    api, masters, make_proxy, caplog
+):
     def observe(name, client, **options):
         told = Future()
         context = client.lock(name, 1000, on_lost=lambda _, why: told.set_result(why), **options)
@@ -58,7 +60,7 @@ def test_every_observer_of_a_block_is_told_whatever_the_cause(api, masters, make
 
 
 @pytest.mark.parametrize("cause", ["deleted", "expired"])
-def test_a_loss_is_logged_once_whichever_verb_finds_it(api, masters, caplog, cause):
+def test_a_loss_is_logged_once_whichever_call_finds_it(api, masters, caplog, cause):
     client = api.client(masters)
     verbs = {
         "extend": lambda lock: api.call(lock.extend),
@@ -82,7 +84,7 @@ def test_a_loss_is_logged_once_whichever_verb_finds_it(api, masters, caplog, cau
 
 
 @pytest.mark.parametrize("end", ["lost", "shortened", "released", "detached"])
-def test_all_concurrent_calls_of_wait_lost_return(api, masters, caplog, end):
+def test_all_concurrent_calls_of_wait_lost_return_when_the_lock_ends(api, masters, caplog, end):
     lock = api.call(api.client(masters).acquire, "job", HOUR)
     all_have(masters, "job", lock.token)
     watchers = [api.start(lock.wait_lost, 2 * HANG_S * 1000) for _ in range(3)]
@@ -99,7 +101,7 @@ def test_all_concurrent_calls_of_wait_lost_return(api, masters, caplog, end):
     assert lost or not losses(caplog)
 
 
-def test_a_loss_in_a_generator_comes_out_of_closing(client, masters, caplog):
+def test_closing_a_generator_whose_lock_was_lost_raises_lock_lost(client, masters, caplog):
     def rows():
         with client.lock("job", TTL) as lock:
             yield lock
@@ -124,7 +126,9 @@ async def stream(context, masters):
 
 
 @pytest.mark.parametrize("cancel", [True, False])
-def test_a_loss_in_an_async_generator_comes_out_of_aclosing(run, masters, caplog, cancel):
+def test_closing_an_async_generator_whose_lock_was_lost_raises_lock_lost(
+    run, masters, caplog, cancel
+):
     async def main():
         async with ready(masters) as client:
             source = stream(client.lock("job", TTL, cancel=cancel), masters)
@@ -138,7 +142,9 @@ def test_a_loss_in_an_async_generator_comes_out_of_aclosing(run, masters, caplog
     assert losses(caplog) == [logging.WARNING]
 
 
-def test_a_loss_comes_out_of_a_generator_that_is_stepped_by_other_tasks(run, masters, caplog):
+def test_a_generator_advanced_by_different_tasks_raises_lock_lost_after_a_loss(
+    run, masters, caplog
+):
     async def main():
         async with ready(masters) as client:
             source = stream(client.lock("job", TTL), masters)
@@ -152,7 +158,7 @@ def test_a_loss_comes_out_of_a_generator_that_is_stepped_by_other_tasks(run, mas
 
 
 @pytest.mark.parametrize("parent", ["in the body", "at the exit"])
-def test_a_loss_around_a_task_group_is_lock_lost(run, masters, caplog, parent):
+def test_a_loss_cancels_an_inner_task_group_and_raises_lock_lost(run, masters, caplog, parent):
     async def main():
         async with ready(masters) as client:
             with pytest.raises(LockLost):
@@ -168,7 +174,7 @@ def test_a_loss_around_a_task_group_is_lock_lost(run, masters, caplog, parent):
     assert losses(caplog) == [logging.WARNING]
 
 
-def test_a_loss_after_a_task_group_has_failed_is_lock_lost(run, masters):
+def test_a_loss_after_an_inner_task_group_has_failed_raises_lock_lost(run, masters):
     # Before Python 3.13 such a group leaves its parent's count of cancellations raised.
     async def fail():
         raise KeyError
@@ -186,7 +192,7 @@ def test_a_loss_after_a_task_group_has_failed_is_lock_lost(run, masters):
     run(main())
 
 
-def test_a_loss_in_a_child_fails_its_task_group(run, masters):
+def test_a_loss_in_a_child_task_fails_its_task_group(run, masters):
     async def child(client):
         async with client.lock("job", TTL) as lock:
             lose(masters, lock)

@@ -95,7 +95,7 @@ def _in_flight(client: aio.Redlock) -> int:
 @pytest.mark.parametrize("times", TIMES)
 @pytest.mark.parametrize("dead", [0, 1])
 @pytest.mark.timing
-def test_a_call_that_keeps_the_gil(
+def test_a_lock_stays_held_while_a_c_call_keeps_the_gil_for_three_ttls(
     make_local_masters: Any, make_client: MakeClient, dead: int, times: int
 ) -> None:
     """For three ttls, from any moment of the lock's life on."""
@@ -113,7 +113,9 @@ def test_a_call_that_keeps_the_gil(
 
 @pytest.mark.parametrize("unix", [False, True])
 @pytest.mark.timing
-def test_many_locks(make_local_masters: Any, make_client: MakeClient, unix: bool) -> None:
+def test_2000_locks_stay_held_while_a_c_call_keeps_the_gil(
+    make_local_masters: Any, make_client: MakeClient, unix: bool
+) -> None:
     """More than a socket takes, on unix ones."""
     masters = make_local_masters(3, unix=unix)
     client = make_client(masters)
@@ -130,7 +132,9 @@ def test_many_locks(make_local_masters: Any, make_client: MakeClient, unix: bool
 
 @pytest.mark.parametrize("lost", [1, 2])
 @pytest.mark.timing
-def test_keys_that_vanish_meanwhile(run: Run, masters: LocalMasters, lost: int) -> None:
+def test_deleted_keys_lose_a_natively_renewed_lock_only_if_a_majority_is_gone(
+    run: Run, masters: LocalMasters, lost: int
+) -> None:
     """The lock is lost with the quorum, and the first look is final."""
 
     async def main() -> None:
@@ -149,7 +153,7 @@ def test_keys_that_vanish_meanwhile(run: Run, masters: LocalMasters, lost: int) 
     run(main())
 
 
-def test_the_first_look_after_the_deadline_is_final(
+def test_replies_that_arrive_after_a_check_past_the_deadline_do_not_revive_the_lock(
     run: Run, masters: LocalMasters, make_proxy: MakeProxy
 ) -> None:
     """Answers that come after it save nothing."""
@@ -176,7 +180,9 @@ def test_the_first_look_after_the_deadline_is_final(
 
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.timing
-def test_a_grant_that_comes_late_proves_nothing(run: Run, make_fake: MakeFake, late: bool) -> None:
+def test_renewals_by_a_master_that_granted_late_do_not_count(
+    run: Run, make_fake: MakeFake, late: bool
+) -> None:
     """Another client may have held the lock before that SET was carried out."""
     stalled = False
 
@@ -207,7 +213,7 @@ def test_a_grant_that_comes_late_proves_nothing(run: Run, make_fake: MakeFake, l
     run(main())
 
 
-def test_no_longer_than_allowed(client: Redlock, masters: LocalMasters) -> None:
+def test_native_renewal_stops_at_max_hold(client: Redlock, masters: LocalMasters) -> None:
     with (
         pytest.raises(LockLost),
         client.lock("res", ms(TTL_MS), wait=5000, max_hold=ms(2 * TTL_MS)) as lock,
@@ -218,13 +224,13 @@ def test_no_longer_than_allowed(client: Redlock, masters: LocalMasters) -> None:
 
 
 @pytest.mark.timing
-def test_a_short_time_before_the_limit(client: Redlock) -> None:
+def test_the_last_native_renewal_is_shortened_to_end_at_max_hold(client: Redlock) -> None:
     with client.lock("res", ms(TTL_MS), wait=5000, max_hold=ms(TTL_MS * 5 // 2)) as lock:
         _c.usleep(2 * TTL_MS * 1000)
         assert 0 < lock.remaining() < TTL_MS // 2
 
 
-def test_its_thread_ends_with_the_last_lock(client: Redlock) -> None:
+def test_the_renewer_thread_ends_with_the_last_lock(client: Redlock) -> None:
     """However long the ttl is."""
     with client.lock("res", HOUR):
         assert client._driver.io.native_renewer.running
@@ -232,7 +238,7 @@ def test_its_thread_ends_with_the_last_lock(client: Redlock) -> None:
 
 
 @pytest.mark.timing
-def test_it_sleeps_when_there_is_nothing_to_do(client: Redlock) -> None:
+def test_an_idle_renewer_does_not_busy_loop(client: Redlock) -> None:
     with client.lock("res", ms(TTL_MS), wait=5000, max_hold=ms(TTL_MS)):
         time.sleep(TTL_MS * 0.7 / 1000)
     before = time.process_time()
@@ -241,7 +247,7 @@ def test_it_sleeps_when_there_is_nothing_to_do(client: Redlock) -> None:
 
 
 @pytest.mark.timing
-def test_another_ttl(client: Redlock) -> None:
+def test_native_renewal_uses_the_ttl_of_the_last_extend(client: Redlock) -> None:
     """The last extension says how long it is renewed for."""
     with client.lock("res", HOUR) as lock:
         assert lock.extend(ms(TTL_MS))
@@ -253,7 +259,7 @@ def test_another_ttl(client: Redlock) -> None:
 
 @pytest.mark.parametrize(("ttl", "other"), [(900, 3_600_000), (10_000, 900)])
 @pytest.mark.timing
-def test_it_renews_with_the_ttl_of_the_plans(
+def test_keys_outlast_the_deadline_after_a_failed_extend_to_another_ttl(
     run: Run, masters: LocalMasters, ttl: int, other: int
 ) -> None:
     """Also after an extension to another one that no quorum has answered."""
@@ -282,7 +288,7 @@ def test_it_renews_with_the_ttl_of_the_plans(
     run(main())
 
 
-def test_a_renewal_that_begins_in_the_middle_of_an_extension(
+def test_keys_outlast_the_deadline_when_renewal_starts_during_an_extend(
     run: Run, masters: LocalMasters
 ) -> None:
     """The renewer knows the old ttl, and its command comes last."""
@@ -311,7 +317,9 @@ def test_a_renewal_that_begins_in_the_middle_of_an_extension(
 
 @pytest.mark.parametrize("verb", ["extend", "release", "stop"])
 @pytest.mark.timing
-def test_the_first_thing_after_a_pause(run: Run, masters: LocalMasters, verb: str) -> None:
+def test_the_first_call_after_a_stall_counts_the_native_renewals_and_succeeds(
+    run: Run, masters: LocalMasters, verb: str
+) -> None:
     """Whatever it is: what has arrived is read before, though another task has a round to send."""
 
     async def main() -> None:
@@ -337,7 +345,7 @@ def test_the_first_thing_after_a_pause(run: Run, masters: LocalMasters, verb: st
 
 
 @pytest.mark.timing
-def test_scripts_that_were_forgotten(run: Run, masters: LocalMasters) -> None:
+def test_native_renewal_keeps_the_lock_after_script_flush(run: Run, masters: LocalMasters) -> None:
     """Python is not there to hear of it."""
 
     async def main() -> None:
@@ -355,7 +363,7 @@ def test_scripts_that_were_forgotten(run: Run, masters: LocalMasters) -> None:
 
 @pytest.mark.parametrize("held_up", [False, True])
 @pytest.mark.parametrize("before", ["nothing", "stop", "start"])
-def test_a_lock_is_not_handed_over_while_a_renewal_is_on_its_way(
+def test_detach_waits_for_a_native_renewal_in_flight(
     run: Run, masters: LocalMasters, make_proxy: MakeProxy, net: Net, before: str, held_up: bool
 ) -> None:
     """It could cut short the ttl that the next owner sets."""
@@ -392,7 +400,9 @@ def test_a_lock_is_not_handed_over_while_a_renewal_is_on_its_way(
     run(main())
 
 
-def test_its_thread_goes_with_a_client_that_was_dropped(masters: LocalMasters) -> None:
+def test_the_renewer_thread_ends_when_its_client_is_garbage_collected(
+    masters: LocalMasters,
+) -> None:
     """Also if the garbage collector finds it, with its lock held."""
     before = thread_count()
     for _ in range(20):
@@ -408,7 +418,7 @@ def test_its_thread_goes_with_a_client_that_was_dropped(masters: LocalMasters) -
 
 
 @pytest.mark.parametrize("change", ["stop_renewal", "max_hold", "extend"])
-def test_new_terms_keep_what_native_renewals_have_gained(masters, change):
+def test_changing_or_stopping_renewal_keeps_the_deadline_gained_by_native_renewals(masters, change):
     async def main():
         async with _native_only(masters.urls, master_timeout=5000) as client:
             await client.connect()

@@ -60,7 +60,7 @@ def _await_renewals(client: Redlock, count: int) -> None:
 
 @pytest.mark.case("C181")
 @pytest.mark.timing
-def test_nobody_gets_in_before_the_body_has_ended(
+def test_a_block_longer_than_its_ttl_excludes_rivals_until_its_end(
     client: Redlock, masters: LocalMasters, make_client: MakeClient
 ) -> None:
     rival = make_client(masters)
@@ -77,7 +77,7 @@ def test_nobody_gets_in_before_the_body_has_ended(
 
 @pytest.mark.extra
 @pytest.mark.timing
-def test_two_threads_that_are_there_while_they_are_needed(client: Redlock) -> None:
+def test_renewal_uses_two_threads_that_end_with_the_last_lock(client: Redlock) -> None:
     before = thread_count()
     with client.lock("a", ms(300)), client.lock("b", ms(300)), client.lock("c", ms(600)):
         time.sleep(0.7)
@@ -92,7 +92,9 @@ def test_two_threads_that_are_there_while_they_are_needed(client: Redlock) -> No
 
 @pytest.mark.case("C139")
 @pytest.mark.parametrize("how", ["gone", "taken"])
-def test_a_loss_is_told(client: Redlock, masters: LocalMasters, how: str) -> None:
+def test_a_deleted_or_overwritten_key_calls_on_lost_and_raises_lock_lost(
+    client: Redlock, masters: LocalMasters, how: str
+) -> None:
     losses, on_lost = _losses()
     with pytest.raises(LockLost) as caught, client.lock("res", ms(900), on_lost=on_lost) as lock:
         all_have(masters, "res", lock.token)
@@ -112,7 +114,7 @@ def test_a_loss_is_told(client: Redlock, masters: LocalMasters, how: str) -> Non
 @pytest.mark.parametrize("how", ["killed", "hung"])
 @pytest.mark.parametrize("times", [3, pytest.param(200, marks=pytest.mark.slow)])
 @pytest.mark.timing
-def test_the_loss_comes_at_the_deadline_without_an_answer(
+def test_without_replies_the_loss_is_reported_at_the_deadline(
     masters: LocalMasters, make_client: MakeClient, how: str, times: int
 ) -> None:
     client = make_client(masters, master_timeout=50)
@@ -138,7 +140,9 @@ def test_the_loss_comes_at_the_deadline_without_an_answer(
 @pytest.mark.extra
 @pytest.mark.case("C140")
 @pytest.mark.parametrize("how", ["hung", "cut"])
-def test_it_goes_on_after_a_fault(masters: LocalMasters, make_client: MakeClient, how: str) -> None:
+def test_renewal_continues_after_a_pause_or_disconnect_of_all_masters(
+    masters: LocalMasters, make_client: MakeClient, how: str
+) -> None:
     client = make_client(masters, master_timeout=50)
     with client.lock("res", 1500, wait=5000) as lock:
         for _ in range(3):
@@ -158,7 +162,9 @@ def test_it_goes_on_after_a_fault(masters: LocalMasters, make_client: MakeClient
 
 @pytest.mark.extra
 @pytest.mark.case("C143")
-def test_a_process_that_stood_still(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_process_stopped_past_its_ttl_sees_the_loss_and_leaves_the_new_key_intact(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     """The old holder knows at its first look, and leaves the new one alone."""
     code = """
 import signal, sys
@@ -226,7 +232,9 @@ def test_an_interrupted_acquire_renews_nothing(
 
 @pytest.mark.case("C145")
 @pytest.mark.timing
-def test_a_stuck_holder(client: Redlock, masters: LocalMasters) -> None:
+def test_max_hold_expires_the_lock_of_a_stuck_holder(
+    client: Redlock, masters: LocalMasters
+) -> None:
     losses, on_lost = _losses()
     began_ns = now_ns()
     with pytest.raises(LockLost) as caught, client.lock(
@@ -247,7 +255,7 @@ def test_a_stuck_holder(client: Redlock, masters: LocalMasters) -> None:
 @pytest.mark.extra
 @pytest.mark.case("C148")
 @pytest.mark.parametrize("count", [500, pytest.param(5000, marks=pytest.mark.slow)])
-def test_many_locks_and_a_master_that_hangs(
+def test_many_locks_stay_renewed_while_one_master_hangs(
     masters: LocalMasters, make_client: MakeClient, count: int
 ) -> None:
     client = make_client(masters, master_timeout=None)  # slow after 50 ms, but not down
@@ -290,7 +298,7 @@ def test_no_renewal_follows_a_release(client: Redlock, masters: LocalMasters) ->
 
 @pytest.mark.case("C150")
 @pytest.mark.timing
-def test_forks(client: Redlock) -> None:
+def test_after_a_fork_parent_and_child_each_renew_their_own_locks(client: Redlock) -> None:
     """Both renew their own."""
     lock = client.acquire("parent", ms(300), wait=5000, renew=True)
     assert lock
@@ -327,14 +335,16 @@ with client.lock("res", 3000, wait=5000):
 
 @pytest.mark.case("C150")
 @pytest.mark.linux("/proc")
-def test_no_thread_of_ours_is_there_at_a_fork(masters: LocalMasters) -> None:
+def test_renewal_threads_are_stopped_for_a_fork_and_restarted_after_it(
+    masters: LocalMasters,
+) -> None:
     done = run_script(_FORKING, *masters.urls)
     assert done.stdout.split() == ["3", "1", "3"]
 
 
 @pytest.mark.extra
 @pytest.mark.timing
-def test_forks_in_several_threads(client: Redlock) -> None:
+def test_concurrent_forks_are_quick_and_the_lock_stays_renewed(client: Redlock) -> None:
     """None of them waits for long, and the lock is renewed in between."""
     lock = client.acquire("res", ms(500), wait=5000, renew=True)
     assert lock
@@ -360,7 +370,7 @@ def test_forks_in_several_threads(client: Redlock) -> None:
     assert client.release(lock)
 
 
-def test_a_client_for_each_lock(masters: LocalMasters) -> None:
+def test_dropped_clients_leave_no_renewal_threads(masters: LocalMasters) -> None:
     """It takes its thread along when the program drops it."""
     before = thread_count()
     for i in range(20):
@@ -390,7 +400,9 @@ print(time.time())
 @pytest.mark.case("C114")
 @pytest.mark.case("C115")
 @pytest.mark.parametrize("times", [5, pytest.param(200, marks=pytest.mark.slow)])
-def test_the_end_of_a_program(masters: LocalMasters, times: int) -> None:
+def test_a_program_with_renewed_locks_exits_promptly_and_cleanly(
+    masters: LocalMasters, times: int
+) -> None:
     for i in range(times):
         done = run_script(_ENDING, str(i), *masters.urls)
         assert (done.returncode, done.stderr) == (0, "")
@@ -398,7 +410,7 @@ def test_the_end_of_a_program(masters: LocalMasters, times: int) -> None:
     eventually(lambda: are_clean(masters))
 
 
-def test_a_thread_with_the_number_of_one_that_has_ended(client: Redlock) -> None:
+def test_a_reused_thread_id_is_not_mistaken_for_a_self_deadlock(client: Redlock) -> None:
     """It may wait for the lock that the other one has left."""
     first: list[Any] = []
     numbers: list[int] = []
@@ -427,7 +439,7 @@ def test_a_thread_with_the_number_of_one_that_has_ended(client: Redlock) -> None
         assert got[0]
 
 
-def test_a_child_that_waits_for_its_parents_lock(client: Redlock) -> None:
+def test_a_forked_child_can_wait_for_a_lock_that_its_parent_holds(client: Redlock) -> None:
     lock = client.acquire("res", HOUR, renew=True)
     assert lock
     timer = threading.Timer(0.2, lock.release)
@@ -443,7 +455,9 @@ def test_a_child_that_waits_for_its_parents_lock(client: Redlock) -> None:
 
 
 @pytest.mark.timing
-def test_start_and_stop(client: Redlock, masters: LocalMasters) -> None:
+def test_start_renewal_keeps_a_lock_until_stop_renewal_and_rejects_ended_locks(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", ms(300), wait=5000)
     assert lock
     client.start_renewal(lock)
@@ -466,7 +480,9 @@ def test_start_and_stop(client: Redlock, masters: LocalMasters) -> None:
         client.start_renewal(lock)
 
 
-def test_a_lock_that_was_given_away(client: Redlock, masters: LocalMasters) -> None:
+def test_a_lock_detached_in_its_block_is_not_lost_and_can_be_adopted(
+    client: Redlock, masters: LocalMasters
+) -> None:
     with client.lock("res", 10_000, wait=5000) as lock:
         token = lock.detach()
         assert not lock.held
@@ -481,7 +497,7 @@ def test_a_lock_that_was_given_away(client: Redlock, masters: LocalMasters) -> N
 
 
 @pytest.mark.timing
-def test_a_late_renewal_undoes_nothing_of_the_next_owner(
+def test_a_delayed_renewal_does_not_shorten_the_ttl_of_the_adopter(
     masters: LocalMasters, make_proxy: Any, make_client: MakeClient
 ) -> None:
     """It would cut short what another client has extended."""
@@ -512,7 +528,7 @@ def test_a_late_renewal_undoes_nothing_of_the_next_owner(
     assert min(pttls_of(masters, "res")) > 10_000
 
 
-def test_a_renewal_that_waits_for_an_extension_to_a_longer_ttl(
+def test_a_renewal_queued_behind_a_longer_extend_keeps_the_longer_ttl(
     client: Redlock, masters: LocalMasters
 ) -> None:
     """It does not undo what the user was promised."""
@@ -537,7 +553,7 @@ def test_a_renewal_that_waits_for_an_extension_to_a_longer_ttl(
 
 
 @pytest.mark.timing
-def test_a_callback_that_is_slow_or_fails(
+def test_a_slow_or_raising_on_lost_does_not_stop_the_renewal_of_other_locks(
     client: Redlock, masters: LocalMasters, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Other locks are renewed all the same."""
@@ -572,7 +588,7 @@ print(lock.lost, lock.release())
 """
 
 
-def test_a_process_that_can_start_no_thread(masters: LocalMasters) -> None:
+def test_a_loss_is_logged_when_no_thread_can_be_started_for_on_lost(masters: LocalMasters) -> None:
     """The loss is final all the same, and the log tells of it."""
     done = run_script(_NO_THREADS, *masters.urls)
     assert done.stdout == "True False\n"
@@ -581,7 +597,9 @@ def test_a_process_that_can_start_no_thread(masters: LocalMasters) -> None:
     assert callback.startswith("lock 'res' was lost, and on_lost is not called: ")
 
 
-def test_on_lost_is_kept_by_another_start(client: Redlock, masters: LocalMasters) -> None:
+def test_a_second_start_renewal_keeps_the_on_lost_callback(
+    client: Redlock, masters: LocalMasters
+) -> None:
     told: list[str] = []
     lock = client.acquire("res", ms(600), wait=5000)
     assert lock
@@ -592,7 +610,7 @@ def test_on_lost_is_kept_by_another_start(client: Redlock, masters: LocalMasters
     eventually(lambda: told == ["foreign"])
 
 
-def test_what_a_forked_child_does_with_a_renewed_lock(client: Redlock) -> None:
+def test_on_an_inherited_lock_wait_lost_returns_false_and_detach_raises(client: Redlock) -> None:
     lock = client.acquire("res", HOUR, renew=True)
     assert lock
 

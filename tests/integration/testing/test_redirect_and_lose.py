@@ -10,7 +10,7 @@ from redlock_fast import asyncio as aio
 from redlock_fast.testing import lose, redirect
 
 
-def test_redirect_reaches_decorated_functions(make_local_masters):
+def test_redirect_sends_the_locks_of_decorated_functions_to_the_test_server(make_local_masters):
     own, test = make_local_masters(2)
     with Redlock(own.url, master_timeout=5000) as client:
 
@@ -27,7 +27,7 @@ def test_redirect_reaches_decorated_functions(make_local_masters):
             redirect(client, test.url).__enter__()
 
 
-def test_redirect_and_lose_under_asyncio(make_local_masters):
+def test_redirect_and_lose_work_with_an_asyncio_client(make_local_masters):
     own, test = make_local_masters(2)
     client = aio.Redlock(own.url)
 
@@ -43,7 +43,7 @@ def test_redirect_and_lose_under_asyncio(make_local_masters):
 
 
 @pytest.mark.parametrize("by_name", [False, True])
-def test_a_lock_is_lost_at_once(make_local_masters, by_name):
+def test_lose_marks_a_lock_lost_calls_on_lost_and_deletes_its_key(make_local_masters, by_name):
     (master,) = make_local_masters(1)
     reasons = []
     with Redlock(master.url, master_timeout=5000) as client:

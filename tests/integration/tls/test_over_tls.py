@@ -60,7 +60,7 @@ def make_fronts(make_tls_front: MakeTlsFront, masters: LocalMasters) -> Callable
 
 
 @VERSIONS
-def test_a_life_over_tls(
+def test_all_lock_operations_work_over_each_tls_version(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient, version: Any
 ) -> None:
     fronts = make_fronts(version=version)
@@ -79,7 +79,9 @@ def test_a_life_over_tls(
     assert [front.accepted for front in fronts] == [1] * len(fronts)
 
 
-def test_a_batch_over_tls(make_fronts: Any, masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_batch_of_3000_is_acquired_extended_and_released_over_tls(
+    make_fronts: Any, masters: LocalMasters, make_client: MakeClient
+) -> None:
     fronts = make_fronts()
     client = make_client(fronts, master_timeout=5 * PATIENT)
     names = [f"res {i}" for i in range(3000)]
@@ -92,7 +94,7 @@ def test_a_batch_over_tls(make_fronts: Any, masters: LocalMasters, make_client: 
 
 @pytest.mark.case("C92")
 @pytest.mark.parametrize("shape", ["tiny records", "bytes", "one record", "ticket"])
-def test_records_of_any_shape(
+def test_replies_are_read_however_tls_records_are_split_or_joined(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient, shape: str
 ) -> None:
     fronts = make_fronts(version=TLS13, tickets=2)
@@ -127,7 +129,7 @@ def test_records_of_any_shape(
 
 @pytest.mark.case("C92")
 @pytest.mark.parametrize("first", range(1, 5))
-def test_the_rest_of_a_reply_in_a_later_record(
+def test_a_reply_split_over_two_records_wakes_its_caller(
     make_tls_front: MakeTlsFront, make_fake: MakeFake, first: int
 ) -> None:
     """However little it is, who waits is woken; not by the regular tick, which is off here."""
@@ -146,7 +148,7 @@ def test_the_rest_of_a_reply_in_a_later_record(
 
 
 @pytest.mark.case("C92")
-def test_an_answer_of_40_kilobytes(
+def test_a_40_kb_error_reply_fails_the_call_and_keeps_the_connection(
     make_tls_front: MakeTlsFront, make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     def answer(command: list[bytes], talk: Talk) -> Any:
@@ -167,7 +169,7 @@ def test_an_answer_of_40_kilobytes(
     "form",
     ["url", "dict", "redis.Redis", "redis.asyncio.Redis", "valkey.Valkey", "valkey.asyncio.Valkey"],
 )
-def test_every_form_of_a_master(
+def test_a_client_certificate_works_from_a_url_a_dict_or_a_client_object(
     make_fronts: Any, make_client: MakeClient, certs: Certs, form: str
 ) -> None:
     """With a certificate of the client's, which the server wants to see."""
@@ -191,7 +193,7 @@ def test_every_form_of_a_master(
 
 @pytest.mark.case("C64")
 @pytest.mark.parametrize("who", ["other", "expired", "stranger"])
-def test_certificates_are_checked(
+def test_an_invalid_server_certificate_is_refused_unless_checks_are_off(
     make_tls_front: MakeTlsFront,
     masters: LocalMasters,
     make_client: MakeClient,
@@ -216,7 +218,7 @@ def test_certificates_are_checked(
 
 
 @VERSIONS
-def test_client_certificates(
+def test_a_server_that_requires_a_client_certificate_grants_only_with_one(
     make_tls_front: MakeTlsFront,
     masters: LocalMasters,
     make_client: MakeClient,
@@ -237,7 +239,7 @@ def test_client_certificates(
 
 @pytest.mark.case("C63")
 @pytest.mark.parametrize("what", ["plain", "silent", "half way", "http"])
-def test_tls_is_expected_and_does_not_come(
+def test_a_master_that_fails_to_speak_tls_is_reported_and_delays_no_call(
     masters: LocalMasters,
     make_tls_front: MakeTlsFront,
     make_fake: MakeFake,
@@ -264,7 +266,7 @@ def test_tls_is_expected_and_does_not_come(
 
 @pytest.mark.case("C158")
 @pytest.mark.parametrize("what", ["certificate", "version", "plain"])
-def test_200_failed_handshakes_leave_nothing(
+def test_200_failed_handshakes_leak_no_descriptors(
     masters: LocalMasters,
     make_tls_front: MakeTlsFront,
     make_fake: MakeFake,
@@ -292,7 +294,7 @@ def test_200_failed_handshakes_leave_nothing(
 # -- broken, hung, back again ------------------------------------------------------------------
 
 
-def test_a_reset_anywhere_in_the_handshake(
+def test_the_client_recovers_from_a_reset_at_any_point_of_the_handshake(
     make_tls_front: MakeTlsFront,
     make_proxy: MakeProxy,
     masters: LocalMasters,
@@ -324,7 +326,7 @@ def test_a_reset_anywhere_in_the_handshake(
 
 
 @pytest.mark.parametrize("tls", [True, False])
-def test_few_short_calls_get_a_slow_connectionready(
+def test_a_slow_handshake_completes_across_occasional_short_calls(
     masters: LocalMasters, make_fake: MakeFake, make_tls_front: MakeTlsFront, tls: bool
 ) -> None:
     """Each is over before that master has answered once; and nobody looks in between."""
@@ -341,7 +343,7 @@ def test_few_short_calls_get_a_slow_connectionready(
         eventually(call, 20)
 
 
-def test_close_pays_debts_over_tls(
+def test_close_sends_pending_deletes_over_tls(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient
 ) -> None:
     fronts = make_fronts()
@@ -399,7 +401,7 @@ def test_interrupted_calls_leave_no_key(
 
 @pytest.mark.case("C94", "C98")
 @pytest.mark.sync_only
-def test_forked_children_shake_hands_for_themselves(
+def test_forked_children_make_their_own_handshakes_and_keep_the_parent_connected(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """The parent's TLS goes on where it was, and hears no goodbye."""
@@ -425,7 +427,7 @@ def test_forked_children_shake_hands_for_themselves(
 
 
 @pytest.mark.sync_only
-def test_a_fork_in_the_middle_of_a_handshake(
+def test_a_fork_during_a_handshake_leaves_parent_and_child_working(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient
 ) -> None:
     fronts = make_fronts()
@@ -441,7 +443,7 @@ def test_a_fork_in_the_middle_of_a_handshake(
 
 
 @pytest.mark.parametrize("module", ["redlock_fast", "redlock_fast.asyncio"])
-def test_the_end_of_a_process(make_fronts: Any, module: str) -> None:
+def test_exit_is_clean_with_open_tls_connections(make_fronts: Any, module: str) -> None:
     done = run_script(
         f"""
 import asyncio, sys
@@ -459,7 +461,7 @@ asyncio.run(use())
 
 
 @pytest.mark.case("C151")
-def test_secrets_stay_secret(
+def test_the_password_appears_in_no_error_or_log_of_a_failed_tls_connection(
     make_local_masters: MakeLocalMasters,
     make_tls_front: MakeTlsFront,
     make_client: MakeClient,
@@ -480,7 +482,9 @@ def test_secrets_stay_secret(
     assert "S3cr3t" not in caplog.text
 
 
-def test_another_service_behind_tls(make_tls_front: MakeTlsFront, make_fake: MakeFake) -> None:
+def test_an_https_server_raises_no_quorum_with_http_as_the_cause(
+    make_tls_front: MakeTlsFront, make_fake: MakeFake
+) -> None:
     fake = make_fake(lambda *_: b"HTTP/1.1 400 Bad Request\r\n\r\n")
     size = type(None).__basicsize__
     with Redlock([make_tls_front(fake).url], retries=0) as client:

@@ -19,7 +19,9 @@ MANY = 24  # with more than eight rounds, a thread may leave its write to anothe
 @pytest.mark.parametrize(
     ("encrypted", "hung", "threads"), [(1, False, 8), (3, False, 8), (3, True, 8), (1, False, MANY)]
 )
-def test_no_wake_up_is_lost(make_tls_front, masters, make_client, encrypted, hung, threads):
+def test_every_thread_is_woken_by_its_replies_without_a_timer(
+    make_tls_front, masters, make_client, encrypted, hung, threads
+):
     """With the tick and the timeouts out of reach, only replies can end a wait."""
     fronts = [make_tls_front(masters[i]) for i in range(encrypted)]
     client = make_client([*fronts, *list(masters)[encrypted:]], master_timeout=600_000)
@@ -135,7 +137,9 @@ def signal_before_the_reply(front, sent):
     front.heal()
 
 
-def test_a_signal_during_the_wait_is_handled_outside_tls(make_tls_front, masters, make_client):
+def test_a_signal_handler_during_a_wait_runs_outside_ssl_and_can_use_the_client(
+    make_tls_front, masters, make_client
+):
     """Inside `ssl` the handler would keep the client's lock from all threads, and from renewal."""
     front = make_tls_front(masters[0])
     client = make_client([front], master_timeout=20_000)
@@ -153,7 +157,7 @@ def test_a_signal_during_the_wait_is_handled_outside_tls(make_tls_front, masters
     assert seen == [True]
 
 
-def test_an_interrupted_caller_leaves_the_decryption_to_others(
+def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
     make_tls_front, masters, make_client
 ):
     front = make_tls_front(masters[0])
@@ -183,7 +187,7 @@ def test_an_interrupted_caller_leaves_the_decryption_to_others(
 
 @pytest.mark.timing
 @pytest.mark.parametrize("connected", [False, True])
-def test_an_interrupted_start_of_a_thread_is_forgotten(
+def test_renewal_works_after_the_start_of_a_background_thread_was_interrupted(
     make_tls_front, masters, monkeypatch, connected
 ):
     """That of the lookups, or of the renewals. Under gevent a signal handler can raise there."""

@@ -65,7 +65,9 @@ def test_a_batch_is_split_by_node(cluster, make_client):
     assert are_clean(cluster.nodes)
 
 
-def test_threads_share_a_client_of_mixed_masters(cluster, make_client, make_local_masters):
+def test_threads_can_lock_on_a_mix_of_a_cluster_and_standalone_masters(
+    cluster, make_client, make_local_masters
+):
     plain = make_local_masters(2)
     client = make_client([plain[0], cluster, plain[1]])
     plain.pause(1)
@@ -74,7 +76,7 @@ def test_threads_share_a_client_of_mixed_masters(cluster, make_client, make_loca
 
 
 @both_facades
-def test_a_lock_follows_its_slot(cluster, client, make_client):
+def test_a_lock_stays_usable_after_its_slot_migrates(cluster, client, make_client):
     rival = make_client([cluster])
     lock = client.acquire("res", HOUR)
     for verb in lock.extend, lambda: client.owned(lock), lock.release:
@@ -86,7 +88,7 @@ def test_a_lock_follows_its_slot(cluster, client, make_client):
 
 
 @both_facades
-def test_all_verbs_work_during_a_migration(cluster, client, make_client):
+def test_acquire_extend_and_release_work_during_a_slot_migration(cluster, client, make_client):
     lock = client.acquire("res", HOUR)
     assert lock.extend()
     with cluster.migrating("res") as target:
@@ -154,7 +156,7 @@ def test_an_ask_redirect_is_not_remembered(cluster, client, make_client):
 
 @pytest.mark.extra
 @pytest.mark.parametrize("fault", ["kill", "pause"])
-def test_a_failed_node_fails_only_its_names(cluster, make_client, fault):
+def test_a_failed_node_affects_only_the_locks_in_its_slots(cluster, make_client, fault):
     client = make_client([cluster], master_timeout=300)
     node = cluster.primary_of("res")
     healthy = [cluster.primary_of(name) is not node for name in NAMES]
@@ -180,7 +182,7 @@ def test_a_release_without_waiters_is_not_broadcast(cluster, client):
 
 @both_facades
 @pytest.mark.parametrize("migrates", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_a_waiter_subscribes_at_the_owner(cluster, client, make_client, migrates):
+def test_a_waiter_subscribes_on_the_node_that_owns_the_slot(cluster, client, make_client, migrates):
     def subscribed():
         return cluster.primary_of("res").command("PUBSUB", "NUMSUB", "res:released")[1]
 
@@ -204,7 +206,7 @@ def test_locks_are_renewed_while_the_gil_is_held(client):
     assert all(lock.held and client.owned(lock) for lock in locks)
 
 
-def test_the_least_permissions(cluster, make_client):
+def test_locks_work_with_the_minimal_cluster_acl_also_during_a_migration(cluster, make_client):
     rights = "+set +get +del +pexpire +eval +evalsha +cluster|slots +asking"
     for node in cluster.nodes:
         node.command("ACL", "SETUSER", "app", "on", ">pw", "~res", *rights.split())
@@ -214,7 +216,7 @@ def test_the_least_permissions(cluster, make_client):
         pair(client)
 
 
-def test_a_wrong_password_is_named(cluster, make_client):
+def test_a_wrong_password_raises_no_quorum_with_wrongpass(cluster, make_client):
     with pytest.raises(NoQuorum, match="WRONGPASS") as caught:
         make_client([cluster.url.replace("tulip", "rose")], warm=False).acquire("res", HOUR)
     assert outcomes(caught.value) == ["CONFIG"]
@@ -232,25 +234,27 @@ def test_a_plain_url_of_a_node_is_refused_at_its_first_redirect(cluster, client,
     assert not client.acquire("res", HOUR)
 
 
-def test_a_cluster_url_of_a_plain_server_says_so(masters, make_client):
+def test_a_cluster_url_of_a_standalone_server_reports_cluster_support_disabled(
+    masters, make_client
+):
     with pytest.raises(NoQuorum, match="cluster support disabled"):
         make_client([f"redis+cluster://{masters[0].address}"], warm=False).acquire("res", HOUR)
 
 
-def test_one_cluster_has_one_vote(cluster, make_client):
+def test_one_cluster_under_several_urls_has_one_vote(cluster, make_client):
     urls = [f"redis+cluster://:tulip@{address}" for address in cluster.nodes.addresses]
     with pytest.raises(NoQuorum, match="same server"):
         make_client(urls).acquire("res", HOUR)
 
 
-def test_quarantine_is_refused():
+def test_quarantine_with_a_cluster_raises_configuration_error():
     with pytest.raises(ConfigurationError, match=r"masters\[1\].*Cluster"):
         Redlock(["redis://127.0.0.1:1", "redis+cluster://127.0.0.1:2"], quarantine=True)
 
 
 @pytest.mark.parametrize("kind", [redis.asyncio.RedisCluster, valkey.asyncio.ValkeyCluster])
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
-def test_a_client_object_with_tls_and_address_remap(
+def test_tls_and_address_remap_of_a_cluster_client_object_are_used(
     cluster, make_client, make_tls_front, certs, kind
 ):
     fronts = {node.port: make_tls_front(node) for node in cluster.nodes}

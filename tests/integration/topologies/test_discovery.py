@@ -104,17 +104,19 @@ def dns(monkeypatch):
         "no epoch, and several proxies",
     ],
 )
-def test_the_choice_of_a_primary(group, sentinels, expected):
+def test_the_primary_is_chosen_by_majority_or_else_by_the_highest_epoch(group, sentinels, expected):
     epoch, (_, port), minority = find_primary(group("sentinel", *sentinels), FOREVER())
     assert (epoch, port, minority) == expected
 
 
-def test_a_tie_of_sentinels_is_no_result(group):
+def test_a_tie_between_sentinels_raises_lookup_failed(group):
     with pytest.raises(LookupFailed, match="different primaries"):
         find_primary(group("sentinel", sentinel(1, 4), sentinel(2, 4), CLOSE), FOREVER())
 
 
-def test_an_isolated_sentinel_does_not_hide_the_other_addresses_of_its_name(group, serve, dns):
+def test_other_addresses_of_a_host_name_are_asked_after_an_isolated_sentinel_replies(
+    group, serve, dns
+):
     dns["all.test"] = [serve(sentinel(9, 0, others=0)), serve(sentinel(1, 0))].copy
     assert find_primary(group("sentinel", "all.test"), FOREVER()).endpoint[1] == 1
 
@@ -133,14 +135,14 @@ def test_a_majority_waits_for_no_hung_sentinel_or_host_name(group, dns, majority
 
 
 @pytest.mark.parametrize("first", [SILENCE, CLOSE, resp([])], ids=["silent", "closed", "useless"])
-def test_the_next_address_of_a_name_is_asked(group, serve, dns, first):
+def test_the_next_address_of_a_host_name_is_asked_when_the_first_fails(group, serve, dns, first):
     dns["set.test"] = [serve(first), serve(sentinel(1, 4))].copy
     dns["cluster.test"] = [serve(first), serve(node(1, "a"))].copy
     assert find_primary(group("sentinel", "set.test"), FOREVER()).epoch == 4
     assert find_slots(group("cluster", "cluster.test"), FOREVER()).members == {b"a"}
 
 
-def test_a_name_that_is_slower_than_a_survey_serves_the_next_one(group, serve, dns):
+def test_a_dns_result_too_late_for_one_discovery_is_used_by_the_next(group, serve, dns):
     port, over = serve(sentinel(1, 4)), threading.Event()
     dns["slow.test"] = lambda: over.wait(60) and [port]
     options = group("sentinel", "slow.test")
@@ -155,14 +157,14 @@ def test_a_name_that_is_slower_than_a_survey_serves_the_next_one(group, serve, d
         over.set()
 
 
-def test_a_stalled_process_does_not_blame_the_servers(group, monkeypatch):
+def test_discovery_succeeds_when_the_process_stalls_past_the_timeout(group, monkeypatch):
     """Each wait for the sockets ends only after the timeout."""
     poll = survey.Survey._poll
     monkeypatch.setattr(survey.Survey, "_poll", lambda *args: time.sleep(0.11) or poll(*args))
     assert find_primary(group("sentinel", sentinel(1, 4)), Survey(0.1)).epoch == 4
 
 
-def test_a_quarantine_needs_an_epoch(group):
+def test_with_quarantine_a_sentinel_without_an_epoch_gives_a_config_error(group):
     with pytest.raises(LookupFailed, match="no config-epoch") as caught:
         find_primary(group("sentinel", sentinel(1, None, others=0)), FOREVER(), majority=True)
     assert caught.value.outcome == "CONFIG"
@@ -173,7 +175,7 @@ def test_a_quarantine_needs_an_epoch(group):
     [sentinel(2, 1), sentinel(1, 2), sentinel(1, 1, others=3), sentinel(1, 0, then=1), resp([1])],
     ids=["address", "epoch", "more sentinels", "failover in between", "malformed"],
 )
-def test_what_is_no_majority(group, second):
+def test_sentinels_that_disagree_or_reply_badly_form_no_majority(group, second):
     with pytest.raises(LookupFailed, match="majority"):
         find_primary(group("sentinel", sentinel(1, 1), second, CLOSE), FOREVER(), majority=True)
 
@@ -224,7 +226,9 @@ MOVED_AWAY, REMOVED, FAR = node(9, "a", "y", "z"), node(9, "c"), after(0.4, OURS
         "a seed has an outdated table",
     ],
 )
-def test_the_choice_of_a_cluster(group, serve, known, seeds, verify, expected):
+def test_a_majority_of_seeds_chooses_the_cluster_or_else_the_known_nodes_do(
+    group, serve, known, seeds, verify, expected
+):
     members = frozenset([b"a", b"b", b"c"] if known else [])
     healthy = [(("127.0.0.1", serve(known)), None)] if known else []
     table = find_slots(group("cluster", *seeds), FOREVER(), members, healthy, verify=verify)
@@ -244,7 +248,9 @@ def test_the_seeds_choose_between_two_halves_of_a_cluster(group, serve, seed, po
     [(FAR, None, 1), (CLOSE, FAR, 1), (CLOSE, CLOSE, 9), (SILENCE, None, 9)],
     ids=["the endpoint", "a known node", "all were replaced", "the endpoint hangs"],
 )
-def test_the_nodes_of_a_client_object_come_last(serve, library, endpoint, known, expected):
+def test_the_nodes_of_a_client_object_are_used_only_if_seeds_and_known_nodes_fail(
+    serve, library, endpoint, known, expected
+):
     client = library(host="127.0.0.1", port=serve(endpoint))
     (options,) = parse_masters(client)
     for port in serve(OTHER), serve(OTHER):
@@ -262,7 +268,7 @@ def test_a_stale_address_of_a_name_does_not_replace_the_cluster(group, serve, dn
     assert table.members == members
 
 
-def test_a_tie_of_seeds_is_no_result(group):
+def test_a_tie_between_seeds_raises_lookup_failed(group):
     with pytest.raises(LookupFailed, match="different Clusters"):
         find_slots(group("cluster", OURS, OTHER), FOREVER())
 
@@ -283,7 +289,7 @@ def test_a_malformed_slot_table_is_refused_and_not_shown(group, reply):
 
 @pytest.mark.parametrize("breaks", [1, 2, 3])
 @pytest.mark.parametrize("how", [CLOSE, RESET], ids=str)
-def test_a_seed_is_asked_again_after_two_breaks_at_most(make_fake, how, breaks):
+def test_a_seed_whose_connection_breaks_is_retried_at_most_twice(make_fake, how, breaks):
     seed = make_fake(lambda _, talk: how if talk.index < breaks else node(7000, "a"))
     seeds = parse_masters(f"redis+cluster://127.0.0.1:{seed.port}")[0].seeds
     replies = list(FOREVER().run(seeds, [("CLUSTER", "SLOTS")], 1))

@@ -112,17 +112,17 @@ def overlaps(holds):
 
 
 @pytest.mark.parametrize("run_number", range(5))
-def test_sentinel_with_quarantine_stays_exclusive(run_number):
+def test_sentinel_failovers_with_quarantine_give_no_overlapping_holders(run_number):
     holds = contend(ours, 10)
     assert overlaps(holds) == []
     assert all(first.fence < second.fence for first, second in pairwise(holds))
 
 
-def test_the_same_harness_finds_overlaps_with_redis_py():
+def test_sentinel_failovers_give_overlapping_holders_with_the_redis_py_lock():
     assert overlaps(contend(redis_py, 10))
 
 
-def test_three_clusters_keep_a_lock_that_one_failover_loses(make_client):
+def test_a_lock_on_three_clusters_survives_a_failover_that_loses_one_key(make_client):
     with LocalCluster(3, replicas=1) as first, LocalCluster(3) as second, LocalCluster(3) as third:
         clusters = first, second, third
         holder, rival = (make_client(clusters, master_timeout=500) for _ in range(2))

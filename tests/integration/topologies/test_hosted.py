@@ -39,7 +39,7 @@ def test_the_writable_address_of_a_name_is_preferred(masters, addresses, make_cl
 
 
 @pytest.mark.extra
-def test_a_name_that_moves_is_followed_and_no_call_fails(
+def test_a_dns_change_moves_the_connection_and_no_call_fails(
     masters, addresses, make_client, make_proxy
 ):
     old, new = make_proxy(masters[0]), make_proxy(masters[0])
@@ -82,7 +82,7 @@ def test_new_credentials_are_presented_on_the_open_connection(masters, make_clie
 
 
 @pytest.mark.parametrize("unknown", [["CLIENT"], ["INFO"], ["CLIENT", "INFO"]], ids="+".join)
-def test_a_proxy_that_closes_at_commands_it_does_not_know(
+def test_plain_locks_work_through_a_proxy_that_disconnects_at_unknown_commands(
     masters, make_client, make_proxy, unknown
 ):
     proxy = make_proxy(masters[0])
@@ -93,7 +93,7 @@ def test_a_proxy_that_closes_at_commands_it_does_not_know(
             make_client([proxy], warm=False, quarantine=True).acquire("res", 1000)
 
 
-def test_one_broken_handshake_skips_no_check(make_fake, make_client):
+def test_the_handshake_after_one_reset_still_sends_client_and_info(make_fake, make_client):
     fake = make_fake(lambda command, talk: PASS if talk.index else RESET)
     pair(make_client([fake], warm=False), wait=5000)
     assert {b"CLIENT", b"INFO"} <= {command[0] for command in fake.talks[1].received}
@@ -108,7 +108,9 @@ def encoded(reply):
 
 
 @pytest.mark.extra
-def test_envoy_in_front_of_a_cluster(make_fake, make_client, monkeypatch, capsys):
+def test_batches_and_the_list_command_work_through_an_envoy_like_cluster_proxy(
+    make_fake, make_client, monkeypatch, capsys
+):
     def route(words, _):
         name = words[0]
         if name == b"SCAN":  # the shards' replies are joined as they arrive
@@ -136,7 +138,7 @@ def test_envoy_in_front_of_a_cluster(make_fake, make_client, monkeypatch, capsys
         assert all(client.release_many(locks))
 
 
-def test_the_host_name_is_kept_during_a_moving_notification():
+def test_a_redis_py_client_under_maintenance_is_parsed_with_its_original_host_name():
     theirs = redis.Redis(host="redis.test")
     theirs.connection_pool.connection_kwargs |= {
         "host": "127.0.0.2",
@@ -150,7 +152,7 @@ def test_the_host_name_is_kept_during_a_moving_notification():
 @pytest.mark.parametrize(
     ("code", "remedy"), [(85, "ssl_exclude_verify_flags"), (20, "ssl_ca_certs"), (-67843, "")]
 )
-def test_a_refused_certificate_keeps_its_reason(
+def test_a_certificate_error_shows_the_verification_message_and_a_remedy(
     masters, make_client, monkeypatch, scheme, code, remedy
 ):
     def refuse(link, *_):
@@ -167,7 +169,7 @@ def test_a_refused_certificate_keeps_its_reason(
 
 
 @pytest.mark.extra
-def test_a_single_shard_endpoint(make_client):
+def test_a_plain_url_of_a_one_shard_cluster_works_except_for_quarantine_and_select(make_client):
     with LocalCluster(1) as cluster:
         (node,) = cluster.nodes
         client = make_client([node])
@@ -186,7 +188,9 @@ def test_a_single_shard_endpoint(make_client):
         ([1.0, PASS], r"master_timeout \(50 ms\)"),
     ],
 )
-def test_an_error_names_its_cause(make_fake, make_client, reply, words):
+def test_an_error_of_a_hosted_service_is_explained_without_quoting_the_server(
+    make_fake, make_client, reply, words
+):
     fake = make_fake(lambda command, talk: reply if command[0] == b"SET" else PASS)
     client = make_client([fake], master_timeout=50 if isinstance(reply, list) else 5000)
     with pytest.raises(NoQuorum, match=words) as caught:

@@ -12,7 +12,7 @@ def as_kvrocks(replies):
     )
 
 
-def test_releases_and_extensions_that_leave_together_keep_the_connection(api, masters, make_proxy):
+def test_batch_extends_and_releases_succeed_without_a_reconnect(api, masters, make_proxy):
     proxy = make_proxy(masters[0])
     proxy.down.change = as_kvrocks
     client = api.client([proxy.url])
@@ -24,7 +24,7 @@ def test_releases_and_extensions_that_leave_together_keep_the_connection(api, ma
     eventually(lambda: are_clean(masters))
 
 
-def test_a_refusal_that_may_be_a_split_vote_keeps_the_connections(api, masters, make_proxy):
+def test_the_query_after_a_possible_split_vote_causes_no_reconnect(api, masters, make_proxy):
     proxies = [make_proxy(master) for master in masters]
     for proxy in proxies:
         proxy.down.change = as_kvrocks

@@ -51,14 +51,18 @@ def test_locks_and_waiters_go_to_the_primary(servers, make_client):
 
 
 @pytest.mark.parametrize("library", [redis, redis.asyncio, valkey])
-def test_a_client_object(servers, make_client, library):
+def test_a_redis_py_sentinel_client_is_used_with_its_passwords_and_database(
+    servers, make_client, library
+):
     places = [("127.0.0.1", port) for port in servers.sentinels.ports]
     manager = library.Sentinel(places, sentinel_kwargs={"password": "tulip"})
     assert make_client([manager.master_for("locks", password="tulip", db=2)]).acquire("res", HOUR)
     assert b"db2:keys=1" in servers.primary.command("INFO", "keyspace")
 
 
-def test_sentinels_over_tls(servers, make_client, make_tls_front, certs):
+def test_locks_work_with_tls_sentinels_and_a_plain_tcp_primary(
+    servers, make_client, make_tls_front, certs
+):
     url = url_of(f"localhost:{make_tls_front(servers.sentinels[0]).port}")
     pair(make_client([f"{url}&ssl=false&sentinel_ssl=true&ssl_ca_certs={certs.ca}"]))
 
@@ -84,13 +88,13 @@ def test_a_wrong_url_is_explained(servers, make_client, old, new, words):
     assert outcomes(caught.value) == ["CONFIG"]
 
 
-def test_a_plain_url_of_a_sentinel_shows_the_right_one(servers, make_client):
+def test_a_plain_url_of_a_sentinel_raises_and_suggests_the_sentinel_url(servers, make_client):
     sentinel = servers.sentinels[0]
     with pytest.raises(NoQuorum, match=rf"redis\+sentinel://{sentinel.address}"):
         make_client([sentinel], warm=False).acquire("res", HOUR)
 
 
-def test_a_client_with_a_plain_url_starts_no_quarantine(servers, make_client):
+def test_mixing_direct_and_sentinel_urls_of_one_primary_starts_no_quarantine(servers, make_client):
     make_client([servers], **QUARANTINE).enroll()
     for master in servers.primary, servers:
         assert make_client([master], **QUARANTINE).acquire("res", 60_000, fence=True).release()
@@ -105,7 +109,9 @@ def test_one_sentinel_under_two_names_is_no_majority(servers, make_client):
 
 @pytest.mark.extra
 @both_facades
-def test_a_deposed_primary_is_left_although_it_still_answers(servers, make_client):
+def test_the_client_moves_to_the_new_primary_although_the_old_one_still_replies(
+    servers, make_client
+):
     client = make_client([servers])
     lock = client.acquire("res", HOUR)
     eventually(lambda: all(node.keys() for node in servers.nodes))
@@ -118,7 +124,9 @@ def test_a_deposed_primary_is_left_although_it_still_answers(servers, make_clien
 
 @pytest.mark.extra
 @both_facades
-def test_without_a_majority_of_sentinels_only_releases_go(servers, make_client, make_proxy):
+def test_with_quarantine_and_no_sentinel_majority_only_release_succeeds(
+    servers, make_client, make_proxy
+):
     proxies = [make_proxy(sentinel) for sentinel in servers.sentinels]
     url = url_of(*[f"127.0.0.1:{proxy.port}" for proxy in proxies])
     client, idle = make_client([url], **QUARANTINE), make_client([servers], **QUARANTINE)
@@ -136,7 +144,7 @@ def test_without_a_majority_of_sentinels_only_releases_go(servers, make_client, 
 
 
 @pytest.mark.timing
-def test_a_quiet_client_waits_for_a_new_view_so_that_its_lock_reaches_the_set(
+def test_an_idle_client_waits_for_a_new_view_so_that_its_lock_reaches_the_primary(
     servers, make_client, make_local_masters, make_proxy
 ):
     """Two plain masters are a quorum, and the Sentinels reply later than any connection would."""
@@ -155,7 +163,7 @@ def test_a_quiet_client_waits_for_a_new_view_so_that_its_lock_reaches_the_set(
 
 
 @pytest.mark.extra
-def test_a_failover_starts_a_longer_quarantine(servers, make_client):
+def test_a_failover_quarantines_the_new_primary_for_longer_than_max_ttl(servers, make_client):
     client = make_client([servers], **QUARANTINE)
     client.enroll()
     new = servers.failover()

@@ -33,7 +33,9 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 pytestmark = pytest.mark.both_facades
 
 
-def test_a_lock_stands_on_every_master(client: Redlock, masters: LocalMasters) -> None:
+def test_acquire_stores_the_token_with_its_ttl_on_every_master(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", 60_000)
 
     assert lock is not None
@@ -49,7 +51,9 @@ def test_a_lock_stands_on_every_master(client: Redlock, masters: LocalMasters) -
 
 @pytest.mark.case("C34")
 @pytest.mark.parametrize("verb", ["acquire", "extend", "many", "adopt"])
-def test_a_ttl_is_milliseconds(client: Redlock, masters: LocalMasters, verb: str) -> None:
+def test_an_integer_ttl_is_in_milliseconds(
+    client: Redlock, masters: LocalMasters, verb: str
+) -> None:
     lock = client.acquire("res", 30_000 if verb != "acquire" else 15_000)
     assert lock
     all_have(masters, "res", lock.token)
@@ -114,7 +118,9 @@ def test_the_quorum_counts_configured_masters(
     assert 0 < pttls_of([masters[2]], "res")[0] <= 60_000
 
 
-def test_a_key_of_another_type_is_taken(client: Redlock, masters: LocalMasters) -> None:
+def test_acquire_returns_none_if_the_key_has_another_redis_type(
+    client: Redlock, masters: LocalMasters
+) -> None:
     for master in masters:
         master.command("LPUSH", "res", "x")
 
@@ -145,7 +151,7 @@ def test_validity_is_ttl_less_elapsed_less_drift(
 
 
 @pytest.mark.case("C05")
-def test_a_grant_that_comes_after_its_ttl_is_none(
+def test_a_grant_that_arrives_after_its_ttl_raises_no_quorum_and_is_deleted(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -167,7 +173,9 @@ def test_a_grant_that_comes_after_its_ttl_is_none(
 
 @pytest.mark.case("C35")
 @pytest.mark.parametrize("ttl", [2**31, 30 * 24 * HOUR, 365 * 24 * HOUR, 2**42])
-def test_a_ttl_beyond_32_bits(client: Redlock, masters: LocalMasters, ttl: int) -> None:
+def test_a_ttl_beyond_32_bits_is_set_and_extended_correctly(
+    client: Redlock, masters: LocalMasters, ttl: int
+) -> None:
     lock = client.acquire("res", ttl)
 
     assert lock is not None
@@ -215,7 +223,7 @@ def test_a_rejected_argument_sends_nothing(masters: LocalMasters, make_client: M
     assert [row["state"] for row in client.stats()["masters"]] == ["down"] * 3
 
 
-def test_no_memory_for_a_lock_that_was_granted(
+def test_a_memory_error_after_the_grant_deletes_the_keys(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """What could not be returned is deleted at once, not with the next call."""

@@ -196,7 +196,9 @@ def _close_at_any_moment(masters: LocalMasters, draw: random.Random, fault: str)
     masters.flush_all()
 
 
-def test_closing_while_a_connection_is_awaited(make_fake: MakeFake) -> None:
+def test_close_during_connect_raises_closed_error_and_leaks_no_descriptor(
+    make_fake: MakeFake,
+) -> None:
     """The last thread to leave takes what it waited on along."""
     before = set(descriptors())
     fakes = [make_fake(lambda command, talk: SILENCE) for _ in range(3)]
@@ -224,7 +226,9 @@ def test_closing_while_a_connection_is_awaited(make_fake: MakeFake) -> None:
     assert [type(end) for end in ends] == [ClosedError] * 10
 
 
-def test_what_a_closed_batch_was_granted_is_deleted(api: Any, masters: LocalMasters) -> None:
+def test_close_deletes_the_keys_already_granted_to_a_waiting_batch(
+    api: Any, masters: LocalMasters
+) -> None:
     """It pauses, as one name is taken; all that it was granted has been answered."""
     occupy(masters, "taken")
     client = api.client(masters, retry_delay=HOUR // 10)
@@ -269,7 +273,7 @@ def test_a_look_up_that_ends_after_close_opens_no_connection(
     ],
 )
 @pytest.mark.usefixtures("hasty")
-def test_closing_at_any_moment(
+def test_close_at_a_random_moment_ends_all_callers_and_leaks_nothing(
     make_local_masters: MakeLocalMasters, fault: str, seeds: range
 ) -> None:
     masters = with_scripts_loaded(make_local_masters(3))
@@ -284,7 +288,7 @@ class _Alarm(Exception):
     """What a signal handler raises here."""
 
 
-def test_closing_that_is_interrupted_closes(masters: LocalMasters) -> None:
+def test_an_interrupted_close_still_closes_all_connections(masters: LocalMasters) -> None:
     """It does not wait for the clean-ups any more, but leaves no connection behind."""
     before = set(descriptors())
     client = Redlock(masters.urls, master_timeout=3000)

@@ -40,7 +40,9 @@ def test_the_body_runs_with_the_lock(client: Redlock, masters: LocalMasters) -> 
     eventually(lambda: are_clean(masters))
 
 
-def test_a_lock_is_a_context_of_its_own(client: Redlock, masters: LocalMasters) -> None:
+def test_an_acquired_lock_used_as_a_context_manager_is_released_on_exit(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock
     with lock as same:
@@ -49,7 +51,7 @@ def test_a_lock_is_a_context_of_its_own(client: Redlock, masters: LocalMasters) 
     eventually(lambda: are_clean(masters))
 
 
-def test_releasing_in_the_body_is_fine(client: Redlock) -> None:
+def test_a_release_inside_the_block_raises_nothing_on_exit(client: Redlock) -> None:
     with client.lock("res", HOUR) as lock:
         assert lock.release()
     assert client.acquire("res", HOUR)
@@ -66,7 +68,7 @@ def test_the_context_may_be_entered_again(client: Redlock) -> None:
 
 
 @pytest.mark.case("C31")
-def test_the_context_is_not_entered_twice_at_once(client: Redlock) -> None:
+def test_entering_a_context_that_is_in_use_raises_runtime_error(client: Redlock) -> None:
     context = client.lock("res", HOUR)
     with context as lock:
         with pytest.raises(RuntimeError, match="in use"), context:
@@ -76,7 +78,7 @@ def test_the_context_is_not_entered_twice_at_once(client: Redlock) -> None:
 
 
 @pytest.mark.case("C30")
-def test_nor_by_a_second_thread_while_the_first_one_waits(
+def test_entering_a_context_on_which_another_thread_waits_raises_runtime_error(
     client: Redlock, masters: LocalMasters
 ) -> None:
     """It would leave with the lock of the one that came later."""
@@ -151,7 +153,9 @@ def test_a_decorated_function_runs_one_at_a_time(client: Redlock) -> None:
     assert most == [1] * 8
 
 
-def test_a_decorated_function_raises_its_own(client: Redlock, masters: LocalMasters) -> None:
+def test_an_exception_in_a_decorated_function_propagates_and_releases_the_lock(
+    client: Redlock, masters: LocalMasters
+) -> None:
     @client.lock("res", HOUR)
     def work() -> None:
         raise ValueError("body")
@@ -165,7 +169,9 @@ def test_a_decorated_function_raises_its_own(client: Redlock, masters: LocalMast
 
 
 @pytest.mark.case("C162")
-def test_the_body_never_runs_when_it_is_taken(client: Redlock, masters: LocalMasters) -> None:
+def test_a_held_lock_raises_not_acquired_and_the_body_does_not_run(
+    client: Redlock, masters: LocalMasters
+) -> None:
     occupy(masters, "res")
     ran = []
 
@@ -217,7 +223,7 @@ def test_the_body_never_runs_without_a_quorum(
     "error", [ValueError("body"), SystemExit(3), KeyboardInterrupt(), GeneratorExit()]
 )
 @pytest.mark.parametrize("of_lock", [False, True])
-def test_the_key_is_gone_and_the_error_comes_out(
+def test_an_exception_in_the_body_propagates_unchanged_and_releases_the_lock(
     client: Redlock, masters: LocalMasters, error: BaseException, of_lock: bool
 ) -> None:
     context: Any = client.acquire("res", HOUR) if of_lock else client.lock("res", HOUR)
@@ -245,7 +251,7 @@ def test_a_loss_does_not_hide_the_bodys_error(
 
 
 @pytest.mark.case("C110")
-def test_masters_that_are_down_do_not_touch_the_bodys_error(
+def test_an_exception_in_the_body_propagates_unchanged_when_all_masters_are_down(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
@@ -258,7 +264,7 @@ def test_masters_that_are_down_do_not_touch_the_bodys_error(
 
 @pytest.mark.case("C110")
 @pytest.mark.parametrize("of_lock", [False, True])
-def test_a_client_that_was_closed_in_the_body(
+def test_a_block_releases_its_lock_although_the_client_was_closed_inside(
     client: Redlock, masters: LocalMasters, of_lock: bool
 ) -> None:
     context: Any = client.acquire("res", HOUR) if of_lock else client.lock("res", HOUR)
@@ -268,7 +274,9 @@ def test_a_client_that_was_closed_in_the_body(
 
 
 @pytest.mark.case("C110")
-def test_without_an_error_the_loss_is_raised(client: Redlock, masters: LocalMasters) -> None:
+def test_a_lost_lock_raises_lock_lost_on_a_normal_exit(
+    client: Redlock, masters: LocalMasters
+) -> None:
     with pytest.raises(LockLost, match="res") as caught, client.lock("res", HOUR) as lock:
         all_have(masters, "res", lock.token)
         vacate(masters, "res")
@@ -279,7 +287,7 @@ def test_without_an_error_the_loss_is_raised(client: Redlock, masters: LocalMast
 @pytest.mark.case("C110")
 @pytest.mark.case("C179")
 @pytest.mark.parametrize("how", ["hung", "killed", "cut"])
-def test_the_work_was_done_and_a_majority_is_gone(
+def test_a_decorated_function_returns_its_result_although_its_release_has_no_quorum(
     masters: LocalMasters, make_client: MakeClient, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A caller that is told "no quorum" would do the work again."""
@@ -319,7 +327,7 @@ def test_a_loss_found_by_extend_is_raised_on_exit(client: Redlock, masters: Loca
     assert caught.value.reason == "foreign"
 
 
-def test_a_body_that_overran_the_validity_is_told_on_exit(
+def test_a_body_that_outlasts_the_validity_raises_lock_lost_on_exit(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, clock_drift_factor=0.999)  # a minute, held for 58 ms
@@ -333,7 +341,9 @@ def test_a_body_that_overran_the_validity_is_told_on_exit(
     assert caught.value.reason == "expired"
 
 
-def test_a_lock_entered_by_hand_and_lost(client: Redlock, masters: LocalMasters) -> None:
+def test_an_acquired_lock_lost_inside_its_with_block_raises_lock_lost(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock is not None
     all_have(masters, "res", lock.token)

@@ -110,13 +110,13 @@ def test_an_asyncio_lock_refuses_plain_functions(function: Any) -> None:
 
 @pytest.mark.parametrize("kind", [Redlock, aio.Redlock])
 @pytest.mark.case("C170")
-def test_what_is_no_function_is_refused(kind: type[Any]) -> None:
+def test_decorating_a_non_callable_is_refused(kind: type[Any]) -> None:
     refuses(kind, "report", "no function")
 
 
 @pytest.mark.parametrize("kind", [Redlock, aio.Redlock])
 @pytest.mark.case("C170")
-def test_a_decorator_without_a_call_is_refused(kind: type[Any]) -> None:
+def test_the_decorator_without_parentheses_raises_type_error(kind: type[Any]) -> None:
     client = kind(["redis://127.0.0.1:1"])
     with pytest.raises(TypeError, match=r"write @client\.lock\(name, ttl\)"):
         client.lock(plain)
@@ -124,7 +124,7 @@ def test_a_decorator_without_a_call_is_refused(kind: type[Any]) -> None:
 
 @pytest.mark.parametrize("function", [passes_on(coroutine), generator, async_generator])
 @pytest.mark.case("C170")
-def test_a_sync_lock_refuses_what_has_yet_to_run(
+def test_a_sync_function_that_returns_a_coroutine_or_generator_raises_type_error(
     client: Redlock, masters: LocalMasters, function: Any
 ) -> None:
     decorated = client.lock("res", HOUR)(lambda: function())
@@ -135,7 +135,9 @@ def test_a_sync_lock_refuses_what_has_yet_to_run(
 
 
 @pytest.mark.case("C170")
-def test_a_sync_lock_stops_a_task_that_would_run_without_it(client: Redlock) -> None:
+def test_a_sync_function_that_returns_a_task_raises_and_the_task_never_runs(
+    client: Redlock,
+) -> None:
     async def main() -> None:
         decorated = client.lock("res", HOUR)(lambda: asyncio.ensure_future(coroutine()))
         with pytest.raises(TypeError, match="with client.lock"):
@@ -158,7 +160,7 @@ def test_a_sync_lock_stops_a_task_that_would_run_without_it(client: Redlock) -> 
     ],
 )
 @pytest.mark.case("C170")
-def test_an_asyncio_lock_awaits_what_comes_back(
+def test_an_asyncio_decorator_awaits_the_returned_coroutine_under_the_lock(
     run: Run, masters: LocalMasters, function: Any
 ) -> None:
     async def main() -> None:
@@ -176,7 +178,7 @@ def test_an_asyncio_lock_awaits_what_comes_back(
 
 @pytest.mark.case("C170")
 @pytest.mark.parametrize("function", [coroutine, generator, async_generator])
-def test_an_asyncio_lock_refuses_what_has_yet_to_run(
+def test_a_coroutine_that_returns_a_coroutine_or_generator_raises_type_error(
     run: Run, masters: LocalMasters, function: Any
 ) -> None:
     async def forgets_to_await() -> Any:
@@ -192,7 +194,9 @@ def test_an_asyncio_lock_refuses_what_has_yet_to_run(
 
 
 @pytest.mark.case("C172")
-def test_a_decorated_coroutine_function_gives_coroutines(run: Run, masters: LocalMasters) -> None:
+def test_a_decorated_coroutine_function_is_still_a_coroutine_function(
+    run: Run, masters: LocalMasters
+) -> None:
     """What their types promise; `make lint` checks these, with tests/tools/smoke/usage.py."""
 
     async def main() -> None:
@@ -254,14 +258,16 @@ ONE = Order(1)
         (functools.partial(pay, ONE), (5,), {}, lambda amount: f"{amount}", "5"),
     ],
 )
-def test_a_name_for_each_call(
+def test_a_name_function_builds_the_lock_name_from_the_call_arguments(
     function: Any, args: tuple[Any, ...], keywords: dict[str, Any], make: Any, name: str
 ) -> None:
     assert namer(make, function)(args, keywords) == name
 
 
 @pytest.mark.case("C184")
-def test_one_lock_for_each_name(client: Redlock, masters: LocalMasters) -> None:
+def test_decorated_methods_exclude_each_other_only_for_the_same_computed_name(
+    client: Redlock, masters: LocalMasters
+) -> None:
     seen: list[Any] = []
 
     class Desk:
@@ -284,7 +290,9 @@ def test_one_lock_for_each_name(client: Redlock, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C184")
-def test_coroutine_functions(run: Run, masters: LocalMasters) -> None:
+def test_decorated_coroutines_exclude_each_other_only_for_the_same_computed_name(
+    run: Run, masters: LocalMasters
+) -> None:
     async def main() -> None:
         async with ready(masters) as client:
 
@@ -301,7 +309,9 @@ def test_coroutine_functions(run: Run, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C184")
-def test_errors_come_out_before_anything_is_sent(client: Redlock, masters: LocalMasters) -> None:
+def test_a_failing_name_function_raises_before_anything_is_sent(
+    client: Redlock, masters: LocalMasters
+) -> None:
     refresh_stats(masters)
     calls: list[tuple[Any, type[Exception], str]] = [
         (lambda order: order.id, AttributeError, "id"),
@@ -320,7 +330,7 @@ def test_errors_come_out_before_anything_is_sent(client: Redlock, masters: Local
 
 @pytest.mark.case("C184")
 @pytest.mark.parametrize("kind", [Redlock, aio.Redlock])
-def test_what_cannot_name_is_refused_when_decorating(kind: type[Any]) -> None:
+def test_an_unusable_name_function_raises_type_error_when_decorating(kind: type[Any]) -> None:
     client = kind(["redis://127.0.0.1:1"])
 
     async def work(order: int) -> None:
@@ -339,7 +349,7 @@ def test_what_cannot_name_is_refused_when_decorating(kind: type[Any]) -> None:
 
 
 @pytest.mark.case("C184")
-def test_a_block_has_no_arguments(run: Run, client: Redlock) -> None:
+def test_a_name_function_in_a_with_block_raises_type_error(run: Run, client: Redlock) -> None:
     context = client.lock(lambda order: f"order:{order}")
     for _ in range(2):
         with pytest.raises(TypeError, match="in a with-block, give lock\\(\\) the name"), context:

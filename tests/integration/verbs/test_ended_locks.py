@@ -39,7 +39,7 @@ def assert_powerless(api, masters, client, old, new):
 
 
 @pytest.mark.parametrize("how", ["release", "unconfirmed", "block"])
-def test_after_a_local_hand_over(api, masters, how):
+def test_a_lock_handed_over_locally_cannot_affect_the_next_holder(api, masters, how):
     client = api.client(masters)
 
     def hand_over():
@@ -61,7 +61,7 @@ def test_after_a_local_hand_over(api, masters, how):
 
 
 @pytest.mark.parametrize("how", ["token read", "adopted", "batch", "by token", "expired", "lost"])
-def test_after_any_other_end(api, masters, how):
+def test_a_released_expired_lost_or_detached_lock_cannot_affect_the_next_holder(api, masters, how):
     client = api.client(masters)
     old = holder = api.call(client.acquire, "job", HOUR)
     if how == "token read":

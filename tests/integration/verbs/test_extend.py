@@ -28,7 +28,9 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 pytestmark = pytest.mark.both_facades
 
 
-def test_the_same_object_stays_good(client: Redlock, masters: LocalMasters) -> None:
+def test_extend_updates_the_ttl_and_deadline_of_the_same_lock_object(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", 5000)
     assert lock is not None
     all_have(masters, "res", lock.token)
@@ -47,7 +49,9 @@ def test_the_same_object_stays_good(client: Redlock, masters: LocalMasters) -> N
 
 
 @pytest.mark.case("C19")
-def test_a_lost_key_is_not_made_again(client: Redlock, masters: LocalMasters) -> None:
+def test_extend_of_a_deleted_key_returns_false_and_does_not_recreate_the_key(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", 5000)
     assert lock is not None
     all_have(masters, "res", lock.token)
@@ -64,7 +68,9 @@ def test_a_lost_key_is_not_made_again(client: Redlock, masters: LocalMasters) ->
     assert are_clean(masters)
 
 
-def test_one_foreign_master_is_no_loss(client: Redlock, masters: LocalMasters) -> None:
+def test_extend_succeeds_when_one_master_has_the_key_of_a_rival(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock is not None
     all_have(masters, "res", lock.token)
@@ -76,7 +82,9 @@ def test_one_foreign_master_is_no_loss(client: Redlock, masters: LocalMasters) -
     assert pttls_of([masters[0]], "res")[0] <= 60_000
 
 
-def test_a_key_of_another_type_is_foreign(client: Redlock, masters: LocalMasters) -> None:
+def test_extend_returns_false_if_the_key_has_another_redis_type(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock is not None
     all_have(masters, "res", lock.token)
@@ -106,7 +114,9 @@ def test_extensions_of_one_lock_are_serialised(
 
 
 @pytest.mark.case("C59")
-def test_all_verbs_survive_a_script_flush(client: Redlock, masters: LocalMasters) -> None:
+def test_all_lock_operations_work_after_script_flush(
+    client: Redlock, masters: LocalMasters
+) -> None:
     for _ in range(3):
         lock = client.acquire("res", HOUR, wait=2000)
         assert lock is not None
@@ -146,7 +156,7 @@ def test_a_missing_script_costs_one_more_round_trip(
         assert sent == once + once + [b"EVALSHA", b"EVAL"]
 
 
-def test_an_extension_leaves_although_it_cannot_succeed(
+def test_an_extend_without_a_quorum_is_still_sent_to_the_live_master(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """Two masters are in back-off, so its round ends as it begins."""

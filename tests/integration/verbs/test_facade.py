@@ -54,7 +54,9 @@ def _held(client: Redlock, masters: LocalMasters, name: str = "res") -> redlock_
 # -- what they show ----------------------------------------------------------------------------
 
 
-def test_repr(client: Redlock, masters: LocalMasters) -> None:
+def test_repr_shows_the_addresses_or_the_lock_state_and_no_token(
+    client: Redlock, masters: LocalMasters
+) -> None:
     assert repr(client) == f"<Redlock of {', '.join(masters.addresses)}>"
     lock = _held(client, masters)
     assert re.fullmatch(r"<Lock 'res', \d+ ms left>", repr(lock))
@@ -69,7 +71,7 @@ def test_repr(client: Redlock, masters: LocalMasters) -> None:
 
 
 @pytest.mark.parametrize("kind", [Redlock, aio.Redlock])
-def test_repr_of_a_client_whose_constructor_has_raised(kind: Any) -> None:
+def test_repr_works_on_a_client_whose_constructor_has_raised(kind: Any) -> None:
     """Debuggers and error reporters show the variables of every frame."""
     assert repr(kind.__new__(kind)) == "<Redlock>"
 
@@ -88,7 +90,7 @@ def test_a_name_is_shown_as_typed_unless_it_is_unprintable_or_long(client: Redlo
         assert re.fullmatch(rf"<Lock {re.escape(shown)}, \d+ ms left>", repr(lock))
 
 
-def test_what_a_lock_tells(client: Redlock) -> None:
+def test_lock_attributes_have_the_right_types_and_are_read_only(client: Redlock) -> None:
     lock = client.acquire("res", 60_000)
     assert lock
     assert isinstance(lock.validity, float)
@@ -102,7 +104,7 @@ def test_what_a_lock_tells(client: Redlock) -> None:
             setattr(lock, name, 1)
 
 
-def test_what_a_lock_tells_past_its_deadline(client: Redlock) -> None:
+def test_a_lock_past_its_deadline_is_false_and_reports_expired(client: Redlock) -> None:
     lock = client.acquire("res", ms(200), wait=5000)
     assert lock is not None
     eventually(lambda: lock.remaining() == 0.0)
@@ -117,7 +119,9 @@ def test_what_a_lock_tells_past_its_deadline(client: Redlock) -> None:
 
 
 @pytest.mark.case("C99")
-def test_neither_is_pickled_or_copied(client: Redlock, masters: LocalMasters) -> None:
+def test_pickling_or_copying_a_client_or_lock_raises_type_error(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = _held(client, masters)
     things: list[Any] = [client, lock]
     for thing in things:
@@ -131,7 +135,9 @@ def test_neither_is_pickled_or_copied(client: Redlock, masters: LocalMasters) ->
     assert client.release(lock)
 
 
-def test_another_clients_lock(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_passing_the_lock_of_another_client_raises_value_error(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     one, other = make_client(masters), make_client(masters)
     lock = _held(one, masters)
     for call in (
@@ -147,7 +153,7 @@ def test_another_clients_lock(masters: LocalMasters, make_client: MakeClient) ->
     assert lock.release()
 
 
-def test_locks_have_no_room_for_more(client: Redlock) -> None:
+def test_setting_a_new_attribute_on_a_lock_raises_attribute_error(client: Redlock) -> None:
     lock = client.acquire("res", HOUR)
     with pytest.raises(AttributeError):
         lock.comment = "mine"  # type: ignore[union-attr]
@@ -178,7 +184,9 @@ def test_locks_can_be_referred_to_weakly_and_collected(masters: LocalMasters) ->
 # -- closing -----------------------------------------------------------------------------------
 
 
-def test_a_closed_client(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_lock_operations_on_a_closed_client_raise_closed_error(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters)
     lock = _held(client, masters)
     client.close()
@@ -209,7 +217,9 @@ def test_a_closed_client(masters: LocalMasters, make_client: MakeClient) -> None
     eventually(lambda: [clients_of(master) for master in masters] == [0] * 3)
 
 
-def test_closing_before_anything_was_done(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_client_closed_before_its_first_use_raises_closed_error(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, warm=False)
     client.close()
     client.close()
@@ -218,7 +228,7 @@ def test_closing_before_anything_was_done(masters: LocalMasters, make_client: Ma
             call()
 
 
-def test_closing_inside_a_with_block_of_a_lock(
+def test_release_raises_closed_error_after_close_inside_the_block(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters)
@@ -229,7 +239,7 @@ def test_closing_inside_a_with_block_of_a_lock(
 
 
 @pytest.mark.parametrize("verb", ["round", "pause", "outage"])
-def test_closing_ends_waiting_callers(
+def test_close_makes_waiting_callers_raise_closed_error_promptly(
     masters: LocalMasters, make_client: MakeClient, verb: str
 ) -> None:
     """One in the middle of a round with hung masters, or between two tries, also of dead ones."""
@@ -311,7 +321,7 @@ def test_closing_closes_every_descriptor(masters: LocalMasters, make_client: Mak
 # -- connecting --------------------------------------------------------------------------------
 
 
-def test_connect_opens_one_connection_to_each(
+def test_connect_opens_one_connection_to_each_master(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, warm=False)
@@ -325,7 +335,9 @@ def test_connect_opens_one_connection_to_each(
     assert [clients_of(master) for master in masters] == [1] * 3
 
 
-def test_connect_does_not_raise(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_connect_does_not_raise_when_masters_are_hung_or_down(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     masters.pause(1)
     with closed_port() as port:
         client = make_client(
@@ -345,7 +357,9 @@ def test_connect_does_not_raise(masters: LocalMasters, make_client: MakeClient) 
 # -- stats -------------------------------------------------------------------------------------
 
 
-def test_the_shape_of_stats(client: Redlock, masters: LocalMasters) -> None:
+def test_stats_returns_a_copy_with_the_expected_keys_for_client_and_masters(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = _held(client, masters)
     assert client.release(lock)
 
@@ -389,7 +403,9 @@ def test_the_shape_of_stats(client: Redlock, masters: LocalMasters) -> None:
     assert client.stats()["acquired"] == 1
 
 
-def test_counters(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_stats_counts_each_outcome_of_acquire_extend_and_release(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, master_timeout=3 * SHORT_TIMEOUT_MS)
     counters = ["acquired", "contended", "no_quorum", "too_late", "released", "extended", "lost"]
     lock = client.acquire("res", HOUR, wait=5000)
@@ -425,7 +441,7 @@ def test_counters(masters: LocalMasters, make_client: MakeClient) -> None:
     assert stats["acquired"] == 2
 
 
-def test_ms_of_the_last_reply_after_a_clean_up(
+def test_stats_has_a_plausible_latency_after_the_deletes_of_a_refused_acquire(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
     fakes = [make_fake(lambda c, _: b"$-1\r\n" if c[0] == b"SET" else PASS) for _ in range(3)]
@@ -444,7 +460,9 @@ def test_ms_of_the_last_reply_after_a_clean_up(
 # -- asking ------------------------------------------------------------------------------------
 
 
-def test_locked(client: Redlock, masters: LocalMasters) -> None:
+def test_locked_is_true_only_while_a_majority_has_the_key(
+    client: Redlock, masters: LocalMasters
+) -> None:
     assert client.locked("res") is False
     lock = _held(client, masters)
     assert client.locked("res") is True
@@ -461,7 +479,9 @@ def test_locked(client: Redlock, masters: LocalMasters) -> None:
     assert client.locked("res") is True
 
 
-def test_owned(client: Redlock, masters: LocalMasters) -> None:
+def test_owned_is_true_only_while_a_majority_has_the_token(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = _held(client, masters)
     assert client.owned(lock) is True
     vacate([masters[0]], "res")
@@ -474,7 +494,7 @@ def test_owned(client: Redlock, masters: LocalMasters) -> None:
     assert client.owned(lock) is False
 
 
-def test_asking_changes_nothing(client: Redlock, masters: LocalMasters) -> None:
+def test_locked_and_owned_do_not_extend_the_key(client: Redlock, masters: LocalMasters) -> None:
     lock = _held(client, masters)
     for master in masters:
         master.command("PEXPIRE", "res", 60_000)
@@ -484,7 +504,9 @@ def test_asking_changes_nothing(client: Redlock, masters: LocalMasters) -> None:
     assert all(0 < pttl <= 60_000 for pttl in pttls_of(masters, "res"))
 
 
-def test_verbs_without_a_quorum(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_locked_owned_adopt_and_release_token_raise_no_quorum_in_an_outage(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters)
     lock = client.acquire("res", HOUR, wait=5000)
     assert lock
@@ -506,7 +528,9 @@ def test_verbs_without_a_quorum(masters: LocalMasters, make_client: MakeClient) 
 # -- handing over ------------------------------------------------------------------------------
 
 
-def test_adopt(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_adopt_lets_another_client_extend_and_release_the_lock(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     one, other = make_client(masters), make_client(masters)
     lock = _held(one, masters)
 
@@ -524,7 +548,7 @@ def test_adopt(masters: LocalMasters, make_client: MakeClient) -> None:
     assert one.release(lock) is False
 
 
-def test_adopt_what_is_gone(client: Redlock, masters: LocalMasters) -> None:
+def test_adopt_of_a_released_token_returns_none(client: Redlock, masters: LocalMasters) -> None:
     lock = _held(client, masters)
     token = lock.token
     assert client.release(lock)
@@ -535,7 +559,9 @@ def test_adopt_what_is_gone(client: Redlock, masters: LocalMasters) -> None:
     assert max(pttls_of(masters, "res")) <= HOUR
 
 
-def test_release_token(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_release_token_deletes_only_a_key_with_that_token(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     one, other = make_client(masters), make_client(masters)
     lock = _held(one, masters)
     assert other.release_token("res", "0" * 40) is False
@@ -574,7 +600,7 @@ def test_a_dropped_lock_ends_with_its_ttl(client: Redlock, masters: LocalMasters
     assert not any({"eval", "evalsha", "del"} & calls_of(master).keys() for master in masters)
 
 
-def test_a_lock_keeps_its_client(masters: LocalMasters) -> None:
+def test_a_lock_stays_usable_when_its_client_is_no_longer_referenced(masters: LocalMasters) -> None:
     lock = Redlock(masters.urls, master_timeout=2000).acquire("res", HOUR)
     assert lock
     assert lock.extend()

@@ -29,7 +29,7 @@ def server(make_local_masters):
 
 
 @pytest.mark.parametrize("kind", BLOCKS)
-def test_every_kind_has_its_owner_and_its_prefix(api, server, kind):
+def test_every_lock_kind_stores_the_owner_label_under_the_key_prefix(api, server, kind):
     client = api.client(server, owner="zoë's job 1", prefix="app:")
     plain = api.client(server)
     context, name = BLOCKS[kind](client)
@@ -48,7 +48,7 @@ def test_every_kind_has_its_owner_and_its_prefix(api, server, kind):
     assert api.call(client.holder, name) is None
 
 
-def test_the_prefix_applies_to_every_verb(api, server):
+def test_the_key_prefix_applies_to_every_lock_operation(api, server):
     client, plain = api.client(server, prefix=b"app:"), api.client(server)
     first, second = api.call(client.acquire_many, ["a", b"b"], HOUR)
     assert (first.resource, second.resource) == ("a", b"b")
@@ -64,7 +64,7 @@ def test_the_prefix_applies_to_every_verb(api, server):
         api.call(client.locked, "")
 
 
-def test_a_waiter_is_notified_across_the_prefix(api, server):
+def test_a_release_with_a_prefix_notifies_a_waiter_for_the_full_key(api, server):
     lock = api.call(api.client(server, prefix="app:").acquire, "job", HOUR)
     waiter = api.start(api.client(server).acquire, "app:job", HOUR, wait=math.inf)
     eventually(lambda: server[0].command("PUBSUB", "NUMSUB", "app:job:released")[1])
@@ -95,7 +95,7 @@ def test_labelled_locks_are_extended_and_released_in_batches(api, server):
 @pytest.mark.parametrize("adopter", ["worker", False])
 @pytest.mark.parametrize("giver", ["web", False])
 @pytest.mark.parametrize("how", ["detach", "extend and detach", "token"])
-def test_a_transfer_shows_no_wrong_owner(api, server, how, giver, adopter):
+def test_after_adopt_holder_shows_only_the_owner_of_the_adopter(api, server, how, giver, adopter):
     web, worker = api.client(server, owner=giver), api.client(server, owner=adopter)
     lock = api.call(web.acquire, "job", HOUR)
     if how == "extend and detach":
@@ -109,7 +109,7 @@ def test_a_transfer_shows_no_wrong_owner(api, server, how, giver, adopter):
     assert api.call(web.release_token, "job", token)
 
 
-def test_a_token_is_not_mistaken_for_a_longer_value(api, server):
+def test_release_token_does_not_match_a_longer_value_that_starts_with_the_token(api, server):
     client = api.client(server)
     server[0].command("SET", "job", "a" * 41)
     assert not api.call(client.release_token, "job", "a" * 40)
@@ -128,13 +128,13 @@ def test_a_token_is_not_mistaken_for_a_longer_value(api, server):
     ],
     ids=["large", "line break", "long label", "far future", "escapes", "hash", "sorted set"],
 )
-def test_any_value_gives_a_bounded_printable_result(api, server, command, owner):
+def test_holder_returns_a_bounded_printable_owner_for_any_stored_value(api, server, command, owner):
     server[0].command(*command)
     found = api.call(api.client(server).holder, "job")
     assert (found.owner, found.remaining) == (owner, math.inf)
 
 
-def test_the_minimal_acl_shows_the_owner(api, server):
+def test_holder_returns_the_owner_with_the_minimal_acl(api, server):
     rights = "on >pw ~job +set +get +del +pexpire +eval +evalsha"
     server[0].command("ACL", "SETUSER", "locks", *rights.split())
     client = api.client([f"redis://locks:pw@{server.addresses[0]}"], owner="web")
@@ -144,7 +144,7 @@ def test_the_minimal_acl_shows_the_owner(api, server):
     assert api.call(client.adopt, "job", api.call(lock.detach), HOUR)
 
 
-def test_only_a_quorum_names_the_holder(api, masters):
+def test_holder_names_an_owner_only_if_a_quorum_agrees(api, masters):
     client = api.client(masters, owner="web", master_timeout=500)
     masters[0].command("SET", "job", "b" * 40 + " since=1 owner=loser")
     lock = api.call(client.acquire, "job", HOUR)
@@ -157,7 +157,7 @@ def test_only_a_quorum_names_the_holder(api, masters):
     assert caught.value.resource == lock.resource
 
 
-def test_a_forked_child_records_its_own_process(server):
+def test_the_owner_label_of_a_forked_child_has_the_pid_of_the_child(server):
     with Redlock(server.urls, owner=True) as client:
         client.connect()
         if not (child := os.fork()):
@@ -180,6 +180,6 @@ def test_a_forked_child_records_its_own_process(server):
         ({"prefix": "\ud800"}, ValueError),
     ],
 )
-def test_bad_options_are_named(settings, error):
+def test_an_invalid_owner_or_prefix_raises_an_error_that_names_the_option(settings, error):
     with pytest.raises(error, match=f"^{next(iter(settings))}: "):
         Redlock("redis://127.0.0.1:1", **settings)

@@ -35,7 +35,7 @@ def warnings_of(api, source, **names):
 
 
 @every_kind
-def test_only_a_context_that_is_tested_and_never_entered_warns(api, masters, make):
+def test_a_context_warns_only_if_it_is_used_as_a_bool_and_never_entered(api, masters, make):
     names = {"client": api.client(masters), "make": make}
     assert "always true" in warnings_of(api, "assert make(client)", **names)
     for correct in (
@@ -57,7 +57,7 @@ def test_only_a_context_that_is_tested_and_never_entered_warns(api, masters, mak
         ("await client.acquire('res', 9000, wait=0)", None),
     ],
 )
-def test_a_refusal_that_the_caller_cannot_see_warns(api, masters, source, expected):
+def test_a_refused_try_lock_block_warns_if_it_has_no_as_clause(api, masters, source, expected):
     occupy(masters, "res")
     text = warnings_of(api, source, client=api.client(masters))
     assert expected in text if expected else not text
@@ -74,7 +74,7 @@ def test_braces_in_a_decorators_name_warn_if_they_name_a_parameter(api, masters,
 
 
 @every_kind
-def test_clients_and_contexts_list_only_members_that_they_have(api, masters, make):
+def test_clients_and_contexts_expose_only_their_own_sync_or_async_protocol(api, masters, make):
     client, sync = api.client(masters), isinstance(api, Threads)
     for target in make(client), client:
         assert [name for name in dir(target) if not hasattr(target, name)] == []
@@ -90,7 +90,7 @@ class Frozen(Exception):
 
 
 @every_kind
-def test_a_frozen_exception_leaves_a_block_whose_lock_is_lost(api, masters, make):
+def test_an_immutable_exception_propagates_from_a_block_whose_lock_is_lost(api, masters, make):
     def body():
         eventually(lambda: all(master.keys() for master in masters))
         for key in "res", "res:permit:0":
@@ -110,7 +110,7 @@ def test_not_acquired_shows_the_wait_with_its_unit(api, masters, kind):
         api.call(api.within, KINDS[kind](api.client(masters), wait=30), pytest.fail)
 
 
-def test_errors_of_one_server_speak_of_no_quorum(api, masters):
+def test_errors_with_a_single_master_speak_of_the_server_instead_of_a_quorum(api, masters):
     with closed_port() as port, pytest.raises(NoQuorum, match="the server did not reply"):
         api.call(api.client([f"redis://127.0.0.1:{port}"]).locked, "res")
     masters[0].command("CONFIG", "SET", "maxmemory", "1")
@@ -118,7 +118,9 @@ def test_errors_of_one_server_speak_of_no_quorum(api, masters):
         api.call(api.client(masters[:1]).acquire, "res", HOUR, wait=0)
 
 
-def test_a_wait_that_ends_during_the_handshake_is_named(masters, make_client):
+def test_a_wait_that_ends_during_the_handshake_raises_no_quorum_with_that_cause(
+    masters, make_client
+):
     masters.pause(0)
     client = make_client(
         [f"redis://127.0.0.1:{masters.ports[0]}/1"], warm=False, master_timeout=None

@@ -45,7 +45,9 @@ def test_a_released_lock_is_gone_everywhere(client: Redlock, masters: LocalMaste
     assert client.stats()["released"] == 1
 
 
-def test_a_released_lock_says_false_without_io(client: Redlock, masters: LocalMasters) -> None:
+def test_release_and_extend_of_a_released_lock_return_false_without_io(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock is not None
     assert lock.release() is True
@@ -59,7 +61,9 @@ def test_a_released_lock_says_false_without_io(client: Redlock, masters: LocalMa
 
 
 @pytest.mark.case("C17")
-def test_a_quorum_without_the_key_is_a_loss(client: Redlock, masters: LocalMasters) -> None:
+def test_release_returns_false_and_reports_a_loss_if_a_majority_lacks_the_key(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock is not None
     all_have(masters, "res", lock.token)
@@ -92,7 +96,7 @@ def test_a_foreign_value_is_never_deleted(client: Redlock, masters: LocalMasters
 
 @pytest.mark.case("C18")
 @pytest.mark.case("C179")
-def test_what_is_not_confirmed_is_deleted_in_the_background(
+def test_a_release_that_times_out_returns_true_and_finishes_in_the_background(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
@@ -123,7 +127,7 @@ def test_what_is_not_confirmed_is_deleted_in_the_background(
 
 
 @pytest.mark.parametrize("by", ["call", "client"])
-def test_without_confirmation_no_answer_is_waited_for(
+def test_release_with_confirm_false_waits_for_no_reply(
     masters: LocalMasters, make_client: MakeClient, make_proxy: MakeProxy, by: str
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
@@ -148,7 +152,9 @@ def test_without_confirmation_no_answer_is_waited_for(
     eventually(lambda: not any(lock.release_pending for lock in [one, *more]))
 
 
-def test_the_call_overrides_the_client(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_confirm_true_in_the_call_overrides_the_client_setting(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS, confirm_release=False)
     lock = client.acquire("res", HOUR, wait=5000)
     assert lock
@@ -161,7 +167,9 @@ def test_the_call_overrides_the_client(masters: LocalMasters, make_client: MakeC
         masters.resume(i)
 
 
-def test_without_confirmation_our_clock_decides(client: Redlock, masters: LocalMasters) -> None:
+def test_release_with_confirm_false_returns_false_only_past_the_deadline(
+    client: Redlock, masters: LocalMasters
+) -> None:
     lock = client.acquire("res", HOUR)
     assert lock
     all_have(masters, "res", lock.token)
@@ -176,7 +184,7 @@ def test_without_confirmation_our_clock_decides(client: Redlock, masters: LocalM
     assert caught.value.reason == "expired"
 
 
-def test_an_unconfirmed_release_is_no_silence_of_a_master(
+def test_an_unconfirmed_release_after_idle_time_makes_no_master_suspect(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """Nothing was sent for longer than `master_timeout`: that is not held against the masters."""
@@ -213,7 +221,7 @@ def test_closing_waits_for_unconfirmed_releases(
 
 @pytest.mark.case("C176")
 @pytest.mark.parametrize("key", ["gone", "taken", "there"])
-def test_past_the_deadline_the_reason_is_expired(
+def test_release_or_extend_past_the_deadline_returns_false_with_reason_expired(
     masters: LocalMasters, make_client: MakeClient, key: str
 ) -> None:
     """Whatever the masters say of the key: a server's clock may be slow."""
@@ -241,7 +249,7 @@ def test_past_the_deadline_the_reason_is_expired(
 
 
 @pytest.mark.extra
-def test_deletions_that_a_socket_took_late_leave_without_a_further_call(
+def test_deletes_that_overflow_the_socket_buffer_are_sent_without_a_further_call(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """More than fits into the sockets' buffers, while one master stands still."""

@@ -45,7 +45,7 @@ def test_many_blocks_that_end_after_close_share_a_connection(masters):
         asyncio.run(main())
 
 
-def test_entering_opens_a_closed_client_but_not_its_locks(api, masters):
+def test_entering_a_closed_client_reopens_it_but_its_old_locks_raise_closed_error(api, masters):
     client, spans = api.client(masters), []
     client._set_tracer(lambda context, word, key, *rest: spans.append((word, key)))
     old = api.call(client.acquire, "old", HOUR)
@@ -65,7 +65,7 @@ def test_entering_opens_a_closed_client_but_not_its_locks(api, masters):
 
 
 @pytest.mark.usefixtures("hasty")
-def test_overlapping_jobs_keep_the_client_open_for_each_other(api, masters):
+def test_overlapping_with_blocks_of_one_client_keep_it_open_until_the_last_exit(api, masters):
     client = api.client(masters)
 
     def job(i):
@@ -78,7 +78,7 @@ def test_overlapping_jobs_keep_the_client_open_for_each_other(api, masters):
     eventually(lambda: are_clean(masters) and not any(map(clients_of, masters)))
 
 
-def test_a_forked_child_opens_only_its_own_copy(masters):
+def test_reopening_a_client_in_a_forked_child_leaves_it_closed_in_the_parent(masters):
     client = Redlock(masters.urls)
 
     def child():
@@ -92,7 +92,7 @@ def test_a_forked_child_opens_only_its_own_copy(masters):
         client.connect()
 
 
-def test_a_redirected_client_stays_on_the_test_servers(masters):
+def test_a_redirected_client_stays_on_the_test_servers_after_reopening(masters):
     client = Redlock(masters.urls[0])
     client.close()
     with redirect(client, masters.urls[1]):

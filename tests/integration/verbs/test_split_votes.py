@@ -76,7 +76,9 @@ def test_a_lock_on_all_live_servers_is_refused_in_one_round(api, masters, block,
 
 
 @pytest.mark.parametrize(("is_one_down", "commands"), [(False, (1, 1)), (True, (2, 2))])
-def test_a_holder_without_all_servers_is_found_soon(api, masters, zones, is_one_down, commands):
+def test_a_lock_held_on_only_some_servers_is_refused_after_few_commands(
+    api, masters, zones, is_one_down, commands
+):
     """Its keys are on a bare quorum, or on a minority once one of its servers is down."""
     occupy([masters[0], masters[1]], "job")
     if is_one_down:
@@ -90,7 +92,7 @@ def test_a_holder_without_all_servers_is_found_soon(api, masters, zones, is_one_
     eventually(lambda: are_clean([masters[2]]))
 
 
-def test_a_retry_that_no_server_grants_is_the_last(api, masters, zones):
+def test_retries_of_a_split_vote_stop_when_no_server_grants(api, masters, zones):
     """A rival was first on every server, so it is that one's turn to go on."""
     for i in 0, 1:
         masters[i].command("SET", "job", f"{i}" * 40)
@@ -108,7 +110,7 @@ def test_a_retry_that_no_server_grants_is_the_last(api, masters, zones):
         assert commands_of(monitor) == (2, 1)
 
 
-def test_a_refusal_stands_if_the_servers_cannot_tell_the_holder(api, masters, zones):
+def test_acquire_returns_none_if_the_query_for_the_holder_fails(api, masters, zones):
     occupy([masters[0], masters[1]], "job")
     for proxy in zones:
         proxy.up.change = lambda data: data.replace(b"local held, hash", b"local held; hash")

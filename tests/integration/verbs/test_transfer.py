@@ -16,7 +16,7 @@ def renewed_everywhere(api, client, masters):
     return lock
 
 
-def test_a_loss_that_the_masters_reply_is_reported(api, masters):
+def test_detach_raises_lock_lost_if_a_majority_has_another_token(api, masters):
     client = api.client(masters)
     lock = renewed_everywhere(api, client, masters)
     told = threading.Event()
@@ -32,7 +32,7 @@ def test_a_loss_that_the_masters_reply_is_reported(api, masters):
     eventually(lambda: values_of(masters, "job") == [b"rival", b"rival", None])
 
 
-def test_a_minority_without_the_key_is_no_loss(api, masters):
+def test_detach_succeeds_if_only_a_minority_lacks_the_key(api, masters):
     client = api.client(masters)
     lock = renewed_everywhere(api, client, masters)
     vacate([masters[0]], "job")
@@ -40,7 +40,7 @@ def test_a_minority_without_the_key_is_no_loss(api, masters):
     assert not lock.lost
 
 
-def test_a_slow_master_that_forgot_its_scripts_keeps_no_key(api, masters):
+def test_a_transfer_leaves_no_key_on_a_slow_master_whose_scripts_were_flushed(api, masters):
     client = api.client(masters)
     first = api.call(renewed_everywhere(api, client, masters).detach)  # sends the script's text
     assert api.call(client.release_token, "job", first)
@@ -56,7 +56,9 @@ def test_a_slow_master_that_forgot_its_scripts_keeps_no_key(api, masters):
     eventually(lambda: are_clean(masters))
 
 
-def test_a_master_that_misses_the_new_token_keeps_no_key(api, masters, make_proxy):
+def test_a_master_that_misses_the_token_change_of_detach_keeps_no_key_after_release(
+    api, masters, make_proxy
+):
     proxy = make_proxy(masters[2])
     client = api.client([masters[0], masters[1], proxy])
     lock = renewed_everywhere(api, client, masters)

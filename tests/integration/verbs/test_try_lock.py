@@ -7,7 +7,7 @@ from redlock_fast import LockLost, NoQuorum, NotAcquired
 from redlock_fast.testing import lose
 
 
-def test_a_block_gets_the_lock_or_none(api, masters):
+def test_a_try_lock_block_gets_the_lock_if_free_and_none_if_held(api, masters):
     client = api.client(masters)
     first = api.block(client.try_lock("job"))
     assert first.lock.held
@@ -23,7 +23,7 @@ def test_a_block_gets_the_lock_or_none(api, masters):
     assert (caught.value.resource, caught.value.reason) == ("job", "foreign")
 
 
-def test_a_decorated_function_is_skipped_but_an_inner_refusal_comes_out(api, masters):
+def test_a_decorated_function_is_skipped_if_held_but_an_inner_not_acquired_propagates(api, masters):
     client, calls = api.client(masters), []
     assert api.call(api.decorated, client.try_lock("job"), lambda: 7) == 7
     held = api.call(client.acquire, "job", HOUR)
@@ -37,7 +37,7 @@ def test_a_decorated_function_is_skipped_but_an_inner_refusal_comes_out(api, mas
         )
 
 
-def test_an_outage_raises(api, masters):
+def test_try_lock_raises_no_quorum_in_an_outage(api, masters):
     client = api.client(masters)
     masters.kill(0)
     masters.kill(1)

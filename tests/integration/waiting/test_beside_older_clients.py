@@ -38,7 +38,9 @@ def old_fair_lock(server):
         server.eval(RELEASE.text, 1, "job", token)
 
 
-def test_they_exclude_each_other_and_take_turns(make_local_masters, make_client):
+def test_old_and_new_clients_exclude_each_other_and_are_served_in_order(
+    make_local_masters, make_client
+):
     masters = make_local_masters(1)
     inside, served = threading.Lock(), []
 
@@ -68,7 +70,9 @@ def test_they_exclude_each_other_and_take_turns(make_local_masters, make_client)
 @pytest.mark.parametrize(
     ("first", "second"), [(OLD_JOIN, JOIN.text), (JOIN.text, OLD_JOIN)], ids="ab"
 )
-def test_an_entry_that_is_not_stored_keeps_its_turn(make_local_masters, first, second):
+def test_a_waiter_beyond_the_stored_queue_length_keeps_its_position(
+    make_local_masters, first, second
+):
     (master,) = make_local_masters(1)
     joins = {}
     for i in range(2 * MAX_ENTRIES):

@@ -87,7 +87,9 @@ def cases():
 
 
 @pytest.mark.parametrize(("kind", "ending"), list(cases()))
-def test_a_client_that_ends_with_its_lock_leaves_the_queue(make_local_masters, kind, ending):
+def test_a_client_that_ends_right_after_its_grant_removes_its_queue_entry(
+    make_local_masters, kind, ending
+):
     (server,) = servers = make_local_masters(1)
     key = b"lock:res" if kind == "python-redis-lock" else b"redlock:res"
 

@@ -113,7 +113,7 @@ def test_the_order_survives_the_failure_of_a_server_or_of_the_holder(api, master
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["none", "FLUSHALL", "SCRIPT FLUSH", "CLIENT KILL TYPE pubsub"])
-def test_all_are_served_after_a_wait_of_more_than_a_lease(api, masters, fault):
+def test_all_waiters_are_served_after_waiting_longer_than_a_queue_entry_lasts(api, masters, fault):
     held = hold(api, masters)
     waiters = Waiters(api, masters, 4)
     time.sleep(LEASE_MS / 1000)
@@ -125,7 +125,7 @@ def test_all_are_served_after_a_wait_of_more_than_a_lease(api, masters, fault):
 
 
 @FAIR
-def test_a_client_that_releases_goes_behind_those_that_wait(api, masters, fair):
+def test_a_client_that_releases_and_acquires_again_queues_behind_the_waiters(api, masters, fair):
     client = api.client(masters)
     held = api.call(client.acquire, NAME, HOUR)
     waiters = Waiters(api, masters, 3)
@@ -135,7 +135,7 @@ def test_a_client_that_releases_goes_behind_those_that_wait(api, masters, fair):
     assert waiters.served == [0, 1, 2]
 
 
-def test_a_free_lock_costs_one_set(api, masters):
+def test_acquiring_a_free_lock_with_a_wait_sends_only_one_set(api, masters):
     client = api.client(masters)
     with Monitor(masters[0]) as monitor:
         assert api.call(client.acquire, NAME, HOUR, wait=math.inf) is not None
@@ -155,7 +155,7 @@ def test_a_client_has_one_entry_for_all_its_callers(api, masters):
     assert other.order() == [0]
 
 
-def test_only_the_head_of_the_queue_tries(api, make_local_masters):
+def test_only_the_first_client_in_the_queue_sends_attempts(api, make_local_masters):
     masters = make_local_masters(1)
     held, blocks = hold(api, masters), []
     for i in range(4):  # the ttl tells whose SET it is
@@ -221,7 +221,7 @@ def test_a_waiter_that_times_out_or_is_closed_removes_its_entry(api, masters, fa
 
 
 @FAIR
-def test_cancelled_waiters_make_way_at_once(masters, fair):
+def test_cancelled_waiters_leave_the_queue_at_once(masters, fair):
     with Tasks() as api:
         held = hold(api, masters)
         waiters = Waiters(api, masters, 5, fair=fair)
@@ -234,7 +234,7 @@ def test_cancelled_waiters_make_way_at_once(masters, fair):
 
 @pytest.mark.extra
 @pytest.mark.parametrize("fate", ["SIGSTOP", pytest.param("SIGKILL", marks=pytest.mark.slow)])
-def test_paused_or_dead_waiters_cost_one_lease_together(api, masters, fate):
+def test_paused_or_dead_waiters_delay_the_queue_by_one_entry_expiry_in_total(api, masters, fate):
     held = hold(api, masters)
     with waiting_process(masters, 5) as process:
         waiters = Waiters(api, masters, 2, ahead=5)
@@ -279,7 +279,7 @@ def test_a_users_key_with_the_name_of_the_queue_is_unchanged(api, make_local_mas
 
 @ACLS
 @pytest.mark.extra
-def test_waiting_works_without_the_queue_and_spares_the_acl_log(api, masters, acl):
+def test_waiting_works_without_repeated_denials_if_the_acl_forbids_the_queue(api, masters, acl):
     urls = restricted(masters, acl)
     holder, client = api.client(urls), api.client(urls, retry_delay=10)
 
@@ -299,7 +299,7 @@ def test_waiting_works_without_the_queue_and_spares_the_acl_log(api, masters, ac
 
 @ACLS
 @pytest.mark.parametrize("wait", [0, math.inf])
-def test_fair_is_refused_where_the_queue_is_forbidden(api, masters, acl, wait):
+def test_a_fair_acquire_raises_no_quorum_if_the_acl_forbids_the_queue(api, masters, acl, wait):
     client = api.client(restricted(masters, acl))
     with pytest.raises(NoQuorum, match="NOPERM"):
         api.start(client.acquire, NAME, HOUR, wait=wait, fair=True).result(HANG_S)
@@ -310,7 +310,9 @@ def test_fair_is_refused_where_the_queue_is_forbidden(api, masters, acl, wait):
 
 @pytest.mark.extra
 @pytest.mark.parametrize("rival", ["redis-py", "without permission"])
-def test_a_client_outside_the_queue_excludes_and_gets_turns(api, make_local_masters, rival):
+def test_a_client_that_does_not_queue_neither_overlaps_with_queued_clients_nor_starves(
+    api, make_local_masters, rival
+):
     masters = make_local_masters(1)
     inside, stop, turns = threading.Lock(), threading.Event(), [0] * 4
 

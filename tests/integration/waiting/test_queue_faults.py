@@ -19,7 +19,9 @@ def queued(master):
     return len(queue_entries(master.command("GET", "a:redlock-queue")))
 
 
-def test_a_first_waiter_that_cannot_win_does_not_block_the_queue(masters, make_client, make_proxy):
+def test_a_first_waiter_that_cannot_reach_a_quorum_does_not_block_the_queue(
+    masters, make_client, make_proxy
+):
     cut = make_proxy(masters[2])
     cut.refusing = True
     first, second = make_client([masters[0], masters[1], cut]), make_client(masters)
@@ -35,7 +37,9 @@ def test_a_first_waiter_that_cannot_win_does_not_block_the_queue(masters, make_c
 
 
 @pytest.mark.extra
-def test_a_first_waiter_without_a_fence_does_not_block_the_queue(make_local_masters, make_client):
+def test_a_first_waiter_that_cannot_get_a_fencing_token_does_not_block_the_queue(
+    make_local_masters, make_client
+):
     masters = make_local_masters(1)
     first, second = (make_client(masters, quarantine=True, max_ttl=1000) for _ in "ab")
     first.enroll()
@@ -90,7 +94,9 @@ def test_a_waiter_stops_subscribing_where_a_proxy_closes_the_connection(api, mak
 
 @pytest.mark.extra
 @pytest.mark.parametrize("method", ["lock", "read_lock", "write_lock"])
-def test_a_waiter_leaves_a_demoted_primary(api, make_local_masters, make_proxy, method):
+def test_a_waiter_on_a_demoted_primary_reconnects_and_acquires_on_the_new_one(
+    api, make_local_masters, make_proxy, method
+):
     """Behind a forwarder, only new connections go to the new primary."""
     old, new = make_local_masters(2)
     endpoint = make_proxy(old)
@@ -108,7 +114,9 @@ def test_a_waiter_leaves_a_demoted_primary(api, make_local_masters, make_proxy, 
 
 
 @pytest.mark.parametrize("method", ["lock", "read_lock", "write_lock"])
-def test_callers_behind_others_are_told_of_a_quarantine(api, make_local_masters, method):
+def test_callers_behind_a_local_waiter_raise_no_quorum_during_a_quarantine(
+    api, make_local_masters, method
+):
     masters = make_local_masters(1)
     client = api.client(masters, quarantine=True)
     api.block(getattr(client, method)("a", wait=math.inf))
@@ -118,7 +126,7 @@ def test_callers_behind_others_are_told_of_a_quarantine(api, make_local_masters,
             api.call(api.within, getattr(client, method)("a", wait=wait), pytest.fail)
 
 
-def test_a_caller_that_wins_out_of_turn_leaves_its_clients_place(make_local_masters):
+def test_a_caller_that_acquires_out_of_turn_keeps_the_queue_entry_of_its_client(make_local_masters):
     (master,) = masters = make_local_masters(1)
     master.command("SET", "a", "rival")
     settings = {"retry_delay": 10 * HOUR, "master_timeout": PATIENT}
@@ -137,7 +145,9 @@ def test_a_caller_that_wins_out_of_turn_leaves_its_clients_place(make_local_mast
         assert queue_entries(master.command("GET", "a:redlock-queue"))[-2] == entry
 
 
-def test_a_lock_is_not_handed_to_the_thread_of_a_signal_handler(make_local_masters):
+def test_a_signal_handler_does_not_hand_its_lock_to_the_waiter_that_it_interrupted(
+    make_local_masters,
+):
     masters = make_local_masters(1)
     masters[0].command("SET", "a", "rival")
     granted = []

@@ -10,7 +10,7 @@ from redlock_fast._protocol.queue_scripts import EARLY, JOIN, LEAVE, SECOND
     ("first_is_exclusive", "prefix", "is_notified"),
     [(True, EARLY, True), (True, b"", False), (False, EARLY, False)],
 )
-def test_it_is_notified_once_if_it_asks_and_a_writer_is_first(
+def test_the_second_client_is_notified_once_if_it_opts_in_and_a_writer_is_first(
     masters, first_is_exclusive, prefix, is_notified
 ):
     holder = b"%015d%024d1" % (1, 1)

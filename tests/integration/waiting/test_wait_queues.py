@@ -65,7 +65,9 @@ def listeners(masters: Iterable[LocalMaster], name: str = "res") -> list[int]:
 # -- between clients -------------------------------------------------------------------------------
 
 
-def test_another_client_hears_of_a_release(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_release_notifies_a_waiter_in_another_client_promptly(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     holder, client = make_client(masters), make_client(masters, retry_delay=MINUTE)
     held = holder.acquire("res", HOUR)
     assert held
@@ -84,7 +86,7 @@ def test_another_client_hears_of_a_release(masters: LocalMasters, make_client: M
 
 
 @pytest.mark.case("C137")
-def test_a_release_before_the_subscription_is_noticed(
+def test_a_waiter_acquires_a_lock_released_before_its_subscription_began(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """The lock is asked for again when masters begin to tell."""
@@ -100,7 +102,7 @@ def test_a_release_before_the_subscription_is_noticed(
 
 
 @pytest.mark.case("C137")
-def test_connections_that_are_cut_while_a_caller_waits(
+def test_a_waiter_acquires_although_its_subscriber_connections_were_killed(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """They are made anew. The lock may have been released meanwhile, so it is asked for again."""
@@ -116,7 +118,7 @@ def test_connections_that_are_cut_while_a_caller_waits(
 
 
 @pytest.mark.case("C137")
-def test_a_client_that_may_not_subscribe_asks_now_and_then(
+def test_a_waiter_that_may_not_subscribe_acquires_by_polling(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     rules = ["on", ">secret", "~*", "resetchannels", "+@all"]
@@ -138,7 +140,7 @@ def test_a_client_that_may_not_subscribe_asks_now_and_then(
     eventually(lambda: are_clean(masters))
 
 
-def test_a_minority_that_is_away_changes_nothing(
+def test_a_waiter_is_notified_with_one_of_three_masters_down(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     holder, client = make_client(masters), make_client(masters, retry_delay=MINUTE)
@@ -151,7 +153,7 @@ def test_a_minority_that_is_away_changes_nothing(
     assert waiter.end()
 
 
-def test_locks_that_others_release_are_asked_for(
+def test_a_waiter_acquires_an_expired_lock_by_polling(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """Other libraries tell nobody, and so do keys that expire."""
@@ -162,7 +164,7 @@ def test_locks_that_others_release_are_asked_for(
     assert 250 < watch.ms < 300 + 50 + SLACK_MS
 
 
-def test_a_client_stays_away_from_a_lock_that_others_wait_for(
+def test_a_releasing_client_lets_a_more_distant_waiter_acquire_first(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     """For two of its round trips, so that one which is farther away gets the lock, too."""
@@ -187,7 +189,7 @@ def test_a_client_stays_away_from_a_lock_that_others_wait_for(
 
 
 @pytest.mark.extra
-def test_connections_to_hear_by_are_closed_when_idle(
+def test_idle_subscriber_connections_are_closed(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     holder, client = make_client(masters), make_client(masters)
@@ -210,7 +212,7 @@ def test_connections_to_hear_by_are_closed_when_idle(
 # -- within a client -------------------------------------------------------------------------------
 
 
-def test_a_lock_is_handed_on_without_a_word_to_the_masters(
+def test_a_hand_over_to_a_local_waiter_sends_no_set(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, retry_delay=MINUTE)
@@ -243,7 +245,7 @@ def test_a_lock_is_handed_on_without_a_word_to_the_masters(
 
 
 @pytest.mark.parametrize("why", ["its token is known", "another ttl", "extended", "old"])
-def test_a_lock_that_is_not_handed_on(
+def test_a_lock_that_is_ineligible_for_a_hand_over_is_released_and_acquired_anew(
     masters: LocalMasters, make_client: MakeClient, why: str
 ) -> None:
     """It is released on the masters, and the next caller gets one of its own."""
@@ -264,7 +266,7 @@ def test_a_lock_that_is_not_handed_on(
     assert client.release(lock)
 
 
-def test_callers_that_give_up_leave_the_line(
+def test_waiters_that_time_out_leave_the_local_queue(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, retry_delay=MINUTE)
@@ -280,7 +282,7 @@ def test_callers_that_give_up_leave_the_line(
     assert patient.end()
 
 
-def test_a_dropped_lock_holds_a_line_up_until_its_ttl(
+def test_local_waiters_are_served_after_a_dropped_lock_expires(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, retry_delay=50)
@@ -293,7 +295,7 @@ def test_a_dropped_lock_holds_a_line_up_until_its_ttl(
         first.lock = None
 
 
-def test_a_lock_of_ones_own_client_is_hardly_asked_for(
+def test_waiters_poll_rarely_for_a_lock_that_their_own_client_holds(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """The line hears of its release in any case."""
@@ -312,7 +314,7 @@ def test_a_lock_of_ones_own_client_is_hardly_asked_for(
     client.release(held)
 
 
-def test_locks_that_are_never_released_are_forgotten(
+def test_dropped_locks_do_not_accumulate_in_the_client(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """Or a program that takes one for each user and day would need ever more memory."""
@@ -327,7 +329,9 @@ def test_locks_that_are_never_released_are_forgotten(
     assert waiter.end()
 
 
-def test_no_wait_is_no_place_in_the_line(client: Redlock, masters: LocalMasters) -> None:
+def test_a_caller_without_a_wait_makes_one_attempt_and_does_not_queue(
+    client: Redlock, masters: LocalMasters
+) -> None:
     held = client.acquire("res", HOUR)
     assert held
     refresh_stats(masters)

@@ -54,7 +54,7 @@ def _tries(masters: LocalMasters) -> list[int]:
         ({"retries": 5, "retry_delay": 0}, timedelta(0)),
     ],
 )
-def test_exactly_one_try(
+def test_zero_retries_or_zero_wait_makes_exactly_one_attempt(
     masters: LocalMasters, make_client: MakeClient, settings: dict[str, Any], wait: Any
 ) -> None:
     client = make_client(masters, **{"retry_delay": 5000, **settings})
@@ -76,7 +76,9 @@ def test_exactly_one_try(
 # -- several -----------------------------------------------------------------------------------
 
 
-def test_retries_are_tries_after_the_first(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_retries_counts_the_attempts_after_the_first(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, retries=3, retry_delay=1)
     occupy(masters, "res")
     refresh_stats(masters)
@@ -104,7 +106,7 @@ def test_the_pause_is_drawn_from_zero_to_retry_delay(
 
 
 @pytest.mark.case("C174")
-def test_the_users_random_numbers_stay_as_they_are(
+def test_retries_do_not_change_the_state_of_the_random_module(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     random.seed(1)
@@ -119,7 +121,7 @@ def test_the_users_random_numbers_stay_as_they_are(
 
 
 @pytest.mark.case("C174")
-def test_pauses_of_processes_that_are_seeded_alike_differ(
+def test_retry_pauses_differ_between_processes_with_the_same_random_seed(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters)
@@ -143,7 +145,9 @@ def test_pauses_of_processes_that_are_seeded_alike_differ(
 
 @pytest.mark.case("C128")
 @pytest.mark.parametrize("retries", [0, 3, 10_000])
-def test_the_calls_wait_wins(masters: LocalMasters, make_client: MakeClient, retries: int) -> None:
+def test_the_wait_argument_overrides_the_retries_setting(
+    masters: LocalMasters, make_client: MakeClient, retries: int
+) -> None:
     client = make_client(masters, retries=retries, retry_delay=50)
     occupy(masters, "res")
 
@@ -157,7 +161,9 @@ def test_the_calls_wait_wins(masters: LocalMasters, make_client: MakeClient, ret
 
 
 @pytest.mark.case("C138")
-def test_a_key_without_expiry(client: Redlock, masters: LocalMasters) -> None:
+def test_a_key_without_expiry_is_left_intact_and_blocks_acquire_until_deleted(
+    client: Redlock, masters: LocalMasters
+) -> None:
     for master in masters:
         master.command("SET", "res", "rival")
     with Stopwatch() as watch:
@@ -173,7 +179,7 @@ def test_a_key_without_expiry(client: Redlock, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C136")
-def test_for_ever_without_a_quorum_warns_once(
+def test_an_endless_wait_without_a_quorum_warns_once_and_acquires_after_recovery(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = make_client(masters, retry_delay=10, master_timeout=SHORT_TIMEOUT_MS)

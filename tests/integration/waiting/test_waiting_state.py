@@ -36,7 +36,9 @@ def end(api, masters, client, lock, how):
 
 
 @pytest.mark.parametrize("how", ENDS)
-def test_a_free_lock_is_acquired_without_a_pause(api, make_local_masters, how):
+def test_a_name_is_acquired_again_without_a_pause_however_its_last_lock_ended(
+    api, make_local_masters, how
+):
     masters = make_local_masters(1)
     client = api.client(masters, retry_delay=HOUR)
     lock = api.call(client.acquire, "job", HOUR)
@@ -77,7 +79,7 @@ def test_a_local_waiter_notices_a_release_by_another_client(api, masters, droppe
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [*ENDS, "dropped", "timeout"])
-def test_nothing_is_kept_per_name(api, make_local_masters, caplog, how):
+def test_memory_does_not_grow_with_the_number_of_lock_names(api, make_local_masters, caplog, how):
     caplog.set_level("ERROR", "redlock_fast")  # pytest keeps the records
     masters = make_local_masters(1)
     client, count = api.client(masters), 50

@@ -21,7 +21,7 @@ def no_collector():
 
 
 @pytest.mark.parametrize("outer", ["within", "decorated"])
-def test_a_certain_self_deadlock_is_an_error(api, masters, outer):
+def test_an_endless_wait_inside_a_block_of_the_same_lock_raises_runtime_error(api, masters, outer):
     client = api.client(masters)
     for inner in (
         lambda: client.acquire("job", HOUR, wait=math.inf),
@@ -36,7 +36,7 @@ def test_a_certain_self_deadlock_is_an_error(api, masters, outer):
 
 
 @pytest.mark.parametrize("wait", [0, None, 30])
-def test_a_limited_wait_for_ones_own_lock_just_ends(api, masters, wait):
+def test_a_limited_wait_for_the_callers_own_lock_returns_none(api, masters, wait):
     client = api.client(masters, retry_delay=10)
     outer = client.lock("job")
     assert api.call(api.within, outer, lambda: client.acquire("job", HOUR, wait=wait)) is None
@@ -44,7 +44,9 @@ def test_a_limited_wait_for_ones_own_lock_just_ends(api, masters, wait):
 
 @pytest.mark.extra
 @pytest.mark.parametrize("options", [{"renew": False}, {"max_hold": 400}], ids=str)
-def test_a_wait_for_ones_own_lock_goes_on_if_that_lock_will_end(api, masters, options):
+def test_an_endless_wait_for_the_callers_own_lock_succeeds_if_that_lock_will_expire(
+    api, masters, options
+):
     client = api.client(masters, retry_delay=10)
     keep_going = {} if isinstance(api, Threads) else {"cancel": False}
     outer = client.lock("job", ms(300), **options, **keep_going)
@@ -103,7 +105,9 @@ async def hold_and_wait_in_a_task(client, how, give):
 
 
 @pytest.mark.parametrize("how", ["acquire", "as", "enter", "stack", "generator"])
-def test_a_caller_warns_and_waits_if_another_can_release_its_lock(api, masters, caplog, how):
+def test_a_wait_for_the_callers_own_lock_only_warns_if_other_code_can_release_it(
+    api, masters, caplog, how
+):
     client, given = api.client(masters), []
     caller = hold_and_wait if isinstance(api, Threads) else hold_and_wait_in_a_task
     waiter = api.start(caller, client, how, given.append)
@@ -113,7 +117,7 @@ def test_a_caller_warns_and_waits_if_another_can_release_its_lock(api, masters, 
     assert [r.levelname for r in caplog.records if "'job'" in r.getMessage()] == ["WARNING"]
 
 
-def test_another_caller_waits_without_a_warning(api, masters, caplog):
+def test_a_wait_for_the_lock_of_another_local_caller_logs_no_warning(api, masters, caplog):
     client = api.client(masters)
     block = api.block(client.lock("job"))
     assert block.lock is not None
@@ -167,7 +171,7 @@ def test_the_block_of_a_failed_task_is_not_renewed(run, masters):
 
 
 @pytest.mark.extra
-def test_a_block_outlives_the_task_that_entered_it(run, masters):
+def test_a_block_stays_renewed_after_the_task_that_entered_it_has_finished(run, masters):
     # Async fixtures are set up like this, and `wait_for` makes a task before Python 3.12.
     async def main():
         async with ready(masters) as client, contextlib.AsyncExitStack() as stack:

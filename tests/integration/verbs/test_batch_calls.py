@@ -38,7 +38,9 @@ def _all(locks: list[Lock | None]) -> list[Lock]:
 
 
 @pytest.mark.parametrize("count", [1, 2, 255, 256, 257, 1000, 5000])
-def test_a_whole_life(client: Redlock, masters: LocalMasters, count: int) -> None:
+def test_a_batch_is_acquired_extended_and_released_with_a_result_per_lock(
+    client: Redlock, masters: LocalMasters, count: int
+) -> None:
     names = _names(count)
     refresh_stats(masters)
 
@@ -63,20 +65,24 @@ def test_a_whole_life(client: Redlock, masters: LocalMasters, count: int) -> Non
         assert sets[1:] == [count] * 2
 
 
-def test_all_masters_have_what_the_locks_say(client: Redlock, masters: LocalMasters) -> None:
+def test_every_master_stores_the_token_of_each_lock_of_a_batch(
+    client: Redlock, masters: LocalMasters
+) -> None:
     locks = _all(client.acquire_many(_names(300), HOUR))
     eventually(lambda: [len(keys) for keys in keys_of(masters)] == [300] * 3)
     for lock in locks[::37]:
         assert values_of(masters, lock.resource) == [lock.token.encode()] * 3
 
 
-def test_nothing_to_do(client: Redlock) -> None:
+def test_an_empty_batch_returns_an_empty_list(client: Redlock) -> None:
     assert client.acquire_many([], HOUR) == []
     assert client.extend_many([]) == []
     assert client.release_many([]) == []
 
 
-def test_taken_ones_are_none(client: Redlock, masters: LocalMasters) -> None:
+def test_acquire_many_returns_none_for_names_that_are_held(
+    client: Redlock, masters: LocalMasters
+) -> None:
     occupy(masters, "item:3")
     occupy([masters[0], masters[1]], "item:5")
     occupy([masters[0]], "item:7")
@@ -92,7 +98,7 @@ def test_taken_ones_are_none(client: Redlock, masters: LocalMasters) -> None:
 
 
 @pytest.mark.parametrize("names", [["a", "b", "a"], ["a", b"a"], ["\u00e9", "\u00e9".encode()]])
-def test_a_name_twice_is_refused(
+def test_a_duplicate_name_in_a_batch_raises_value_error(
     client: Redlock, masters: LocalMasters, names: list[str | bytes]
 ) -> None:
     with pytest.raises(ValueError, match="twice"):
@@ -100,7 +106,7 @@ def test_a_name_twice_is_refused(
     assert are_clean(masters)
 
 
-def test_a_lock_twice_is_refused(client: Redlock) -> None:
+def test_a_duplicate_lock_in_a_batch_raises_value_error(client: Redlock) -> None:
     lock, other = _all(client.acquire_many(["a", "b"], HOUR))
     with pytest.raises(ValueError, match="twice"):
         client.extend_many([lock, other, lock])
@@ -122,7 +128,9 @@ def test_another_clients_lock_is_refused(masters: LocalMasters, make_client: Mak
     assert other.release(theirs)
 
 
-def test_mixed_states(client: Redlock, masters: LocalMasters) -> None:
+def test_batch_extend_and_release_return_false_for_released_or_lost_locks(
+    client: Redlock, masters: LocalMasters
+) -> None:
     locks = _all(client.acquire_many(_names(5), HOUR))
     eventually(lambda: [len(keys) for keys in keys_of(masters)] == [5] * 3)
     assert client.release(locks[1])
@@ -134,7 +142,9 @@ def test_mixed_states(client: Redlock, masters: LocalMasters) -> None:
     eventually(lambda: are_clean(masters))
 
 
-def test_wait_tries_what_is_taken_again(client: Redlock, masters: LocalMasters) -> None:
+def test_acquire_many_with_a_wait_retries_held_names(
+    client: Redlock, masters: LocalMasters
+) -> None:
     occupy(masters, "item:3", 200)
 
     locks = client.acquire_many(_names(10), HOUR, wait=5000)
@@ -143,7 +153,9 @@ def test_wait_tries_what_is_taken_again(client: Redlock, masters: LocalMasters) 
     assert client.stats()["acquired"] == 10
 
 
-def test_wait_is_limited(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_acquire_many_returns_none_for_names_still_held_when_the_wait_ends(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, retry_delay=10)
     occupy(masters, "item:3")
 
@@ -159,7 +171,7 @@ def test_wait_is_limited(masters: LocalMasters, make_client: MakeClient) -> None
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("count", [1000, 5000])
-def test_one_master_that_breaks_half_way(
+def test_a_batch_succeeds_when_one_connection_breaks_midway(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, count: int
 ) -> None:
     proxy = make_proxy(masters[2])
@@ -182,7 +194,7 @@ def test_one_master_that_breaks_half_way(
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("count", [1000, 5000])
-def test_a_quorum_that_breaks_half_way(
+def test_a_batch_raises_no_quorum_and_leaves_no_key_when_a_majority_breaks_midway(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, count: int
 ) -> None:
     proxies = [make_proxy(masters[1]), make_proxy(masters[2])]
@@ -203,7 +215,7 @@ def test_a_quorum_that_breaks_half_way(
     assert all(client.acquire_many(_names(count), HOUR, wait=5000))
 
 
-def test_results_say_which_locks_had_no_quorum(
+def test_no_quorum_from_extend_many_has_a_result_for_each_lock(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)

@@ -51,7 +51,7 @@ def front(make_local_masters, make_tls_front, certs, tmp_path):
     return make_tls_front(make_local_masters(1)[0], client_certs=True)
 
 
-def test_a_swapped_volume_is_used(api, front, certs, tmp_path):
+def test_a_reconnect_uses_the_certificate_from_a_swapped_secret_volume(api, front, certs, tmp_path):
     client = api.client([url_of(certs, front, tmp_path)])
     assert identity_after_reconnect(api, client, front) == OLD
     publish(tmp_path, "2", certs.ca, certs.other)
@@ -59,7 +59,7 @@ def test_a_swapped_volume_is_used(api, front, certs, tmp_path):
     assert identity_after_reconnect(api, client, front) == NEW
 
 
-def test_a_new_authority_ends_an_outage(api, front, certs, tmp_path):
+def test_replacing_a_wrong_ca_file_lets_the_same_client_connect(api, front, certs, tmp_path):
     publish(tmp_path, "2", certs.other_ca, certs.client)
     client = api.module.Redlock(url_of(certs, front, tmp_path))
     try:
@@ -71,7 +71,9 @@ def test_a_new_authority_ends_an_outage(api, front, certs, tmp_path):
         api.close(client)
 
 
-def test_files_that_are_written_one_by_one_cause_no_failure(api, front, certs, tmp_path, caplog):
+def test_the_old_certificate_is_used_until_both_new_files_are_complete(
+    api, front, certs, tmp_path, caplog
+):
     client = api.client([url_of(certs, front, tmp_path)])
     certificate = Path(certs.other.cert).read_bytes()
     (tmp_path / "tls.crt").write_bytes(certificate[:100])

@@ -87,7 +87,9 @@ def _held(client: Redlock, masters: LocalMasters) -> Lock:
 
 
 @pytest.mark.case("C118")
-def test_text_is_its_utf8(client: Redlock, masters: LocalMasters) -> None:
+def test_a_str_name_and_its_utf8_bytes_are_the_same_lock(
+    client: Redlock, masters: LocalMasters
+) -> None:
     name = "k\u00e4se"
     lock = client.acquire(name, HOUR)
     assert lock
@@ -102,7 +104,9 @@ def test_text_is_its_utf8(client: Redlock, masters: LocalMasters) -> None:
 
 
 @pytest.mark.case("C119")
-def test_hostile_names_are_exact_keys(client: Redlock, masters: LocalMasters) -> None:
+def test_names_with_special_characters_are_stored_as_exact_keys(
+    client: Redlock, masters: LocalMasters
+) -> None:
     names: list[str | bytes] = [
         "a\r\nSET pwn 1\r\n",
         "a\0b",
@@ -152,7 +156,7 @@ def test_hostile_names_are_exact_keys(client: Redlock, masters: LocalMasters) ->
         ("", ValueError),
     ],
 )
-def test_other_types_are_refused(
+def test_an_invalid_name_raises_before_anything_is_sent(
     client: Redlock, masters: LocalMasters, name: Any, error: type[Exception]
 ) -> None:
     for call in (
@@ -171,7 +175,9 @@ def test_other_types_are_refused(
 
 
 @pytest.mark.case("C121")
-def test_64_kib_and_not_a_byte_more(client: Redlock, masters: LocalMasters) -> None:
+def test_a_name_of_64_kib_works_and_a_longer_name_raises_value_error(
+    client: Redlock, masters: LocalMasters
+) -> None:
     for name in ("x" * 65536, b"y" * 65536, "\u00e9" * 32768):
         lock = client.acquire(name, HOUR)
         assert lock
@@ -200,7 +206,9 @@ def test_64_kib_and_not_a_byte_more(client: Redlock, masters: LocalMasters) -> N
 
 @pytest.mark.case("C171")
 @pytest.mark.parametrize("name", ["stock", b"stock", "", b"", Text("stock"), Data(b"stock")])
-def test_a_name_is_no_list_of_names(client: Redlock, masters: LocalMasters, name: Any) -> None:
+def test_a_single_name_passed_to_a_batch_call_raises_type_error(
+    client: Redlock, masters: LocalMasters, name: Any
+) -> None:
     before = _sent(masters)
     calls = [
         lambda: client.acquire_many(name, HOUR),
@@ -215,7 +223,7 @@ def test_a_name_is_no_list_of_names(client: Redlock, masters: LocalMasters, name
 
 @pytest.mark.case("C171")
 @pytest.mark.parametrize("kind", [tuple, set, frozenset, iter, dict.fromkeys, deque])
-def test_any_other_iterable_of_names_will_do(client: Redlock, kind: Any) -> None:
+def test_acquire_many_accepts_any_iterable_of_names(client: Redlock, kind: Any) -> None:
     names = kind(["a", b"b", "c"])
     order = ["a", b"b", "c"] if kind is iter else list(names)
     locks = client.acquire_many(names, HOUR)
@@ -239,7 +247,7 @@ _BAD_TTLS: list[tuple[Any, type[Exception]]] = [
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
 @pytest.mark.parametrize(("ttl", "error"), [*_BAD_TTLS, (None, TypeError)])
-def test_refused_ttls(
+def test_an_invalid_ttl_raises_before_anything_is_sent(
     client: Redlock, masters: LocalMasters, ttl: Any, error: type[Exception]
 ) -> None:
     lock = _held(client, masters)
@@ -280,7 +288,9 @@ def test_refused_ttls(
         (2**42, 2**42),
     ],
 )
-def test_accepted_ttls(client: Redlock, masters: LocalMasters, ttl: Any, count: int) -> None:
+def test_each_valid_form_of_ttl_sets_the_expiry_in_milliseconds(
+    client: Redlock, masters: LocalMasters, ttl: Any, count: int
+) -> None:
     lock = client.acquire("res", ttl)
     assert lock
     assert lock.ttl == count
@@ -292,7 +302,7 @@ def test_accepted_ttls(client: Redlock, masters: LocalMasters, ttl: Any, count: 
 
 @pytest.mark.case("C180")
 @pytest.mark.parametrize("ttl", [10, 30, 60, 100, 999])
-def test_an_int_that_may_be_seconds_is_warned_of(
+def test_an_integer_ttl_small_enough_to_mean_seconds_warns(
     client: Redlock, masters: LocalMasters, ttl: int
 ) -> None:
     lock = _held(client, masters)
@@ -315,7 +325,7 @@ def test_an_int_that_may_be_seconds_is_warned_of(
 
 
 @pytest.mark.case("C180")
-def test_a_timedelta_may_be_short(client: Redlock) -> None:
+def test_a_timedelta_ttl_under_a_second_does_not_warn(client: Redlock) -> None:
     lock = client.acquire("res", timedelta(milliseconds=999), wait=5000)
     assert lock
     assert lock.ttl == 999
@@ -325,12 +335,14 @@ def test_a_timedelta_may_be_short(client: Redlock) -> None:
 
 
 @pytest.mark.case("C180")
-def test_other_durations_may_be_short(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_integer_timeouts_and_waits_under_a_second_do_not_warn(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(masters, master_timeout=999, connect_timeout=999, retry_delay=1)
     assert client.acquire("res", 1000, wait=999)
 
 
-def test_the_shortest_ttl_leaves_something(client: Redlock) -> None:
+def test_a_ttl_of_3_ms_is_a_valid_argument(client: Redlock) -> None:
     assert client.acquire("res", ms(100), wait=5000)
     with contextlib.suppress(NoQuorum):  # 0.97 ms: accepted, whatever comes of it
         client.acquire("other", ms(3))
@@ -341,7 +353,7 @@ def test_the_shortest_ttl_leaves_something(client: Redlock) -> None:
 
 @pytest.mark.case("C127")
 @pytest.mark.parametrize(("wait", "error"), [(-1, ValueError), (0.0, TypeError), (True, TypeError)])
-def test_refused_waits(
+def test_an_invalid_wait_raises_before_anything_is_sent(
     client: Redlock, masters: LocalMasters, wait: Any, error: type[Exception]
 ) -> None:
     for call in (
@@ -375,13 +387,17 @@ def test_refused_waits(
         ("connect_timeout", 1.0, TypeError),
     ],
 )
-def test_refused_settings(setting: str, value: Any, error: type[Exception]) -> None:
+def test_an_invalid_setting_raises_an_error_that_names_the_setting(
+    setting: str, value: Any, error: type[Exception]
+) -> None:
     with pytest.raises(error, match=setting):
         Redlock(["redis://127.0.0.1:1"], **{setting: value})
 
 
 @pytest.mark.case("C127")
-def test_accepted_settings(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_settings_accept_timedeltas_integer_like_objects_and_zero_drift(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(
         masters,
         retries=Index(2),
@@ -396,7 +412,7 @@ def test_accepted_settings(masters: LocalMasters, make_client: MakeClient) -> No
 
 
 @pytest.mark.parametrize(("token", "error"), [(None, TypeError), ("A" * 40, ValueError)])
-def test_tokens_that_are_none(
+def test_an_invalid_token_raises_without_being_shown_or_sent(
     client: Redlock, masters: LocalMasters, token: Any, error: type[Exception]
 ) -> None:
     for call in (
@@ -411,7 +427,9 @@ def test_tokens_that_are_none(
 
 
 @pytest.mark.parametrize("not_a_lock", [None, "res", object(), ("res", "token")])
-def test_what_is_no_lock(client: Redlock, not_a_lock: Any) -> None:
+def test_passing_another_object_as_a_lock_raises_type_error(
+    client: Redlock, not_a_lock: Any
+) -> None:
     for call in (
         lambda: client.release(not_a_lock),
         lambda: client.extend(not_a_lock),
@@ -423,7 +441,7 @@ def test_what_is_no_lock(client: Redlock, not_a_lock: Any) -> None:
             call()
 
 
-def test_a_lock_is_not_made_by_hand() -> None:
+def test_constructing_a_lock_directly_raises_type_error() -> None:
     with pytest.raises(TypeError, match="acquire"):
         Lock()
     with pytest.raises(TypeError, match="acquire"):

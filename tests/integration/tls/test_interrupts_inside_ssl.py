@@ -120,7 +120,9 @@ class Call(threading.Thread):
         time.sleep(0.05)
 
 
-def test_callers_leave_their_rounds_to_the_thread_that_is_inside(fronts, make_client, within):
+def test_rounds_started_while_a_thread_is_inside_ssl_are_sent_in_one_write(
+    fronts, make_client, within
+):
     """Beside computing threads, each call of `ssl` takes as long as this one is made to."""
     client = make_client(fronts[:1])
     calls = []
@@ -137,7 +139,7 @@ def test_callers_leave_their_rounds_to_the_thread_that_is_inside(fronts, make_cl
     assert within.writes == 2
 
 
-def test_a_handler_that_waits_for_another_thread(
+def test_a_signal_handler_inside_ssl_can_join_another_caller_without_a_deadlock(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
     """As one does that ends a program: it tells all threads to end, and joins them."""
@@ -165,7 +167,7 @@ def test_a_handler_that_waits_for_another_thread(
 
 
 @pytest.mark.extra
-def test_a_handler_that_closes_the_client(
+def test_close_in_a_signal_handler_inside_ssl_makes_all_callers_raise_closed_error(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
     client = make_client(fronts, master_timeout=1000)
@@ -184,7 +186,7 @@ def test_a_handler_that_closes_the_client(
     eventually(lambda: are_clean(masters))
 
 
-def test_a_handler_that_uses_the_client(
+def test_acquire_in_a_signal_handler_inside_ssl_raises_runtime_error(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
     client = make_client(fronts, master_timeout=5000)
@@ -204,7 +206,7 @@ def test_a_handler_that_uses_the_client(
 
 
 @pytest.mark.case("C94")
-def test_a_fork_waits_until_nobody_is_inside(
+def test_a_fork_waits_until_no_thread_is_inside_ssl(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
     """Or the child has OpenSSL's locks for ever as another thread has left them."""
@@ -243,7 +245,7 @@ def test_a_fork_waits_until_nobody_is_inside(
 
 @pytest.mark.case("C94")
 @pytest.mark.parametrize("verb", ["write", "read"])
-def test_a_handler_that_forks(
+def test_a_fork_in_a_signal_handler_inside_ssl_grants_only_to_the_parent(
     fronts: list[TlsFront],
     masters: LocalMasters,
     make_client: MakeClient,
@@ -291,7 +293,7 @@ def _ring() -> None:
 
 
 @pytest.mark.parametrize("verb", ["write", "read"])
-def test_one_connection_is_interrupted(
+def test_an_interrupt_inside_ssl_closes_only_that_connection(
     fronts: list[TlsFront],
     masters: LocalMasters,
     make_client: MakeClient,
@@ -312,7 +314,7 @@ def test_one_connection_is_interrupted(
 
 
 @pytest.mark.parametrize("verb", ["write", "read"])
-def test_one_connection_is_interrupted_on_a_loop(
+def test_an_interrupt_inside_ssl_goes_to_the_event_loop_and_the_acquire_succeeds(
     fronts: list[TlsFront], masters: LocalMasters, run: Runner, within: Within, verb: str
 ) -> None:
     """What the handler raises is the loop's; the round goes on with the other masters."""
@@ -334,7 +336,7 @@ def test_one_connection_is_interrupted_on_a_loop(
     eventually(lambda: are_clean(masters))
 
 
-def test_a_clean_up_during_another_threads_encryption(
+def test_a_delete_queued_while_another_thread_is_inside_ssl_is_sent(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
     """It is noted while that thread is inside OpenSSL, and leaves with what it encrypts."""

@@ -22,7 +22,7 @@ def test_a_delayed_extension_cannot_shorten_an_adopted_lock(client, masters, mak
     assert adopted.release()
 
 
-def test_a_lock_that_cannot_get_its_new_token_is_released(client, masters):
+def test_detach_releases_the_lock_and_raises_if_the_token_cannot_be_replaced(client, masters):
     lock = client.acquire("a", HOUR, renew=True)
     for master in masters:
         master.command("ACL", "SETUSER", "default", "-set")
@@ -32,14 +32,14 @@ def test_a_lock_that_cannot_get_its_new_token_is_released(client, masters):
     eventually(lambda: are_clean(masters))
 
 
-def test_a_token_that_the_program_has_read_stays(client):
+def test_detach_keeps_a_token_that_the_program_has_read(client):
     lock = client.acquire("a", 5000, renew=True)
     token = lock.token
     assert lock.extend()
     assert lock.detach() == token
 
 
-def test_ended_blocks_leave_the_schedule(client):
+def test_ended_blocks_are_removed_from_the_renewal_schedule(client):
     for _ in range(300):
         with client.lock("a", HOUR) as lock:
             assert lock.extend()

@@ -94,7 +94,7 @@ def client(front: TlsFront, certs: Certs) -> Iterator[Client]:
         yield client
 
 
-def test_records_as_small_as_one_byte(front: TlsFront, client: Client) -> None:
+def test_the_tls_proxy_can_send_one_byte_records(front: TlsFront, client: Client) -> None:
     client.greet()
     client.ask()
     front.record_size = 1
@@ -103,7 +103,9 @@ def test_records_as_small_as_one_byte(front: TlsFront, client: Client) -> None:
     assert sum(map(len, client.pieces)) >= 7 * (5 + 16 + 1)  # header and tag of each record
 
 
-def test_several_replies_in_one_record(front: TlsFront, client: Client) -> None:
+def test_the_tls_proxy_can_join_several_replies_in_one_record(
+    front: TlsFront, client: Client
+) -> None:
     client.greet()
     client.ask()
     front.down.gather_ms = 400
@@ -114,7 +116,7 @@ def test_several_replies_in_one_record(front: TlsFront, client: Client) -> None:
     assert sum(map(len, client.pieces)) < 2 * (5 + 16)
 
 
-def test_pieces_of_one_byte(front: TlsFront, client: Client) -> None:
+def test_the_tls_proxy_can_send_one_byte_per_write(front: TlsFront, client: Client) -> None:
     front.piece_size = 1
     client.greet()
     client.ask()
@@ -125,7 +127,7 @@ def test_pieces_of_one_byte(front: TlsFront, client: Client) -> None:
     assert took.ms >= sum(map(len, client.pieces)) - 1 >= 7 + 16
 
 
-def test_tickets_leave_with_the_first_reply(
+def test_the_tls_proxy_can_delay_session_tickets_until_the_first_reply(
     make_fake: MakeFake, make_tls_front: MakeTlsFront, certs: Certs
 ) -> None:
     sizes = {}

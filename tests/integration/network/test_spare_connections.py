@@ -86,7 +86,7 @@ def test_half_open_connections_are_replaced(
     eventually(lambda: all(proxy.open == 1 for proxy in proxies))
 
 
-def test_the_silent_connection_carries_on_if_it_answers_first(
+def test_a_silent_connection_is_kept_if_it_replies_before_its_spare(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, master_timeout=3 * SHORT_TIMEOUT_MS)
@@ -106,7 +106,7 @@ def suspects(client: Redlock, _asked: bool) -> list[int]:
     return [i for i, row in enumerate(rows) if row["state"] == "suspect"]
 
 
-def test_debts_of_the_silent_connection_go_to_the_second_one(
+def test_pending_deletes_of_a_silent_connection_are_sent_on_its_spare(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxy = make_proxy(masters[2])
@@ -128,7 +128,7 @@ def test_debts_of_the_silent_connection_go_to_the_second_one(
 
 
 @pytest.mark.parametrize("verb", [b"SET", b"EVAL"])
-def test_what_is_unanswered_is_killed_before_anything_else_is_sent(
+def test_a_new_connection_kills_the_orphan_right_after_its_handshake(
     make_fake: MakeFake, make_client: MakeClient, verb: bytes
 ) -> None:
     fakes = [make_fake(informed(run_id=RUN_ID[:-1] + b"%d" % i)) for i in range(2)]

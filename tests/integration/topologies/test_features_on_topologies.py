@@ -69,7 +69,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_kinds(topology, api, kind):
+def test_each_lock_kind_excludes_a_rival_until_release_on_each_topology(topology, api, kind):
     client, rival = api.client([topology]), api.client([topology])
     excluded = KINDS["write" if kind == "read" else kind]
     holder = api.block(KINDS[kind](client, wait=5000))
@@ -83,7 +83,7 @@ def test_kinds(topology, api, kind):
     eventually(lambda: are_clean(topology.nodes))
 
 
-def test_transfer(topology, api):
+def test_detach_and_adopt_transfer_a_lock_on_each_topology(topology, api):
     giver, taker = api.client([topology]), api.client([topology])
     lock = api.call(giver.acquire, "res", HOUR)
     assert api.call(lock.extend)
@@ -93,7 +93,7 @@ def test_transfer(topology, api):
     eventually(lambda: are_clean(topology.nodes))
 
 
-def test_exporters(topology, make_client):
+def test_spans_and_prometheus_metrics_are_exported_on_each_topology(topology, make_client):
     clients = {"locks": make_client([topology])}
     spans, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(spans))
@@ -108,7 +108,9 @@ def test_exporters(topology, make_client):
     assert f'"{address}"' in prometheus_client.generate_latest(registry).decode()
 
 
-def test_commands(topology, make_client, monkeypatch, capsys, tmp_path):
+def test_the_cli_commands_work_on_each_topology(
+    topology, make_client, monkeypatch, capsys, tmp_path
+):
     def run(*words):
         monkeypatch.setattr(sys, "argv", ["redlock-fast", *words])
         return main(), capsys.readouterr().out
@@ -126,7 +128,7 @@ def test_commands(topology, make_client, monkeypatch, capsys, tmp_path):
 
 @pytest.mark.parametrize("kind", SINGLE + SEVERAL)
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # redis-py's clients of the Sentinels
-def test_drop_ins(topology, kind):
+def test_each_drop_in_excludes_a_rival_until_release_on_each_topology(topology, kind):
     with scene_of(kind) as scene:
         scene.clients.append(scene.call(lambda: [topology.client_of(kind.library)])[0])
         holder, rival = (scene.subject(scene.clients[0]) for _ in range(2))

@@ -43,7 +43,7 @@ def assert_lock_cycle(client: Redlock, masters: LocalMasters) -> None:
 
 @pytest.mark.parametrize("password", [None, "S3cr3t!/:@"])
 @pytest.mark.parametrize("form", ["url", "dict", "client"])
-def test_unix_sockets(
+def test_locks_work_over_unix_sockets(
     make_local_masters: MakeLocalMasters, make_client: MakeClient, password: Any, form: str
 ) -> None:
     masters = make_local_masters(3, unix=True, password=password)
@@ -58,7 +58,7 @@ def test_unix_sockets(
     assert_lock_cycle(client, with_scripts_loaded(masters))
 
 
-def test_unix_sockets_go_and_come_back(
+def test_a_master_on_a_unix_socket_is_reconnected_after_a_restart(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     masters = with_scripts_loaded(make_local_masters(3, unix=True))
@@ -76,7 +76,9 @@ def test_unix_sockets_go_and_come_back(
     eventually(lambda: are_clean(masters))
 
 
-def test_a_unix_socket_that_is_not_there(tmp_path: Path, make_client: MakeClient) -> None:
+def test_a_missing_unix_socket_raises_no_quorum_with_its_path(
+    tmp_path: Path, make_client: MakeClient
+) -> None:
     (tmp_path / "file").write_text("no socket")
     paths = ["missing", "file", "no/such/folder"]
     client = make_client([f"unix://{quote(str(tmp_path / p))}" for p in paths], warm=False)
@@ -100,7 +102,9 @@ def _has_ipv6() -> bool:
 
 @pytest.mark.skipif(not _has_ipv6(), reason="this machine has no ::1")
 @pytest.mark.parametrize("form", ["url", "dict"])
-def test_ipv6(make_local_masters: MakeLocalMasters, make_client: MakeClient, form: str) -> None:
+def test_locks_work_over_ipv6_and_errors_show_bracketed_addresses(
+    make_local_masters: MakeLocalMasters, make_client: MakeClient, form: str
+) -> None:
     masters = with_scripts_loaded(make_local_masters(3, args=["--bind", "127.0.0.1", "::1"]))
     places: list[Any] = [f"redis://[::1]:{port}/0" for port in masters.ports]
     if form == "dict":
@@ -124,7 +128,9 @@ def _add_user(masters: LocalMasters, *rules: str) -> None:
 
 
 @pytest.mark.parametrize("form", ["url", "dict", "client"])
-def test_a_user_of_an_acl(masters: LocalMasters, make_client: MakeClient, form: str) -> None:
+def test_an_acl_user_logs_in_with_special_characters_in_its_password(
+    masters: LocalMasters, make_client: MakeClient, form: str
+) -> None:
     _add_user(masters, ">pa ss/@:%", "~*", "+@all")
     places: list[Any] = [
         f"redis://app:{quote('pa ss/@:%', safe='')}@127.0.0.1:{port}/0" for port in masters.ports
@@ -142,7 +148,7 @@ def test_a_user_of_an_acl(masters: LocalMasters, make_client: MakeClient, form: 
     assert b"user=app" in masters[0].command("CLIENT", "LIST")
 
 
-def test_a_password_of_bytes_that_are_no_text(
+def test_a_password_that_is_not_utf8_is_accepted(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     for master in masters:
@@ -152,7 +158,9 @@ def test_a_password_of_bytes_that_are_no_text(
 
 
 @pytest.mark.parametrize("form", ["path", "query", "dict"])
-def test_another_database(masters: LocalMasters, make_client: MakeClient, form: str) -> None:
+def test_locks_stay_in_the_configured_database_across_a_reconnect(
+    masters: LocalMasters, make_client: MakeClient, form: str
+) -> None:
     places: list[Any] = [f"redis://127.0.0.1:{port}/3" for port in masters.ports]
     if form == "query":
         places = [f"redis://127.0.0.1:{port}?db=3" for port in masters.ports]
@@ -183,7 +191,9 @@ def _is_extended(client: Redlock, lock: Any) -> bool:
         return False
 
 
-def test_a_database_that_does_not_exist(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_a_database_that_does_not_exist_gives_a_config_error(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client([f"redis://127.0.0.1:{port}/999" for port in masters.ports])
     with pytest.raises(NoQuorum) as caught:
         client.acquire("res", HOUR)
@@ -192,7 +202,9 @@ def test_a_database_that_does_not_exist(masters: LocalMasters, make_client: Make
     assert any("DB index" in report.cause for report in caught.value.reports)
 
 
-def test_databases_of_one_server_may_vote(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_three_databases_of_one_server_form_a_quorum(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     """They are different masters by their address; that it is unwise is another matter."""
     client = make_client([f"redis://127.0.0.1:{masters.ports[0]}/{db}" for db in range(3)])
     lock = client.acquire("res", HOUR)
@@ -200,7 +212,9 @@ def test_databases_of_one_server_may_vote(masters: LocalMasters, make_client: Ma
     assert client.release(lock)
 
 
-def test_a_client_name_is_set(masters: LocalMasters, make_client: MakeClient) -> None:
+def test_client_name_in_the_url_appears_in_client_list(
+    masters: LocalMasters, make_client: MakeClient
+) -> None:
     client = make_client(
         [f"redis://127.0.0.1:{port}/0?client_name=locks" for port in masters.ports]
     )

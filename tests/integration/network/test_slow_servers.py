@@ -75,7 +75,7 @@ def test_one_attempt_survives_a_lost_tls_handshake(api, master, make_tls_front, 
 
 
 @pytest.mark.parametrize("connected", [True, pytest.param(False, marks=pytest.mark.extra)])
-def test_a_paused_tls_server_has_one_handshake_to_compute(
+def test_a_paused_tls_server_is_sent_only_one_full_handshake(
     api, master, make_tls_front, make_proxy, certs, connected
 ):
     front = make_tls_front(master)
@@ -92,7 +92,7 @@ def test_a_paused_tls_server_has_one_handshake_to_compute(
 
 
 @pytest.mark.extra
-def test_a_late_handshake_does_not_lead_to_a_former_primary(
+def test_a_late_handshake_with_a_former_primary_does_not_put_the_lock_there(
     api, make_local_masters, make_tls_front, make_proxy, certs, monkeypatch
 ):
     old, new = make_local_masters(2)
@@ -126,7 +126,7 @@ def test_one_attempt_survives_an_idle_connection_that_a_firewall_resets(api, mas
     "verb",
     ["extend", *(pytest.param(each, marks=pytest.mark.extra) for each in ("acquire", "detach"))],
 )
-def test_a_pause_of_writes_is_waited_for_on_the_second_connection(api, master, verb):
+def test_a_call_outlasts_a_write_pause_with_at_most_one_reconnect(api, master, verb):
     """Handshakes succeed meanwhile, as during a planned failover."""
     client = api.client([master], **DEFAULTS)
     lock = api.call(client.acquire, "job", HOUR)
@@ -139,7 +139,7 @@ def test_a_pause_of_writes_is_waited_for_on_the_second_connection(api, master, v
     assert client.stats()["masters"][0]["reconnects"] <= 1
 
 
-def test_closing_waits_for_the_release_of_a_server_that_is_away(api, master, make_proxy):
+def test_close_waits_to_deliver_a_release_to_a_briefly_unreachable_server(api, master, make_proxy):
     proxy = make_proxy(master)
     client = api.client([proxy.url], **DEFAULTS)
     lock = api.call(client.acquire, "job", HOUR)
@@ -153,7 +153,7 @@ def test_closing_waits_for_the_release_of_a_server_that_is_away(api, master, mak
     assert not master.command("EXISTS", "job")
 
 
-def test_closing_waits_for_the_release_of_a_paused_server(api, make_local_masters):
+def test_close_waits_for_a_paused_server_to_confirm_a_release(api, make_local_masters):
     masters = make_local_masters(1)
     client = api.client(masters, **DEFAULTS)
     lock = api.call(client.acquire, "job", HOUR)
@@ -167,7 +167,9 @@ def test_closing_waits_for_the_release_of_a_paused_server(api, make_local_master
     assert not lock.release_pending
 
 
-def test_the_wrong_scheme_is_named_in_both_directions(api, master, make_tls_front, certs):
+def test_a_tls_mismatch_between_url_and_server_is_named_in_the_error(
+    api, master, make_tls_front, certs
+):
     plain = f"redis://127.0.0.1:{make_tls_front(master).port}"
     for url, advice in (plain, "TLS"), (certs.url(master.port), "no TLS|speak TLS"):
         client = api.client([url], master_timeout=None, connect_timeout=300)
@@ -177,7 +179,7 @@ def test_the_wrong_scheme_is_named_in_both_directions(api, master, make_tls_fron
 
 @pytest.mark.extra
 @pytest.mark.parametrize("second_is_lost", [False, True])
-def test_a_look_up_is_repeated_once_and_either_result_counts(
+def test_a_hung_lookup_is_repeated_once_and_the_first_result_is_used(
     api, master, monkeypatch, second_is_lost
 ):
     look_up, asked, over = socket.getaddrinfo, [], threading.Event()

@@ -41,7 +41,9 @@ def test_locks_are_renewed_after_the_main_thread_has_ended(masters, make_tls_fro
     assert are_clean(masters)
 
 
-def test_a_plain_quorum_is_renewed_while_the_gil_is_held(masters, make_tls_front, make_client):
+def test_a_quorum_without_tls_is_renewed_while_the_gil_is_held(
+    masters, make_tls_front, make_client
+):
     client = make_client([masters[0], make_tls_front(masters[1]), masters[2]])
     client.connect()  # or the maintenance thread may be inside the TLS handshake, with the mutex
     with client.lock("job", 1000) as lock:

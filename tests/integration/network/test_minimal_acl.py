@@ -47,7 +47,7 @@ def modest(fresh: LocalMasters, make_client: MakeClient) -> Redlock:
 
 
 @pytest.mark.case("C56")
-def test_a_full_life(
+def test_all_lock_operations_work_with_the_minimal_acl(
     modest: Redlock, fresh: LocalMasters, caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(3):
@@ -78,7 +78,7 @@ def test_a_full_life(
 
 
 @pytest.mark.case("C56")
-def test_losses_are_noticed(modest: Redlock, fresh: LocalMasters) -> None:
+def test_a_loss_is_detected_with_the_minimal_acl(modest: Redlock, fresh: LocalMasters) -> None:
     lock = modest.acquire("lock:a", HOUR)
     assert lock
     all_have(fresh, "lock:a", lock.token)
@@ -94,7 +94,9 @@ def test_losses_are_noticed(modest: Redlock, fresh: LocalMasters) -> None:
 
 
 @pytest.mark.case("C56")
-def test_it_works_after_a_reconnection(modest: Redlock, fresh: LocalMasters) -> None:
+def test_release_works_with_the_minimal_acl_after_a_reconnect_and_script_flush(
+    modest: Redlock, fresh: LocalMasters
+) -> None:
     lock = modest.acquire("lock:a", HOUR)
     assert lock
     all_have(fresh, "lock:a", lock.token)
@@ -150,7 +152,9 @@ def test_only_the_locks_own_keys_are_touched(fresh: LocalMasters, make_client: M
 
 
 @pytest.mark.case("C58")
-def test_another_key_is_refused(modest: Redlock, fresh: LocalMasters) -> None:
+def test_a_key_outside_the_acl_raises_no_quorum_with_noperm(
+    modest: Redlock, fresh: LocalMasters
+) -> None:
     with pytest.raises(NoQuorum) as caught:
         modest.acquire("other:a", HOUR)
     assert set(outcomes(caught.value)) <= {"NOPERM", "unanswered"}
@@ -163,7 +167,9 @@ def test_another_key_is_refused(modest: Redlock, fresh: LocalMasters) -> None:
 
 
 @pytest.mark.parametrize("missing", ["+set", "+evalsha", "+eval"])
-def test_one_right_less(fresh: LocalMasters, make_client: MakeClient, missing: str) -> None:
+def test_a_denied_command_raises_no_quorum_and_is_named_in_the_cause(
+    fresh: LocalMasters, make_client: MakeClient, missing: str
+) -> None:
     """It is said which, per master; nothing hangs."""
     rules = [rule for rule in RULES if rule != missing]
     client = make_client(_let_in(fresh, *rules))
@@ -182,7 +188,7 @@ def test_one_right_less(fresh: LocalMasters, make_client: MakeClient, missing: s
 
 
 @pytest.mark.parametrize("missing", ["+get", "+del", "+pexpire"])
-def test_one_right_less_inside_a_script(
+def test_a_command_denied_inside_a_script_is_taken_for_neither_a_loss_nor_a_confirmation(
     fresh: LocalMasters, make_client: MakeClient, missing: str
 ) -> None:
     """It is never taken for a loss, nor for success."""
@@ -204,7 +210,9 @@ def test_one_right_less_inside_a_script(
 
 @pytest.mark.extra
 @pytest.mark.case("C55")
-def test_without_scripts_a_hundred_times(fresh: LocalMasters, make_client: MakeClient) -> None:
+def test_with_scripts_denied_locks_expire_and_releases_are_not_retried(
+    fresh: LocalMasters, make_client: MakeClient
+) -> None:
     """Locks are granted, and end with their ttl; no call asks twice for what is forbidden."""
     rules = [rule for rule in RULES if "eval" not in rule]
     client = make_client([*_let_in(fresh, *rules)])
@@ -229,7 +237,7 @@ def test_without_scripts_a_hundred_times(fresh: LocalMasters, make_client: MakeC
 
 
 @pytest.mark.parametrize("renamed", ["CLIENT", "INFO", "SCRIPT"])
-def test_commands_that_were_renamed_away(
+def test_locks_work_when_optional_commands_are_disabled(
     make_local_masters: MakeLocalMasters, make_client: MakeClient, renamed: str
 ) -> None:
     """What is optional degrades silently."""
@@ -244,7 +252,7 @@ def test_commands_that_were_renamed_away(
     assert all(row["errors"] == {} for row in client.stats()["masters"])
 
 
-def test_a_set_that_was_renamed_away(
+def test_a_disabled_set_command_raises_no_quorum_with_unknown_command(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(make_local_masters(3, args=["--rename-command", "SET", "HIDDEN"]))

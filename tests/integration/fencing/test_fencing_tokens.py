@@ -43,7 +43,7 @@ def count_to(masters: LocalMasters, *numbers: int) -> None:
         master.command("SET", COUNT_KEY, number)
 
 
-def test_each_holder_has_a_larger_one(make: Any) -> None:
+def test_each_holder_gets_a_larger_fencing_token_than_the_last(make: Any) -> None:
     clients = [make() for _ in range(3)]
     last = 0
     for i in range(60):
@@ -58,7 +58,9 @@ def test_each_holder_has_a_larger_one(make: Any) -> None:
         assert lock.fence > last
 
 
-def test_masters_that_have_counted_differently(make: Any, masters: LocalMasters) -> None:
+def test_when_counters_differ_the_largest_is_written_back_to_a_quorum(
+    make: Any, masters: LocalMasters
+) -> None:
     """The largest count is written back, so that no quorum is without it."""
     far = 2**52
     count_to(masters, far, 5, 7)
@@ -88,7 +90,7 @@ with sqlite3.connect(file) as db:
 @pytest.mark.parametrize(
     ("condition", "written", "last"), [("", "1", "paused"), (" WHERE fence <= ?2", "0", "other")]
 )
-def test_a_holder_that_was_paused(
+def test_the_late_write_of_a_paused_holder_is_refused_only_if_its_fence_is_checked(
     make: Any, masters: LocalMasters, tmp_path: Path, condition: str, written: str, last: str
 ) -> None:
     """It writes after its lock has ended. Without a look at the fence that destroys newer data."""
@@ -113,7 +115,7 @@ def test_a_holder_that_was_paused(
     db.close()
 
 
-def test_callers_that_wait(make: Any) -> None:
+def test_waiters_of_one_client_get_strictly_increasing_fencing_tokens(make: Any) -> None:
     """A lock with a fence does not go from caller to caller without the masters."""
     client = make()
     found = []
@@ -128,7 +130,7 @@ def test_callers_that_wait(make: Any) -> None:
     assert len(found) == 100
 
 
-def test_a_master_that_lost_its_count_goes_on_from_the_others(
+def test_a_lost_counter_is_restored_from_the_other_masters(
     make: Any, masters: LocalMasters
 ) -> None:
     client = make()
@@ -142,7 +144,9 @@ def test_a_master_that_lost_its_count_goes_on_from_the_others(
 
 
 @pytest.mark.parametrize("lost", [2, 3])
-def test_without_a_quorum_that_counts(make: Any, masters: LocalMasters, lost: int) -> None:
+def test_a_fenced_acquire_raises_no_quorum_when_a_majority_lost_its_counters(
+    make: Any, masters: LocalMasters, lost: int
+) -> None:
     client = make(retries=0)
     for i in range(lost):
         masters[i].command("DEL", COUNT_KEY)
@@ -153,12 +157,16 @@ def test_without_a_quorum_that_counts(make: Any, masters: LocalMasters, lost: in
     assert client.acquire("other", TTL, fence=True).fence
 
 
-def test_it_needs_a_quarantine(make_client: MakeClient, masters: LocalMasters) -> None:
+def test_fence_without_quarantine_raises_value_error(
+    make_client: MakeClient, masters: LocalMasters
+) -> None:
     with pytest.raises(ValueError, match="quarantine=True"):
         make_client(masters).acquire("res", TTL, fence=True)
 
 
-def test_a_taken_lock(make: Any, masters: LocalMasters) -> None:
+def test_a_fenced_acquire_returns_none_while_the_lock_is_held(
+    make: Any, masters: LocalMasters
+) -> None:
     occupy(masters, "res")
     client = make()
     assert client.acquire("res", TTL, wait=0, fence=True) is None
@@ -167,7 +175,7 @@ def test_a_taken_lock(make: Any, masters: LocalMasters) -> None:
 
 
 @pytest.mark.extra
-def test_a_single_master_counts_on_by_the_clock(
+def test_fence_from_clock_keeps_tokens_increasing_across_a_restart_of_the_only_master(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     """It has no others to learn from."""
@@ -184,7 +192,9 @@ def test_a_single_master_counts_on_by_the_clock(
     assert acquire().fence > before
 
 
-def test_each_lock_of_a_batch_has_its_own(make: Any, masters: LocalMasters) -> None:
+def test_each_lock_of_a_batch_gets_a_distinct_larger_fencing_token(
+    make: Any, masters: LocalMasters
+) -> None:
     client = make()
     names = [f"res:{i}" for i in range(500)]
     count_to(masters, 5, 2**52, 7)
@@ -199,7 +209,9 @@ def test_each_lock_of_a_batch_has_its_own(make: Any, masters: LocalMasters) -> N
     assert make().acquire_many([names[0], "free"], TTL, fence=True)[0] is None
 
 
-def test_one_who_takes_a_lock_over_has_a_larger_one(make: Any, masters: LocalMasters) -> None:
+def test_adopt_gives_a_larger_fencing_token_than_the_previous_holder_had(
+    make: Any, masters: LocalMasters
+) -> None:
     occupy([masters[2]], "res")  # so that every quorum has the server with the largest count
     lock = make().acquire("res", TTL, fence=True)
     first = lock.fence
@@ -213,7 +225,7 @@ def test_one_who_takes_a_lock_over_has_a_larger_one(make: Any, masters: LocalMas
     assert make().adopt("res", token, TTL, fence=True) is None
 
 
-def test_two_who_take_a_lock_over_at_a_time_have_different_ones(
+def test_two_concurrent_adopts_get_different_fencing_tokens(
     make: Any, masters: LocalMasters
 ) -> None:
     """Each master numbers them, and perhaps not in the same order."""
@@ -227,7 +239,7 @@ def test_two_who_take_a_lock_over_at_a_time_have_different_ones(
         assert first.fence != second.fence
 
 
-def test_a_lock_that_got_old_while_it_was_taken_over_is_no_grant(make: Any) -> None:
+def test_a_fenced_adopt_whose_validity_runs_out_repeats_its_round(make: Any) -> None:
     """It is extended anew, and numbered anew."""
     client = make()
     token = client.acquire("res", TTL).detach().encode()
@@ -242,7 +254,7 @@ def test_a_lock_that_got_old_while_it_was_taken_over_is_no_grant(make: Any) -> N
 
 
 @pytest.mark.extra
-def test_masters_restart_one_after_the_other_under_short_programs(
+def test_short_lived_clients_restore_the_counters_during_a_rolling_restart(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
     """Each takes one lock. Masters get their counts back all the same, in time for the next one."""
@@ -269,7 +281,9 @@ def test_masters_restart_one_after_the_other_under_short_programs(
 
 
 @pytest.mark.slow
-def test_a_hundred_thousand_are_in_the_order_of_holders(make: Any, masters: LocalMasters) -> None:
+def test_100_000_fencing_tokens_increase_in_the_order_of_their_holders(
+    make: Any, masters: LocalMasters
+) -> None:
     """16 clients want 64 names, while now and then a count jumps ahead, or a lock expires."""
     found: list[list[int]] = [[] for _ in range(64)]
     least = 100_000

@@ -47,7 +47,9 @@ def locks_on(client, server):
 
 @both_facades
 @pytest.mark.parametrize("epoch", [0, 5])
-def test_a_stray_sentinel_does_not_outvote_two(masters, sentinels, make_client, epoch):
+def test_one_sentinel_naming_another_primary_does_not_outvote_two(
+    masters, sentinels, make_client, epoch
+):
     primary, _, stray = sorted(masters, key=lambda master: master.port)
     monitor(sentinels[0], stray, epoch)
     monitor(sentinels[1], primary)
@@ -58,7 +60,9 @@ def test_a_stray_sentinel_does_not_outvote_two(masters, sentinels, make_client, 
 
 @pytest.mark.extra
 @both_facades
-def test_a_new_monitor_is_followed_although_its_epoch_is_lower(masters, sentinels, make_client):
+def test_reconfigured_sentinels_are_followed_to_a_primary_with_a_lower_epoch(
+    masters, sentinels, make_client
+):
     for sentinel in sentinels:
         monitor(sentinel, masters[0], epoch=5)
     client = make_client([url_of(sentinels)])
@@ -110,7 +114,7 @@ def announcing(make_proxy):
 @pytest.mark.extra
 @both_facades
 @pytest.mark.parametrize("kind", ["server", "cluster"])
-def test_a_stranger_at_the_address_of_a_node_grants_nothing(
+def test_a_foreign_server_at_the_address_of_a_cluster_node_gets_no_lock(
     clusters, masters, service, announcing, make_client, kind
 ):
     ours, stranger = clusters[0], clusters[1] if kind == "cluster" else masters[0]
@@ -135,7 +139,7 @@ def test_a_stranger_at_the_address_of_a_node_grants_nothing(
 
 @pytest.mark.extra
 @pytest.mark.parametrize("old_lives", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_all_nodes_behind_a_name_are_replaced(
+def test_the_client_follows_its_seed_name_to_a_replacement_cluster(
     clusters, service, announcing, make_client, old_lives
 ):
     old = announcing(clusters[0], lambda: old.port)
@@ -156,7 +160,7 @@ def test_all_nodes_behind_a_name_are_replaced(
     [("names", None, True), ("other", "other.example", True), ("other", None, False)],
     ids=["the name in the URL", "the announced name", "neither"],
 )
-def test_a_tls_cluster_that_announces_addresses(
+def test_a_node_certificate_must_match_the_url_host_or_the_announced_host_name(
     clusters, service, announcing, make_client, make_tls_front, certs, identity, hostname, works
 ):
     def add_hostname(data):
@@ -181,7 +185,9 @@ def test_a_tls_cluster_that_announces_addresses(
 
 
 @pytest.mark.extra
-def test_a_database_of_a_cluster(make_local_masters, make_client):
+def test_a_database_number_in_a_cluster_url_works_only_if_the_server_supports_it(
+    make_local_masters, make_client
+):
     valkey_9 = make_local_masters(1)[0].command("CONFIG", "GET", "cluster-databases")
     args = ["--cluster-databases", "4"] if valkey_9 else []
     with LocalCluster(1, args=args) as cluster:

@@ -77,7 +77,7 @@ def all_counted(masters):
 
 
 @pytest.mark.parametrize("preload", ["", "--preload"])
-def test_gunicorn(masters, start, preload):
+def test_gunicorn_gevent_workers_serve_all_contended_requests(masters, start, preload):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         fd, address = listener.fileno(), listener.getsockname()
         words = f"-m gunicorn -k gevent -w 2 -b fd://{fd} {preload} application:web"
@@ -96,7 +96,7 @@ def test_gunicorn(masters, start, preload):
     assert server.wait(PATIENCE_S) == 0
 
 
-def test_celery(masters, start):
+def test_a_celery_gevent_worker_completes_all_contended_jobs(masters, start):
     options = ("-P", "gevent", "-c", "20", "--without-mingle", "--without-gossip")
     worker = start("-m", "celery", "-A", "application.queue", "worker", *options)
     sender = start("-c", f"from application import job\nfor _ in range({JOBS}): job.delay()")
@@ -107,7 +107,7 @@ def test_celery(masters, start):
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["patch first", "client first"])
-def test_eventlet_is_refused(masters, order):
+def test_eventlet_monkey_patching_raises_configuration_error(masters, order):
     steps = [
         "import eventlet; eventlet.monkey_patch()",
         "import sys, redlock_fast; client = redlock_fast.Redlock(sys.argv[1:])",

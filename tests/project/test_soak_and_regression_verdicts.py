@@ -19,22 +19,22 @@ def found(records, outages=(), stalls=(), failed_calls=()):
     return [what for what, _, _ in logs.findings(history, client)]
 
 
-def test_a_failure_in_a_healthy_phase_is_false():
+def test_a_failure_logged_while_servers_are_healthy_is_flagged_as_false():
     assert found([(5, "timeout"), (6, "recovered")]) == ["false failures"]
 
 
-def test_a_failed_call_explains_only_a_silence():
+def test_a_failed_call_excuses_a_logged_timeout_but_not_a_logged_disconnect():
     assert found([(5, "timeout"), (6, "recovered")], failed_calls=[5]) == []
     assert found([(5, "closed"), (6, "recovered")], failed_calls=[5]) == ["false failures"]
 
 
-def test_an_outage_must_be_logged_by_a_client_that_runs():
+def test_an_unlogged_outage_is_flagged_unless_the_client_was_stalled():
     assert found([(11, "refused"), (16, "recovered")], [(10, 15)]) == []
     assert found([], [(10, 15)]) == ["unlogged outages"]
     assert found([], [(10, 15)], stalls=[(11, 14)]) == []
 
 
-def test_only_a_repeated_recovery_may_be_logged_late():
+def test_a_late_recovery_log_is_flagged_unless_the_outage_is_a_repeat():
     first, outages = [(11, "refused"), (16, "recovered")], [(10, 15), (20, 25)]
     assert found([(11, "refused"), (25, "recovered")], outages[:1]) == ["unlogged recoveries"]
     assert found([*first, (21, "refused"), (35, "recovered")], outages) == []
@@ -63,12 +63,12 @@ def test_a_figure_has_regressed_only_if_each_run_shows_it():
     assert outcomes(worse, worse, worse) == {"healthy: connections": "regressed"}
 
 
-def test_an_untrue_log_counts_although_the_old_build_has_it_too():
+def test_a_false_log_record_is_a_regression_even_if_the_old_build_has_it_too():
     untrue = report(untruths={"false failures": ["timeout"]})
     assert outcomes(*[(untrue, untrue)] * 3) == {"log: false failures": "regressed"}
 
 
-def test_two_holders_count_even_once():
+def test_two_holders_in_a_single_run_are_a_regression():
     run = report(), report(breaches=["two holders"])
     assert outcomes(run) == {"the new build broke the run": "regressed"}
 
@@ -84,7 +84,9 @@ def test_two_holders_count_even_once():
         (0, 0.6, 0.5, 1),
     ],
 )
-def test_how_often_a_case_with_these_failure_rates_is_listed(old, new, least, most):
+def test_a_flaky_case_is_listed_as_regressed_only_if_its_failure_rate_has_risen(
+    old, new, least, most
+):
     def case(rate, seed):
         draw = random.Random(seed)
         return lambda: {"subject": "failed"} if draw.random() < rate else {}

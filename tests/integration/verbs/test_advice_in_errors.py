@@ -17,7 +17,9 @@ def server(make_local_masters):
     return make_local_masters(1)[0]
 
 
-def test_the_advice_for_a_tested_context_skips_the_job_of_a_held_lock(make_client, server):
+def test_the_advice_for_a_context_used_as_a_bool_skips_the_work_if_the_lock_is_held(
+    make_client, server
+):
     client = make_client([server])
     occupy([server], "res")
     with pytest.warns(RuntimeWarning, match="always true") as caught:
@@ -28,7 +30,7 @@ def test_the_advice_for_a_tested_context_skips_the_job_of_a_held_lock(make_clien
         assert not lock
 
 
-def test_the_advice_for_a_pickled_lock_leaves_one_holder(api, server):
+def test_the_advice_in_the_pickling_error_transfers_the_lock_to_one_holder(api, server):
     first = api.call(api.client([server]).acquire, "res", HOUR)
     with pytest.raises(TypeError, match=r"detach\(\).*adopt\(\)"):
         pickle.dumps(first)
@@ -46,7 +48,9 @@ def test_the_advice_for_a_pickled_lock_leaves_one_holder(api, server):
         ("a:{order:x}", 0x17),
     ],
 )
-def test_the_advised_lambda_locks_the_name_that_was_meant(make_client, server, name, order):
+def test_the_lambda_advised_for_a_name_with_braces_locks_the_intended_name(
+    make_client, server, name, order
+):
     def ship(order):
         return server.command("KEYS", "*")
 
@@ -57,7 +61,9 @@ def test_the_advised_lambda_locks_the_name_that_was_meant(make_client, server, n
     assert client.lock(eval(advised))(ship)(order) == [b"a:17"]
 
 
-def test_the_advice_for_a_semaphore_in_use_takes_another_permit(make_client, server):
+def test_the_advice_for_reentering_a_semaphore_context_acquires_a_second_permit(
+    make_client, server
+):
     client = make_client([server])
     context = client.semaphore("res", 2)
     with context:
@@ -67,7 +73,9 @@ def test_the_advice_for_a_semaphore_in_use_takes_another_permit(make_client, ser
             assert server.command("EXISTS", "res:permit:0", "res:permit:1") == 2
 
 
-def test_the_advice_for_a_writer_inside_a_reader_does_not_wait_for_itself(make_client, server):
+def test_the_advice_for_a_write_lock_inside_a_read_lock_acquires_without_deadlock(
+    make_client, server
+):
     client = make_client([server])
     refused = pytest.raises(RuntimeError, match="in one write_lock")
     with client.read_lock("res"), refused, client.write_lock("res"):
@@ -76,7 +84,7 @@ def test_the_advice_for_a_writer_inside_a_reader_does_not_wait_for_itself(make_c
         assert server.command("GET", "res").decode() == lock.token
 
 
-def test_the_advised_durations_are_the_seconds_that_were_meant(make_client, server):
+def test_the_advice_for_a_ttl_given_in_seconds_sets_the_intended_expiry(make_client, server):
     client = make_client([server])
     with pytest.warns(ShortTTLWarning) as short:
         client.lock("res", 600)
@@ -87,7 +95,7 @@ def test_the_advised_durations_are_the_seconds_that_were_meant(make_client, serv
             assert 550_000 < server.command("PTTL", "res") <= 600_000
 
 
-def test_the_advice_for_a_pool_locks_in_its_database(api, server):
+def test_the_advice_for_a_connection_pool_locks_in_the_database_of_the_pool(api, server):
     pool = redis.ConnectionPool(host="127.0.0.1", port=server.port, db=3)
     with pytest.raises(ConfigurationError, match=r"pass redis.Redis\(connection_pool="):
         api.client([{"connection_pool": pool}])
@@ -95,7 +103,7 @@ def test_the_advice_for_a_pool_locks_in_its_database(api, server):
     assert b"db3:keys=1" in server.command("INFO", "keyspace")
 
 
-def test_a_server_that_refuses_time_in_scripts_says_so_and_grants_plain_locks(
+def test_with_time_denied_in_scripts_a_fair_acquire_names_the_cause_and_a_plain_one_works(
     api, make_local_masters
 ):
     # Scripts may not call SAVE, so under this name it gives the server's own error for that.
