@@ -1,1 +1,1 @@
-"""What both facades share: argument checks, and the base classes of client, lock and block."""
+"""Code shared by both facades: argument checks, and base classes of client, lock and block."""

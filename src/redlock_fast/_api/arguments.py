@@ -1,9 +1,8 @@
-"""What callers pass, checked before any byte is sent: resources, durations, tokens, counts.
+"""Validates callers' arguments before anything is sent: resources, durations, tokens, counts.
 
-Shared by both facades. Every duration of the native API is in whole milliseconds: what
-`operator.index` takes, but no bool; or a `timedelta`, which is rounded up; or `math.inf` where
-"for ever" makes sense. Callers who think in seconds are told: a float is refused, and a ttl given
-as an int below 1000 gets a warning.
+Every duration of the native API is in whole milliseconds: an integer (by `operator.index`, but not
+a bool), a `timedelta`, which is rounded up, or `math.inf` where no limit is needed. To catch
+durations given in seconds, a float is refused, and an int ttl below 1000 gets a warning.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _TOKEN_CHARS: Final = frozenset(b"0123456789abcdef")
 
 
 def resource_key(resource: str | bytes, prefix: bytes = b"") -> bytes:
-    """The Redis key of a resource, with a client's prefix: 1 byte to 64 KiB; a str is its UTF-8.
+    """Return a resource's Redis key: the prefix and the name in UTF-8, 1 byte to 64 KiB.
 
     Raises:
         TypeError: neither str nor bytes.
@@ -59,7 +58,7 @@ def resource_key(resource: str | bytes, prefix: bytes = b"") -> bytes:
 
 
 def key_prefix(prefix: str | bytes) -> bytes:
-    """The `prefix` option, which may be empty. Raises as `resource_key` does."""
+    """Validate and encode the `prefix` option, which may be empty. Raises like `resource_key`."""
     if not isinstance(prefix, (str, bytes)):
         raise TypeError(f"prefix: expected a str or bytes, not {_kind(prefix)}")
     try:
@@ -69,10 +68,10 @@ def key_prefix(prefix: str | bytes) -> bytes:
 
 
 def several(what: str, values: Iterable[T]) -> list[T]:
-    """Names or locks, in the order in which they come.
+    """Return an iterable of names or locks as a list.
 
     Raises:
-        TypeError: not iterable; or a text, whose characters are not what was meant.
+        TypeError: `values` is not iterable, or is a single str or bytes.
     """
     if isinstance(values, (str, bytes)):
         raise TypeError(f"expected a list of {what}, not a single {_kind(values)}: put it in one")
@@ -80,10 +79,10 @@ def several(what: str, values: Iterable[T]) -> list[T]:
 
 
 def milliseconds(name: str, value: Milliseconds, *, least: int = 0) -> int:
-    """A duration in whole milliseconds. A timedelta is rounded up, so that no lock ends early.
+    """Convert a duration to whole ms. A timedelta is rounded up, so that no lock ends early.
 
     Raises:
-        TypeError: a bool, a float, a text, ...
+        TypeError: a bool, a float, a str, ...
         ValueError: below `least`, or above 2**42.
     """
     if type(value) is int:
@@ -108,15 +107,15 @@ def milliseconds(name: str, value: Milliseconds, *, least: int = 0) -> int:
 
 
 def ttl_ms(value: Milliseconds, drift_factor: float, most: int = MAX_MS) -> int:
-    """A ttl: milliseconds that leave some validity after the drift.
+    """Convert a ttl to ms, and check that it is longer than the allowance for clock drift.
 
     Args:
         most: `max_ttl`, in ms.
 
     Raises:
-        TypeError, ValueError: as `milliseconds`; ValueError also when nothing is left.
+        TypeError, ValueError: as `milliseconds`; ValueError also if the drift uses up the ttl.
     """
-    overflow = 0  # not read: an overflow also returns -1
+    overflow = 0  # unused: an overflow also makes the conversion return -1
     ms = PyLong_AsLongLongAndOverflow(value, cython.address(overflow)) if type(value) is int else 0
     if not 1 <= ms <= most:
         ms = milliseconds("ttl", value, least=1)
@@ -130,12 +129,12 @@ def ttl_ms(value: Milliseconds, drift_factor: float, most: int = MAX_MS) -> int:
             f"ttl={ms} is {ms} ms: write {ms}_000 or timedelta(seconds={ms}) for {ms} s, "
             f"timedelta(milliseconds={ms}) if you mean so short a ttl"
         )
-        warn(text, ShortTTLWarning, stacklevel=1)  # compiled callers have no frames
+        warn(text, ShortTTLWarning, stacklevel=1)  # compiled callers add no stack level
     return ms
 
 
 def wait_ns(value: Milliseconds | float | None) -> int:
-    """A wait in nanoseconds; None as `BY_RETRIES`, `math.inf` as `FOREVER`."""
+    """Convert `wait` to ns. None becomes `BY_RETRIES`, and `math.inf` becomes `FOREVER`."""
     if value is None:
         return BY_RETRIES
     if type(value) is int and 0 <= value <= 1_000_000_000:
@@ -146,7 +145,7 @@ def wait_ns(value: Milliseconds | float | None) -> int:
 
 
 def max_hold_ns(value: Milliseconds | float | None, ttl_ms: int) -> int:
-    """How long a lock may be held at most, in nanoseconds; None and `math.inf`: `FOREVER`."""
+    """Convert `max_hold` to ns. None and `math.inf` become `FOREVER`."""
     if value is None or (isinstance(value, float) and value == math.inf):
         return FOREVER
     ms = milliseconds("max_hold", value)  # type: ignore[arg-type]
@@ -160,18 +159,14 @@ def max_hold_ns(value: Milliseconds | float | None, ttl_ms: int) -> int:
 
 
 def flag(name: str, value: bool) -> bool:
-    """True or False.
-
-    Raises:
-        TypeError: anything else.
-    """
+    """Return `value` if it is a bool, and raise `TypeError` otherwise."""
     if not isinstance(value, bool):
         raise TypeError(f"{name}: expected a bool, not {_kind(value)}")
     return value
 
 
 def count(name: str, value: SupportsIndex) -> int:
-    """A number of times, 0 or more, that fits in 31 bits.
+    """Validate and return a count: an integer from 0 to 2**31 - 1.
 
     Raises:
         TypeError: not an integer, or a bool.
@@ -189,7 +184,7 @@ def count(name: str, value: SupportsIndex) -> int:
 
 
 def drift_factor(value: float) -> float:
-    """The share of a ttl that clocks may be wrong by: 0 up to, not including, 1.
+    """Validate and return the fraction of a ttl allowed for clock drift: 0 <= value < 1.
 
     Raises:
         TypeError: not a number, or a bool.
@@ -204,7 +199,7 @@ def drift_factor(value: float) -> float:
 
 
 def token(value: str | bytes) -> bytes:
-    """A token as it was handed over: 40 hex digits.
+    """Validate a caller's token, which must be 40 hex digits, and return it as bytes.
 
     Raises:
         TypeError: neither str nor bytes.

@@ -1,4 +1,4 @@
-"""What a block of the asyncio facade's `lock_all()` holds."""
+"""The group of locks that an asyncio `lock_all()` block holds."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from redlock_fast.errors import ClosedError
 
 
 class TaskGroup(BaseGroup[L]):
-    """The verbs of the asyncio facade's `LockGroup`."""
+    """The methods of the asyncio `LockGroup` that do I/O or wait."""
 
-    _task: ref[asyncio.Task[object]] | None = None  # which the first loss cancels
+    _task: ref[asyncio.Task[object]] | None = None  # the task to cancel when a lock is lost
     _cancels_at_entry = 0
     _cancellation: Cancellation | None = None
 
@@ -25,11 +25,11 @@ class TaskGroup(BaseGroup[L]):
         return all(await self._client.extend_many(self._locks, ttl))
 
     async def release(self, *, confirm: bool | None = None) -> bool:
-        """Release all locks; True if all were ours until now. See `Redlock.release_many`."""
+        """Release all locks; True if all were still held. See `Redlock.release_many`."""
         return all(await self._client.release_many(self._locks, confirm=confirm))
 
     async def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
-        """Wait until a lock is lost or released, or for `timeout` ms; True: one is lost."""
+        """Wait until a lock is lost or released, or for `timeout` ms. True if a lock is lost."""
         with closing(while_held(self._locks, timeout)) as waits:
             for wait in waits:
                 await wait_in_any_loop(wait)
@@ -52,8 +52,9 @@ class TaskGroup(BaseGroup[L]):
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
         self._task = None
         if self._cancellation and self._cancellation.withdraw(exc, self._cancels_at_entry):
-            exc = None  # `LockLost` takes its place
-        if kind is GeneratorExit:  # nothing may be waited for, and these calls do not
+            exc = None  # raise `LockLost` instead of the `CancelledError` that the loss caused
+        # A closing coroutine must not suspend. Each lock's `__aexit__` releases without waiting.
+        if kind is GeneratorExit:
             async with AsyncExitStack() as stack:
                 for lock in self._locks:
                     stack.push_async_callback(lock.__aexit__, kind, exc, traceback)

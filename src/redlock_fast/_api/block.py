@@ -1,4 +1,4 @@
-"""What `Redlock.lock()` returns in both facades, without its verbs."""
+"""The base class of the context managers that `Redlock.lock()` returns in both facades."""
 
 from __future__ import annotations
 
@@ -16,24 +16,25 @@ from redlock_fast._locking.request import Request
 from redlock_fast._locking.telemetry import not_acquired
 from redlock_fast._platform.frames import call_site
 
-# What `lock()` takes: a resource; for a decorator also a function that makes it for each call.
+# The name passed to `lock()`. A decorator also accepts a function that computes it for each call.
 Name: TypeAlias = str | bytes | Callable[..., str | bytes]
 
 
 class BaseContext:
-    """The checked arguments of a block, and its lock while it runs."""
+    """Stores a with-block's validated arguments, and its lock while the block runs."""
 
-    __signature__ = Signature([Parameter("function", Parameter.POSITIONAL_ONLY)])  # of its objects
+    # The signature of calling an instance as a decorator, for `inspect`.
+    __signature__ = Signature([Parameter("function", Parameter.POSITIONAL_ONLY)])
 
     _client: BaseClient
     _resource: Name
     _key: bytes
     _request: Request
     _on_lost: OnLost | None
-    _cancel: bool  # asyncio: a loss cancels the block
+    _cancel: bool  # asyncio: cancel the block's task if the lock is lost
     _used: bool
-    _new: bool  # it has never been entered, or used as a decorator
-    _tested: bool  # for truth
+    _new: bool  # the context has never been entered, or used as a decorator
+    _tested: bool  # `__bool__` has been called
     _lock: BaseLock | None
 
     def __init__(self, *args: object, **kwargs: object) -> None:
@@ -59,7 +60,8 @@ class BaseContext:
         self._new = True
 
     def __bool__(self) -> bool:
-        self._tested = True  # which is correct if it is entered later: `guard or nullcontext()`
+        # No warning yet: the context may still be entered, as in `with guard or nullcontext()`.
+        self._tested = True
         return True
 
     def __dealloc__(self) -> None:  # cheaper than `__del__`
@@ -72,16 +74,16 @@ class BaseContext:
             warn(text, RuntimeWarning, stacklevel=1)
 
     def _given_resource(self) -> Any:
-        """What the caller gave as the resource."""
+        """Return the resource argument as the caller passed it."""
         return self._resource
 
     def _namer(self, function: Callable[..., object]) -> Any:
-        """Mark the context as a decorator. Returns what names the lock of each call."""
+        """Mark the context as a decorator. Return a function that names each call's lock."""
         self._new = False
         return namer(self._given_resource(), function)
 
     def _another(self, resource: str | bytes) -> Self:
-        """A context like this one, for a call of a decorated function."""
+        """Return a copy of this context for `resource`, such as for one decorated call."""
         self._new = False
         other = type(self).__new__(type(self))
         other._set_up(self._client, resource, self._request, self._on_lost, self._cancel)
@@ -101,7 +103,7 @@ class BaseContext:
         return self._resource
 
     def _entered(self, name: str | bytes, hold: Hold | None) -> BaseLock:
-        """The watched lock of an acquisition. Raises `NotAcquired` if it gave none."""
+        """Return the acquired `Lock`, watched for renewal and loss, or raise `NotAcquired`."""
         if hold is None or hold.state is not HELD:
             round = None if hold is None else hold.acquire_round
             wait_ns = self._client._settings.longest_wait_ns(self._request.wait_ns)
@@ -114,7 +116,7 @@ class BaseContext:
         return lock
 
     def _skip(self) -> None:
-        """The lock of a `try_lock` is held by another caller: warn if the body cannot tell."""
+        """Warn after a failed `try_lock` if the `with` has no `as`, so its body cannot check."""
         if (site := call_site()) is not None and site.is_bare_with():
             text = (
                 "try_lock() did not get the lock, and the block runs without it: write "
@@ -123,7 +125,7 @@ class BaseContext:
             warn(text, RuntimeWarning, stacklevel=1)
 
     def _end(self) -> BaseLock | None:
-        """The lock that was entered, if any; the context may be entered again."""
+        """Reset the context for reuse, and return the block's lock, if any."""
         lock, self._lock = self._lock, None
         self._used = False
         return lock

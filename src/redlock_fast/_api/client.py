@@ -1,6 +1,6 @@
-"""What both facades' clients have in common: all that neither sends nor waits.
+"""The base class of the sync and asyncio clients. It does no I/O and never waits.
 
-It checks arguments and makes the plans that the facades drive. No rule of the lock is decided here.
+It checks arguments and creates the plans that the facades run. The locking rules are in `_locking`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from redlock_fast.errors import ClosedError
 
 
 class BaseClient(ClientLifecycle):
-    """What a client is without its driver. Arguments: see `redlock_fast.Redlock`."""
+    """The client's methods that need no I/O. Arguments: see `redlock_fast.Redlock`."""
 
     _last_request: Request | None
 
@@ -43,7 +43,7 @@ class BaseClient(ClientLifecycle):
         fence: bool,
         fair: bool,
     ) -> Request:
-        """Check the options of an acquisition. Most calls repeat those of the last one."""
+        """Validate acquire options into a `Request`, reusing the last one if they are the same."""
         waits = wait_ns(wait)
         ms = ttl_ms(ttl, self._settings.drift_factor, self._settings.max_ttl_ms)
         limit = max_hold_ns(max_hold, ms)
@@ -59,13 +59,13 @@ class BaseClient(ClientLifecycle):
         return last
 
     def _new_ttl_ms(self, ttl: Milliseconds | None) -> int:
-        """Check the ttl of an extension. 0: each lock keeps its own."""
+        """Return an extension's ttl in ms. None becomes 0, which keeps each lock's current ttl."""
         if ttl is None:
             return 0
         return ttl_ms(ttl, self._settings.drift_factor, self._settings.max_ttl_ms)
 
     def _own(self, lock: object) -> BaseLock:
-        """Check that this is a lock of this client."""
+        """Return `lock` after checking that it belongs to this client."""
         if not isinstance(lock, BaseLock):
             raise TypeError(f"expected a Lock, not {type(lock).__name__}")
         own: BaseLock = cython.cast(BaseLock, lock)
@@ -76,7 +76,7 @@ class BaseClient(ClientLifecycle):
         return own
 
     def _holds(self, locks: list[BaseLock]) -> list[Hold | None]:
-        """The hold of each lock; None if it has ended, or is another process'."""
+        """Return each lock's `Hold`, or None for a lock that has ended or is another process's."""
         holds: list[Hold | None] = []
         for each in locks:
             lock = self._own(each)
@@ -85,7 +85,7 @@ class BaseClient(ClientLifecycle):
             raise ValueError("a lock is named twice")
         return holds
 
-    # -- plans, with their arguments checked. None: no master need be asked.
+    # -- plans: each method validates arguments and returns a plan, or None if no I/O is needed
 
     def _plan_acquire(
         self,
@@ -156,7 +156,7 @@ class BaseClient(ClientLifecycle):
         kind = self._lock_type
         try:
             lock = kind.__new__(kind)
-        except BaseException:  # no memory
+        except BaseException:  # out of memory: do not leave the key without a holder
             self._session.abandon(hold)
             self._session.driver.catch_up()
             raise
@@ -166,7 +166,7 @@ class BaseClient(ClientLifecycle):
         return lock
 
     def _lock_of(self, hold: Hold | None) -> Any:
-        """The facade's `Lock` for the result of an acquisition, or None."""
+        """Wrap an acquired hold in the facade's `Lock`. Return None if the acquire failed."""
         if hold is None or hold.state is not HELD:
             return None
         lock = self._wrap(hold)
@@ -177,7 +177,7 @@ class BaseClient(ClientLifecycle):
     def _locks_of(self, holds: list[Hold | None]) -> list[Any]:
         return [self._lock_of(hold) for hold in holds]
 
-    # -- verbs without I/O
+    # -- public methods without I/O
 
     def start_renewal(
         self,
@@ -210,7 +210,7 @@ class BaseClient(ClientLifecycle):
         own._watch(True, limit)
 
     def stop_renewal(self, lock: BaseLock) -> None:
-        """Let a lock end with its ttl. Its `on_lost` is not called any more. No I/O.
+        """Stop renewing a lock, so that it expires. Its `on_lost` is no longer called. No I/O.
 
         Raises:
             ValueError: the lock is another client's.
@@ -247,7 +247,7 @@ class BaseClient(ClientLifecycle):
         return add_aliases(stats)
 
     def __repr__(self) -> str:
-        if self._session is None:  # the constructor has raised, and a debugger shows what is there
+        if self._session is None:  # a debugger may call `repr` after the constructor has raised
             return "<Redlock>"
         rows = ", ".join(master.address for master in self._options)
         return f"<Redlock of {rows}>"

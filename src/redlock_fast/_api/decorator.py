@@ -1,10 +1,10 @@
-"""Decorated functions: their wrappers, the names of their locks, and which functions can have one.
+"""Implements locks as decorators: wraps functions, and computes the lock's name for each call.
 
-A function whose body runs after it has returned would run without the lock, unnoticed.
-Where it can be told from the function, decorating is a `TypeError`; else the call is one.
+A function whose body runs after the call has returned, such as a generator, would silently run
+without the lock. It gets a `TypeError`: when decorated if that is detectable, else when called.
 
-Never compiled: `inspect.iscoroutinefunction`, by which frameworks tell how to call a function, only
-knows functions of Python.
+This module must not be compiled: frameworks rely on `inspect.iscoroutinefunction`, which only
+recognizes Python functions.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from warnings import warn
 
 P = ParamSpec("P")
 R = TypeVar("R")
-# Given the arguments of a call: the name of its lock.
+# A function that maps a call's (args, kwargs) to the name of its lock.
 Namer: TypeAlias = Callable[[tuple[Any, ...], dict[str, Any]], Any]
 
 _VARIADIC = {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}
 _IN_PLACE = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
-# `{order}`, `{order.id}` or `{order:05d}`, but not a hash tag such as `{order:17}`.
+# Matches format fields (`{order}`, `{order.id}`, `{order:05d}`), but not hash tags (`{order:17}`).
 _PLACEHOLDER = re.compile(r"(\{(\w+)(?:[.\[!][^{}]*|:[\d.]*[dfsx])?\})")
 
 
@@ -41,7 +41,7 @@ def wrapped(
     context: Callable[[Any], AbstractContextManager[Any]],
     skips: bool = False,
 ) -> Callable[P, R]:
-    """Let every call of a plain function run within a context of its own, made from its name.
+    """Wrap a sync function so that each call runs inside a new `context(lock name)`.
 
     Args:
         skips: if the context gives None, the function is not called, and the result is None.
@@ -53,7 +53,7 @@ def wrapped(
             "use `async with client.lock(...)` and a client of redlock_fast.asyncio"
         )
 
-    # Two functions, because only a `with` without `as` proves that a nested wait is a deadlock.
+    # A separate wrapper without `as`: deadlock detection for nested waits needs a bare `with`.
     def locked(*args: P.args, **kwargs: P.kwargs) -> R:
         with context(name(args, kwargs)):
             return _finished(function, function(*args, **kwargs))
@@ -66,7 +66,7 @@ def wrapped(
 
 
 def _finished(function: Callable[..., Any], result: R) -> R:
-    """The result of a plain function, unless it stands for work that has not run yet."""
+    """Return a sync function's result. Raise `TypeError` for an awaitable or a generator."""
     if isinstance(result, (Awaitable, Generator, AsyncGenerator)):
         raise _too_late(function, result)
     return result
@@ -78,7 +78,7 @@ def wrapped_coroutine(
     context: Callable[[Any], AbstractAsyncContextManager[Any]],
     skips: bool = False,
 ) -> Callable[P, Coroutine[Any, Any, R]]:
-    """Let every call of a coroutine function run within a context of its own, as `wrapped`."""
+    """Wrap a coroutine function so that each call runs inside a new context; see `wrapped`."""
     _check(function)
     if not any(_is(iscoroutinefunction, layer) for layer in _layers(function)):
         raise TypeError(
@@ -98,7 +98,7 @@ def wrapped_coroutine(
 
 
 async def _awaited(function: Callable[..., Any], result: Any) -> Any:
-    """Like `_finished`, for a coroutine function."""
+    """Await and return a result. Raise `TypeError` if that gives a coroutine or a generator."""
     if isinstance(result, Awaitable):
         result = await result
     if isinstance(result, (Coroutine, Generator, AsyncGenerator)):
@@ -110,10 +110,9 @@ async def _awaited(function: Callable[..., Any], result: Any) -> Any:
 
 
 def check_name(function: Callable[..., Any]) -> None:
-    """Refuse what cannot make names: most likely it was to be decorated, without a call.
+    """Raise `TypeError` if `function` has no parameters, or evidently returns no lock name.
 
-    Raises:
-        TypeError: it takes nothing, or returns no name, as far as can be told.
+    The likely cause is `@client.lock` without parentheses, which passes the function as the name.
     """
     asked = _asked(function)
     if (
@@ -126,14 +125,14 @@ def check_name(function: Callable[..., Any]) -> None:
 
 
 def namer(name: Any, function: Callable[..., Any]) -> Namer:
-    """What tells the name of the lock for each call of `function`.
+    """Return a function that computes the lock's name for each call of `function`.
 
     Args:
-        name: the same for all; or a function that makes it. Its parameters get the arguments of
-            their names, `*args` and `**kwargs` the others, but for `self` and `cls`.
+        name: a fixed name, or a function that returns one. Its parameters receive the call's
+            arguments by name; `*args` and `**kwargs` receive the rest, except `self` and `cls`.
 
     Raises:
-        TypeError: it asks for an argument that `function` does not take.
+        TypeError: `name` requires an argument that `function` does not take.
     """
     if not callable(name):
         _check_placeholders(name, function)
@@ -186,15 +185,15 @@ def namer(name: Any, function: Callable[..., Any]) -> Namer:
 
 
 def _check_placeholders(name: Any, function: Callable[..., Any]) -> None:
-    """Warn if a name, or one of a list, looks like a template for the function's arguments."""
+    """Warn if a lock name contains `{parameter}` of `function`, which is never substituted."""
     for placeholder, field in _PLACEHOLDER.findall(repr(name)):
-        with suppress(TypeError, ValueError):  # it has no signature
+        with suppress(TypeError, ValueError):  # some callables have no signature
             if field in signature(function).parameters:
                 text = (
                     f"{placeholder} in the lock's name is not filled in, so all calls of "
                     f'{_name(function)} share one lock: write `lambda {field}: f"...{placeholder}"`'
                 )
-                warn(text, RuntimeWarning, stacklevel=3)  # compiled callers have no frames
+                warn(text, RuntimeWarning, stacklevel=3)  # compiled callers add no stack level
 
 
 def _asked(function: Callable[..., Any]) -> Signature:
@@ -214,7 +213,7 @@ def _not_called() -> TypeError:
 
 
 def _check(function: Callable[..., Any]) -> None:
-    """Refuse what cannot be called, and what gives a generator, by itself or in a wrapper."""
+    """Raise `TypeError` if `function` is not callable, or is or wraps a generator function."""
     if not callable(function):
         raise TypeError(f"cannot decorate {_name(function)}: it is no function")
     for layer in _layers(function):
@@ -226,7 +225,7 @@ def _check(function: Callable[..., Any]) -> None:
 
 
 def _layers(function: Any) -> list[Any]:
-    """A function, and what it was made from by `functools.wraps` and `functools.partial`."""
+    """Return `function` and all functions that it wraps by `functools.wraps` or `partial`."""
     layers: list[Any] = []
     while callable(function) and function not in layers:
         layers.append(function)
@@ -238,12 +237,12 @@ def _layers(function: Any) -> list[Any]:
 
 
 def _is(kind: Callable[[Any], bool], function: Any) -> bool:
-    """Is it of this kind, or an object that is called by a method of this kind?"""
+    """Whether the predicate `kind` is true of `function`, or of its `__call__` method."""
     return kind(function) or kind(type(function).__call__)
 
 
 def _too_late(function: Callable[..., Any], result: Any) -> TypeError:
-    """The error of a call that returned before its body has run; the body never will."""
+    """Close or cancel a result that would run without the lock, and return the error to raise."""
     if isinstance(result, Coroutine):
         result.close()
     elif hasattr(result, "cancel"):

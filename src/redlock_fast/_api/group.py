@@ -1,4 +1,4 @@
-"""What a block of `lock_all()` holds. Compiled, so that no signal handler can skip its release."""
+"""The locks of a `lock_all()` block. Compiled, so that no signal handler can skip the release."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ L = TypeVar("L", bound=BaseLock)
 
 
 class BaseGroup(Generic[L]):
-    """What both facades' groups have in common: all that neither sends nor waits."""
+    """The base class of the sync and asyncio `LockGroup`. It does no I/O and never waits."""
 
     def __init__(self) -> None:
         raise TypeError("a LockGroup is made by Redlock.lock_all(), not by hand")
@@ -27,7 +27,7 @@ class BaseGroup(Generic[L]):
     ) -> None:
         self._client = client
         self._named = locks
-        self._locks = list(dict.fromkeys(locks.values()))  # "a" and b"a" name the same one
+        self._locks = list(dict.fromkeys(locks.values()))  # "a" and b"a" are the same lock
         self._on_lost = on_lost
         for lock in self._locks:
             _on_lost_call(lock, self._on_loss)
@@ -36,11 +36,11 @@ class BaseGroup(Generic[L]):
 
     @property
     def locks(self) -> Mapping[str | bytes, L]:
-        """The `Lock` of each name, as it was given."""
+        """A mapping from each name, as passed to `lock_all()`, to its `Lock`."""
         return MappingProxyType(self._named)
 
     def remaining(self) -> float:
-        """How long all locks are still ours, in ms; 0.0 when one is not held."""
+        """Return the shortest remaining validity of the locks, in ms; 0.0 if any is not held."""
         return float(min([lock.remaining() for lock in self._locks]))
 
     @property
@@ -70,7 +70,7 @@ class BaseGroup(Generic[L]):
         return None if on_lost is None else on_lost(self, reason)
 
     def _leave(self, exc: BaseException | None) -> None:
-        """End the block after the release: raise a loss, or note it on the body's exception."""
+        """If any lock was lost, raise `LockLost`, or add a note to the body's exception `exc`."""
         loss = None
         for lock in self._locks:
             try:
@@ -78,7 +78,7 @@ class BaseGroup(Generic[L]):
             except LockLost as error:
                 loss = error
             if not lock.lost:
-                _on_lost_call(lock, None)  # it refers back to the group
+                _on_lost_call(lock, None)  # break the reference cycle between lock and group
         if loss is not None:
             raise loss
 
@@ -87,18 +87,18 @@ class BaseGroup(Generic[L]):
 
 
 class ThreadGroup(BaseGroup[L]):
-    """The verbs of the sync facade's `LockGroup`."""
+    """The methods of the sync `LockGroup` that do I/O or wait."""
 
     def extend(self, ttl: Milliseconds | None = None) -> bool:
         """Extend all locks; False if one is lost. See `Redlock.extend_many`."""
         return all(self._client.extend_many(self._locks, ttl))
 
     def release(self, *, confirm: bool | None = None) -> bool:
-        """Release all locks; True if all were ours until now. See `Redlock.release_many`."""
+        """Release all locks; True if all were still held. See `Redlock.release_many`."""
         return all(self._client.release_many(self._locks, confirm=confirm))
 
     def wait_lost(self, timeout: Milliseconds | None = None) -> bool:
-        """Wait until a lock is lost or released, or for `timeout` ms; True: one is lost."""
+        """Wait until a lock is lost or released, or for `timeout` ms. True if a lock is lost."""
         with closing(while_held(self._locks, timeout)) as waits:
             for wait in waits:
                 self._client._driver.wait(wait)

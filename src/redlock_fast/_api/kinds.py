@@ -1,7 +1,7 @@
 """The with-blocks of groups, semaphores, readers, writers and reentrant locks.
 
 Each kind is a `Block`, which never waits. `Context` runs one in a thread, `AsyncContext` in a task.
-Compiled, so that no signal handler can raise between a grant and the block that is to release it.
+Compiled, so that no signal handler can raise between acquiring a lock and entering its block.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from redlock_fast._platform.identity import current_owner
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-# What `lock_all()` takes: resources; for a decorator also a function that makes them for each call.
+# The names passed to `lock_all()`. A decorator also accepts a function that computes them per call.
 Names: TypeAlias = Iterable[str | bytes] | Callable[..., Iterable[str | bytes]]
 
 
 class Block(BaseContext):
-    """The checked arguments of a block, and the steps that enter and leave it.
+    """A with-block's validated arguments, and the steps that enter and exit it.
 
     Attributes:
         owner: the task, thread or greenlet that has entered it.
@@ -54,11 +54,11 @@ class Block(BaseContext):
         self._set_up(client, resource, request, on_lost, cancel)
 
     def caller(self, in_task: bool) -> object:
-        """The current task, or thread or greenlet."""
+        """Return the current task if `in_task`, else the current thread or greenlet."""
         return self._client._session.driver.caller() if in_task else current_owner()
 
     def begin(self, in_task: bool) -> str | bytes:
-        """Mark the block as entered. Returns its name. `end` must follow in any case."""
+        """Mark the block as entered, and return the lock's name. The caller must call `end`."""
         session = self._client._current()
         session.driver.enter()
         owner = self.caller(in_task)
@@ -67,26 +67,26 @@ class Block(BaseContext):
         return name
 
     def driver(self) -> Any:
-        """The client's driver. Under asyncio, what its methods return is to be awaited."""
+        """Return the client's driver. With asyncio, its methods return awaitables."""
         return self._session.driver
 
     def acquire(self, name: str | bytes) -> Any:
-        """Have the driver acquire."""
+        """Acquire the block's lock through the driver. With asyncio, return an awaitable."""
         raise NotImplementedError
 
     def entered(self, name: str | bytes, result: Any) -> Any:
-        """What the block holds, given the result of `acquire`. Raises `NotAcquired`."""
+        """Convert the result of `acquire` to the block's lock, or raise `NotAcquired`."""
         return self._entered(name, result)
 
     def cancels(self) -> bool:
-        """Is a loss to cancel the block's task?"""
+        """Whether losing the lock cancels the block's task."""
         return self._cancel
 
     def end(self, exc: BaseException | None) -> Any:
-        """Returns what is to be released, or None.
+        """Exit the block. Return the lock to release, or None if it is absent or still in use.
 
         Raises:
-            LockLost: a nested block has lost its lock, and its body has not raised `exc`.
+            LockLost: a nested block has lost its lock, and its body raised nothing (`exc` is None).
         """
         ownership, self._ownership = self._ownership, None
         lock = self._end()
@@ -101,7 +101,7 @@ class Writer(Block):
     """The block of `write_lock()`."""
 
     def acquire(self, name: str | bytes) -> Any:
-        """Acquire a plain lock."""
+        """Acquire an exclusive lock, unless the caller is inside a read lock on the same name."""
         if is_reading(self._session, self.owner, self._key):
             raise RuntimeError(
                 f"cannot lock {shown(name)} for writing inside a read lock on it, which it would "
@@ -111,10 +111,10 @@ class Writer(Block):
 
 
 class Reentrant(Writer):
-    """One entry into a context of `lock(reentrant=True)`."""
+    """The block for one nesting level of `lock(reentrant=True)`."""
 
     def reenter(self, in_task: bool) -> Any:
-        """Enter with the lock of the caller's outer block, and return that. None: there is none.
+        """Re-enter and return the lock of the caller's outer block; None without such a block.
 
         Raises:
             LockLost: that lock is lost. It is not acquired anew.
@@ -133,7 +133,7 @@ class Reentrant(Writer):
         return lock
 
     def entered(self, name: str | bytes, result: Any) -> Any:
-        """The lock, which is the owner's from now on."""
+        """Return the acquired lock, and record its owner so that nested blocks can re-enter it."""
         lock = self._entered(name, result)
         self._ownership = Ownership(self._session, self.owner, self._key, False)
         self._ownership.lock = lock
@@ -158,7 +158,7 @@ class Reader(Block):
         return self.driver().drive(acquire_read(session, self._request, name, self._key, nested))
 
     def entered(self, name: str | bytes, result: Any) -> Any:
-        """The lock, noted for blocks inside this one."""
+        """Return the acquired read lock, and record it so that nested blocks can detect it."""
         lock = self._entered(name, result)
         index = self._session, self.owner, self._key, True
         self._ownership = find(*index) or Ownership(*index)
@@ -183,7 +183,7 @@ class Permit(Block):
         return BaseContext._another(self, resource).with_limit(self._limit)
 
     def acquire(self, name: str | bytes) -> Any:
-        """Acquire any permit."""
+        """Acquire any free permit of the semaphore."""
         plan = acquire_permit(self._session, self._request, name, self._key, self._limit)
         return self.driver().drive(plan)
 
@@ -202,7 +202,8 @@ class Group(Block):
         on_lost: OnLost | None,
         cancel: bool,
     ) -> None:
-        if not callable(resource) or isinstance(resource, Iterable):  # an Enum is both
+        # An Enum class is callable, but is meant as a list of names.
+        if not callable(resource) or isinstance(resource, Iterable):
             names = several("names", resource)
             self._names = [(resource_key(name, client._prefix), name) for name in names]
             if not names:
@@ -211,7 +212,7 @@ class Group(Block):
         BaseContext._set_up(self, client, resource, request, on_lost, cancel)
 
     def _given_resource(self) -> Any:
-        """The names, or what makes them."""
+        """Return the list of names, or the function that computes them."""
         return self._resource if callable(self._resource) else [name for _, name in self._names]
 
     def acquire(self, name: str | bytes) -> Any:
@@ -219,7 +220,7 @@ class Group(Block):
         return self.driver().drive(acquire_all(self._session, self._request, dict(self._names)))
 
     def entered(self, name: str | bytes, result: Any) -> Any:
-        """The group of watched locks."""
+        """Return a `LockGroup` of the acquired locks, watched for renewal and loss."""
         locks = {hold.key: self._client._wrap(hold) for hold in result}
         self._group = self._client._group_type.__new__(self._client._group_type)
         named = {each: locks[key] for key, each in self._names}
@@ -227,18 +228,18 @@ class Group(Block):
         return self._group
 
     def end(self, exc: BaseException | None) -> Any:
-        """Returns the group, if there is one."""
+        """Exit the block. Return the group to release, or None."""
         group, self._group = self._group, None
         self._end()
         return group
 
 
 class BlockContext:
-    """What `Context` and `AsyncContext` share."""
+    """The base class of `Context` and `AsyncContext`."""
 
     def __init__(self, block: Block) -> None:
         self._block = block
-        self._open: list[Block] = []  # the entries into a reentrant one
+        self._open: list[Block] = []  # reentrant contexts only: the blocks that are still open
 
     def _another(self, resource: Any) -> Self:
         return type(self)(self._block._another(resource))
@@ -266,7 +267,7 @@ class Context(BlockContext, Generic[T]):
             held.__exit__(kind, exc, traceback)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
-        """Decorate a plain function: every call runs in a block of its own."""
+        """Decorate a sync function, so that each call acquires and releases the lock."""
         return wrapped(function, self._block._namer(function), self._another)
 
 
@@ -291,12 +292,12 @@ class AsyncContext(BlockContext, Generic[T]):
             await held.__aexit__(kind, exc, traceback)
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-        """Decorate a coroutine function: every call runs in a block of its own."""
+        """Decorate a coroutine function, so that each call acquires and releases the lock."""
         return wrapped_coroutine(function, self._block._namer(function), self._another)
 
 
 class ReentrantContext(Context[T]):
-    """The context of `lock(reentrant=True)`. Like an `RLock`, one can be nested and shared."""
+    """The context of `lock(reentrant=True)`. Like an `RLock`, it can be nested and shared."""
 
     def __enter__(self) -> Any:
         block: Any = self._block._another(self._block._given_resource())
@@ -312,7 +313,7 @@ class ReentrantContext(Context[T]):
 
 
 class AsyncReentrantContext(AsyncContext[T]):
-    """As `ReentrantContext`, for tasks."""
+    """The asyncio context of `lock(reentrant=True)`. It can be nested, and shared by tasks."""
 
     async def __aenter__(self) -> Any:
         block: Any = self._block._another(self._block._given_resource())
@@ -328,13 +329,14 @@ class AsyncReentrantContext(AsyncContext[T]):
 
 
 def _pop_block(blocks: list[Block], in_task: bool) -> Block:
-    """Remove and return the caller's innermost block; else that of the oldest owner.
+    """Remove and return the caller's innermost block or, if it has none, the oldest owner's.
 
-    Owners differ only if the older one's lock has ended, and its exit must not release the newer
-    one's.
+    Blocks have different owners only if the older owner's lock has ended. That owner's exit must
+    not release the newer owner's lock.
     """
     own = [each for each in blocks if each.owner == blocks[0].owner]
-    if len(own) < len(blocks):  # `caller` is Python code, where a signal may raise
+    # Call `caller()` only with several owners: it runs Python code, where a signal may raise.
+    if len(own) < len(blocks):
         owner = own[0].caller(in_task)
         own = [each for each in blocks if each.owner == owner] or own
     blocks.remove(own[-1])

@@ -1,4 +1,4 @@
-"""The settings of a client, and its sessions: a new one follows a fork, and a reopening."""
+"""Holds a client's settings and its `Session`, which is replaced after a fork or on reopening."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from redlock_fast._protocol.timeouts import Timeouts
 
 
 def _timeouts(master: Milliseconds | Timeouts | None, connect: Milliseconds | None) -> Timeouts:
-    """Check the two timeouts. Drop-ins pass their own `Timeouts` for the first."""
+    """Validate both timeouts into a `Timeouts`. Drop-ins pass a ready-made one as `master`."""
     if isinstance(master, Timeouts):
         return master
     connect_ms = None
@@ -48,15 +48,18 @@ class ClientLifecycle:
     _lock_type: type[BaseLock]
     _group_type: Any
     _options: Sequence[MasterOptions]
-    _inherited: list[Session]  # the parents'; kept alive, as a fork may interrupt a call on one
-    _late: dict[Session, SimpleNamespace]  # for a closed one: a new `session`, and its `users`
+    # Sessions of parent processes, kept alive because a fork may happen during a call on one.
+    _inherited: list[Session]
+    # Maps a closed session to the temporary `session` that releases its locks, and a `users` count.
+    _late: dict[Session, SimpleNamespace]
     _timeouts: Timeouts
     _owner: bool | str
     _prefix: bytes
     _confirm: bool
     _keep_gil: bool
-    _entries: int  # open with statements on the client
-    _quarantine: tuple[bytes, bytes, bytes] | None  # see `Quarantine`
+    _entries: int  # the number of open `with client:` blocks
+    # The `Quarantine` settings: max_ttl (ms), duration (ms), and the first fencing count.
+    _quarantine: tuple[bytes, bytes, bytes] | None
     _fence_from_clock: bool
 
     def __init__(
@@ -83,7 +86,7 @@ class ClientLifecycle:
         count_from = b"0" if fence_from_clock else b""
         self._quarantine = None
         if arguments.flag("quarantine", quarantine):
-            lasts_ms = max_ttl_ms + max_ttl_ms // 10  # clocks differ
+            lasts_ms = max_ttl_ms + max_ttl_ms // 10  # add 10% for clock drift
             self._quarantine = b"%d" % max_ttl_ms, b"%d" % lasts_ms, count_from
         self._settings = Settings(
             retries=arguments.count("retries", retries),
@@ -103,17 +106,18 @@ class ClientLifecycle:
         tell_of_forks(self)
 
     def __del__(self) -> None:
-        if self._session is not None:  # else the constructor has raised
+        if self._session is not None:  # None if the constructor has raised
             driver: Any = self._session.driver
             driver.leave_queues(self._session)
         if (mixins_finalizer := getattr(super(), "__del__", None)) is not None:
             mixins_finalizer()
 
     def _set_up(self, closed: bool, previous: Session | None = None) -> None:
-        """Make all that belongs to one process, and that ends when the client is closed.
+        """Create the engine, driver and session, which last until a fork or `close`.
 
         Args:
-            previous: a closed session to continue, unless another thread replaces it first.
+            previous: a closed session whose counters carry over. If another thread has replaced it
+                meanwhile, nothing is changed.
         """
         session = self._new_session(self._options, self._timeouts, closed)
         if self._session is not None and self._session.traces is not None:
@@ -124,7 +128,8 @@ class ClientLifecycle:
             session.engine.counters = previous.engine.counters
             session.handed, session.handed_ns = previous.handed, previous.handed_ns
             session.notified, session.notified_ns = previous.notified, previous.notified_ns
-        self._keep_driver(session.driver)  # no Python code runs between the check and the end
+        # Atomic: no Python code runs between the check of `previous` and the end of this method.
+        self._keep_driver(session.driver)
         self._session = session
 
     def _new_session(
@@ -140,7 +145,7 @@ class ClientLifecycle:
         return session
 
     def _make_driver(self, engine: Engine) -> Any:
-        """Make a driver of the facade's type."""
+        """Create the facade's driver: for threads or for asyncio."""
         raise NotImplementedError
 
     def _keep_driver(self, driver: Any) -> None:
@@ -148,7 +153,7 @@ class ClientLifecycle:
         raise NotImplementedError
 
     def _enter(self) -> None:
-        """Begin a with statement on the client, which opens a closed one again."""
+        """Enter a `with client:` block. A closed client is reopened."""
         session = self._current()
         while session.closed:
             self._set_up(False, session)
@@ -156,12 +161,12 @@ class ClientLifecycle:
         self._entries += 1
 
     def _leave(self) -> bool:
-        """End a with statement. Returns whether it was the last, which closes the client."""
+        """Exit a `with client:` block. Return True if it was the last, so the client must close."""
         self._entries = max(self._entries - 1, 0)
         return not self._entries
 
     def _after_fork(self) -> None:
-        """In a forked child: begin anew, and leave the parent's connections and locks to it."""
+        """Create a new session in a forked child. The parent keeps its connections and locks."""
         inherited = self._session
         inherited.driver.close_after_fork()
         self._inherited.append(inherited)
@@ -170,26 +175,26 @@ class ClientLifecycle:
     def _retarget(
         self, options: Sequence[MasterOptions], timeouts: Timeouts, closed: bool
     ) -> tuple[Sequence[MasterOptions], Timeouts]:
-        """Start anew on other masters, for `testing.redirect`. Returns the previous arguments."""
+        """Switch to other masters, for `testing.redirect`. Return the old options and timeouts."""
         previous = self._options, self._timeouts
         self._options, self._timeouts = options, timeouts
         self._set_up(closed)
         return previous
 
     def _set_tracer(self, trace: Callable[..., object]) -> None:
-        """Have a tracer told of calls that acquire, and of locks that have ended: see `traces`."""
+        """Report acquire calls and ended locks to the callback `trace`; see `traces`."""
         self._current().traces = Traces(trace)
 
     def _current(self) -> Session:
-        """The session of this process. A child that C code has forked makes its own here."""
+        """Return this process's session, first replacing it if C code has forked the process."""
         generation()
         return self._session
 
     def _client_per_master(self) -> list[Self]:
-        """A client like this one for each master.
+        """Return a single-master client for each master, with this client's quarantine settings.
 
         Raises:
-            ValueError: this one has no quarantine.
+            ValueError: this client has no quarantine.
         """
         if self._quarantine is None:
             raise ValueError("enroll() is for clients with quarantine=True")
@@ -198,7 +203,7 @@ class ClientLifecycle:
             longest_ms = max(timeouts.slow_ns, timeouts.connect_ns) // NS_PER_MS
             timeouts = Timeouts.fixed(longest_ms, longest_ms)
         clients = []
-        options: Any  # which the constructor takes in place of a URL
+        options: Any  # `MasterOptions`, which the constructor accepts in place of a URL
         for options in self._options:
             client = type(self).__new__(type(self))
             ClientLifecycle.__init__(  # a subclass may have another constructor
@@ -213,23 +218,25 @@ class ClientLifecycle:
         return clients
 
     def _plan_late_release(self, locks: list[BaseLock]) -> tuple[Any, Plan[list[bool]]]:
-        """Release the locks of a block that has outlasted `close`.
+        """Plan the release of the locks of a block that exits after the client was closed.
+
+        The caller must call `_end_late_release` afterwards.
 
         Returns:
-            A session whose driver is to run the plan, and which all such blocks share; and the
-            plan. `_end_late_release` must follow.
+            A temporary session, shared by all such blocks, and the plan to run on its driver.
         """
         closed = locks[0]._session
         options = [master.options for master in closed.engine.topology.masters]
         plan = batch.release_many(closed, [lock._hold for lock in locks], True)
-        while (late := self._late.get(closed)) is None:  # other threads may come in meanwhile
+        # Other threads may add or remove the entry while the session is being created.
+        while (late := self._late.get(closed)) is None:
             session = self._new_session(options, closed.engine.timeouts, False)
             self._late.setdefault(closed, SimpleNamespace(session=session, users=0))
         late.users += 1
         return late.session, plan
 
     def _end_late_release(self, locks: list[BaseLock]) -> bool:
-        """Was that the last user of its session, which is then to be closed?"""
+        """Stop using the temporary session. Return True if it is now unused and must be closed."""
         late = self._late[locks[0]._session]
         late.users -= 1
         if not late.users:

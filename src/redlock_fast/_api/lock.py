@@ -1,4 +1,4 @@
-"""What both facades' locks have in common: all that neither sends nor waits."""
+"""The base class of the sync and asyncio `Lock`. It does no I/O and never waits."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ OnLost: TypeAlias = Callable[[Any, str], object]
 @cython.no_gc_clear  # `__dealloc__` needs the session and the hold
 @cython.cclass
 class Droppable(LockView):
-    """Tells the session when the program drops a lock that is held.
+    """Notifies the session when a lock is garbage collected while it is held.
 
-    A class of its own, because type checkers cannot see the members of one with these decorators.
+    This is a separate class because type checkers cannot see the members of a class with these
+    decorators.
     """
 
     _session: Session
@@ -43,15 +44,15 @@ class Droppable(LockView):
 
 
 class BaseLock(Droppable):
-    """The program's view of a `Hold`, which it can read and not change."""
+    """The program's read-only view of a `Hold`."""
 
     __signature__ = Signature()
 
     _client: object
     _on_lost: OnLost | None
-    _on_group_lost: OnLost | None  # of `lock_all`; the program cannot replace it
-    _caller: object  # the thread or task that began to watch it
-    _site: CallSite | None  # where its block was entered
+    _on_group_lost: OnLost | None  # the loss callback of `lock_all`; users cannot replace it
+    _caller: object  # the thread or task that entered the lock's block or started its renewal
+    _site: CallSite | None  # the place in the program where the lock's with-block was entered
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         raise TypeError("a Lock is made by Redlock.acquire(), not by hand")
@@ -87,17 +88,17 @@ class BaseLock(Droppable):
 
     @property
     def permit(self) -> int | None:
-        """Which permit of a semaphore it is, from 0 to `limit - 1`; None for other locks."""
+        """The index of a semaphore's permit, from 0 to `limit - 1`; None for other locks."""
         hold = self._hold
         return int(hold.key.rpartition(b":")[2]) if hold.request.kind is PERMIT else None
 
     def remaining(self) -> float:
-        """How long the lock is still ours, in ms; 0.0 when it is not held. Waits for nothing."""
+        """Return the lock's remaining validity in ms; 0.0 if it is not held. Never blocks."""
         return self._left_ns() / NS_PER_MS
 
     @property
     def held(self) -> bool:
-        """Not released, not lost, before its deadline, and acquired by this process.
+        """Whether the lock is this process's, and is not released, lost or past its deadline.
 
         No server is asked.
         """
@@ -108,7 +109,7 @@ class BaseLock(Droppable):
 
     @property
     def lost(self) -> bool:
-        """Lost, or past its deadline without a release; then it is never held again."""
+        """Whether the lock was lost, or passed its deadline unreleased. A loss is permanent."""
         return (not self._left_ns() and self._is_open()) or self._hold.state is LOST
 
     def raise_if_lost(self) -> None:
@@ -123,9 +124,9 @@ class BaseLock(Droppable):
 
     @property
     def release_pending(self) -> bool:
-        """Released, but a quorum has not confirmed yet that the key is gone. No I/O.
+        """Whether the lock was released, but no quorum has confirmed the deletion yet. No I/O.
 
-        The client sends the deletion again in the background, until the lock's ttl has ended it.
+        The client retries the deletion in the background until the key expires.
         """
         hold = self._hold
         round = hold.release_round
@@ -134,7 +135,7 @@ class BaseLock(Droppable):
         )
 
     def _is_open(self) -> bool:
-        """Is it of this process, and neither released nor lost? It may be past its deadline."""
+        """Whether the lock is this process's, and not released or lost. Ignores the deadline."""
         return self._hold.state is HELD and self._hold.process == generation()
 
     def _left_ns(self) -> int:
@@ -175,13 +176,13 @@ class BaseLock(Droppable):
             raise self._loss("expired")
         return token.decode()
 
-    # -- watching
+    # -- renewal and loss detection
 
     def _watch_new(self, renew: bool, max_hold_ns: int) -> None:
-        """`_watch` a lock that its caller is about to get, and delete it if that fails."""
+        """Register a new lock for renewal and loss detection. Delete its key if that fails."""
         try:
             self._watch(renew, max_hold_ns)
-        except BaseException:  # while a thread was started
+        except BaseException:  # an error or interrupt while starting a background thread
             self._session.abandon(self._hold)
             self._session.driver.catch_up()
             raise
@@ -192,7 +193,7 @@ class BaseLock(Droppable):
         self._session.watch(self._hold, self, renew, max_hold_ns)
 
     def _take_callbacks(self) -> list[OnLost]:
-        """What is to be called for the loss. Each is returned only once."""
+        """Return the loss callbacks and clear them, so that each is called only once."""
         group, self._on_group_lost = self._on_group_lost, None
         own, self._on_lost = self._on_lost, None
         return [each for each in (group, own) if each is not None]
@@ -206,17 +207,19 @@ class BaseLock(Droppable):
     # -- with-blocks
 
     def _enter(self) -> None:
-        if self._hold.process == generation():  # a forked child's block is left silently, too
+        # In a forked child, neither entering nor exiting the parent's lock raises.
+        if self._hold.process == generation():
             self._check_held()
 
     def _leave(self, exc: BaseException | None) -> None:
-        """End a block after the release: raise a loss, or note it on the body's exception."""
+        """If the lock was lost, raise `LockLost`, or add a note to the body's exception `exc`."""
         hold = self._hold
         if hold.state is RELEASED or hold.process != generation():
             return
         self._session.lose(hold, "expired")
         failure = self._loss(hold.reason)
-        if exc is None or isinstance(exc, GeneratorExit):  # which `close()` would swallow
+        # A generator's `close()` swallows GeneratorExit, so a note on it would never be seen.
+        if exc is None or isinstance(exc, GeneratorExit):
             raise failure
         add_note(exc, failure)
 
@@ -237,15 +240,15 @@ class BaseLock(Droppable):
 
 
 def add_note(exc: BaseException, failure: Exception) -> None:
-    """Note on a body's exception that the end of its block has failed, if it accepts notes."""
-    with suppress(Exception):  # a frozen dataclass does not
+    """Add `failure` as a note to `exc`, the exception of a with-block's body, if possible."""
+    with suppress(Exception):  # `add_note` fails on an exception that is a frozen dataclass
         exc.add_note(f"{type(failure).__name__}: {failure}")
 
 
 def while_held(
     locks: Sequence[BaseLock], timeout: Milliseconds | None
 ) -> Generator[Wait, None, None]:
-    """The waits of `wait_lost`: until one of the locks is not held, or for `timeout` ms."""
+    """Yield waits for `wait_lost` until any lock is no longer held, or `timeout` ms have passed."""
     until = FOREVER
     if timeout is not None:
         until = now_ns() + milliseconds("timeout", timeout) * NS_PER_MS

@@ -1,4 +1,4 @@
-"""What `inspect` and `unittest.mock` cannot tell about compiled classes."""
+"""Supplies the signatures of compiled classes to `inspect` and `unittest.mock`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from functools import partial
 from inspect import Parameter, Signature
 from typing import Any
 
-# Of the constructor of clients: `inspect` finds no signature of a compiled one. (A test compares.)
+# The defaults of the client's constructor, repeated because `inspect` cannot read a compiled
+# constructor's signature. A test keeps them in sync.
 _DEFAULTS = {
     "retries": 3,
     "retry_delay": 200,
@@ -30,9 +31,9 @@ CONSTRUCTOR = Signature(
 
 
 def describe_methods(*classes: type) -> None:
-    """Have mocks made by `unittest.mock.create_autospec` refuse the calls that these would refuse.
+    """Make `unittest.mock.create_autospec` check the arguments of these classes' methods.
 
-    It asks a compiled method's `__call__` what the method takes, and that does not know.
+    It reads a compiled method's signature from its `__call__`, which by default accepts anything.
     """
     for cls in classes:
         for name in dir(cls):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-# alias: key
+# Maps each old name to the current key.
 _OF_CLIENT: Final = {
     "handed_on": "handovers",
     "handed_on_ms": "handovers_total_ms",

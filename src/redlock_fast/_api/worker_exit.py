@@ -1,4 +1,4 @@
-"""Has clients leave the masters' queues when a `multiprocessing` worker ends.
+"""Removes clients from the masters' wait queues when a `multiprocessing` worker exits.
 
 A forked worker does not run the `atexit` hooks that it has inherited, but only its own finalizers.
 """
@@ -14,7 +14,10 @@ _sessions: set[ref[Any]] = set()
 
 
 def watch_worker_exit(session: Any) -> None:
-    """Register a new `Session`, weakly. A worker has always imported `multiprocessing` by then."""
+    """Register a session, weakly, for clean-up when a `multiprocessing` worker exits.
+
+    A process that has not imported `multiprocessing` is not a worker, and is skipped.
+    """
     util = sys.modules.get("multiprocessing.util")
     if hasattr(util, "Finalize") and hasattr(util, "register_after_fork"):
         _sessions.add(ref(session, _sessions.discard))
