@@ -1,8 +1,9 @@
-"""Drop-ins: other lock clients' names over this library, so that moving costs one import.
+"""Drop-in replacements for other lock packages: migrating takes one changed import.
 
-A module here has the names, units, results and errors of the package that it replaces. Plain
-clients take the fast path, and all others carry the commands themselves: `path_of` tells which. The
-differences are in docs/guides/migrating.md.
+A module here has the names, units, results and errors of the package that it replaces. With a plain
+(unmodified) redis-py client, it takes the fast path: this library's own connections. Otherwise it
+takes the direct path, through the user's client. `path_of` reports the path. The differences are in
+docs/guides/migrating.md.
 
     redlock_py            redlock-py 1.0.8, `from redlock import Redlock`
     redlock               glasslion's redlock, `from redlock import RedLock`
@@ -31,7 +32,7 @@ bypass_tracers = False
 Their commands then bypass the tracer, and have no Redis span.
 """
 
-# Drop-in: the modules that it replaces.
+# Maps each drop-in to the modules that it replaces.
 _REPLACES = {
     "redlock_py": ["redlock"],
     "redlock": ["redlock", "redlock.lock"],
@@ -41,7 +42,7 @@ _REPLACES = {
     "redis_lock_asyncio": ["redis.asyncio.lock"],
     "python_redis_lock": ["redis_lock"],
 }
-# These have more than locks, which stays.
+# These packages offer more than locks, so only their lock names are replaced.
 _KEPT = {"pottery", "redis", "redis_lock"}
 
 _installed: dict[str, ModuleType] = {}
@@ -50,12 +51,12 @@ log = logging.getLogger("redlock_fast")
 
 
 def install(name: str) -> ModuleType:
-    """Let imports of another package find the drop-in, in this process: for code that is not yours.
+    """Redirect this process's imports of a package to its drop-in, for code that you cannot edit.
 
         redlock_fast.compat.install("redlock_py")
         import redlock  # is redlock_fast.compat.redlock_py
 
-    To be called before other code imports what is replaced. Logs what that was; a second call
+    Call this before other code imports the original. It logs the replacement; a second call
     changes nothing. Only the locks are replaced: an installed package keeps its other submodules.
     With "redis_lock" and "redis_lock_asyncio", `lock()` of redis-py's clients makes locks of the
     drop-in.
@@ -68,7 +69,7 @@ def install(name: str) -> ModuleType:
 
     Raises:
         ValueError: there is no such drop-in.
-        RuntimeError: other code has imported what is to be replaced, and would keep it. Nothing was
+        RuntimeError: other code has already imported the original, and would keep it. Nothing was
             changed.
     """
     if name not in _REPLACES:
@@ -83,7 +84,7 @@ def install(name: str) -> ModuleType:
 
 
 def _replace_modules(replaced: list[str], ours: str) -> ModuleType:
-    """Have the drop-in stand for whole modules, whether these are installed or not."""
+    """Put the drop-in into `sys.modules` under each replaced name, installed or not."""
     for module in replaced:
         if module in sys.modules:
             raise RuntimeError(f"cannot replace {module}: it is imported already")
@@ -91,7 +92,8 @@ def _replace_modules(replaced: list[str], ours: str) -> ModuleType:
     drop_in = import_module(ours)
     if package is not None and package.submodule_search_locations:
         drop_in.__path__ = list(package.submodule_search_locations)
-        for name, submodule in list(sys.modules.items()):  # imported for the original's errors
+        # The drop-in may have imported submodules of the original, for its exception classes.
+        for name, submodule in list(sys.modules.items()):
             parent, _, child = name.rpartition(".")
             if parent == replaced[0]:
                 vars(drop_in).setdefault(child, submodule)
@@ -104,7 +106,7 @@ def _replace_modules(replaced: list[str], ours: str) -> ModuleType:
 
 
 def _replace_names(replaced: list[str], ours: str) -> ModuleType:
-    """Put the drop-in's names into a package, wherever its modules have the original ones."""
+    """Replace the original's classes and functions with the drop-in's, throughout its package."""
     original, drop_in = import_module(replaced[0]), import_module(ours)
     names = {id(getattr(original, name)): name for name in drop_in.__all__}
     found = [

@@ -1,6 +1,6 @@
 """`python -m redlock_fast.compat check PATH...`: what would the drop-ins change in this code?
 
-Reads Python files, runs nothing of them, and prints a line for each use that behaves differently.
+Parses Python files without running them, and prints a line for each use that behaves differently.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ servers fail. The page "Migrating" lists the differences.
 """
 _STATUS = "exit status: 0: no difference found, 1: some, or a file could not be read, 2: wrong use"
 
-# Files without any of these are not parsed. (Licences speak of redistribution.)
+# Only files that match are parsed. `(?!tri)` skips "redistribution" in licence headers.
 _PACKAGES = re.compile(rb"redlock|pottery|redis(?!tri)|\.\s*lock\s*\(")
 
 
 def _files(paths: list[Path], unread: list[OSError]) -> Iterator[Path]:
-    """The files, and the Python files in the folders."""
+    """Yield the given files, and the Python files under the given folders."""
     for path in paths:
         if not path.is_dir():
             if path.suffix != ".ipynb":
@@ -52,7 +52,7 @@ def _files(paths: list[Path], unread: list[OSError]) -> Iterator[Path]:
 
 
 def _look(path: Path) -> tuple[str, list[str]]:
-    """A file's state ("differs", "same", "unchecked" or "not read"), and lines about it."""
+    """Check a file. Return "differs", "same", "unchecked" or "not read", and the lines to print."""
     try:
         if not stat.S_ISREG(path.stat().st_mode):
             return "not read", [f"{path}: not read: it is no regular file"]
@@ -74,7 +74,7 @@ def _look(path: Path) -> tuple[str, list[str]]:
 
 
 def main() -> int:
-    """The exit status."""
+    """Run the `check` command, and return its exit status."""
     parser = argparse.ArgumentParser(
         prog="python -m redlock_fast.compat",
         description=_ABOUT,
@@ -89,13 +89,13 @@ def main() -> int:
             parser.error(f"there is no {path}")
 
     if hasattr(signal, "SIGPIPE"):
-        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `| head`
-    sys.stdout = sys.stdout or io.TextIOWrapper(io.BytesIO())  # None if it is closed
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # exit quietly when piped into `head`
+    sys.stdout = sys.stdout or io.TextIOWrapper(io.BytesIO())  # a closed stdout is None
     sys.stdout.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
-    warnings.simplefilter("ignore", SyntaxWarning)  # about the code that is read
+    warnings.simplefilter("ignore", SyntaxWarning)  # parsing the checked files may emit these
 
     kinds: Counter[str] = Counter()
-    folders: list[OSError] = []  # that cannot be read
+    folders: list[OSError] = []  # the errors of unreadable folders
     for path in _files(paths, folders):
         kind, lines = _look(path)
         kinds[kind] += 1

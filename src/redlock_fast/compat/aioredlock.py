@@ -59,7 +59,7 @@ else:
             LockError,
             LockRuntimeError,
         )
-    except Exception:  # noqa: BLE001 - where it is installed, it may still fail in its own ways
+    except Exception:  # noqa: BLE001 - importing an installed aioredlock can raise other errors
         from redlock_fast.compat.aioredlock_errors import (
             AioredlockError,
             LockAcquiringError,
@@ -79,19 +79,19 @@ __all__ = [
 
 log = logging.getLogger("redlock_fast")
 
-# The original's submodule, whose names are all here: for `import aioredlock.errors`.
+# This module also serves as the original's submodule, for `import aioredlock.errors`.
 errors = sys.modules[__name__]
 
-# Options of aioredis' pools: those that have no effect on commands, and those that could have one.
+# Ignored aioredis pool options. `_OF_POOLS` are harmless; `_HOOKS` could alter commands, and warn.
 _OF_POOLS = {"loop", "maxsize", "minsize", "parser"}
 _HOOKS = {"commands_factory", "connection_cls", "pool_cls"}
 
-# A lock that was acquired here, on the fast path or through the user's clients.
+# The types of an acquired lock: from the native client, or through the user's clients.
 _HOLDS = (aio.Lock, Grant)
 
 
 class Sentinel:
-    """Refused: aioredis is not used. Pass a `redis.asyncio` client of the Sentinel set."""
+    """Not supported, as aioredis is not used. Pass a `redis.asyncio` client of the Sentinel set."""
 
     def __init__(self, *args: object, **kwargs: object) -> NoReturn:
         raise ConfigurationError(
@@ -106,14 +106,14 @@ class Lock:
     Attributes:
         lock_manager: the `Aioredlock`.
         resource: its name.
-        lock_timeout: the lock ends after so many seconds; None: it is renewed.
+        lock_timeout: the ttl in seconds; None: the lock is renewed.
     """
 
     def __init__(
         self,
         lock_manager: Aioredlock,
         resource: str,
-        id: Any,  # noqa: A002 - the original's name
+        id: Any,  # noqa: A002 - the original's parameter name
         lock_timeout: float | None = 10.0,
         valid: bool = False,
     ) -> None:
@@ -122,23 +122,24 @@ class Lock:
         self.lock_timeout = lock_timeout
         self._held = id  # the native lock, or its identifier alone
         self._valid = valid
-        self._may_recur = not isinstance(id, _HOLDS)  # the program has chosen its identifier
+        # An identifier chosen by the program may be reused.
+        self._may_recur = not isinstance(id, _HOLDS)
 
     @property
     def id(self) -> str:
-        """The identifier that signs the lock on the masters."""
+        """The lock's token, which is the value of its key on the masters."""
         return str(self._held.token) if isinstance(self._held, _HOLDS) else self._held
 
     @property
     def valid(self) -> bool:
         """Whether the lock is held. No I/O.
 
-        Of one that `get_lock` has returned: whether it was held then, and not released here since.
+        For a lock from `get_lock`: whether it was held then, and not released here since.
         """
         return self._held.held if isinstance(self._held, _HOLDS) else self._valid
 
     async def extend(self) -> None:
-        """Let the lock last longer; see `Aioredlock.extend`."""
+        """Extend the lock; see `Aioredlock.extend`."""
         await self.lock_manager.extend(self)
 
     async def release(self) -> None:
@@ -154,9 +155,10 @@ class Lock:
         return self
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
-        """Release. If that fails, an exception of the body comes out, with a note."""
+        """Release the lock. If the body has raised, a release error is only added as a note."""
         if kind is GeneratorExit and isinstance(self._held, aio.Lock):
-            await self._held.__aexit__(kind, exc, traceback)  # which does not wait then
+            # On GeneratorExit, the native lock releases without suspending.
+            await self._held.__aexit__(kind, exc, traceback)
             return
         try:
             await self.lock_manager.unlock(self)
@@ -178,15 +180,15 @@ class Aioredlock(DropIn):
             pair (host, port), a URL, the path of a unix socket, or a `redis.asyncio.Redis` client.
         retry_count: number of tries.
         retry_delay_min, retry_delay_max: the pause between two tries is between these, in seconds.
-        internal_lock_timeout: a lock without a timeout ends so many seconds after its process has
+        internal_lock_timeout: a lock without a timeout ends this many seconds after its process has
             died.
 
     Attributes:
-        master_timeout: if assigned, an attempt waits at most so many seconds for replies,
+        master_timeout: if assigned, an attempt waits at most this many seconds for replies,
             instead of the servers' `socket_timeout` (class attribute, not in the original).
 
     Raises:
-        ConfigurationError: a master that makes no sense, is named twice, or is not supported.
+        ConfigurationError: a master is invalid, is named twice, or is not supported.
         TypeError, ValueError: another argument of the wrong type or out of range.
     """
 
@@ -215,16 +217,16 @@ class Aioredlock(DropIn):
         except ConfigurationError as error:
             problem = str(error)
         if problem:
-            del redis_connections  # no frame of ours may hold a password while this passes
+            del redis_connections  # keep passwords out of the traceback's local variables
             raise ConfigurationError(problem)
         self._apply_retries()
-        # By resource: a lock is held though the program forgets it. When there are so many, those
-        # that are over are dropped.
+        # Keeps each resource's lock alive, even if the program drops it. Ended locks are pruned
+        # when the dict reaches `_most` entries.
         self._locks: dict[str, Lock] = {}
         self._most = 64
 
     def _connect_to(self, masters: list[Any]) -> None:
-        """Choose the path. Raises ConfigurationError."""
+        """Create a native client, or one that uses redis-py clients. Raises ConfigurationError."""
         clients = [each for each in masters if is_client(each)]
         if any(type(each).__module__.startswith("aioredis.") for each in clients):
             raise ConfigurationError("masters: aioredis is not supported; use redis.asyncio.Redis")
@@ -275,14 +277,14 @@ class Aioredlock(DropIn):
 
         Args:
             resource: its name, and its Redis key.
-            lock_timeout: it ends after so many seconds; None: it is renewed until it is released.
-            lock_identifier: the value that signs it; None: a random one. A lock that is held with
+            lock_timeout: the ttl in seconds; None: the lock is renewed until it is released.
+            lock_identifier: the lock's token; None: a random one. A lock that is held with
                 this identifier is taken over, and extended. So one process at a time may use it.
 
         Raises:
             LockAcquiringError: it is already held.
             LockRuntimeError: too few masters gave a usable answer.
-            TypeError, ValueError: an argument makes no sense.
+            TypeError, ValueError: an argument is invalid.
         """
         ttl = self._ttl(lock_timeout)
         if self._applied != (self.retry_count, self.retry_delay_min, self.retry_delay_max):
@@ -303,7 +305,7 @@ class Aioredlock(DropIn):
         return lock
 
     async def _lock_as(self, resource: str, identifier: str, ttl: Milliseconds) -> Lock | None:
-        """The lock with this identifier, which may be held already; None: another one has it."""
+        """Acquire or extend the lock with this identifier. None if another identifier holds it."""
         while True:
             lock = self._known(resource, identifier)
             if lock is not None and await self._client.extend(lock._held, ttl):
@@ -311,24 +313,25 @@ class Aioredlock(DropIn):
                 kept.forget(lock._held)
                 return lock
             hold = await self._client.acquire_as(resource, identifier.encode(), ttl)
-            if self._known(resource, identifier) is None:  # no other task was faster
+            # If another task has recorded the same lock meanwhile, loop to share its `Lock`.
+            if self._known(resource, identifier) is None:
                 return self._keep(resource, hold)
 
     def _keep(self, resource: str, hold: Granted | None) -> Lock | None:
-        """The lock of a native one, or None."""
+        """Wrap `hold` in a `Lock`, and record that in `_locks`. Return None if `hold` is None."""
         if hold is None:
             return None
         if len(self._locks) >= self._most:
             self._locks = {name: lock for name, lock in self._locks.items() if _lasts(lock)}
             self._most = 2 * len(self._locks) + 64
         last = self._locks.get(resource)
-        if last is not None and last.id == hold.token:  # it was taken over
+        if last is not None and last.id == hold.token:  # the new lock takes over the old one's key
             self._stop_renewal(last)
         lock = self._locks[resource] = Lock(self, resource, hold)
         return lock
 
     async def extend(self, lock: Lock, lock_timeout: float | None = None) -> None:
-        """Let a lock last for `lock_timeout` seconds from now; None: for the timeout it has.
+        """Reset a lock's ttl to `lock_timeout` seconds; None uses the lock's own timeout.
 
         Raises:
             RuntimeError: the lock is not valid any more.
@@ -372,7 +375,7 @@ class Aioredlock(DropIn):
                 raise LockAcquiringError(f"lock {shown(lock.resource)} is another client's by now")
 
     async def _release(self, lock: Lock) -> bool:
-        """Delete a lock's keys. False: it was lost."""
+        """Delete a lock's keys. Return False if the lock was lost."""
         held, client = lock._held, self._client
         if not isinstance(held, _HOLDS) or held.lost or native.may_remain(held):
             self._stop_renewal(lock)
@@ -404,9 +407,9 @@ class Aioredlock(DropIn):
             return bool(await self._client.locked(name))
 
     async def get_lock(self, resource: str, lock_identifier: str) -> Lock:
-        """The lock that is held with this identifier, by whichever process.
+        """Return the lock that is held with this identifier, by any process.
 
-        It may be released, and extended. Until then its timeout is not known here.
+        It can be released and extended. Its remaining time is unknown until it is extended.
 
         Raises:
             LockAcquiringError: it is not held with this identifier.
@@ -419,7 +422,7 @@ class Aioredlock(DropIn):
         return known or Lock(self, resource, lock_identifier, self.internal_lock_timeout, True)
 
     async def get_active_locks(self) -> list[Lock]:
-        """The locks that were acquired here and are held."""
+        """Return the locks that this manager has acquired and still holds."""
         return [
             lock for lock in list(self._locks.values()) if lock.valid and await lock.is_locked()
         ]
@@ -441,7 +444,7 @@ class Aioredlock(DropIn):
             await self._client.aclose()
 
     def _client_of(self, hold: Any) -> Any:
-        """A native lock may be another manager's."""
+        """Return the client to use for `hold`: a native lock may belong to another manager."""
         return self._client if type(hold) is Grant else native.client_of(hold)
 
     def _ttl(self, lock_timeout: float | None) -> Milliseconds:
@@ -449,7 +452,7 @@ class Aioredlock(DropIn):
         return span(ms_of("lock_timeout", seconds))
 
     def _known(self, resource: str, identifier: str | None) -> Lock | None:
-        """The lock that was acquired here with this identifier and is held, or None."""
+        """Return this manager's valid lock with this resource and identifier, or None."""
         lock = self._locks.get(resource) if identifier else None
         return lock if lock is not None and lock.valid and lock.id == identifier else None
 
@@ -467,7 +470,7 @@ def _report(hold: Granted, reason: str) -> None:
 
 @contextmanager
 def _failures() -> Iterator[None]:
-    """The native client's errors are raised as the original's."""
+    """Convert the native client's errors to aioredlock's."""
     try:
         yield
     except NoQuorum as error:
@@ -477,7 +480,7 @@ def _failures() -> Iterator[None]:
 
 
 def _master(connection: Any) -> Any:
-    """One master in the original's form, as the native client takes it."""
+    """Convert one entry of aioredlock's `redis_connections` to the native client's format."""
     if isinstance(connection, (tuple, list)):
         host, port = connection
         return {"host": host, "port": port}
@@ -497,6 +500,6 @@ def _master(connection: Any) -> Any:
             stacklevel=3,
         )
     master = {name: value for name, value in connection.items() if name not in _OF_POOLS | _HOOKS}
-    if "timeout" in master:  # aioredis applies it to connecting only
+    if "timeout" in master:  # aioredis applies `timeout` only to connecting
         master.setdefault("socket_connect_timeout", master.pop("timeout"))
     return master

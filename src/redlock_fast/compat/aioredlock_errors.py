@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class AioredlockError(Exception):
-    """Base of what the lock manager raises."""
+    """The base class of the lock manager's errors."""
 
 
 class LockError(AioredlockError):

@@ -8,11 +8,12 @@
 Same names, seconds, results, errors, and keys on the masters, so both may run side by side. The
 errors are pottery's own classes where it is installed. Differences: docs/guides/migrating.md.
 
-Locks on the same plain redis-py clients share one native client. Other clients carry the commands
-themselves; see `compat.path_of`.
+Locks on the same plain redis-py clients share one native client. With customized clients, commands
+are sent through those clients; see `compat.path_of`.
 
-`strict = True` in this module has `ReleaseUnlockedLock` replace the exception of a with-block whose
-lock was lost, as in the original. Else that exception comes out, with a note on the loss.
+`strict = True` in this module makes `ReleaseUnlockedLock` replace the exception of a with-block
+whose lock was lost, as in the original. Otherwise that exception propagates, with a note on the
+loss.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ __all__ = [
 F = TypeVar("F", bound=Callable[..., Any])
 
 strict = False
-"""Whether a lost lock replaces the exception of its with-block, as in the original."""
+"""Whether a lost lock's release error replaces the with-block's own exception, as in pottery."""
 
 
 class ContextTimer:
@@ -74,19 +75,19 @@ class ContextTimer:
         self._stopped: float | None = None
 
     def start(self) -> None:
-        """Begin to measure. RuntimeError: it was started before."""
+        """Start the timer. Raises RuntimeError if it was started before."""
         if self._started is not None:
             raise RuntimeError("the timer was started before")
         self._started = time.perf_counter()
 
     def stop(self) -> None:
-        """Measure no further. RuntimeError: it does not run."""
+        """Stop the timer. Raises RuntimeError if it is not running."""
         if self._started is None or self._stopped is not None:
             raise RuntimeError("the timer does not run")
         self._stopped = time.perf_counter()
 
     def elapsed(self) -> int:
-        """Whole ms from the start until now, or until it was stopped. RuntimeError: no start."""
+        """Return the whole ms from the start to the stop, or now. RuntimeError if not started."""
         if self._started is None:
             raise RuntimeError("the timer was not started")
         end = time.perf_counter() if self._stopped is None else self._stopped
@@ -101,11 +102,11 @@ class ContextTimer:
         return False
 
 
-_defaults: dict[str, Any] = {}  # by URL
+_defaults: dict[str, Any] = {}  # the default master's client, cached by URL
 
 
 def _default_master() -> Any:
-    """The original's: one master for locks that name none."""
+    """Return the client for locks without masters: `REDIS_URL` or localhost, as in pottery."""
     url = os.environ.get("REDIS_URL", "redis://localhost:6379/0")
     if url not in _defaults:
         _defaults[url] = redis.Redis.from_url(trimmed(url), socket_timeout=1)
@@ -119,19 +120,19 @@ class Redlock(BaseLock):
     """pottery's lock, on any number of independent masters.
 
     The constructor does no I/O. May be subclassed, and used again and again. Threads may share an
-    object: one that has lost the lock cannot release what another one has acquired since.
+    object: a thread that has lost the lock cannot release it once another thread has acquired it.
 
     Args:
         key: name of the lock; on the masters it has the prefix `redlock:`.
         masters: `redis.Redis` clients, whose addresses, dbs and credentials are used; none: the
             server at `REDIS_URL`, or on this machine.
         raise_on_redis_errors: raise `QuorumIsImpossible` where too many masters fail.
-        auto_release_time: the lock ends by itself after so many seconds.
+        auto_release_time: the lock's ttl in seconds.
         num_extensions: how often it can be extended; None: without a limit (not in the original).
         context_manager_blocking, context_manager_timeout: as for `acquire`, in a with-statement.
 
     Attributes:
-        master_timeout: if assigned, an attempt waits at most so many seconds for replies,
+        master_timeout: if assigned, an attempt waits at most this many seconds for replies,
             instead of the servers' `socket_timeout` (class attribute, not in the original).
 
     Raises:
@@ -181,14 +182,14 @@ class Redlock(BaseLock):
 
         Args:
             blocking: wait for it; False: try once.
-            timeout: wait for at most so many seconds; -1: for ever.
-            raise_on_redis_errors: None: as the constructor was told.
+            timeout: wait for at most this many seconds; -1: for ever.
+            raise_on_redis_errors: None: use the constructor's setting.
 
         Returns:
             Whether it was acquired.
 
         Raises:
-            QuorumIsImpossible: too many masters fail, and that is to be raised.
+            QuorumIsImpossible: too many masters fail, and `raise_on_redis_errors` is set.
             ValueError: a timeout for a call that does not block.
         """
         return run(self._acquire_steps(blocking, timeout, raise_on_redis_errors))
@@ -196,20 +197,20 @@ class Redlock(BaseLock):
     def locked(self, *, raise_on_redis_errors: bool | None = None) -> float:
         """For how many more seconds this object holds the lock; 0: it does not.
 
-        Asks the masters. What other objects and processes hold does not count.
+        Asks the masters. A lock held by another object or process gives 0.
 
         Raises:
-            QuorumIsImpossible: too many masters fail, and that is to be raised.
+            QuorumIsImpossible: too many masters fail, and `raise_on_redis_errors` is set.
         """
         return run(self._locked_steps(raise_on_redis_errors))
 
     def extend(self, *, raise_on_redis_errors: bool | None = None) -> None:
-        """Let the lock last `auto_release_time` from now.
+        """Reset the lock's ttl to `auto_release_time`.
 
         Raises:
-            TooManyExtensions: it was extended as often as it can be.
+            TooManyExtensions: it was extended `num_extensions` times already.
             ExtendUnlockedLock: it is not held, or too few masters answer.
-            QuorumIsImpossible: too many masters fail, and that is to be raised.
+            QuorumIsImpossible: too many masters fail, and `raise_on_redis_errors` is set.
         """
         run(self._extend_steps(raise_on_redis_errors))
 
@@ -218,14 +219,14 @@ class Redlock(BaseLock):
 
         Raises:
             ReleaseUnlockedLock: it was not held any more.
-            QuorumIsImpossible: too few masters have confirmed the release, and that is to be
-                raised. The client goes on to send it.
+            QuorumIsImpossible: too few masters have confirmed the release, and
+                `raise_on_redis_errors` is set. The client keeps retrying the release.
         """
         run(self._release_steps(raise_on_redis_errors))
 
     def __enter__(self) -> Self:
-        """Raises `QuorumNotAchieved` if the lock is not acquired."""
-        # (Not by what subclasses override: the original does not, either.)
+        """Acquire the lock, or raise `QuorumNotAchieved`."""
+        # Bypass a subclass's `acquire`, as pottery does.
         if not Redlock.acquire(
             self, blocking=self.context_manager_blocking, timeout=self.context_manager_timeout
         ):
@@ -274,7 +275,7 @@ class AIORedlock(BaseLock):
         return await run_async(self._locked_steps(raise_on_redis_errors))
 
     async def extend(self, *, raise_on_redis_errors: bool | None = None) -> None:
-        """Let the lock last `auto_release_time` from now; see `Redlock.extend`."""
+        """Reset the lock's ttl to `auto_release_time`; see `Redlock.extend`."""
         await run_async(self._extend_steps(raise_on_redis_errors))
 
     async def release(self, *, raise_on_redis_errors: bool | None = None) -> None:
@@ -282,7 +283,7 @@ class AIORedlock(BaseLock):
         await run_async(self._release_steps(raise_on_redis_errors))
 
     async def __aenter__(self) -> Self:
-        """Raises `QuorumNotAchieved` if the lock is not acquired."""
+        """Acquire the lock, or raise `QuorumNotAchieved`."""
         if not await AIORedlock.acquire(
             self, blocking=self.context_manager_blocking, timeout=self.context_manager_timeout
         ):
@@ -297,10 +298,10 @@ class AIORedlock(BaseLock):
 
 
 def _leave(lock: BaseLock, error: Exception, exc: BaseException | None) -> None:
-    """End a with-block whose release has failed."""
+    """Raise a with-block's release error, or add it as a note to the body's exception `exc`."""
     if exc is None or strict:
         raise error
-    with suppress(Exception):  # a frozen dataclass accepts no note
+    with suppress(Exception):  # `add_note` fails on an exception that is a frozen dataclass
         exc.add_note(f"{type(error).__name__} at the release of lock {lock.key}")
 
 
@@ -326,7 +327,7 @@ def synchronize(
             `QuorumNotAchieved`.
 
     Raises:
-        TypeError: the function is a generator's: its body would run without the lock.
+        TypeError: it is a generator function, whose body would run without the lock.
     """
     settings: dict[str, Any] = {
         "key": key,
@@ -339,7 +340,7 @@ def synchronize(
 
     def decorator(function: F) -> F:
         def name(args: object, kwargs: object) -> None:
-            """Each call has a lock of its own, with the same key."""
+            """Return no name: every call's lock takes its key from `settings`."""
 
         def logged(_: object) -> Any:
             return _Logged(Redlock(**settings), function)
@@ -397,7 +398,7 @@ class _Logged:
             self._log()
 
     def _log(self) -> None:
-        """In the original's words."""
+        """Log how long the call waited for the lock and held it, in pottery's format."""
         times = [*self.times, time.monotonic()]
         waited, *held = [(end - start) * 1000 for start, end in pairwise(times)]
         text = "%s() waited for %s for %d ms; "

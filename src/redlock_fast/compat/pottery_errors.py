@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 
-@dataclass(eq=False)  # so they can be hashed, as loggers and reporters want to
+@dataclass(eq=False)  # keeps the exceptions hashable, which loggers and error reporters need
 class PrimitiveError(Exception):
-    """Base of what the locks raise.
+    """The base class of the locks' errors.
 
     Attributes:
         key: the lock's key on the masters.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class AlreadyAcquired(RuntimeError):
-    """This very lock object holds the lock."""
+    """`acquire` was called on a lock object that already holds the lock."""
 
 
 class NotAcquired(RuntimeError):
@@ -24,7 +24,7 @@ class InvalidTimeout(RuntimeError):
 
 
 class TimeoutTooLarge(RuntimeError):
-    """A timeout above the lock's expiry, which is not renewed."""
+    """The acquire timeout is longer than `expire`, and the lock has no `auto_renewal`."""
 
 
 class NotExpirable(RuntimeError):

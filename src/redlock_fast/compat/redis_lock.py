@@ -12,12 +12,12 @@ valkey-py; their errors are raised. What differs on purpose (docs/guides/migrati
 
 - A lock without a timeout is renewed while it is held, and ends 10 seconds after its process died.
 - A caller that waits gets the lock as soon as it is released, not at its next poll.
-- An exception of a with-block's body comes out, though the lock was lost meanwhile.
+- An exception of a with-block's body propagates, even if the lock was lost meanwhile.
 """
 
 from __future__ import annotations
 
-import time as mod_time  # the original's name for it, which tests replace
+import time as mod_time  # redis-py's name for the module, which users' tests patch
 from typing import Any, Literal, Self
 
 import redis.lock
@@ -42,7 +42,7 @@ __all__ = ["Lock"]
 
 
 class Lock(BaseLock, redis.lock.Lock):
-    """A lock on one server, by a client of redis-py or valkey-py.
+    """A lock on one server, using a client of redis-py or valkey-py.
 
     The constructor does no I/O. With a plain client, locks of one connection pool share a native
     connection. With any other client, or an assigned script, commands go through the client as the
@@ -53,17 +53,17 @@ class Lock(BaseLock, redis.lock.Lock):
         redis: the client; its address, db, credentials and TLS settings are used. It may be
             a client of a Cluster, or one from `Sentinel.master_for`.
         name: name of the lock, and its Redis key.
-        timeout: the lock ends after so many seconds (int or float). None or 0: it is held until it
+        timeout: the lock's ttl in seconds (int or float). None or 0: it is held until it
             is released; if the process dies, it ends after `default_timeout` seconds.
         sleep: pause in seconds between two tries. On the fast path it is the longest pause, and a
             waiter is also notified of the release.
         blocking: False: `acquire` tries once.
-        blocking_timeout: `acquire` waits for so many seconds at most. None: for ever.
-        thread_local: False: any thread may release and extend what another one has acquired.
+        blocking_timeout: `acquire` waits for at most this many seconds. None: for ever.
+        thread_local: False: any thread may release and extend a lock that another has acquired.
         raise_on_release_error: False: leaving a with-block whose lock was lost logs a warning.
 
     Attributes:
-        local: has `token`, the value that signs the lock that is held (bytes), or None. It may be
+        local: has `token`, the held lock's token (bytes), or None. It may be
             set to the token of a lock that another process has acquired, to release that.
         default_timeout: see `timeout`. None: such a key has no ttl, and commands go through the
             client (class attribute, not in the original).
@@ -77,7 +77,7 @@ class Lock(BaseLock, redis.lock.Lock):
     _new_local: Any = HeldByThread
 
     def __enter__(self) -> Self:
-        """Acquire the lock. Raises `LockError` if that took too long."""
+        """Acquire the lock. Raises `LockError` if it is not acquired in time."""
         if not self.acquire():
             raise self._error("LockError", "the lock was not acquired in time")
         if not self.timeout:
@@ -85,7 +85,7 @@ class Lock(BaseLock, redis.lock.Lock):
         return self
 
     def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
-        """Release the lock. `LockError`: it was not ours any more, and the body raised nothing."""
+        """Release the lock. Raises `LockError` if it was lost, unless the body has raised."""
         try:
             self.release()
         except self._any_error as error:
@@ -101,15 +101,15 @@ class Lock(BaseLock, redis.lock.Lock):
         """Acquire the lock.
 
         Args:
-            sleep, blocking, blocking_timeout: in place of what the constructor was given.
-            token: the value to sign it with; None: a random one.
+            sleep, blocking, blocking_timeout: override the constructor's settings.
+            token: the value to store in the lock's key; None: a random one.
 
         Returns:
             Whether it was acquired.
 
         Raises:
             redis.exceptions.RedisError: the server fails, or does not answer.
-            TypeError, ValueError: an argument or the timeout, before anything was sent.
+            TypeError, ValueError: an argument or the timeout is invalid. Nothing was sent.
         """
         wait_ms = wait_ms_of(self, blocking, blocking_timeout)
         plain = token is None and getattr(self.do_acquire, "__func__", None) is _DO_ACQUIRE
@@ -121,7 +121,7 @@ class Lock(BaseLock, redis.lock.Lock):
                 if not_awaitable(self._set(token)):
                     return self._keep_direct(token)
             return run(steps.poll(self, token, sleep, wait_ms, clock, mod_time.sleep, tried_at))
-        # On both paths the first call is made here, which saves a generator.
+        # The first attempt is made inline, so that the common case needs no generator.
         first_ms = wait_ms if wait_ms < steps.PATIENCE_MS else steps.PATIENCE_MS
         try:
             hold = steps.attempt(self, client, sleep, first_ms)
@@ -135,8 +135,9 @@ class Lock(BaseLock, redis.lock.Lock):
     def do_acquire(self, token: Any) -> bool:
         """Try once to acquire the lock with this token.
 
-        As it may sign another caller's lock, too, this is the original's way: a single command of
-        the redis-py client, and no deletion if that fails. The key ends with its expiry then.
+        Like redis-py, this sends one SET through the user's client, and deletes nothing if that
+        fails, because another caller's lock may have the same token. A key left behind expires with
+        its ttl.
         """
         return run(steps.do_acquire(self, token))
 
@@ -163,15 +164,15 @@ class Lock(BaseLock, redis.lock.Lock):
             run(steps.release(self, by_hook, "this thread does not own"))
 
     def do_release(self, expected_token: Any) -> None:
-        """Release the lock that this token signs, or raise `LockNotOwnedError`."""
+        """Release the lock that has this token, or raise `LockNotOwnedError`."""
         run(steps.do_release(self, expected_token))
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> Literal[True]:
-        """Let the lock last longer.
+        """Extend the lock's ttl.
 
         Args:
-            additional_time: so many seconds longer; if nothing would be left, it changes nothing.
-            replace_ttl: True: so many seconds from now.
+            additional_time: the seconds to add. If no ttl would be left, nothing is changed.
+            replace_ttl: True: set the ttl to `additional_time` instead of adding to it.
 
         Raises:
             redis.exceptions.LockNotOwnedError: it has expired, or was released by another client.
@@ -185,12 +186,12 @@ class Lock(BaseLock, redis.lock.Lock):
         return run(steps.do_extend(self, additional_time, replace_ttl))
 
     def reacquire(self) -> Literal[True]:
-        """Let the lock last for its timeout from now on. Raises what `extend` does."""
+        """Reset the lock's ttl to its `timeout`. Raises the same errors as `extend`."""
         self._extendable("reacquire")
         return self.do_reacquire()
 
     def do_reacquire(self) -> Literal[True]:
-        """Renew the lock that is held, or raise `LockNotOwnedError`."""
+        """Reset the held lock's ttl to its `timeout`, or raise `LockNotOwnedError`."""
         return run(steps.do_reacquire(self))
 
 

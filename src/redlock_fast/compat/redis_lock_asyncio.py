@@ -8,13 +8,13 @@
     async with client.lock("lock:invoice:17", timeout=10, lock_class=Lock):  # the same
         ...
 
-Arguments, results, errors and differences are those of `redlock_fast.compat.redis_lock`; the verbs
-are awaited. Besides, tasks that share a lock object each release what they have acquired.
+Arguments, results, errors and differences are those of `redlock_fast.compat.redis_lock`; the
+methods are awaited. Tasks that share a lock object each release their own lock.
 """
 
 from __future__ import annotations
 
-import asyncio  # by this name, as in the original, where tests replace it
+import asyncio  # users' tests patch this module attribute, as they do in redis-py
 from asyncio import current_task
 from collections.abc import Awaitable
 from threading import local
@@ -40,7 +40,10 @@ __all__ = ["Lock"]
 
 
 class _HeldByTask(HeldBy, local):
-    """The last one, since `asyncio.wait_for` may have acquired it in a task of its own."""
+    """Stores each task's lock. A task without one sees the latest acquired lock.
+
+    That is needed because `asyncio.wait_for` may run the acquire in a separate task.
+    """
 
     def _caller(self) -> Any:
         try:
@@ -50,7 +53,7 @@ class _HeldByTask(HeldBy, local):
 
 
 class Lock(BaseLock, redis.asyncio.lock.Lock):
-    """A lock on one server, by an asyncio client of redis-py or valkey-py.
+    """A lock on one server, using an asyncio client of redis-py or valkey-py.
 
     Arguments, attributes and errors: see `redlock_fast.compat.redis_lock.Lock`.
     """
@@ -60,7 +63,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
     _new_local = _HeldByTask
 
     async def __aenter__(self) -> Self:
-        """Acquire the lock. Raises `LockError` if that took too long."""
+        """Acquire the lock. Raises `LockError` if it is not acquired in time."""
         if not await self.acquire():
             raise self._error("LockError", "the lock was not acquired in time")
         if not self.timeout:
@@ -68,7 +71,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         return self
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
-        """Release the lock. `LockError`: it was not ours any more, and the body raised nothing."""
+        """Release the lock. Raises `LockError` if it was lost, unless the body has raised."""
         try:
             await self.release()
         except self._any_error as error:
@@ -94,7 +97,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
                     return self._keep_direct(token)
             polling = steps.poll(self, token, sleep, wait_ms, clock, asyncio.sleep, tried_at)
             return await run_async(polling)
-        # On both paths the first call is made here, which saves a generator.
+        # The first attempt is made inline, so that the common case needs no generator.
         first_ms = wait_ms if wait_ms < steps.PATIENCE_MS else steps.PATIENCE_MS
         try:
             hold = await steps.attempt(self, client, sleep, first_ms)
@@ -123,13 +126,14 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         await run_async(steps.release(self, by_hook, "is not owned here"))
 
     async def do_release(self, expected_token: Any) -> None:
-        """Release the lock that this token signs, or raise `LockNotOwnedError`."""
+        """Release the lock that has this token, or raise `LockNotOwnedError`."""
         await run_async(steps.do_release(self, expected_token))
 
     def extend(self, additional_time: float, replace_ttl: bool = False) -> Awaitable[Literal[True]]:
-        """Let the lock last longer; see the sync `Lock.extend`.
+        """Extend the lock's ttl; see the sync `Lock.extend`.
 
-        That it is not held, or has no timeout, is raised by the call; the rest when it is awaited.
+        The call itself raises if the lock is not held or has no timeout. Other errors are raised
+        when the result is awaited.
         """
         self._extendable("extend")
         return self.do_extend(additional_time, replace_ttl)
@@ -139,12 +143,12 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         return await run_async(steps.do_extend(self, additional_time, replace_ttl))
 
     def reacquire(self) -> Awaitable[Literal[True]]:
-        """Let the lock last for its timeout from now on. Raises as `extend` does."""
+        """Reset the lock's ttl to its `timeout`. Raises the same errors as `extend`."""
         self._extendable("reacquire")
         return self.do_reacquire()
 
     async def do_reacquire(self) -> Literal[True]:
-        """Renew the lock that is held, or raise `LockNotOwnedError`."""
+        """Reset the held lock's ttl to its `timeout`, or raise `LockNotOwnedError`."""
         return await run_async(steps.do_reacquire(self))
 
 

@@ -71,7 +71,7 @@ CLOCK_DRIFT_FACTOR = 0.01
 
 log = logging.getLogger("redlock_fast")
 
-# The original's submodule, whose names are all here: for `import redlock.lock` after an `install`.
+# This module also serves as the original's submodule, for `import redlock.lock` after `install`.
 lock = sys.modules[__name__]
 
 
@@ -83,7 +83,7 @@ class RedLockError(Exception):
     """The lock of a with-block was not acquired; the block did not run."""
 
 
-# (redlock-py is a `redlock`, too, without this module; it is not to be imported here.)
+# redlock-py's package is also named `redlock`, but lacks `redlock.lock`. Avoid importing that one.
 _package = find_spec("redlock")
 if _package and PathFinder.find_spec("redlock.lock", _package.submodule_search_locations or []):
     from redlock.lock import RedLockError  # type: ignore[no-redef]
@@ -97,23 +97,23 @@ class RedLockFactory:
             a `url` and more keywords, or URLs.
 
     Attributes:
-        redis_nodes: a `redis.Redis` client for each master, which carries the commands unless all
-            are plain; see `compat.path_of`.
+        redis_nodes: a `redis.Redis` client for each master. Commands are sent through them unless
+            all are plain; see `compat.path_of`.
         quorum: how many of them must agree.
 
     Raises:
-        ConfigurationError: a master that makes no sense, or is named twice.
+        ConfigurationError: a master is invalid, or is named twice.
     """
 
     def __init__(self, connection_details: Any) -> None:
         problem, self.redis_nodes = _nodes(connection_details)
         if problem:
-            del connection_details  # no frame of ours may hold a password while this passes
+            del connection_details  # keep passwords out of the traceback's local variables
             raise ConfigurationError(problem)
         self.quorum = rules.quorum(len(self.redis_nodes))
 
     def create_lock(self, resource: Any, **kwargs: Any) -> RedLock:
-        """Make a `RedLock`, which takes these keywords."""
+        """Create a `RedLock` on the factory's masters. `kwargs` are passed to its constructor."""
         lock = RedLock(resource=resource, created_by_factory=True, **kwargs)
         lock.redis_nodes = self.redis_nodes
         lock.quorum = self.quorum
@@ -125,20 +125,20 @@ class RedLock(DropIn):
     """glasslion's lock, on any number of independent masters.
 
     The constructor does no I/O. May be used again and again, and subclassed. Threads may share an
-    object: one that has lost the lock cannot release what another one has acquired since.
+    object: a thread that has lost the lock cannot release it once another thread has acquired it.
 
     Args:
         resource: name of the lock, and its Redis key.
         connection_details: as for `RedLockFactory`; None: the server on this machine.
         retry_times: tries after the first one.
         retry_delay: upper bound of the random pause after each failed try, in ms.
-        ttl: the lock ends by itself after so many ms.
+        ttl: the lock's expiry in ms.
         created_by_factory: the factory sets the masters.
 
     Attributes:
-        redis_nodes, quorum: as of `RedLockFactory`.
+        redis_nodes, quorum: as in `RedLockFactory`.
         factory: the factory that has made the lock, or None.
-        master_timeout: if assigned, an attempt waits at most so many ms for replies,
+        master_timeout: if assigned, an attempt waits at most this many ms for replies,
             instead of the servers' `socket_timeout` (class attribute, not in the original).
 
     Raises:
@@ -152,7 +152,7 @@ class RedLock(DropIn):
     _taken: Taken
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        """(Not in `__init__`, which programs' tests replace.)"""
+        """Set up the lock's state here, because users' tests may replace `__init__`."""
         lock = super().__new__(cls)
         lock._taken = Taken()
         return lock
@@ -180,7 +180,7 @@ class RedLock(DropIn):
 
     @property
     def lock_key(self) -> str | None:
-        """The value that signs the lock on the masters; None: it was never acquired."""
+        """The lock's token on the masters; None if the lock was never acquired."""
         owner, hold = _in_hook.get()
         if owner is not self:
             hold = self._taken.last
@@ -188,16 +188,16 @@ class RedLock(DropIn):
 
     @lock_key.setter
     def lock_key(self, token: str | None) -> None:
-        # The token that it has already must not take the lock from the thread that holds it.
+        # Reassigning the current token must not take the lock away from the thread that holds it.
         if token is None or token_of(token) != token_of(self._held()):
             self._taken.take(token, current_thread())
 
     def acquire_node(self, node: Any) -> Any:
-        """Acquire on one server. If this is overridden, servers are asked through it."""
+        """Acquire the lock on one server. Overriding this disables the fast path."""
         return set_if_free(node, self.resource, self.lock_key, self.ttl)
 
     def release_node(self, node: Any) -> Any:
-        """Release on one server. If this is overridden, servers are asked through it."""
+        """Release the lock on one server. Overriding this disables the fast path."""
         return _delete(node, self.resource, self.lock_key)
 
     def acquire(self) -> bool:
@@ -207,12 +207,12 @@ class RedLock(DropIn):
             Whether it was acquired. False also if too few masters answer; the log says so.
 
         Raises:
-            TypeError, ValueError: a setting makes no sense.
+            TypeError, ValueError: a setting is invalid.
         """
         return self._acquire()[0]
 
     def acquire_with_validity(self) -> tuple[bool, float]:
-        """The same, and for how many ms the lock is good: `(False, 0)` if it was not acquired."""
+        """Acquire the lock. Return `(True, validity in ms)`, or `(False, 0)` on failure."""
         return self._acquire()
 
     def _acquire(self) -> tuple[bool, float]:
@@ -227,7 +227,8 @@ class RedLock(DropIn):
             log.warning("%s", str(error))
             hold = None
         if hold is None:
-            time.sleep(self._retry_pause())  # programs' loops around `acquire` have no other pause
+            # Pause after the last try too: users' loops around `acquire` rely on it.
+            time.sleep(self._retry_pause())
             return False, 0
         self._taken.take(hold, current_thread())
         return True, hold.validity
@@ -277,7 +278,7 @@ class RedLock(DropIn):
         self.release()
 
     def _held(self) -> Any:
-        """The native lock that this thread may release, or None."""
+        """Return the lock or token that this thread may release, or None."""
         return self._taken.by(current_thread())
 
     def _retrying(self) -> Iterable[Any]:
@@ -325,7 +326,7 @@ class RedLock(DropIn):
 
     def _delete_by_hook(self, node: Any, name: Name, token: Token) -> Any:
         reply = self._call_hook(self.release_node, node, token)
-        return reply is None or reply  # overrides return nothing
+        return reply is None or reply  # an overridden `release_node` may return None on success
 
     def _call_hook(self, hook: Any, node: Any, token: Token) -> Any:
         before = _in_hook.set((self, token))
@@ -359,7 +360,7 @@ def _make_native(nodes: list[Any], drift: float, timeout: int | None) -> Fast:
 class ReentrantRedLock(RedLock):
     """A `RedLock` that the thread which holds it may acquire again.
 
-    It is released when that thread has released it as often. To other threads it is taken.
+    Other threads cannot acquire it until the holder has called `release` once for each `acquire`.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -373,7 +374,7 @@ class ReentrantRedLock(RedLock):
         return acquired
 
     def acquire_with_validity(self) -> tuple[bool, float]:
-        """The same, and for how many ms the lock is still good."""
+        """Acquire or re-enter the lock. Return `(True, remaining ms)`, or `(False, 0)`."""
         if self._is_held_here():
             acquired, validity = True, self._held().remaining()
         else:
@@ -385,7 +386,7 @@ class ReentrantRedLock(RedLock):
         """Undo one `acquire`.
 
         Returns:
-            None: the lock is released. True: this thread has still to release it. False: this
+            None: the lock is released. True: this thread still holds the lock. False: this
             thread has not acquired it.
         """
         if not self._depth.count:
@@ -396,7 +397,7 @@ class ReentrantRedLock(RedLock):
     def _is_held_here(self) -> bool:
         if not self._depth.count:
             return False
-        # (There is none where a program's test has replaced `RedLock.acquire`.)
+        # `last` is None if a user's test has mocked `RedLock.acquire`.
         return self._taken.last is None or getattr(self._held(), "held", False)
 
 
@@ -419,7 +420,7 @@ class _Depth:
 
 
 def _nodes(connection_details: Any) -> tuple[str, list[Any]]:
-    """A redis-py client for each master. Before them what is wrong, as text, or ""."""
+    """Return (an error message or "", a redis-py client for each master)."""
     masters = [{}] if connection_details is None else listed(connection_details)
     problem, nodes, _ = servers(masters)
     if not problem:

@@ -1,4 +1,4 @@
-"""Compares one Python source with the tables of `differences`. Nothing of it is run."""
+"""Checks one Python file against the tables in `differences`, without running it."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ for _difference in DIFFERENCES:
 
 
 class Finding(NamedTuple):
-    """What is to be told about a line."""
+    """A message to print about one source line."""
 
     line: int
     text: str
 
 
 class _Use(NamedTuple):
-    """A use, as `differences` has them, and what to call it."""
+    """One use of a package's name: `name` as in `DIFFERENCES`, and `shown` for the report."""
 
     line: int
     name: str
@@ -48,12 +48,12 @@ class _Use(NamedTuple):
 
 
 def read(text: bytes) -> Source:
-    """A source, with the names of the packages replaced. Raises what `Source` does."""
+    """Parse a file, resolving the names of the replaced packages. Raises like `Source`."""
     return Source(text, PACKAGES, RENAMED)
 
 
 def differences(source: Source) -> list[Finding]:
-    """What would behave differently with the drop-ins, in the order of lines."""
+    """Return the uses that would behave differently with the drop-ins, sorted by line."""
     return sorted(
         {
             Finding(use.line, f"{use.shown}: {difference.why}")
@@ -66,7 +66,7 @@ def differences(source: Source) -> list[Finding]:
 
 
 def unchecked(source: Source) -> list[Finding]:
-    """The calls of `.lock(...)` whose client or arguments the source does not show."""
+    """Return the `.lock(...)` calls whose client or arguments cannot be determined statically."""
     found = set()
     for node, scope in source.nodes:
         match node:
@@ -81,7 +81,7 @@ def unchecked(source: Source) -> list[Finding]:
 
 
 def _is_unknown_lock(source: Source, call: ast.Call, scope: Any) -> bool:
-    """Whether this calls `.lock(...)` on something that was imported or passed in, for example."""
+    """Whether this calls `.lock(...)` on an object of unknown type, such as a parameter."""
     function = _plain(source.name_of(call.func, scope))
     known = function in SIGNATURES or function.startswith(("aioredlock.", "redlock_fast."))
     is_lock = isinstance(call.func, ast.Attribute) and call.func.attr == "lock"
@@ -89,7 +89,7 @@ def _is_unknown_lock(source: Source, call: ast.Call, scope: Any) -> bool:
 
 
 def _plain(name: str | None) -> str:
-    """As the table of differences has it."""
+    """Normalize a dotted name to the form used in `DIFFERENCES`."""
     name = (name or "").replace("()", "")
     for alike, other in ALIKE.items():
         name = name.replace(alike, other)
@@ -123,22 +123,22 @@ def _uses(source: Source) -> Iterator[_Use]:
 
 
 def _arguments(source: Source, call: ast.Call, scope: Any) -> Iterator[_Use]:
-    """Each argument that a known function could have here. An unknown `lock` may be redis-py's."""
+    """Yield a use for each argument in `SIGNATURES`. An unknown `.lock()` counts as redis-py's."""
     function = _plain(source.name_of(call.func, scope))
     result, condition = _plain(source.name_of(call, scope)), ""
     if _is_unknown_lock(source, call, scope):
         function, result, condition = "redis.Redis.lock", "redis.lock.Lock", ", if this is redis-py"
     given = {each.arg: each.value for each in call.keywords}
-    if function not in SIGNATURES or "lock_class" in given:  # a class of the program's own
+    if function not in SIGNATURES or "lock_class" in given:  # a custom lock class is not checked
         return
     names = SIGNATURES[function].split()
     plain = list(takewhile(lambda each: not isinstance(each, ast.Starred), call.args))
     given.update(zip(names, plain, strict=False))
-    hidden = None in given or len(plain) < len(call.args)  # by `**` or `*`
+    hidden = None in given or len(plain) < len(call.args)  # the call has `*args` or `**kwargs`
     for name in names:
         if name in given:
             value = source.value_of(given[name], scope)
-            # (A text or a list may have a password.)
+            # Show only numbers and None: a string or a list may contain a password.
             short = value is None or isinstance(value, (int, float))
             shown = f"{name}={value}" if short else name
             yield _Use(given[name].lineno, f"{result}({name})", value, shown + condition)
@@ -147,7 +147,7 @@ def _arguments(source: Source, call: ast.Call, scope: Any) -> Iterator[_Use]:
 
 
 def _defined(body: list[ast.stmt]) -> Iterator[tuple[int, str]]:
-    """The names that a class defines."""
+    """Yield the line and name of each method and attribute that a class body defines."""
     for each in body:
         match each:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
@@ -160,7 +160,7 @@ def _kind(function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
     if isinstance(function, ast.AsyncFunctionDef):
         return "coroutine function"
     inner: list[ast.AST] = [*function.body]
-    for node in inner:  # grows meanwhile
+    for node in inner:  # the loop appends child nodes to `inner`
         if isinstance(node, (ast.Yield, ast.YieldFrom)):
             return "generator function"
         if not isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)):
@@ -169,7 +169,7 @@ def _kind(function: ast.FunctionDef | ast.AsyncFunctionDef) -> str:
 
 
 def _patched_texts(source: Source) -> Iterator[Finding]:
-    """Names that tests replace by their text, as in `patch("redlock.Redlock.lock")`."""
+    """Find patch targets given as strings, as in `patch("redlock.Redlock.lock")`."""
     for node, _ in source.nodes:
         match node:
             case ast.Call(
@@ -182,13 +182,13 @@ def _patched_texts(source: Source) -> Iterator[Finding]:
                         yield Finding(node.lineno, f"{text!r}: {why}; name {_HOME}.{drop_in}")
 
 
-# -- what can simply be changed --------------------------------------------------------------------
+# -- suggested imports -----------------------------------------------------------------------------
 
 
 def new_imports(source: Source) -> list[Finding]:
-    """The imports of the packages replaced, each as it is with the drop-in."""
+    """Return the drop-in's import statement for each import of a replaced package."""
     found: dict[str, int] = {}
-    lines: dict[str, int] = {}  # of imported modules, by the names that they have here
+    lines: dict[str, int] = {}  # maps a module's local name to the line of its import
     for node, scope in source.nodes:
         match node:
             case ast.Import(names=names):
@@ -196,7 +196,7 @@ def new_imports(source: Source) -> list[Finding]:
             case ast.ImportFrom(module=str(module), names=names, level=0):
                 new: dict[str, list[str]] = {}
                 for each in names:
-                    # What the name stands for here, however many names the package has for it.
+                    # Use the canonical name: a package may export one object under several.
                     name = source.renamed(f"{module}.{each.name}")
                     home = f"{_HOME}.{_DROP_INS[name]}" if name in _DROP_INS else module
                     new.setdefault(home, []).append(ast.unparse(each))

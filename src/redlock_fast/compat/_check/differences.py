@@ -1,4 +1,4 @@
-"""Which uses of other packages behave differently with the drop-ins, as far as a source shows it.
+"""Tables of the statically detectable differences between other packages and their drop-ins.
 
 Data for `python -m redlock_fast.compat check`; see docs/guides/migrating.md. To add a
 package, name what its drop-in replaces (`REPLACED`), the arguments to look at (`SIGNATURES`), and
@@ -9,7 +9,7 @@ Names are dotted, without the `()` of calls: `redlock.Redlock.lock` is the metho
     NAME             how it is used: "read", "written", "caught", "overridden"
     NAME(argument)   an argument of a call, with its value; MISSING if it is not given
     @NAME            what it decorates: "function", "coroutine function", "generator function"
-    NAME._           a private name of it, with that name
+    NAME._           access to a private attribute, with the attribute's name
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ REPLACED = {
         redis_lock.NotAcquired redis_lock.AlreadyStarted redis_lock.TimeoutNotUsable
         redis_lock.InvalidTimeout redis_lock.TimeoutTooLarge redis_lock.NotExpirable""",
 }
-"""By drop-in: the names that it replaces."""
+"""Maps each drop-in to the names that it replaces."""
 
 PACKAGES = {"redlock", "aioredlock", "pottery", "redis", "redis_lock", "aioredis", "redlock_fast"}
-"""Whose names are looked at."""
+"""The packages whose names the checker resolves."""
 
 WHOLE = {"redlock", "aioredlock", "redis_lock"}
-"""Modules that are replaced as a whole. Others have more than locks."""
+"""Modules that are replaced entirely. In other packages, only the locks are replaced."""
 
 RENAMED = [
     (r"redlock\.lock\.", "redlock."),
@@ -67,14 +67,14 @@ RENAMED = [
     (r"redis(?:\.asyncio)?(?:\.sentinel)?\.Sentinel\(\)\.\w+_for\(\)", "redis.Sentinel()"),
     (r"redis(\.asyncio)?\.Redis\(\)\.lock\(\)", r"redis\1.lock.Lock()"),
 ]
-"""Patterns of other names for the same thing, each with the name that it has here."""
+"""Pairs of a regular expression that matches aliases, and their canonical name."""
 
 ALIKE = {
     "redlock.ReentrantRedLock": "redlock.RedLock",
     "pottery.AIORedlock": "pottery.Redlock",
     "redis.asyncio.": "redis.",
 }
-"""What has the same differences as something else."""
+"""Maps a name to another name whose entries in `DIFFERENCES` also apply to it."""
 
 SIGNATURES = {
     "redlock.Redlock": "connection_list retry_count retry_delay",
@@ -82,7 +82,7 @@ SIGNATURES = {
     "redlock.RedLock": "resource connection_details retry_times",
     "redlock.RedLockFactory.create_lock": "resource connection_details retry_times",
     "aioredlock.Aioredlock": "redis_connections",
-    "pottery.Redlock": "masters auto_release_time context_manager_timeout",  # all are keywords
+    "pottery.Redlock": "masters auto_release_time context_manager_timeout",  # all keyword-only
     "pottery.Redlock.acquire": "timeout",
     "pottery.synchronize": "masters auto_release_time timeout",
     "redis.lock.Lock": "redis name timeout sleep",
@@ -90,13 +90,13 @@ SIGNATURES = {
     "redis_lock.Lock": "redis_client name expire id",
     "redis_lock.Lock.acquire": "blocking timeout",
 }
-"""By function: the arguments to look at, in their order."""
+"""Maps each function to the parameters to check, in positional order."""
 
 MISSING = object()
 """The value of an argument that is not given."""
 
 
-# -- values that differ ----------------------------------------------------------------------------
+# -- predicates for the values that behave differently ---------------------------------------------
 
 
 def _is(*values: Any) -> Callable[[Any], bool]:
@@ -125,23 +125,23 @@ def _twice(masters: Any) -> bool:
 
 
 def _of_aioredis(masters: Any) -> bool:
-    """Is there a client of the package aioredis, or a call that makes one?"""
+    """Whether any of the masters is an aioredis client."""
     names = [master.name for master in _each(masters) if isinstance(master, Made)]
     return any(name.startswith("aioredis.") for name in names)
 
 
-# -- the table -------------------------------------------------------------------------------------
+# -- the table of differences ----------------------------------------------------------------------
 
 
 class Difference(NamedTuple):
-    """One that a source can show."""
+    """A difference between a package and its drop-in that can be detected in source code."""
 
     uses: str
-    """Where; one or more."""
+    """The affected uses, such as `redlock.Redlock(retry_count)`, separated by spaces."""
     differs: Callable[[Any], bool]
-    """Whether a use with this value does."""
+    """Returns whether a use with the given value behaves differently."""
     why: str
-    """What happens before and after, and what to do."""
+    """The message: how the original and the drop-in behave, and what to change."""
 
 
 _REDLOCK_PY = [
@@ -338,4 +338,4 @@ DIFFERENCES = [
     *_REDIS_PY,
     *_PYTHON_REDIS_LOCK,
 ]
-"""Those of all packages."""
+"""The differences of all packages."""

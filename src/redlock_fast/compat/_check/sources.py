@@ -1,9 +1,9 @@
-"""What the names in a Python source stand for, as far as its text tells. Nothing of it is run.
+"""Resolves the names in a Python file statically, without running it.
 
 An expression gets a dotted name: after `from redlock import Redlock as R` and `self.dlm = R(...)`,
 `self.dlm` is `redlock.Redlock()` in the methods of that class. Imports, simple assignments,
-with-statements and annotations count. What is bound in another way, too, or to several things, has
-no name.
+with-statements and annotations are followed. A variable that is also bound in another way, or to
+different things, stays unresolved.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 class Made(NamedTuple):
-    """What a call returns: the name of that, and the call's arguments."""
+    """The result of a call in the checked source: its dotted name, and the call's arguments."""
 
     name: str
     positional: list[Any]
@@ -29,14 +29,14 @@ class Made(NamedTuple):
 
 
 class _Scope:
-    """The names that a module, a class or a function binds; a class has those of `self`, too."""
+    """The names bound in a module, class or function. `self.x` belongs to the class's scope."""
 
     def __init__(self, outer: _Scope | None = None, *, is_class: bool = False) -> None:
         self.outer = outer
         self.is_class = is_class
-        self.elsewhere: dict[str, _Scope] = {}  # what is declared `global` or `nonlocal`
-        # To expressions, each with its scope; or to the dotted name of an import; or to None, which
-        # stands for all else.
+        self.elsewhere: dict[str, _Scope] = {}  # the scope of each `global` or `nonlocal` name
+        # Maps a name to its bindings, as (value, scope). A value is an expression, the dotted name
+        # of an import, or None if it is unknown.
         self.bound: dict[str, list[tuple[ast.expr | str | None, _Scope]]] = defaultdict(list)
 
     def bind(self, name: str, value: ast.expr | str | None) -> None:
@@ -49,7 +49,7 @@ class _Scope:
         return scope.bound[name] if scope else []
 
     def of_class(self) -> _Scope | None:
-        """The class around this method."""
+        """Return the scope of the nearest enclosing class, or None."""
         scope: _Scope | None = self
         while scope and not scope.is_class:
             scope = scope.outer
@@ -63,12 +63,12 @@ class _Scope:
 
 
 def _instance_of(annotation: ast.expr) -> ast.Call:
-    """A call that makes what is annotated, by arguments that are not known (`**`)."""
+    """Return the AST of `annotation(**unknown)`, which represents an instance of that type."""
     return ast.Call(annotation, [], [ast.keyword(None, ast.Name("", ast.Load()))])
 
 
 def _once(unknown: Callable[[], Any]) -> Callable[[Callable[..., T]], Callable[..., T]]:
-    """Have a method look at each node once; one that leads to itself (`x = x`) is unknown."""
+    """Cache a method's result for each AST node. A cycle, as in `x = x`, gives `unknown()`."""
 
     def decorate(method: Callable[..., T]) -> Callable[..., T]:
         @wraps(method)
@@ -89,15 +89,15 @@ class Source:
 
     Args:
         text: the file's content.
-        packages: whose names are followed.
-        renamed: patterns and what to write for them, at the start of a name that was found: for
-            packages that have several names for one thing.
+        packages: the packages whose names are resolved.
+        renamed: (pattern, replacement) pairs, applied to the start of each resolved name, that turn
+            aliases into canonical names.
 
     Attributes:
         nodes: all nodes of the tree, each with its scope.
 
     Raises:
-        SyntaxError, ValueError, RecursionError, MemoryError: it is no Python that can be read.
+        SyntaxError, ValueError, RecursionError, MemoryError: the text cannot be parsed.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class Source:
         self._packages = packages
         self._renamed = renamed
         self._found: dict[str, dict[ast.AST, Any]] = defaultdict(dict)
-        self._given: dict[ast.AST, ast.expr] = {}  # what targets of assignments are bound to
+        self._given: dict[ast.AST, ast.expr] = {}  # maps each assignment target to its value
         self.nodes: list[tuple[ast.AST, _Scope]] = []
         self._walk(ast.parse(text), _Scope())
 
@@ -173,13 +173,13 @@ class Source:
         return name and self.renamed(name)
 
     def renamed(self, name: str) -> str:
-        """The same, as `renamed` has it."""
+        """Return the canonical form of a dotted name that may be an alias."""
         for pattern, text in self._renamed:
             name = re.sub(f"^{pattern}", text, name)
         return name
 
     def _only(self, bound: list[tuple[ast.expr | str | None, _Scope]]) -> str | None:
-        """What a name is bound to, if that is one thing; None, as a start, does not count."""
+        """Return the dotted name that all bindings agree on, or None. `x = None` is ignored."""
         names = {
             value if value is None or isinstance(value, str) else self.name_of(value, scope)
             for value, scope in bound
@@ -189,9 +189,9 @@ class Source:
 
     @_once(object)
     def value_of(self, node: ast.AST, scope: _Scope) -> Any:
-        """The value of an expression where it is written out, with sets as lists.
+        """Evaluate a literal expression. Sets and tuples become lists.
 
-        Calls of what has a name are `Made`. All else is an object that equals nothing.
+        A call of a resolved name becomes a `Made`. Anything else becomes a unique `object()`.
         """
 
         def values(nodes: Sequence[ast.AST]) -> list[Any]:

@@ -1,1 +1,1 @@
-"""What several drop-ins share."""
+"""Code shared by several drop-ins."""

@@ -1,4 +1,4 @@
-"""What the drop-ins' two paths have in common: the locks that they return."""
+"""The types of acquired locks, whether from the native client or through the user's clients."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Token: TypeAlias = str | bytes
 
 
 class Grant:
-    """A lock that `Direct` has acquired, with the attributes of a native lock that need no I/O."""
+    """A lock acquired through the user's clients, with a native lock's I/O-free attributes."""
 
     def __init__(self, resource: Name, token: Token, ttl: Milliseconds, deadline_ns: int) -> None:
         self.resource = resource
@@ -37,7 +37,7 @@ class Grant:
 
     @property
     def lost(self) -> bool:
-        """Whether it has ended without a release."""
+        """Whether the lock has ended without being released."""
         return not self.held and not self.released
 
 

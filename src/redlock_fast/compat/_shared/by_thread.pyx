@@ -1,7 +1,7 @@
-"""The `local` of redis-py's sync lock.
+"""The `local` attribute of the drop-in for redis-py's sync lock.
 
-Programs make a lock object for each use, and a `threading.local` of its own would be a sixth of its
-instructions. So all objects share one, which only tells the threads apart.
+Programs create a lock object for each use, and a new `threading.local` would take a sixth of the
+CPU instructions of that use. So all locks share one, which only identifies the current thread.
 """
 
 import threading
@@ -11,27 +11,29 @@ from cpython.weakref cimport PyWeakref_NewRef
 
 from redlock_fast._api.lock cimport BaseLock
 
-cdef dict _shared = {}      # by class, because gevent may replace `threading.local` at any time
+# One shared instance per `threading.local` class, because gevent may replace the class at any time.
+cdef dict _shared = {}
 
 
 class _Thread:
-    """Lives as long as its thread, or its greenlet."""
+    """A marker that identifies a thread or greenlet, and is freed when that ends."""
 
 
 @cython.final
 cdef class HeldByThread:
-    """A `Held` of which each thread sees its own. Other attributes are thread-local too."""
+    """Stores each thread's native lock or token. Other attributes are thread-local too."""
 
     def __cinit__(self):
         kind = threading.local
         self._threads = _shared.get(kind)
         if self._threads is None:
             self._threads = _shared.setdefault(kind, kind())
-        self._held = {}     # by a weak reference to the `_Thread`, which removes its own entry
+        # Keyed by a weak reference to the `_Thread`, whose callback removes the entry.
+        self._held = {}
 
     def __dealloc__(self):
         if self._held:
-            self._held.clear()      # its keys refer to it
+            self._held.clear()      # break a cycle: the keys' callbacks refer to the dict
 
     cdef _thread(self):
         try:
@@ -41,38 +43,38 @@ cdef class HeldByThread:
             return self._threads.current
 
     cpdef get(self):
-        """What this thread holds, or None."""
+        """Return this thread's native lock or token, or None."""
         return self._held.get(PyWeakref_NewRef(self._thread(), None))
 
     cpdef keep(self, held):
-        """This thread has acquired this."""
+        """Record the native lock or token that this thread has acquired."""
         self._held[PyWeakref_NewRef(self._thread(), self._held.pop)] = held
 
     cpdef drop(self, held):
-        """Forget this, unless the thread holds another one by now."""
+        """Forget `held`, unless this thread has acquired another lock since."""
         key = PyWeakref_NewRef(self._thread(), None)
         if self._held.get(key) is held:
             self._held.pop(key, None)
 
     @property
     def held(self):
-        """As `get`."""
+        """This thread's native lock or token, or None."""
         return self.get()
 
     @property
     def token(self):
-        """The value that signs the lock (bytes), or None."""
+        """The held lock's token (bytes), or None."""
         held = self.get()
         return (<BaseLock> held)._hold.token if isinstance(held, BaseLock) else held
 
     @property
     def __class__(self):
-        """For `isinstance`, by which programs tell whether a lock is thread-local."""
+        """Pose as a `threading.local`, because programs check `lock.local` with `isinstance`."""
         return type(self._threads)
 
     cdef _local(self):
         if self._others is None:
-            others = type(self._threads)()      # which may let another thread in
+            others = type(self._threads)()      # another thread may set `_others` meanwhile
             self._others = others if self._others is None else self._others
         return self._others
 

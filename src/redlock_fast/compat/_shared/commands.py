@@ -1,8 +1,8 @@
 """Sends a lock's commands through the user's client, sync or asyncio.
 
-redis-py spends as long on the options of `set` and on calling a `Script` as a drop-in does on
-choosing its path. So these steps are skipped where they are the library's own; every other method
-of the client is called as the original locks call it.
+redis-py's `set` and `Script` wrappers are bypassed unless they are patched or overridden. That
+saves as much time as a drop-in spends on choosing its path. Every other method of the client is
+called as the original locks call it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["run_script", "set_if_free"]
 
 
 def set_if_free(client: Any, name: Any, token: Any, ms: Any) -> Any:
-    """As `client.set(name, token, nx=True, px=ms)`."""
+    """A faster equivalent of `client.set(name, token, nx=True, px=ms)`."""
     method = client.set
     if type(ms) is int and is_unpatched(method):
         return method.__self__.execute_command("SET", name, token, "NX", "PX", ms)
@@ -27,7 +27,7 @@ def set_if_free(client: Any, name: Any, token: Any, ms: Any) -> Any:
 
 
 def run_script(client: Any, source: str | bytes, keys: Sequence[Any], args: Sequence[Any]) -> Any:
-    """As `client.register_script(source)(keys, args, client)`."""
+    """A faster equivalent of `client.register_script(source)(keys, args, client)`."""
     if is_unpatched(client.register_script):
         try:
             reply = client.evalsha(_sha(source), len(keys), *keys, *args)
@@ -42,7 +42,7 @@ def run_script(client: Any, source: str | bytes, keys: Sequence[Any], args: Sequ
 
 
 def _registered(client: Any, source: str | bytes, keys: Sequence[Any], args: Sequence[Any]) -> Any:
-    """Also loads the script if the server lacks it."""
+    """Run a script through `register_script`, which loads it if the server lacks it."""
     return client.register_script(source)(keys=list(keys), args=list(args), client=client)
 
 
@@ -56,7 +56,7 @@ async def _or_registered(reply: Awaitable[Any], *args: Any) -> Any:
 
 
 def _is_unknown_script(error: Exception) -> bool:
-    return type(error).__name__ == "NoScriptError"  # of redis-py or valkey-py
+    return type(error).__name__ == "NoScriptError"  # by name, to match redis-py and valkey-py
 
 
 @lru_cache(64)

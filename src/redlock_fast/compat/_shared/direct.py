@@ -33,7 +33,7 @@ __all__ = ["AsyncDirect", "Direct"]
 
 log = logging.getLogger("redlock_fast")
 
-# What to do on each server: called with its client, and with the arguments that follow it.
+# An operation on one server, called as `call(client, *args)`.
 Call = Callable[..., Any]
 
 _SCRIPTS = {
@@ -48,13 +48,13 @@ _GRACE_S = 0.05
 
 
 class Direct:
-    """Asks all servers at once, in threads, so that a minority that hangs delays no grant.
+    """A Redlock that asks all servers in parallel threads, so a hung minority delays no grant.
 
     Methods raise `ClientErrors` if too many servers fail.
 
     Args:
         servers: the user's clients.
-        reason: why they are used, for the log.
+        reason: why the native client is not used, for the log.
         pause: returns the seconds to sleep before a retry.
         assigned: the user's scripts, which replace those of the same name in `_SCRIPTS`.
     """
@@ -78,11 +78,11 @@ class Direct:
             log_path(reason)
 
     def acquire(self, name: Name, ttl: Milliseconds, *, wait: float | None = None) -> Any:
-        """A `Grant`, or None if the lock is held. `wait`, in ms, overrides `retries`."""
+        """Acquire a lock: a `Grant`, or None if it is taken. `wait` (ms) overrides `retries`."""
         return self._run(self._acquire(name, None, ttl, wait))
 
     def acquire_as(self, name: Name, token: bytes, ttl: Milliseconds) -> Any:
-        """The same with a chosen token. A lock that has this token is extended."""
+        """Acquire a lock with a chosen token, or extend it if it already has that token."""
         return self._run(self._acquire(name, token.decode(), ttl, None))
 
     def extend_as(self, name: Name, token: Token, ttl: Milliseconds) -> Any:
@@ -98,7 +98,7 @@ class Direct:
         return self._vote(self._script, "owned", name, token)
 
     def remaining_as(self, name: Name, token: Token, ttl_ms: int) -> Any:
-        """For how many ms a quorum still has this token, less the drift of this ttl."""
+        """Return the ms for which a quorum still has this token, minus the drift for `ttl_ms`."""
         return self._run(self._remaining(name, token, ttl_ms))
 
     def locked(self, name: Name) -> Any:
@@ -205,22 +205,23 @@ class Direct:
 
 
 class AsyncDirect(Direct):
-    """Asks all servers at once, and waits for all. Its methods return awaitables."""
+    """The asyncio `Direct`: asks all servers concurrently, and waits for every reply."""
 
     async def extend(self, grant: Grant, ttl: Milliseconds) -> bool:
-        """Set a grant's ttl. False: it is lost."""
+        """Reset a grant's ttl. Return False if the lock is lost."""
         ms = arguments.ttl_ms(ttl, self._drift_factor)
         grant.deadline_ns = min(grant.deadline_ns, self._deadline_ns(ms))
         grant.ttl = ttl
         extended = await self.extend_as(grant.resource, grant.token, ttl)
         if not extended:
             grant.deadline_ns = 0
-        elif grant.held and grant.ttl == ttl:  # else it was released or changed meanwhile
+        # Skip a grant that was released, or given another ttl, during the await.
+        elif grant.held and grant.ttl == ttl:
             grant.deadline_ns = extended.deadline_ns
         return grant.held
 
     async def release(self, grant: Grant) -> bool:
-        """Release a grant. False: it was lost."""
+        """Release a grant. Return False if the lock was lost."""
         self.stop_renewal(grant)
         grant.deadline_ns = 0
         grant.released = await self.release_as(grant.resource, grant.token)
@@ -230,7 +231,8 @@ class AsyncDirect(Direct):
         """Extend a grant in a task, until it is released or lost."""
 
         def may_go_on() -> bool:
-            # Of several servers, one may have got the key after a rival had the lock in between.
+            # Past the deadline, only a single server's key proves that the lock was never lost.
+            # With several, a delayed SET may have created a key after a rival held the lock.
             return grant.held or len(self.servers) == 1
 
         async def renew() -> None:
@@ -254,7 +256,7 @@ class AsyncDirect(Direct):
 
     @staticmethod
     def stop_renewal(grant: Grant) -> None:
-        """Let a grant end with its ttl."""
+        """Cancel a grant's renewal task, so that the lock expires with its ttl."""
         if grant.renewal is not None:
             grant.renewal.cancel()
             grant.renewal = None
@@ -271,12 +273,12 @@ class AsyncDirect(Direct):
         async def ask(server: Any) -> Any:
             try:
                 reply = call(server, *args)
-                # `synchronize` may have sync clients for a coroutine function.
+                # pottery's `synchronize` may pass sync clients for a coroutine function.
                 return await reply if inspect.isawaitable(reply) else reply
             except Exception as error:  # noqa: BLE001 - raised once all servers have replied
                 return error
 
-        if len(self.servers) == 1:  # needs no task
+        if len(self.servers) == 1:  # avoid the cost of a task
             replies = [await ask(self.servers[0])]
         else:
             replies = await asyncio.gather(*map(ask, self.servers), return_exceptions=True)
@@ -287,7 +289,7 @@ class AsyncDirect(Direct):
 
 
 def _reply(call: Call, server: Any, args: tuple[Any, ...]) -> Any:
-    """A server's reply, or the error that its client has raised."""
+    """Run `call` on one server. Return its reply, or the Redis error that it raised."""
     try:
         reply = call(server, *args)
     except Exception as error:

@@ -1,7 +1,7 @@
-"""The direct path of redlock-py and glasslion's redlock: their hooks, one server after the other.
+"""A Redlock that asks the user's clients one by one, for redlock-py and glasslion's redlock.
 
-These are plain functions because the originals do little else than send their commands. With the
-objects and generators of `direct`, a lock on one server took a tenth longer.
+These are plain functions, to match the originals' low overhead. With the objects and generators of
+`direct`, a lock on one server took 10% longer.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def acquire(
     set_on: Callable[[Any, Name, Token, int], object],
     delete_on: Callable[[Any, Name, Token], object],
 ) -> tuple[Token, int] | None:
-    """The token of the lock and when its validity ends, in ns; or None if it is held.
+    """Acquire a lock. Return its token and its deadline in ns, or None if it is taken.
 
     Args:
         pause: returns the seconds to sleep before a retry.

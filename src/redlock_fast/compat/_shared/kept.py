@@ -1,7 +1,7 @@
-"""Keeps locks without a timeout alive, so that they are renewed after their object is dropped.
+"""Keeps references to locks without a timeout, so that garbage collection does not end renewal.
 
-The originals' keys stay until they are released. A with-block's lock is not kept: if a generator is
-abandoned inside the block, its release may fail, and the lock must still end.
+In the original packages, such a key stays until it is released. A with-block's lock is not kept: if
+a generator is abandoned inside the block, its release may fail, and the lock must still expire.
 """
 
 from __future__ import annotations
@@ -12,15 +12,16 @@ _kept: set[BaseLock] = set()
 
 
 def keep(held: object) -> None:
-    """Refer to a native lock until `forget`, or until it is lost. Anything else is ignored."""
+    """Keep a native lock alive until `forget` is called or it is lost. Ignore other values."""
     if isinstance(held, BaseLock) and held._is_open():
         lock = held
-        lock._on_group_lost = _on_lost  # the callback that `start_renewal` does not replace
+        # Use the group's callback, because `start_renewal` may replace `lock._on_lost`.
+        lock._on_group_lost = _on_lost
         _kept.add(lock)
 
 
 def forget(held: object) -> None:
-    """Undo `keep`."""
+    """Drop the reference with which `keep` protects a lock from garbage collection."""
     if isinstance(held, BaseLock):
         lock = held
         lock._on_group_lost = None

@@ -1,4 +1,4 @@
-"""Gives each new native connection the credentials that the user's pool has by then.
+"""Gives each new native connection the current credentials of the user's connection pool.
 
 Compiled, because they are read under the native client's lock, where no Python code may run.
 """
@@ -19,7 +19,7 @@ __all__ = ["PoolLogin", "options_of"]
 
 
 def options_of(masters: Sequence[Any]) -> list[MasterOptions]:
-    """As `parse_masters`, but a client's credentials follow its pool."""
+    """Parse masters into options that track later changes to the credentials in clients' pools."""
     options = list(parse_masters(masters))
     for i, each in enumerate(options):
         pool = getattr(masters[i], "connection_pool", None)
@@ -29,7 +29,7 @@ def options_of(masters: Sequence[Any]) -> list[MasterOptions]:
 
 
 class PoolLogin:
-    """A `MasterOptions.current_login`. It does not keep the pool alive."""
+    """A callable that returns a pool's current credentials. It does not keep the pool alive."""
 
     def __init__(self, pool: Any, options: MasterOptions) -> None:
         self._pool = ref(pool)
@@ -48,7 +48,7 @@ class PoolLogin:
         return self._login
 
     def is_new(self) -> bool:
-        """Whether a failed login may still be that of earlier credentials."""
+        """Whether the credentials just changed, so a failed login may have used the old ones."""
         self()
         return now_ns() < self._new_until_ns
 

@@ -1,4 +1,4 @@
-"""Makes redis-py clients from the forms in which users name servers."""
+"""Creates redis-py clients from the URLs and dicts that users pass as servers."""
 
 from __future__ import annotations
 
@@ -14,9 +14,7 @@ __all__ = ["servers"]
 
 
 def servers(masters: Sequence[Any], asyncio: bool = False) -> tuple[str, list[Any], list[Any]]:
-    """redis-py clients for all masters, the caller's among them; and those that were made here.
-
-    Before them what is wrong, as text, or "".
+    """Return (an error message or "", a redis-py client per master, the clients created here).
 
     Args:
         masters: URLs, dicts of redis-py's keywords (and perhaps a `url`), or clients.
@@ -35,8 +33,8 @@ def servers(masters: Sequence[Any], asyncio: bool = False) -> tuple[str, list[An
             clients.append(_client(kind, master))
         except Refused as error:
             return f"masters[{len(clients)}]: {error}", clients, made
-        except Exception as error:  # noqa: BLE001 - whatever redis-py raises
-            # No text of redis-py's, which may hold a piece of a URL.
+        except Exception as error:  # noqa: BLE001 - redis-py may raise any exception type
+            # Omit redis-py's message, which may quote a secret part of a URL.
             why = f"masters[{len(clients)}]: redis-py refuses it ({type(error).__name__})"
             return why, clients, made
         # A client on the caller's pool has no connections of its own to be closed.

@@ -8,7 +8,7 @@ from redlock_fast._locking.request cimport Request, Settings
 from redlock_fast._platform.forks cimport generation
 from redlock_fast.client cimport _Redlock
 
-# Finalizers need it after the interpreter has cleared the module.
+# A C variable, because finalizers call it after the interpreter has cleared the module's globals.
 cdef object is_finalizing
 
 

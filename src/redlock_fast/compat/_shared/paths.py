@@ -1,4 +1,4 @@
-"""Reports which path a drop-in's commands take."""
+"""Reports whether a drop-in uses the native client (the fast path) or the user's client."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 __all__ = ["TRACED", "DropIn", "LockPath", "NotPlain", "log_path", "path_of"]
 
-# The one reason that `compat.bypass_tracers` removes.
+# The only reason for leaving the fast path that `compat.bypass_tracers` overrides.
 TRACED = "execute_command is patched by Sentry, OpenTelemetry or ddtrace"
 
 log = logging.getLogger("redlock_fast")
@@ -27,20 +27,20 @@ class LockPath(NamedTuple):
 
 
 class NotPlain(Exception):
-    """No native client can be made that behaves as the user's. The text is the reason."""
+    """The native client cannot reproduce the behaviour of the user's. The message says why."""
 
 
 class DropIn:
-    """A lock or lock manager that chooses between the two paths."""
+    """A lock or lock manager that sends through either the native client or the user's client."""
 
     __slots__ = ()
 
     def _route(self) -> object:
-        """The native client for the current servers and settings; or why there is none, as text."""
+        """Return the native client for the current settings, or a str that says why none fits."""
         raise NotImplementedError
 
     def _fast(self) -> Any:
-        """The native client; None, with the reason logged, if commands go through the user's."""
+        """Return the native client. If the user's client must be used, log why and return None."""
         route = self._route()
         if isinstance(route, str):
             log_path(route)
@@ -49,7 +49,7 @@ class DropIn:
 
 
 def path_of(lock: object) -> LockPath:
-    """Which path a drop-in's lock or lock manager would take now, and why. No I/O.
+    """Return whether a drop-in's lock or manager takes the fast path now, or why not. No I/O.
 
     Raises:
         TypeError: the object is not a drop-in's.
@@ -63,7 +63,7 @@ def path_of(lock: object) -> LockPath:
 
 @lru_cache(1024)
 def log_path(reason: str) -> None:
-    """Log a path the first time that it is taken for this reason; "" is the fast path."""
+    """Log, once for each reason, why the user's client is used. "" logs the fast path instead."""
     if reason == TRACED:
         log.warning(
             "drop-in locks do not take the fast path, because %s. To keep it, without Redis spans "

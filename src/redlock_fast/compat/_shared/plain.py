@@ -25,7 +25,7 @@ __all__ = [
 _LIBRARIES = ("redis", "valkey")
 _CLIENTS = ("Redis", "RedisCluster", "Valkey", "ValkeyCluster")
 
-# What the commands of the original locks pass through.
+# The client methods through which the original locks send their commands.
 _COMMANDS = ("execute_command", "set", "get", "eval", "evalsha", "register_script")
 _POOL_METHODS = ("get_connection", "make_connection")
 _SENTINEL_METHODS = ("discover_master", "check_master_state")
@@ -39,10 +39,10 @@ _TRACERS = (
     "ddtrace.contrib.internal.valkey.",
 )
 
-# By client class: its `_COMMANDS` when it was checked, and the result.
+# A cache that maps a client class to its `_COMMANDS` methods at the last check, and the result.
 _checked: dict[type, tuple[Any, ...]] = {}
 
-# What a subclass may define without changing any command.
+# Attributes that a client's subclass may override without affecting any command.
 _HARMLESS = frozenset(("lock", "close", "aclose", "from_url", "_abc_impl", "_is_protocol"))
 # Connection options that may hold the user's code.
 _HOOKS = ("command_packer", "encoder_class", "redis_connect_func", "valkey_connect_func")
@@ -54,17 +54,17 @@ def is_client(value: object) -> bool:
 
 
 def is_overridden(method: Any, function: Any) -> bool:
-    """Whether a bound method is anything but this function."""
+    """Whether the bound `method` has been overridden or patched, so that it is not `function`."""
     return getattr(method, "__func__", None) is not function
 
 
 def is_unpatched(method: Any) -> bool:
-    """Whether a bound method is one of redis-py or valkey-py. Cheap enough for every command."""
+    """Whether a bound method is redis-py's or valkey-py's own. Cheap enough for every command."""
     return type(method) is MethodType and _is_library_function(method.__func__)
 
 
 def check_attributes(client: Any, attributes: dict[str, Any]) -> str:
-    """Check a client's `__dict__`."""
+    """Return why patches in a client's `__dict__` rule out the fast path, or ""."""
     reason = ""
     for name in _COMMANDS:
         if name in attributes:
@@ -75,12 +75,15 @@ def check_attributes(client: Any, attributes: dict[str, Any]) -> str:
 
 
 def check_class(kind: Any) -> str:
-    """Check a client's class as it is now: tests and tracers patch classes at any time."""
+    """Return why a client's class rules out the fast path, or "".
+
+    The cached result is revalidated, because tests and tracers patch classes at any time.
+    """
     known = _checked.get(kind)
     if known is not None:
         methods = known[0]
         for i in range(len(methods)):
-            # A wrapper of wrapt is a new object each time that it is read as an attribute.
+            # `getattr` returns a new object each time for a `wrapt` wrapper, so try `_stored` too.
             name, method = _COMMANDS[i], methods[i]
             if getattr(kind, name, None) is not method and _stored(kind, name) is not method:
                 break
@@ -88,14 +91,14 @@ def check_class(kind: Any) -> str:
             return known[1]  # type: ignore[no-any-return]
     methods = tuple([_stored(kind, name) for name in _COMMANDS])
     reason = _check_class(kind, methods)
-    if len(_checked) >= 128:  # each mock has a class of its own
+    if len(_checked) >= 128:  # bound the cache, because each mock has a class of its own
         _checked.clear()
     _checked[kind] = methods, reason
     return reason
 
 
 def _stored(kind: type, name: str) -> Any:
-    """A class attribute as it was assigned, or None."""
+    """Return a class attribute without invoking its descriptor, or None."""
     for base in kind.__mro__:
         if name in base.__dict__:
             return base.__dict__[name]
@@ -114,7 +117,10 @@ def _check_class(kind: type, methods: tuple[Any, ...]) -> str:
 
 
 def check_connections(client: Any) -> str:
-    """Check how a client of a plain class connects. Slow: once for each pool."""
+    """Return why a client's connection setup rules out the fast path, or "".
+
+    This is slow, so call it once for each pool, after `check_class`.
+    """
     if hasattr(client, "get_node_from_key"):
         options = client.get_connection_kwargs()
         connection = options.get("connection_class")
@@ -162,7 +168,7 @@ def _check_patches(owner: Any, names: Iterable[str]) -> str:
 
 
 def _is_original(method: Any, owner: Any) -> bool:
-    """Whether this is a function of the libraries, perhaps bound to `owner`."""
+    """Whether `method` is redis-py's or valkey-py's own function, perhaps bound to `owner`."""
     return _is_library_function(_unbound(method, owner))
 
 
@@ -184,7 +190,7 @@ def _is_traced(method: Any, owner: Any) -> bool:
         # Sentry keeps the method that it has replaced in a closure, beside helpers of its own.
         try:
             values = [cell.cell_contents for cell in method.__closure__ or ()]
-        except ValueError:  # an empty cell
+        except ValueError:  # a closure variable is unassigned
             return False
         inner = [
             each
@@ -202,7 +208,7 @@ def _unbound(method: Any, owner: Any) -> Any:
 
 
 def _home(function: Any) -> str:
-    """A function's module and a dot. Not by `__module__`, which `functools.wraps` copies."""
+    """Return a function's module name plus ".". Avoids `__module__`, which `wraps` overwrites."""
     return f"{function.__globals__.get('__name__')}." if type(function) is FunctionType else ""
 
 

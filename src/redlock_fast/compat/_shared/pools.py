@@ -1,8 +1,8 @@
-"""Shares native clients between locks on the same connection pools, until one of these closes.
+"""Shares a native client between locks that use the same connection pools, until a pool closes.
 
 Closing a pool only takes its native clients out of the cache. Locks that are still held or awaited
-keep theirs, which disconnects with the last of them. As redis-py reconnects after `close()`, the
-next lock gets a new native client.
+keep their client, which disconnects when the last of them is dropped. As redis-py reconnects after
+`close()`, the next lock gets a new native client.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ __all__ = ["independent", "shared", "why_not_plain"]
 
 T = TypeVar("T")
 
-# By (make, settings, id of each pool...): a native client, or the reason why there is none.
+# Maps (make, settings, *pool ids) to a native client, or to the reason why none can be used.
 _cache: dict[tuple[Any, ...], Any] = {}
-# By id of a pool, or of a Cluster client: its keys in the cache.
+# Maps the id of a pool, or of a Cluster client, to its keys in `_cache`.
 _keys: dict[int, set[tuple[Any, ...]]] = {}
 
 
 def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[object, ...]) -> T | str:
-    """The native client for these redis-py clients; or why there is none, as text.
+    """Return the shared native client for these redis-py clients, or a str that says why none fits.
 
     Args:
         make: called with a list of plain clients and `*settings`; may raise `NotPlain`. Its result
@@ -42,7 +42,7 @@ def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[objec
     checked = None
     traced = False
     for client in clients:
-        if type(client) is not checked:  # once for each class: this runs for every lock
+        if type(client) is not checked:  # skip a class just checked: this runs for every lock
             checked = type(client)
             if reason := check_class(checked):
                 if reason is not TRACED:
@@ -63,7 +63,7 @@ def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[objec
 
 
 def why_not_plain(clients: list[Any]) -> str:
-    """As `shared`, but makes no native client: "" if it could. Raises as `independent` does."""
+    """Return why these clients rule out the fast path, or "". Raises like `independent`."""
     return shared(clients, _validate, ())
 
 
@@ -73,14 +73,17 @@ def _validate(clients: list[Any]) -> str:
 
 
 def _refuse_traced(clients: list[Any]) -> Any:
-    """Any other reason comes first, since `bypass_tracers` would not help then."""
+    """Return `TRACED`, the reason for not bypassing clients that a tracer has patched.
+
+    Any other reason is raised as `NotPlain` first, since `bypass_tracers` would not help then.
+    """
     with suppress(ConfigurationError):
         independent(clients)
     return TRACED
 
 
 def independent(clients: list[Any]) -> Sequence[MasterOptions]:
-    """Native settings for these clients' servers.
+    """Return the `MasterOptions` of these clients' servers, which must be distinct.
 
     Raises:
         NotPlain: the native client cannot use one of them.
@@ -109,11 +112,11 @@ def _add(key: tuple[Any, ...], clients: list[Any]) -> Any:
             name = next(name for name in ("disconnect", "aclose", "close") if hasattr(pool, name))
             if not isinstance(vars(pool).get(name), _CloseHook):
                 setattr(pool, name, _CloseHook(pool, name))
-    return _cache.setdefault(key, made) or made  # another thread may have been faster
+    return _cache.setdefault(key, made) or made  # another thread may have added the key first
 
 
 class _CloseHook:
-    """Wraps the method that closes one pool's connections: redis-py has no event for that."""
+    """Wraps a pool's close method to evict its native clients: redis-py has no close event."""
 
     def __init__(self, pool: Any, name: str) -> None:
         self._pool = ref(pool)
@@ -123,7 +126,7 @@ class _CloseHook:
     def __call__(self, *args: Any, **keywords: Any) -> Any:
         pool = self._pool()
         if pool is None:
-            return None  # it is garbage, and its connections close themselves
+            return None  # the pool was garbage collected, and its connections close themselves
         # Sentinel's pool closes its idle connections after a failover, and stays in use.
         if keywords.get("inuse_connections", True):
             _evict(id(pool))
@@ -138,7 +141,8 @@ def _evict(pool_id: int) -> None:
             _keys.get(each, set()).discard(key)
         client = _cache.pop(key, None)
         if isinstance(client, Fast):
-            with suppress(RuntimeError):  # a finalizer that runs within a call of this client
+            # Raised in a finalizer that interrupts a call of the same client.
+            with suppress(RuntimeError):
                 native.settle(client)
         # After `settle`, which would otherwise wait for the replies.
         for made in list(client.by_loop.values()) if isinstance(client, FastByLoop) else [client]:

@@ -1,4 +1,4 @@
-"""What redis-py would have raised where this library says `NoQuorum`."""
+"""Converts `NoQuorum` to the exceptions that redis-py would have raised."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from redlock_fast.errors import NoQuorum
 
 __all__ = ["ClientErrors", "exceptions_of", "is_server_error", "redis_error", "redis_errors"]
 
-# Outcome words of masters that did not fail.
+# The values of `Report.outcome` that do not mean that the master failed.
 NO_FAILURES = frozenset({"granted", "taken", "ours", "foreign", "missing", "unasked", "unanswered"})
 _NAMES = {
     "timeout": "TimeoutError",
@@ -31,7 +31,7 @@ class ClientErrors(NoQuorum):
     """Too many of the user's own clients have raised; `errors` has their exceptions."""
 
     def __init__(self, errors: list[Exception]) -> None:
-        # Not their messages: a server's error may repeat a token or a password.
+        # Show only the errors' types: a server's message may echo a token or a password.
         names = ", ".join(type(error).__name__ for error in errors)
         super().__init__(f"too few servers replied: {names}")
         self.errors = errors
@@ -60,7 +60,7 @@ def redis_errors(failure: NoQuorum, exceptions: ModuleType) -> list[Exception]:
     for report in failure.reports:
         if report.outcome not in NO_FAILURES:
             kind = error_kind(report.cause) if report.outcome == "CONFIG" else report.outcome
-            # Words in lower case are about connections, kinds of errors are in upper case.
+            # Lower-case outcomes are connection failures; upper-case ones are Redis error codes.
             other = "ConnectionError" if kind.islower() else "ResponseError"
             error_type = getattr(exceptions, _NAMES.get(kind, other), exceptions.ResponseError)
             errors.append(error_type(str(report)))
@@ -68,7 +68,7 @@ def redis_errors(failure: NoQuorum, exceptions: ModuleType) -> list[Exception]:
 
 
 def redis_error(failure: NoQuorum, exceptions: ModuleType) -> Exception:
-    """One exception for all masters: the first one's that failed. Arguments: as above."""
+    """Return the exception for the first failed master, using the module `exceptions`."""
     for error in redis_errors(failure, exceptions):
         return error
     return exceptions.TimeoutError(str(failure))  # type: ignore[no-any-return]

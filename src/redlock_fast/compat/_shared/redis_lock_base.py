@@ -1,7 +1,7 @@
-"""What the drop-ins for redis-py's `Lock`, sync and asyncio, have in common.
+"""The base class of the sync and asyncio drop-ins for redis-py's `Lock`.
 
-Attributes, the direct path's commands, and errors. Their operations are in `redis_lock_steps`, and
-what those read and record in `redis_lock_state`.
+It has the attributes, the errors, and the commands sent through the user's client. The operations
+are in `redis_lock_steps`, and their access to the lock's state is in `redis_lock_state`.
 """
 
 from __future__ import annotations
@@ -41,25 +41,26 @@ _SOURCES = {
 
 
 class HeldBy:
-    """Each caller sees the lock that it has acquired, if any; else the last one."""
+    """Stores each thread's or task's lock. A caller without one sees the latest acquired lock."""
 
     def __init__(self) -> None:
         self._last = Held()
-        # By a weak reference to the caller. A `WeakKeyDictionary` costs more than a whole acquire.
+        # Keyed by a weak reference to the caller: a `WeakKeyDictionary` costs more than an acquire.
         self._by_caller: dict[ref[object] | None, Held] = {}
 
     def _caller(self) -> object:
-        """The thread, or the task, that calls; or None."""
+        """Return the current thread or task, or None."""
         raise NotImplementedError
 
     def _mine(self) -> Held:
-        last = self._last  # first: another thread may acquire after the length is read
+        # Read before the length check below, after which another thread may acquire.
+        last = self._last
         caller = self._caller() if len(self._by_caller) > 1 else None
         mine = None if caller is None else self._by_caller.get(ref(caller))
         return last if mine is None or mine.held is None else mine
 
     def keep(self, held: Any) -> None:
-        """The caller has acquired this."""
+        """Record the native lock or token that the current thread or task has acquired."""
         mine, caller, by_caller = Held(), self._caller(), self._by_caller
         mine.held = held
         if by_caller:
@@ -70,19 +71,19 @@ class HeldBy:
         self._last = mine
 
     def drop(self, held: Any) -> None:
-        """Forget it for all callers: another one may have acquired it, and need not be the last."""
+        """Forget `held` for all threads or tasks, since any of them may have acquired it."""
         self._last.drop(held)
         for each in self._by_caller.copy().values():
             each.drop(held)
 
     @property
     def held(self) -> Any:
-        """As `Held` has it."""
+        """The caller's native lock or token, else the latest acquired one; or None."""
         return self._mine().held
 
     @property
     def token(self) -> Any:
-        """As `Held` has it."""
+        """The token (bytes) of the lock in `held`, or None."""
         return self._mine().token
 
     @token.setter
@@ -91,7 +92,7 @@ class HeldBy:
 
 
 class BaseLock(DropIn):
-    """A lock object of redis-py without its verbs. Arguments: see `redis_lock.Lock`."""
+    """The attributes and helpers of the redis-py drop-ins. Arguments: see `redis_lock.Lock`."""
 
     default_timeout: float | None = 10
     """Seconds after which a lock without a timeout ends if its process has died. None: never."""
@@ -102,9 +103,9 @@ class BaseLock(DropIn):
         lambda lock: lock.redis.register_script(lock.LUA_REACQUIRE_SCRIPT)
     )
 
-    _renews_despite_timeout = False  # of python-redis-lock
-    _has_own_script = False  # see `LazyScript`
-    _set_directly: object = None  # the last token that the direct path has set
+    _renews_despite_timeout = False  # set by python-redis-lock's `auto_renewal`
+    _has_own_script = False  # set by `LazyScript` when a script is assigned to this instance
+    _set_directly: object = None  # the last token that was set through the user's client
     _interrupted: object = None  # the native lock whose release was interrupted, or has raised
 
     # Set by the sync and the asyncio class.
@@ -144,9 +145,9 @@ class BaseLock(DropIn):
         self.register_scripts()
 
     def register_scripts(self) -> None:
-        """Called by the constructor, for subclasses. Scripts are registered when they are used."""
+        """Do nothing: scripts are registered on use. The constructor calls this for subclasses."""
 
-    # -- the path --------------------------------------------------------------------------------
+    # -- choosing between the native client and the user's ---------------------------------------
 
     def _route(self) -> Fast | AsyncFast | str:
         return route_of(self)  # type: ignore[no-any-return]
@@ -159,7 +160,7 @@ class BaseLock(DropIn):
         return getattr(self, name)(keys=[self.name], args=list(args), client=self.redis)
 
     def _set(self, token: Any, client: native.Client | None = None) -> Any:
-        """Try to set the key through the user's client; `client` is as for `_expiry_ms`."""
+        """Send SET NX through the user's client. `client` is the native one that may renew it."""
         return set_if_free(self.redis, self.name, token, self._expiry_ms(client))
 
     # -- arguments -------------------------------------------------------------------------------
@@ -168,7 +169,10 @@ class BaseLock(DropIn):
         return value if isinstance(value, bytes) else self.redis.get_encoder().encode(value)
 
     def _expiry_ms(self, client: native.Client | None) -> int | None:
-        """The PX of a SET by the user's client. Without a native one, nothing would renew it."""
+        """Return the PX for a SET through the user's client, or None for no expiry.
+
+        `default_timeout` applies only with a native `client`, since nothing else renews the key.
+        """
         if client is not None:
             return native.ttl_ms(client, ttl_of(self))
         if not (seconds := self.timeout):
@@ -184,17 +188,17 @@ class BaseLock(DropIn):
     def _token(self, token: Any) -> Any:
         return os.urandom(16).hex().encode() if token is None else self._encode(token)
 
-    # -- what is held ----------------------------------------------------------------------------
+    # -- the held lock ---------------------------------------------------------------------------
 
     def _keep_token(self, token: Any) -> None:
-        """`do_acquire` has succeeded with this token."""
+        """Record the token with which `do_acquire` has succeeded."""
         if self.local is not self._own_local:
             self.local.token = token
         elif self.local.token != token:
             self.local.keep(token)
 
     def _keep_direct(self, token: Any) -> bool:
-        """The direct path has set a fresh token, which it is to delete too. Returns True."""
+        """Record a token set through the user's client, to release it the same way. Return True."""
         self._set_directly = token
         if self.local is self._own_local:
             self.local.keep(token)
@@ -203,7 +207,7 @@ class BaseLock(DropIn):
         return True
 
     def _extendable(self, what: str) -> None:
-        """Raises LockError if it is not."""
+        """Raise `LockError` unless the lock is held here and has a timeout."""
         held = held_of(self)
         if held is None:
             raise self._error("LockError", f"cannot {what} a lock that is not held here")
@@ -211,7 +215,7 @@ class BaseLock(DropIn):
             raise self._error("LockError", f"cannot {what} a lock without a timeout")
 
     def _exit_failed(self, error: Exception, exc: BaseException | None) -> None:
-        """The release at the end of a with-block has raised; `exc` is the body's exception."""
+        """Raise or log a with-block's release error, or note it on the body's exception `exc`."""
         if exc is not None:
             native.add_note(exc, error)
         elif self.raise_on_release_error or not isinstance(error, self._errors.LockError):
@@ -240,5 +244,5 @@ class BaseLock(DropIn):
         return self._error("LockNotOwnedError", f"cannot {what} a lock that is no longer owned")
 
     def _failure(self, failure: NoQuorum) -> Exception:
-        """What redis-py would have raised for a server that does not answer."""
+        """Convert `NoQuorum` to the exception that redis-py would have raised."""
         return redis_error(failure, self._errors)

@@ -1,6 +1,6 @@
-"""Reads the settings of a drop-in for redis-py's `Lock`, and records what it holds. No I/O.
+"""Functions that read a redis-py drop-in's settings, and record its held lock. No I/O.
 
-Every acquire and release passes these functions, so they are compiled. The lock classes are not,
+Every acquire and release calls these functions, so they are compiled. The lock classes are not,
 because programs subclass, patch and copy them.
 """
 
@@ -22,16 +22,16 @@ from redlock_fast.compat._shared.timeouts import timeouts_of
 from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError
 
-BaseLock: TypeAlias = Any  # that of `redis_lock_base`, which imports this module
+BaseLock: TypeAlias = Any  # importing `redis_lock_base.BaseLock` would be circular
 
-# The longest of a waiter's first, random pauses. Later ones grow to a `sleep` that is above this,
-# as the original's default is.
+# The upper bound of a waiter's first, random pauses. Later pauses grow to the lock's `sleep` if
+# that is longer, as redis-py's default of 100 ms is.
 _RETRY_DELAY_MS = 99
 _SCRIPTS = ("lua_release", "lua_extend", "lua_reacquire")
 
 
 def _make_native(clients: list[Any], kind: Callable[..., Fast | AsyncFast]) -> Fast | AsyncFast:
-    """For `shared`."""
+    """Create the native client that `shared` caches for these redis-py clients."""
     timeouts = timeouts_of(clients, least_connect_ms=1)
     try:
         return kind(options_of(clients), retry_delay=_RETRY_DELAY_MS, master_timeout=timeouts)
@@ -40,7 +40,7 @@ def _make_native(clients: list[Any], kind: Callable[..., Fast | AsyncFast]) -> F
 
 
 class Held:
-    """What a lock object holds.
+    """Stores the lock that a drop-in's lock object currently holds.
 
     Attributes:
         held: the native lock; or only a token, which came from elsewhere; or None.
@@ -49,17 +49,17 @@ class Held:
     held: Any = None
 
     def keep(self, held: Any) -> None:
-        """This was acquired."""
+        """Record an acquired native lock or token."""
         self.held = held
 
     def drop(self, held: Any) -> None:
-        """This is not held any more; another one may be, meanwhile."""
+        """Forget `held`, unless another lock has been acquired since."""
         if self.held is held:
             self.held = None
 
     @property
     def token(self) -> Any:
-        """The value that signs the lock (bytes), or None."""
+        """The held lock's token (bytes), or None."""
         return held_token(self.held)
 
     @token.setter
@@ -69,22 +69,22 @@ class Held:
 
 
 def held_token(held: Any) -> Any:
-    """The token of what is held."""
+    """Return a native lock's token. A bare token, or None, is returned unchanged."""
     return native.token(held) if native.is_lock(held) else held
 
 
 def sources_of(lock: Any) -> tuple[str, str, str]:
-    """The texts of a lock's scripts."""
+    """Return the Lua sources of the lock's release, extend and reacquire scripts."""
     return lock.LUA_RELEASE_SCRIPT, lock.LUA_EXTEND_SCRIPT, lock.LUA_REACQUIRE_SCRIPT
 
 
 def route_of(lock: BaseLock) -> Any:
-    """As `DropIn._route`."""
+    """Return the lock's native client, or a str that says why the user's client must be used."""
     return why_custom(lock) or shared((lock.redis,), _make_native, (lock._native_type,))
 
 
 def fast_of(lock: BaseLock) -> Any:
-    """As `DropIn._fast`."""
+    """Return the native client. If the user's client must be used, log why and return None."""
     route = route_of(lock)
     if type(route) is str:
         log_path(route)
@@ -93,7 +93,7 @@ def fast_of(lock: BaseLock) -> Any:
 
 
 def why_custom(lock: BaseLock) -> str:
-    """What the program has changed on this lock that the fast path would ignore, or ""."""
+    """Describe a customization of this lock that the native client would ignore, or return ""."""
     kind = type(lock)
     if (
         kind.lua_release is not None
@@ -109,24 +109,24 @@ def why_custom(lock: BaseLock) -> str:
 
 
 def key_of(lock: BaseLock) -> bytes:
-    """The name, encoded."""
+    """Return the lock's name as bytes, which is its Redis key."""
     name = lock.name
     return name.encode() if type(name) is str else bytes(lock._encode(name))
 
 
 def ttl_of(lock: BaseLock) -> Milliseconds:
-    """What the key's expiry is set to."""
+    """Return the key's ttl: the lock's `timeout`, or else `default_timeout`."""
     seconds = lock.timeout or lock.default_timeout
     return seconds * 1000 if type(seconds) is int else span(ms_of("timeout", seconds))
 
 
 def is_renewed(lock: BaseLock) -> bool:
-    """Is it renewed while it is held?"""
+    """Whether the lock is renewed automatically while it is held."""
     return not lock.timeout or lock._renews_despite_timeout
 
 
 def wait_ms_of(lock: BaseLock, blocking: bool | None, blocking_timeout: float | None) -> float:
-    """How long an `acquire` may wait; 0: one try."""
+    """Return how long `acquire` may wait, in ms; 0 means a single attempt."""
     if not (lock.blocking if blocking is None else blocking):
         return 0
     limit = lock.blocking_timeout if blocking_timeout is None else blocking_timeout
@@ -136,7 +136,7 @@ def wait_ms_of(lock: BaseLock, blocking: bool | None, blocking_timeout: float | 
 
 
 def keep(lock: BaseLock, hold: Any) -> bool:
-    """A native lock was granted, or None: what `acquire` returns."""
+    """Record the native lock `hold` and return True. Return False if `hold` is None."""
     if hold is not None:
         local = lock.local
         if type(local) is HeldByThread:
@@ -158,7 +158,7 @@ def held_of(lock: BaseLock) -> Any:
 
 
 def drop(lock: BaseLock, held: Any) -> None:
-    """Forget what was released or lost."""
+    """Forget the native lock or token `held`, after its release or loss."""
     local = lock.local
     if local is not lock._own_local:
         if local.token == held:
@@ -170,16 +170,16 @@ def drop(lock: BaseLock, held: Any) -> None:
 
 
 def _by_thread(local: Any) -> HeldByThread:
-    return local  # type: ignore[no-any-return] # its methods are then called in C
+    return local  # type: ignore[no-any-return] # a cast, so that Cython makes direct C calls
 
 
 def can_act(lock: BaseLock, held: object) -> bool:
-    """Whether this is a valid native lock that can act for this object."""
+    """Whether `held` is a valid native lock, and `lock` was not renamed or customized since."""
     return is_live(held) and is_unchanged(lock)
 
 
 def can_release(lock: BaseLock, held: object) -> bool:
-    """As `can_act`, where only the script that releases matters."""
+    """Whether `held` is a valid native lock, with its name and release script unchanged."""
     if lock._has_own_script:
         return can_act(lock, held)
     return (
@@ -191,5 +191,5 @@ def can_release(lock: BaseLock, held: object) -> bool:
 
 
 def is_unchanged(lock: BaseLock) -> bool:
-    """Whether nothing was changed since the acquire that a native lock would ignore."""
+    """Whether the lock was neither renamed since its acquire nor customized; see `why_custom`."""
     return lock._acquired_as is lock.name and not why_custom(lock)

@@ -1,6 +1,6 @@
-"""The operations of the drop-ins for redis-py's `Lock`, as `steps` for threads and for asyncio.
+"""The operations of the drop-ins for redis-py's `Lock`, as generators for threads and asyncio.
 
-They are functions, not methods, so that they take no names from programs' subclasses.
+They are functions, not methods, so that their names cannot clash with those in users' subclasses.
 """
 
 from __future__ import annotations
@@ -32,17 +32,18 @@ from redlock_fast.compat._shared.steps import Steps
 from redlock_fast.compat._shared.values import span
 from redlock_fast.errors import NoQuorum
 
-# A caller that may wait learns this soon that the server does not reply, and after that waits only
-# for a lock that is held.
+# The limit of a blocking acquire's first wait, so that an unresponsive server raises this soon. The
+# rest of the wait follows only if the server has replied that the lock is taken.
 PATIENCE_MS: Final = 5_000
-# A shorter ttl is set by the original's script, which succeeds even if its reply comes later.
+# Extensions to a ttl below this use redis-py's script. Unlike a native extension, it succeeds even
+# if the reply arrives after that ttl.
 _SHORT_MS: Final = 500
 
 
 def call(
     lock: BaseLock, client: native.Client, verb: Callable[[], object], error: NoQuorum | None = None
 ) -> Steps[Any]:
-    """As `retried`, but raises what redis-py would raise for a server that does not reply."""
+    """Call `verb` with the user's client's retries. Raise `NoQuorum` as a redis-py error."""
     try:
         return (yield from retried(client, (lock.redis,), verb, error))
     except NoQuorum as failure:
@@ -50,7 +51,7 @@ def call(
 
 
 def attempt(lock: BaseLock, client: Any, sleep: float | None, wait_ms: float = 0) -> Any:
-    """One call of the fast path. Returns the native lock or None, or an awaitable of that."""
+    """Call the native acquire once. Return the native lock or None, or an awaitable of that."""
     sleep = lock.sleep if sleep is None else sleep
     return acquire(client, key_of(lock), ttl_of(lock), wait_ms, is_renewed(lock), sleep)
 
@@ -62,7 +63,7 @@ def acquire_again(
     sleep: float | None,
     error: NoQuorum | None,
 ) -> Steps[Any]:
-    """Go on after a first call of the fast path that raised `error`, or waited `PATIENCE_MS`."""
+    """Continue an acquire whose first native call raised `error`, or waited `PATIENCE_MS`."""
     again = partial(attempt, lock, client, sleep)
     began_s = time.monotonic()
     hold = None if error is None else (yield from call(lock, client, again, error))
@@ -84,7 +85,7 @@ def poll(
     sleep: Callable[[float], object],
     tried_at: float | None,
 ) -> Steps[bool]:
-    """Acquire by `do_acquire`, as the original does.
+    """Acquire by calling `do_acquire` repeatedly, as redis-py does.
 
     Args:
         tried_at: when the caller began a first attempt, which has failed; or None.
@@ -101,7 +102,7 @@ def poll(
 
 
 def do_acquire(lock: BaseLock, token: object) -> Steps[bool]:
-    """Set the key through the user's client; on the fast path, adopt the lock then."""
+    """Set the key through the user's client. The native client, if any, then adopts the lock."""
     client = fast_of(lock)
     if not (yield lock._set(token, client)):
         return False
@@ -140,7 +141,7 @@ def release(lock: BaseLock, by_hook: bool, owner: str) -> Steps[None]:
 
     Args:
         by_hook: `do_release` is overridden.
-        owner: ends the message of the error if the caller has no lock.
+        owner: the end of the error message for when the caller has no lock.
     """
     held = held_of(lock)
     if held is None:
@@ -149,7 +150,10 @@ def release(lock: BaseLock, by_hook: bool, owner: str) -> Steps[None]:
 
 
 def released_at_once(lock: BaseLock) -> bool:
-    """As `release` for the usual sync lock; see `release_now`. False: it is another one."""
+    """Release an ordinary sync native lock without a generator's overhead.
+
+    Returns False, having done nothing, if the lock needs the general `release`.
+    """
     held = held_of(lock)
     if not can_release(lock, held) or is_adopted(held):
         return False
@@ -195,7 +199,8 @@ def _delete(lock: BaseLock, held: Any, forgets: bool) -> Steps[None]:
     elif held is lock._set_directly:
         released = yield lock._script("lua_release", held)
     elif native.is_local(held) and native.is_released(held):
-        released = held is lock._interrupted  # else another caller is releasing it
+        # Succeed only when repeating an interrupted release; otherwise another caller released it.
+        released = held is lock._interrupted
         if native.may_remain(held):
             released |= bool((yield from _delete_token(lock, held)))
         lock._interrupted = None
@@ -223,7 +228,7 @@ def _delete_token(lock: BaseLock, held: object) -> Steps[Any]:
 
 
 def extend_natively(lock: BaseLock, held: Any, ttl_ms: int) -> Steps[bool | None]:
-    """Set the ttl through the native lock. None: that is left to a script; see `is_live`.
+    """Set the ttl through the native lock. Return None if a script must do it; see `is_live`.
 
     A renewed lock must learn its new ttl, or its renewal would come too late.
     """
@@ -235,7 +240,7 @@ def extend_natively(lock: BaseLock, held: Any, ttl_ms: int) -> Steps[bool | None
         if (yield from call(lock, native.client_of(held), partial(held.extend, span(ttl_ms)))):
             return True
         if held_of(lock) is not held or not native.has_expired(held):
-            return False  # by now, its token may be another holder's
+            return False  # do not extend by token: another holder may have the same token by now
     return None
 
 
@@ -251,9 +256,10 @@ def do_extend(lock: BaseLock, seconds: float, replace_ttl: bool) -> Steps[Litera
 
 
 def _extend_by_script(lock: BaseLock, held: object, ms: int, replace_ttl: bool) -> Steps[Any]:
-    """Only the server knows how much time is left to add to."""
+    """Extend through the user's client with a script: only the server knows the remaining ttl."""
     if ms <= 0 and fast_of(lock) and (replace_ttl or (yield lock.redis.pttl(lock.name)) <= -ms):
-        return (yield lock.owned())  # the script of redis-py before 8.2 would delete the key
+        # No ttl would be left, so skip the script: before redis-py 8.2, it would delete the key.
+        return (yield lock.owned())
     return (yield lock._script("lua_extend", held_token(held), ms, "1" if replace_ttl else "0"))
 
 

@@ -12,7 +12,8 @@ class LazyScript:
     """A class attribute that registers a script with the lock's own client when it is read.
 
     The originals store their scripts on the class, which keeps the first client alive and lets one
-    mock spoil all later locks. Read on the class, this is None, as theirs is at first.
+    mock spoil all later locks. Read on the class, this attribute is None, like theirs before the
+    first lock is created.
 
     Assigning a script to a lock also sets its `_has_own_script`, which is quicker to check than its
     `__dict__`: reading that slows down all of an object's attributes on CPython 3.11.

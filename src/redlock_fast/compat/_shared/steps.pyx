@@ -31,7 +31,7 @@ cpdef run(steps):
 
 
 async def run_async(steps):
-    """Run an operation whose calls are to be awaited. Their errors are raised where it yields."""
+    """Run an operation, awaiting each call that it yields. Errors are thrown back into it."""
     cdef bint ended = False
     call = advance(steps, None, &ended)
     while not ended:

@@ -1,4 +1,4 @@
-"""Which native lock a lock object stands for, where threads or tasks share it."""
+"""Tracks the current lock of a drop-in's lock object that threads or tasks share."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from redlock_fast.compat._shared.backend import Granted, Token
 
 __all__ = ["Holding", "Taken", "is_live", "token_of"]
 
-# A lock; only its token, after its release or if the program has assigned one; or nothing.
+# An acquired lock, a bare token (after a release, or assigned by the program), or None.
 Holding: TypeAlias = Granted | Token | None
 
 
@@ -19,15 +19,15 @@ def is_live(held: object) -> TypeGuard[native.Lock]:
     """Whether this is a native lock with validity left.
 
     Anything else is extended and released by its token: past our own deadline, only the servers
-    know whether other code has extended the key. So is a lock whose deadline has passed during its
-    native extension; see `native.has_expired`.
+    know whether other code has extended the key. The same applies to a lock whose deadline has
+    passed during its native extension; see `native.has_expired`.
     """
     lock = held if isinstance(held, BaseLock) else None
     return lock is not None and lock._left_ns() > 0
 
 
 def token_of(held: Holding) -> bytes | None:
-    """The token of what `Taken.by` has returned. None also for a lock of the parent process."""
+    """Return the token of `held` as bytes; None if `held` is None or a parent process's lock."""
     if held is None or (native.is_lock(held) and not native.is_local(held)):
         return None
     token = getattr(held, "token", held)
@@ -35,23 +35,22 @@ def token_of(held: Holding) -> bytes | None:
 
 
 class Taken:
-    """What one lock object has acquired, and for whom.
+    """Records a lock object's latest lock, and the thread or task that acquired it.
 
-    One thread or task may acquire a lock, and another one release it. But if one has lost it, and
-    another one has acquired it since, the first must not release it now, though it is the same
-    object.
+    One thread or task may acquire a lock, and another one release it. But a caller that has lost
+    the lock must not release it after another caller has acquired it through the same object.
 
     Attributes:
-        last: what was acquired last: a native lock or a `Grant`; its token after the release.
+        last: the latest native lock or `Grant`, or its token after the release.
     """
 
     def __init__(self) -> None:
         self.last: Holding = None
-        self._taker: ref[object] | None = None  # the thread or task that acquired it
+        self._taker: ref[object] | None = None  # the thread or task that acquired `last`
         self._losers: WeakSet[object] | None = None
 
     def take(self, hold: Holding, caller: object) -> None:
-        """This thread or task has acquired this native lock."""
+        """Record that the thread or task `caller` has acquired `hold`."""
         last = self.last
         if self._taker is not None and isinstance(last, Granted) and (last.held or last.lost):
             taker = self._taker()
@@ -72,5 +71,5 @@ class Taken:
             self.last = new
 
     def by(self, caller: object) -> Holding:
-        """The native lock that this thread or task may extend and release, or None."""
+        """Return the lock or token that this thread or task may extend and release, or None."""
         return None if self._losers and caller in self._losers else self.last

@@ -1,4 +1,4 @@
-"""A drop-in's time limits: those that its original has through the user's clients."""
+"""Derives a drop-in's timeouts from the socket timeouts of the user's clients."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ MAX_REPLY_MS = 60_000
 
 
 class _DefaultMs(int):
-    """A `master_timeout` that programs can read as a number, but have not assigned."""
+    """Marks the default `master_timeout`, in ms, to distinguish it from an assigned number."""
 
 
 class _DefaultSeconds(float):
-    """The same in seconds."""
+    """Marks a default in seconds, to distinguish it from a number that the program assigned."""
 
 
 DEFAULT_MS: int = _DefaultMs(SLOW_MS)
 DEFAULT_SECONDS: float = _DefaultSeconds(SLOW_MS / 1000)
-LEASE_SECONDS: float = _DefaultSeconds(10)  # the same for `default_timeout`
+LEASE_SECONDS: float = _DefaultSeconds(10)  # the value of `default_timeout` until it is assigned
 
 
 def assigned(master_timeout: Any) -> Any:
@@ -39,7 +39,7 @@ def assigned(master_timeout: Any) -> Any:
 
 
 def retrying(servers: Iterable[Any], master_timeout: object) -> Iterable[Any]:
-    """The clients whose retries a drop-in follows: none if the program has set its own limit."""
+    """Return the clients whose retry policy applies: none if `master_timeout` was assigned."""
     return servers if master_timeout is DEFAULT_MS or master_timeout is DEFAULT_SECONDS else ()
 
 
@@ -53,7 +53,8 @@ def timeouts_of(servers: Iterable[Any], least_connect_ms: int = FIXED_CONNECT_MS
     replies = [_ms(each.get("socket_timeout")) or MAX_REPLY_MS for each in options]
     connects = [_ms(each.get("socket_connect_timeout")) for each in options]
     reply_ms = max(replies, default=MAX_REPLY_MS)
-    # redis-py applies `socket_connect_timeout` to TCP alone, so a short one is too short here.
+    # redis-py's `socket_connect_timeout` covers only TCP. Ours covers the handshake too, so it
+    # needs a minimum.
     connect_ms = max(
         least_connect_ms,
         min(reply_ms, PATIENCE_MS),

@@ -1,4 +1,4 @@
-"""Names and durations as other packages take them, in the forms of the native client."""
+"""Converts other packages' lock names and durations to the native client's types."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ __all__ = ["ms_of", "name_of", "not_awaitable", "span"]
 
 
 def span(ms: int) -> Milliseconds:
-    """A ttl for the native client, which takes a short one for seconds unless it has a unit."""
+    """Return `ms` as a native ttl: a timedelta if it is below 1000, to avoid `ShortTTLWarning`."""
     return timedelta(milliseconds=ms) if 0 < ms < 1000 else ms
 
 
 def ms_of(name: str, seconds: Any) -> int:
-    """Seconds in whole milliseconds, rounded down.
+    """Convert seconds to whole milliseconds, rounded down.
 
     Raises:
-        TypeError, ValueError: no finite number. The message has the name of the argument.
+        TypeError, ValueError: `seconds` is not a finite number. The message includes `name`.
     """
     if isinstance(seconds, bool) or not hasattr(seconds, "__float__"):
         raise TypeError(f"{name}: expected seconds, not {type(seconds).__name__}")
@@ -31,14 +31,14 @@ def ms_of(name: str, seconds: Any) -> int:
 
 
 def name_of(resource: Any) -> str | bytes:
-    """A resource as redis-py encodes it: a number is its decimal text."""
+    """Convert a numeric resource to its decimal string, as redis-py does. Others are unchanged."""
     if isinstance(resource, (int, float)) and not isinstance(resource, bool):
         return repr(resource) if isinstance(resource, float) else str(int(resource))
     return resource  # type: ignore[no-any-return]
 
 
 def not_awaitable(reply: Any) -> Any:
-    """A client's reply. Raises TypeError for a coroutine, which would count as a granted lock."""
+    """Return `reply`. Raise TypeError for a coroutine, which would be mistaken for a grant."""
     if type(reply) is CoroutineType:
         reply.close()
         raise TypeError("this lock needs a sync client, not an asyncio client")
