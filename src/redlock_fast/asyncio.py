@@ -529,7 +529,7 @@ class _Redlock(BaseClient):
         """
         session = self._current()
         await self._driver.close(session)
-        session.flush_traces()
+        session.recorder.flush_traces()
 
     async def __aenter__(self) -> Self:
         self._enter()

@@ -523,7 +523,7 @@ class _Redlock(BaseClient):
         """
         session = self._current()
         self._driver.close(session)
-        session.flush_traces()
+        session.recorder.flush_traces()
 
     def __enter__(self) -> Self:
         self._enter()

@@ -237,10 +237,10 @@ class BaseClient(ClientLifecycle):
         stats: dict[str, Any] = {
             **session.engine.counters.events(),
             "waiting": session.queues.waiting,
-            "handovers": session.handed,
-            "handovers_total_ms": session.handed_ns / NS_PER_MS,
-            "notified": session.notified,
-            "notified_total_ms": session.notified_ns / NS_PER_MS,
+            "handovers": session.recorder.handed,
+            "handovers_total_ms": session.recorder.handed_ns / NS_PER_MS,
+            "notified": session.recorder.notified,
+            "notified_total_ms": session.recorder.notified_ns / NS_PER_MS,
             **session.engine.counters.times(),
             "masters": masters,
         }

@@ -120,14 +120,13 @@ class ClientLifecycle:
                 meanwhile, nothing is changed.
         """
         session = self._new_session(self._options, self._timeouts, closed)
-        if self._session is not None and self._session.traces is not None:
-            session.traces = Traces(self._session.traces.trace)
+        if self._session is not None and self._session.recorder.traces is not None:
+            session.recorder.traces = Traces(self._session.recorder.traces.trace)
         if previous is not None:
             if previous is not self._session:
                 return
             session.engine.counters = previous.engine.counters
-            session.handed, session.handed_ns = previous.handed, previous.handed_ns
-            session.notified, session.notified_ns = previous.notified, previous.notified_ns
+            session.recorder.continue_from(previous.recorder)
         # Atomic: no Python code runs between the check of `previous` and the end of this method.
         self._keep_driver(session.driver)
         self._session = session
@@ -183,7 +182,7 @@ class ClientLifecycle:
 
     def _set_tracer(self, trace: Callable[..., object]) -> None:
         """Report acquire calls and ended locks to the callback `trace`; see `traces`."""
-        self._current().traces = Traces(trace)
+        self._current().recorder.traces = Traces(trace)
 
     def _current(self) -> Session:
         """Return this process's session, first replacing it if C code has forked the process."""

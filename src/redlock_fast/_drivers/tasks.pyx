@@ -188,8 +188,8 @@ cdef class TaskDriver(Driver):
             self.io.flush()
             raise
         finally:
-            if session.traces is not None and (hold is None or hold.state is not HELD):
-                session.flush_traces()
+            if session.recorder.traces is not None and (hold is None or hold.state is not HELD):
+                session.recorder.flush_traces()
 
     cpdef start_release(self, Session session, Hold hold, bint confirm):
         """Begin to release a lock. Returns a future to await before `finish_release`, or None."""

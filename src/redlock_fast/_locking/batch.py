@@ -8,7 +8,6 @@ from itertools import islice
 
 import cython
 
-from redlock_fast._locking import fencing
 from redlock_fast._locking.by_token import await_delete
 from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, SLICE, Plan, Wait
@@ -70,11 +69,11 @@ def acquire_many(
         verdicts = [last.verdict(item) for item in rest]
         if NO_QUORUM in verdicts:
             name = names[left[verdicts.index(NO_QUORUM)]]
-            raise session.failure(name, keys[0], last, False, since_ns, now)
+            raise session.recorder.failure(name, keys[0], last, False, since_ns, now)
         if set(verdicts) - {NO} or now >= deadline_ns:
-            raise session.failure(names[0], keys[0], last, True, since_ns, now)
+            raise session.recorder.failure(names[0], keys[0], last, True, since_ns, now)
         if request.fence and any(holds):
-            failed = yield from fencing.confirm(session, [each for each in holds if each])
+            failed = yield from session.fencing.confirm([each for each in holds if each])
             if failed is not None:
                 raise no_quorum(engine, failed, "cannot get a fence for", names[0])
     except BaseException:
@@ -84,9 +83,9 @@ def acquire_many(
         raise
     for item, hold in enumerate(holds):
         if hold is None:
-            session.count_refusal(keys[item], since_ns, now)
+            session.recorder.count_refusal(keys[item], since_ns, now)
         else:
-            session.count_grant(hold, since_ns, now)
+            session.recorder.count_grant(hold, since_ns, now)
     return holds
 
 

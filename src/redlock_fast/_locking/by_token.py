@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from redlock_fast._locking import fencing
 from redlock_fast._locking.hold import HELD, Hold, new_hold
 from redlock_fast._locking.label import token_of
 from redlock_fast._locking.plan import ALL_MASTERS, STRAY_NS, Plan, Wait
@@ -259,10 +258,10 @@ def adopt(
         # Recently lost commands for this token may still run, so count their doubts too.
         round.note_request(call.since_ns - STRAY_NS)
         if request.fence and round.verdict(0) == YES:
-            yield from fencing.seed(session, round, 0)
+            yield from session.fencing.seed(round, 0)
             now = yield None
             late = now >= round.started_at + session.settings.lasting_ns(request.ttl_ms)
-            if not fencing.agree(session, hold) or late:
+            if not session.fencing.agree(hold) or late:
                 continue
         if not session.grant_adopted(hold, now):
             engine.counters.count(LOSSES)

@@ -3,8 +3,10 @@ from libc.stdint cimport int64_t, uint32_t
 
 from redlock_fast._locking.call cimport Call
 from redlock_fast._locking.renewal.expiry cimport Expiry, KeyRepair, new_expiry
+from redlock_fast._locking.fencing cimport Fencing
 from redlock_fast._locking.hold cimport Hold, LockView, new_hold
 from redlock_fast._locking.plan cimport Driver, Wait
+from redlock_fast._locking.recorder cimport Recorder
 from redlock_fast._locking.request cimport Request, Settings
 from redlock_fast._locking.renewal.partial cimport PartialGrants
 from redlock_fast._locking.renewal.schedule cimport Schedule
@@ -17,7 +19,6 @@ from redlock_fast._protocol.rules cimport is_quorum, ns_of
 cdef int64_t BY_RETRIES, FOREVER, NATIVE_RENEW_SHARE, NS_PER_MS
 cdef uint32_t ALL_MASTERS
 cdef int EXTEND, YES, NO, NO_QUORUM
-cdef int ACQUIRED, CONTENDED, RELEASES, EXTENDED, ACQUIRE_TIME, VALIDITY, MARGIN, WAITED
 cdef object TRYING, HELD, RELEASED, LOST
 # Finalizers need these after the interpreter has cleared the module.
 cdef object ABANDONED, is_finalizing
@@ -32,12 +33,12 @@ cdef class Session:
     cdef readonly WaitQueues queues
     cdef readonly Schedule schedule
     cdef readonly PartialGrants partial_grants
+    cdef readonly Recorder recorder
+    cdef readonly Fencing fencing
     cdef readonly dict warned, owners
     cdef public bint closed
-    cdef public object traces, wall_us
+    cdef public object wall_us
     cdef public bytes owner
-    cdef public int64_t highest_fence, restore_ns, restore_after_ns
-    cdef readonly int64_t handed, handed_ns, notified, notified_ns
 
     cpdef Call call(
         self, int64_t wait_ns=*, bint counts_retries=*, int64_t since_ns=*, Settings settings=*
@@ -57,11 +58,6 @@ cdef class Session:
 
     @cython.locals(deadline=int64_t)
     cpdef bint grant(self, Hold hold, int64_t now) except -1
-    cpdef set_fence(self, Hold hold, int64_t fence)
-    cpdef inline count_grant(self, Hold hold, int64_t since_ns, int64_t now)
-    cpdef count_wait(self, int64_t waited_ns, int64_t handed_ns, int64_t notified_ns, int64_t now)
-    cpdef count_refusal(self, bytes key, int64_t since_ns, int64_t now)
-    cpdef decided(self, bytes key, int64_t since_ns, int64_t now, str outcome)
     cpdef abandon(self, Hold hold)
 
     @cython.locals(hold=Hold)
@@ -125,9 +121,6 @@ cdef class Session:
     cpdef dropped(self, Hold hold)
     cdef _end(self, Hold hold, object state)
     cdef _report(self, Hold hold, object reference)
-    cdef _trace(self, Hold hold)
-    cpdef inline flush_traces(self)
-    cpdef check_counters(self, int64_t now)
     cpdef int64_t due_ns(self) except? -1
 
 

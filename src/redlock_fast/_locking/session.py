@@ -17,6 +17,7 @@ import cython
 from cython.cimports.cpython.weakref import PyWeakref_NewRef
 
 from redlock_fast._locking.call import Call
+from redlock_fast._locking.fencing import Fencing
 from redlock_fast._locking.hold import (
     ABANDONED,
     HELD,
@@ -30,27 +31,12 @@ from redlock_fast._locking.hold import (
 )
 from redlock_fast._locking.label import token_of
 from redlock_fast._locking.plan import ALL_MASTERS, Driver, Wait
+from redlock_fast._locking.recorder import Recorder
 from redlock_fast._locking.renewal.expiry import Expiry, new_expiry
 from redlock_fast._locking.renewal.partial import PartialGrants
 from redlock_fast._locking.renewal.schedule import Schedule
 from redlock_fast._locking.request import BY_RETRIES, Request, Settings
-from redlock_fast._locking.telemetry import (
-    ACQUIRE_TIME,
-    ACQUIRED,
-    CONTENDED,
-    EXTENDED,
-    LOSSES,
-    MARGIN,
-    RELEASES,
-    VALIDITY,
-    WAITED,
-    log_lock,
-    loss_text,
-    no_quorum,
-    too_late,
-    warn,
-)
-from redlock_fast._locking.traces import Traces
+from redlock_fast._locking.telemetry import log_lock, loss_text, warn
 from redlock_fast._locking.waiting.position import ServerQueues
 from redlock_fast._locking.waiting.wait_queue import TURN_NS, WaitQueues
 from redlock_fast._protocol.commands import RENEW
@@ -67,7 +53,6 @@ from redlock_fast._protocol.rules import (
     ns_of,
 )
 from redlock_fast._protocol.wire import with_label
-from redlock_fast.errors import NoQuorum
 
 # A lock is handed over only in the first tenth of its ttl, so each holder gets nearly all of it.
 HAND_OVER_SHARE: Final = 10
@@ -76,7 +61,7 @@ HAND_OVER_SHARE: Final = 10
 @cython.no_gc_clear  # the finalizer of a lock in the same garbage cycle still uses this object
 @cython.cclass
 class Session:
-    """The locks, waiters and counters of one client. A fork replaces it.
+    """The locks and waiters of one client. A fork replaces it.
 
     Args:
         wall_us: the time of day in microseconds, for labels, and as a hint for fencing tokens.
@@ -84,25 +69,12 @@ class Session:
     Attributes:
         closed: locks are no longer renewed, but their losses are still reported.
         owner: the suffix of this client's labels (`label.owner_field`); None if labels are off.
-        traces: set if there is a tracer.
         warned: when each repeated warning was last logged.
         owners: the open reentrant and read blocks; see `kinds/ownership.py`.
-        highest_fence: the largest fencing token or hint so far.
-        restore_ns: when to restore the masters' fence counters; `FOREVER` if none needs it.
-        restore_after_ns: the earliest time to retry a failed restore.
-        handed, handed_ns: local hand-overs, and their total latency.
-        notified, notified_ns: grants that followed a notification, and their total latency.
     """
 
     closed: bool
     owner: bytes | None
-    traces: Traces | None
-    highest_fence: int
-    restore_after_ns: int
-    handed: int
-    handed_ns: int
-    notified: int
-    notified_ns: int
 
     def __init__(
         self, engine: Engine, settings: Settings, driver: Driver, wall_us: Callable[[], int]
@@ -116,7 +88,8 @@ class Session:
         self.partial_grants = PartialGrants(engine.n)
         self.warned: dict[str, int] = {}
         self.owners: dict[object, Any] = {}
-        self.restore_ns = FOREVER
+        self.recorder = Recorder(engine, driver)
+        self.fencing = Fencing(engine, driver)
 
     def call(
         self,
@@ -145,7 +118,7 @@ class Session:
         Returns:
             The attempt, or None if the caller must queue first.
         """
-        self.flush_traces()
+        self.recorder.flush_traces()
         busy = self.queues.is_busy(key)
         if request.fair or (busy and self.settings_of(request).longest_wait_ns(request.wait_ns)):
             return None
@@ -179,7 +152,7 @@ class Session:
         if request.wait_ns > 0:
             round.apply_wait(request.wait_ns)
         if request.fence:
-            self.highest_fence = round.min_fence = max(self.wall_us(), self.highest_fence + 1)
+            round.min_fence = self.fencing.next_hint(self.wall_us())
 
     def judge_first(self, hold: Hold, now: int) -> bool:
         """Grant or abandon a call's first attempt. Returns False if `contend` must follow.
@@ -194,8 +167,8 @@ class Session:
         may_retry = self.settings_of(request).retries != 0 if wait_ns == BY_RETRIES else wait_ns > 0
         if may_retry or hold.acquire_round.verdict(0) != NO or hold.may_be_split():
             return False
-        self.count_refusal(hold.key, began_ns(hold), now)
-        self.flush_traces()
+        self.recorder.count_refusal(hold.key, began_ns(hold), now)
+        self.recorder.flush_traces()
         return True
 
     def judge(self, hold: Hold, now: int, since_ns: int) -> bool:
@@ -209,7 +182,7 @@ class Session:
             return False
         if not hold.request.kind.shared:  # a reader's lock must not be handed over to a writer
             self.queues.holds[hold.key] = hold
-        self.count_grant(hold, since_ns or began_ns(hold), now)
+        self.recorder.count_grant(hold, since_ns or began_ns(hold), now)
         return True
 
     def grant(self, hold: Hold, now: int) -> bool:
@@ -224,12 +197,12 @@ class Session:
         hold.deadline_ns = deadline
         hold.granted_ns = now
         hold.validity_ns = deadline - now
-        if self.traces is not None:
+        if self.recorder.traces is not None:
             hold.context = copy_context()
         if hold.reached < self.partial_grants.everyone and self.partial_grants.add(hold):
             self.driver.call_at(self.partial_grants.due_ns)
         if self.engine.uses_quarantine:
-            self.check_counters(now)
+            self.fencing.check_counters(now)
         return True
 
     def grant_adopted(self, hold: Hold, now: int) -> bool:
@@ -242,47 +215,6 @@ class Session:
         hold.deadline_ns = min(hold.deadline_ns, guaranteed_ns)
         hold.validity_ns = hold.deadline_ns - now
         return True
-
-    def set_fence(self, hold: Hold, fence: int) -> None:
-        """Give a new lock its fencing token."""
-        hold.fence = fence
-        self.highest_fence = max(self.highest_fence, fence)
-
-    def count_grant(self, hold: Hold, since_ns: int, now: int) -> None:
-        """Record the metrics and the trace of a successful acquisition."""
-        self.engine.counters.count(ACQUIRED)
-        self.engine.counters.time(VALIDITY, hold.validity_ns)
-        self.decided(hold.key, since_ns, now, "granted")
-
-    def count_wait(self, waited_ns: int, handed_ns: int, notified_ns: int, now: int) -> None:
-        """Record a successful wait, and the latency since its hand-over or notification, if any."""
-        self.engine.counters.time(WAITED, waited_ns)
-        if handed_ns:
-            self.handed += 1
-            self.handed_ns += now - handed_ns
-        elif notified_ns:
-            self.notified += 1
-            self.notified_ns += now - notified_ns
-
-    def count_refusal(self, key: bytes, since_ns: int, now: int) -> None:
-        """Count an acquisition that ends because another caller holds the lock."""
-        self.engine.counters.count(CONTENDED)
-        self.decided(key, since_ns, now, "taken")
-
-    def failure(
-        self, name: str | bytes, key: bytes, round: Round, late: bool, since_ns: int, now: int
-    ) -> NoQuorum:
-        """Count an acquisition whose quorum was missing or `late`. Returns the error to raise."""
-        self.decided(key, since_ns, now, "too_late" if late else "no_quorum")
-        if late:
-            return too_late(self.engine, round, name)
-        return no_quorum(self.engine, round, "cannot acquire", name)
-
-    def decided(self, key: bytes, since_ns: int, now: int, outcome: str) -> None:
-        """Record the duration of a finished acquisition, and queue its span for the tracer."""
-        self.engine.counters.time(ACQUIRE_TIME, now - since_ns)
-        if self.traces is not None:
-            self.traces.add(copy_context(), "acquire", key, since_ns, now, outcome)
 
     def abandon(self, hold: Hold) -> None:
         """Delete the keys of an attempt, or of a lock that its caller will not get."""
@@ -484,8 +416,7 @@ class Session:
             expiry.bound_ns(round.started_at),
             self._guaranteed_until_ns(hold, expiry, round, item, now),
         )
-        self.engine.counters.count(EXTENDED)
-        self.engine.counters.time(MARGIN, hold.deadline_ns - now)
+        self.recorder.count_extension(hold.deadline_ns - now)
         hold.deadline_ns = until if expiry.overdue else max(hold.deadline_ns, until)
         expiry.overdue = False
         hold.ttl_ms = expiry.ttl_ms
@@ -572,7 +503,7 @@ class Session:
         ):
             return False
         if hold.state is HELD:
-            self.engine.counters.count(RELEASES)
+            self.recorder.count_release()
         given = entry.given = new_hold(entry.request, entry.name, hold.acquire_round, hold.item)
         entry.given_ns = now
         hold.token = b""
@@ -580,7 +511,7 @@ class Session:
         self._end(hold, RELEASED)
         entry.notify()
         self.queues.serve(entry, given, now)
-        self._trace(hold)
+        self.recorder.trace_hold(hold)
         return True
 
     def release(self, hold: Hold) -> Round | None:
@@ -626,13 +557,13 @@ class Session:
         if hold.state is LOST:
             self._report(hold, holder)
         else:
-            self.engine.counters.count(RELEASES)
-            self._trace(hold)
+            self.recorder.count_release()
+            self.recorder.trace_hold(hold)
         if verdict == NO_QUORUM and round.pending(hold.release_item):
             warn(
                 self.engine, self.warned, round, now, "released, but not confirmed by a quorum yet"
             )
-        self.flush_traces()
+        self.recorder.flush_traces()
         return hold.state is RELEASED
 
     def detach(self, hold: Hold) -> tuple[bytes, bytes] | None:
@@ -666,7 +597,7 @@ class Session:
             hold.reason = reason
             self._report(hold, holder)
         else:
-            self._trace(hold)
+            self.recorder.trace_hold(hold)
 
     def lose(self, hold: Hold, reason: str) -> None:
         """End a held lock as lost: report it, and delete its remaining keys.
@@ -717,9 +648,7 @@ class Session:
         self.queues.forget(hold)
         if (hold.context is None and not renewed) or is_finalizing():
             return
-        if hold.context is not None and self.traces is not None:
-            span = hold.key, hold.granted_ns, hold.deadline_ns, "expired"
-            self.traces.add(hold.context, "hold", *span)
+        self.recorder.trace_dropped(hold)
         if renewed:
             log_lock(hold.name, "was dropped without a release: its ttl ends it")
 
@@ -734,47 +663,28 @@ class Session:
                 wait.notify()
 
     def _report(self, hold: Hold, reference: Callable[[], LockView | None] | None) -> None:
-        self.engine.counters.count(LOSSES)
+        self.recorder.count_loss()
         holder = None if reference is None else reference()
         try:
-            self._trace(hold)
+            self.recorder.trace_hold(hold)
             log_lock(hold.name, loss_text(hold.reason))
         finally:
             if holder is not None:
                 holder._tell_lost(hold.reason)
 
-    def _trace(self, hold: Hold) -> None:
-        context, hold.context = hold.context, None
-        if context is not None and self.traces is not None:
-            span = hold.key, hold.granted_ns, self.driver.now(), hold.state.value
-            self.traces.add(context, "hold", *span)
-
     # -- the client
-
-    def flush_traces(self) -> None:
-        """Call the tracer, if there is one, with the spans that have ended."""
-        if self.traces is not None:
-            self.traces.tell()
-
-    def check_counters(self, now: int) -> None:
-        """Schedule `maintain` to restore lost fence counters, now or when a quarantine ends."""
-        if self.restore_ns == FOREVER:
-            due_ns = (
-                now if self.engine.quarantine.uncounted(now) else self.engine.quarantine.ends_ns()
-            )
-            self.restore_ns = max(due_ns, self.restore_after_ns)
-            if self.restore_ns != FOREVER:
-                self.driver.call_at(self.restore_ns)
 
     def due_ns(self) -> int:
         """Return when the client's next background work (`maintain`) is due."""
         due_ns = min(self.schedule.next_ns(), self.queues.review_ns)
-        return due_ns if self.closed else min(due_ns, self.restore_ns, self.partial_grants.due_ns)
+        if self.closed:
+            return due_ns
+        return min(due_ns, self.fencing.restore_ns, self.partial_grants.due_ns)
 
     def close(self) -> None:
         """Stop renewing, and leave the masters' queues. Losses are still reported."""
         self.closed = True
-        self.restore_ns = FOREVER
+        self.fencing.restore_ns = FOREVER
         now = self.driver.now()
         self.queues.review(now, FOREVER)
         for hold in self.schedule.take_due(FOREVER):

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from redlock_fast._locking import fencing
 from redlock_fast._locking.batch import send_releases
 from redlock_fast._locking.hold import HELD, Hold, LockView, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
@@ -34,7 +33,7 @@ def acquire_all(
         NotAcquired: another caller held one of them until the wait was over.
         NoQuorum, RuntimeError: as for `contend.contend`.
     """
-    session.flush_traces()
+    session.recorder.flush_traces()
     group = _Acquisition(session, request, names)
     try:
         while True:
@@ -114,7 +113,7 @@ class _Acquisition:
             while count < len(holds) and session.judge(holds[count], now, self.call.since_ns):
                 count += 1
             if request.fence and count:
-                failed = yield from fencing.confirm(session, holds[:count])
+                failed = yield from session.fencing.confirm(holds[:count])
                 if failed is not None:
                     return holds[:1], failed
             self.held += holds[:count]
@@ -172,9 +171,11 @@ class _Acquisition:
         now = session.driver.now()
         verdict = refused.acquire_round.verdict(refused.item)
         if verdict == NO:
-            session.count_refusal(refused.key, self.call.since_ns, now)
+            session.recorder.count_refusal(refused.key, self.call.since_ns, now)
             single = round if round.item_count == 1 else None
             return not_acquired(session.engine, single, refused.name, self.wait_ns)
         late = verdict == YES and (round is refused.acquire_round or not round.lacks_quorum())
         round = refused.acquire_round if late else round
-        return session.failure(refused.name, refused.key, round, late, self.call.since_ns, now)
+        return session.recorder.failure(
+            refused.name, refused.key, round, late, self.call.since_ns, now
+        )

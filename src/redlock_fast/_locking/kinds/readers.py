@@ -29,7 +29,7 @@ def acquire_read(
         nested: the caller already holds a read lock on this name. It skips the queue, where a
             writer may be waiting for that lock.
     """
-    session.flush_traces()
+    session.recorder.flush_traces()
     waiter = Waiter(session, request.of_kind(READER), name, key, None)
     return run(waiter, _out_of_turn(waiter) if nested else _in_turn(waiter))
 

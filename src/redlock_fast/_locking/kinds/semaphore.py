@@ -37,7 +37,7 @@ def acquire_permit(
     session: Session, request: Request, name: str | bytes, key: bytes, limit: int
 ) -> Plan[Hold | None]:
     """Acquire one of `limit` permits. See `contend.run` for the result and errors."""
-    session.flush_traces()
+    session.recorder.flush_traces()
     waiter = PermitWaiter(session, request.of_kind(PERMIT), name, key, None)
     waiter.permits = range(limit)
     return run(waiter, waiter.sweep() if waiter.call.is_over(waiter.since_ns) else waiter.in_turn())

@@ -212,7 +212,7 @@ class Extension:
         if capped is not None and may_warn(session.warned, _CAPPED, session.driver.now()):
             log_lock(capped.name, _CAPPED)
         if session.engine.uses_quarantine:
-            session.check_counters(session.driver.now())
+            session.fencing.check_counters(session.driver.now())
 
     def retry_rest(self) -> None:
         """Schedule an early retry for the watched locks that were not extended."""

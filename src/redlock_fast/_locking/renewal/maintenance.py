@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from redlock_fast._locking import by_token, fencing
+from redlock_fast._locking import by_token
 from redlock_fast._locking.plan import ALL_MASTERS, Plan
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.renewal.renewals import Renewals
@@ -40,7 +40,7 @@ def maintain(session: Session) -> Plan[None]:
             if session.queues.review_ns <= now:
                 session.queues.review(now, now)
             yield from renewals.advance(now)
-            if session.restore_ns <= now and restoring not in jobs.running:
+            if session.fencing.restore_ns <= now and restoring not in jobs.running:
                 restoring = _restore_counters(session, now)
                 yield from jobs.advance(restoring)
             may_repair = repairing not in jobs.running and not session.closed and stop_ns == FOREVER
@@ -58,7 +58,7 @@ def maintain(session: Session) -> Plan[None]:
                 jobs.due_ns(),
                 renewals.due_ns(),
                 session.queues.review_ns,
-                FOREVER if restoring in jobs.running else session.restore_ns,
+                FOREVER if restoring in jobs.running else session.fencing.restore_ns,
                 session.partial_grants.due_ns if may_repair else FOREVER,
             )
             yield from jobs.resume((yield wait))
@@ -72,16 +72,16 @@ def maintain(session: Session) -> Plan[None]:
 
 
 def _restore_counters(session: Session, now: int) -> Plan[None]:
-    session.restore_ns = now + _RESTORE_AGAIN_NS
+    session.fencing.restore_ns = now + _RESTORE_AGAIN_NS
     now = yield None
     ends_ns = session.engine.quarantine.ends_ns()
     if ends_ns > now and not session.engine.quarantine.uncounted(now):
-        session.restore_ns = ends_ns
-    elif not (yield from fencing.restore(session, now + _RESTORE_AGAIN_NS)):
-        session.restore_ns = FOREVER  # the next grant or renewal schedules a retry
-        session.restore_after_ns = now + 4 * _RESTORE_AGAIN_NS
+        session.fencing.restore_ns = ends_ns
+    elif not (yield from session.fencing.restore(now + _RESTORE_AGAIN_NS)):
+        session.fencing.restore_ns = FOREVER  # the next grant or renewal schedules a retry
+        session.fencing.restore_after_ns = now + 4 * _RESTORE_AGAIN_NS
     if session.closed:
-        session.restore_ns = FOREVER
+        session.fencing.restore_ns = FOREVER
 
 
 class Standing(NamedTuple):

@@ -107,5 +107,5 @@ def give_up(
         NoQuorum: the round had no quorum of usable replies, or had it too late.
     """
     if round is not None and round.verdict(0) != NO:
-        raise session.failure(name, key, round, round.verdict(0) == YES, since_ns, now)
-    session.count_refusal(key, since_ns, now)
+        raise session.recorder.failure(name, key, round, round.verdict(0) == YES, since_ns, now)
+    session.recorder.count_refusal(key, since_ns, now)
