@@ -4,7 +4,7 @@ from functools import wraps
 
 from support.world import MS
 
-from redlock_fast._locking import batch, by_token
+from redlock_fast._locking import batch, by_token, chosen_token, transfer
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS
@@ -269,7 +269,7 @@ def detach(lock, random):
     hold, secret = lock.hold, lock.hold.token
     if lock.is_held():
         try:
-            if (yield from by_token.detach(lock.client.session, hold)):
+            if (yield from transfer.detach(lock.client.session, hold)):
                 lock.transferable = True
         finally:  # it may be interrupted while the keys get a new token
             if lock.transferable or hold.token not in (secret, b""):
@@ -307,7 +307,7 @@ def adopt(client, random):
     if giver:
         _use_token(giver, secret)
         request, key = draw_request(world, random, wait_ns=0, **PLAIN), giver.hold.key
-        if hold := (yield from by_token.adopt(client.session, request, key, key, secret)):
+        if hold := (yield from transfer.adopt(client.session, request, key, key, secret)):
             client.locks.append(Lock(client, hold, since_ns, giver))
             world.counts["adoption"] += 1
 
@@ -328,7 +328,7 @@ def acquire_as(client, random):
     world.repeatable.add(secret)
     for _ in range(2):
         request = draw_request(world, random, wait_ns=30 * MS, fence=False, **PLAIN)
-        if hold := (yield from by_token.acquire_as(client.session, request, key, key, secret)):
+        if hold := (yield from chosen_token.acquire_as(client.session, request, key, key, secret)):
             lock = Lock(client, hold, world.now)
             world.history.remove(lock)  # a stale copy of this token is the next lock's too
             yield from program.work_under(lock, random.choice([0, 100 * MS]))

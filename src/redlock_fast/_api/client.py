@@ -15,7 +15,7 @@ from redlock_fast._api.arguments import Milliseconds, max_hold_ns, resource_key,
 from redlock_fast._api.lifecycle import ClientLifecycle
 from redlock_fast._api.lock import BaseLock, OnLost
 from redlock_fast._api.stats_aliases import add_aliases
-from redlock_fast._locking import batch, by_token
+from redlock_fast._locking import batch, by_token, transfer
 from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.holder import Holder, find_holder
 from redlock_fast._locking.plan import ALL_MASTERS, Plan
@@ -144,7 +144,7 @@ class BaseClient(ClientLifecycle):
     ) -> Plan[Hold | None]:
         key, checked = resource_key(resource, self._prefix), arguments.token(token)
         request = self._request(ttl, wait=0, renew=False, max_hold=None, fence=fence, fair=False)
-        return by_token.adopt(self._current(), request, resource, key, checked)
+        return transfer.adopt(self._current(), request, resource, key, checked)
 
     def _plan_release_token(self, resource: str | bytes, token: str | bytes) -> Plan[bool]:
         key, checked = resource_key(resource, self._prefix), arguments.token(token)

@@ -3,8 +3,9 @@
 import pytest
 from support.world import MS, World
 
-from redlock_fast._locking.by_token import acquire_as, adopt
+from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.request import Request
+from redlock_fast._locking.transfer import adopt
 from redlock_fast._protocol.commands import ACQUIRE, EXTEND, OWNED, RELEASE, SHARE_EXTEND
 from redlock_fast._protocol.round import Round
 from redlock_fast.errors import NoQuorum

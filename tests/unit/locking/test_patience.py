@@ -5,13 +5,14 @@ from support.plans import acquire
 from support.world import MS, Master, World
 
 from redlock_fast._locking.batch import release_many
-from redlock_fast._locking.by_token import adopt, detach, look, release_token
+from redlock_fast._locking.by_token import look, release_token
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.kinds.group import acquire_all
 from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import BY_RETRIES, Request
+from redlock_fast._locking.transfer import adopt, detach
 from redlock_fast._protocol.commands import LOCKED, OWNED
 from redlock_fast._protocol.scripts import FINGERPRINT
 from redlock_fast._protocol.timeouts import Timeouts

@@ -19,9 +19,11 @@ from support.world import (
     interrupt,
 )
 
-from redlock_fast._locking.by_token import acquire_as, adopt, look, release_token
+from redlock_fast._locking.by_token import look, release_token
+from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import Request
+from redlock_fast._locking.transfer import adopt
 from redlock_fast._protocol.commands import LOCKED, OWNED
 from redlock_fast.errors import NoQuorum
 

@@ -1,0 +1,93 @@
+"""The plan that acquires a lock with a token that the caller has chosen."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from redlock_fast._locking.hold import Hold, new_hold
+from redlock_fast._locking.plan import ALL_MASTERS, STRAY_NS, Plan, Wait
+from redlock_fast._locking.request import Request
+from redlock_fast._locking.session import Session
+from redlock_fast._locking.telemetry import no_quorum, shown, unusable
+from redlock_fast._locking.transfer import adopt
+from redlock_fast._locking.waiting.contend import give_up
+from redlock_fast._protocol.commands import ACQUIRE, OWNED, RELEASE
+from redlock_fast._protocol.round import Round, single_round
+from redlock_fast._protocol.rules import FOREVER, YES, is_quorum
+
+
+def acquire_as(
+    session: Session, request: Request, name: str | bytes, key: bytes, token: bytes
+) -> Plan[Hold | None]:
+    """Acquire a lock with a caller-chosen token, or adopt it if the key already has that token.
+
+    The token may be reused, and a late delete from its previous lock would delete the new key (rule
+    3). So the SET goes only to masters that have no such delete left to run.
+
+    Raises:
+        NoQuorum: too few such masters, or no quorum of replies.
+    """
+    deletes: list[Round] = []
+    try:
+        return (yield from _acquire_as(session, request, name, key, token, deletes))
+    finally:
+        # Stop retrying the deletes: after an outage, another client may be using this token.
+        for round in deletes:
+            round.withdrawn = True
+
+
+def _acquire_as(
+    session: Session,
+    request: Request,
+    name: str | bytes,
+    key: bytes,
+    token: bytes,
+    deletes: list[Round],
+) -> Plan[Hold | None]:
+    engine = session.engine
+    call = session.call(request.wait_ns)
+    make = partial(single_round, OWNED, engine.n, key, token, -1, ALL_MASTERS)
+    while True:
+        first = yield from call.run(make)
+        now = session.driver.now()
+        if engine.n > 1:  # wait one more round trip, so that slower masters get the key too
+            yield Wait(now + min(now - first.started_at, engine.timeouts.slow_ns))
+        # Poll, so that every ready master is sent the pending deletes that it refused earlier.
+        now = yield None
+        # A master that replied to the query has also run all earlier commands.
+        settled = first.granted(0, now) | first.refused(0)
+        in_doubt = engine.topology.in_doubt(key, token, now - STRAY_NS, FOREVER)
+        settled &= engine.topology.ready(now) & ~in_doubt
+        if not is_quorum(settled, engine.n):
+            if is_quorum(first.granted(0, now) | first.refused(0), engine.n):
+                why = "a connection broke lately, and a delete of this token may still arrive"
+                raise unusable(engine, first, f"cannot acquire lock {shown(name)}: {why}", name)
+            raise no_quorum(engine, first, "cannot acquire", name)
+        round = None
+        if first.verdict(0) == YES:
+            if adopted := (yield from adopt(session, request, name, key, token, settled)):
+                return adopted
+        else:
+            round = single_round(ACQUIRE, engine.n, key, token, request.ttl_ms, settled)
+            hold = new_hold(request, name, round, 0)
+            session.expose(hold)
+            try:
+                now = yield call.limit(round)
+                if round.lacks_quorum() and session.settings.servers_decide:
+                    deletes.append(
+                        single_round(RELEASE, engine.n, key, token, -1, round.reached(0))
+                    )
+                    engine.clean_up(deletes[-1])
+                    yield None
+                    if round.interrupted:  # a new connection sends the delete before this query
+                        yield from session.call().run(make)
+                elif session.judge(hold, now, call.since_ns):
+                    return hold
+            except BaseException:
+                session.abandon(hold)
+                raise
+        now = session.driver.now()
+        if not (next_ns := call.next_attempt_ns(round or first, now)):
+            give_up(session, name, key, round, call.since_ns, now)
+            return None
+        yield Wait(next_ns)
