@@ -32,9 +32,9 @@ from redlock_fast._api.lock import BaseLock, OnLost, while_held
 from redlock_fast._api.signatures import describe_methods
 from redlock_fast._drivers.on_lost import Cancellation, has_failed, start_callback, wait_in_any_loop
 from redlock_fast._drivers.tasks import TaskDriver
+from redlock_fast._locking.enrollment import enroll, need_enrolling, standing
 from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.holder import Holder
-from redlock_fast._locking.renewal.maintenance import enroll, need_enrolling, standing
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.telemetry import log_lock
 from redlock_fast._locking.transfer import detach

@@ -20,9 +20,9 @@ from redlock_fast._api.kinds import Context, ReentrantContext
 from redlock_fast._api.lock import BaseLock, OnLost, while_held
 from redlock_fast._api.signatures import describe_methods
 from redlock_fast._drivers.threads import ThreadDriver
+from redlock_fast._locking.enrollment import enroll, need_enrolling, standing
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.holder import Holder
-from redlock_fast._locking.renewal.maintenance import enroll, need_enrolling, standing
 from redlock_fast._locking.transfer import detach
 from redlock_fast._platform.pool import in_thread
 from redlock_fast._protocol.engine import Engine
