@@ -28,3 +28,11 @@ cdef class Waiter(QueueEntry):
     cdef _next_state(self, WaitQueue queue, long long now)
     cdef Hold _take_over(self, long long now)
     cdef _on_grant(self, Hold hold, long long now)
+
+    # The parts of `_lead`. A C call allocates nothing, so it cannot allow a thread switch.
+    cdef _choose_behind(self, Position position, long long now)
+    cdef _choose(self, Position position, bint uses_queue, bint is_blocked, long long now)
+    cdef int64_t _early_attempt_ns(self, Position position) except? -1
+    cdef _wake_for_releases(self, WaitQueue queue, long long now)
+    cdef _wake_for_queue(self, Position position)
+    cdef bint _is_fair(self) except -1
