@@ -22,5 +22,5 @@ cdef class Call:
 
     cpdef Round limit(self, Round round)
     cpdef note(self, Round round, int64_t now)
-    cpdef bint is_over(self, int64_t now) noexcept
+    cpdef bint expire_if_due(self, int64_t now) noexcept
     cpdef bint repeats(self, Round round, int64_t now) except -1

@@ -72,7 +72,7 @@ class _Acquisition:
         self.wait_ns = session.settings.longest_wait_ns(request.wait_ns)
 
     def is_over(self) -> bool:
-        return self.call.is_over(self.session.driver.now())
+        return self.call.expire_if_due(self.session.driver.now())
 
     def collect(self) -> Plan[None]:
         """Acquire the keys in order, in as few rounds as possible. Stops early if one is lost."""

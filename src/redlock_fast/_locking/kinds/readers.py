@@ -36,10 +36,11 @@ def acquire_read(
 
 def _in_turn(waiter: Waiter) -> Plan[bool]:
     session, key = waiter.session, waiter.key
-    if key + _READERS not in session.queues.queues and not waiter.call.is_over(waiter.since_ns):
+    has_local_queue = key + _READERS in session.queues.queues
+    if not has_local_queue and not waiter.call.expire_if_due(waiter.since_ns):
         if (yield from waiter.is_first()):
             yield from waiter.attempt(key)
-        elif waiter.last is not None and waiter.call.is_over(session.driver.now()):
+        elif waiter.last is not None and waiter.call.expire_if_due(session.driver.now()):
             return False
     return (yield from waiter.wait(key + _READERS, (key,)))
 

@@ -40,7 +40,8 @@ def acquire_permit(
     session.recorder.flush_traces()
     waiter = PermitWaiter(session, request.of_kind(PERMIT), name, key, None)
     waiter.permits = range(limit)
-    return run(waiter, waiter.sweep() if waiter.call.is_over(waiter.since_ns) else waiter.in_turn())
+    cannot_wait = waiter.call.expire_if_due(waiter.since_ns)
+    return run(waiter, waiter.sweep() if cannot_wait else waiter.in_turn())
 
 
 class PermitWaiter(Waiter):
@@ -96,7 +97,9 @@ class PermitWaiter(Waiter):
                 return key is not None
             if self.last is None or self.last.verdict(0) != NO:
                 break
-            if self.request.wait_ns > 0 and self.call.is_over(self.session.driver.now() - _RACE_NS):
+            if self.request.wait_ns > 0 and self.call.expire_if_due(
+                self.session.driver.now() - _RACE_NS
+            ):
                 break
             if self.last.granted(0, FOREVER):
                 split.add(key)
