@@ -78,7 +78,7 @@ tiers-real: setup
 
 recipes: $(call has,test recipes) ## what docs/guides/recipes.md shows, with FastAPI, Flask, Celery and Django
 	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py \
-	    tests/project/test_green_workers.py tests/compat/test_tracers.py
+	    tests/project/test_gevent_workers.py tests/compat/test_tracers.py
 
 cases: setup ## the tests of reported failures (tests/cases.md), and which of them covers what
 	$(PY) tests/cases.py $(SIDE_BY_SIDE) -q -m 'not slow'
@@ -130,7 +130,7 @@ LOWEST_VERSIONS := import tomllib; project = tomllib.load(open("pyproject.toml",
     print("\n".join(project["dependencies"]).replace(">=", "=="))
 # Retries changed in redis-py 6.0 and 7.2.
 RETRY_VERSIONS := 6.4.0 7.1.1 7.4.0
-RETRY_TESTS := $(addprefix tests/compat/test_,retries.py following.py survival.py)
+RETRY_TESTS := $(addprefix tests/compat/test_,retries.py client_settings_and_key_state.py extend_and_release_faults.py)
 test-lowest: setup ## tests that use redis-py or hiredis directly, with their lowest versions; retries with redis-py 5 to 7
 	rm -rf $(LOWEST) && mkdir -p $(LOWEST)
 	$(PY) -c '$(LOWEST_VERSIONS)' >$(LOWEST)/requirements.txt

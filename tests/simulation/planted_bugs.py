@@ -205,14 +205,15 @@ EXTENDING = [
         "_locking/session.py",
         "expiry.handle = None\n        return True",
         "return True",
-        _RENEWER_TESTS + "test_the_first_look_after_the_deadline_is_final",
+        _RENEWER_TESTS
+        + "test_replies_that_arrive_after_a_check_past_the_deadline_do_not_revive_the_lock",
     ),
     Mutant(
         "late replies count from every master",
         "_locking/hold.py",
         "bits = self.acquire_round.granted(self.item, by_ns)",
         "bits = 0xFFFFFFFF",
-        _RENEWER_TESTS + "test_a_grant_that_comes_late_proves_nothing",
+        _RENEWER_TESTS + "test_renewals_by_a_master_that_granted_late_do_not_count",
     ),
     Mutant(
         "a native renewer that keeps the old ttl",
@@ -292,7 +293,7 @@ WAITING = [
         "_pass_on(session, waiter.given)",
         "pass",
         "integration/asyncio/test_asyncio_cancel.py::"
-        "test_a_lock_that_was_handed_to_a_cancelled_task",
+        "test_a_lock_handed_to_a_cancelled_task_goes_to_the_next_waiter_or_is_released",
     ),
     Mutant(
         "a client that passes the queue after its release",
@@ -320,7 +321,8 @@ WAITING = [
         "_locking/waiting/position.py",
         "if self.entry is not entry:\n            return",
         "if False:\n            return",
-        "unit/locking/test_waiting_plans.py::test_a_late_reply_does_not_revive_an_entry_that_was_left",
+        "unit/locking/test_waiting_plans.py::"
+        "test_a_late_join_reply_does_not_requeue_a_waiter_that_left_the_queue",
     ),
     Mutant(
         "a deciding round that the caller's limit cuts short",
@@ -349,7 +351,7 @@ WAITING = [
         "position.early_attempts and not self.strict",
         "position.early_attempts",
         "simulation/test_early_attempts.py::"
-        "test_a_fair_caller_makes_none_with_the_entry_of_a_plain_one",
+        "test_a_fair_caller_that_inherits_a_queue_entry_makes_no_early_attempt",
     ),
 ]
 # Tests on the real clock allow for a stall, so only those on the simulated clock find these.
@@ -359,7 +361,7 @@ DURATIONS = [
         "_locking/call.py",
         "since_ns + span_ns, FOREVER)",
         "since_ns + span_ns + (400 * NS_PER_MS if span_ns else 0), FOREVER)",
-        _RETRY_TESTS + "test_wait_decides_whatever_retries_says",
+        _RETRY_TESTS + "test_an_explicit_wait_overrides_the_retry_count",
     ),
     Mutant(
         "a wait that ends without a last attempt",
@@ -373,56 +375,60 @@ DURATIONS = [
         "_locking/call.py",
         "int(self._settings.retry_delay_ns *",
         "int(3 * self._settings.retry_delay_ns *",
-        _RETRY_TESTS + "test_retries_after_the_first_try",
+        _RETRY_TESTS + "test_three_retries_make_four_attempts_with_random_pauses",
     ),
     Mutant(
         "a waiter that polls too rarely",
         "_locking/waiting/waiter.py",
         "retry_delay_ns * share)",
         "retry_delay_ns * share * 3)",
-        "unit/locking/test_plan_acquire.py::test_validity_counts_from_the_try_that_won",
+        "unit/locking/test_plan_acquire.py::"
+        "test_validity_counts_from_the_start_of_the_successful_attempt",
     ),
     Mutant(
         "a waiter that polls without its least pause",
         "_locking/waiting/position.py",
         "max(pause_ns, slow_ns, MIN_PAUSE_NS)",
         "max(pause_ns, slow_ns, MIN_PAUSE_NS // 5)",
-        _RETRY_TESTS + "test_for_ever_goes_on_until_it_is_granted",
+        _RETRY_TESTS + "test_an_unlimited_wait_retries_until_the_lock_is_granted",
     ),
     Mutant(
         "a batch that waits 400 ms too long",
         "_locking/call.py",
         "MIN_PAUSE_NS), self.limit_ns)",
         "MIN_PAUSE_NS), self.limit_ns + 400_000_000)",
-        _BATCH_TESTS + "test_acquire_many_of_nothing_granted_waits_as_long_as_it_is_told",
+        _BATCH_TESTS + "test_acquire_many_uses_the_whole_wait_if_no_name_is_granted",
     ),
     Mutant(
         "a batch that waits until little validity is left",
         "_locking/batch.py",
         "lasting_ns(request.ttl_ms) // 2",
         "lasting_ns(request.ttl_ms) // 8",
-        _BATCH_TESTS + "test_acquire_many_stops_while_what_was_granted_keeps_half_its_validity",
+        _BATCH_TESTS
+        + "test_acquire_many_stops_waiting_before_granted_locks_lose_half_their_validity",
     ),
     Mutant(
         "a fixed timeout that lasts 400 ms too long",
         "_protocol/timeouts.pyx",
         "slow_ns = reply_ms *",
         "slow_ns = (reply_ms + 400) *",
-        "unit/locking/test_plan_acquire.py::test_hung_masters",
+        "unit/locking/test_plan_acquire.py::"
+        "test_one_hung_master_adds_no_delay_but_three_raise_noquorum_at_the_timeout",
     ),
     Mutant(
         "a backoff that does not grow",
         "_protocol/rules.py",
         "BACKOFF_FIRST_NS << (failures - 1)",
         "BACKOFF_FIRST_NS",
-        "unit/protocol/test_connection.py::test_failed_greetings_back_off",
+        "unit/protocol/test_connection.py::test_failed_handshakes_back_off_exponentially",
     ),
     Mutant(
         "a grant without any validity",
         "_locking/session.py",
         "!= YES or now >= deadline:",
         "!= YES or now > deadline:",
-        "unit/locking/test_plan_acquire.py::test_acquire_at_the_very_end_of_the_validity",
+        "unit/locking/test_plan_acquire.py::"
+        "test_acquire_succeeds_with_1_ms_of_validity_left_and_raises_noquorum_with_none",
     ),
 ]
 DATA_LOSS = [
@@ -431,7 +437,8 @@ DATA_LOSS = [
         "_locking/fencing.py",
         "return counts.count(hold.fence) >= quorum(session.engine.n)",
         "return True",
-        "integration/fencing/test_fences.py::test_masters_that_have_counted_differently",
+        "integration/fencing/test_fencing_tokens.py::"
+        "test_when_counters_differ_the_largest_is_written_back_to_a_quorum",
     ),
     Mutant(
         "a fence that is not the largest count",
@@ -452,7 +459,8 @@ DATA_LOSS = [
         "_protocol/handshake.pyx",
         '.get(b"maxmemory_policy")',
         '.get(b"maxmemory_policy", b"noeviction")',
-        "unit/protocol/test_recovery.py::test_a_quarantine_needs_to_see_noeviction",
+        "unit/protocol/test_recovery.py::"
+        "test_with_quarantine_a_server_that_may_evict_keys_is_rejected",
     ),
 ]
 TOPOLOGIES = [
