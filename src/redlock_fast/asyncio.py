@@ -169,7 +169,7 @@ class Lock(BaseLock):
         task = self._task()
         return task is not None and has_failed(task, self.resource)
 
-    def _tell_lost(self, reason: str) -> None:
+    def _report_lost(self, reason: str) -> None:
         loop = self._driver().loop
         if loop is not None and not loop.is_closed():
             loop.call_soon_threadsafe(self._on_loss, reason)

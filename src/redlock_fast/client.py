@@ -108,7 +108,7 @@ class Lock(BaseLock):
             _redlock(self._client)._release_late([self])
         self._leave(exc)
 
-    def _tell_lost(self, reason: str) -> None:
+    def _report_lost(self, reason: str) -> None:
         for on_lost in self._take_callbacks():
             in_thread(on_lost)(self, reason)
 

@@ -158,7 +158,9 @@ class Client(Driver):
             self.engine.sent(now)
             self._send()
             due_ns = min(due_ns, self.engine.next_ns())
-            self._set_alarm(self._renew_natively, self.native_renewer.look(0) or FOREVER, 5 * MS)
+            self._set_alarm(
+                self._renew_natively, self.native_renewer.renew_due(0) or FOREVER, 5 * MS
+            )
         self._set_alarm(self.turn, due_ns, self.world.wake_ns or 1000)
 
     def wake(self):
@@ -181,7 +183,7 @@ class Client(Driver):
 
     def _renew_natively(self):
         if not self.stopped and not self.session.closed:
-            due_ns = self.native_renewer.look(self.now())
+            due_ns = self.native_renewer.renew_due(self.now())
             self._send()
             self._set_alarm(self._renew_natively, due_ns or FOREVER, 5 * MS)
 

@@ -16,7 +16,7 @@ def check_locks(world):
     world.locks = [each for each in world.locks if each.hold.state is HELD and each.protected]
     held, expired = [], []
     for lock in world.locks:
-        is_valid = lock.client.now() < lock.hold.deadline_ns and not lock.is_overdue()
+        is_valid = lock.client.now() < lock.hold.deadline_ns and not lock.is_lapsed()
         (held if is_valid else expired).append(lock)
     for i, lock in enumerate(held):
         if any(world.conflict(lock, other) for other in held[:i]):

@@ -18,7 +18,7 @@ def overtime_ns(world, request):
     A positive `wait` is a bound, except in the drop-ins, where it cuts no round short. Otherwise
     a call may wait for slow servers: to connect, to ask the queue or get a fence, and to try.
     """
-    is_bound = request.wait_ns > 0 and not world.timeouts.uniform
+    is_bound = request.wait_ns > 0 and not world.timeouts.is_drop_in
     return OVERTIME_NS + (0 if is_bound else 3 * world.timeouts.patience_ns)
 
 
@@ -61,18 +61,18 @@ class Lock(LockView):
         hold = self.hold
         held = hold.state is HELD and self.client.session.refresh_deadline(hold) < hold.deadline_ns
         self.over = self.over or not held
-        return held and not self.is_overdue()
+        return held and not self.is_lapsed()
 
-    def is_overdue(self):
+    def is_lapsed(self):
         """Is it past its deadline, but may be held again? See `Settings.servers_decide`."""
-        return self.hold.expiry is not None and self.hold.expiry.overdue
+        return self.hold.expiry is not None and self.hold.expiry.lapsed
 
     def watch(self, renew, max_hold_ns):
         self.watched = True
         self.limit_ns = max(self.client.now() + max_hold_ns, self.hold.deadline_ns)
         self.client.session.watch(self.hold, self, renew, max_hold_ns)
 
-    def _tell_lost(self, reason):
+    def _report_lost(self, reason):
         if self.reported:
             self.client.world.fail(f"the loss of {self.name} is reported twice")
         self.reported = True

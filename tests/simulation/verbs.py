@@ -197,12 +197,14 @@ def remaining(lock, random):
 @lock_verb
 def owned(lock, random):
     hold = lock.hold
-    return by_token.look(lock.client.session, OWNED, hold.key, hold.token, hold.voters())
+    return by_token.query(lock.client.session, OWNED, hold.key, hold.token, hold.voters())
 
 
 @verb
 def locked(client, random):
-    return by_token.look(client.session, LOCKED, random.choice(client.world.keys), b"", ALL_MASTERS)
+    return by_token.query(
+        client.session, LOCKED, random.choice(client.world.keys), b"", ALL_MASTERS
+    )
 
 
 @verb

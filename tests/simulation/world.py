@@ -91,7 +91,7 @@ class World:
         self.message_loss = random.choice([0, 0.1, 0.5])
         self.preemption = random.choice([0, 0.2])  # the share of steps that are taken late
         self.fence_from_clock = random.random() < 0.5
-        drop_in = Timeouts.adaptive(None, 1000, uniform=True)
+        drop_in = Timeouts.adaptive(None, 1000, is_drop_in=True)
         self.timeouts = random.choice([Timeouts.fixed(50, 200), Timeouts.adaptive(), drop_in])
 
     # -- the topology

@@ -289,7 +289,7 @@ def end_lingering(engine: Engine, now: int = T0) -> None:
     """Let an earlier round have had the one wait for the masters that are not connected."""
     round = set_round(engine.n, b"earlier")
     engine.start(round, now - 50 * MS)
-    assert round.awaits_quorum
+    assert round.is_connecting
     engine.finish(round)
 
 

@@ -126,7 +126,7 @@ class BaseClient(ClientLifecycle):
 
     def _plan_locked(self, resource: str | bytes) -> Plan[bool]:
         key = resource_key(resource, self._prefix)
-        return by_token.look(self._current(), LOCKED, key, b"", ALL_MASTERS, resource)
+        return by_token.query(self._current(), LOCKED, key, b"", ALL_MASTERS, resource)
 
     def _plan_holder(self, resource: str | bytes) -> Plan[Holder | None]:
         return find_holder(self._current(), resource, resource_key(resource, self._prefix))
@@ -135,9 +135,9 @@ class BaseClient(ClientLifecycle):
         hold = self._holds([lock])[0]
         if hold is None:
             return None
-        command = hold.request.kind.look
+        command = hold.request.kind.query
         voters = hold.voters()
-        return by_token.look(self._session, command, hold.key, hold.token, voters, hold.name)
+        return by_token.query(self._session, command, hold.key, hold.token, voters, hold.name)
 
     def _plan_adopt(
         self, resource: str | bytes, token: str | bytes, ttl: Milliseconds, fence: bool

@@ -20,7 +20,7 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.traces import Traces
 from redlock_fast._platform.clock import wall_us
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
-from redlock_fast._platform.forks import generation, tell_of_forks
+from redlock_fast._platform.forks import generation, notify_after_fork
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.rules import MAX_MS, NS_PER_MS
 from redlock_fast._protocol.timeouts import Timeouts
@@ -103,7 +103,7 @@ class ClientLifecycle:
         self._inherited = []
         self._late = {}
         self._set_up(False)
-        tell_of_forks(self)
+        notify_after_fork(self)
 
     def __del__(self) -> None:
         if self._session is not None:  # None if the constructor has raised

@@ -142,7 +142,7 @@ class BaseLock(Droppable):
         if not self._is_open():
             return 0
         now = self._session.refresh_deadline(self._hold)
-        if self._hold.expiry is not None and self._hold.expiry.overdue:
+        if self._hold.expiry is not None and self._hold.expiry.lapsed:
             return 0
         return max(self._hold.deadline_ns - now, 0) if self._hold.state is HELD else 0
 

@@ -13,7 +13,7 @@ cdef class MaintenanceThread:
     cdef object __weakref__
     cdef object driver          # a weak reference, so that dropping the client ends the thread
     cdef Daemon daemon
-    cdef Semaphore bell         # wakes the thread
+    cdef Semaphore wakeup       # wakes the thread
     cdef readonly bint running
     cdef bint ending            # the thread has been asked to exit
     cdef bint halting           # the thread must exit, and may not be restarted
@@ -26,6 +26,6 @@ cdef class MaintenanceThread:
     cpdef halt(self)
     cpdef join(self, object is_stuck=*)
     cdef int64_t pause_if_late(self, Session session, int64_t now) except -1
-    cdef gone(self)
+    cdef stop_without_join(self)
     cdef int _sleep(self, int64_t pause_ns) except -1
-    cdef _ring(self)
+    cdef _post_wakeup(self)

@@ -5,10 +5,10 @@ idle client, or one that releases its locks before their first renewal, has no t
 one. The thread exits before a fork and restarts afterwards (see `background`). It also exits with
 the client or the interpreter.
 
-It sleeps while C code forks (see `forks.stay_awake`). It is an OS thread even with gevent or
+It sleeps while C code forks (see `forks.block_forks`). It is an OS thread even with gevent or
 asyncio, so that locks are renewed while the hub or event loop is blocked.
 
-It sleeps while C code forks, see `forks.stay_awake`. It is a real thread also under gevent and
+It sleeps while C code forks, see `forks.block_forks`. It is a real thread also under gevent and
 beside an event loop, so that locks are renewed while those are blocked.
 """
 
@@ -21,7 +21,7 @@ from libc.stdint cimport int64_t
 
 from redlock_fast._platform.background cimport Daemon, has_ended, may_start
 from redlock_fast._platform.clock cimport FOREVER, clock_ns, nap
-from redlock_fast._platform.forks cimport may_sleep, stay_awake
+from redlock_fast._platform.forks cimport allow_forks, block_forks
 from redlock_fast._platform.parking cimport gevent_support, main_hub
 from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
 from redlock_fast._protocol.engine cimport is_stalled
@@ -64,7 +64,7 @@ cdef class MaintenanceThread:
 
     def __cinit__(self):
         self.daemon = Daemon()
-        semaphore_init(&self.bell, 0)
+        semaphore_init(&self.wakeup, 0)
 
     cpdef start(self):
         """Start the thread, unless it is running or may not start now."""
@@ -74,7 +74,7 @@ cdef class MaintenanceThread:
             return
         self.running = True
         try:
-            self.daemon.start(self._run, True, self._count_out)
+            self.daemon.start(self._run, True, self._mark_stopped)
         except RuntimeError as exc:     # the system cannot start another thread
             log.warning("no background thread, so locks are not renewed, and deletions wait "
                         "for the next call: %s", exc)
@@ -89,12 +89,12 @@ cdef class MaintenanceThread:
         if not self.running:
             self.start()
         elif due_ns < self.wake_ns:
-            self._ring()
+            self._post_wakeup()
 
-    cdef _ring(self):
+    cdef _post_wakeup(self):
         if self.wake_ns:
             self.wake_ns = 0
-            semaphore_post(&self.bell)
+            semaphore_post(&self.wakeup)
 
     cpdef halt(self):
         """Stop the thread permanently, and wait until the OS thread has exited."""
@@ -115,7 +115,7 @@ cdef class MaintenanceThread:
         """Stop the thread until it is next needed, and wait until the OS thread has exited."""
         if self.running:
             self.ending = True
-            self._ring()
+            self._post_wakeup()
             self.daemon.join(is_stuck)
 
     def forget(self):
@@ -123,7 +123,7 @@ cdef class MaintenanceThread:
         self.running = self.ending = False
         self.wake_ns = 0
         self.daemon = Daemon()
-        semaphore_init(&self.bell, 0)
+        semaphore_init(&self.wakeup, 0)
 
     def at_exit(self):
         """At interpreter exit, stop the thread and let the driver send its pending commands."""
@@ -163,33 +163,33 @@ cdef class MaintenanceThread:
         left = driver.pause_for_maintenance(now) - now
         return max(min(left, HUB_CHECK_NS), YIELD_PERIOD_NS) / 1e9
 
-    cdef gone(self):
+    cdef stop_without_join(self):
         """End the thread without joining it, because its driver is being freed."""
         self.halting = True
-        self._ring()
+        self._post_wakeup()
 
     cdef int _sleep(self, int64_t pause_ns) except -1:
         cdef int64_t until = clock_ns() + pause_ns
         self.wake_ns = until
         with nogil:
-            may_sleep()
-            semaphore_wait(&self.bell, until)
-            stay_awake()
+            allow_forks()
+            semaphore_wait(&self.wakeup, until)
+            block_forks()
         self.wake_ns = 0
         return 0
 
-    def _count_out(self):
+    def _mark_stopped(self):
         self.running = False
         has_ended(self)
 
     def _run(self):
         with nogil:
-            stay_awake()
+            block_forks()
         try:
             self._work()
         finally:
-            self._count_out()   # clear `running` first, so that `wake` starts a new thread
-            may_sleep()
+            self._mark_stopped()  # clear `running` first, so that `wake` starts a new thread
+            allow_forks()
 
     def _work(self):
         cdef int64_t pause

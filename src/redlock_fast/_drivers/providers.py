@@ -15,13 +15,13 @@ from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._protocol.dial import LookupRequest
 
 
-def start_providers(driver: Callable[[], Any], question: LookupRequest) -> None:
+def start_providers(driver: Callable[[], Any], request: LookupRequest) -> None:
     """Start each idle streaming credential provider on the client's loop, and wait for it.
 
     Args:
         driver: a weak reference to the client's `TaskDriver`.
     """
-    options, loop = question.options, getattr(driver(), "loop", None)
+    options, loop = request.options, getattr(driver(), "loop", None)
     if options.sync_client or loop is None:
         return
     for server in (options, *options.seeds):
@@ -31,6 +31,6 @@ def start_providers(driver: Callable[[], Any], question: LookupRequest) -> None:
         is_own = start is not None and start.__module__ != "redis.credentials"
         try:
             if is_own and hasattr(provider, "is_streaming") and not provider.is_streaming():
-                run_coroutine_threadsafe(start(), loop).result(question.timeout_ns / 1e9)
+                run_coroutine_threadsafe(start(), loop).result(request.timeout_ns / 1e9)
         except Exception as error:  # noqa: BLE001 - the user's code, whose text may hold a secret
             raise LookupFailed(f"the credential provider failed: {type(error).__name__}") from None

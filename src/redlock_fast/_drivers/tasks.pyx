@@ -97,7 +97,7 @@ cdef class TaskDriver(Driver):
 
     def __del__(self):
         if self.maintenance is not None:
-            self.maintenance.gone()
+            self.maintenance.stop_without_join()
 
     def serve(self, Session session not None):
         """Attach the session whose background work this driver runs, by a weak reference."""
@@ -354,7 +354,7 @@ cdef class TaskDriver(Driver):
         process_now()
         if session is None or is_finalizing() or self.loop is None:
             return
-        if session.queues.step_back_all():
+        if session.queues.leave_as_holders():
             self.io.catch_up()      # send now, because the loop may never run again
 
     async def connect(self):
@@ -391,7 +391,7 @@ cdef class TaskDriver(Driver):
         Returns whether the client was open on a live loop, outside interpreter shutdown.
         """
         process_now()
-        self.maintenance.gone()
+        self.maintenance.stop_without_join()
         if session.closed or self.loop is None:
             return False
         self.leave_queues(session)

@@ -3,7 +3,7 @@ cdef class AnyRoundRunner:
     """Runs concurrent rounds for one thread, which waits until any of them may have ended."""
 
     cdef ThreadRunner runner
-    cdef Waiter* waiter     # shared by all the rounds, during `run`
+    cdef WaitSlot* waiter   # shared by all the rounds, during `run`
     cdef bint interrupted
 
     def __cinit__(self, ThreadRunner runner not None):
@@ -70,8 +70,8 @@ cdef class AnyRoundRunner:
         """
         cdef Round round
         cdef int i
-        cdef Waiter each
-        cdef Waiter* w = runner.waiters.allocate() if self.waiter == NULL else self.waiter
+        cdef WaitSlot each
+        cdef WaitSlot* w = runner.waiters.allocate() if self.waiter == NULL else self.waiter
         w.needed = 1
         w.notified = runner.closed or self.interrupted
         for i in range(runner.engine.n):

@@ -47,7 +47,7 @@ cdef class RoundQueue:
     cdef RoundFuture next_admitted(self)
     cdef inline void note(self, Round round) noexcept
     cdef int64_t outage_ns(self, Round round, int64_t now) noexcept
-    cdef list take_overdue(self, Engine engine, int64_t now)
+    cdef list take_timed_out(self, Engine engine, int64_t now)
     cdef inline int add(self, RoundFuture future) except -1
     cdef inline int remove(self, RoundFuture future) except -1
     cdef list drain(self)

@@ -19,7 +19,7 @@ from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport process_now
 from redlock_fast._protocol.commands cimport ACQUIRE
 from redlock_fast._protocol.engine cimport is_stalled
-from redlock_fast._protocol.round cimport BY_VOTES, OUTAGE, spend_patience
+from redlock_fast._protocol.round cimport BY_VOTES, SILENT_QUORUM, spend_patience
 
 from redlock_fast._io.watcher import Watcher
 from redlock_fast.errors import ClosedError
@@ -81,7 +81,7 @@ cdef class AsyncioRunner:
 
     cdef int _bind(self, object loop) except -1:
         cdef RoundFuture future
-        cdef list orphans = self.queue.running
+        cdef list abandoned = self.queue.running
         if self.loop is not None:
             if not self.loop.is_closed():
                 raise RuntimeError(
@@ -92,7 +92,7 @@ cdef class AsyncioRunner:
             self._unwatch()
             self._reset()
             # Clean up now: the closed loop's tasks may be finalized much later.
-            for future in orphans:
+            for future in abandoned:
                 future.round.waiter = NULL
                 self.engine.abandon(future.round)
                 if future.round.command == ACQUIRE:
@@ -191,7 +191,7 @@ cdef class AsyncioRunner:
         while (future := self.queue.next_admitted()) is not None:
             self._start_queued(future)
         if len(self.queue.running) >= MAX_RUNNING:
-            for future in self.queue.take_overdue(self.engine, clock_ns()):
+            for future in self.queue.take_timed_out(self.engine, clock_ns()):
                 self._start_queued(future)
         return 0
 

@@ -17,7 +17,7 @@ cdef int64_t _kept_gil = 0
 
 
 cdef inline void wait_by_policy(
-    GilPolicy* policy, Waiters waiters, Waiter* w, int64_t until, bint may_keep
+    GilPolicy* policy, Waiters waiters, WaitSlot* w, int64_t until, bint may_keep
 ) noexcept:
     """Call `Waiters.wait`. Keep the GIL only if `may_keep` and reacquiring it has been slow."""
     global _kept_gil

@@ -12,7 +12,7 @@ cdef class GreenletWaiters:
         self.sockets = sockets
         self.parked = {}
 
-    cdef int wait(self, Waiter* w, int64_t until, object hub) except -1:
+    cdef int wait(self, WaitSlot* w, int64_t until, object hub) except -1:
         """Yield to the hub until the reactor may need to run, or until the time `until`.
 
         The caller must call `promote_next` after its last wait.
@@ -40,7 +40,7 @@ cdef class GreenletWaiters:
         if self.leader != NULL and self.leader.notified:
             self.sockets.request_run()
         if self.parked:
-            for key in [key for key in self.parked if (<Waiter*> <size_t> key).notified]:
+            for key in [key for key in self.parked if (<WaitSlot*> <size_t> key).notified]:
                 parker = self.parked.pop(key, None)
                 if parker is not None:
                     (<Parker> parker).unpark()

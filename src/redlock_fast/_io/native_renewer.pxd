@@ -24,14 +24,14 @@ cdef class NativeRenewer:
     cdef bint ending            # asks the thread to exit
     cdef bint halted            # the thread must never be started again
     cdef int handles             # the count of live handles whose lease is in the heap
-    cdef Semaphore bell         # posted to wake the thread before `wake_ns`
+    cdef Semaphore wakeup       # posted to wake the thread before `wake_ns`
     # These fields are guarded by the client's lock.
     cdef public bint running    # the thread will check the heap at least once more
     cdef int64_t wake_ns        # when the thread will next wake up
     cdef Entry* heap
     cdef Py_ssize_t count
     cdef Py_ssize_t room
-    cdef Py_ssize_t most        # the heap size at which ended leases are purged
+    cdef Py_ssize_t purge_at    # the heap size at which ended leases are purged
 
     cpdef RenewalHandle renewal_handle(
         self, bytes key, bytes token, int64_t ttl_ms, int64_t drift_ns, int64_t end_ns
@@ -43,8 +43,8 @@ cdef class NativeRenewer:
     # These methods need the client's lock.
     cdef bint _push(self, Lease* lease, int64_t at) noexcept nogil
     cdef Lease* _pop(self) noexcept nogil
-    cdef void _sift(self) noexcept nogil
-    cdef void _look(self, int64_t now) noexcept nogil
+    cdef void _purge_ended(self) noexcept nogil
+    cdef void _renew_due(self, int64_t now) noexcept nogil
     cdef void _renew(self, Lease* lease, int64_t now) noexcept nogil
     # The thread's main function.
     cdef void work(self) noexcept nogil

@@ -41,32 +41,35 @@ cdef class RoundQueue:
         """Record whether a round that has ended got a quorum of replies, or timed out."""
         if not round.lacks_quorum():
             self.failed = None
-        elif round.ending != BY_VOTES and (self.failed is None or self.failed.ending != OUTAGE):
+        elif round.ending != BY_VOTES and (
+            self.failed is None or self.failed.ending != SILENT_QUORUM
+        ):
             self.failed = round
 
     cdef int64_t outage_ns(self, Round round, int64_t now) noexcept:
         """Return how long a queued round has waited during the current outage; 0 without one."""
-        if self.failed is None or self.failed.ending != OUTAGE:
+        if self.failed is None or self.failed.ending != SILENT_QUORUM:
             return 0
         return now - max(round.requested_at, self.failed.timer_started_at)
 
-    cdef list take_overdue(self, Engine engine, int64_t now):
+    cdef list take_timed_out(self, Engine engine, int64_t now):
         """Dequeue the timed-out futures, but only while running rounds get no quorum of replies."""
         cdef RoundFuture future
         cdef Round round
-        cdef list overdue = []
+        cdef list timed_out = []
         if now < self.search_ns or self.failed is None and not is_stalled(engine):
-            return overdue
+            return timed_out
         self.search_ns = now + SEARCH_NS
         for queue in (self.others, self.acquires):
             for _ in range(len(queue)):
                 future = queue.popleft()
                 round = future.round
-                is_overdue = now - round.requested_at >= round.wait_ns or (
-                    self.outage_ns(round, now) > (round.patience_ns or engine.timeouts.patience_ns)
+                has_timed_out = now - round.requested_at >= round.wait_ns or (
+                    self.outage_ns(round, now)
+                    > (round.patience_left_ns or engine.timeouts.patience_ns)
                 )
-                (overdue if is_overdue else queue).append(future)
-        return overdue
+                (timed_out if has_timed_out else queue).append(future)
+        return timed_out
 
     cdef inline int add(self, RoundFuture future) except -1:
         future.index = len(self.running)

@@ -30,7 +30,7 @@ cdef class Subscriber:
     cdef dict followers             # the `wait` objects of the threads that rely on `reader`
 
     cpdef bint is_refused(self) noexcept
-    cpdef look(self)
+    cpdef poll(self)
     cdef bint _has_quorum(self, uint32_t failing) noexcept
     cdef bint _open(self) except -1
     cdef Reactor _detach(self)

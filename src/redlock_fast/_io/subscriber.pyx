@@ -29,10 +29,10 @@ from redlock_fast._platform.entropy import draw_jitter
 
 # The timeout for the reactor's lock. Other threads hold it only briefly, or during a fork.
 cdef int64_t LOCK_NS = 1_000_000_000
-# Connections stay open for IDLE_NS after the last listener is removed. Up to MOST_LINGERING
+# Connections stay open for IDLE_NS after the last listener is removed. Up to MAX_LINGERING
 # subscriptions are kept without a listener.
 cdef int64_t IDLE_NS = 2_000_000_000
-cdef Py_ssize_t MOST_LINGERING = 64
+cdef Py_ssize_t MAX_LINGERING = 64
 # How long to stop subscribing on a master that has refused: its ACL LOG records each refusal.
 cdef int64_t REFUSED_NS = 600_000_000_000
 # Some proxies refuse a subscription by closing the connection. A network fault looks the same, so
@@ -99,7 +99,7 @@ cdef class Subscriber:
             self.idle_ns = clock_ns() + IDLE_NS
         if linger:
             self.lingering[channel] = None
-            if len(self.lingering) <= MOST_LINGERING:
+            if len(self.lingering) <= MAX_LINGERING:
                 return
             channel = next(iter(self.lingering))
             del self.lingering[channel]
@@ -114,12 +114,12 @@ cdef class Subscriber:
         finally:
             self.pipelines -= 1
             if self.unsent:
-                self.look()
+                self.poll()
 
     cdef _changed(self, bytes channel):
         self.unsent[channel] = None
         if not self.pipelines:
-            self.look()
+            self.poll()
 
     cpdef bint is_refused(self) noexcept:
         """Return whether too few masters for a quorum accept connections and subscriptions."""
@@ -176,7 +176,7 @@ cdef class Subscriber:
             watcher.stop()
         if loop is not None and self.reactor is not None:
             with suppress(OSError):     # no thread can be started; waiters also poll
-                self.watcher = Watcher(self.reactor.sockets, loop, self.look)
+                self.watcher = Watcher(self.reactor.sockets, loop, self.poll)
 
     def disconnect_if_idle(self):
         """Disconnect if the time `idle_ns` has been reached."""
@@ -216,7 +216,7 @@ cdef class Subscriber:
 
     # -- reading -----------------------------------------------------------------------------------
 
-    cpdef look(self):
+    cpdef poll(self):
         """Run the reactor, deliver messages and send subscription changes, without waiting."""
         cdef Reactor reactor = self.reactor
         if reactor is None or reactor.lock.is_mine() or not reactor.lock.take(LOCK_NS):
@@ -323,7 +323,7 @@ cdef class Subscriber:
         if not wait.notified:
             reactor.sockets.wait_ready(timeout_ns)
         wait.wake = None
-        self.look()
+        self.poll()
         return True
 
     def resign(self, wait):

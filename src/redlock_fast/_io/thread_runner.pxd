@@ -7,7 +7,7 @@ from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport MAX_MASTERS, Round
 
 # One waiting thread or greenlet. Guarded by the socket set's mutex.
-cdef struct Waiter:
+cdef struct WaitSlot:
     Semaphore wakeup
     int64_t mark[MAX_MASTERS]   # per master: the reply count to wait for; -1: none
     int needed                  # the wait ends when this many masters have reached their `mark`
@@ -15,8 +15,8 @@ cdef struct Waiter:
     bint following              # linked into the list of followers
     bint promoted               # woken to become the leader
     bint notified               # must stop waiting, even if no reply has arrived
-    Waiter* before
-    Waiter* after               # the next in the list of followers, waiters to wake or free waiters
+    WaitSlot* before
+    WaitSlot* after             # the next in the list of followers, waiters to wake or free waiters
 
 cdef struct GilPolicy:
     int64_t delay_ns    # moving average of the time that it took to reacquire the GIL
@@ -26,42 +26,42 @@ cdef struct GilPolicy:
 cdef class Waiters:
     cdef Engine engine
     cdef SocketSet sockets
-    cdef Waiter* spare          # the free list; guarded by the GIL
+    cdef WaitSlot* spare        # the free list; guarded by the GIL
     # These fields are guarded by the socket set's mutex.
     cdef bint has_leader
-    cdef Waiter* polling        # the leader, while it waits for the poller
-    cdef Waiter* decrypter      # the waiter chosen to decrypt for all threads; never dereferenced
-    cdef Waiter* first          # the head of the list of followers
-    cdef Waiter* last
+    cdef WaitSlot* polling      # the leader, while it waits for the poller
+    cdef WaitSlot* decrypter    # the waiter chosen to decrypt for all threads; never dereferenced
+    cdef WaitSlot* first        # the head of the list of followers
+    cdef WaitSlot* last
 
-    cdef void wait(self, Waiter* w, int64_t until) noexcept nogil
-    cdef void notify(self, Waiter* w) noexcept
+    cdef void wait(self, WaitSlot* w, int64_t until) noexcept nogil
+    cdef void notify(self, WaitSlot* w) noexcept
     cdef void detach(self, Round round) noexcept
     cdef void reset_after_fork(self) noexcept
-    cdef inline Waiter* allocate(self) except NULL
-    cdef void recycle(self, Waiter* w) noexcept
-    cdef void set_marks(self, Waiter* w, Round round, bint first) noexcept
+    cdef inline WaitSlot* allocate(self) except NULL
+    cdef void recycle(self, WaitSlot* w) noexcept
+    cdef void set_marks(self, WaitSlot* w, Round round, bint first) noexcept
     cdef void await_decryption(self) noexcept
     # These methods need the client's lock.
     cdef bint notify_ended(self, Round own) noexcept
     cdef void notify_all(self) noexcept
     cdef void after_decryption(self) noexcept
     # These methods need the socket set's mutex.
-    cdef inline bint _lead(self, Waiter* w, int64_t until) noexcept nogil
-    cdef Waiter* _notify_ready(self) noexcept nogil
-    cdef inline bint _is_ready(self, Waiter* w) noexcept nogil
-    cdef void _notify(self, Waiter* w, Waiter** woken) noexcept nogil
-    cdef void _unlock_and_wake(self, Waiter* woken) noexcept nogil
+    cdef inline bint _lead(self, WaitSlot* w, int64_t until) noexcept nogil
+    cdef WaitSlot* _notify_ready(self) noexcept nogil
+    cdef inline bint _is_ready(self, WaitSlot* w) noexcept nogil
+    cdef void _notify(self, WaitSlot* w, WaitSlot** woken) noexcept nogil
+    cdef void _unlock_and_wake(self, WaitSlot* woken) noexcept nogil
     cdef void _promote_next(self) noexcept nogil
-    cdef void _link(self, Waiter* w) noexcept nogil
-    cdef void _unlink(self, Waiter* w) noexcept nogil
+    cdef void _link(self, WaitSlot* w) noexcept nogil
+    cdef void _unlink(self, WaitSlot* w) noexcept nogil
 
 cdef class GreenletWaiters:
     cdef SocketSet sockets
-    cdef Waiter* leader
-    cdef dict parked            # maps the address of each follower's `Waiter` to its `Parker`
+    cdef WaitSlot* leader
+    cdef dict parked            # maps the address of each follower's `WaitSlot` to its `Parker`
 
-    cdef int wait(self, Waiter* w, int64_t until, object hub) except -1
+    cdef int wait(self, WaitSlot* w, int64_t until, object hub) except -1
     cdef void wake_notified(self) noexcept
     cdef void promote_next(self) noexcept
 
@@ -97,8 +97,8 @@ cdef class ThreadRunner:
     cdef inline void _give(self) noexcept
     cdef int _post_and_send(self) except -1
     cdef void _send(self) noexcept
-    cdef int _wait(self, Waiter* w, int64_t until) except -1
-    cdef int _wait_in_greenlet(self, Waiter* w, int64_t until, object hub) except -1
+    cdef int _wait(self, WaitSlot* w, int64_t until) except -1
+    cdef int _wait_in_greenlet(self, WaitSlot* w, int64_t until, object hub) except -1
     cdef int _idle(self, int64_t timeout_ns, int64_t lock_ns=*) except -1
     # These methods need the client's lock.
     cdef bint _prepare(self, Round round, int64_t* now) except -1

@@ -21,7 +21,7 @@ from libc.stdlib cimport free
 from redlock_fast._platform.clock cimport NEVER, clock_ns, nap
 from redlock_fast._platform.forks cimport check_process, process_now
 from redlock_fast._platform.parking cimport gevent_support, main_hub
-from redlock_fast._protocol.engine cimport is_overdue
+from redlock_fast._protocol.engine cimport is_send_delayed
 from redlock_fast._protocol.round cimport BLOCKED
 from redlock_fast._protocol.topology cimport Master
 
@@ -105,7 +105,7 @@ cdef class ThreadRunner:
                 of the client's lock; or a signal handler has forked, and this is the child.
             BaseException: what a signal handler raised. The caller must clean up the round.
         """
-        cdef Waiter* w
+        cdef WaitSlot* w
         cdef int64_t now, checked, posts = -1, blocked_ns = 0
         cdef int64_t process = process_now()
         cdef object hub = main_hub()
@@ -122,7 +122,7 @@ cdef class ThreadRunner:
                 return clock_ns()
             may_keep = may_keep and round.started_at != 0
             while not round.ended:
-                w = <Waiter*> round.waiter
+                w = <WaitSlot*> round.waiter
                 if hub is None:
                     self.waiting_threads += 1
                     wait_by_policy(&self.gil, self.waiters, w, now + self.tick_ns, may_keep)
@@ -154,7 +154,7 @@ cdef class ThreadRunner:
             return now
         finally:
             if (round.waiter != NULL or round.started_at == 0) and process_now() == process:
-                w = <Waiter*> round.waiter
+                w = <WaitSlot*> round.waiter
                 self.waiters.detach(round)
                 free(w)
                 self.engine.abandon(round)
@@ -167,7 +167,7 @@ cdef class ThreadRunner:
         round.waiter = self.waiters.allocate()
         if not self._lock():
             round.note_request(now)
-            self.waiters.set_marks(<Waiter*> round.waiter, round, False)
+            self.waiters.set_marks(<WaitSlot*> round.waiter, round, False)
             self.unstarted.append(round)
             return now
         try:
@@ -178,8 +178,8 @@ cdef class ThreadRunner:
             if round.combined and self.engine.active_rounds and not green:
                 self.reactor.sockets.dequeue()
             self.engine.start(round, now)
-            (<Waiter*> round.waiter).notified = self.closed
-            self.waiters.set_marks(<Waiter*> round.waiter, round, True)
+            (<WaitSlot*> round.waiter).notified = self.closed
+            self.waiters.set_marks(<WaitSlot*> round.waiter, round, True)
         finally:
             if round.ended:
                 self._finish(round)
@@ -193,8 +193,8 @@ cdef class ThreadRunner:
             if locked:
                 self._run_once(False, round)
             if not round.ended:
-                (<Waiter*> round.waiter).notified = self.closed
-                self.waiters.set_marks(<Waiter*> round.waiter, round, False)
+                (<WaitSlot*> round.waiter).notified = self.closed
+                self.waiters.set_marks(<WaitSlot*> round.waiter, round, False)
             elif locked:
                 self._finish(round)
         finally:
@@ -203,7 +203,7 @@ cdef class ThreadRunner:
         return 0
 
     cdef inline void _finish(self, Round round) noexcept:
-        cdef Waiter* w = <Waiter*> round.waiter
+        cdef WaitSlot* w = <WaitSlot*> round.waiter
         self.engine.finish(round)
         round.waiter = NULL
         self.waiters.recycle(w)
@@ -269,7 +269,7 @@ cdef class ThreadRunner:
             if self.reactor.sockets.poller.fd >= 0 or self._prepare(round, &now):
                 self.engine.start(round, now)
             if round.ended:
-                self.waiters.notify(<Waiter*> round.waiter)
+                self.waiters.notify(<WaitSlot*> round.waiter)
                 self.greenlets.wake_notified()
         return 0
 
@@ -277,7 +277,7 @@ cdef class ThreadRunner:
         """Run the reactor, and wake the affected callers. `own`: this thread's round."""
         cdef bint changed
         self.run_wanted = False
-        if self.engine.unsent_ns and is_overdue(self.engine, clock_ns()):
+        if self.engine.unsent_ns and is_send_delayed(self.engine, clock_ns()):
             self.reactor.post()     # no master may time out on a command that was not sent
         try:
             return self.reactor.run_once(read)
@@ -349,7 +349,7 @@ cdef class ThreadRunner:
                     self.engine.active_rounds > 1 and self.greenlets.leader == NULL
                 )
 
-    cdef int _wait(self, Waiter* w, int64_t until) except -1:
+    cdef int _wait(self, WaitSlot* w, int64_t until) except -1:
         """Send the queued output, then wait once, in either a thread or a greenlet."""
         cdef object hub = main_hub()
         try:
@@ -363,7 +363,7 @@ cdef class ThreadRunner:
                 self.greenlets.promote_next()
         return 0
 
-    cdef int _wait_in_greenlet(self, Waiter* w, int64_t until, object hub) except -1:
+    cdef int _wait_in_greenlet(self, WaitSlot* w, int64_t until, object hub) except -1:
         cdef bint unsent = self.engine.dirty or self.reactor.sockets.pending or self.unstarted
         if unsent and not self.greenlet_flushes:
             self.greenlet_flushes = True
@@ -405,7 +405,7 @@ cdef class ThreadRunner:
 
         `lock_ns` is the timeout for the client's lock while its owner is inside `ssl`.
         """
-        cdef Waiter* w = NULL
+        cdef WaitSlot* w = NULL
         cdef int i
         cdef int64_t limit_ns = lock_ns if self.reactor.lock.calls_ssl else PATIENT_LOCK_NS
         if self.reactor.lock.is_mine() or not self.reactor.lock.take(limit_ns):

@@ -19,7 +19,7 @@ from redlock_fast._platform.threads cimport (
 )
 from redlock_fast._protocol.round cimport CHUNK, Link
 
-cdef Waiter _no_waiter
+cdef WaitSlot _no_waiter
 
 
 @cython.final
@@ -31,7 +31,7 @@ cdef class Waiters:
         self.sockets = reactor.sockets
 
     def __dealloc__(self):
-        cdef Waiter* w
+        cdef WaitSlot* w
         while self.spare != NULL:
             w = self.spare
             self.spare = w.after
@@ -40,23 +40,23 @@ cdef class Waiters:
     cdef void reset_after_fork(self) noexcept:
         self.first = self.last = self.polling = self.decrypter = NULL
 
-    cdef inline Waiter* allocate(self) except NULL:
+    cdef inline WaitSlot* allocate(self) except NULL:
         """Return a waiter, which the caller must `recycle` or `free`.
 
         It is on the heap, because a daemon thread's stack can vanish at interpreter exit.
         """
-        cdef Waiter* w = self.spare
+        cdef WaitSlot* w = self.spare
         if w != NULL:
             self.spare = w.after
         else:
-            w = <Waiter*> calloc(1, sizeof(Waiter))
+            w = <WaitSlot*> calloc(1, sizeof(WaitSlot))
             if w == NULL:
                 raise MemoryError("no memory for a waiting thread")
             semaphore_init(&w.wakeup, 0)
         w.notified = w.has_round = False
         return w
 
-    cdef void recycle(self, Waiter* w) noexcept:
+    cdef void recycle(self, WaitSlot* w) noexcept:
         w.after = self.spare
         self.spare = w
 
@@ -69,7 +69,7 @@ cdef class Waiters:
         if decrypts:    # other waiters rely on this thread to decrypt, so another must take over
             self.sockets.request_run()
 
-    cdef void set_marks(self, Waiter* w, Round round, bint first) noexcept:
+    cdef void set_marks(self, WaitSlot* w, Round round, bint first) noexcept:
         """Set the reply counts that wake `w`: a quorum in the `first` wait, later any reply."""
         cdef int i, marks = 0
         cdef int64_t mark
@@ -95,7 +95,7 @@ cdef class Waiters:
 
     # -- waiting -----------------------------------------------------------------------------------
 
-    cdef void wait(self, Waiter* w, int64_t until) noexcept nogil:
+    cdef void wait(self, WaitSlot* w, int64_t until) noexcept nogil:
         """Send, then wait until `w` is ready, the reactor needs a run, or `until`."""
         cdef bint leads = False
         cdef bint woken
@@ -130,9 +130,9 @@ cdef class Waiters:
             self._promote_next()
         mutex_unlock(&self.sockets.mutex)
 
-    cdef inline bint _lead(self, Waiter* w, int64_t until) noexcept nogil:
+    cdef inline bint _lead(self, WaitSlot* w, int64_t until) noexcept nogil:
         """Poll once, and wake the ready followers. False: a timeout or a signal ends the wait."""
-        cdef Waiter* woken
+        cdef WaitSlot* woken
         cdef int64_t left, due = NEVER if self.sockets.due_taken else self.sockets.due_ns
         cdef int events
         left = max(min(until, due) - clock_ns(), 0)
@@ -153,11 +153,11 @@ cdef class Waiters:
             self.sockets.send_locked(self.engine.active_rounds > 1)
         return True
 
-    cdef Waiter* _notify_ready(self) noexcept nogil:
+    cdef WaitSlot* _notify_ready(self) noexcept nogil:
         """Notify the ready followers. Returns them, for `_unlock_and_wake`."""
-        cdef Waiter* woken = NULL
-        cdef Waiter* follower = self.first
-        cdef Waiter* after
+        cdef WaitSlot* woken = NULL
+        cdef WaitSlot* follower = self.first
+        cdef WaitSlot* after
         while follower != NULL:
             after = follower.after
             if self._is_ready(follower):
@@ -165,7 +165,7 @@ cdef class Waiters:
             follower = after
         return woken
 
-    cdef inline bint _is_ready(self, Waiter* w) noexcept nogil:
+    cdef inline bint _is_ready(self, WaitSlot* w) noexcept nogil:
         """Return whether `w` can stop waiting. With the TLS fallback, may make it `decrypter`."""
         cdef int i, reached = 0
         if w.notified:
@@ -181,7 +181,7 @@ cdef class Waiters:
         return True
 
     cdef void _promote_next(self) noexcept nogil:
-        cdef Waiter* follower = self.first
+        cdef WaitSlot* follower = self.first
         if follower == NULL:
             self.has_leader = False
             return
@@ -189,7 +189,7 @@ cdef class Waiters:
         follower.promoted = True
         semaphore_post(&follower.wakeup)
 
-    cdef void _link(self, Waiter* w) noexcept nogil:
+    cdef void _link(self, WaitSlot* w) noexcept nogil:
         w.following = True
         w.after = NULL
         w.before = self.last
@@ -199,7 +199,7 @@ cdef class Waiters:
             self.last.after = w
         self.last = w
 
-    cdef void _unlink(self, Waiter* w) noexcept nogil:
+    cdef void _unlink(self, WaitSlot* w) noexcept nogil:
         w.following = False
         if w.before == NULL:
             self.first = w.after
@@ -212,9 +212,9 @@ cdef class Waiters:
 
     # -- notifying ---------------------------------------------------------------------------------
 
-    cdef void notify(self, Waiter* w) noexcept:
+    cdef void notify(self, WaitSlot* w) noexcept:
         """End the current or the next wait of `w`."""
-        cdef Waiter* woken = NULL
+        cdef WaitSlot* woken = NULL
         mutex_lock(&self.sockets.mutex)
         self._notify(w, &woken)
         self._unlock_and_wake(woken)
@@ -222,14 +222,14 @@ cdef class Waiters:
     cdef bint notify_ended(self, Round own) noexcept:
         """Notify the waiters of ended rounds other than `own`. Returns whether there were any."""
         cdef Round round = self.engine.next_ended()
-        cdef Waiter* woken = NULL
+        cdef WaitSlot* woken = NULL
         if round is own:
             round = self.engine.next_ended()
         if round is None:
             return False
         mutex_lock(&self.sockets.mutex)
         while round is not None:
-            self._notify(<Waiter*> round.waiter, &woken)
+            self._notify(<WaitSlot*> round.waiter, &woken)
             round = self.engine.next_ended()
         self._unlock_and_wake(woken)
         return True
@@ -237,10 +237,10 @@ cdef class Waiters:
     cdef void notify_all(self) noexcept:
         """Notify the waiters of all open rounds."""
         cdef Link* link = self.engine.open.after
-        cdef Waiter* woken = NULL
+        cdef WaitSlot* woken = NULL
         mutex_lock(&self.sockets.mutex)
         while link != &self.engine.open:
-            self._notify(<Waiter*> (<Round> link.round).waiter, &woken)
+            self._notify(<WaitSlot*> (<Round> link.round).waiter, &woken)
             link = link.after
         self._unlock_and_wake(woken)
 
@@ -253,7 +253,7 @@ cdef class Waiters:
 
     cdef void after_decryption(self) noexcept:
         """After a reactor run, choose the next waiter to decrypt, if more TLS records arrived."""
-        cdef Waiter* woken = NULL
+        cdef WaitSlot* woken = NULL
         mutex_lock(&self.sockets.mutex)
         self.sockets.count_decrypted()
         if self.decrypter != NULL:
@@ -263,7 +263,7 @@ cdef class Waiters:
                 self._notify(self.polling, &woken)
         self._unlock_and_wake(woken)
 
-    cdef void _notify(self, Waiter* w, Waiter** woken) noexcept nogil:
+    cdef void _notify(self, WaitSlot* w, WaitSlot** woken) noexcept nogil:
         """Notify `w`, which may be NULL. A follower is added to `woken`, for `_unlock_and_wake`."""
         if w == NULL or w.notified:
             return
@@ -275,9 +275,9 @@ cdef class Waiters:
         elif w == self.polling:
             poller_wake(&self.sockets.poller)
 
-    cdef void _unlock_and_wake(self, Waiter* woken) noexcept nogil:
+    cdef void _unlock_and_wake(self, WaitSlot* woken) noexcept nogil:
         """Release the mutex, which the woken threads may need at once, and wake them."""
-        cdef Waiter* after
+        cdef WaitSlot* after
         mutex_unlock(&self.sockets.mutex)
         while woken != NULL:
             after = woken.after     # read first: once woken, the thread may free its waiter

@@ -20,7 +20,7 @@ _STALL_NS: Final = 250 * NS_PER_MS
 _CONNECTING: Final = ("connecting", "greeting")
 
 
-def look(
+def query(
     session: Session, kind: int, key: bytes, token: bytes, asked: int, name: str | bytes = ""
 ) -> Plan[bool]:
     """Ask whether a quorum has `token` (OWNED) or any value (LOCKED). Raises `NoQuorum`."""
@@ -46,7 +46,7 @@ def await_delete(session: Session, release: Round, kind: LockKind) -> Plan[None]
             release.token_of(release.item_count - 1),
         )
         yield from call.run(
-            partial(single_round, kind.look, release.master_count, key, token, -1, ALL_MASTERS)
+            partial(single_round, kind.query, release.master_count, key, token, -1, ALL_MASTERS)
         )
 
 

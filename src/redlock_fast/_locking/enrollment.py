@@ -28,7 +28,7 @@ def standing(session: Session) -> Plan[Standing]:
     """Ask a session's only master whether it is out of quarantine and has a fence counter."""
     address = session.engine.topology.masters[0].address
     try:
-        counts = yield from by_token.look(session, LOCKED, COUNT_KEY, b"", ALL_MASTERS)
+        counts = yield from by_token.query(session, LOCKED, COUNT_KEY, b"", ALL_MASTERS)
     except NoQuorum as error:
         if error.reports[0].outcome != "QUARANTINED":
             raise

@@ -39,7 +39,7 @@ ABANDONED: Final = State.ABANDONED
 class LockView:
     """The session's interface to a lock's holder. The public `Lock` inherits these methods."""
 
-    def _tell_lost(self, reason: str) -> None:
+    def _report_lost(self, reason: str) -> None:
         """Schedule the report of the loss to the program. This call must run no user code."""
 
     def _is_abandoned(self) -> bool:

@@ -122,4 +122,4 @@ class Recorder:
     def flush_traces(self) -> None:
         """Call the tracer, if there is one, with the spans that have ended."""
         if self.traces is not None:
-            self.traces.tell()
+            self.traces.flush()

@@ -23,7 +23,7 @@ cdef class Settings:
 
 @cython.final
 cdef class LockKind:
-    cdef readonly int acquire, extend, look, release
+    cdef readonly int acquire, extend, query, release
     cdef readonly bint shared
 
 

@@ -78,10 +78,10 @@ class LockKind:
         shared: several such locks can have one key at the same time.
     """
 
-    def __init__(self, acquire: int, extend: int, look: int, release: int) -> None:
+    def __init__(self, acquire: int, extend: int, query: int, release: int) -> None:
         self.acquire = acquire
         self.extend = extend
-        self.look = look
+        self.query = query
         self.release = release
         self.shared = acquire == commands.SHARE
 

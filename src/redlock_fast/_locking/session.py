@@ -282,7 +282,7 @@ class Session:
         # the key late, after a rival held the lock in between.
         may_go_on = self.settings.servers_decide and self.engine.n == 1 and not self.closed
         if until <= now and expiry.renewed and may_go_on:
-            expiry.overdue = True
+            expiry.lapsed = True
             until = expiry.bound_ns(now)
         if until > now:
             hold.deadline_ns = until
@@ -417,8 +417,8 @@ class Session:
             self._guaranteed_until_ns(hold, expiry, round, item, now),
         )
         self.recorder.count_extension(hold.deadline_ns - now)
-        hold.deadline_ns = until if expiry.overdue else max(hold.deadline_ns, until)
-        expiry.overdue = False
+        hold.deadline_ns = until if expiry.lapsed else max(hold.deadline_ns, until)
+        expiry.lapsed = False
         hold.ttl_ms = expiry.ttl_ms
         missing = expiry.key_repair().missing(round, item, now)
         self.schedule.extended(hold, now)
@@ -670,7 +670,7 @@ class Session:
             log_lock(hold.name, loss_text(hold.reason))
         finally:
             if holder is not None:
-                holder._tell_lost(hold.reason)
+                holder._report_lost(hold.reason)
 
     # -- the client
 

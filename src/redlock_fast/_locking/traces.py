@@ -16,7 +16,7 @@ from redlock_fast._platform.parking import caller_id
 log = logging.getLogger("redlock_fast")
 
 # The most spans to buffer. The oldest are dropped, which bounds memory if the tracer is slow.
-MOST: Final = 10_000
+MAX_SPANS: Final = 10_000
 
 
 class Traces:
@@ -29,14 +29,14 @@ class Traces:
 
     def __init__(self, trace: Callable[..., object]) -> None:
         self.trace = trace
-        self._waiting: deque[tuple[Any, ...]] = deque(maxlen=MOST)
+        self._waiting: deque[tuple[Any, ...]] = deque(maxlen=MAX_SPANS)
         self._threads: set[int] = set()  # the threads that are calling the tracer now
 
     def add(self, *facts: Any) -> None:
         """Buffer one span, as the arguments for the tracer."""
         self._waiting.append(facts)
 
-    def tell(self) -> None:
+    def flush(self) -> None:
         """Pass all buffered spans to the tracer. An exception from the tracer is logged."""
         me = caller_id()
         if me in self._threads:  # avoid recursion if the tracer itself uses the client

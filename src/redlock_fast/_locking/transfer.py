@@ -26,7 +26,7 @@ from redlock_fast._protocol.round import Round, single_round
 from redlock_fast._protocol.rules import FOREVER, NO, NO_QUORUM, YES
 
 # The most attempts to adopt a lock with a fencing token; concurrent adopters can make them fail.
-MOST_ATTEMPTS: Final = 20
+MAX_ATTEMPTS: Final = 20
 
 
 def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
@@ -140,7 +140,7 @@ def adopt(
         session.prepare(round, request)
         return round
 
-    for _ in range(MOST_ATTEMPTS):
+    for _ in range(MAX_ATTEMPTS):
         round = yield from call.run(make)
         hold = new_hold(request, name, round, 0)
         now = session.driver.now()

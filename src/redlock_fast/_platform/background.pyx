@@ -171,14 +171,14 @@ cpdef has_ended(object owner):
     _owners.discard(ref(owner))
 
 
-cdef list _those_there():
+cdef list _live_owners():
     return [owner for owner in [each() for each in list(_owners)] if owner is not None]
 
 
 def _before_fork():
     global _forks
     _forks += 1
-    for owner in _those_there():
+    for owner in _live_owners():
         _later.add(owner)
         owner.end()
 
@@ -201,7 +201,7 @@ cdef int _start_later(void* unused) noexcept:
 def _after_fork_in_child():
     global _forks, _starting
     _forks = _starting = 0
-    for owner in [*_those_there(), *_later]:
+    for owner in [*_live_owners(), *_later]:
         owner.forget()
     _owners.clear()
     _later.clear()
@@ -226,7 +226,7 @@ class _AfterExitHooks:
         global _exited
         try:
             if self.called:
-                for owner in _those_there():
+                for owner in _live_owners():
                     owner.at_exit()
         finally:
             _exited = self.called

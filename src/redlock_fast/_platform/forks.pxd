@@ -4,9 +4,9 @@ cdef int64_t* mark
 
 cpdef int64_t generation() noexcept
 cpdef after_fork_in_child(object hook)
-cpdef tell_of_forks(object owner)
-cdef void stay_awake() noexcept nogil
-cdef void may_sleep() noexcept nogil
+cpdef notify_after_fork(object owner)
+cdef void block_forks() noexcept nogil
+cdef void allow_forks() noexcept nogil
 
 
 cdef inline int64_t process_now() noexcept:

@@ -88,7 +88,7 @@ def _tell_owners():
             owner._after_fork()
 
 
-cpdef tell_of_forks(object owner):
+cpdef notify_after_fork(object owner):
     """Call `owner._after_fork()` in each forked child, for as long as `owner` lives.
 
     That method must not release the GIL; see `after_fork_in_child`.
@@ -106,8 +106,8 @@ register_at_fork(after_in_child=generation)
 
 
 # C code can fork without notifying Python. If a thread is waiting for the GIL at that moment,
-# CPython hangs in the child. So background threads enclose their work in `stay_awake` and
-# `may_sleep`, and a fork waits until no thread is between the two calls. Line tracing is off where
+# CPython hangs in the child. So background threads enclose their work in `block_forks` and
+# `allow_forks`, and a fork waits until no thread is between the calls. Line tracing is off where
 # a mutex is held, because a trace function needs the GIL.
 
 cdef rl_rwlock _awake               # read-locked by working threads, write-locked by a fork
@@ -130,14 +130,14 @@ register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_chil
 
 
 @cython.linetrace(False)
-cdef void stay_awake() noexcept nogil:
-    """Make forks by C code wait until `may_sleep`. Call this before acquiring the GIL."""
+cdef void block_forks() noexcept nogil:
+    """Make forks by C code wait until `allow_forks`. Call this before acquiring the GIL."""
     rl_rwlock_read(&_awake)
 
 
 @cython.linetrace(False)
-cdef void may_sleep() noexcept nogil:
-    """End the section that `stay_awake` began, so that C code may fork again."""
+cdef void allow_forks() noexcept nogil:
+    """End the section that `block_forks` began, so that C code may fork again."""
     rl_rwlock_end_read(&_awake)
 
 

@@ -45,7 +45,7 @@ class Workers:
         if self.running < self.most and self.busy.count(key) < self.most_per_key:
             self.running += 1
             try:
-                Daemon().start(partial(self._work, generation()), self.own, self._count_out)
+                Daemon().start(partial(self._work, generation()), self.own, self._mark_stopped)
             except RuntimeError:
                 if not self.running and job in jobs:
                     jobs.remove(job)
@@ -53,7 +53,7 @@ class Workers:
                         del self.waiting[key]
                     raise
 
-    def _count_out(self) -> None:
+    def _mark_stopped(self) -> None:
         self.running -= 1
 
     def _work(self, process: int) -> None:

@@ -234,13 +234,13 @@ cdef class Cluster(Master):
         if not self.by_endpoint:
             # No node is known. Only a lookup that failed during this round counts, because a seed
             # may have recovered since an earlier one.
-            has_looked = round.awaits_quorum and self.looked_ns >= round.started_at
+            has_looked = round.is_connecting and self.looked_ns >= round.started_at
             return UNAVAILABLE if has_looked and self.health.failures else SOON
         if round.item_count == 1:
             node = self._owner(round.key_of(0))
             return UNAVAILABLE if node is None else node.readiness(now)
         # One node that hangs must not use up the time of all items.
-        if not round.awaits_quorum or now < (round.started_at + round.next_check_at) // 2:
+        if not round.is_connecting or now < (round.started_at + round.next_check_at) // 2:
             for node in self.by_endpoint.values():
                 if node.readiness(now) == SOON:
                     return SOON
@@ -250,7 +250,7 @@ cdef class Cluster(Master):
         """Record why the first undecided item got no reply. False: no reply was outstanding."""
         cdef Health health = self.health
         cdef ClusterNode node
-        if not round.awaits_quorum and not round.parts[self.index].in_flight:
+        if not round.is_connecting and not round.parts[self.index].in_flight:
             return False
         node = self._owner(round.key_of(max(round.verdicts().find(rules.UNDECIDED), 0)))
         if node is None:
@@ -402,7 +402,7 @@ cdef class Cluster(Master):
 
     cdef bint is_unsettled(self) except -1:
         cdef Node node
-        if self.has_waiting() and not self.health.needs_change():
+        if self.has_waiting() and not self.health.is_misconfigured():
             return True
         return any([node.is_unsettled() for node in self.nodes()])
 

@@ -48,8 +48,8 @@ cdef bint _awaits_minority(Engine engine, Round round, uint32_t connecting, int6
     A connecting master delays rounds only once: for `MINORITY_WAIT_NS`, or as long as the
     quorum took to connect. The wait ends for all rounds when one has used half of its time.
     """
-    cdef int64_t began_ns = round.started_at if round.awaits_quorum else now
-    cdef int64_t span_ns = min(round.patience_ns or engine.timeouts.connect_ns, round.wait_ns)
+    cdef int64_t began_ns = round.started_at if round.is_connecting else now
+    cdef int64_t span_ns = min(round.patience_left_ns or engine.timeouts.connect_ns, round.wait_ns)
     cdef int64_t ends_ns = min(round.give_up_at, round.lock_expires_at)
     cdef int64_t least_ns
     span_ns = min(max(span_ns, engine.timeouts.slow_ns), ends_ns - began_ns)
@@ -58,7 +58,7 @@ cdef bint _awaits_minority(Engine engine, Round round, uint32_t connecting, int6
         least_ns = min(MINORITY_WAIT_NS, engine.timeouts.slow_ns)
         engine.waits.minority_until_ns = now + max(now - began_ns, least_ns)
     engine.waits.minority_until_ns = min(engine.waits.minority_until_ns, began_ns + span_ns // 2)
-    if round.awaits_quorum and now >= round.next_check_at:
+    if round.is_connecting and now >= round.next_check_at:
         return False
     return now < engine.waits.minority_until_ns
 
@@ -74,8 +74,8 @@ cdef bint _awaits_view(Engine engine, Round round, int64_t ended_ns, int64_t now
     cdef int64_t wait_ns = min(VIEW_WAIT_NS, engine.timeouts.connect_ns // 4)
     if engine.waits.view_until_ns <= ended_ns:
         engine.waits.view_until_ns = now + wait_ns
-    if not round.awaits_quorum:
-        limit_ns = now + min(round.patience_ns or engine.timeouts.connect_ns, round.wait_ns)
+    if not round.is_connecting:
+        limit_ns = now + min(round.patience_left_ns or engine.timeouts.connect_ns, round.wait_ns)
     return now < engine.waits.view_until_ns < min(limit_ns, round.give_up_at) - wait_ns
 
 

@@ -31,7 +31,7 @@ cdef enum Status:
     RESENT = 3          # the command was queued again
     INVALID = 4         # the reply is not valid for its command
     KILLED = 5          # CLIENT KILL has closed the oldest orphan
-    SPARED = 6          # CLIENT KILL has not confirmed that the oldest orphan is closed
+    NOT_KILLED = 6      # CLIENT KILL has not confirmed that the oldest orphan is closed
     UNSURE = 7          # a proxy gave up on a native renewal; the node must call `drop_renewal`
 
 cdef struct Result:     # the result of handling one reply for one item
@@ -180,7 +180,7 @@ cdef class Connection:
     cdef inline int _add_lines(self, const char* p, size_t n) except -1
     cdef int _feed_part(self, const char* p, size_t n, int64_t now) except -1
     cdef inline int _finish_reading(self, int64_t now) except -1
-    cdef inline int _note_heard(self, int64_t now) noexcept
+    cdef inline int _note_reply(self, int64_t now) noexcept
     cdef int _continue_handshake(self) except -1
     cdef int _pending_step(self) noexcept
     cdef Status _handle_step_reply(self, Reply reply) except? NOTHING

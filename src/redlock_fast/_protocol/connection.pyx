@@ -25,8 +25,8 @@ from redlock_fast._protocol.renewal_handle cimport drop_lease, is_lease_of, put_
 from redlock_fast._protocol.round cimport Part, is_open, restart_timer, set_outcome
 from redlock_fast._protocol.stats cimport time_reply
 from redlock_fast._protocol.wire cimport (
-    ERROR, INTEGER, ODD, STATUS, buf_free, buf_put, buf_replace, odd_start, odd_text, put_bulk,
-    put_command, put_length, put_number,
+    ERROR, INTEGER, MALFORMED, STATUS, buf_free, buf_put, buf_replace, is_invalid_prefix,
+    describe_invalid, put_bulk, put_command, put_length, put_number,
 )
 
 from redlock_fast._protocol.handshake import STEPS as _STEPS
@@ -280,7 +280,7 @@ cdef class Connection:
         cdef bytes data
         try:
             if stream.due:
-                stream.shake()
+                stream.step_handshake()
             while self.state != ENDED and stream.open and out.n:
                 data = out.p[:out.n]
                 out.n = 0
@@ -347,7 +347,7 @@ cdef class Connection:
             if self.listening:      # any bytes show that the subscriptions work
                 self.pipeline.replied = self.pipeline.queued
                 self.pipeline.served = True
-                return self._note_heard(now)
+                return self._note_reply(now)
             p = self.part.p
             n = self.part.n
         if self.state == HANDSHAKE and (
@@ -370,9 +370,9 @@ cdef class Connection:
             return self.end("PROTO", "a line longer than 64 KiB")
         if whole == 0 and not replies_due(self):
             return self.end("PROTO", "a reply to no command")
-        if whole < n and odd_start(p + whole, n - whole):
+        if whole < n and is_invalid_prefix(p + whole, n - whole):
             # This line may never end: a TLS alert, for example, has no line feed.
-            return self.end("PROTO", odd_text(p + whole, n - whole))
+            return self.end("PROTO", describe_invalid(p + whole, n - whole))
         if whole:
             self._add_lines(p, whole)
         if joined:
@@ -402,7 +402,7 @@ cdef class Connection:
                 result.reply = pipeline.replies.next()
                 result.members = t.members
                 result.position = 0
-            if result.reply == ODD and not result.members:
+            if result.reply == MALFORMED and not result.members:
                 self.end("PROTO", pipeline.replies.text)
                 break
             if t.round != NULL:
@@ -435,12 +435,12 @@ cdef class Connection:
             # `slow_ns` rises by at most a quarter per read, so that one stall hardly delays the
             # next spare. A reply that no caller waited for may have been read long after arrival.
             self.slow_ns = _slow_ns(self, self.took_ns, self.slow_ns + self.slow_ns // 4)
-        self._note_heard(now)
+        self._note_reply(now)
         if self.part.n and not replies_due(self):
             self.end("PROTO", "a reply to no command")
         return 0
 
-    cdef inline int _note_heard(self, int64_t now) noexcept:
+    cdef inline int _note_reply(self, int64_t now) noexcept:
         self.pipeline.quiet_ns = now
         if self.suspect:
             self.suspect = False
@@ -476,7 +476,7 @@ cdef class Connection:
         if step != KILL or self.state == ENDED:
             return NOTHING
         # The reply 0 proves nothing: behind a proxy or NAT the server knows us by another address.
-        return KILLED if reply == INTEGER and replies.integer > 0 else SPARED
+        return KILLED if reply == INTEGER and replies.integer > 0 else NOT_KILLED
 
     cdef void _time_step(self, int64_t now) noexcept:
         """Time a completed handshake step. The fastest step estimates the round trip."""

@@ -108,7 +108,7 @@ cpdef str error_kind(str text):
     return "ERR"
 
 
-cdef str odd_text(const char* p, size_t n):
+cdef str describe_invalid(const char* p, size_t n):
     """Return the error message for a line that is no valid reply, without quoting the line."""
     cdef bytes head = p[:40] if n > 40 else p[:<Py_ssize_t> n]
     if head[:1] == b"\x15":

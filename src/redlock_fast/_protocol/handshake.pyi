@@ -5,7 +5,7 @@ from redlock_fast._config.masters import MasterOptions
 from redlock_fast._protocol.dial import Dial
 
 FIELDS: frozenset[bytes]
-PASSING: frozenset[str]
+TEMPORARY_ERRORS: frozenset[str]
 CONFIG: frozenset[str]
 
 class Step(NamedTuple):

@@ -37,11 +37,11 @@ cdef class Health:
         self.retry_ns = now + self.shared.backoff_ns(self.failures)
         return 0
 
-    cdef int disconnected(self, str outcome, str cause, bint was_well, int64_t now) except -1:
+    cdef int disconnected(self, str outcome, str cause, bint was_healthy, int64_t now) except -1:
         """Record an ended connection, and back off unless the connection was healthy."""
         self.note(outcome, cause)
         self.failed_ns = now
-        if was_well:
+        if was_healthy:
             self.failures = self.retry_ns = 0
             return 0
         return self.back_off(False, now)
@@ -68,7 +68,7 @@ cdef class Health:
 
     cdef int report(self, str outcome, str cause) except -1:
         self.is_failing = True
-        if self.refusal is not None and outcome in _AWAY:       # now unreachable: log that as well
+        if self.refusal is not None and outcome in _UNREACHABLE:    # log this new failure too
             self.refusal = None
             self.reported = False
         if not self.reported:
@@ -76,6 +76,6 @@ cdef class Health:
             self.shared.events.append((self.locator.options.address, outcome, cause))
         return 0
 
-    cdef bint needs_change(self) noexcept:
+    cdef bint is_misconfigured(self) noexcept:
         """Is the server unusable until the configuration is changed?"""
         return self.failures > 0 and self.outcome == "CONFIG"

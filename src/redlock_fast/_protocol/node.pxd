@@ -62,11 +62,11 @@ cdef class Health:
     cdef int note(self, str outcome, str cause) except -1
     cdef int fail(self) except -1
     cdef int back_off(self, bint refused_set, int64_t now) except -1
-    cdef int disconnected(self, str outcome, str cause, bint was_well, int64_t now) except -1
+    cdef int disconnected(self, str outcome, str cause, bint was_healthy, int64_t now) except -1
     cdef int served(self, bint stored, bint extended, int64_t now) except -1
     cdef int recover(self, int64_t now) except -1
     cdef int report(self, str outcome, str cause) except -1
-    cdef bint needs_change(self) noexcept
+    cdef bint is_misconfigured(self) noexcept
     cdef str describe(self)
 
 cdef class PendingDeletes:

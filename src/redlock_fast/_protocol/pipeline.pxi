@@ -152,7 +152,7 @@ cdef class Pipeline:
         else:
             no_script = self.replies.kind == "NOSCRIPT"
             if self.replies.kind == "MASTERDOWN":       # a proxy may have passed the command on
-                round.unheard |= <uint32_t> 1 << i
+                round.reply_lost |= <uint32_t> 1 << i
         result.item = item
         result.resends = t.resends
         self.replied += 1
@@ -301,7 +301,7 @@ cdef class Pipeline:
             if t.round != NULL:
                 rows.append((<Round> t.round, t.item + t.done, t.k - t.done))
                 (<Round> t.round).parts[self.index].in_flight -= t.k - t.done
-                (<Round> t.round).unheard |= <uint32_t> 1 << self.index
+                (<Round> t.round).reply_lost |= <uint32_t> 1 << self.index
             elif t.lease != NULL:
                 rows.append((None, 0, 0))
             drop_oldest(&self.tickets)

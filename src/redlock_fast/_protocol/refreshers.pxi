@@ -16,7 +16,7 @@ cdef class Refresher:
 
     cdef LookupResult result          # the lookup in progress, or None
     cdef int64_t began_ns       # when the last lookup began
-    cdef int64_t doubted_ns     # since when lookups have shown an unconfirmed change, or 0
+    cdef int64_t disputed_ns    # since when lookups have shown an unconfirmed change, or 0
     cdef int64_t turn           # how many lookups have begun
 
     cdef int64_t next_ns(self, bint in_use, int64_t now) except -1:
@@ -41,8 +41,8 @@ cdef class Refresher:
 
     cdef bint _has_lasted(self) noexcept:
         """Record an unconfirmed change. Returns whether it has persisted for `LASTING_NS`."""
-        self.doubted_ns = self.doubted_ns or self.began_ns
-        return self.began_ns - self.doubted_ns >= LASTING_NS
+        self.disputed_ns = self.disputed_ns or self.began_ns
+        return self.began_ns - self.disputed_ns >= LASTING_NS
 
     cdef int64_t _due_ns(self, int64_t now) except -1:
         raise NotImplementedError
@@ -113,7 +113,7 @@ cdef class AddressRefresher(Refresher):
         if not same:
             locator.primary = None
             view.leaving = True
-            view.until_ns = self.doubted_ns = 0
+            view.until_ns = self.disputed_ns = 0
         return 0
 
     cdef bint _must_follow(self, View view, LookupResult result, bint same) except -1:
@@ -123,7 +123,7 @@ cdef class AddressRefresher(Refresher):
         or have lost its state. A single seed may lead to a different Sentinel each time.
         """
         if same:
-            self.doubted_ns = 0
+            self.disputed_ns = 0
             if not result.minority:
                 view.epoch = result.epoch
             return False
@@ -166,7 +166,7 @@ cdef class SlotsRefresher(Refresher):
 
     cdef int _apply(self, LookupResult result, int64_t now) except -1:
         if not result.minority:
-            self.doubted_ns = 0
+            self.disputed_ns = 0
         elif not self._has_lasted():
             result.outcome = "unresolved"
             result.cause = "no known node replies, and a minority of the seeds is another Cluster"

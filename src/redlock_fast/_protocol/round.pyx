@@ -140,7 +140,7 @@ cdef class Round:
 
     cpdef void share_patience(self, int64_t left_ns) noexcept:
         """Use only the patience that earlier rounds of its call have left."""
-        self.patience_ns = left_ns
+        self.patience_left_ns = left_ns
 
     cpdef void give_up_by(self, int64_t at) noexcept:
         """End by `at`, because a later result is of no use."""
@@ -227,7 +227,7 @@ cdef class Round:
         else:
             tally.failed[item] += 1
         if now:
-            self.parts[master].heard_ns = now
+            self.parts[master].replied_ns = now
         self.silent &= ~(<uint32_t> 1 << master)
         if tally.verdict[item] == UNDECIDED:
             still_open = self.master_count - tally.yes[item] - tally.no[item] - tally.failed[item]
@@ -329,9 +329,9 @@ cdef class Round:
         return self.ending == CUT_SHORT
 
     @property
-    def outage(self):
+    def silent_quorum(self):
         """Did the round use its whole time limit without getting replies from a quorum?"""
-        return self.ending == OUTAGE and not self.awaits_quorum
+        return self.ending == SILENT_QUORUM and not self.is_connecting
 
     cpdef int verdict(self, int item=0) except -1:
         """Return one item's verdict: `rules.UNDECIDED`, `YES`, `NO` or `NO_QUORUM`."""
@@ -390,7 +390,7 @@ cdef class Round:
         for i in range(self.master_count):
             part = &self.parts[i]
             if (
-                part.queued == self.item_count and part.in_flight == 0 and part.heard_ns <= by_ns
+                part.queued == self.item_count and part.in_flight == 0 and part.replied_ns <= by_ns
                 and part.outcome != NOTHING and part.outcome != TROUBLE
             ):
                 bits |= <uint32_t> 1 << i
@@ -409,8 +409,8 @@ cdef class Round:
         cdef int i
         for i in range(self.master_count):
             ms = None
-            if self.parts[i].heard_ns:
-                ms = (self.parts[i].heard_ns - self.started_at) / 1e6
+            if self.parts[i].replied_ns:
+                ms = (self.parts[i].replied_ns - self.started_at) / 1e6
             if self.parts[i].outcome == TROUBLE or self.overdue >> i & 1:
                 word, cause = self.troubles[i]      # even if a reply came after the verdict
             elif self.parts[i].outcome == NOTHING and self.ending == BLOCKED:

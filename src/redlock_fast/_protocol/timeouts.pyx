@@ -20,7 +20,7 @@ cdef class Timeouts:
         step_ns: how much of its patience a call keeps after a step that has made progress, such
             as connecting.
         per_step: `connect_ns` applies to each step of a handshake, not to their sum.
-        uniform: all rounds have the whole patience, like the commands of a client with a socket
+        is_drop_in: all rounds have the whole patience, like the commands of a client with a socket
             timeout. Otherwise a release has none, and others at most a third of their ttl.
     """
 
@@ -33,15 +33,17 @@ cdef class Timeouts:
         return timeouts
 
     @staticmethod
-    def adaptive(connect_ms=None, int64_t patience_ms=PATIENCE_MS, bint uniform=False):
+    def adaptive(connect_ms=None, int64_t patience_ms=PATIENCE_MS, bint is_drop_in=False):
         """Create the default timeouts: only a quorum silent for `patience_ms` is an outage."""
         cdef Timeouts timeouts = Timeouts()
         timeouts.slow_ns = min(SLOW_MS, patience_ms) * 1_000_000
         timeouts.connect_ns = (connect_ms or patience_ms) * 1_000_000
         timeouts.patience_ns = patience_ms * 1_000_000
         timeouts.per_step = connect_ms is None
-        timeouts.step_ns = timeouts.patience_ns // (2 if connect_ms is None and not uniform else 1)
-        timeouts.uniform = uniform
+        timeouts.step_ns = timeouts.patience_ns // (
+            2 if connect_ms is None and not is_drop_in else 1
+        )
+        timeouts.is_drop_in = is_drop_in
         return timeouts
 
     @property

@@ -21,7 +21,7 @@ cdef class TlsStream:
     cdef ClientLock lock        # lent to the native renewer during each handshake step; or None
 
     cdef str _wrap(self)
-    cdef int shake(self) except -1
+    cdef int step_handshake(self) except -1
     cdef int write(self, bytes data) except -1
     cdef int read(self, bytes records) except -1
     cdef int _drain(self) except -1

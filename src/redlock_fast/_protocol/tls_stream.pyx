@@ -15,7 +15,7 @@ from redlock_fast._protocol.wire cimport buf_free, buf_put
 from redlock_fast._config.values import is_true
 
 cdef enum:
-    MOST = 4096             # the most bytes per `SSLObject.read`
+    READ_SIZE = 4096        # the most bytes per `SSLObject.read`
 
 cdef object ssl = None      # the module, imported with the first connection that needs it
 
@@ -99,7 +99,7 @@ cdef class TlsStream:
         )
         return obstacle
 
-    cdef int shake(self) except -1:
+    cdef int step_handshake(self) except -1:
         """Start or continue the TLS handshake. Sets `open` when it is complete."""
         self.due = False
         if self.lock is not None:
@@ -134,11 +134,11 @@ cdef class TlsStream:
         if records:
             self.incoming.write(records)
         if not self.open:
-            self.shake()
+            self.step_handshake()
         try:
             # Stop when no input is left, because one more read would raise a costly exception.
-            while self.open and (self.incoming.pending or size == MOST):
-                data = self.tls.read(MOST)
+            while self.open and (self.incoming.pending or size == READ_SIZE):
+                data = self.tls.read(READ_SIZE)
                 size = len(data)
                 if size == 0:
                     self.trouble = ("closed", "connection closed by the server")

@@ -229,7 +229,7 @@ cdef class Topology:
     def replies(self):
         """How many replies were handled. While that grows, deletes make progress."""
         cdef Node node
-        return sum([node.replies() for node in self.nodes if not node.health.needs_change()])
+        return sum([node.replies() for node in self.nodes if not node.health.is_misconfigured()])
 
     @property
     def unsettled(self):

@@ -29,13 +29,13 @@ cdef int put_command(Buf* b, tuple words) except -1
 
 cpdef str error_kind(str text)
 cpdef str error_text(str kind, str text)
-cdef bint odd_start(const char* p, size_t n) noexcept
-cdef str odd_text(const char* p, size_t n)
+cdef bint is_invalid_prefix(const char* p, size_t n) noexcept
+cdef str describe_invalid(const char* p, size_t n)
 
 
-# The type of a reply. ODD: malformed, or of a type that no lock command returns.
+# The type of a reply. MALFORMED: malformed, or of a type that no lock command returns.
 cdef enum Reply:
-    ODD = 0
+    MALFORMED = 0
     OK = 1          # +OK
     STATUS = 2      # a simple string other than +OK
     NIL = 3         # the null bulk string, $-1
@@ -59,7 +59,7 @@ cdef class Replies:
     cdef int begin(self) except -1
     cdef int add(self, const char* p, size_t n) except -1
     cdef int parse(self) except -1
-    cdef Reply next(self) except? ODD
+    cdef Reply next(self) except? MALFORMED
     cdef int skip(self, int count) except -1
     cdef int _renew(self) except -1
 

@@ -41,7 +41,7 @@ cdef class Replies:
 
     `begin()` starts a batch of replies. `add(p, n)` takes complete lines of one connection, and
     returns their number, or -2 if one is invalid (`text` says why, and none is added). `parse()`
-    feeds the batch to hiredis. Then `next()` returns the replies in order. After an invalid (ODD)
+    feeds the batch to hiredis. Then `next()` returns the replies in order. After a MALFORMED
     reply, `skip()` discards the remaining replies of that connection.
     """
 
@@ -75,8 +75,8 @@ cdef class Replies:
             if nl == NULL or nl - at >= MAX_LINE:
                 self.text = "a line longer than 64 KiB"
                 return -2
-            if odd_start(at, nl - at):
-                self.text = odd_text(at, nl - at)
+            if is_invalid_prefix(at, nl - at):
+                self.text = describe_invalid(at, nl - at)
                 return -2
             if nl[-1] != c'\r':     # hiredis would read on, into another connection's line
                 self.text = "a line feed inside a reply"
@@ -95,7 +95,7 @@ cdef class Replies:
             PyObject_Call(self._feed, self._feed_arguments, NULL)
         return 0
 
-    cdef Reply next(self) except? ODD:
+    cdef Reply next(self) except? MALFORMED:
         cdef object value = _MORE
         try:
             value = self._gets()
@@ -125,7 +125,7 @@ cdef class Replies:
             self.integer = _ms_left(text) + 1 if self.kind == "QUARANTINED" else 0
             return ERROR
         self.text = "malformed reply"
-        return ODD
+        return MALFORMED
 
     cdef int skip(self, int count) except -1:
         """Discard the next `count` replies, which may be malformed."""
@@ -137,7 +137,7 @@ cdef class Replies:
         return 0
 
 
-cdef bint odd_start(const char* p, size_t n) noexcept:
+cdef bint is_invalid_prefix(const char* p, size_t n) noexcept:
     """Do the first `n` bytes of a line, without its line feed, rule out every expected reply?"""
     if n == 0:
         return True

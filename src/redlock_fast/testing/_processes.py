@@ -156,10 +156,10 @@ class Keeper:
             raise
         self._held[port] = held
         if sys.platform != "linux":  # elsewhere the reservation would block our own server too
-            self.let_port(port)
+            self.release_port(port)
         return port
 
-    def let_port(self, port: int) -> None:
+    def release_port(self, port: int) -> None:
         """End the reservation of `port`, if there is one."""
         held = self._held.pop(port, None)
         if held is not None:
@@ -247,7 +247,7 @@ class Keeper:
                 return
             self.end(*self._live.values())
             for port in tuple(self._held):
-                self.let_port(port)
+                self.release_port(port)
             if not self._spawning:
                 shutil.rmtree(self.directory, ignore_errors=True)
                 self._tell_reaper("done")

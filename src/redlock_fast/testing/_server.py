@@ -408,10 +408,10 @@ class LocalMaster:
         if self._path is not None or "address already in use" not in self._logged():
             return False
         # Retry without reserving the port, in case our own reservation blocked the server.
-        self._keeper.let_port(self._port)
+        self._keeper.release_port(self._port)
         if may_move:
             self._port = self._keeper.hold_port()
-            self._keeper.let_port(self._port)
+            self._keeper.release_port(self._port)
         else:
             time.sleep(0.05)  # an outgoing connection may have the port, and free it soon
         self._spawn()

@@ -560,7 +560,7 @@ def test_restart_waits_until_its_port_is_free(make_local_masters: MakeLocalMaste
     port = masters.ports[0]
     masters.kill(0)
     assert masters._keeper is not None
-    masters._keeper.let_port(port)
+    masters._keeper.release_port(port)
     with socket.socket() as foreign:
         foreign.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         foreign.bind(("127.0.0.1", port))

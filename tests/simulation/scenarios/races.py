@@ -64,7 +64,7 @@ class Races(kinds.Kinds):
         super().configure(random)
         self.n = random.choice([2, 3, 3, 3, 4, 5, 5])
         self.processes = random.randint(2, 5)
-        self.timeouts = Timeouts.adaptive(None, 2000, uniform=random.random() < 0.3)
+        self.timeouts = Timeouts.adaptive(None, 2000, is_drop_in=random.random() < 0.3)
         self.acl = "all"
         self.preemption = 0
         self.retry_delay_ns = random.choice([0, 200]) * MS

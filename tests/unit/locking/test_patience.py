@@ -5,7 +5,7 @@ from support.plans import acquire
 from support.world import MS, Master, World
 
 from redlock_fast._locking.batch import release_many
-from redlock_fast._locking.by_token import look, release_token
+from redlock_fast._locking.by_token import query, release_token
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.kinds.group import acquire_all
 from redlock_fast._locking.kinds.readers import acquire_read
@@ -55,8 +55,8 @@ VERBS = {
     "acquire with retries": lambda w, h: w.acquire(b"new", TTL, None).state is h.state,
     "acquire_many": lambda w, h: all(w.acquire_many([b"x", b"y"], TTL)),
     "extend": lambda w, h: w.extend(h, TTL),
-    "locked": lambda w, h: w.run(look(w.session, LOCKED, b"k", b"", ALL_MASTERS)),
-    "owned": lambda w, h: w.run(look(w.session, OWNED, b"k", h.token, ALL_MASTERS)),
+    "locked": lambda w, h: w.run(query(w.session, LOCKED, b"k", b"", ALL_MASTERS)),
+    "owned": lambda w, h: w.run(query(w.session, OWNED, b"k", h.token, ALL_MASTERS)),
     "adopt": lambda w, h: bool(w.run(adopt(w.session, Request(TTL), "k", b"k", h.token))),
     "release_token": lambda w, h: w.run(release_token(w.session, b"k", h.token)),
 }
@@ -416,7 +416,7 @@ def test_a_release_on_a_stalled_server_returns_once_the_reply_is_overdue():
 
 
 def test_with_drop_in_timeouts_acquire_and_release_wait_out_a_long_stall():
-    world = World(1, timeouts=Timeouts.adaptive(patience_ms=5000, uniform=True))
+    world = World(1, timeouts=Timeouts.adaptive(patience_ms=5000, is_drop_in=True))
     stall(world, 2500)
     hold, ms = timed(world, lambda: world.acquire(ttl_ms=6000))
     assert ms == 2500

@@ -19,7 +19,7 @@ from support.world import (
     interrupt,
 )
 
-from redlock_fast._locking.by_token import look, release_token
+from redlock_fast._locking.by_token import query, release_token
 from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import Request
@@ -155,18 +155,18 @@ def test_an_interrupted_acquire_with_a_chosen_token_leaves_no_key() -> None:
 @pytest.mark.parametrize(("held", "expected"), [(0, False), (1, False), (2, True), (3, True)])
 def test_locked_is_true_if_a_majority_has_the_key_with_any_token(held: int, expected: bool) -> None:
     world = taken(3, held)
-    found = world.run(look(world.session, LOCKED, b"k", b"", ALL_MASTERS))
+    found = world.run(query(world.session, LOCKED, b"k", b"", ALL_MASTERS))
     assert found is expected
     away(world, 0, 1)
     with pytest.raises(NoQuorum, match="cannot tell who holds lock b'k'"):
-        world.run(look(world.session, LOCKED, b"k", b"", ALL_MASTERS))
+        world.run(query(world.session, LOCKED, b"k", b"", ALL_MASTERS))
 
 
 def test_owned_is_true_only_while_a_majority_has_the_holders_token() -> None:
     world, hold = acquired()
 
     def owned() -> Any:
-        return world.run(look(world.session, OWNED, b"k", hold.token, hold.reached))
+        return world.run(query(world.session, OWNED, b"k", hold.token, hold.reached))
 
     assert owned() is True
     world.plant(0)

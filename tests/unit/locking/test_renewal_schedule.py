@@ -11,7 +11,7 @@ from support.world import MS, Master, World
 
 from redlock_fast._locking.hold import HELD, LOST, LockView
 from redlock_fast._locking.renewal.maintenance import maintain
-from redlock_fast._locking.renewal.renewals import MOST
+from redlock_fast._locking.renewal.renewals import MAX_BATCH
 from redlock_fast._locking.request import Request
 from redlock_fast._protocol.commands import EXTEND
 from redlock_fast._protocol.rules import FOREVER, YES
@@ -25,7 +25,7 @@ class Block(LockView):
         self.lock = lock
         self.mine = mine
 
-    def _tell_lost(self, reason):
+    def _report_lost(self, reason):
         self.keeper.told.append((self.lock, reason))
         self.told_ns = self.keeper.world.now
 
@@ -123,12 +123,12 @@ def test_with_its_only_server_down_a_lapsed_drop_in_lock_is_still_retried_for_re
         master.keys[b"k"], master.up = (lock.token, ends_ns), False
         world.cut(i)
     keeper.work(10_000)
-    assert (lock.state, lock.expiry.overdue, keeper.told) == (HELD, True, [])
+    assert (lock.state, lock.expiry.lapsed, keeper.told) == (HELD, True, [])
     for master in world.masters:
         assert master.refusals < 130
         master.up = True
     keeper.work(2000)
-    assert (lock.state, lock.expiry.overdue) == ((HELD, False) if survives else (LOST, True))
+    assert (lock.state, lock.expiry.lapsed) == ((HELD, False) if survives else (LOST, True))
     for master in world.masters:
         assert master.count("SET") == 1
         assert master.pttl(b"k", world.now) == (ends_ns - world.now if survives else -1)
@@ -182,7 +182,7 @@ def test_many_locks_are_renewed_in_batches_of_bounded_size(
         keeper.add(lock)
     keeper.work(10_000)
     assert all(lock.state == HELD for lock in locks)
-    assert max(count for _, _, count in keeper.rounds) <= MOST
+    assert max(count for _, _, count in keeper.rounds) <= MAX_BATCH
     # Some 11 extensions of 2000 locks.
     assert len(keeper.rounds) < 11 * 2000 / 40
 
@@ -289,7 +289,7 @@ def test_a_loss_is_reported_at_the_deadline_while_masters_are_silent(
     assert max(each.told_ns - each.lock.deadline_ns for each in keeper.blocks) <= 1 * MS
 
 
-@pytest.mark.parametrize("count", [2, 10, 3 * MOST])
+@pytest.mark.parametrize("count", [2, 10, 3 * MAX_BATCH])
 @pytest.mark.parametrize("seed", range(5))
 def test_with_many_locks_on_a_silent_majority_each_loss_is_reported_at_its_deadline(count, seed):
     draw = random.Random(seed)
@@ -368,7 +368,7 @@ def test_key_repair_in_a_busy_process_loses_no_lock(keeper):
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("count", [2, MOST, 3 * MOST])
+@pytest.mark.parametrize("count", [2, MAX_BATCH, 3 * MAX_BATCH])
 def test_a_lock_whose_renewal_gets_no_quorum_is_lost_without_affecting_others(count):
     world = World(5, patience_ms=30_000)
     keeper = MaintenanceThread(world)
@@ -401,14 +401,14 @@ def test_stopping_the_maintenance_thread_waits_for_renewals_in_flight():
 def test_a_backlog_of_renewals_is_sent_one_batch_at_a_time():
     world = World(3, patience_ms=5000)
     keeper = MaintenanceThread(world)
-    for lock in _taken(world, 5 * MOST):
+    for lock in _taken(world, 5 * MAX_BATCH):
         keeper.add(lock)
     for master in world.masters:
         master.delay_ns = 100 * MS
     keeper.work(1050)
-    assert [count for _, _, count in keeper.rounds] == [MOST]
+    assert [count for _, _, count in keeper.rounds] == [MAX_BATCH]
     keeper.work(500)
-    assert [count for _, _, count in keeper.rounds] == [MOST] * 5
+    assert [count for _, _, count in keeper.rounds] == [MAX_BATCH] * 5
 
 
 def test_a_renewal_that_is_due_when_another_lock_expires_succeeds(

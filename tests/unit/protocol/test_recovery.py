@@ -359,6 +359,6 @@ def test_rounds_do_not_wait_for_the_reconnect_of_a_server_that_replied_readonly(
         if waits:
             lose(engine, 2, "closed", "connection closed by the server", T0)
         engine.start(round := set_round(3), T0)
-        assert round.awaits_quorum == waits
+        assert round.is_connecting == waits
         engine.finish(round)
         connect(engine, 2)

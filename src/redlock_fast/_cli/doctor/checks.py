@@ -368,7 +368,7 @@ _CLOCK_S = 1.0
 _CERTIFICATE_DAYS = 14
 
 
-def _usual(case: Case) -> float:
+def _median_offset(case: Case) -> float:
     """Return the median offset from the local clock, in seconds, of all clocks including ours."""
     return median_low(
         [0.0, *(master.ahead_s for master in case.masters if "time" in master.answers)]
@@ -389,7 +389,7 @@ def _off(ahead_s: float, error_s: float) -> str:
     "That takes time, but one large step makes locks expire early or late.",
 )
 def _clock(case: Case) -> str:
-    off = _off(case.master.ahead_s - _usual(case), case.master.error_s)
+    off = _off(case.master.ahead_s - _median_offset(case), case.master.error_s)
     return f"its clock is {off}" if off and "time" in case.master.answers else ""
 
 
@@ -401,7 +401,7 @@ def _clock(case: Case) -> str:
     together=True,
 )
 def _own_clock(case: Case) -> str:
-    off = _off(-_usual(case), max(master.error_s for master in case.masters))
+    off = _off(-_median_offset(case), max(master.error_s for master in case.masters))
     return f"the clock of this machine is {off}" if off else ""
 
 
@@ -556,7 +556,7 @@ def _one_server(case: Case) -> str:
 def _no_locks(case: Case) -> str:
     refusal = case.master.refusal
     causes = _sentinel, _cluster, _replica, permissions, renamed_commands
-    if refusal is None or any(look(case) for look in causes):
+    if refusal is None or any(detect(case) for detect in causes):
         return ""
     return f"{refusal.outcome}: {refusal.cause}" if refusal.cause else refusal.outcome
 

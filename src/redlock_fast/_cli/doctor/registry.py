@@ -57,20 +57,20 @@ Text = str | Callable[[Case], str]
 
 
 class Check(NamedTuple):
-    """A registered check. `look` returns a short description of the problem, or "" if none."""
+    """A registered check. `detect` returns a short description of the problem, or "" if none."""
 
     name: str
     severity: str
     why: str
     remedy: Text
     cost: Text
-    look: Callable[[Case], str]
+    detect: Callable[[Case], str]
     together: bool  # the check concerns all masters, so it runs once
     replicas: bool  # also check replicas, since settings and ACLs are not replicated
 
 
 CHECKS: list[Check] = []
-Look = TypeVar("Look", bound=Callable[[Case], str])
+Detector = TypeVar("Detector", bound=Callable[[Case], str])
 
 
 def register(
@@ -81,13 +81,13 @@ def register(
     *,
     together: bool = False,
     replicas: bool = True,
-) -> Callable[[Look], Look]:
+) -> Callable[[Detector], Detector]:
     """Return a decorator that adds a function to `CHECKS`, under the function's name."""
 
-    def add(look: Look) -> Look:
-        name = look.__name__.strip("_").replace("_", "-")
-        CHECKS.append(Check(name, severity, why, remedy, cost, look, together, replicas))
-        return look
+    def add(detect: Detector) -> Detector:
+        name = detect.__name__.strip("_").replace("_", "-")
+        CHECKS.append(Check(name, severity, why, remedy, cost, detect, together, replicas))
+        return detect
 
     return add
 
@@ -98,7 +98,7 @@ def findings(masters: Sequence[Master], settings: Mapping[str, Any]) -> list[Fin
     for check in CHECKS:
         for master in masters[:1] if check.together else masters:
             case = Case(master, masters, settings)
-            if (check.replicas or not master.primary) and (text := check.look(case)):
+            if (check.replicas or not master.primary) and (text := check.detect(case)):
                 remedy, cost = (t(case) if callable(t) else t for t in (check.remedy, check.cost))
                 row = Finding(check.name, check.severity, [], text, check.why, remedy, cost)
                 row = found.setdefault((check.name, text, remedy), row)

@@ -23,11 +23,11 @@ from redlock_fast._cli.messages import say
 from redlock_fast._cli.run.processes import (
     adopt_orphans,
     descendants,
-    hear_of_parent,
     initial_environment,
     memory_file,
     reap,
-    tell,
+    send_signals,
+    set_parent_death_signal,
 )
 from redlock_fast._cli.run.relay import CATCHABLE, Relay
 from redlock_fast._cli.text import masked, printable
@@ -36,9 +36,9 @@ from redlock_fast._platform.clock import now_ns
 # How long leftover processes may run after the command exits, so that a `tee` can finish writing.
 _LINGER_NS = 500_000_000
 # The longest time from SIGTERM to SIGKILL for processes that the command leaves running.
-_PATIENCE_NS = 5_000_000_000
+_TERM_TIMEOUT_NS = 5_000_000_000
 # The longest single wait, because a poll's timeout does not advance during a system suspend.
-_LOOK_NS = 1_000_000_000
+_MAX_POLL_NS = 1_000_000_000
 # The longest pause before SIGKILL is sent again to any surviving descendants.
 _KILL_NS = 100_000_000
 
@@ -78,7 +78,7 @@ class CommandGuard:
         self._command = os.fork()
         if not self._command:
             os.close(self._grant)
-            _become(name, command, grant, mask)
+            _exec_when_granted(name, command, grant, mask)
         os.close(grant)
         os.setsid()
         relay.announce(self._command)
@@ -97,18 +97,18 @@ class CommandGuard:
         KeyboardInterrupt, which ends the wait for the lock.
         """
         for number in CATCHABLE:
-            signal.signal(number, self._hear if number == signal.SIGCHLD else signal.SIG_IGN)
-        hear_of_parent(signal.SIGCHLD)
+            signal.signal(number, self._on_sigchld if number == signal.SIGCHLD else signal.SIG_IGN)
+        set_parent_death_signal(signal.SIGCHLD)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, CATCHABLE)
-        self._hear(signal.SIGCHLD, None)  # the parent may have exited already
+        self._on_sigchld(signal.SIGCHLD, None)  # the parent may have exited already
 
-    def _hear(self, _number: int, _frame: FrameType | None) -> None:
+    def _on_sigchld(self, _number: int, _frame: FrameType | None) -> None:
         # Python may re-enter this handler. Keep the order, or SIGCONT could overtake a stop signal.
         self._unread = True
         while self._unread and not self._relaying:
             self._relaying, self._unread = True, False
             if numbers := self._relay.receive():
-                tell([self._command] if self.code is None else descendants(), *numbers)
+                send_signals([self._command] if self.code is None else descendants(), *numbers)
             self._relaying = False
         if self._waits:
             self._reap()
@@ -142,21 +142,21 @@ class CommandGuard:
         patience_ns = self._grace_ns // 2
         term_ns = now_ns()
         if ended:
-            patience_ns = min(patience_ns, _PATIENCE_NS)
+            patience_ns = min(patience_ns, _TERM_TIMEOUT_NS)
             term_ns += _LINGER_NS
         term_ns = min(term_ns, deadline_ns - self._grace_ns)
-        if not self._all_end(term_ns):
+        if not self._wait_for_descendants(term_ns):
             left = descendants()
-            tell(left, signal.SIGTERM, signal.SIGCONT)
+            send_signals(left, signal.SIGTERM, signal.SIGCONT)
             if self.code is not None and left:
                 say(f"processes that the command has left running are ended: {len(left)}")
-            self._all_end(term_ns + patience_ns)
-            while not self._all_end(0):
-                tell(descendants(), signal.SIGKILL)
+            self._wait_for_descendants(term_ns + patience_ns)
+            while not self._wait_for_descendants(0):
+                send_signals(descendants(), signal.SIGKILL)
                 self._pause(_KILL_NS)
         return ended
 
-    def _all_end(self, until_ns: int) -> bool:
+    def _wait_for_descendants(self, until_ns: int) -> bool:
         """Wait for all descendants to exit. Return False at `until_ns`, or if our parent dies."""
         while self.code is None or descendants():
             left_ns = until_ns - now_ns()
@@ -169,7 +169,7 @@ class CommandGuard:
         """Wait up to `ns` for a signal, then reap exited children."""
         poll = select.poll()
         poll.register(self._wake, select.POLLIN)
-        if poll.poll(min(ns, _LOOK_NS) / 1e6):
+        if poll.poll(min(ns, _MAX_POLL_NS) / 1e6):
             os.read(self._wake, 4096)
         self._reap()
 
@@ -179,11 +179,11 @@ class CommandGuard:
             self.code = code
 
 
-def _become(name: str, command: list[str], grant: int, mask: Iterable[int]) -> NoReturn:
+def _exec_when_granted(name: str, command: list[str], grant: int, mask: Iterable[int]) -> NoReturn:
     """Wait for the lock, then exec the command in the caller's process group and terminal."""
     status = statuses.NOT_EXECUTABLE
     try:
-        hear_of_parent(signal.SIGKILL)
+        set_parent_death_signal(signal.SIGKILL)
         # Undo Python's signal setup. Signals that the caller ignores stay ignored, for `nohup`.
         for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
             if number != signal.SIGINT or signal.getsignal(number) is not signal.SIG_IGN:

@@ -44,7 +44,7 @@ def adopt_orphans() -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
 
 
-def hear_of_parent(number: int) -> None:
+def set_parent_death_signal(number: int) -> None:
     """Ask the kernel for this signal when the parent (strictly, its forking thread) exits."""
     _prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(number))
 
@@ -72,7 +72,7 @@ def descendants(others: Collection[int] = ()) -> list[int]:
     return found
 
 
-def tell(pids: list[int], *numbers: int) -> None:
+def send_signals(pids: list[int], *numbers: int) -> None:
     """Send the signals to each process, ignoring errors."""
     for pid in pids:
         for number in numbers:

@@ -13,7 +13,7 @@ import socket
 import time
 from contextlib import suppress
 
-from redlock_fast._cli.run.processes import has_default_action, is_stopped, reap, tell
+from redlock_fast._cli.run.processes import has_default_action, is_stopped, reap, send_signals
 
 CATCHABLE = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
 _STOPS = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
@@ -79,7 +79,7 @@ class Relay:
         if not delivered:
             with suppress(ConnectionError):  # the holder has exited
                 self._front.send(bytes([number]), socket.MSG_NOSIGNAL)
-            tell([holder], signal.SIGCHLD)
+            send_signals([holder], signal.SIGCHLD)
         if stops:
             self._suspend()
 

@@ -23,7 +23,7 @@ from redlock_fast._cli.exits import die_of
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.run import nesting
 from redlock_fast._cli.run.holder import CommandGuard
-from redlock_fast._cli.run.processes import adopt_orphans, descendants, reap, tell
+from redlock_fast._cli.run.processes import adopt_orphans, descendants, reap, send_signals
 from redlock_fast._cli.run.relay import CATCHABLE, Relay
 from redlock_fast._locking.label import owner_field
 from redlock_fast._locking.telemetry import shown
@@ -68,7 +68,7 @@ def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: time
         left = descendants(others)
         if not left:
             break
-        tell(left, signal.SIGKILL)
+        send_signals(left, signal.SIGKILL)
         time.sleep(0.01)
         reap(pid)
     return die_of(-code)

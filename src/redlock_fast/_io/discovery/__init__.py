@@ -13,24 +13,24 @@ from redlock_fast._io.survey import Survey
 from redlock_fast._protocol.dial import LookupRequest, LookupResult
 
 
-def discover(answer: LookupResult, question: LookupRequest, survey: Survey) -> None:
-    """Fill `answer` with a Sentinel set's primary, a Cluster's slot table or a node's addresses.
+def discover(result: LookupResult, request: LookupRequest, survey: Survey) -> None:
+    """Fill `result` with a Sentinel set's primary, a Cluster's slot table or a node's addresses.
 
     Raises:
         LookupFailed: the servers or DNS gave no usable result.
     """
-    options, endpoint = question.options, question.endpoint
+    options, endpoint = request.options, request.endpoint
     if options.service is not None:
-        primary = confirm_primary(question, survey)
+        primary = confirm_primary(request, survey)
         primary = primary or find_primary(
-            options, survey, majority=question.majority, known=question.primary
+            options, survey, majority=request.majority, known=request.primary
         )
-        answer.epoch, endpoint, answer.minority = primary
+        result.epoch, endpoint, result.minority = primary
     if endpoint is not None:
         server = server_at(options, endpoint)
-        answer.endpoint = endpoint
-        answer.places = look_up(server)
-        answer.tls_names = tls_names(options, server, question.hostname)
+        result.endpoint = endpoint
+        result.places = look_up(server)
+        result.tls_names = tls_names(options, server, request.hostname)
     else:
-        table = refresh_slots(question, survey)
-        answer.slots, answer.members, answer.hostnames, answer.minority = table
+        table = refresh_slots(request, survey)
+        result.slots, result.members, result.hostnames, result.minority = table

@@ -51,17 +51,17 @@ class SlotTable(NamedTuple):
 _Ballot = tuple[SlotTable, set[str]]
 
 
-def refresh_slots(question: LookupRequest, survey: Survey) -> SlotTable:
+def refresh_slots(request: LookupRequest, survey: Survey) -> SlotTable:
     """Return the expected slot table if the next seed in rotation confirms it, else a new one."""
-    options, expected, verify = question.options, question.expected, question.majority
+    options, expected, verify = request.options, request.expected, request.majority
     if expected is not None and options.seeds_vote:
-        seeds = rotated(options.seeds, question.turn)
+        seeds = rotated(options.seeds, request.turn)
         with closing(_ask_nodes(iter(seeds), survey, 1)) as replies:
             seed, table = next(replies, (None, None))
         if table and seed is seeds[0] and table[:2] == (expected.slots, expected.members):
             return table
         verify = table is not None
-    known = question.members, question.healthy, question.others
+    known = request.members, request.healthy, request.others
     return find_slots(options, survey, *known, verify=verify)
 
 

@@ -48,16 +48,16 @@ class _Support(NamedTuple):
     sentinels: int
 
 
-def confirm_primary(question: LookupRequest, survey: Survey) -> Primary | None:
+def confirm_primary(request: LookupRequest, survey: Survey) -> Primary | None:
     """Return the expected primary if the next Sentinel in rotation confirms it, else None.
 
     For a view, a majority of the Sentinels must confirm it.
     """
-    expected, options, for_view = question.expected, question.options, question.majority
+    expected, options, for_view = request.expected, request.options, request.majority
     if expected is None:
         return None
     named = len(options.seeds)
-    sentinels, at_once = rotated(options.seeds, question.turn), named // 2 + 1 if for_view else 1
+    sentinels, at_once = rotated(options.seeds, request.turn), named // 2 + 1 if for_view else 1
     reports: list[_Report] = []
     with closing(_ask_sentinels(options, sentinels, survey, at_once, for_view)) as replies:
         for report in replies:

@@ -102,7 +102,7 @@ class Expiry:
         repair: made with the first confirmed extension or repair.
         renewed: the lock is extended automatically.
         watched: a loss of the lock must be reported by the deadline.
-        overdue: the lock has lapsed: it is past its deadline, but still renewed (see
+        lapsed: the lock has lapsed: it is past its deadline, but still renewed (see
             `Settings.servers_decide`). Until a quorum confirms it, it is not held, and
             `Hold.deadline_ns` only times renewals.
         due_ns: when the lock is next due in the `Schedule`.
@@ -121,7 +121,7 @@ class Expiry:
     repair: KeyRepair | None
     renewed: bool
     watched: bool
-    overdue: bool
+    lapsed: bool
     due_ns: int
 
     def set_terms(self, ttl_ms: int, limit_ns: int, drift_factor: float) -> None:

@@ -5,7 +5,7 @@ from redlock_fast._locking.call cimport Call
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport Wait
 from redlock_fast._locking.renewal.expiry cimport Expiry
-from redlock_fast._locking.renewal.turns cimport end_turn, go_ahead, has_turn, queue_turn
+from redlock_fast._locking.renewal.turns cimport end_turn, queue_turn_first, has_turn, queue_turn
 from redlock_fast._locking.session cimport Session
 from redlock_fast._protocol.round cimport Round, new_round, single_round
 

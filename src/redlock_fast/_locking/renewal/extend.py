@@ -18,7 +18,13 @@ from redlock_fast._locking.plan import SLICE, Plan, Wait
 from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.renewal.jobs import Jobs
 from redlock_fast._locking.renewal.repair import repair_key
-from redlock_fast._locking.renewal.turns import end_turn, go_ahead, has_turn, queue_turn, take_turn
+from redlock_fast._locking.renewal.turns import (
+    end_turn,
+    has_turn,
+    queue_turn,
+    queue_turn_first,
+    take_turn,
+)
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import log_lock, may_warn, no_quorum
 from redlock_fast._protocol.commands import RENEW
@@ -29,7 +35,7 @@ _CAPPED: Final = (
     "was extended, but not for the whole ttl: a shorter extension was lost with its connection, "
     "and the server may still run it"
 )
-_OVERDUE: Final = "may be lost: no renewal was confirmed within its ttl. Renewal goes on"
+_LAPSED: Final = "may be lost: no renewal was confirmed within its ttl. Renewal goes on"
 
 
 def extend_one(session: Session, hold: Hold, ttl_ms: cython.longlong) -> Plan[bool]:
@@ -53,7 +59,7 @@ def extend_one(session: Session, hold: Hold, ttl_ms: cython.longlong) -> Plan[bo
             now = yield extension.limit(round, holds)
             extension.judge(hold, round, 0, now)
         if extension.failed is not None or extension.repairs:
-            yield from extension.go_on(False)
+            yield from extension.repair_and_repeat(False)
     finally:
         try:
             extension.end()
@@ -93,7 +99,7 @@ def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
     turn = Wait(FOREVER)
     extension: Extension = new_extension(session, holds, 0, turn, None)
     try:
-        go_ahead(session, holds, turn)
+        queue_turn_first(session, holds, turn)
         try:
             yield from extension.send(holds)
         finally:
@@ -106,9 +112,9 @@ def renew(session: Session, holds: list[Hold], jobs: Jobs) -> Plan[None]:
     extension.retry_rest()
     if session.settings.servers_decide:
         for hold in holds:
-            is_overdue = hold.state is HELD and session.expiry_of(hold).overdue
-            if is_overdue and may_warn(session.warned, _OVERDUE, session.driver.now()):
-                log_lock(hold.name, _OVERDUE)
+            is_lapsed = hold.state is HELD and session.expiry_of(hold).lapsed
+            if is_lapsed and may_warn(session.warned, _LAPSED, session.driver.now()):
+                log_lock(hold.name, _LAPSED)
 
 
 class Extension:
@@ -238,16 +244,19 @@ class Extension:
     # -- plans
 
     def run(self, is_patient: bool) -> Plan[Round | None]:
-        """Run a manual extension. Returns a round that had no quorum, or None. See `go_on`."""
+        """Run a manual extension. Returns a round that had no quorum, or None.
+
+        For `is_patient`, see `repair_and_repeat`.
+        """
         try:
             self.prepare()
             yield from self.send(self.holds)
-            yield from self.go_on(is_patient)
+            yield from self.repair_and_repeat(is_patient)
         finally:
             self.end()
         return self.failed
 
-    def go_on(self, is_patient: bool) -> Plan[None]:
+    def repair_and_repeat(self, is_patient: bool) -> Plan[None]:
         """Continue a manual extension: repair keys, and repeat failed rounds as `call` allows.
 
         Args:
@@ -260,7 +269,7 @@ class Extension:
             for repair in repairs:
                 yield from repair
             failed = self.failed
-            if self.call is None or failed is None or (failed.outage and not is_patient):
+            if self.call is None or failed is None or (failed.silent_quorum and not is_patient):
                 return
             if not self.call.repeats(failed, self.session.driver.now()):
                 return

@@ -20,7 +20,7 @@ from redlock_fast._locking.session import Session
 from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, ns_of
 
 # The most locks in one renewal batch, so that other callers' commands are not delayed for long.
-MOST: Final = 128
+MAX_BATCH: Final = 128
 # Near `max_hold`, skip a renewal that would add less than ttl / `_GAIN`.
 _GAIN: Final = 16
 _DEADLINE: Final = attrgetter("deadline_ns")
@@ -58,7 +58,7 @@ class Renewals:
     def advance(self, now: cython.longlong) -> Plan[None]:
         """Take the locks that are due, report the expired ones, and start the most urgent batches.
 
-        A batch is held back while `MOST` locks with the same command and voters are in flight.
+        A batch is held back while `MAX_BATCH` locks with the same command and voters are in flight.
         """
         batch: Batch
         session: Session = self._session
@@ -81,7 +81,7 @@ class Renewals:
                 in_flight[batch.group] += jobs.undecided(batch.plan)
         left = []
         for batch in self._batches:
-            if batch.plan is None and in_flight[batch.group] < MOST:
+            if batch.plan is None and in_flight[batch.group] < MAX_BATCH:
                 batch.holds = [hold for hold in batch.holds if _is_to_renew(session, hold, now)]
                 if not batch.holds:
                     continue
@@ -106,8 +106,8 @@ class Renewals:
                 holds = groups.setdefault((command, voters), [])
             holds.append(hold)
         for group, holds in groups.items():
-            for first in range(0, len(holds), MOST):
-                self._batches.append(Batch(group, holds[first : first + MOST], now))
+            for first in range(0, len(holds), MAX_BATCH):
+                self._batches.append(Batch(group, holds[first : first + MAX_BATCH], now))
         self._batches.sort(key=_DEADLINE)
 
     def due_ns(self) -> int:

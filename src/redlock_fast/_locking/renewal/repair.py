@@ -38,7 +38,7 @@ def complete_grants(session: Session, jobs: Jobs) -> Plan[None]:
     groups: dict[tuple[int, int], list[Hold]] = {}
     for hold in session.partial_grants.take_due(ready, now):
         if _to_repair(session, hold, now) and is_quorum(hold.voters() & ready, session.engine.n):
-            groups.setdefault((hold.request.kind.look, hold.voters()), []).append(hold)
+            groups.setdefault((hold.request.kind.query, hold.voters()), []).append(hold)
     for (command, voters), holds in groups.items():
         for first in range(0, len(holds), _MAX_BATCH):
             batch = holds[first : first + _MAX_BATCH]

@@ -35,7 +35,7 @@ cdef class Schedule:
     cpdef _put_renewal(self, Hold hold, int64_t due, int64_t now)
 
     @cython.locals(row=Row, hold=Hold, due=int64_t, kept=Py_ssize_t)
-    cpdef _drop_void(self)
+    cpdef _drop_stale(self)
 
     @cython.locals(hold=Hold)
     cpdef _note_partial(self)

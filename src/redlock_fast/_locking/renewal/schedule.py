@@ -109,7 +109,7 @@ class Schedule:
             row.early_ns = max(row.early_ns, early)
             self.size += 1
             if self.size > self.most:
-                self._drop_void()
+                self._drop_stale()
 
     def _put_renewal(self, hold: Hold, due: int, now: int) -> None:
         """Schedule a renewal. To share a row, `due` is rounded down by under 1/128 of the delay."""
@@ -118,7 +118,7 @@ class Schedule:
             step <<= 1
         self.put(hold, due & -step, min(due & -step, due - ns_of(hold.ttl_ms) // _EARLY))
 
-    def _drop_void(self) -> None:
+    def _drop_stale(self) -> None:
         """Remove stale entries, which would keep released locks with a long ttl in memory."""
         dropped: list[Hold] = []  # freed last, because a finalizer may switch threads
         times: list[int] = []

@@ -11,7 +11,7 @@ cpdef queue_turn(Session session, list holds, Wait turn)
 
 
 @cython.locals(turns=list)
-cpdef go_ahead(Session session, list holds, Wait turn)
+cpdef queue_turn_first(Session session, list holds, Wait turn)
 
 
 @cython.locals(turns=list)

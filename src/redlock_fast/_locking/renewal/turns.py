@@ -32,7 +32,7 @@ def queue_turn(session: Session, holds: list[Hold], turn: Wait) -> None:
         turns.append(turn)  # for all locks at once, so that two batches cannot wait for each other
 
 
-def go_ahead(session: Session, holds: list[Hold], turn: Wait) -> None:
+def queue_turn_first(session: Session, holds: list[Hold], turn: Wait) -> None:
     """Queue a renewal ahead of these locks' other extensions. Otherwise like `queue_turn`."""
     for turns in _turns_of(session, holds, turn):
         turns.insert(0, turn)

@@ -78,7 +78,7 @@ cdef class WaitQueues:
 
     @cython.locals(watch=ReleaseWatch)
     cdef _wake_watches(self, bytes key, int64_t now)
-    cpdef step_back(self, WaitQueue queue, int64_t now)
+    cpdef leave_as_holder(self, WaitQueue queue, int64_t now)
     cdef _note_contended(self, bytes key, int64_t now)
     cdef _review_at(self, WaitQueue queue, int64_t due_ns)
 

@@ -270,7 +270,7 @@ class WaitQueues:
         queue.failure = None
         leave = queue.position.detach()
         if leave is not None:
-            self.step_back(queue, now)
+            self.leave_as_holder(queue, now)
             queue.holder_leave = leave
             self.servers.round_trip_ns = min(
                 self.servers.round_trip_ns, now - hold.acquire_round.started_at
@@ -336,7 +336,7 @@ class WaitQueues:
         if queue is not None:
             if queue.holder_leave is not None:
                 self.servers.note_hold(queue.position.key, hold.acquire_round.started_at, now)
-            self.step_back(queue, now)
+            self.leave_as_holder(queue, now)
             self._close_if_idle(queue)
 
     def released(self, key: bytes, round: Round, now: int, confirmed: bool) -> None:
@@ -365,21 +365,21 @@ class WaitQueues:
                 watch.due_ns = now
                 watch.notify()
 
-    def step_back(self, queue: WaitQueue, now: int) -> None:
+    def leave_as_holder(self, queue: WaitQueue, now: int) -> None:
         """Take the local holder's entry out of the masters' queue."""
         leave, queue.holder_leave = queue.holder_leave, None
         if leave is not None:
             self.servers.engine.clean_up(leave)
             self._note_contended(queue.key, now)
 
-    def step_back_all(self) -> bool:
+    def leave_as_holders(self) -> bool:
         """Remove all holders' queue entries. Returns whether there may be commands to send.
 
         This is safe in a finalizer.
         """
         queues = list(self.reviews.values())
         for queue in queues:
-            self.step_back(queue, self.driver.now())
+            self.leave_as_holder(queue, self.driver.now())
         return bool(queues)
 
     def _note_contended(self, key: bytes, now: int) -> None:
@@ -408,6 +408,6 @@ class WaitQueues:
                 self.review_ns = min(self.review_ns, queue.review_ns)
             else:
                 self.reviews.pop(queue.key, None)
-                self.step_back(queue, now)
+                self.leave_as_holder(queue, now)
                 _notify_first(queue.entries)
                 self._close_if_idle(queue)

@@ -19,7 +19,7 @@ def acquire_as_drop_in(client, random):
         yield from program.work_under(lock, (2000 if request.renew else 20) * MS)
 
 
-class Overdue(World):
+class Lapsed(World):
     """Clients have `Settings.servers_decide`, and replies come later than the ttl."""
 
     actions = (faults.PROCESSES | faults.CONNECTIONS | faults.SERVERS) | {
@@ -30,10 +30,10 @@ class Overdue(World):
         verbs.release: 1,
         faults.slow_down: 8,
     }
-    reaches = ("script renew", "overdue lock that is held again", "reported loss")
+    reaches = ("script renew", "lapsed lock that is held again", "reported loss")
     keys = (b"a",)
     ttls_ms = (300, 1000)
-    overdue = ()
+    lapsed = ()
 
     def configure(self, random):
         super().configure(random)
@@ -41,6 +41,6 @@ class Overdue(World):
 
     def check(self):
         super().check()
-        confirmed = sum(not lock.is_overdue() for lock in self.overdue)
-        self.counts["overdue lock that is held again"] += confirmed
-        self.overdue = [lock for lock in self.locks if lock.is_overdue()]
+        confirmed = sum(not lock.is_lapsed() for lock in self.lapsed)
+        self.counts["lapsed lock that is held again"] += confirmed
+        self.lapsed = [lock for lock in self.locks if lock.is_lapsed()]
