@@ -152,7 +152,7 @@ DELETING = [
     ),
     Mutant(
         "a deletion sent against a held lock",
-        "_locking/session.py",
+        "_locking/recorder.py",
         "self.engine.counters.count(ACQUIRED)",
         "self.engine.clean_up(hold.acquire_round)",
     ),
@@ -435,7 +435,7 @@ DATA_LOSS = [
     Mutant(
         "a fence that is not written back",
         "_locking/fencing.py",
-        "return counts.count(hold.fence) >= quorum(session.engine.n)",
+        "return counts.count(hold.fence) >= quorum(self.engine.n)",
         "return True",
         "integration/fencing/test_fencing_tokens.py::"
         "test_when_counters_differ_the_largest_is_written_back_to_a_quorum",
@@ -466,7 +466,7 @@ DATA_LOSS = [
 TOPOLOGIES = [
     Mutant(
         "the highest epoch against a majority of Sentinels",
-        "_io/discovery.py",
+        "_io/discovery/sentinel.py",
         "_Support(2 * count > named, bool(connected), epoch, count)",
         "_Support(False, True, epoch, 0)",
         "DisagreeingSentinels",
@@ -480,22 +480,22 @@ TOPOLOGIES = [
     ),
     Mutant(
         "the slot table of any server",
-        "_io/discovery.py",
+        "_io/discovery/cluster.py",
         "if not verify and is_same_cluster(table.members, members, True):",
         "if not verify:",
         "ReusedAddresses",
     ),
     Mutant(
         "the fastest Sentinel decides",
-        "_io/discovery.py",
-        "survey.hurry(True, STAGGER_S if stays else _LATE_S)",
+        "_io/discovery/sentinel.py",
+        "survey.hurry(True, STAGGER_S if stays else LATE_S)",
         "survey.hurry(not report.isolated)",
         "DisagreeingSentinels",
     ),
     Mutant(
         "the fastest seed of a Cluster decides",
-        "_io/discovery.py",
-        "(ours and asked_all):\n                survey.hurry(True, _LATE_S)",
+        "_io/discovery/cluster.py",
+        "(ours and asked_all):\n                survey.hurry(True, LATE_S)",
         "(ours and asked_all):\n                survey.hurry(True)",
         "ReusedAddresses",
     ),
