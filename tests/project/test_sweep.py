@@ -76,7 +76,7 @@ def test_excused_failures_and_faults_that_never_trigger_are_not_counted_as_passe
     assert "sweep: 1 passed, 1 not struck, 1 excused, 0 intermittent" in output
 
 
-def test_a_lost_block_that_is_not_cancelled_fails_the_sweep(sweep):
+def test_the_fault_sweep_fails_if_a_task_is_not_cancelled_when_its_lock_is_lost(sweep):
     bug = "change_lock(redlock_fast.asyncio.Redlock, cancel=False)"
     status, output = sweep(bug, "--once", "loss/asyncio/warm/alone/one/tls/none@idle")
     assert status == 1

@@ -23,7 +23,7 @@ cdef class NativeRenewer:
     cdef bint started           # `thread` was started, and has not been joined yet
     cdef bint ending            # asks the thread to exit
     cdef bint halted            # the thread must never be started again
-    cdef int handles             # the count of live handles whose lease is in the heap
+    cdef int handles             # the count of how many locks in `heap` are still renewed
     cdef Semaphore wakeup       # posted to wake the thread before `wake_ns`
     # These fields are guarded by the client's lock.
     cdef public bint running    # the thread will check the heap at least once more

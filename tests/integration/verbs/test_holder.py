@@ -29,7 +29,7 @@ def server(make_local_masters):
 
 
 @pytest.mark.parametrize("kind", BLOCKS)
-def test_every_lock_kind_stores_the_owner_label_under_the_key_prefix(api, server, kind):
+def test_every_lock_kind_stores_the_owner_label_when_a_key_prefix_is_set(api, server, kind):
     client = api.client(server, owner="zoë's job 1", prefix="app:")
     plain = api.client(server)
     context, name = BLOCKS[kind](client)
