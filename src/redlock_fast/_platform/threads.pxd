@@ -38,7 +38,7 @@ cdef class ClientLock:
 
     cdef bint is_mine(self) noexcept
     cdef bint take(self, int64_t limit_ns) noexcept
-    cdef bint _wait(self, int64_t until) noexcept
+    cdef bint _wait(self, int64_t left_ns) noexcept
     cdef bint take_natively(self, int64_t limit_ns) noexcept nogil
     cdef void give_natively(self) noexcept nogil
     cdef void give(self) noexcept nogil

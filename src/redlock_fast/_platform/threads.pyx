@@ -21,6 +21,9 @@ after_fork_in_child(_taken.clear)
 cdef unsigned long NATIVE = <unsigned long> -1
 # How long a fork waits for a client's lock, whose owner may be inside OpenSSL.
 cdef int64_t FORK_NS = 500_000_000
+# A thread waits for the lock in slices, and reacquires the GIL between them. So a long C call,
+# which stops the lock's owner too, uses up only one slice of the timeout.
+cdef int64_t SLICE_NS = 50_000_000
 
 
 @cython.final
@@ -47,27 +50,30 @@ cdef class ClientLock:
 
     cdef bint take(self, int64_t limit_ns) noexcept:
         """Acquire the lock, which this thread must not hold. False: timed out after `limit_ns`."""
-        if not (semaphore_try(&self.free) or limit_ns and self._wait(clock_ns() + limit_ns)):
+        if not (semaphore_try(&self.free) or limit_ns and self._wait(limit_ns)):
             return False
         self.owner = PyThread_get_thread_ident()
         return True
 
-    cdef bint _wait(self, int64_t until) noexcept:
+    cdef bint _wait(self, int64_t left_ns) noexcept:
         """Wait for the semaphore without the GIL. Returns whether it was acquired."""
         cdef bint taken, keeps
+        cdef int64_t began
         while True:
             with nogil:
-                taken = semaphore_wait(&self.free, until)
+                began = clock_ns()
+                taken = semaphore_wait(&self.free, began + min(left_ns, SLICE_NS))
+                left_ns -= clock_ns() - began
                 # Do not wait for the GIL with the lock held: C code may keep the GIL for long, and
                 # the native renewer needs the lock. But keep the lock if its owners release the GIL
                 # in `ssl`, or this thread might only ever run while another holds the lock.
                 keeps = taken and self.calls_ssl
                 if taken and not keeps:
                     semaphore_post(&self.free)
-            if not taken and clock_ns() >= until:
-                return False
             if keeps or semaphore_try(&self.free):
                 return True
+            if not taken and left_ns <= 0:
+                return False
 
     @cython.linetrace(False)
     cdef bint take_natively(self, int64_t limit_ns) noexcept nogil:
@@ -100,7 +106,7 @@ cdef class ClientLock:
 
     cdef void reclaim(self) noexcept:
         """Undo `lend`. Waits with the GIL, because the native renewer needs none to finish."""
-        while not semaphore_wait(&self.lent, clock_ns() + 1_000_000_000):
+        while not semaphore_wait(&self.lent, clock_ns() + SLICE_NS):
             pass
 
     cdef void forget_waiters(self) noexcept:

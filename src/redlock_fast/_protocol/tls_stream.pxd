@@ -18,7 +18,7 @@ cdef class TlsStream:
     cdef object incoming        # ssl.MemoryBIO of received records
     cdef object outgoing        # ssl.MemoryBIO of records to send
     cdef SSL* session           # the OpenSSL session of `tls`, for native TLS; NULL: the fallback
-    cdef ClientLock lock        # lent to the native renewer during each handshake step; or None
+    cdef ClientLock lock        # lent to the native renewer during each call of `ssl`; or None
 
     cdef str _wrap(self)
     cdef int step_handshake(self) except -1

@@ -66,6 +66,16 @@ def fallback_reason(options):
     return TlsStream(options)._wrap()
 
 
+cdef inline void _lend(ClientLock lock) noexcept:
+    if lock is not None:
+        lock.lend()
+
+
+cdef inline void _reclaim(ClientLock lock) noexcept:
+    if lock is not None:
+        lock.reclaim()
+
+
 cdef class TlsStream:
     """TLS of one connection.
 
@@ -102,8 +112,7 @@ cdef class TlsStream:
     cdef int step_handshake(self) except -1:
         """Start or continue the TLS handshake. Sets `open` when it is complete."""
         self.due = False
-        if self.lock is not None:
-            self.lock.lend()
+        _lend(self.lock)
         try:
             if self.tls is None:
                 self._wrap()
@@ -114,17 +123,19 @@ cdef class TlsStream:
         except ssl.SSLError as error:
             self._failed(error)
         finally:
-            if self.lock is not None:
-                self.lock.reclaim()
+            _reclaim(self.lock)
         return self._drain()
 
     cdef int write(self, bytes data) except -1:
         """Encrypt `data` into TLS records in `out`."""
+        _lend(self.lock)
         try:
             # A MemoryBIO never fills up, so there are no partial writes.
             self.tls.write(data)
         except ssl.SSLError as error:
             self._failed(error)
+        finally:
+            _reclaim(self.lock)
         return self._drain()
 
     cdef int read(self, bytes records) except -1:
@@ -135,6 +146,7 @@ cdef class TlsStream:
             self.incoming.write(records)
         if not self.open:
             self.step_handshake()
+        _lend(self.lock)
         try:
             # Stop when no input is left, because one more read would raise a costly exception.
             while self.open and (self.incoming.pending or size == READ_SIZE):
@@ -149,6 +161,8 @@ cdef class TlsStream:
             pass
         except ssl.SSLError as error:
             self._failed(error)
+        finally:
+            _reclaim(self.lock)
         return self._drain()
 
     cdef int _drain(self) except -1:

@@ -90,6 +90,29 @@ assert kept == [1]
     check(script, masters[0], [make_tls_front(master) for master in masters[:3]])
 
 
+@NATIVE
+def test_a_release_that_waits_out_a_gil_stall_in_a_handshake_succeeds(masters, make_tls_front):
+    script = f"""
+import ssl
+original, expired = ssl.SSLObject.do_handshake, threading.Event()
+
+def do_handshake(tls):
+    ssl.SSLObject.do_handshake = original
+    ctypes.PyDLL(None).usleep(1_100_000)
+    expired.set()
+    time.sleep(0.02)  # the holder begins to wait for the client's lock
+    ctypes.PyDLL(None).usleep(800_000)
+    time.sleep(0.02)
+    original(tls)
+
+with Redlock(urls) as client, client.lock("res", 1000):
+    ssl.SSLObject.do_handshake = do_handshake
+    redis.Redis.from_url({masters[2].url!r}).client_kill_filter(_type="normal", skipme=True)
+    expired.wait()
+"""
+    check(script, masters[0], [make_tls_front(master) for master in masters[:3]])
+
+
 @pytest.mark.parametrize("forks", [20, pytest.param(1000, marks=pytest.mark.slow)])
 def test_forks_beside_locking_threads_harm_neither_side(masters, make_tls_front, forks):
     script = f"""
@@ -129,19 +152,23 @@ assert client.stats()["masters"][0]["reconnects"] == 0
 def test_reconnects_leave_no_session_memory_or_descriptor(masters, make_tls_front, count):
     script = f"""
 import logging, ssl
+from concurrent.futures import ThreadPoolExecutor
 logging.disable()
-client = Redlock(urls)
+clients, pool = [Redlock(urls) for _ in range(10)], ThreadPoolExecutor(10)
+
+def pair(client):
+    return client.acquire(str(id(client)), 60_000, wait=20_000).release()
 
 def reconnect(count):
-    for _ in range(count):
+    for _ in range(count // len(clients)):
         server.client_kill_filter(_type="normal", skipme=True)
-        assert client.acquire("res", 60_000, wait=20_000).release()
+        assert all(pool.map(pair, clients))
 
-reconnect({count // 10})
+reconnect({max(count // 10, 100)})
 before = usage()
 reconnect({count})
 assert_no_growth(before)
-assert sum(type(each) is ssl.SSLObject for each in gc.get_objects()) == 1
+assert sum(type(each) is ssl.SSLObject for each in gc.get_objects()) == len(clients)
 """
     front = make_tls_front(masters[0])
     check(script, masters[0], [front])
