@@ -157,6 +157,7 @@ logging.disable()
 clients, pool = [Redlock(urls) for _ in range(10)], ThreadPoolExecutor(10)
 
 def pair(client):
+    client.locked("res")  # a read finds the break, because the client remembers 8,192 lost writes
     return client.acquire(str(id(client)), 60_000, wait=20_000).release()
 
 def reconnect(count):
