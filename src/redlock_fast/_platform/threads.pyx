@@ -49,7 +49,10 @@ cdef class ClientLock:
         return self.owner != 0 and self.owner == <unsigned long> PyThread_get_thread_ident()
 
     cdef bint take(self, int64_t limit_ns) noexcept:
-        """Acquire the lock, which this thread must not hold. False: timed out after `limit_ns`."""
+        """Acquire the lock, which this thread must not hold.
+
+        False: it timed out after `limit_ns`, not counting the waits for the GIL.
+        """
         if not (semaphore_try(&self.free) or limit_ns and self._wait(limit_ns)):
             return False
         self.owner = PyThread_get_thread_ident()
@@ -65,11 +68,13 @@ cdef class ClientLock:
                 taken = semaphore_wait(&self.free, began + min(left_ns, SLICE_NS))
                 left_ns -= clock_ns() - began
                 # Do not wait for the GIL with the lock held: C code may keep the GIL for long, and
-                # the native renewer needs the lock. But keep the lock if its owners release the GIL
+                # the native renewer needs the lock. But only lend it if its owners release the GIL
                 # in `ssl`, or this thread might only ever run while another holds the lock.
                 keeps = taken and self.calls_ssl
-                if taken and not keeps:
-                    semaphore_post(&self.free)
+                if taken:
+                    semaphore_post(&self.lent if keeps else &self.free)
+            if keeps:
+                self.reclaim()
             if keeps or semaphore_try(&self.free):
                 return True
             if not taken and left_ns <= 0:
