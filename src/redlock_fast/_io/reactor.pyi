@@ -6,6 +6,8 @@ SELECTABLE: bool
 
 @final
 class SocketSet:
+    @property
+    def fallback_masters(self) -> int: ...
     sends: int
     @property
     def fd(self) -> int: ...
