@@ -47,7 +47,9 @@ PAIRS = {
 
 
 @pytest.mark.parametrize("pair", PAIRS)
-def test_a_mixed_fleet(pair: str, make_local_masters: MakeLocalMasters, tmp_path: Path) -> None:
+def test_originals_and_drop_ins_exclude_each_other(
+    pair: str, make_local_masters: MakeLocalMasters, tmp_path: Path
+) -> None:
     masters = make_local_masters(PAIRS[pair][1])
     path = str(tmp_path / "board")
     with _process(pair, path, 0, masters) as old, _process(pair, path, 1, masters) as new:

@@ -37,13 +37,15 @@ def assert_fallback(front, make_client, options, tls_path):
 
 
 @pytest.mark.parametrize("value", ["1", "true", "YES", " on "])
-def test_the_variable_forces_the_fallback(assert_fallback, monkeypatch, value):
+def test_the_environment_variable_forces_the_fallback(assert_fallback, monkeypatch, value):
     monkeypatch.setenv("REDLOCK_TLS_FALLBACK", value)
     assert_fallback("REDLOCK_TLS_FALLBACK")
 
 
 @pytest.mark.parametrize("value", ["", "0", "false", "Off\r"])
-def test_a_false_variable_keeps_native_tls(front, make_client, monkeypatch, tls_path, value):
+def test_a_false_environment_variable_keeps_native_tls(
+    front, make_client, monkeypatch, tls_path, value
+):
     monkeypatch.setenv("REDLOCK_TLS_FALLBACK", value)
     pair(make_client([front]))
     assert (tls_path.handshakes, tls_path.ssl_writes) == (1, 0)
@@ -51,7 +53,7 @@ def test_a_false_variable_keeps_native_tls(front, make_client, monkeypatch, tls_
 
 @pytest.mark.parametrize("method", ["read", "write"])
 @pytest.mark.parametrize("patched", ["subclass", "class"])
-def test_an_overridden_read_or_write_gets_the_fallback(
+def test_an_overridden_sslobject_read_or_write_gets_the_fallback(
     assert_fallback, options, monkeypatch, method, patched
 ):
     original = getattr(ssl.SSLObject, method)

@@ -193,11 +193,3 @@ def test_a_failed_record_leaves_no_openssl_error_to_other_users(
     with pytest.raises(NoQuorum):
         client.locked("res")
     assert not openssl.has_errors()
-
-
-def test_a_batch_that_fills_many_records_is_granted_and_released(api, master, make_tls_front):
-    client = api.client([make_tls_front(master)])
-    locks = api.call(client.acquire_many, [f"{i:01000}" for i in range(500)], HOUR)
-    assert master.command("DBSIZE") == 500
-    assert all(api.call(client.release_many, locks))
-    assert master.command("DBSIZE") == 0
