@@ -6,7 +6,7 @@ cdef extern from "loaded_library.h":
     void* rl_loaded_library(const char* path)       # NULL: not loaded, or no shared library
     void* rl_symbol(void* library, const char* name)
 
-cdef extern from "compiler.h":
+cdef extern from "loaded_library.h":
     """
     static RL_THREAD_LOCAL unsigned long created_count;
     static RL_THREAD_LOCAL void *last_created;

@@ -7,8 +7,6 @@
 #ifdef _MSC_VER
 #include <intrin.h>
 
-#define RL_THREAD_LOCAL __declspec(thread)
-
 static inline void rl_store_release(int *to, int value)
 {
     _InterlockedExchange((volatile long *)to, value);
@@ -20,8 +18,6 @@ static inline int rl_bit_length(uint64_t x)
     return _BitScanReverse64(&top, x) ? (int)top + 1 : 0;
 }
 #else
-#define RL_THREAD_LOCAL __thread
-
 static inline void rl_store_release(int *to, int value)
 {
     __atomic_store_n(to, value, __ATOMIC_RELEASE);
