@@ -10,7 +10,7 @@ import pytest
 import redis
 import redis.asyncio
 from redis.exceptions import LockError
-from support.helpers import eventually
+from support.helpers import clients_of, eventually
 
 from redlock_fast.compat import aioredlock, pottery, python_redis_lock, redis_lock, redlock_py
 from redlock_fast.compat import redis_lock_asyncio as aio
@@ -79,6 +79,8 @@ def test_an_asyncio_lock_is_still_renewed_after_its_object_is_dropped(kind, run,
                 await aioredlock.Aioredlock(masters.urls[:1], internal_lock_timeout=0.6).lock("res")
             assert await asyncio.to_thread(outlasts_its_ttl, masters[0])
             await asyncio.to_thread(eventually, lambda: "was lost" in caplog.text)
+        # The loop drops the lost lock after that message, and its connection with it.
+        await asyncio.to_thread(eventually, lambda: not gc.collect() and not clients_of(masters[0]))
 
     run(main())
 

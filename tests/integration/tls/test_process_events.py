@@ -199,14 +199,20 @@ while any(type(each) is ssl.SSLObject for each in gc.get_objects()):
 ON_EACH_RECORD = """
 import _ssl, ssl
 libc = ctypes.CDLL(None)
-client = Redlock(urls)
-client.locked("res")
 
 def on_each_record(function):
     [tls] = [each for each in gc.get_objects() if type(each) is ssl.SSLObject]
     offset = object.__basicsize__ + ctypes.sizeof(ctypes.c_void_p)
     session = ctypes.c_void_p.from_address(id(tls._sslobj) + offset)
     ctypes.CDLL(_ssl.__file__).SSL_set_msg_callback(session, function)
+
+def do_handshake(tls, original=ssl.SSLObject.do_handshake):
+    on_each_record(libc.getpid)  # newer versions ignore a callback unless the handshake had one
+    original(tls)
+
+ssl.SSLObject.do_handshake = do_handshake
+client = Redlock(urls)
+client.locked("res")
 """
 # This exit handler runs after OpenSSL's, and keeps the process alive.
 SLOW_EXIT = """
