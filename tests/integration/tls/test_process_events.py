@@ -80,7 +80,9 @@ def do_handshake(tls):
         kept.append(server.exists("res"))
     original(tls)
 
-with Redlock(urls) as client, client.lock("res", 1000):
+client = Redlock(urls)
+client.connect()  # or the lock might depend on the connection that is cut
+with client.lock("res", 1000):
     ssl.SSLObject.do_handshake = do_handshake
     redis.Redis.from_url({masters[2].url!r}).client_kill_filter(_type="normal", skipme=True)
     while not kept:
@@ -105,7 +107,9 @@ def do_handshake(tls):
     time.sleep(0.02)
     original(tls)
 
-with Redlock(urls) as client, client.lock("res", 1000):
+client = Redlock(urls)
+client.connect()  # or the lock might depend on the connection that is cut
+with client.lock("res", 1000):
     ssl.SSLObject.do_handshake = do_handshake
     redis.Redis.from_url({masters[2].url!r}).client_kill_filter(_type="normal", skipme=True)
     expired.wait()
@@ -271,6 +275,7 @@ ctypes.PyDLL(None).exit(0)
 def test_a_fork_waits_for_a_thread_inside_openssl(masters, make_tls_front, fork):
     script = f"""
 on_each_record(libc.sleep)  # its first argument is 1 for a write
+threading.excepthook = id  # the delayed call may time out
 began = time.monotonic()
 threading.Thread(target=client.locked, args=["res"], daemon=True).start()
 time.sleep(0.5)

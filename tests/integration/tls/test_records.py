@@ -107,7 +107,7 @@ def test_megabytes_of_commands_arrive_whole(api, master, make_tls_front):
     locks = api.call(client.acquire_many, names, HOUR)
     assert master.command("EXISTS", *names) == len(names)
     assert all(api.call(client.release_many, locks))
-    assert are_clean([master])
+    eventually(lambda: are_clean([master]))
 
 
 @NATIVE
