@@ -153,7 +153,11 @@ assert client.stats()["masters"][0]["reconnects"] == 0
 
 
 @pytest.mark.parametrize("count", [30, pytest.param(10_000, marks=pytest.mark.slow)])
-def test_reconnects_leave_no_session_memory_or_descriptor(masters, make_tls_front, count):
+def test_reconnects_leave_no_session_memory_or_descriptor(
+    masters, make_tls_front, monkeypatch, count
+):
+    # glibc's caches of freed memory, one for each thread, fill up slowly by a few MB in all.
+    monkeypatch.setenv("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0:glibc.malloc.arena_max=1")
     script = f"""
 import logging, ssl
 from concurrent.futures import ThreadPoolExecutor
