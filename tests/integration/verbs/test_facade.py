@@ -576,7 +576,16 @@ def test_release_token_deletes_only_a_key_with_that_token(
 # -- lives of objects --------------------------------------------------------------------------
 
 
+@pytest.fixture
+def frozen_heap():
+    """Keep the objects of earlier tests from slowing a garbage collection."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
+
+
 @pytest.mark.case("C113")
+@pytest.mark.usefixtures("frozen_heap")
 def test_a_dropped_lock_ends_with_its_ttl(client: Redlock, masters: LocalMasters) -> None:
     """Also one in a cycle, or in a thread that is gone; dropping it sends nothing."""
     refresh_stats(masters)
