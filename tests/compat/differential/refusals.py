@@ -72,8 +72,10 @@ def is_alike(theirs, ours, times, verb, *args):
         least, most = theirs.attempts / 2, max(2 * theirs.attempts, ours.seconds / POLL_S)
     else:  # a call that retries may make one more attempt, when it has subscribed to releases
         least, most = theirs.attempts, theirs.attempts + times * (theirs.attempts > times)
+    # A non-blocking acquire has no pause to miss: the original's time is only its CPU time.
+    least_s = 0 if verb == "acquire" else 0.6 * theirs.seconds - 0.03
     return (
         ours.results == theirs.results
         and least <= ours.attempts <= most
-        and 0.6 * theirs.seconds - 0.03 <= ours.seconds <= 1.6 * theirs.seconds + 0.05
+        and least_s <= ours.seconds <= 1.6 * theirs.seconds + 0.05
     )
