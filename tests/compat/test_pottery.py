@@ -78,7 +78,7 @@ def _hasty(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
     """For tests that kill masters, or each wait for them would take long."""
     monkeypatch.setattr(Redlock, "master_timeout", SLACK_MS / 1000)
     monkeypatch.setattr(fast, "_open", set())  # keeps the clients, to be closed after the test
-    monkeypatch.setattr(pottery_base, "_LOOK_S", 0.2)
+    monkeypatch.setattr(pottery_base, "_ERROR_CHECK_S", 0.2)
 
 
 @pytest.fixture

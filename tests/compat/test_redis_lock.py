@@ -344,7 +344,7 @@ def test_a_second_acquire_on_the_holding_object_fails_or_waits_until_the_key_is_
     assert not lock.acquire(blocking=False)
     assert lock.owned()
     # As the original, it waits: other code may delete the key.
-    monkeypatch.setattr(redis_lock_steps, "PATIENCE_MS", 10)
+    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 10)
     timer = threading.Timer(0.1, server.delete, ["res"])
     timer.start()
     assert lock.acquire(blocking_timeout=seconds)
@@ -686,8 +686,8 @@ def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
 def test_a_server_that_dies_early_in_an_unlimited_wait_raises_connection_error(
     master: LocalMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It learns so within `PATIENCE_MS`; later it waits on, with a warning in the log."""
-    monkeypatch.setattr(redis_lock_steps, "PATIENCE_MS", SLACK_MS)
+    """It learns so within `FIRST_WAIT_MS`; later it waits on, with a warning in the log."""
+    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", SLACK_MS)
     occupy([master], "res")
     refresh_stats([master])
 

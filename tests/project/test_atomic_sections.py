@@ -150,8 +150,8 @@ class Case:
     def unwatch(self):
         return partial(self.session.unwatch, self._held())
 
-    def is_over(self):
-        return partial(self.session.is_over, self._held(), self.hold.deadline_ns)
+    def expire_if_due(self):
+        return partial(self.session.expire_if_due, self._held(), self.hold.deadline_ns)
 
     def take_turn(self):
         return self._first_step(take_turn(self.session, [self._held()], Wait(FOREVER)))

@@ -26,7 +26,7 @@ from redlock_fast._cli.text import name_prefix
 
 # Short, so that the locks expire soon if this process is killed.
 _TTL_MS = 2_000
-_LOOK_S = 0.1
+_PROGRESS_INTERVAL_S = 0.1
 _BAR = 40
 
 
@@ -109,7 +109,7 @@ class _Run:
                 work += [pool.submit(self._work) for _ in range(self._options.threads)]
                 while (left := began + self._options.seconds - time.perf_counter()) > 0:
                     self._show_progress(1 - left / self._options.seconds)
-                    if not wait(work, min(left, _LOOK_S)).not_done:
+                    if not wait(work, min(left, _PROGRESS_INTERVAL_S)).not_done:
                         break
             except KeyboardInterrupt:
                 pass

@@ -1,7 +1,7 @@
 # Bounds on the interval at which `run` reads the sockets itself, in case the event loop is blocked.
 # The interval is a quarter of the newest round's age.
-cdef int64_t POLL_LEAST_NS = 500_000
-cdef int64_t POLL_MOST_NS = 20_000_000
+cdef int64_t MIN_POLL_NS = 500_000
+cdef int64_t MAX_POLL_NS = 20_000_000
 
 
 @cython.final
@@ -37,7 +37,7 @@ cdef class BackgroundRounds:
             if round.ended:
                 until_ns = now
         if until_ns > now:
-            pause_ns = min(max((now - latest) // 4, POLL_LEAST_NS), POLL_MOST_NS)
+            pause_ns = min(max((now - latest) // 4, MIN_POLL_NS), MAX_POLL_NS)
             runner.parker.park(min(pause_ns, until_ns - now))
         runner.catch_up()
         runner._lock()

@@ -26,7 +26,7 @@ cdef struct GilPolicy:
 cdef class Waiters:
     cdef Engine engine
     cdef SocketSet sockets
-    cdef WaitSlot* spare        # the free list; guarded by the GIL
+    cdef WaitSlot* free_slots   # a list of unused slots; guarded by the GIL
     # These fields are guarded by the socket set's mutex.
     cdef bint has_leader
     cdef WaitSlot* polling      # the leader, while it waits for the poller

@@ -32,9 +32,9 @@ cdef class Waiters:
 
     def __dealloc__(self):
         cdef WaitSlot* w
-        while self.spare != NULL:
-            w = self.spare
-            self.spare = w.after
+        while self.free_slots != NULL:
+            w = self.free_slots
+            self.free_slots = w.after
             free(w)
 
     cdef void reset_after_fork(self) noexcept:
@@ -45,9 +45,9 @@ cdef class Waiters:
 
         It is on the heap, because a daemon thread's stack can vanish at interpreter exit.
         """
-        cdef WaitSlot* w = self.spare
+        cdef WaitSlot* w = self.free_slots
         if w != NULL:
-            self.spare = w.after
+            self.free_slots = w.after
         else:
             w = <WaitSlot*> calloc(1, sizeof(WaitSlot))
             if w == NULL:
@@ -57,8 +57,8 @@ cdef class Waiters:
         return w
 
     cdef void recycle(self, WaitSlot* w) noexcept:
-        w.after = self.spare
-        self.spare = w
+        w.after = self.free_slots
+        self.free_slots = w
 
     cdef void detach(self, Round round) noexcept:
         """Hide a round's waiter from other threads, without the client's lock."""

@@ -67,7 +67,7 @@ cdef class Session:
 
     @cython.locals(now=int64_t)
     cpdef int64_t refresh_deadline(self, Hold hold) except -1
-    cpdef bint is_over(self, Hold hold, int64_t now) except -1
+    cpdef bint expire_if_due(self, Hold hold, int64_t now) except -1
 
     @cython.locals(now=int64_t, limit=int64_t)
     cpdef watch(self, Hold hold, LockView holder, bint renew, int64_t max_hold_ns)

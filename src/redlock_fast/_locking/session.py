@@ -261,11 +261,11 @@ class Session:
         # read for longer than the ttl, while the native renewer gets further replies.
         while (now := self.driver.now()) >= hold.deadline_ns and hold.expiry is not None:
             is_read = hold.expiry.handle is None or self.closed or self.driver.catch_up()
-            if not is_read or self.is_over(hold, now):
+            if not is_read or self.expire_if_due(hold, now):
                 return self.driver.now()
         return now
 
-    def is_over(self, hold: Hold, now: int) -> bool:
+    def expire_if_due(self, hold: Hold, now: int) -> bool:
         """Return whether the lock has expired, after counting the native renewer's extensions.
 
         The caller must have read all replies that arrived by `now`. An expiry is final.

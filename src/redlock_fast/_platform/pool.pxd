@@ -1,9 +1,9 @@
 # C types of pool.py, which is compiled so that `submit` cannot be interrupted.
 
 cdef class Workers:
-    cdef int most
+    cdef int max_threads
     cdef int running
-    cdef int most_per_key
+    cdef int max_per_key
     cdef dict waiting
     cdef list busy
 

@@ -20,17 +20,17 @@ from redlock_fast._platform.unpatched import start_in_program
 
 
 class Workers:
-    """A pool of up to `most` threads. Jobs start in order within a key, and round-robin by key.
+    """A bounded pool of threads. Jobs start in order within a key, and round-robin by key.
 
     Args:
         own: see `Daemon.start`.
-        most_per_key: how many of the threads the jobs of one key may occupy; 0: all.
+        max_per_key: how many of the threads the jobs of one key may occupy; 0: all.
     """
 
-    def __init__(self, most: int, own: bool = True, most_per_key: int = 0) -> None:
+    def __init__(self, max_threads: int, own: bool = True, max_per_key: int = 0) -> None:
         self.own = own
-        self.most = most
-        self.most_per_key = most_per_key or most
+        self.max_threads = max_threads
+        self.max_per_key = max_per_key or max_threads
         self._forget()
         after_fork_in_child(self._forget)
 
@@ -42,7 +42,7 @@ class Workers:
         """
         jobs = self.waiting.setdefault(key, deque())
         jobs.append(job)
-        if self.running < self.most and self.busy.count(key) < self.most_per_key:
+        if self.running < self.max_threads and self.busy.count(key) < self.max_per_key:
             self.running += 1
             try:
                 Daemon().start(partial(self._work, generation()), self.own, self._mark_stopped)
@@ -60,7 +60,7 @@ class Workers:
         busy = self.busy  # if a job forks, this thread must not change the child's new list
         while process == generation():  # stop in a forked child, which inherits greenlets
             for key in self.waiting:
-                if busy.count(key) < self.most_per_key:
+                if busy.count(key) < self.max_per_key:
                     break
             else:
                 self.running -= 1

@@ -51,7 +51,7 @@ def _files(paths: list[Path], unread: list[OSError]) -> Iterator[Path]:
                     yield Path(folder, name)
 
 
-def _look(path: Path) -> tuple[str, list[str]]:
+def _check_file(path: Path) -> tuple[str, list[str]]:
     """Check a file. Return "differs", "same", "unchecked" or "not read", and the lines to print."""
     try:
         if not stat.S_ISREG(path.stat().st_mode):
@@ -97,7 +97,7 @@ def main() -> int:
     kinds: Counter[str] = Counter()
     folders: list[OSError] = []  # the errors of unreadable folders
     for path in _files(paths, folders):
-        kind, lines = _look(path)
+        kind, lines = _check_file(path)
         kinds[kind] += 1
         sys.stdout.write("".join(f"{line}\n" for line in lines))
     for error in folders:

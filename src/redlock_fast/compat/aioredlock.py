@@ -221,9 +221,9 @@ class Aioredlock(DropIn):
             raise ConfigurationError(problem)
         self._apply_retries()
         # Keeps each resource's lock alive, even if the program drops it. Ended locks are pruned
-        # when the dict reaches `_most` entries.
+        # when the dict reaches `_prune_size` entries.
         self._locks: dict[str, Lock] = {}
-        self._most = 64
+        self._prune_size = 64
 
     def _connect_to(self, masters: list[Any]) -> None:
         """Create a native client, or one that uses redis-py clients. Raises ConfigurationError."""
@@ -321,9 +321,9 @@ class Aioredlock(DropIn):
         """Wrap `hold` in a `Lock`, and record that in `_locks`. Return None if `hold` is None."""
         if hold is None:
             return None
-        if len(self._locks) >= self._most:
+        if len(self._locks) >= self._prune_size:
             self._locks = {name: lock for name, lock in self._locks.items() if _lasts(lock)}
-            self._most = 2 * len(self._locks) + 64
+            self._prune_size = 2 * len(self._locks) + 64
         last = self._locks.get(resource)
         if last is not None and last.id == hold.token:  # the new lock takes over the old one's key
             self._stop_renewal(last)

@@ -122,7 +122,7 @@ class Lock(BaseLock, redis.lock.Lock):
                     return self._keep_direct(token)
             return run(steps.poll(self, token, sleep, wait_ms, clock, mod_time.sleep, tried_at))
         # The first attempt is made inline, so that the common case needs no generator.
-        first_ms = wait_ms if wait_ms < steps.PATIENCE_MS else steps.PATIENCE_MS
+        first_ms = wait_ms if wait_ms < steps.FIRST_WAIT_MS else steps.FIRST_WAIT_MS
         try:
             hold = steps.attempt(self, client, sleep, first_ms)
         except NoQuorum as error:

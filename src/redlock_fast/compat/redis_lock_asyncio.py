@@ -98,7 +98,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
             polling = steps.poll(self, token, sleep, wait_ms, clock, asyncio.sleep, tried_at)
             return await run_async(polling)
         # The first attempt is made inline, so that the common case needs no generator.
-        first_ms = wait_ms if wait_ms < steps.PATIENCE_MS else steps.PATIENCE_MS
+        first_ms = wait_ms if wait_ms < steps.FIRST_WAIT_MS else steps.FIRST_WAIT_MS
         try:
             hold = await steps.attempt(self, client, sleep, first_ms)
         except NoQuorum as error:

@@ -166,7 +166,7 @@ def main():
     os.environ["SSL_CERT_FILE"] = os.devnull  # or redis-py loads all CAs for each connection
     logging.disable(logging.CRITICAL)
     warnings.simplefilter("ignore")
-    BaseLock.default_timeout, redis_lock_steps.PATIENCE_MS = LEASE_S, 50
+    BaseLock.default_timeout, redis_lock_steps.FIRST_WAIT_MS = LEASE_S, 50
     passed, seeds = True, range(*map(int, args.seeds.split(":")))
     with tempfile.TemporaryDirectory(prefix="redlock_fast-differential-") as folder:
         if args.fetch:

@@ -42,7 +42,7 @@ def acquire_all(
             if lost is None:
                 return group.held
             group.give_back()
-            if group.is_over():
+            if group.expire_if_due():
                 raise too_late(session.engine, lost.acquire_round, lost.name)
             yield Wait(session.driver.now() + MIN_PAUSE_NS)
     except BaseException:
@@ -71,14 +71,15 @@ class _Acquisition:
         self.call = session.call(request.wait_ns, counts_retries=False)
         self.wait_ns = session.settings.longest_wait_ns(request.wait_ns)
 
-    def is_over(self) -> bool:
+    def expire_if_due(self) -> bool:
         return self.call.expire_if_due(self.session.driver.now())
 
     def collect(self) -> Plan[None]:
         """Acquire the keys in order, in as few rounds as possible. Stops early if one is lost."""
         while len(self.held) < len(self.keys) and self._first_lost() is None:
             keys = self.keys[len(self.held) :]
-            if not self.is_over():  # stop before the first busy key, so as not to overtake waiters
+            if not self.expire_if_due():
+                # Stop before the first busy key, so as not to overtake waiters.
                 busy = [self.session.queues.is_busy(key) for key in keys]
                 keys = keys[: busy.index(True)] if True in busy else keys
             refused = (yield from self._try(keys)) if keys else None
@@ -88,7 +89,7 @@ class _Acquisition:
                     continue
                 # Retry a split vote on any name: our keys for a later name may have made the group
                 # that holds the first name give up.
-                if self.is_over() and not any(each.may_be_split() for each in attempts):
+                if self.expire_if_due() and not any(each.may_be_split() for each in attempts):
                     raise self._failure(attempts[0], round)
             if len(self.held) < len(self.keys):
                 yield from self._wait_for(self.keys[len(self.held)])

@@ -163,7 +163,7 @@ class Extension:
         manual: cython.bint = self.call is not None
         if hold.state is not HELD or not (manual or session.expiry_of(hold).renewed):
             return 0
-        if session.is_over(hold, now):
+        if session.expire_if_due(hold, now):
             self.expired.append(hold)
             return 0
         return session.begin_extension(hold, self.ttl_ms or hold.ttl_ms, manual, now)
@@ -187,7 +187,7 @@ class Extension:
         checked_ns: cython.longlong = session.refresh_deadline(hold)
         if hold.state is not HELD:
             return
-        if session.is_over(hold, checked_ns):
+        if session.expire_if_due(hold, checked_ns):
             self.expired.append(hold)
         elif round.verdict(item) == NO:
             self.foreign.append(hold)

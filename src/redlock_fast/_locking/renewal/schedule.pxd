@@ -19,7 +19,7 @@ cdef class Schedule:
     cdef readonly dict young, partial, rows
     cdef readonly list heap
     cdef readonly int64_t size
-    cdef int64_t young_ns, serial, most
+    cdef int64_t young_ns, serial, prune_size
     cdef readonly int64_t repair_ns
 
     cpdef int64_t add(self, Hold hold, Expiry expiry, int64_t now) except? -1

@@ -60,7 +60,7 @@ class Schedule:
         self.heap: list[int] = []  # the keys of `rows`
         self.serial = 0
         self.size = 0  # the number of entries in all rows, including stale ones
-        self.most = 64  # stale entries are removed when `size` exceeds this
+        self.prune_size = 64  # stale entries are removed when `size` exceeds this
 
     def add(self, hold: Hold, expiry: Expiry, now: int) -> int:
         """Make a lock due after a third of its remaining validity. Returns when to wake up."""
@@ -108,7 +108,7 @@ class Schedule:
             row.holds.append(hold)
             row.early_ns = max(row.early_ns, early)
             self.size += 1
-            if self.size > self.most:
+            if self.size > self.prune_size:
                 self._drop_stale()
 
     def _put_renewal(self, hold: Hold, due: int, now: int) -> None:
@@ -140,7 +140,7 @@ class Schedule:
         heapify(times)
         self.heap = times
         self.size -= len(dropped)
-        self.most = 2 * self.size + 64
+        self.prune_size = 2 * self.size + 64
 
     def _note_partial(self) -> None:
         for hold in self.young:

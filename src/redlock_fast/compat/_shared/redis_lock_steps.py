@@ -34,7 +34,7 @@ from redlock_fast.errors import NoQuorum
 
 # The limit of a blocking acquire's first wait, so that an unresponsive server raises this soon. The
 # rest of the wait follows only if the server has replied that the lock is taken.
-PATIENCE_MS: Final = 5_000
+FIRST_WAIT_MS: Final = 5_000
 # Extensions to a ttl below this use redis-py's script. Unlike a native extension, it succeeds even
 # if the reply arrives after that ttl.
 _SHORT_MS: Final = 500
@@ -63,15 +63,15 @@ def acquire_again(
     sleep: float | None,
     error: NoQuorum | None,
 ) -> Steps[Any]:
-    """Continue an acquire whose first native call raised `error`, or waited `PATIENCE_MS`."""
+    """Continue an acquire whose first native call raised `error`, or waited `FIRST_WAIT_MS`."""
     again = partial(attempt, lock, client, sleep)
     began_s = time.monotonic()
     hold = None if error is None else (yield from call(lock, client, again, error))
     wait_ms -= int((time.monotonic() - began_s) * 1000)
-    if hold is not None or wait_ms <= PATIENCE_MS:
+    if hold is not None or wait_ms <= FIRST_WAIT_MS:
         return hold
     try:
-        return (yield again(wait_ms - PATIENCE_MS))
+        return (yield again(wait_ms - FIRST_WAIT_MS))
     except NoQuorum as failure:
         return (yield from call(lock, client, again, failure))
 
