@@ -1,7 +1,6 @@
 """Measure how many locks a second these servers grant, and how long each takes.
 
-It uses names that are its own. All its locks are released at the end, also after Ctrl-C, which ends
-it early.
+It uses random lock names, and releases all its locks. Ctrl-C ends it early.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Run a command while holding a lock, so that it runs on one machine at a time.
 
-The lock is renewed while the command runs, and released when it has ended. If the servers are away
-for too long, the command gets SIGTERM, and SIGKILL before another client can have the lock. So do
-all processes that it has started. Those that it leaves running are ended half a second after it.
+The lock is renewed while the command runs, and released when it has ended. If renewal fails for too
+long, the command and its descendants get SIGTERM, and then SIGKILL before the lock expires.
+Descendants that outlive the command get SIGTERM half a second later.
 """
 
 from __future__ import annotations
