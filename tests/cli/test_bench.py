@@ -59,6 +59,19 @@ def test_bench_stops_after_the_given_seconds(
 
 
 @pytest.mark.extra
+@pytest.mark.parametrize(("threads", "hint"), [("1", ["4"]), ("100", ["256"]), ("256", [])])
+def test_bench_suggests_only_a_thread_count_that_it_accepts(
+    bench, masters, make_proxy, capsys, threads, hint
+):
+    proxy = make_proxy(masters[0])
+    proxy.down.delay_ms = 50
+    assert bench([proxy.url], "--pairs", "1", "--threads", threads, "--json") == 0
+    limit = json.loads(capsys.readouterr().out)["limit"]
+    assert limit.startswith("Round trips")
+    assert limit.split("--threads ")[1:] == hint
+
+
+@pytest.mark.extra
 def test_ctrl_c_ends_bench_early_with_results_and_exit_status_0(masters: LocalMasters) -> None:
     """On a terminal, where it shows how far it is."""
     terminal, end = pty.openpty()

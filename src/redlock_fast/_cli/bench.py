@@ -26,6 +26,7 @@ from redlock_fast._cli.text import name_prefix
 # Short, so that the locks expire soon if this process is killed.
 _TTL_MS = 2_000
 _PROGRESS_INTERVAL_S = 0.1
+_MAX_THREADS = 256
 _BAR = 40
 
 
@@ -45,8 +46,12 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> int:
     """Acquire and release uncontended locks for the given time, and print the results."""
-    if not 0 < options.seconds <= 600 or options.pairs < 1 or not 1 <= options.threads <= 256:
-        raise ValueError("expected up to 600 --seconds, at least 1 of --pairs, up to 256 --threads")
+    if not (
+        0 < options.seconds <= 600 and options.pairs > 0 and 0 < options.threads <= _MAX_THREADS
+    ):
+        raise ValueError(
+            f"expected up to 600 --seconds, at least 1 of --pairs, up to {_MAX_THREADS} --threads"
+        )
     settings = client_settings(options)
     options.prefix = probe_prefix(settings, options.prefix, "redlock-fast-bench:")
     with Redlock(**settings) as client:
@@ -151,10 +156,11 @@ class _Run:
         if busy > 0.7:
             return f"This process limits the rate: it was computing for {busy:.0%} of the time."
         trip_ms = latencies.summary(self.acquire)["median"]
-        return (
-            f"Round trips limit the rate: a lock takes two, of some {trip_ms:.2f} ms. "
-            f"More threads make more locks: --threads {self._options.threads * 4}"
-        )
+        text = f"Round trips limit the rate: a lock takes two, of some {trip_ms:.2f} ms."
+        threads = min(4 * self._options.threads, _MAX_THREADS)
+        if threads > self._options.threads:
+            text += f" More threads make more locks: --threads {threads}"
+        return text
 
 
 def _show(figures: dict[str, Any], acquire: Sequence[int]) -> None:
