@@ -68,7 +68,10 @@ def test_a_lock_outlasts_a_call_that_keeps_the_gil(masters, make_tls_front, call
 
 @NATIVE
 @pytest.mark.parametrize("step", [1, 2])
-def test_a_lock_outlasts_a_gil_stall_in_another_servers_handshake(masters, make_tls_front, step):
+@pytest.mark.parametrize("call", ["in_thread()", "asyncio.run(in_task())"], ids=["thread", "task"])
+def test_a_lock_outlasts_a_gil_stall_in_another_servers_handshake(
+    masters, make_tls_front, call, step
+):
     script = f"""
 import ssl
 original, steps, kept = ssl.SSLObject.do_handshake, [], []
@@ -80,13 +83,27 @@ def do_handshake(tls):
         kept.append(server.exists("res"))
     original(tls)
 
-client = Redlock(urls)
-client.connect()  # or the lock might depend on the connection that is cut
-with client.lock("res", 1000):
+def cut_a_connection():
     ssl.SSLObject.do_handshake = do_handshake
     redis.Redis.from_url({masters[2].url!r}).client_kill_filter(_type="normal", skipme=True)
-    while not kept:
-        time.sleep(0.01)
+
+def in_thread():
+    client = Redlock(urls)
+    client.connect()  # or the lock might depend on the connection that is cut
+    with client.lock("res", 1000):
+        cut_a_connection()
+        while not kept:
+            time.sleep(0.01)
+
+async def in_task():
+    async with redlock_fast.asyncio.Redlock(urls) as client:
+        await client.connect()
+        async with client.lock("res", 1000):
+            cut_a_connection()
+            while not kept:
+                await asyncio.sleep(0.01)
+
+{call}
 assert kept == [1]
 """
     check(script, masters[0], [make_tls_front(master) for master in masters[:3]])
@@ -115,6 +132,36 @@ with client.lock("res", 1000):
     expired.wait()
 """
     check(script, masters[0], [make_tls_front(master) for master in masters[:3]])
+
+
+@pytest.mark.slow
+@pytest.mark.tls_path("fallback")
+def test_a_lock_outlasts_gil_stalls_while_threads_use_a_minority_on_the_fallback(
+    masters, make_tls_front
+):
+    """Each stall may begin while a thread has won the client's lock and waits for the GIL."""
+    script = """
+client, stop = Redlock(urls), threading.Event()
+client.connect()
+
+def work(name):
+    while not stop.is_set():
+        with client.lock(name):
+            pass
+
+threads = [threading.Thread(target=work, args=[str(i)], daemon=True) for i in range(8)]
+with client.lock("res", 1000):
+    for thread in threads:
+        thread.start()
+    for _ in range(15):
+        time.sleep(0.05)
+        ctypes.PyDLL(None).usleep(1_200_000)
+        assert server.exists("res")
+stop.set()
+for thread in threads:
+    thread.join()
+"""
+    check(script, masters[0], [masters[0], masters[1], make_tls_front(masters[2])])
 
 
 @pytest.mark.parametrize("forks", [20, pytest.param(1000, marks=pytest.mark.slow)])
