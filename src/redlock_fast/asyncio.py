@@ -540,7 +540,7 @@ class _Redlock(BaseClient):
             await self.aclose()
 
     def __del__(self) -> None:
-        if self._session is not None and self._driver.abandon(self._session):
+        if self._has_own_session() and self._driver.abandon(self._session):
             warnings.warn(f"unclosed client {self!r}", ResourceWarning, 2, self)
 
 

@@ -1,4 +1,5 @@
 cimport cython
+from libc.stdint cimport int64_t
 
 from redlock_fast._locking.request cimport Settings
 from redlock_fast._locking.session cimport Session
@@ -12,6 +13,7 @@ cdef class ClientLifecycle:
     cdef readonly Settings _settings
     cdef public type _lock_type, _group_type
     cdef object _options
+    cdef int64_t _process
     cdef list _inherited
     cdef dict _late
     cdef object _timeouts, _owner
@@ -22,9 +24,10 @@ cdef class ClientLifecycle:
     cdef tuple _quarantine
     cdef bint _fence_from_clock
 
-    @cython.locals(session=Session)
+    @cython.locals(session=Session, process=int64_t)
     cdef _set_up(self, bint closed, Session previous=*)
     cdef Session _current(self)
+    cdef bint _has_own_session(self) noexcept
 
     @cython.locals(session=Session)
     cdef _enter(self)

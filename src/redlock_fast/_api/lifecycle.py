@@ -20,7 +20,7 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.traces import Traces
 from redlock_fast._platform.clock import wall_us
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
-from redlock_fast._platform.forks import generation, notify_after_fork
+from redlock_fast._platform.forks import close_in_child, generation
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.rules import MAX_MS, NS_PER_MS
 from redlock_fast._protocol.timeouts import Timeouts
@@ -48,6 +48,7 @@ class ClientLifecycle:
     _lock_type: type[BaseLock]
     _group_type: Any
     _options: Sequence[MasterOptions]
+    _process: int  # the fork generation that has created `_session`; 0: the constructor has raised
     # Sessions of parent processes, kept alive because a fork may happen during a call on one.
     _inherited: list[Session]
     # Maps a closed session to the temporary `session` that releases its locks, and a `users` count.
@@ -103,10 +104,9 @@ class ClientLifecycle:
         self._inherited = []
         self._late = {}
         self._set_up(False)
-        notify_after_fork(self)
 
     def __del__(self) -> None:
-        if self._session is not None:  # None if the constructor has raised
+        if self._has_own_session():
             driver: Any = self._session.driver
             driver.leave_queues(self._session)
         if (mixins_finalizer := getattr(super(), "__del__", None)) is not None:
@@ -116,19 +116,24 @@ class ClientLifecycle:
         """Create the engine, driver and session, which last until a fork or `close`.
 
         Args:
-            previous: a closed session whose counters carry over. If another thread has replaced it
-                meanwhile, nothing is changed.
+            previous: the session to replace, whose counters carry over within a process. If another
+                thread has replaced it meanwhile, nothing is changed.
         """
+        process = generation()
         session = self._new_session(self._options, self._timeouts, closed)
         if self._session is not None and self._session.recorder.traces is not None:
             session.recorder.traces = Traces(self._session.recorder.traces.trace)
         if previous is not None:
             if previous is not self._session:
                 return
-            session.engine.counters = previous.engine.counters
-            session.recorder.continue_from(previous.recorder)
+            if process == self._process:
+                session.engine.counters = previous.engine.counters
+                session.recorder.continue_from(previous.recorder)
+            else:
+                self._inherited.append(previous)
         # Atomic: no Python code runs between the check of `previous` and the end of this method.
         self._keep_driver(session.driver)
+        self._process = process
         self._session = session
 
     def _new_session(
@@ -140,6 +145,7 @@ class ClientLifecycle:
         session.closed = closed
         session.owner = owner_field(self._owner)
         driver.serve(session)
+        close_in_child(driver)
         watch_worker_exit(session)
         return session
 
@@ -164,13 +170,6 @@ class ClientLifecycle:
         self._entries = max(self._entries - 1, 0)
         return not self._entries
 
-    def _after_fork(self) -> None:
-        """Create a new session in a forked child. The parent keeps its connections and locks."""
-        inherited = self._session
-        inherited.driver.close_after_fork()
-        self._inherited.append(inherited)
-        self._set_up(inherited.closed)
-
     def _retarget(
         self, options: Sequence[MasterOptions], timeouts: Timeouts, closed: bool
     ) -> tuple[Sequence[MasterOptions], Timeouts]:
@@ -185,9 +184,18 @@ class ClientLifecycle:
         self._current().recorder.traces = Traces(trace)
 
     def _current(self) -> Session:
-        """Return this process's session, first replacing it if C code has forked the process."""
-        generation()
+        """Return this process's session. A forked child's first call creates it."""
+        while self._session is not None and not self._has_own_session():
+            self._set_up(self._session.closed, self._session)
         return self._session
+
+    def _session_now(self) -> Session:
+        """Return `_current()`, which only compiled code can call."""
+        return self._current()
+
+    def _has_own_session(self) -> bool:
+        """Whether this process has created `_session`. Otherwise it has nothing to clean up."""
+        return generation() == self._process
 
     def _client_per_master(self) -> list[Self]:
         """Return a single-master client for each master, with this client's quarantine settings.

@@ -11,42 +11,22 @@ import re
 import ssl
 import stat
 import time
-from _thread import RLock
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 
 from redlock_fast._config.values import Refused, Secret
 from redlock_fast._platform import log
-from redlock_fast._platform.forks import after_fork_in_child, register_at_fork
+from redlock_fast._platform.forks import ForkGuard
 
 # A context with the system's CA certificates takes about 1 MB.
 MAX_CONTEXTS = 32
 # Files that failed to load and have not changed are tried again after this time.
 _RETRY_S = 5.0
-_FORK_WAIT_S = 1.0
 
 # Held while a context is built. Concurrent connections then build only one, and a fork can wait,
 # so that the child does not inherit OpenSSL's process-wide locks while they are held.
-_building = RLock()
-
-
-def _before_fork() -> None:
-    _building.acquire(timeout=_FORK_WAIT_S)
-
-
-def _after_fork_in_parent() -> None:
-    with suppress(RuntimeError):  # `_before_fork` timed out
-        _building.release()
-
-
-def _after_fork_in_child() -> None:
-    global _building
-    _building = RLock()
-
-
-register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
-after_fork_in_child(_after_fork_in_child)
+_building = ForkGuard()
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +62,7 @@ class SharedContext:
         """Build a new context if the files have changed. Raises `Refused` if they are unusable."""
         if _fingerprint(self._settings) == self._loaded:
             return
-        with _building:
+        with _building.lock():
             for is_last in (False, False, True):
                 # Taken first, so that a change during the build causes another build.
                 files = _fingerprint(self._settings)

@@ -4,6 +4,7 @@ from redlock_fast._drivers.tasks import TaskDriver
 from redlock_fast._drivers.threads import ThreadDriver
 
 class MaintenanceThread:
+    is_native: bool
     running: bool
     def __init__(self, driver: ThreadDriver | TaskDriver) -> None: ...
     def start(self) -> None: ...

@@ -7,9 +7,6 @@ the client or the interpreter.
 
 It sleeps while C code forks (see `forks.block_forks`). It is an OS thread even with gevent or
 asyncio, so that locks are renewed while the hub or event loop is blocked.
-
-It sleeps while C code forks, see `forks.block_forks`. It is a real thread also under gevent and
-beside an event loop, so that locks are renewed while those are blocked.
 """
 
 import sys
@@ -58,6 +55,8 @@ cdef class MaintenanceThread:
     Args:
         driver: has `run_maintenance` and `pause_for_maintenance`, and is held weakly.
     """
+
+    is_native = False
 
     def __init__(self, driver):
         self.driver = ref(driver)

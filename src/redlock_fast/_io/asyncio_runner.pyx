@@ -436,9 +436,9 @@ cdef class AsyncioRunner:
 
     def close_after_fork(self):
         """Close the descriptors that a forked child has inherited."""
-        self._reset()
         self.native_renewer.forget()
         self.reactor.close_after_fork()
+        self._reset()
 
     @property
     def running_rounds(self):

@@ -12,7 +12,6 @@ import select
 import socket
 import sys
 import time
-from _thread import RLock
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
@@ -25,6 +24,7 @@ import hiredis
 from redlock_fast._config.masters import MasterOptions, Place, Secret
 from redlock_fast._io.endpoints import LookupFailed, credentials_of
 from redlock_fast._io.names import start_lookup
+from redlock_fast._platform.forks import ForkGuard
 from redlock_fast._platform.unpatched import original
 from redlock_fast._protocol.tls_stream import describe_failure
 from redlock_fast._protocol.wire import error_kind, error_text
@@ -45,20 +45,7 @@ _MAX_REPLY_BYTES = 16 << 20
 _CHUNK = 1 << 16
 
 # Held during OpenSSL calls and forks, so that a child inherits no locked OpenSSL mutex.
-_in_openssl = RLock()
-
-
-def _new_lock_in_child() -> None:
-    global _in_openssl
-    _in_openssl = RLock()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=lambda: _in_openssl.acquire(),
-        after_in_parent=lambda: _in_openssl.release(),
-        after_in_child=_new_lock_in_child,
-    )
+_in_openssl = ForkGuard()
 
 
 class _Broken(LookupFailed):
@@ -308,7 +295,7 @@ class _Link:
             self._raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             ssl = self._ssl = sys.modules["ssl"]  # already imported when the TLS options were built
             self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-            with _in_openssl:
+            with _in_openssl.lock():
                 self._tls = server.tls.context.wrap_bio(
                     self._incoming, self._outgoing, server_hostname=server.tls.server_hostname
                 )
@@ -323,7 +310,7 @@ class _Link:
     def _call_tls(self, method: Callable[..., Any], *args: Any) -> Exchange:
         while True:
             result = wants_input = None
-            with _in_openssl:
+            with _in_openssl.lock():
                 try:
                     result = method(*args)
                 except self._ssl.SSLWantReadError:

@@ -54,7 +54,9 @@ class Watcher:
 
 
 class _WatcherThread:
-    """The polling thread of a `Watcher`. It has the methods that `_platform.background` needs."""
+    """The polling thread of a `Watcher`. It has the members that `_platform.background` needs."""
+
+    is_native = False
 
     def __init__(
         self, sockets: SocketSet, loop: AbstractEventLoop, callback: Callable[[], object]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
@@ -52,9 +53,7 @@ def owner_field(owner: bool | str) -> bytes | None:
     if owner is False:
         return None
     if owner is True:
-        from socket import gethostname  # imported late: most clients never need it
-
-        host = gethostname().encode(errors="replace")[: MAX_OWNER_BYTES - 11]
+        host = socket.gethostname().encode(errors="replace")[: MAX_OWNER_BYTES - 11]
         text = b"%b:%d" % (host, os.getpid())
     else:
         text = owner.encode()

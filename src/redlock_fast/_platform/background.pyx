@@ -1,12 +1,16 @@
 """Stops background threads before a fork and at interpreter exit, and restarts them after a fork.
 
 CPython warns if a process with threads forks, and the child inherits no thread. A thread's owner
-calls `may_start` before it starts the thread, and provides these methods:
+calls `may_start` before it starts the thread, and provides these members:
 
+    is_native   the thread never needs the GIL
     start()     start the thread, if it is still needed
     end()       stop the thread before a fork, and join it unless it waits for a slow server
     forget()    reset the state in a forked child, where the thread does not exist
     at_exit()   stop the thread permanently; called after all exit hooks, which may hold locks
+
+A native thread keeps running if Python has other threads. CPython then warns anyway, and one of
+them could keep the GIL for long while the fork is in progress.
 
 Owners are referenced weakly, except during a fork.
 """
@@ -19,12 +23,19 @@ from threading import main_thread
 from weakref import ref
 
 cimport cython
+from cpython.pystate cimport (
+    PyInterpreterState,
+    PyInterpreterState_ThreadHead,
+    PyThreadState,
+    PyThreadState_Get,
+    PyThreadState_Next,
+)
 from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.ref cimport Py_DECREF, Py_INCREF
 from libc.stdint cimport int64_t
 
 from redlock_fast._platform.clock cimport clock_ns, nap
-from redlock_fast._platform.forks cimport after_fork_in_child
+from redlock_fast._platform.forks cimport after_fork_in_child, generation
 from redlock_fast._platform.parking cimport gevent_support, is_own_thread, own_threads
 from redlock_fast._platform.threads cimport thread_exists, thread_id
 
@@ -32,6 +43,7 @@ from redlock_fast._platform.forks import register_at_fork
 from redlock_fast._platform.unpatched import original
 
 cdef extern from "Python.h":
+    PyInterpreterState* PyInterpreterState_Get()
     int Py_AddPendingCall(int (*)(void*) noexcept, void*)
     unsigned long PyThread_start_new_thread(void (*)(void*) noexcept nogil, void*)
     const unsigned long PYTHREAD_INVALID_THREAD_ID
@@ -157,9 +169,9 @@ cdef void _attach_and_run(void* reference) noexcept with gil:
 cpdef bint may_start(object owner) except -1:
     """Register an owner before it starts its thread.
 
-    Returns False during a fork, after which `owner.start()` is called.
+    Returns False if a fork in progress forbids that. `owner.start()` is then called after the fork.
     """
-    if _forks:
+    if _forks and _stops_for_fork(owner):
         _later.add(owner)
         return False
     _owners.add(ref(owner, _owners.discard))
@@ -175,12 +187,24 @@ cdef list _live_owners():
     return [owner for owner in [each() for each in list(_owners)] if owner is not None]
 
 
+cdef bint _stops_for_fork(object owner) except -1:
+    return not owner.is_native or _is_only_thread()
+
+
+cdef bint _is_only_thread() noexcept:
+    cdef PyThreadState* first = PyInterpreterState_ThreadHead(PyInterpreterState_Get())
+    return first == PyThreadState_Get() and PyThreadState_Next(first) == NULL
+
+
 def _before_fork():
     global _forks
+    generation()    # C code may have forked this process, whose owners are then its parent's
     _forks += 1
-    for owner in _live_owners():
-        _later.add(owner)
-        owner.end()
+    for is_native in (False, True):     # so that our own Python threads no longer count as others
+        for owner in _live_owners():
+            if owner.is_native == is_native and _stops_for_fork(owner):
+                _later.add(owner)
+                owner.end()
 
 
 def _after_fork_in_parent():
@@ -201,10 +225,11 @@ cdef int _start_later(void* unused) noexcept:
 def _after_fork_in_child():
     global _forks, _starting
     _forks = _starting = 0
-    for owner in [*_live_owners(), *_later]:
-        owner.forget()
+    inherited = [*_live_owners(), *_later]
     _owners.clear()
     _later.clear()
+    for owner in inherited:
+        owner.forget()
 
 
 register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)

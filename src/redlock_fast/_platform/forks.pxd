@@ -4,9 +4,11 @@ cdef int64_t* mark
 
 cpdef int64_t generation() noexcept
 cpdef after_fork_in_child(object hook)
-cpdef notify_after_fork(object owner)
+cpdef close_in_child(object owner)
 cdef void block_forks() noexcept nogil
 cdef void allow_forks() noexcept nogil
+cdef void begin_native_step() noexcept nogil
+cdef void end_native_step() noexcept nogil
 
 
 cdef inline int64_t process_now() noexcept:

@@ -7,9 +7,13 @@ Python's own hooks do not run when C code forks: uWSGI, a program that embeds Py
 the number is zeroed in the child by `pthread_atfork`, and on Linux also by the kernel, which sees a
 bare `clone` too. Each call into the client reads it. The first read after a fork runs the hooks;
 after `os.fork` that is at once.
+
+By then the child may have several threads, and a signal handler or finalizer may interrupt a hook.
+No caller waits for another, which could deadlock: each runs the hooks that have not begun.
 """
 
 import os
+from _thread import RLock
 from weakref import ref
 
 cimport cython
@@ -31,6 +35,8 @@ cdef extern from *:
     unsigned long PyThread_get_thread_ident() noexcept nogil
     void* PyEval_SaveThread() noexcept nogil
     void PyEval_RestoreThread(void*) noexcept nogil
+    bint PyGC_Disable() noexcept        # returns whether the collector was enabled
+    bint PyGC_Enable() noexcept
 
 cdef extern from "system.h" nogil:
     ctypedef struct rl_rwlock:
@@ -45,28 +51,51 @@ cdef extern from "system.h" nogil:
     )
     void* rl_page_wiped_on_fork()       # NULL: the system does not support such pages
 
+# The longest that a fork waits for one lock.
+cdef int64_t MAX_WAIT_NS = 1_000_000_000
+
 cdef list _hooks = []
-# Weak references to the objects to notify in a forked child. A WeakSet runs Python code, where a
+# Weak references to the objects to close in a forked child. A WeakSet runs Python code, where a
 # signal handler could raise and leave the child with its parent's connections.
 cdef set _owners = set()
+cdef list _due = []                 # the hooks that this process has yet to begin, the next last
 cdef int64_t _latest = 1
-cdef int64_t _plain_mark = 0
+# A fork zeroes both numbers. `mark[1]` is set when `_due` is filled, `mark[0]` when it is empty.
+cdef int64_t _plain_mark[2]
 mark = <int64_t*> rl_page_wiped_on_fork()
 if mark == NULL:
-    mark = &_plain_mark
-mark[0] = _latest
+    mark = _plain_mark
+mark[0] = mark[1] = _latest
 
 
 cpdef int64_t generation() noexcept:
     """Return a number that grows with each fork. A child's first call runs the fork hooks."""
-    global _latest
     if mark[0] == 0:
-        _latest += 1
-        mark[0] = _latest
-        for hook in _hooks:
-            _run(hook)
-        _run(_tell_owners)      # last, or the hooks would discard the objects that owners create
+        _run_hooks()
     return mark[0]
+
+
+cdef void _run_hooks() noexcept:
+    global _latest
+    cdef bint collects = PyGC_Disable()     # before CPython 3.12, any allocation may run finalizers
+    while mark[0] == 0:
+        if mark[1] == 0:
+            _latest += 1
+            mark[1] = _latest
+            _list_hooks()
+        elif _due:
+            _run(_due.pop())
+        else:
+            mark[0] = _latest
+    if collects:
+        PyGC_Enable()
+
+
+cdef void _list_hooks() noexcept:
+    while _owners:
+        if (owner := _owners.pop()()) is not None:
+            _due.append(owner.close_after_fork)
+    _due.extend(reversed(_hooks))
 
 
 cdef void _run(object hook) noexcept:
@@ -76,23 +105,14 @@ cdef void _run(object hook) noexcept:
 cpdef after_fork_in_child(object hook):
     """Register `hook` to run in each forked child, before any other code of this library.
 
-    The hook must not release the GIL, or other threads of the child would see half-reset state.
+    Other callers can proceed as soon as the hook runs Python code or frees an object. So it must be
+    compiled and reset its shared state first, or touch only inherited objects.
     """
     _hooks.append(hook)
 
 
-def _tell_owners():
-    for each in list(_owners):
-        owner = each()
-        if owner is not None:
-            owner._after_fork()
-
-
-cpdef notify_after_fork(object owner):
-    """Call `owner._after_fork()` in each forked child, for as long as `owner` lives.
-
-    That method must not release the GIL; see `after_fork_in_child`.
-    """
+cpdef close_in_child(object owner):
+    """Call the compiled `owner.close_after_fork()` in each forked child, while `owner` lives."""
     _owners.add(ref(owner, _owners.discard))
 
 
@@ -103,6 +123,32 @@ def register_at_fork(**hooks):
 
 
 register_at_fork(after_in_child=generation)
+
+
+class ForkGuard:
+    """Provides a process-wide reentrant lock for which `os.fork` waits. A child gets a new one."""
+
+    def __init__(self):
+        self._reset()
+        register_at_fork(before=self._acquire, after_in_parent=self._release)
+        after_fork_in_child(self._reset)
+
+    def lock(self):
+        """Return this process's lock."""
+        generation()
+        return self._lock
+
+    def _reset(self):
+        self._lock = RLock()
+
+    def _acquire(self):
+        self.lock().acquire(timeout=MAX_WAIT_NS / 1e9)
+
+    def _release(self):
+        try:        # not `suppress`, where a signal handler could raise and leave the lock held
+            self._lock.release()
+        except RuntimeError:
+            pass    # `_acquire` timed out
 
 
 # C code can fork without notifying Python. If a thread is waiting for the GIL at that moment,
@@ -141,16 +187,38 @@ cdef void allow_forks() noexcept nogil:
     rl_rwlock_end_read(&_awake)
 
 
+# A child must not inherit an engine that a native renewer is changing. Such a step never needs the
+# GIL, so every fork waits for it, and keeps the GIL meanwhile. If the fork had to get the GIL back,
+# another thread's long C call would stop all renewal.
+
+cdef rl_rwlock _stepping            # read-locked during a step, write-locked by a fork
+cdef bint _stopped = False          # the fork in progress holds the write lock on `_stepping`
+rl_rwlock_init(&_stepping)
+
+
+@cython.linetrace(False)
+cdef void begin_native_step() noexcept nogil:
+    """Make all forks wait until `end_native_step`. The caller must not need the GIL meanwhile."""
+    rl_rwlock_read(&_stepping)
+
+
+@cython.linetrace(False)
+cdef void end_native_step() noexcept nogil:
+    """End the section that `begin_native_step` began."""
+    rl_rwlock_end_read(&_stepping)
+
+
 @cython.linetrace(False)
 cdef void _prepare() noexcept nogil:
+    global _stopped
     _wait_until_all_sleep()
+    _stopped = _lock_for_fork(&_stepping)
     openssl.before_fork()       # last, because background threads may need OpenSSL to finish
 
 
 @cython.linetrace(False)
 cdef void _wait_until_all_sleep() noexcept nogil:
     global _asleep
-    cdef int64_t until
     cdef void* state = NULL
     _asleep = rl_rwlock_try_write(&_awake)
     if _asleep or _python_forker == PyThread_get_thread_ident():
@@ -158,25 +226,36 @@ cdef void _wait_until_all_sleep() noexcept nogil:
     # Release the GIL: a background thread may need it, and uWSGI's master never releases it.
     if holds_gil():
         state = PyEval_SaveThread()
-    until = clock_ns() + 1_000_000_000
-    while not _asleep and clock_ns() < until:
-        nap(20_000)
-        _asleep = rl_rwlock_try_write(&_awake)
+    _asleep = _lock_for_fork(&_awake)
     if state != NULL:
         PyEval_RestoreThread(state)
 
 
 @cython.linetrace(False)
+cdef bint _lock_for_fork(rl_rwlock* lock) noexcept nogil:
+    """Acquire the write lock. False: timed out."""
+    cdef int64_t until = clock_ns() + MAX_WAIT_NS
+    while not rl_rwlock_try_write(lock):
+        if clock_ns() >= until:
+            return False
+        nap(20_000)
+    return True
+
+
+@cython.linetrace(False)
 cdef void _in_parent() noexcept nogil:
     openssl.after_fork(False)
+    if _stopped:
+        rl_rwlock_end_write(&_stepping)
     if _asleep:
         rl_rwlock_end_write(&_awake)
 
 
 @cython.linetrace(False)
 cdef void _in_child() noexcept nogil:
-    mark[0] = 0
+    mark[0] = mark[1] = 0
     openssl.after_fork(True)
+    rl_rwlock_init(&_stepping)
     rl_rwlock_init(&_awake)
 
 

@@ -26,6 +26,7 @@ _SimpleQueue = monkey.get_original("queue", "SimpleQueue")
 codecs.lookup("idna")  # load the codec now, because background threads must not import
 
 _watchers: set[Any] = set()
+_inherited_watchers: list[Any] = []
 _main_hub: Any = None  # set when the main thread first starts one of the client's threads
 _probed_s = 0.0  # when `_is_blocked` gave the main hub a test callback; 0: none is pending
 
@@ -189,12 +190,15 @@ def call_in_thread(hub: Any, wait: Callable[[int], object], timeout_ns: int) -> 
         waiter.get()
 
 
-def _after_fork_in_child() -> None:
-    """Stop the inherited gevent watchers, because the child closes their descriptors."""
-    global _main_hub
-    _main_hub = None
-    while _watchers:
-        _watchers.pop().stop()
+def _stop_inherited_watchers() -> None:
+    """Stop the parent's gevent watchers in a forked child, which closes their descriptors."""
+    while _inherited_watchers:
+        watcher = _inherited_watchers.pop()
+        _watchers.discard(watcher)
+        watcher.stop()
 
 
-after_fork_in_child(_after_fork_in_child)
+# The first two hooks are built-in functions, which no other thread can interrupt.
+after_fork_in_child(partial(globals().update, _main_hub=None))
+after_fork_in_child(partial(_inherited_watchers.extend, _watchers))
+after_fork_in_child(_stop_inherited_watchers)

@@ -31,6 +31,7 @@ class Workers:
         self.own = own
         self.max_threads = max_threads
         self.max_per_key = max_per_key or max_threads
+        self.waiting: dict[str, deque[Callable[[], Any]]] = {}
         self._forget()
         after_fork_in_child(self._forget)
 
@@ -80,8 +81,8 @@ class Workers:
 
     def _forget(self) -> None:
         self.running = 0
-        self.waiting: dict[str, deque[Callable[[], Any]]] = {}
         self.busy: list[str] = []  # the key of each running job
+        self.waiting.clear()  # last, because freeing a job may run a finalizer
 
 
 # User callbacks get their own threads, so that a slow callback delays no renewal.

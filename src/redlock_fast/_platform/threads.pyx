@@ -116,6 +116,8 @@ cdef class ClientLock:
 
     cdef void forget_waiters(self) noexcept:
         """Reinitialise the semaphore in a forked child, where the waiting threads do not exist."""
+        if self.owner == NATIVE:        # the native renewer was waiting for the fork to end
+            self.owner = 0
         semaphore_init(&self.free, self.owner == 0)
         semaphore_init(&self.lent, 1)   # a signal handler may have forked before `reclaim`
 
@@ -132,6 +134,7 @@ def _before_fork():
         # This thread already holds the lock if a signal handler has interrupted it and forks.
         if lock is not None and not lock.is_mine() and lock.take(FORK_NS):
             _taken.append(lock)
+            lock.lend()     # other fork hooks may release the GIL
 
 
 def _after_fork_in_parent():
@@ -139,6 +142,7 @@ def _after_fork_in_parent():
     for lock in list(_taken):
         if lock.is_mine():      # skip the locks of another thread that is also forking
             _taken.remove(lock)
+            lock.reclaim()
             lock.give()
 
 

@@ -40,12 +40,13 @@ def redirect(
     if not isinstance(client, BaseClient):
         raise TypeError(f"expected a Redlock client, not {type(client).__name__}")
     reply_ms = milliseconds("master_timeout", master_timeout, least=1)
-    timeouts = Timeouts.fixed(reply_ms, client._session.engine.timeouts.connect_ns // NS_PER_MS)
+    session = client._session_now()
+    timeouts = Timeouts.fixed(reply_ms, session.engine.timeouts.connect_ns // NS_PER_MS)
     options = parse_masters(masters)
-    for hold in list(client._session.queues.holds.values()):
+    for hold in list(session.queues.holds.values()):
         if hold.state is HELD and now_ns() < hold.deadline_ns:
             raise RuntimeError(f"cannot redirect a client that holds lock {shown(hold.name)}")
-    closed = client._session.closed
+    closed = session.closed
     _disconnect(client)
     own = client._retarget(options, timeouts, False)
     try:
@@ -56,7 +57,7 @@ def redirect(
 
 
 def _disconnect(client: Any) -> None:
-    session = client._session
+    session = client._session_now()
     for hold in list(session.queues.holds.values()):
         session.detach(hold)  # or a late release would go to the other servers
     if isinstance(client, Redlock):
@@ -82,7 +83,7 @@ def lose(target: BaseLock | BaseClient, resource: str | bytes | None = None) -> 
         hold = target._hold if target._is_open() else None
         resource = target.resource
     elif isinstance(target, BaseClient) and resource is not None:
-        hold = target._session.queues.holds.get(resource_key(resource, target._prefix))
+        hold = target._session_now().queues.holds.get(resource_key(resource, target._prefix))
     else:
         raise TypeError("expected a Lock, or a Redlock client and a resource")
     if hold is None or hold.state is not HELD:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -22,15 +23,22 @@ from redlock_fast.testing import LocalMasters
 pytestmark = [pytest.mark.case("C168"), pytest.mark.slow]
 
 _APP = """
-import json, os, sys
+import contextlib, json, os, sys, threading
 from redlock_fast import Redlock
 
-client = Redlock(os.environ["MASTERS"].split())
+client = Redlock(os.environ["MASTERS"].split(), owner=bool(os.environ["LABELS"]))
 mine = client.acquire(f"loaded by {os.getpid()}", 600_000, wait=5000)
 loader = os.getpid()
 assert mine
+barrier, started = threading.Barrier(4), set()
 
 def application(environ, start_response):
+    if environ["PATH_INFO"] == "/together":
+        sys.setswitchinterval(1e-6)
+        if os.getpid() not in started:
+            with contextlib.suppress(threading.BrokenBarrierError):
+                barrier.wait(0.2)
+            started.add(os.getpid())
     inside = os.environ["INSIDE"]
     with client.lock("common", 60_000, wait=30_000):
         os.close(os.open(inside, os.O_CREAT | os.O_EXCL))  # fails if another is inside, too
@@ -54,23 +62,28 @@ def _uwsgi(masters: LocalMasters, folder: Path, *options: str) -> Iterator[str]:
             [
                 os.path.join(os.path.dirname(sys.executable), "uwsgi"),
                 *("--http-socket", f"fd://{listener.fileno()}"),
-                *("--master", "--processes", "2", "--need-app", "--die-on-term"),
+                *("--master", "--processes", "2", "--need-app"),
+                *("--logto", str(folder / "log")),
                 *("--virtualenv", sys.prefix, "--wsgi-file", str(folder / "app.py"), *options),
             ],
             env={
                 **os.environ,
                 "MASTERS": " ".join(masters.urls),
+                # A label needs the host name, whose lookup lets a new worker's other threads run.
+                "LABELS": "yes" if "--threads" in options else "",
                 "INSIDE": str(folder / "inside"),
                 "PYTHONPATH": os.pathsep.join(sys.path),
             },
             pass_fds=[listener.fileno()],
+            start_new_session=True,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
     try:
         yield f"http://127.0.0.1:{port}/"
     finally:
-        server.terminate()
+        # uWSGI does not pass SIGTERM on to a worker that it is about to respawn.
+        os.killpg(server.pid, signal.SIGKILL)
         server.wait(20)
 
 
@@ -98,3 +111,17 @@ def test_uwsgi_workers_neither_hold_nor_release_a_lock_acquired_before_their_for
         for master in masters:
             master.command("DEL", f"loaded by {loader}")
     eventually(lambda: are_clean(masters))
+
+
+def test_overlapping_first_requests_of_recycled_workers_get_the_lock(masters, tmp_path):
+    options = "--threads", "4", "--max-requests", "4", "--min-worker-lifetime", "0"
+
+    def ask(url):
+        with contextlib.suppress(ConnectionError):  # uWSGI may drop a request when it recycles
+            return _ask(url + "together")
+
+    with _uwsgi(masters, tmp_path, *options) as url, ThreadPoolExecutor(16) as pool:
+        told = [each for each in pool.map(ask, [url] * 120) if each]
+    assert "Traceback" not in (tmp_path / "log").read_text()
+    assert len({each["pid"] for each in told}) >= 10
+    assert not any(each["held"] or each["released"] for each in told)

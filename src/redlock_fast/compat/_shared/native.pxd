@@ -5,6 +5,7 @@ from redlock_fast._api.client cimport BaseClient
 from redlock_fast._api.lock cimport BaseLock
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.request cimport Request, Settings
+from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.forks cimport generation
 from redlock_fast.client cimport _Redlock
 
@@ -26,6 +27,7 @@ cpdef acquire_with(_Redlock client, name, ttl, Settings own)
 
 @cython.locals(own=_Redlock)
 cpdef acquire(client, name, ttl, wait_ms, bint renew, poll_s)
+cdef Session _session(BaseClient client)
 cdef _lock_of(BaseClient client, Hold hold)
 cpdef client_of(BaseLock lock)
 

@@ -1,0 +1,213 @@
+"""What other code may do while a fork is in progress, or while the child resets its clients."""
+
+import pytest
+from support.helpers import run_script
+from support.tls_paths import HAS_NATIVE_TLS
+
+pytestmark = [pytest.mark.case("C168"), pytest.mark.linux("fork through ctypes")]
+
+FORKS = pytest.mark.parametrize("fork", ["os.fork", "libc.fork"], ids=["Python", "C"])
+
+PRELUDE = """
+import ctypes, gc, itertools, multiprocessing.util, os, signal, sys
+import threading, time, traceback, warnings
+import redis
+from redlock_fast import Redlock
+
+libc = ctypes.PyDLL(None)  # its calls keep the GIL
+server, url = redis.Redis.from_url(sys.argv[1]), sys.argv[2]
+
+def in_child(fork, work):
+    if (pid := fork()) == 0:
+        try:
+            signal.alarm(20)
+            os._exit(work() or 0)
+        except BaseException:
+            traceback.print_exc()
+        os._exit(1)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+def pair(client, name):
+    assert client.acquire(name, 60_000, wait=10_000).release()
+
+def await_threads():
+    while len(os.listdir("/proc/self/task")) > 1:
+        time.sleep(0.01)
+"""
+
+
+@pytest.fixture(params=["TCP", pytest.param("TLS", marks=pytest.mark.slow)])
+def check(request, masters):
+    """Return a function that runs a script, whose `url` is the first master's."""
+    url = masters[0].url
+    if request.param == "TLS":
+        if not HAS_NATIVE_TLS:
+            pytest.skip("this Python has no native TLS")
+        url = request.getfixturevalue("make_tls_front")(masters[0]).url
+
+    def run(script, first=""):
+        done = run_script(first + PRELUDE + script, masters[0].url, url, limit_s=280)
+        assert done.returncode == 0, done.stderr
+        assert "Traceback" not in done.stderr
+
+    return run
+
+
+# Forks one child for each point of its first call at which Python code can run: a traced line, or a
+# garbage collection. That child calls `intrude` there.
+AT_EACH_POINT = """
+from redlock_fast._platform.forks import after_fork_in_child
+after_fork_in_child(lambda: None)  # stands for a finalizer that a hook starts
+clients = [Redlock(url, owner=True) for _ in range(2)]
+locks = [client.acquire(f"parent {i}", 60_000) for i, client in enumerate(clients)]
+inherited = {row["addr"] for row in server.client_list()}
+NO_SUCH_POINT = 7
+
+def use_clients():
+    assert not any(lock.held or lock.release() for lock in locks)
+    for client in clients:
+        pair(client, "child")
+
+def in_same_thread():
+    use_clients()
+
+def in_other_thread():
+    thread = threading.Thread(target=use_clients)
+    thread.start()
+    thread.join()
+
+def by_exception():
+    sys.excepthook = sys.unraisablehook = lambda *_: None  # a hook can only print its exception
+    raise KeyboardInterrupt
+
+def first_call(point):
+    points = itertools.count()
+
+    def on_point(*_):
+        if next(points) == point:
+            intrude()
+        return on_point
+
+    try:
+        gc.callbacks.append(on_point)
+        gc.set_threshold(allocations)
+        sys.settrace(on_point)
+        clients[0].__enter__()
+    except KeyboardInterrupt:
+        pass
+    sys.settrace(None)
+    gc.callbacks.clear()
+    gc.set_threshold(700)
+    use_clients()
+    assert gc.isenabled()
+    return NO_SUCH_POINT if next(points) <= point else 0
+
+await_threads()
+gc.freeze()
+with server.monitor() as monitor:
+    for point in itertools.count():
+        if status := in_child(libc.fork, lambda: first_call(point)):
+            break
+    server.echo("end")
+    senders = set()
+    while (seen := monitor.next_command())["command"] != "ECHO end":
+        senders.add("{client_address}:{client_port}".format(**seen))
+assert not senders & inherited, "a child has used a connection of its parent"
+assert status == NO_SUCH_POINT and len(senders) > point > 0, (status, point)
+assert all(lock.release() for lock in locks)
+"""
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("allocations", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("intrude", ["in_other_thread", "in_same_thread", "by_exception"])
+def test_an_interrupted_reset_neither_hangs_nor_uses_a_connection_of_the_parent(
+    check, intrude, allocations
+):
+    """`allocations` is the number between two garbage collections; 0 turns those off."""
+    check(f"allocations, intrude = {allocations}, lambda: {intrude}()" + AT_EACH_POINT)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("acquired", ["before", "during"])
+def test_a_lock_outlasts_a_call_that_keeps_the_gil_during_another_threads_fork(check, acquired):
+    """The last fork hook stands for any that releases the GIL."""
+    first = """
+import os, threading
+is_forking, may_fork = threading.Event(), threading.Event()
+os.register_at_fork(before=lambda: is_forking.set() or may_fork.wait(5))
+"""
+    script = f"""
+client, forker = Redlock(url), threading.Thread(target=in_child, args=[os.fork, int], daemon=True)
+pair(client, "first")
+
+def begin_fork():
+    forker.start()
+    is_forking.wait()
+
+# With TLS, an acquire waits for the fork to end.
+if is_early := {acquired == "during"} and url.startswith("redis:"):
+    begin_fork()
+with client.lock("res", 1000):
+    if not is_early:
+        begin_fork()
+    libc.usleep(1_500_000)
+    may_fork.set()
+    forker.join()
+    assert server.exists("res")
+"""
+    check(script, first)
+
+
+def test_a_program_with_one_thread_forks_without_a_thread_of_ours(check):
+    """CPython 3.12 and later warn about a fork if the process has a second thread."""
+    first = """
+import os
+threads = []
+os.register_at_fork(before=lambda: threads.append(len(os.listdir("/proc/self/task"))))
+"""
+    script = """
+client = Redlock(url)
+client.connect()
+await_threads()
+with warnings.catch_warnings(record=True, action="always") as warned:
+    for _ in range(20):
+        with client.lock("res", 1000):
+            assert in_child(os.fork, int) == 0
+assert threads == [1] * 20 and not warned, (threads, warned)
+"""
+    check(script, first)
+
+
+@FORKS
+@pytest.mark.parametrize(
+    "count", [pytest.param(30, marks=pytest.mark.extra), pytest.param(2000, marks=pytest.mark.slow)]
+)
+def test_forks_while_the_native_renewer_sends_harm_neither_side(check, fork, count):
+    """Each child also frees the engine that it has inherited."""
+    check(f"""
+client, locks = Redlock(url), []
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+client._driver.maintenance.halt()  # so that the native renewer sends every renewal
+for i in range(400):
+    locks.append(client.acquire(f"res {{i}}", 3000, renew=True))
+    time.sleep(0.0025)  # spreads the renewals over their period of 1 s
+time.sleep(0.5)
+
+def child():
+    global client
+    assert not any(locks)
+    locks.clear()
+    client = None
+
+def renewals():
+    return server.info("commandstats").get("cmdstat_pexpire", {{"calls": 0}})["calls"]
+
+before = renewals()
+for i in range({count}):
+    assert in_child({fork}, child) == 0
+    client.locked("res")  # reads the replies
+assert renewals() > before
+assert server.dbsize() == len(locks) and all(client.release_many(locks))
+assert in_child({fork}, lambda: pair(client, "child")) == 0
+""")
