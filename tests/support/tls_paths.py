@@ -18,7 +18,7 @@ from redlock_fast._protocol.tls_stream import fallback_reason
 HAS_NATIVE_TLS = (
     sys.platform == "linux"
     and hasattr(_ssl, "__file__")
-    and ssl.OPENSSL_VERSION.startswith("OpenSSL 3.")
+    and ssl.OPENSSL_VERSION.startswith(("OpenSSL 1.1.1", "OpenSSL 3.", "OpenSSL 4."))
     and "/libssl" in Path("/proc/self/maps").read_text()
 )
 
@@ -72,7 +72,7 @@ def tls_path(request, monkeypatch):
     path = TlsPath(getattr(request, "param", "native" if HAS_NATIVE_TLS else "fallback"))
     is_native = path.expected == "native"
     if is_native and not HAS_NATIVE_TLS:
-        pytest.skip("native TLS needs Linux, and a Python with OpenSSL 3 as a shared library")
+        pytest.skip("native TLS needs Linux, and a Python with a shared OpenSSL 1.1.1, 3 or 4")
     monkeypatch.setenv("REDLOCK_TLS_FALLBACK", "0" if is_native else "1")
     monkeypatch.delenv("SSLKEYLOGFILE", raising=False)
     assert (fallback_reason(tls_options({}, "localhost")) == "") == is_native

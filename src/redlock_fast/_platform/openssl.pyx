@@ -148,5 +148,6 @@ cdef void take_output(SSL* ssl, char* p, int n) noexcept nogil:
 cdef str reason_of(unsigned long code):
     """The words for an error code, as in `ssl.SSLError.reason` but in lower case; or ""."""
     cdef const char* reason = ERR_reason_error_string(code)
-    # OpenSSL 3.2 changed the words of the oldest alerts, but not the names that `ssl` shows.
-    return "" if reason == NULL else reason.decode("latin-1").replace("ssl/tls", "sslv3")
+    cdef str words = "" if reason == NULL else reason.decode("latin-1")
+    # OpenSSL 3.2 and 4 each renamed the oldest alerts, but `ssl` has its own table of names.
+    return words.replace("ssl/tls", "sslv3").replace("tls alert", "sslv3 alert")

@@ -14,9 +14,11 @@ cdef extern from "loaded_library.h":
     unsigned long created_count     # sessions that this thread has created
     SSL* last_created               # the last of them, unless this thread has freed it
 
-# OpenSSL keeps these constants and the signatures below for one major version.
+# These have the constants and signatures below. Another major version may change them, so compare
+# its headers, and add it to `make platforms`.
+cdef tuple TESTED_VERSIONS = ("OpenSSL 1.1.1", "OpenSSL 3.", "OpenSSL 4.")
+
 cdef enum:
-    MAJOR_VERSION = 3
     CRYPTO_EX_INDEX_SSL = 0
     SSL_ERROR_WANT_READ = 2
     SSL_ERROR_ZERO_RETURN = 6
@@ -58,8 +60,9 @@ cdef str _load_once():
 
 cdef str _load(bytes path, str version):
     """Runs no Python code, because hooks that were registered twice would count twice."""
-    if not version.startswith(f"OpenSSL {MAJOR_VERSION:d}."):
-        return f"this Python has {version}, not OpenSSL {MAJOR_VERSION:d}"
+    # BoringSSL and AWS-LC also go by the name "OpenSSL 1.1.1 (compatible; ...)".
+    if not version.startswith(TESTED_VERSIONS) or "compatible" in version:
+        return f"this Python has {version}, not OpenSSL 1.1.1, 3 or 4"
     cdef void* library = rl_loaded_library(path) if path else NULL
     if library == NULL or not _find_all(library):
         return "this build of Python gives no access to its OpenSSL"

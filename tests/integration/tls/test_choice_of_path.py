@@ -153,15 +153,17 @@ OTHER_BUILDS = {
     "file is gone": "_ssl.__file__ += '.deleted'",
     "other library": "_ssl.OPENSSL_VERSION = 'LibreSSL 3.9.2'",
     "other version": "_ssl.OPENSSL_VERSION = 'OpenSSL 30.0.0'",
+    "older version": "_ssl.OPENSSL_VERSION = 'OpenSSL 1.1.0l  10 Sep 2019'",
+    "next version": "_ssl.OPENSSL_VERSION = 'OpenSSL 5.0.0'",
+    "BoringSSL": "_ssl.OPENSSL_VERSION = 'OpenSSL 1.1.1 (compatible; BoringSSL)'",
+    "AWS-LC": "_ssl.OPENSSL_VERSION = 'OpenSSL 1.1.1 (compatible; AWS-LC 1.29.0)'",
 }
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("build", OTHER_BUILDS)
-def test_a_python_without_access_to_openssl_3_falls_back_silently(front, build):
+def writes_through_ssl(front, setup):
     script = f"""
 import _ssl, sys
-{OTHER_BUILDS[build]}
+{setup}
 from redlock_fast import Redlock
 with Redlock(sys.argv[1]) as client, client.lock("res"):
     sys.setprofile(lambda frame, event, _: event == "call" and print(frame.f_code.co_qualname))
@@ -170,7 +172,20 @@ with Redlock(sys.argv[1]) as client, client.lock("res"):
 """
     done = run_script(script, front.url)
     assert (done.returncode, done.stderr) == (0, "")
-    assert "SSLObject.write" in done.stdout
+    return "SSLObject.write" in done.stdout
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("build", OTHER_BUILDS)
+def test_a_python_without_access_to_a_tested_openssl_falls_back_silently(front, build):
+    assert writes_through_ssl(front, OTHER_BUILDS[build])
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("version", ["4.0.1 9 Jun 2026", "1.1.1w  11 Sep 2023"])
+def test_the_other_tested_versions_get_native_tls(front, version):
+    """Only the name is imitated here. `make platforms` loads the real libraries."""
+    assert not writes_through_ssl(front, f"_ssl.OPENSSL_VERSION = 'OpenSSL {version}'")
 
 
 @pytest.mark.extra

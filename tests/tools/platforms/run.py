@@ -149,6 +149,19 @@ def musl():
     return f"{main_paths(python, **env)}; TLS: {suite(python, *TLS_TESTS, marks='not slow', **env)}"
 
 
+def openssl(version):
+    env = {"PYTHONPATH": toolchains.ssl_module(version)}
+    # The tests would also pass with the system's OpenSSL, or by skipping native TLS.
+    check = (
+        "import ssl, support.tls_paths as paths; assert paths.HAS_NATIVE_TLS;"
+        "print(*ssl.OPENSSL_VERSION.split()[:2])"
+    )
+    loaded = run(sys.executable, "-c", check, cwd=ROOT / "tests", **env).strip()
+    if not loaded.startswith(f"OpenSSL {version}"):
+        raise Failed(f"ssl has loaded {loaded}")
+    return f"{loaded}: {suite(sys.executable, *TLS_TESTS, marks='not slow', **env)}"
+
+
 def aarch64():
     libraries, remedy = "/usr/aarch64-linux-gnu", "apt install qemu-user libc6-arm64-cross"
     need(f"{libraries}/lib/ld-linux-aarch64.so.1", remedy)
@@ -198,6 +211,8 @@ PLATFORMS = {
     "portable": portable,
     "free-threaded": free_threaded,
     "musl": musl,
+    "openssl-1.1.1": lambda: openssl("1.1.1"),
+    "openssl-4": lambda: openssl("4"),
     "aarch64": aarch64,
     "windows": windows,
     "macos": macos,

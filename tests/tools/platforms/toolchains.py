@@ -2,9 +2,11 @@
 
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -88,10 +90,10 @@ def need(program, remedy):
     return program
 
 
-def conda(name, *arguments):
-    """The prefix of an environment from conda-forge."""
+def conda(name, *arguments, package="python-3"):
+    """The prefix of an environment from conda-forge, which is created unless it has `package`."""
     prefix = CACHE / name
-    if not any(prefix.glob("conda-meta/python-3*.json")):
+    if not any(prefix.glob(f"conda-meta/{package}*.json")):
         need("micromamba", "see mamba.readthedocs.io")
         run("micromamba", "create", "-q", "-y", "-p", prefix, "-c", "conda-forge", *arguments)
     return prefix
@@ -145,6 +147,31 @@ def musl_python():
             run("sh", "-c", command, cwd=tree, MAKEFLAGS=f"-j{os.cpu_count()}", **env)
         stamp.write_text(recipe)
     return folder / "python3.11"
+
+
+def ssl_module(version):
+    """A folder with an `_ssl` for this interpreter that loads conda-forge's OpenSSL `version`."""
+    if sys.version_info[:2] != (3, 11) or "_ssl" in sys.builtin_module_names:
+        raise Missing("needs CPython 3.11 with `_ssl` as a shared module, such as Debian's")
+    prefix = conda(f"openssl-{version}", f"openssl={version}", package="openssl")
+    folder = prefix / "python"
+    source = folder / "Modules" / "_ssl.c"
+    if not source.exists():
+        folder.mkdir(exist_ok=True)
+        archive = debian_source("python3.11", "bookworm")
+        run("tar", "xf", archive, "--strip-components=1", "--wildcards", "*/Modules", cwd=folder)
+    # OpenSSL 4 hides the fields of ASN1_STRING, and has no methods for single protocol versions.
+    string = r"(name->d\.ip|uri)"
+    code = re.sub(rf"{string}->length", r"ASN1_STRING_length(\1)", source.read_text())
+    source.write_text(re.sub(rf"{string}->data", r"ASN1_STRING_get0_data(\1)", code))
+    removed = ("SSL3", "TLS1_METHOD", "TLS1_1_METHOD", "TLS1_2_METHOD")
+    run(
+        *("cc", "-shared", "-fPIC", source, "-o", folder / "_ssl.so"),
+        *(f"-DOPENSSL_NO_{name}=" for name in removed),
+        *(f"-I{prefix}/include", f"-I{sysconfig.get_path('include')}"),
+        *(f"-L{prefix}/lib", f"-Wl,-rpath,{prefix}/lib", "-lssl", "-lcrypto"),
+    )
+    return folder
 
 
 def debian_source(package, release):
