@@ -450,9 +450,9 @@ def test_doctor_uses_the_tls_settings_and_reports_disabled_verification(
         "ssl_ca_certs": certs.ca,
         **options,
     }
-    assert doctor([strict, flags, table]) == (0, {})
+    assert doctor([strict, flags, table], "--ignore=tls-fallback") == (0, {})
     unchecked = certs.url(ports[2], **options, ssl_cert_reqs="none")
-    status, findings = doctor([strict, flags, unchecked])
+    status, findings = doctor([strict, flags, unchecked], "--ignore=tls-fallback")
     assert (status, set(findings)) == (0, {"plain-text"})
 
 
@@ -465,6 +465,17 @@ def test_doctor_shows_whether_native_tls_or_the_fallback_is_used(
     assert "TLS path" not in cli(good.urls, "doctor")[1]
 
 
+def test_the_json_has_a_note_for_the_servers_on_the_tls_fallback(
+    doctor, good, make_tls_front, tls_path
+):
+    front = make_tls_front(good[0])
+    status, findings = doctor([front.url, *good.urls[1:]])
+    found = "the client uses the TLS fallback, because REDLOCK_TLS_FALLBACK is set"
+    expected = {"native": [], "fallback": [("tls-fallback", [f"127.0.0.1:{front.port}"], found)]}
+    rows = [(name, each["masters"], each["found"]) for name, each in findings.items()]
+    assert (status, rows) == (0, expected[tls_path.expected])
+
+
 @pytest.mark.extra
 def test_an_expiring_or_expired_certificate_is_reported(
     doctor: Doctor, good: LocalMasters, make_tls_front: MakeTlsFront, certs: Certs
@@ -472,7 +483,7 @@ def test_an_expiring_or_expired_certificate_is_reported(
     front = make_tls_front(good[0])
     soon = make_tls_front(good[1], identity=certs.ending)
     expired = make_tls_front(good[2], identity=certs.expired)
-    status, findings = doctor([front.url, soon.url, expired.url])
+    status, findings = doctor([front.url, soon.url, expired.url], "--ignore=tls-fallback")
     assert (status, set(findings)) == (1, {"certificate", "no-locks"})
     assert findings["certificate"]["found"] == "its certificate ends in 7 days"
     assert "expired" in findings["no-locks"]["found"]

@@ -24,6 +24,7 @@ from redlock_fast._cli.doctor.registry import (
 )
 from redlock_fast._cli.facts import MARKERS
 from redlock_fast._protocol.timeouts import PATIENCE_MS
+from redlock_fast._protocol.tls_stream import fallback_reason
 
 __all__ = ["CHECKS", "NOTE", "findings"]
 
@@ -492,6 +493,19 @@ def _plain_text(case: Case) -> str:
         return "the connection is not encrypted" if _is_remote(case) else ""
     checked = tls.context.verify_mode == ssl.CERT_REQUIRED
     return "" if checked else "its certificate is not checked, so it may be another server"
+
+
+@register(
+    NOTE,
+    "No lock is renewed while C code holds the GIL, so one long call can lose a lock.",
+    "remove that cause: native TLS needs Linux, and a Python with OpenSSL as a shared library\n"
+    "or set the ttl to several times the longest call",
+    "With a longer ttl, a crashed holder blocks the others for longer.",
+)
+def _tls_fallback(case: Case) -> str:
+    tls = case.master.options.tls
+    reason = "" if tls is None else fallback_reason(tls)
+    return reason and f"the client uses the TLS fallback, because {reason}"
 
 
 @register(
