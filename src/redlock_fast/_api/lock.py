@@ -167,7 +167,7 @@ class BaseLock(Droppable):
         self._check_outermost()
 
     def _loss(self, reason: str) -> LockLost:
-        text = f"lock {shown(self.resource)} {loss_text(reason)}"
+        text = f"lock {shown(self.resource)} {loss_text(self._hold, reason)}"
         return LockLost(text, reason, resource=self.resource)
 
     def _detached(self, token: bytes | None) -> str:

@@ -14,6 +14,7 @@ from redlock_fast._locking.waiting.wait_queue cimport QueueEntry, WaitQueues
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport Round, new_round, single_round
 from redlock_fast._protocol.rules cimport is_quorum, ns_of
+from redlock_fast._protocol.topology cimport Master
 
 # Imported constants, as C values.
 cdef int64_t BY_RETRIES, FOREVER, NATIVE_RENEW_SHARE, NS_PER_MS
@@ -37,6 +38,7 @@ cdef class Session:
     cdef readonly Fencing fencing
     cdef readonly dict warned, owners
     cdef public bint closed
+    cdef public int64_t outage_ns
     cdef public object wall_us
     cdef public bytes owner
 
@@ -126,3 +128,7 @@ cdef class Session:
 
 cpdef int64_t began_ns(Hold hold) noexcept
 cpdef int64_t longest_ms(Hold hold) noexcept
+
+
+@cython.locals(fallback=uint32_t, native=uint32_t, usable=uint32_t, bit=uint32_t, master=Master)
+cdef bint _is_late_on_fallback(Session session, Hold hold, Expiry expiry, int64_t now) except -1

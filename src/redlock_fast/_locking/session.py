@@ -69,11 +69,13 @@ class Session:
     Attributes:
         closed: locks are no longer renewed, but their losses are still reported.
         owner: the suffix of this client's labels (`label.owner_field`); None if labels are off.
+        outage_ns: when an extension last had no quorum of replies.
         warned: when each repeated warning was last logged.
         owners: the open reentrant and read blocks; see `kinds/ownership.py`.
     """
 
     closed: bool
+    outage_ns: int
     owner: bytes | None
 
     def __init__(
@@ -288,6 +290,8 @@ class Session:
             hold.deadline_ns = until
             return False
         expiry.handle = None
+        if expiry.renewed and not self.closed:
+            expiry.late_on_fallback = _is_late_on_fallback(self, hold, expiry, now)
         return True
 
     def _renewed_until_ns(self, hold: Hold, expiry: Expiry) -> int:
@@ -667,7 +671,7 @@ class Session:
         holder = None if reference is None else reference()
         try:
             self.recorder.trace_hold(hold)
-            log_lock(hold.name, loss_text(hold.reason))
+            log_lock(hold.name, loss_text(hold, hold.reason))
         finally:
             if holder is not None:
                 holder._report_lost(hold.reason)
@@ -689,6 +693,28 @@ class Session:
         self.queues.review(now, FOREVER)
         for hold in self.schedule.take_due(FOREVER):
             self.schedule.put(hold, hold.deadline_ns, hold.deadline_ns)
+
+
+def _is_late_on_fallback(session: Session, hold: Hold, expiry: Expiry, now: int) -> bool:
+    """Did a renewed lock expire with a healthy quorum that only Python could have reached?"""
+    # The failure of any lock's round counts, because batches wait for one another.
+    if session.outage_ns > hold.deadline_ns - ns_of(hold.ttl_ms) or now >= expiry.latest_ns():
+        return False
+    engine = session.engine
+    fallback = native = 0
+    usable = hold.voters() & engine.topology.ready(now)
+    for master in engine.topology.masters:
+        node = master.owner_of(hold.key)
+        connection = None if node is None else node.connection
+        if connection is None or connection.suspect:
+            continue
+        bit = (usable >> master.index & 1) << master.index
+        if connection.stream is None:
+            native |= bit
+        # Had the renewal been sent when it was due, a silent server would be suspect by now.
+        elif connection.stream.open and now - expiry.due_ns > 2 * connection.slow_ns:
+            fallback |= bit
+    return is_quorum(native | fallback, engine.n) and not is_quorum(native, engine.n)
 
 
 def began_ns(hold: Hold) -> int:

@@ -105,6 +105,7 @@ class Expiry:
         lapsed: the lock has lapsed: it is past its deadline, but still renewed (see
             `Settings.servers_decide`). Until a quorum confirms it, it is not held, and
             `Hold.deadline_ns` only times renewals.
+        late_on_fallback: the lock expired because its renewal was late on the TLS fallback.
         due_ns: when the lock is next due in the `Schedule`.
     """
 
@@ -122,6 +123,7 @@ class Expiry:
     renewed: bool
     watched: bool
     lapsed: bool
+    late_on_fallback: bool
     due_ns: int
 
     def set_terms(self, ttl_ms: int, limit_ns: int, drift_factor: float) -> None:

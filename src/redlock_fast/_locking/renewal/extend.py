@@ -204,6 +204,7 @@ class Extension:
         else:
             self.outcomes[hold] = None
             self.failed = round
+            session.outage_ns = now
 
     def report(self) -> None:
         """Report lost locks and shortened extensions, and check for lost fence counters."""
