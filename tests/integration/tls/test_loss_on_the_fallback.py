@@ -22,7 +22,9 @@ def keep_the_gil(ms=1.2 * TTL_MS):
 
 @pytest.fixture
 def servers(make_local_masters):
-    return make_local_masters(1)
+    servers = make_local_masters(1)
+    servers[0].command("PING")  # the first one imports redis-py, which could delay a renewal
+    return servers
 
 
 @pytest.fixture

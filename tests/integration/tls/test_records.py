@@ -60,7 +60,11 @@ def test_a_relay_sees_only_encrypted_records(
 @pytest.mark.parametrize(
     ("way", "cause"),
     [
-        ("down", r"TLS failed: (decryption failed or bad record mac|record layer failure)"),
+        # "[SSL]" comes from an `ssl` that is too old to have a name for the error.
+        (
+            "down",
+            r"TLS failed: (decryption failed or bad record mac|(\[SSL] )?record layer failure)",
+        ),
         ("up", "the server ended TLS: sslv3 alert bad record mac"),
     ],
 )
