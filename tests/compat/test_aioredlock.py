@@ -52,7 +52,7 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 async def _manager(places: Any, retry_count: int = 1, **settings: Any) -> AsyncIterator[Aioredlock]:
     """A manager that is connected: else a quorum may grant its first lock before the others."""
     manager = Aioredlock([getattr(each, "url", each) for each in places], retry_count, **settings)
-    await manager._client.connect()
+    await manager._rf_client.connect()
     try:
         yield manager
     finally:
@@ -232,7 +232,9 @@ def test_acquiring_again_with_the_same_identifier_extends_the_held_lock(
         async with _manager(masters, internal_lock_timeout=0.3) as manager:
             lock = await manager.lock("res", 60, "worker 17")
             assert await manager.lock("res", 1, "worker 17") is lock
-            assert lock._held.remaining() < 1000  # the lock claims no more than the masters grant
+            assert (
+                lock._rf_held.remaining() < 1000
+            )  # the lock claims no more than the masters grant
             assert await manager.lock("res", None, "worker 17") is lock
             await asyncio.sleep(0.35)
             assert lock.valid

@@ -209,7 +209,7 @@ def test_a_release_by_another_object_ends_the_renewal(server, caplog, kind):
         client = scene.client(server)
         first, second = (scene.subject(client, seconds=None) for _ in "ab")
         assert first.acquire()
-        held = weakref.ref(scene.call(held_of, getattr(first.lock, "_lock", first.lock)))
+        held = weakref.ref(scene.call(held_of, getattr(first.lock, "_rf_lock", first.lock)))
         second.inherit(first)
         second.release()
         with pytest.raises(Exception, match="no longer owned"):
@@ -349,7 +349,7 @@ def test_managers_share_a_connection_but_have_own_tokens_and_close_independently
         assert (lock.key, len(other.key), proxy.accepted) == ("mine", 22, 1)
         with redlock_py.Redlock([client], 10**6, 0.01) as manager:
             waiter = pool.submit(manager.lock, "res", HOUR)
-            eventually(lambda: holder._route().stats()["waiting"])
+            eventually(lambda: holder._rf_route().stats()["waiting"])
         assert isinstance(waiter.exception(20), ClosedError)
         holder.unlock(lock)
         assert not server.command("EXISTS", "res")
@@ -371,7 +371,7 @@ def test_managers_that_share_a_connection_keep_their_own_retries(server):
         patient, hasty = (redlock_py.Redlock([client], count, 0.01) for count in (10**6, 2))
         server.command("SET", "res", "rival")
         waiter = pool.submit(patient.lock, "res", HOUR)
-        eventually(lambda: hasty._route().stats()["waiting"])
+        eventually(lambda: hasty._rf_route().stats()["waiting"])
         assert hasty.lock("res", HOUR) is False
         assert not waiter.done()
         server.command("DEL", "res")
@@ -386,7 +386,7 @@ def test_closing_a_manager_leaves_another_on_the_same_clients_working(server, cl
     with maker, ThreadPoolExecutor(1) as pool:
         lock = other.lock("res", HOUR)
         waiter = pool.submit(other.lock, "res", HOUR)
-        eventually(lambda: other._route().stats()["waiting"])
+        eventually(lambda: other._rf_route().stats()["waiting"])
         ended.close()
         other.unlock(lock)
         other.unlock(waiter.result(20))

@@ -93,7 +93,7 @@ def clients(masters: LocalMasters) -> Iterator[frozenset[Any]]:
 def _lock(clients: Any, auto_release_time: float = LONG, **settings: Any) -> Redlock:
     """A lock whose client is connected: else a quorum may grant it before the others are there."""
     lock = Redlock(key="res", masters=clients, auto_release_time=auto_release_time, **settings)
-    lock._client.connect()
+    lock._rf_client.connect()
     return lock
 
 
@@ -361,7 +361,7 @@ def test_locks_share_connections_until_the_masters_are_dropped(masters: LocalMas
                 pass
         assert clients_of(masters[0]) == before + 1
         other = Redlock(key="res", masters=set(servers))
-        assert other._client is Redlock(key="res", masters=list(servers))._client
+        assert other._rf_client is Redlock(key="res", masters=list(servers))._rf_client
         del other, servers
         eventually(lambda: clients_of(masters[0]) == before)
     finally:
@@ -557,4 +557,4 @@ def test_successive_event_loops_share_a_connection_but_concurrent_loops_do_not(
     for _ in range(3):
         asyncio.run(use(True))
     assert clients_of(masters[0]) == before + 2
-    assert len(lock._route().by_loop) == 2
+    assert len(lock._rf_route().by_loop) == 2

@@ -451,14 +451,14 @@ def test_after_a_cross_thread_release_the_first_thread_can_release_the_next_acqu
     with client, ThreadPoolExecutor(1) as releaser, ThreadPoolExecutor(1) as successor:
         lock = Lock(client, "res", expire=60)
         assert lock.acquire(blocking=False)
-        drop = lock._lock.local.drop
+        drop = lock._rf_lock.local.drop
 
         def acquire_and_drop(held):
             monkeypatch.undo()
             assert successor.submit(lock.acquire, blocking=False).result()
             drop(held)
 
-        monkeypatch.setattr(lock._lock.local, "drop", acquire_and_drop)
+        monkeypatch.setattr(lock._rf_lock.local, "drop", acquire_and_drop)
         releaser.submit(lock.release).result()
         assert lock.locked()
         lock.release()  # any thread may release

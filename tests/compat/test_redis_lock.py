@@ -498,7 +498,7 @@ def test_a_waiter_acquires_sooner_after_a_release_than_with_the_original(
 
 def test_a_key_that_was_taken_over_is_not_handed_to_a_local_waiter(server, master):
     first, second = Lock(server, "res", 60), Lock(server, "res", 60)
-    stats, tokens = first._route().stats, []
+    stats, tokens = first._rf_route().stats, []
 
     def wait():
         with second:
@@ -522,7 +522,7 @@ def test_a_lock_whose_key_was_deleted_is_acquired_again_without_waiting(server, 
     for lock in locks:
         assert lock.acquire()
         master.command("DEL", "res")
-    assert locks[0]._route().stats()["waited_ms"]["count"] == 0
+    assert locks[0]._rf_route().stats()["waited_ms"]["count"] == 0
 
 
 def test_a_cancelled_acquire_leaves_no_key_and_blocks_no_later_acquire(
@@ -700,7 +700,7 @@ def test_a_server_that_dies_early_in_an_unlimited_wait_raises_connection_error(
         killer.start()
         with pytest.raises(redis.exceptions.ConnectionError):
             Lock(server, "res", 10).acquire()
-        Lock(server, "res")._route().close()  # it would retry its deletions
+        Lock(server, "res")._rf_route().close()  # it would retry its deletions
     killer.join()
 
 

@@ -58,7 +58,7 @@ def _patient(masters: Any, net: Any, monkeypatch: pytest.MonkeyPatch) -> Iterato
 def _factory(places: Any) -> RedLockFactory:
     """A factory whose locks with `retry_times=0` are connected, see `make_client`."""
     factory = RedLockFactory([{"url": getattr(place, "url", place)} for place in places])
-    factory.create_lock("res", retry_times=0)._route().connect()
+    factory.create_lock("res", retry_times=0)._rf_route().connect()
     return factory
 
 
@@ -186,7 +186,7 @@ def test_retry_times_zero_makes_one_attempt_and_a_higher_value_retries(
 ) -> None:
     """As in the repository: 0 is one try. (Release 1.2.0 makes none.)"""
     lock = factory.create_lock("res", retry_times=0, retry_delay=0)
-    lock._route().connect()
+    lock._rf_route().connect()
     occupy(masters, "res")
     refresh_stats(masters)
     with Stopwatch() as watch:

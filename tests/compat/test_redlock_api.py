@@ -55,7 +55,7 @@ def test_an_invalid_ttl_makes_acquire_raise() -> None:
 @pytest.mark.case("C126")
 def test_retry_times_and_retry_delay_accept_zero_and_reject_invalid_values() -> None:
     lock = RedLock("name", ONE, retry_times=0, retry_delay=0)
-    settings = lock._call_settings()
+    settings = lock._rf_call_settings()
     assert (settings.retries, settings.retry_delay_ns) == (0, 0)
     for name in ("retry_times", "retry_delay"):
         for value in (-1, "3", 1.5, True, None):

@@ -69,7 +69,7 @@ def make_dlm(masters: LocalMasters, net: Any) -> Iterator[MakeDlm]:
             dlm = kind([getattr(p, "url", p) for p in places], *args, **kwargs)
             stack.callback(dlm.close)
             if path_of(dlm).fast:
-                dlm._route().connect()
+                dlm._rf_route().connect()
             return dlm
 
         yield make
@@ -360,7 +360,7 @@ def test_a_refused_lock_without_retries_makes_one_attempt_and_one_pause(
     spy.sleep.assert_called_once()  # the slack of the time limit would hide further pauses
     assert delay <= spy.sleep.call_args.args[0] <= delay * 1.25
     assert delay * 1000 <= watch.ms < delay * 1250 + SLACK_MS
-    assert dlm._route().locked("res")  # behind the last SET
+    assert dlm._rf_route().locked("res")  # behind the last SET
     assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
     vacate(masters, "res")
     assert dlm.lock("res", HOUR)
@@ -375,7 +375,7 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
     with Stopwatch() as watch:
         assert dlm.lock("res", HOUR) is False
     assert 400 <= watch.ms < 4 * 125 + SLACK_MS
-    assert dlm._route().locked("res")
+    assert dlm._rf_route().locked("res")
     # One more once masters tell of releases.
     assert {calls_of(master)["set"] for master in masters} <= {4, 5}
 
@@ -475,7 +475,7 @@ def test_a_dead_master_accumulates_no_pending_deletes_for_locks_it_was_not_sent(
         lock = dlm.lock(f"res {i}", HOUR)
         assert lock
         dlm.unlock(lock)
-    assert state_of(dlm._route(), 0)["pending_deletes"] <= 2  # of the tries that found out
+    assert state_of(dlm._rf_route(), 0)["pending_deletes"] <= 2  # of the tries that found out
 
 
 def test_lock_without_a_quorum_raises_with_the_error_of_each_failed_master(

@@ -294,16 +294,16 @@ def test_an_empty_master_list_raises_cannot_obtain_lock() -> None:
 def test_valid_retry_count_and_delay_are_applied_and_invalid_ones_raise() -> None:
     dlm = Redlock(ONE, 0, 0)
     assert (dlm.retry_count, dlm.retry_delay) == (1, 0)
-    assert (dlm._call_settings().retries, dlm._call_settings().retry_delay_ns) == (0, 0)
+    assert (dlm._rf_call_settings().retries, dlm._rf_call_settings().retry_delay_ns) == (0, 0)
     dlm = Redlock(ONE, retry_count=5, retry_delay=1)
     assert (dlm.retry_count, dlm.retry_delay) == (5, 1)
-    assert dlm._call_settings().retries == 4
+    assert dlm._rf_call_settings().retries == 4
     many: list[Any] = [sys.maxsize, math.inf, 10**30]
     for forever in many:
         dlm.retry_count = forever
         assert dlm.retry_count == 2**31 - 1
     dlm.retry_delay = 0.5
-    assert 0.5e9 < dlm._call_settings().retry_delay_ns < 1e9
+    assert 0.5e9 < dlm._rf_call_settings().retry_delay_ns < 1e9
     for count in (-1, -2):
         with pytest.raises(ValueError, match="retry_count"):
             Redlock(ONE, count)
@@ -321,7 +321,7 @@ def test_valid_retry_count_and_delay_are_applied_and_invalid_ones_raise() -> Non
 
 def test_pauses_are_random_and_not_shorter_than_asked() -> None:
     """Two clients that took a part of the masters each must not meet again for ever."""
-    settings = Redlock(ONE, retry_delay=1)._call_settings()
+    settings = Redlock(ONE, retry_delay=1)._rf_call_settings()
     pauses = [settings.retry_delay_ns * settings.jitter() / 1e9 for _ in range(1000)]
     assert 1 <= min(pauses) < 1.01
     assert 1.24 < max(pauses) <= 1.25
@@ -345,7 +345,7 @@ def test_class_attributes_of_a_subclass_override_the_default_settings() -> None:
 
     dlm = Patient(ONE)
     assert (dlm.retry_count, dlm.retry_delay) == (7, 3)
-    assert native.settings(dlm._route()).drift_factor == 0.05
+    assert native.settings(dlm._rf_route()).drift_factor == 0.05
 
     class Hasty(Redlock):
         master_timeout = 0
@@ -409,7 +409,7 @@ def test_a_lock_subclass_with_its_own_attributes_works_as_lock_class(
 def test_credentials_of_sentinel_and_cluster_clients_are_passed_to_the_native_client() -> None:
     sentinel = redis.Sentinel([("127.0.0.1", 26379)])
     plain = sentinel.master_for("name", username="app", password=SECRET, db=3)
-    options = redis_lock.Lock(plain, "name")._route()._session.engine.topology.masters[0].options
+    options = redis_lock.Lock(plain, "name")._rf_route()._session.engine.topology.masters[0].options
     assert (options.username, options.password.reveal(), options.db) == ("app", SECRET.encode(), 3)
     assert (options.host, options.places, options.tls) == (None, (), None)
     assert SECRET not in repr(options)
@@ -417,7 +417,7 @@ def test_credentials_of_sentinel_and_cluster_clients_are_passed_to_the_native_cl
     cluster = redis.asyncio.RedisCluster("127.0.0.1", 7001, ssl=True, password=SECRET)
     options = (
         redis_lock_asyncio.Lock(cluster, "name")
-        ._route()
+        ._rf_route()
         ._session.engine.topology.masters[0]
         .options
     )

@@ -13,11 +13,11 @@ from redlock_fast.compat._shared.timeouts import timeouts_of
 
 URL = "redis://127.0.0.1:1"
 NATIVE_CLIENTS = {
-    "redis-py": lambda client: redis_lock.Lock(client, "name")._route(),
-    "redlock-py": lambda client: redlock_py.Redlock([client])._route(),
-    "glasslion": lambda client: redlock.RedLock("name", [client])._route(),
-    "pottery": lambda client: pottery.Redlock(key="name", masters={client})._route(),
-    "aioredlock": lambda client: aioredlock.Aioredlock([client])._client,
+    "redis-py": lambda client: redis_lock.Lock(client, "name")._rf_route(),
+    "redlock-py": lambda client: redlock_py.Redlock([client])._rf_route(),
+    "glasslion": lambda client: redlock.RedLock("name", [client])._rf_route(),
+    "pottery": lambda client: pottery.Redlock(key="name", masters={client})._rf_route(),
+    "aioredlock": lambda client: aioredlock.Aioredlock([client])._rf_client,
 }
 ATTRIBUTES = [
     ("redlock-py", redlock_py.Redlock, 50),
@@ -81,7 +81,7 @@ def test_master_timeout_can_be_read_and_assigned(name, kind, default, monkeypatc
 def test_the_aioredis_timeout_option_sets_only_the_connect_timeout():
     timeouts = aioredlock.Aioredlock(
         [{"host": "127.0.0.1", "timeout": 3}]
-    )._client._driver.io.engine.timeouts
+    )._rf_client._driver.io.engine.timeouts
     assert (timeouts.connect_ns, timeouts.reply_ns) == (3 * 10**9, 60 * 10**9)
 
 

@@ -35,6 +35,7 @@ from redlock_fast.compat._shared.fast import AsyncFast
 from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.native import shown
+from redlock_fast.compat._shared.old_pickles import pickled_as
 from redlock_fast.compat._shared.paths import TRACED, DropIn
 from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import why_not_plain
@@ -100,6 +101,7 @@ class Sentinel:
         )
 
 
+@pickled_as("_held", "_valid", "_may_recur")
 class Lock:
     """A lock that `Aioredlock` has granted; an async context manager that releases it.
 
@@ -120,15 +122,15 @@ class Lock:
         self.lock_manager = lock_manager
         self.resource = resource
         self.lock_timeout = lock_timeout
-        self._held = id  # the native lock, or its identifier alone
-        self._valid = valid
+        self._rf_held = id  # the native lock, or its identifier alone
+        self._rf_valid = valid
         # An identifier chosen by the program may be reused.
-        self._may_recur = not isinstance(id, _HOLDS)
+        self._rf_may_recur = not isinstance(id, _HOLDS)
 
     @property
     def id(self) -> str:
         """The lock's token, which is the value of its key on the masters."""
-        return str(self._held.token) if isinstance(self._held, _HOLDS) else self._held
+        return str(self._rf_held.token) if isinstance(self._rf_held, _HOLDS) else self._rf_held
 
     @property
     def valid(self) -> bool:
@@ -136,7 +138,7 @@ class Lock:
 
         For a lock from `get_lock`: whether it was held then, and not released here since.
         """
-        return self._held.held if isinstance(self._held, _HOLDS) else self._valid
+        return self._rf_held.held if isinstance(self._rf_held, _HOLDS) else self._rf_valid
 
     async def extend(self) -> None:
         """Extend the lock; see `Aioredlock.extend`."""
@@ -151,14 +153,14 @@ class Lock:
         return await self.lock_manager.is_locked(self)
 
     async def __aenter__(self) -> Self:
-        kept.forget(self._held)
+        kept.forget(self._rf_held)
         return self
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
         """Release the lock. If the body has raised, a release error is only added as a note."""
-        if kind is GeneratorExit and isinstance(self._held, aio.Lock):
+        if kind is GeneratorExit and isinstance(self._rf_held, aio.Lock):
             # On GeneratorExit, the native lock releases without suspending.
-            await self._held.__aexit__(kind, exc, traceback)
+            await self._rf_held.__aexit__(kind, exc, traceback)
             return
         try:
             await self.lock_manager.unlock(self)
@@ -168,6 +170,7 @@ class Lock:
             native.add_note(exc, error)
 
 
+@pickled_as("_client", "_reason", "_made", "_retrying", "_applied", "_prune_size")
 class Aioredlock(DropIn):
     """aioredlock's lock manager, on any number of independent masters.
 
@@ -213,59 +216,61 @@ class Aioredlock(DropIn):
                 raise ValueError(f"{name}: expected more than 0 seconds")
         problem = ""
         try:
-            self._connect_to(list(map(_master, listed(redis_connections))))
+            self._rf_connect_to(list(map(_master, listed(redis_connections))))
         except ConfigurationError as error:
             problem = str(error)
         if problem:
             del redis_connections  # keep passwords out of the traceback's local variables
             raise ConfigurationError(problem)
-        self._apply_retries()
+        self._rf_apply_retries()
         # Keeps each resource's lock alive, even if the program drops it. Ended locks are pruned
-        # when the dict reaches `_prune_size` entries.
+        # when the dict reaches `_rf_prune_size` entries.
         self._locks: dict[str, Lock] = {}
-        self._prune_size = 64
+        self._rf_prune_size = 64
 
-    def _connect_to(self, masters: list[Any]) -> None:
+    def _rf_connect_to(self, masters: list[Any]) -> None:
         """Create a native client, or one that uses redis-py clients. Raises ConfigurationError."""
         clients = [each for each in masters if is_client(each)]
         if any(type(each).__module__.startswith("aioredis.") for each in clients):
             raise ConfigurationError("masters: aioredis is not supported; use redis.asyncio.Redis")
         reasons = {why_not_plain([client]) for client in clients} - {""}
-        self._reason = min(reasons - {TRACED} or reasons, default="")
-        self._made: list[Any] = []
-        self._retrying = retrying(clients, self.master_timeout)
-        self._client: AsyncFast | AsyncDirect
-        if self._reason:
-            problem, clients, self._made = servers(masters, asyncio=True)
+        self._rf_reason = min(reasons - {TRACED} or reasons, default="")
+        self._rf_made: list[Any] = []
+        self._rf_retrying = retrying(clients, self.master_timeout)
+        self._rf_client: AsyncFast | AsyncDirect
+        if self._rf_reason:
+            problem, clients, self._rf_made = servers(masters, asyncio=True)
             if problem:
                 raise ConfigurationError(problem)
-            self._client = AsyncDirect(clients, self._reason, pause=self._pause)
+            self._rf_client = AsyncDirect(clients, self._rf_reason, pause=self._rf_pause)
         elif assigned(self.master_timeout) is None:
-            self._client = AsyncFast(options_of(masters), master_timeout=timeouts_of(masters))
+            self._rf_client = AsyncFast(options_of(masters), master_timeout=timeouts_of(masters))
         else:
             timeout = ms_of("master_timeout", self.master_timeout)
-            self._client = AsyncFast(options_of(masters), master_timeout=timeout)
+            self._rf_client = AsyncFast(options_of(masters), master_timeout=timeout)
 
-    def _pause(self) -> float:
+    def _rf_pause(self) -> float:
         return self.retry_delay_min + (self.retry_delay_max - self.retry_delay_min) * draw_jitter()
 
-    def _apply_retries(self) -> None:
+    _pause = _rf_pause  # only pickles of 0.7.0 refer to this name
+
+    def _rf_apply_retries(self) -> None:
         """Hand the retry settings to the client; programs assign them at any time."""
-        self._applied = self.retry_count, self.retry_delay_min, self.retry_delay_max
+        self._rf_applied = self.retry_count, self.retry_delay_min, self.retry_delay_max
         retries = arguments.count("retry_count", self.retry_count - 1)
-        if isinstance(self._client, AsyncDirect):
-            self._client.retries = retries
+        if isinstance(self._rf_client, AsyncDirect):
+            self._rf_client.retries = retries
             return
         most = self.retry_delay_max
         least = self.retry_delay_min / most if self.retry_delay_min < most else 1.0
-        settings = native.settings(self._client)
+        settings = native.settings(self._rf_client)
         settings.retries = retries
         delay_ms = arguments.milliseconds("retry_delay_max", ms_of("retry_delay_max", most))
         settings.retry_delay_ns = delay_ms * NS_PER_MS
         settings.jitter = lambda: least + (1 - least) * draw_jitter()
 
-    def _route(self) -> object:
-        return self._reason or self._client
+    def _rf_route(self) -> object:
+        return self._rf_reason or self._rf_client
 
     async def lock(
         self,
@@ -286,47 +291,47 @@ class Aioredlock(DropIn):
             LockRuntimeError: too few masters gave a usable answer.
             TypeError, ValueError: an argument is invalid.
         """
-        ttl = self._ttl(lock_timeout)
-        if self._applied != (self.retry_count, self.retry_delay_min, self.retry_delay_max):
-            self._apply_retries()
+        ttl = self._rf_ttl(lock_timeout)
+        if self._rf_applied != (self.retry_count, self.retry_delay_min, self.retry_delay_max):
+            self._rf_apply_retries()
         with _failures():
             if lock_identifier:
-                lock = await self._lock_as(resource, lock_identifier, ttl)
+                lock = await self._rf_lock_as(resource, lock_identifier, ttl)
             else:
-                lock = self._keep(resource, await self._client.acquire(resource, ttl))
+                lock = self._rf_keep(resource, await self._rf_client.acquire(resource, ttl))
         if lock is None:
             raise LockAcquiringError(f"lock {shown(resource)} is already held")
         lock.lock_timeout = lock_timeout
-        lock._may_recur = bool(lock_identifier)
+        lock._rf_may_recur = bool(lock_identifier)
         if lock_timeout is None:
             with _failures():
-                self._client.start_renewal(lock._held, on_lost=_report)
-            kept.keep(lock._held)
+                self._rf_client.start_renewal(lock._rf_held, on_lost=_report)
+            kept.keep(lock._rf_held)
         return lock
 
-    async def _lock_as(self, resource: str, identifier: str, ttl: Milliseconds) -> Lock | None:
+    async def _rf_lock_as(self, resource: str, identifier: str, ttl: Milliseconds) -> Lock | None:
         """Acquire or extend the lock with this identifier. None if another identifier holds it."""
         while True:
-            lock = self._known(resource, identifier)
-            if lock is not None and await self._client.extend(lock._held, ttl):
-                self._client.stop_renewal(lock._held)
-                kept.forget(lock._held)
+            lock = self._rf_known(resource, identifier)
+            if lock is not None and await self._rf_client.extend(lock._rf_held, ttl):
+                self._rf_client.stop_renewal(lock._rf_held)
+                kept.forget(lock._rf_held)
                 return lock
-            hold = await self._client.acquire_as(resource, identifier.encode(), ttl)
+            hold = await self._rf_client.acquire_as(resource, identifier.encode(), ttl)
             # If another task has recorded the same lock meanwhile, loop to share its `Lock`.
-            if self._known(resource, identifier) is None:
-                return self._keep(resource, hold)
+            if self._rf_known(resource, identifier) is None:
+                return self._rf_keep(resource, hold)
 
-    def _keep(self, resource: str, hold: Granted | None) -> Lock | None:
+    def _rf_keep(self, resource: str, hold: Granted | None) -> Lock | None:
         """Wrap `hold` in a `Lock`, and record that in `_locks`. Return None if `hold` is None."""
         if hold is None:
             return None
-        if len(self._locks) >= self._prune_size:
+        if len(self._locks) >= self._rf_prune_size:
             self._locks = {name: lock for name, lock in self._locks.items() if _lasts(lock)}
-            self._prune_size = 2 * len(self._locks) + 64
+            self._rf_prune_size = 2 * len(self._locks) + 64
         last = self._locks.get(resource)
         if last is not None and last.id == hold.token:  # the new lock takes over the old one's key
-            self._stop_renewal(last)
+            self._rf_stop_renewal(last)
         lock = self._locks[resource] = Lock(self, resource, hold)
         return lock
 
@@ -338,22 +343,22 @@ class Aioredlock(DropIn):
             LockAcquiringError: it was lost.
             LockRuntimeError: too few masters gave a usable answer; it is held until its timeout.
         """
-        held, valid = lock._held, lock.valid
-        ttl = self._ttl(lock.lock_timeout if lock_timeout is None else lock_timeout)
+        held, valid = lock._rf_held, lock.valid
+        ttl = self._rf_ttl(lock.lock_timeout if lock_timeout is None else lock_timeout)
         with _failures():
             by_token = valid or getattr(held, "lost", False)  # other code may have extended the key
             if valid and isinstance(held, _HOLDS):
-                if await self._client_of(held).extend(held, ttl):
+                if await self._rf_client_of(held).extend(held, ttl):
                     return
                 by_token = native.has_expired(held) and self._locks.get(lock.resource) is lock
             if by_token:
-                hold = await self._client.extend_as(lock.resource, lock.id.encode(), ttl)
+                hold = await self._rf_client.extend_as(lock.resource, lock.id.encode(), ttl)
                 if hold is not None:
-                    self._stop_renewal(lock)
-                    lock._held = hold
+                    self._rf_stop_renewal(lock)
+                    lock._rf_held = hold
                     self._locks[lock.resource] = lock
                     if lock.lock_timeout is None:
-                        self._client.start_renewal(hold, on_lost=_report)
+                        self._rf_client.start_renewal(hold, on_lost=_report)
                     return
         if not valid:
             raise RuntimeError(f"lock {shown(lock.resource)} is not valid")
@@ -367,18 +372,18 @@ class Aioredlock(DropIn):
             LockRuntimeError: too few masters have replied, and it was lost or has a chosen
                 identifier. The call may be repeated.
         """
-        lock._valid = False
+        lock._rf_valid = False
         if self._locks.get(lock.resource) is lock:
             del self._locks[lock.resource]
         with _failures():
-            if not await self._release(lock) and await self._client.locked(lock.resource):
+            if not await self._rf_release(lock) and await self._rf_client.locked(lock.resource):
                 raise LockAcquiringError(f"lock {shown(lock.resource)} is another client's by now")
 
-    async def _release(self, lock: Lock) -> bool:
+    async def _rf_release(self, lock: Lock) -> bool:
         """Delete a lock's keys. Return False if the lock was lost."""
-        held, client = lock._held, self._client
+        held, client = lock._rf_held, self._rf_client
         if not isinstance(held, _HOLDS) or held.lost or native.may_remain(held):
-            self._stop_renewal(lock)
+            self._rf_stop_renewal(lock)
             held = lock.id.encode()
         elif not held.held:
             return not held.lost
@@ -387,13 +392,13 @@ class Aioredlock(DropIn):
             return bool(
                 await (client.release(held) if is_grant else client.release_as(lock.resource, held))
             )
-        steps = release(client, self._retrying, lock.resource, held, lock._may_recur)
+        steps = release(client, self._rf_retrying, lock.resource, held, lock._rf_may_recur)
         return await run_async(steps)
 
-    def _stop_renewal(self, lock: Lock) -> None:
-        if isinstance(lock._held, Grant):
-            AsyncDirect.stop_renewal(lock._held)
-        stop_background(lock._held)
+    def _rf_stop_renewal(self, lock: Lock) -> None:
+        if isinstance(lock._rf_held, Grant):
+            AsyncDirect.stop_renewal(lock._rf_held)
+        stop_background(lock._rf_held)
 
     async def is_locked(self, resource_or_lock: str | Lock) -> bool:
         """Whether anyone holds a lock: whether a majority of masters has its key.
@@ -404,7 +409,7 @@ class Aioredlock(DropIn):
         lock = resource_or_lock
         with _failures():
             name = lock.resource if isinstance(lock, Lock) else lock
-            return bool(await self._client.locked(name))
+            return bool(await self._rf_client.locked(name))
 
     async def get_lock(self, resource: str, lock_identifier: str) -> Lock:
         """Return the lock that is held with this identifier, by any process.
@@ -416,9 +421,9 @@ class Aioredlock(DropIn):
             LockRuntimeError: too few masters gave a usable answer.
         """
         with _failures():
-            if not await self._client.owned_as(resource, lock_identifier.encode()):
+            if not await self._rf_client.owned_as(resource, lock_identifier.encode()):
                 raise LockAcquiringError(f"lock {shown(resource)} is not held with this identifier")
-        known = self._known(resource, lock_identifier)
+        known = self._rf_known(resource, lock_identifier)
         return known or Lock(self, resource, lock_identifier, self.internal_lock_timeout, True)
 
     async def get_active_locks(self) -> list[Lock]:
@@ -429,29 +434,29 @@ class Aioredlock(DropIn):
 
     async def destroy(self) -> None:
         """Release all locks that were acquired here, and disconnect."""
-        holds = [lock._held for lock in self._locks.values() if _lasts(lock)]
+        holds = [lock._rf_held for lock in self._locks.values() if _lasts(lock)]
         self._locks.clear()
         for hold in holds:
             kept.forget(hold)
-        if isinstance(self._client, AsyncDirect):
+        if isinstance(self._rf_client, AsyncDirect):
             for hold in holds:
                 with suppress(NoQuorum):
-                    await self._client.release(hold)
-            for client in self._made:
+                    await self._rf_client.release(hold)
+            for client in self._rf_made:
                 await client.connection_pool.disconnect()
         else:
-            await self._client.release_many(holds)
-            await self._client.aclose()
+            await self._rf_client.release_many(holds)
+            await self._rf_client.aclose()
 
-    def _client_of(self, hold: Any) -> Any:
+    def _rf_client_of(self, hold: Any) -> Any:
         """Return the client to use for `hold`: a native lock may belong to another manager."""
-        return self._client if type(hold) is Grant else native.client_of(hold)
+        return self._rf_client if type(hold) is Grant else native.client_of(hold)
 
-    def _ttl(self, lock_timeout: float | None) -> Milliseconds:
+    def _rf_ttl(self, lock_timeout: float | None) -> Milliseconds:
         seconds = self.internal_lock_timeout if lock_timeout is None else lock_timeout
         return span(ms_of("lock_timeout", seconds))
 
-    def _known(self, resource: str, identifier: str | None) -> Lock | None:
+    def _rf_known(self, resource: str, identifier: str | None) -> Lock | None:
         """Return this manager's valid lock with this resource and identifier, or None."""
         lock = self._locks.get(resource) if identifier else None
         return lock if lock is not None and lock.valid and lock.id == identifier else None
@@ -459,8 +464,8 @@ class Aioredlock(DropIn):
 
 def _lasts(lock: Lock) -> bool:
     """Whether a lock is valid, or still renewed although replies are late."""
-    task = getattr(lock._held, "renewal", None)
-    is_open = native.is_open(lock._held) or (task is not None and not task.done())
+    task = getattr(lock._rf_held, "renewal", None)
+    is_open = native.is_open(lock._rf_held) or (task is not None and not task.done())
     return lock.valid or (lock.lock_timeout is None and is_open)
 
 

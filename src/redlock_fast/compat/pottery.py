@@ -142,9 +142,9 @@ class Redlock(BaseLock):
 
     __slots__ = ()
 
-    _name = "redlock"
-    _native_type = Fast
-    _direct_type = Direct
+    _rf_name = "redlock"
+    _rf_native_type = Fast
+    _rf_direct_type = Direct
 
     def __init__(
         self,
@@ -168,7 +168,7 @@ class Redlock(BaseLock):
         )
 
     @staticmethod
-    def _caller() -> object:
+    def _rf_caller() -> object:
         return threading.current_thread()
 
     def acquire(
@@ -192,7 +192,7 @@ class Redlock(BaseLock):
             QuorumIsImpossible: too many masters fail, and `raise_on_redis_errors` is set.
             ValueError: a timeout for a call that does not block.
         """
-        return run(self._acquire_steps(blocking, timeout, raise_on_redis_errors))
+        return run(self._rf_acquire_steps(blocking, timeout, raise_on_redis_errors))
 
     def locked(self, *, raise_on_redis_errors: bool | None = None) -> float:
         """For how many more seconds this object holds the lock; 0: it does not.
@@ -202,7 +202,7 @@ class Redlock(BaseLock):
         Raises:
             QuorumIsImpossible: too many masters fail, and `raise_on_redis_errors` is set.
         """
-        return run(self._locked_steps(raise_on_redis_errors))
+        return run(self._rf_locked_steps(raise_on_redis_errors))
 
     def extend(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Reset the lock's ttl to `auto_release_time`.
@@ -212,7 +212,7 @@ class Redlock(BaseLock):
             ExtendUnlockedLock: it is not held, or too few masters answer.
             QuorumIsImpossible: too many masters fail, and `raise_on_redis_errors` is set.
         """
-        run(self._extend_steps(raise_on_redis_errors))
+        run(self._rf_extend_steps(raise_on_redis_errors))
 
     def release(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Release the lock.
@@ -222,7 +222,7 @@ class Redlock(BaseLock):
             QuorumIsImpossible: too few masters have confirmed the release, and
                 `raise_on_redis_errors` is set. The client keeps retrying the release.
         """
-        run(self._release_steps(raise_on_redis_errors))
+        run(self._rf_release_steps(raise_on_redis_errors))
 
     def __enter__(self) -> Self:
         """Acquire the lock, or raise `QuorumNotAchieved`."""
@@ -252,12 +252,12 @@ class AIORedlock(BaseLock):
 
     __slots__ = ()
 
-    _name = "aioredlock"
-    _native_type = FastByLoop
-    _direct_type = AsyncDirect
+    _rf_name = "aioredlock"
+    _rf_native_type = FastByLoop
+    _rf_direct_type = AsyncDirect
 
     @staticmethod
-    def _caller() -> object:
+    def _rf_caller() -> object:
         return asyncio.current_task()
 
     async def acquire(
@@ -268,19 +268,19 @@ class AIORedlock(BaseLock):
         raise_on_redis_errors: bool | None = None,
     ) -> bool:
         """Acquire the lock; see `Redlock.acquire`."""
-        return await run_async(self._acquire_steps(blocking, timeout, raise_on_redis_errors))
+        return await run_async(self._rf_acquire_steps(blocking, timeout, raise_on_redis_errors))
 
     async def locked(self, *, raise_on_redis_errors: bool | None = None) -> float:
         """For how many more seconds this object holds the lock; see `Redlock.locked`."""
-        return await run_async(self._locked_steps(raise_on_redis_errors))
+        return await run_async(self._rf_locked_steps(raise_on_redis_errors))
 
     async def extend(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Reset the lock's ttl to `auto_release_time`; see `Redlock.extend`."""
-        await run_async(self._extend_steps(raise_on_redis_errors))
+        await run_async(self._rf_extend_steps(raise_on_redis_errors))
 
     async def release(self, *, raise_on_redis_errors: bool | None = None) -> None:
         """Release the lock; see `Redlock.release`."""
-        await run_async(self._release_steps(raise_on_redis_errors))
+        await run_async(self._rf_release_steps(raise_on_redis_errors))
 
     async def __aenter__(self) -> Self:
         """Acquire the lock, or raise `QuorumNotAchieved`."""

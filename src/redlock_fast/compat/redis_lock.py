@@ -72,14 +72,14 @@ class Lock(BaseLock, redis.lock.Lock):
         redlock_fast.ConfigurationError: `redis` is not a client.
     """
 
-    _native_type = Fast
-    _plain_sources = sources_of(redis.lock.Lock)
-    _new_local: Any = HeldByThread
+    _rf_native_type = Fast
+    _rf_plain_sources = sources_of(redis.lock.Lock)
+    _rf_new_local: Any = HeldByThread
 
     def __enter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if it is not acquired in time."""
         if not self.acquire():
-            raise self._error("LockError", "the lock was not acquired in time")
+            raise self._rf_error("LockError", "the lock was not acquired in time")
         if not self.timeout:
             kept.forget(held_of(self))
         return self
@@ -88,8 +88,8 @@ class Lock(BaseLock, redis.lock.Lock):
         """Release the lock. Raises `LockError` if it was lost, unless the body has raised."""
         try:
             self.release()
-        except self._any_error as error:
-            self._exit_failed(error, exc)
+        except self._rf_any_error as error:
+            self._rf_exit_failed(error, exc)
 
     def acquire(
         self,
@@ -117,9 +117,9 @@ class Lock(BaseLock, redis.lock.Lock):
         if client is None:
             clock, tried_at = mod_time.monotonic, None
             if plain:
-                token, tried_at = self._token(None), clock()
-                if not_awaitable(self._set(token)):
-                    return self._keep_direct(token)
+                token, tried_at = self._rf_token(None), clock()
+                if not_awaitable(self._rf_set(token)):
+                    return self._rf_keep_direct(token)
             return run(steps.poll(self, token, sleep, wait_ms, clock, mod_time.sleep, tried_at))
         # The first attempt is made inline, so that the common case needs no generator.
         first_ms = wait_ms if wait_ms < steps.FIRST_WAIT_MS else steps.FIRST_WAIT_MS
@@ -178,7 +178,7 @@ class Lock(BaseLock, redis.lock.Lock):
             redis.exceptions.LockNotOwnedError: it has expired, or was released by another client.
             redis.exceptions.LockError: this thread has not acquired it, or it has no timeout.
         """
-        self._extendable("extend")
+        self._rf_extendable("extend")
         return self.do_extend(additional_time, replace_ttl)
 
     def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
@@ -187,7 +187,7 @@ class Lock(BaseLock, redis.lock.Lock):
 
     def reacquire(self) -> Literal[True]:
         """Reset the lock's ttl to its `timeout`. Raises the same errors as `extend`."""
-        self._extendable("reacquire")
+        self._rf_extendable("reacquire")
         return self.do_reacquire()
 
     def do_reacquire(self) -> Literal[True]:

@@ -58,14 +58,14 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
     Arguments, attributes and errors: see `redlock_fast.compat.redis_lock.Lock`.
     """
 
-    _native_type = AsyncFast
-    _plain_sources = sources_of(redis.asyncio.lock.Lock)
-    _new_local = _HeldByTask
+    _rf_native_type = AsyncFast
+    _rf_plain_sources = sources_of(redis.asyncio.lock.Lock)
+    _rf_new_local = _HeldByTask
 
     async def __aenter__(self) -> Self:
         """Acquire the lock. Raises `LockError` if it is not acquired in time."""
         if not await self.acquire():
-            raise self._error("LockError", "the lock was not acquired in time")
+            raise self._rf_error("LockError", "the lock was not acquired in time")
         if not self.timeout:
             kept.forget(held_of(self))
         return self
@@ -74,8 +74,8 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         """Release the lock. Raises `LockError` if it was lost, unless the body has raised."""
         try:
             await self.release()
-        except self._any_error as error:
-            self._exit_failed(error, exc)
+        except self._rf_any_error as error:
+            self._rf_exit_failed(error, exc)
 
     async def acquire(
         self,
@@ -92,9 +92,9 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         if client is None:
             clock, tried_at = asyncio.get_running_loop().time, None
             if plain:
-                token, tried_at = self._token(None), clock()
-                if await self._set(token):
-                    return self._keep_direct(token)
+                token, tried_at = self._rf_token(None), clock()
+                if await self._rf_set(token):
+                    return self._rf_keep_direct(token)
             polling = steps.poll(self, token, sleep, wait_ms, clock, asyncio.sleep, tried_at)
             return await run_async(polling)
         # The first attempt is made inline, so that the common case needs no generator.
@@ -135,7 +135,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         The call itself raises if the lock is not held or has no timeout. Other errors are raised
         when the result is awaited.
         """
-        self._extendable("extend")
+        self._rf_extendable("extend")
         return self.do_extend(additional_time, replace_ttl)
 
     async def do_extend(self, additional_time: float, replace_ttl: bool) -> Literal[True]:
@@ -144,7 +144,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
 
     def reacquire(self) -> Awaitable[Literal[True]]:
         """Reset the lock's ttl to its `timeout`. Raises the same errors as `extend`."""
-        self._extendable("reacquire")
+        self._rf_extendable("reacquire")
         return self.do_reacquire()
 
     async def do_reacquire(self) -> Literal[True]:

@@ -149,12 +149,12 @@ class RedLock(DropIn):
     factory: RedLockFactory | None = None
     redis_nodes: list[Any]
     quorum: int
-    _taken: Taken
+    _rf_taken: Taken
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         """Set up the lock's state here, because users' tests may replace `__init__`."""
         lock = super().__new__(cls)
-        lock._taken = Taken()
+        lock._rf_taken = Taken()
         return lock
 
     def __init__(
@@ -183,14 +183,14 @@ class RedLock(DropIn):
         """The lock's token on the masters; None if the lock was never acquired."""
         owner, hold = _in_hook.get()
         if owner is not self:
-            hold = self._taken.last
+            hold = self._rf_taken.last
         return getattr(hold, "token", hold)  # type: ignore[no-any-return]
 
     @lock_key.setter
     def lock_key(self, token: str | None) -> None:
         # Reassigning the current token must not take the lock away from the thread that holds it.
-        if token is None or token_of(token) != token_of(self._held()):
-            self._taken.take(token, current_thread())
+        if token is None or token_of(token) != token_of(self._rf_held()):
+            self._rf_taken.take(token, current_thread())
 
     def acquire_node(self, node: Any) -> Any:
         """Acquire the lock on one server. Overriding this disables the fast path."""
@@ -216,42 +216,42 @@ class RedLock(DropIn):
         return self._acquire()
 
     def _acquire(self) -> tuple[bool, float]:
-        client, name, ttl = self._fast(), name_of(self.resource), span(self.ttl)
-        settings = self._call_settings()
+        client, name, ttl = self._rf_fast(), name_of(self.resource), span(self.ttl)
+        settings = self._rf_call_settings()
         try:
             if client is None:
-                hold = self._acquire_directly(name, ttl)
+                hold = self._rf_acquire_directly(name, ttl)
             else:
-                hold = acquire(client, self._retrying(), name, ttl, settings)
+                hold = acquire(client, self._rf_retrying(), name, ttl, settings)
         except NoQuorum as error:
             log.warning("%s", str(error))
             hold = None
         if hold is None:
             # Pause after the last try too: users' loops around `acquire` rely on it.
-            time.sleep(self._retry_pause())
+            time.sleep(self._rf_retry_pause())
             return False, 0
-        self._taken.take(hold, current_thread())
+        self._rf_taken.take(hold, current_thread())
         return True, hold.validity
 
     def release(self) -> Any:
         """Release the lock. Silent if it has expired, was never acquired, or masters fail."""
-        hold = self._held()
+        hold = self._rf_held()
         released: object = False
         if is_live(hold) and not is_overridden(self.release_node, _RELEASE_NODE):
-            released = release_now(self._retrying(), hold)
+            released = release_now(self._rf_retrying(), hold)
         elif token := token_of(hold):
             stop_background(hold)
-            client, name = None if type(hold) is Grant else self._fast(), name_of(self.resource)
+            client, name = None if type(hold) is Grant else self._rf_fast(), name_of(self.resource)
             try:
                 if client is None:
-                    nodes, delete = self.redis_nodes, self._deleter()
+                    nodes, delete = self.redis_nodes, self._rf_deleter()
                     released = in_turn.vote(nodes, self.quorum, delete, name, token.decode())
                 else:
-                    released = run(release(client, self._retrying(), name, token, False))
+                    released = run(release(client, self._rf_retrying(), name, token, False))
             except NoQuorum as error:
                 log.warning("%s", str(error))
         if released:
-            self._taken.replace(hold, getattr(hold, "token", hold))
+            self._rf_taken.replace(hold, getattr(hold, "token", hold))
 
     def locked(self) -> bool:
         """Whether anyone holds the lock: whether a majority of masters has its key.
@@ -259,11 +259,11 @@ class RedLock(DropIn):
         Raises:
             redis.exceptions.RedisError: too few masters answer.
         """
-        client, name = self._fast(), name_of(self.resource)
+        client, name = self._rf_fast(), name_of(self.resource)
         try:
             if client is None:
                 return in_turn.vote(self.redis_nodes, self.quorum, lambda node: node.get(name))
-            return bool(run(retried(client, self._retrying(), partial(client.locked, name))))
+            return bool(run(retried(client, self._rf_retrying(), partial(client.locked, name))))
         except NoQuorum as error:
             raise redis_error(error, exceptions) from error
 
@@ -277,19 +277,19 @@ class RedLock(DropIn):
     def __exit__(self, *exc_info: object) -> None:
         self.release()
 
-    def _held(self) -> Any:
+    def _rf_held(self) -> Any:
         """Return the lock or token that this thread may release, or None."""
-        return self._taken.by(current_thread())
+        return self._rf_taken.by(current_thread())
 
-    def _retrying(self) -> Iterable[Any]:
+    def _rf_retrying(self) -> Iterable[Any]:
         return retrying(self.redis_nodes, self.master_timeout)
 
-    def _call_settings(self) -> Settings:
+    def _rf_call_settings(self) -> Settings:
         retries = arguments.count("retry_times", self.retry_times)
         delay = arguments.milliseconds("retry_delay", self.retry_delay)
         return Settings(retries, delay * rules.NS_PER_MS, 0, draw_tokens, draw_jitter)
 
-    def _route(self) -> Fast | str:
+    def _rf_route(self) -> Fast | str:
         if is_overridden(self.acquire_node, _ACQUIRE_NODE):
             return "acquire_node is overridden"
         if is_overridden(self.release_node, _RELEASE_NODE):
@@ -299,7 +299,7 @@ class RedLock(DropIn):
         settings = CLOCK_DRIFT_FACTOR, assigned(self.master_timeout)
         return shared(self.redis_nodes, _make_native, settings)
 
-    def _acquire_directly(self, name: Name, ttl: arguments.Milliseconds) -> Granted | None:
+    def _rf_acquire_directly(self, name: Name, ttl: arguments.Milliseconds) -> Granted | None:
         hooked = is_overridden(self.acquire_node, _ACQUIRE_NODE)
         grant = in_turn.acquire(
             self.redis_nodes,
@@ -308,27 +308,29 @@ class RedLock(DropIn):
             ttl,
             drift_factor=CLOCK_DRIFT_FACTOR,
             retries=self.retry_times,
-            pause=self._retry_pause,
+            pause=self._rf_retry_pause,
             draw=_draw,
-            set_on=self._set_by_hook if hooked else set_if_free,
-            delete_on=self._deleter(),
+            set_on=self._rf_set_by_hook if hooked else set_if_free,
+            delete_on=self._rf_deleter(),
         )
         return grant and Grant(name, grant[0], ttl, grant[1])
 
-    def _retry_pause(self) -> float:
+    def _rf_retry_pause(self) -> float:
         return arguments.milliseconds("retry_delay", self.retry_delay) / 1000 * draw_jitter()
 
-    def _deleter(self) -> Callable[[Any, Name, Token], object]:
-        return self._delete_by_hook if is_overridden(self.release_node, _RELEASE_NODE) else _delete
+    def _rf_deleter(self) -> Callable[[Any, Name, Token], object]:
+        return (
+            self._rf_delete_by_hook if is_overridden(self.release_node, _RELEASE_NODE) else _delete
+        )
 
-    def _set_by_hook(self, node: Any, name: Name, token: Token, ms: int) -> Any:
-        return self._call_hook(self.acquire_node, node, token)
+    def _rf_set_by_hook(self, node: Any, name: Name, token: Token, ms: int) -> Any:
+        return self._rf_call_hook(self.acquire_node, node, token)
 
-    def _delete_by_hook(self, node: Any, name: Name, token: Token) -> Any:
-        reply = self._call_hook(self.release_node, node, token)
+    def _rf_delete_by_hook(self, node: Any, name: Name, token: Token) -> Any:
+        reply = self._rf_call_hook(self.release_node, node, token)
         return reply is None or reply  # an overridden `release_node` may return None on success
 
-    def _call_hook(self, hook: Any, node: Any, token: Token) -> Any:
+    def _rf_call_hook(self, hook: Any, node: Any, token: Token) -> Any:
         before = _in_hook.set((self, token))
         try:
             return hook(node)
@@ -365,21 +367,21 @@ class ReentrantRedLock(RedLock):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._depth = _Depth()
+        self._rf_depth = _Depth()
 
     def acquire(self) -> bool:
         """Acquire the lock; at once, if this thread holds it."""
-        acquired = self._is_held_here() or super().acquire()
-        self._depth.count += acquired
+        acquired = self._rf_is_held_here() or super().acquire()
+        self._rf_depth.count += acquired
         return acquired
 
     def acquire_with_validity(self) -> tuple[bool, float]:
         """Acquire or re-enter the lock. Return `(True, remaining ms)`, or `(False, 0)`."""
-        if self._is_held_here():
-            acquired, validity = True, self._held().remaining()
+        if self._rf_is_held_here():
+            acquired, validity = True, self._rf_held().remaining()
         else:
             acquired, validity = super().acquire_with_validity()
-        self._depth.count += acquired
+        self._rf_depth.count += acquired
         return acquired, validity
 
     def release(self) -> Any:
@@ -389,16 +391,16 @@ class ReentrantRedLock(RedLock):
             None: the lock is released. True: this thread still holds the lock. False: this
             thread has not acquired it.
         """
-        if not self._depth.count:
+        if not self._rf_depth.count:
             return False
-        self._depth.count -= 1
-        return True if self._depth.count else super().release()
+        self._rf_depth.count -= 1
+        return True if self._rf_depth.count else super().release()
 
-    def _is_held_here(self) -> bool:
-        if not self._depth.count:
+    def _rf_is_held_here(self) -> bool:
+        if not self._rf_depth.count:
             return False
         # `last` is None if a user's test has mocked `RedLock.acquire`.
-        return self._taken.last is None or getattr(self._held(), "held", False)
+        return self._rf_taken.last is None or getattr(self._rf_held(), "held", False)
 
 
 class _Depth:

@@ -31,17 +31,21 @@ class NotPlain(Exception):
 
 
 class DropIn:
-    """A lock or lock manager that sends through either the native client or the user's client."""
+    """A lock or lock manager that sends through either the native client or the user's client.
+
+    Programs subclass the drop-ins, and may use any private name that the original leaves free. So
+    in all public classes, private members that the original lacks have the prefix `_rf_`.
+    """
 
     __slots__ = ()
 
-    def _route(self) -> object:
+    def _rf_route(self) -> object:
         """Return the native client for the current settings, or a str that says why none fits."""
         raise NotImplementedError
 
-    def _fast(self) -> Any:
+    def _rf_fast(self) -> Any:
         """Return the native client. If the user's client must be used, log why and return None."""
-        route = self._route()
+        route = self._rf_route()
         if isinstance(route, str):
             log_path(route)
             return None
@@ -57,7 +61,7 @@ def path_of(lock: object) -> LockPath:
     if not isinstance(lock, DropIn):
         kind = f"{type(lock).__module__}.{type(lock).__qualname__}"
         raise TypeError(f"expected a lock or lock manager of a drop-in, not {kind}")
-    route = lock._route()
+    route = lock._rf_route()
     return LockPath(False, route) if isinstance(route, str) else LockPath(True, "")
 
 

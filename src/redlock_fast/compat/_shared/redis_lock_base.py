@@ -17,6 +17,7 @@ from redlock_fast._protocol import rules
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.fast import AsyncFast, Fast
+from redlock_fast.compat._shared.old_pickles import pickled_as
 from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
@@ -91,6 +92,7 @@ class HeldBy:
         self._mine().token = value
 
 
+@pickled_as("_own_local", "_acquired_as", optional=("_has_own_script", "_set_directly"))
 class BaseLock(DropIn):
     """The attributes and helpers of the redis-py drop-ins. Arguments: see `redis_lock.Lock`."""
 
@@ -103,15 +105,15 @@ class BaseLock(DropIn):
         lambda lock: lock.redis.register_script(lock.LUA_REACQUIRE_SCRIPT)
     )
 
-    _renews_despite_timeout = False  # set by python-redis-lock's `auto_renewal`
-    _has_own_script = False  # set by `LazyScript` when a script is assigned to this instance
-    _set_directly: object = None  # the last token that was set through the user's client
-    _interrupted: object = None  # the native lock whose release was interrupted, or has raised
+    _rf_renews_despite_timeout = False  # set by python-redis-lock's `auto_renewal`
+    _rf_has_own_script = False  # set by `LazyScript` when a script is assigned to this instance
+    _rf_set_directly: object = None  # the last token that was set through the user's client
+    _rf_interrupted: object = None  # the native lock whose release was interrupted, or has raised
 
     # Set by the sync and the asyncio class.
-    _native_type: type[Fast | AsyncFast]
-    _new_local: Callable[[], Any]
-    _plain_sources: tuple[str, ...]
+    _rf_native_type: type[Fast | AsyncFast]
+    _rf_new_local: Callable[[], Any]
+    _rf_plain_sources: tuple[str, ...]
     do_acquire: Callable[..., object]
     do_release: Callable[..., object]
     owned: Callable[..., object]
@@ -139,9 +141,9 @@ class BaseLock(DropIn):
         self.blocking_timeout = blocking_timeout
         self.thread_local = bool(thread_local)
         self.raise_on_release_error = raise_on_release_error
-        self.local: Any = self._new_local() if self.thread_local else Held()
-        self._own_local = self.local
-        self._acquired_as = name
+        self.local: Any = self._rf_new_local() if self.thread_local else Held()
+        self._rf_own_local = self.local
+        self._rf_acquired_as = name
         self.register_scripts()
 
     def register_scripts(self) -> None:
@@ -149,26 +151,26 @@ class BaseLock(DropIn):
 
     # -- choosing between the native client and the user's ---------------------------------------
 
-    def _route(self) -> Fast | AsyncFast | str:
+    def _rf_route(self) -> Fast | AsyncFast | str:
         return route_of(self)  # type: ignore[no-any-return]
 
-    def _script(self, name: str, *args: Any) -> Any:
+    def _rf_script(self, name: str, *args: Any) -> Any:
         """Run a script through the user's client, with the original's arguments."""
         # On the class, a script is None unless it is overridden; see `LazyScript`.
         if vars(self).get(name, getattr(type(self), name)) is None:
             return run_script(self.redis, getattr(self, _SOURCES[name]), (self.name,), args)
         return getattr(self, name)(keys=[self.name], args=list(args), client=self.redis)
 
-    def _set(self, token: Any, client: native.Client | None = None) -> Any:
+    def _rf_set(self, token: Any, client: native.Client | None = None) -> Any:
         """Send SET NX through the user's client. `client` is the native one that may renew it."""
-        return set_if_free(self.redis, self.name, token, self._expiry_ms(client))
+        return set_if_free(self.redis, self.name, token, self._rf_expiry_ms(client))
 
     # -- arguments -------------------------------------------------------------------------------
 
-    def _encode(self, value: Any) -> Any:
+    def _rf_encode(self, value: Any) -> Any:
         return value if isinstance(value, bytes) else self.redis.get_encoder().encode(value)
 
-    def _expiry_ms(self, client: native.Client | None) -> int | None:
+    def _rf_expiry_ms(self, client: native.Client | None) -> int | None:
         """Return the PX for a SET through the user's client, or None for no expiry.
 
         `default_timeout` applies only with a native `client`, since nothing else renews the key.
@@ -179,46 +181,46 @@ class BaseLock(DropIn):
             return None
         return seconds * 1000 if type(seconds) is int else ms_of("timeout", seconds)
 
-    def _extension_ms(self, seconds: float) -> int:
+    def _rf_extension_ms(self, seconds: float) -> int:
         ms = ms_of("additional_time", seconds)
         if ms > rules.MAX_MS:
             raise ValueError("additional_time: expected at most 2**42 ms")
         return ms
 
-    def _token(self, token: Any) -> Any:
-        return os.urandom(16).hex().encode() if token is None else self._encode(token)
+    def _rf_token(self, token: Any) -> Any:
+        return os.urandom(16).hex().encode() if token is None else self._rf_encode(token)
 
     # -- the held lock ---------------------------------------------------------------------------
 
-    def _keep_token(self, token: Any) -> None:
+    def _rf_keep_token(self, token: Any) -> None:
         """Record the token with which `do_acquire` has succeeded."""
-        if self.local is not self._own_local:
+        if self.local is not self._rf_own_local:
             self.local.token = token
         elif self.local.token != token:
             self.local.keep(token)
 
-    def _keep_direct(self, token: Any) -> bool:
+    def _rf_keep_direct(self, token: Any) -> bool:
         """Record a token set through the user's client, to release it the same way. Return True."""
-        self._set_directly = token
-        if self.local is self._own_local:
+        self._rf_set_directly = token
+        if self.local is self._rf_own_local:
             self.local.keep(token)
         else:
             self.local.token = token
         return True
 
-    def _extendable(self, what: str) -> None:
+    def _rf_extendable(self, what: str) -> None:
         """Raise `LockError` unless the lock is held here and has a timeout."""
         held = held_of(self)
         if held is None:
-            raise self._error("LockError", f"cannot {what} a lock that is not held here")
+            raise self._rf_error("LockError", f"cannot {what} a lock that is not held here")
         if self.timeout is None or (not self.timeout and native.is_lock(held)):
-            raise self._error("LockError", f"cannot {what} a lock without a timeout")
+            raise self._rf_error("LockError", f"cannot {what} a lock without a timeout")
 
-    def _exit_failed(self, error: Exception, exc: BaseException | None) -> None:
+    def _rf_exit_failed(self, error: Exception, exc: BaseException | None) -> None:
         """Raise or log a with-block's release error, or note it on the body's exception `exc`."""
         if exc is not None:
             native.add_note(exc, error)
-        elif self.raise_on_release_error or not isinstance(error, self._errors.LockError):
+        elif self.raise_on_release_error or not isinstance(error, self._rf_errors.LockError):
             raise error
         else:
             log.warning("at the end of a with-block: %s", str(error))
@@ -226,23 +228,23 @@ class BaseLock(DropIn):
     # -- errors ----------------------------------------------------------------------------------
 
     @property
-    def _errors(self) -> ModuleType:
+    def _rf_errors(self) -> ModuleType:
         return exceptions_of(self.redis)
 
     @property
-    def _any_error(self) -> type[Exception]:
+    def _rf_any_error(self) -> type[Exception]:
         """The base class of the client's errors."""
-        errors: Any = self._errors
+        errors: Any = self._rf_errors
         return getattr(errors, "ValkeyError", None) or errors.RedisError  # type: ignore[no-any-return]
 
-    def _error(self, kind: str, message: str) -> Exception:
-        error: Exception = getattr(self._errors, kind)(message)
+    def _rf_error(self, kind: str, message: str) -> Exception:
+        error: Exception = getattr(self._rf_errors, kind)(message)
         error.lock_name = self.name  # type: ignore[attr-defined]
         return error
 
-    def _not_owned(self, what: str) -> Exception:
-        return self._error("LockNotOwnedError", f"cannot {what} a lock that is no longer owned")
+    def _rf_not_owned(self, what: str) -> Exception:
+        return self._rf_error("LockNotOwnedError", f"cannot {what} a lock that is no longer owned")
 
-    def _failure(self, failure: NoQuorum) -> Exception:
+    def _rf_failure(self, failure: NoQuorum) -> Exception:
         """Convert `NoQuorum` to the exception that redis-py would have raised."""
-        return redis_error(failure, self._errors)
+        return redis_error(failure, self._rf_errors)

@@ -80,7 +80,7 @@ def sources_of(lock: Any) -> tuple[str, str, str]:
 
 def route_of(lock: BaseLock) -> Any:
     """Return the lock's native client, or a str that says why the user's client must be used."""
-    return why_custom(lock) or shared((lock.redis,), _make_native, (lock._native_type,))
+    return why_custom(lock) or shared((lock.redis,), _make_native, (lock._rf_native_type,))
 
 
 def fast_of(lock: BaseLock) -> Any:
@@ -95,23 +95,24 @@ def fast_of(lock: BaseLock) -> Any:
 def why_custom(lock: BaseLock) -> str:
     """Describe a customization of this lock that the native client would ignore, or return ""."""
     kind = type(lock)
+    own_local = lock._rf_own_local  # read first, because that converts an old pickle
     if (
         kind.lua_release is not None
         or kind.lua_extend is not None
         or kind.lua_reacquire is not None
-        or sources_of(lock) != lock._plain_sources
-        or (lock._has_own_script and not vars(lock).keys().isdisjoint(_SCRIPTS))
+        or sources_of(lock) != lock._rf_plain_sources
+        or (lock._rf_has_own_script and not vars(lock).keys().isdisjoint(_SCRIPTS))
     ):
         return "a script of the lock is assigned or overridden"
     if not lock.timeout and lock.default_timeout is None:
         return "the lock has no timeout, and default_timeout is None"
-    return "" if lock.local is lock._own_local else "the lock's `local` is replaced"
+    return "" if lock.local is own_local else "the lock's `local` is replaced"
 
 
 def key_of(lock: BaseLock) -> bytes:
     """Return the lock's name as bytes, which is its Redis key."""
     name = lock.name
-    return name.encode() if type(name) is str else bytes(lock._encode(name))
+    return name.encode() if type(name) is str else bytes(lock._rf_encode(name))
 
 
 def ttl_of(lock: BaseLock) -> Milliseconds:
@@ -122,7 +123,7 @@ def ttl_of(lock: BaseLock) -> Milliseconds:
 
 def is_renewed(lock: BaseLock) -> bool:
     """Whether the lock is renewed automatically while it is held."""
-    return not lock.timeout or lock._renews_despite_timeout
+    return not lock.timeout or lock._rf_renews_despite_timeout
 
 
 def wait_ms_of(lock: BaseLock, blocking: bool | None, blocking_timeout: float | None) -> float:
@@ -143,7 +144,7 @@ def keep(lock: BaseLock, hold: Any) -> bool:
             _by_thread(local).keep(hold)
         else:
             local.keep(hold)
-        lock._acquired_as = lock.name
+        lock._rf_acquired_as = lock.name
         if not lock.timeout:
             kept.keep(hold)
     return hold is not None
@@ -152,7 +153,7 @@ def keep(lock: BaseLock, hold: Any) -> bool:
 def held_of(lock: BaseLock) -> Any:
     """The caller's native lock, or only a token, or None."""
     local = lock.local
-    if local is not lock._own_local:
+    if local is not lock._rf_own_local:
         return getattr(local, "token", None)
     return _by_thread(local).get() if type(local) is HeldByThread else local.held
 
@@ -160,7 +161,7 @@ def held_of(lock: BaseLock) -> Any:
 def drop(lock: BaseLock, held: Any) -> None:
     """Forget the native lock or token `held`, after its release or loss."""
     local = lock.local
-    if local is not lock._own_local:
+    if local is not lock._rf_own_local:
         if local.token == held:
             local.token = None
     elif type(local) is HeldByThread:
@@ -180,16 +181,16 @@ def can_act(lock: BaseLock, held: object) -> bool:
 
 def can_release(lock: BaseLock, held: object) -> bool:
     """Whether `held` is a valid native lock, with its name and release script unchanged."""
-    if lock._has_own_script:
+    if lock._rf_has_own_script:
         return can_act(lock, held)
     return (
         is_live(held)
-        and lock._acquired_as is lock.name
+        and lock._rf_acquired_as is lock.name
         and type(lock).lua_release is None
-        and lock._plain_sources[0] == lock.LUA_RELEASE_SCRIPT
+        and lock._rf_plain_sources[0] == lock.LUA_RELEASE_SCRIPT
     )
 
 
 def is_unchanged(lock: BaseLock) -> bool:
     """Whether the lock was neither renamed since its acquire nor customized; see `why_custom`."""
-    return lock._acquired_as is lock.name and not why_custom(lock)
+    return lock._rf_acquired_as is lock.name and not why_custom(lock)

@@ -47,7 +47,7 @@ def call(
     try:
         return (yield from retried(client, (lock.redis,), verb, error))
     except NoQuorum as failure:
-        raise lock._failure(failure) from failure
+        raise lock._rf_failure(failure) from failure
 
 
 def attempt(lock: BaseLock, client: Any, sleep: float | None, wait_ms: float = 0) -> Any:
@@ -90,25 +90,25 @@ def poll(
     Args:
         tried_at: when the caller began a first attempt, which has failed; or None.
     """
-    token, pause = lock._token(token), lock.sleep if pause is None else pause
+    token, pause = lock._rf_token(token), lock.sleep if pause is None else pause
     end = (clock() if tried_at is None else tried_at) + wait_ms / 1000
     while tried_at is not None or not (yield lock.do_acquire(token)):
         tried_at = None
         if not wait_ms or clock() + pause > end:
             return False
         yield sleep(pause)
-    lock._keep_token(token)
+    lock._rf_keep_token(token)
     return True
 
 
 def do_acquire(lock: BaseLock, token: object) -> Steps[bool]:
     """Set the key through the user's client. The native client, if any, then adopts the lock."""
     client = fast_of(lock)
-    if not (yield lock._set(token, client)):
+    if not (yield lock._rf_set(token, client)):
         return False
     if client is None:
         return True
-    adopt = partial(client.extend_as, key_of(lock), lock._encode(token), ttl_of(lock))
+    adopt = partial(client.extend_as, key_of(lock), lock._rf_encode(token), ttl_of(lock))
     hold = yield from call(lock, client, adopt)
     if keep(lock, hold) and is_renewed(lock):
         client.start_renewal(hold)
@@ -131,8 +131,8 @@ def owned(lock: BaseLock) -> Steps[bool]:
     client = fast_of(lock)
     if client is None:
         stored = yield lock.redis.get(lock.name)
-        return stored is not None and lock._encode(stored) == lock._encode(token)
-    ask = partial(client.owned_as, key_of(lock), lock._encode(token))
+        return stored is not None and lock._rf_encode(stored) == lock._rf_encode(token)
+    ask = partial(client.owned_as, key_of(lock), lock._rf_encode(token))
     return bool((yield from call(lock, client, ask)))
 
 
@@ -145,7 +145,7 @@ def release(lock: BaseLock, by_hook: bool, owner: str) -> Steps[None]:
     """
     held = held_of(lock)
     if held is None:
-        raise lock._error("LockError", f"cannot release a lock that {owner}")
+        raise lock._rf_error("LockError", f"cannot release a lock that {owner}")
     return _release_by_hook(lock, held) if by_hook else _delete(lock, held, True)
 
 
@@ -160,11 +160,11 @@ def released_at_once(lock: BaseLock) -> bool:
     try:
         released = release_now((lock.redis,), held)
     except BaseException:
-        lock._interrupted = held
+        lock._rf_interrupted = held
         raise
     drop(lock, held)
     if not released:
-        raise lock._not_owned("release")
+        raise lock._rf_not_owned("release")
     return True
 
 
@@ -172,7 +172,7 @@ def _release_by_hook(lock: BaseLock, held: object) -> Steps[None]:
     releases.stop_background(held)
     try:
         yield lock.do_release(held_token(held))
-    except lock._errors.LockNotOwnedError:
+    except lock._rf_errors.LockNotOwnedError:
         drop(lock, held)
         raise
     drop(lock, held)
@@ -192,39 +192,39 @@ def _delete(lock: BaseLock, held: Any, forgets: bool) -> Steps[None]:
                 None, (lock.redis,), held.resource, held, may_recur
             )
         except BaseException as error:
-            lock._interrupted = held
+            lock._rf_interrupted = held
             if isinstance(error, NoQuorum):
-                raise lock._failure(error) from error
+                raise lock._rf_failure(error) from error
             raise
-    elif held is lock._set_directly:
-        released = yield lock._script("lua_release", held)
+    elif held is lock._rf_set_directly:
+        released = yield lock._rf_script("lua_release", held)
     elif native.is_local(held) and native.is_released(held):
         # Succeed only when repeating an interrupted release; otherwise another caller released it.
-        released = held is lock._interrupted
+        released = held is lock._rf_interrupted
         if native.may_remain(held):
             released |= bool((yield from _delete_token(lock, held)))
-        lock._interrupted = None
+        lock._rf_interrupted = None
     else:
         released = yield from _delete_token(lock, held)
     if forgets:
         drop(lock, held)
     if not released:
-        raise lock._not_owned("release")
+        raise lock._rf_not_owned("release")
 
 
 def _delete_token(lock: BaseLock, held: object) -> Steps[Any]:
     releases.stop_background(held)
     client, token = fast_of(lock), held_token(held)
     if client is None:
-        return (yield lock._script("lua_release", token))
+        return (yield lock._rf_script("lua_release", token))
     token, may_recur = (
-        bytes(lock._encode(token)),
+        bytes(lock._rf_encode(token)),
         not native.is_lock(held) or is_adopted(held),
     )
     try:
         return (yield from releases.release(client, (lock.redis,), key_of(lock), token, may_recur))
     except NoQuorum as error:
-        raise lock._failure(error) from error
+        raise lock._rf_failure(error) from error
 
 
 def extend_natively(lock: BaseLock, held: Any, ttl_ms: int) -> Steps[bool | None]:
@@ -246,12 +246,12 @@ def extend_natively(lock: BaseLock, held: Any, ttl_ms: int) -> Steps[bool | None
 
 def do_extend(lock: BaseLock, seconds: float, replace_ttl: bool) -> Steps[Literal[True]]:
     """Add to the ttl of the caller's lock, or replace it."""
-    held, ms = held_of(lock), lock._extension_ms(seconds)
+    held, ms = held_of(lock), lock._rf_extension_ms(seconds)
     extended = (yield from extend_natively(lock, held, ms)) if replace_ttl else None
     if extended is None:
         extended = yield from _extend_by_script(lock, held, ms, replace_ttl)
     if not extended:
-        raise lock._not_owned("extend")
+        raise lock._rf_not_owned("extend")
     return True
 
 
@@ -260,15 +260,15 @@ def _extend_by_script(lock: BaseLock, held: object, ms: int, replace_ttl: bool) 
     if ms <= 0 and fast_of(lock) and (replace_ttl or (yield lock.redis.pttl(lock.name)) <= -ms):
         # No ttl would be left, so skip the script: before redis-py 8.2, it would delete the key.
         return (yield lock.owned())
-    return (yield lock._script("lua_extend", held_token(held), ms, "1" if replace_ttl else "0"))
+    return (yield lock._rf_script("lua_extend", held_token(held), ms, "1" if replace_ttl else "0"))
 
 
 def do_reacquire(lock: BaseLock) -> Steps[Literal[True]]:
     """Reset the ttl of the caller's lock to its timeout."""
-    held, ms = held_of(lock), lock._extension_ms(lock.timeout or 0)
+    held, ms = held_of(lock), lock._rf_extension_ms(lock.timeout or 0)
     extended = yield from extend_natively(lock, held, ms)
     if extended is None:
-        extended = yield lock._script("lua_reacquire", held_token(held), ms)
+        extended = yield lock._rf_script("lua_reacquire", held_token(held), ms)
     if not extended:
-        raise lock._not_owned("reacquire")
+        raise lock._rf_not_owned("reacquire")
     return True

@@ -15,8 +15,8 @@ class LazyScript:
     mock spoil all later locks. Read on the class, this attribute is None, like theirs before the
     first lock is created.
 
-    Assigning a script to a lock also sets its `_has_own_script`, which is quicker to check than its
-    `__dict__`: reading that slows down all of an object's attributes on CPython 3.11.
+    Assigning a script to a lock also sets its `_rf_has_own_script`, which is quicker to check than
+    its `__dict__`: reading that slows down all of an object's attributes on CPython 3.11.
 
     Args:
         register: given the lock, returns the script.
@@ -34,7 +34,7 @@ class LazyScript:
         return vars(lock)[self._name] if self._name in vars(lock) else self._register(lock)
 
     def __set__(self, lock: Any, script: object, /) -> None:
-        lock._has_own_script = True
+        lock._rf_has_own_script = True
         vars(lock)[self._name] = script
 
     def __delete__(self, lock: Any, /) -> None:
