@@ -30,7 +30,7 @@ from redlock_fast._protocol.round cimport Round
 from redlock_fast._drivers.connections import connecting, draining
 from redlock_fast._drivers.providers import start_providers
 from redlock_fast._io.asyncio_runner import BackgroundRounds
-from redlock_fast._io.resolver import ask
+from redlock_fast._io.resolver import Lifetime, ask
 from redlock_fast._locking.by_token import await_delete
 from redlock_fast._locking.waiting.contend import contend
 from redlock_fast._locking.hold import HELD
@@ -92,7 +92,7 @@ cdef class TaskDriver(Driver):
         self.waits = set()
         self.timer_ns = FOREVER
         engine.topology.resolve = partial(
-            ask, wake=ref(self.io), prepare=partial(start_providers, ref(self))
+            ask, wake=ref(self.io), prepare=partial(start_providers, ref(self)), lifetime=Lifetime()
         )
 
     def __del__(self):

@@ -1,1 +1,2 @@
-# Compiled without C types; see resolver.py.
+cdef class Lifetime:
+    cdef object __weakref__

@@ -26,7 +26,7 @@ from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from threading import current_thread
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import ref
 
 from redis import exceptions
 
@@ -406,19 +406,25 @@ class ReentrantRedLock(RedLock):
 class _Depth:
     """How often each thread has acquired a lock and not released it.
 
-    Not a `threading.local`: greenlets share one that was made before gevent's patch.
+    Not a `threading.local`: greenlets share one that was made before gevent's patch. Not a
+    `WeakKeyDictionary`: the garbage collector clears its keys before a finalizer's release.
     """
 
     def __init__(self) -> None:
-        self._by_thread: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        # Maps a thread's `id` to its count, and a weak reference whose callback removes the entry.
+        self._by_thread: dict[int, tuple[int, object]] = {}
 
     @property
     def count(self) -> int:
-        return self._by_thread.get(current_thread(), 0)
+        return self._by_thread.get(id(current_thread()), (0, None))[0]
 
     @count.setter
     def count(self, count: int) -> None:
-        self._by_thread[current_thread()] = count
+        thread, entries = current_thread(), self._by_thread
+        if count:
+            entries[id(thread)] = count, ref(thread, partial(entries.pop, id(thread)))
+        else:
+            entries.pop(id(thread), None)
 
 
 def _nodes(connection_details: Any) -> tuple[str, list[Any]]:

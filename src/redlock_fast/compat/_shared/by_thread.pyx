@@ -5,6 +5,7 @@ CPU instructions of that use. So all locks share one, which only identifies the 
 """
 
 import threading
+from types import MethodType
 
 cimport cython
 from cpython.weakref cimport PyWeakref_NewRef
@@ -15,8 +16,12 @@ from redlock_fast._api.lock cimport BaseLock
 cdef dict _shared = {}
 
 
-class _Thread:
+@cython.final
+cdef class _Thread:
     """A marker that identifies a thread or greenlet, and is freed when that ends."""
+
+    def __cinit__(self):
+        self.key = object()
 
 
 @cython.final
@@ -28,14 +33,15 @@ cdef class HeldByThread:
         self._threads = _shared.get(kind)
         if self._threads is None:
             self._threads = _shared.setdefault(kind, kind())
-        # Keyed by a weak reference to the `_Thread`, whose callback removes the entry.
+        # Maps a `_Thread.key` to its lock, and a weak reference whose callback removes the entry.
+        # That reference cannot be the key: the collector clears it before a finalizer's release.
         self._held = {}
 
     def __dealloc__(self):
         if self._held:
-            self._held.clear()      # break a cycle: the keys' callbacks refer to the dict
+            self._held.clear()      # break a cycle: the callbacks refer to the dict
 
-    cdef _thread(self):
+    cdef _Thread _thread(self):
         try:
             return self._threads.current
         except AttributeError:
@@ -44,16 +50,20 @@ cdef class HeldByThread:
 
     cpdef get(self):
         """Return this thread's native lock or token, or None."""
-        return self._held.get(PyWeakref_NewRef(self._thread(), None))
+        cdef tuple entry = self._held.get(self._thread().key)
+        return None if entry is None else entry[0]
 
     cpdef keep(self, held):
         """Record the native lock or token that this thread has acquired."""
-        self._held[PyWeakref_NewRef(self._thread(), self._held.pop)] = held
+        cdef _Thread thread = self._thread()
+        remove = MethodType(self._held.pop, thread.key)     # cheaper than `partial`
+        self._held[thread.key] = held, PyWeakref_NewRef(thread, remove)
 
     cpdef drop(self, held):
         """Forget `held`, unless this thread has acquired another lock since."""
-        key = PyWeakref_NewRef(self._thread(), None)
-        if self._held.get(key) is held:
+        key = self._thread().key
+        cdef tuple entry = self._held.get(key)
+        if entry is not None and entry[0] is held:
             self._held.pop(key, None)
 
     @property
