@@ -6,7 +6,10 @@ a generator is abandoned inside the block, its release may fail, and the lock mu
 
 from __future__ import annotations
 
+from typing import Any
+
 from redlock_fast._api.lock import BaseLock
+from redlock_fast.asyncio import Lock, Redlock
 
 _kept: set[BaseLock] = set()
 
@@ -30,3 +33,17 @@ def forget(held: object) -> None:
 
 def _on_lost(lock: BaseLock, reason: str) -> None:
     _kept.discard(lock)
+
+
+class AsyncLock(Lock):
+    """An asyncio lock that is forgotten as soon as it is lost: its loop may never run again."""
+
+    def _report_lost(self, reason: str) -> None:
+        forget(self)
+        super()._report_lost(reason)
+
+
+def keep_async_driver(client: Redlock, driver: Any) -> None:
+    """Override an asyncio client's `_keep_driver`, so that its locks are `AsyncLock` objects."""
+    Redlock._keep_driver(client, driver)
+    client._lock_type = AsyncLock
