@@ -22,6 +22,7 @@ from typing import Any, Literal, Self
 
 import redis.lock
 
+from redlock_fast._platform.clock import now_ns
 from redlock_fast.compat._shared import kept
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.by_thread import HeldByThread
@@ -123,10 +124,11 @@ class Lock(BaseLock, redis.lock.Lock):
             return run(steps.poll(self, token, sleep, wait_ms, clock, mod_time.sleep, tried_at))
         # The first attempt is made inline, so that the common case needs no generator.
         first_ms = wait_ms if wait_ms < steps.FIRST_WAIT_MS else steps.FIRST_WAIT_MS
+        began_ns = now_ns()
         try:
             hold = steps.attempt(self, client, sleep, first_ms)
         except NoQuorum as error:
-            hold = run(steps.acquire_again(self, client, wait_ms, sleep, error))
+            hold = run(steps.recover(self, client, wait_ms, sleep, error, began_ns))
         else:
             if hold is None and wait_ms > first_ms:
                 hold = run(steps.acquire_again(self, client, wait_ms, sleep, None))

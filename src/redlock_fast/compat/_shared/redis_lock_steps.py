@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Literal
 
+from redlock_fast._platform.clock import now_ns
+from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.compat._shared import native, releases
 from redlock_fast.compat._shared.native import acquire, is_adopted
 from redlock_fast.compat._shared.redis_lock_base import BaseLock
@@ -35,6 +37,8 @@ from redlock_fast.errors import NoQuorum
 # The limit of a blocking acquire's first wait, so that an unresponsive server raises this soon. The
 # rest of the wait follows only if the server has replied that the lock is taken.
 FIRST_WAIT_MS: Final = 5_000
+# A wait that ends this long after its limit shows that the process has stalled.
+_STALL_MS: Final = 500
 # Extensions to a ttl below this use redis-py's script. Unlike a native extension, it succeeds even
 # if the reply arrives after that ttl.
 _SHORT_MS: Final = 500
@@ -54,6 +58,42 @@ def attempt(lock: BaseLock, client: Any, sleep: float | None, wait_ms: float = 0
     """Call the native acquire once. Return the native lock or None, or an awaitable of that."""
     sleep = lock.sleep if sleep is None else sleep
     return acquire(client, key_of(lock), ttl_of(lock), wait_ms, is_renewed(lock), sleep)
+
+
+def recover(
+    lock: BaseLock,
+    client: native.Client,
+    wait_ms: float,
+    sleep: float | None,
+    error: NoQuorum,
+    began_ns: int,
+) -> Steps[Any]:
+    """Continue an acquire whose first wait, begun at `began_ns`, has raised `error`.
+
+    A timeout during a stall of this process says nothing about the server, so a caller with time
+    left repeats that wait. Without a visible stall, a late grant is excused only once: the ttl may
+    be too short for the round trip.
+    """
+    is_excused = _is_late_grant(error)
+    while isinstance(lock._rf_failure(error), lock._rf_errors.TimeoutError):
+        spent_ms = (now_ns() - began_ns) // NS_PER_MS
+        has_stalled = spent_ms > FIRST_WAIT_MS + _STALL_MS
+        if wait_ms <= max(spent_ms, FIRST_WAIT_MS) or not (has_stalled or is_excused):
+            break
+        wait_ms, began_ns, is_excused = wait_ms - spent_ms, now_ns(), False
+        try:
+            hold = yield attempt(lock, client, sleep, min(wait_ms, FIRST_WAIT_MS))
+        except NoQuorum as failure:
+            error = failure
+            continue
+        if hold is not None:
+            return hold
+        return (yield from acquire_again(lock, client, wait_ms, sleep, None))
+    return (yield from acquire_again(lock, client, wait_ms, sleep, error))
+
+
+def _is_late_grant(error: NoQuorum) -> bool:
+    return any(report.outcome == "granted" for report in error.reports)
 
 
 def acquire_again(
