@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import gc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from importlib import import_module
 
 import pytest
@@ -83,6 +84,28 @@ def test_an_asyncio_lock_is_still_renewed_after_its_object_is_dropped(kind, run,
         await asyncio.to_thread(eventually, lambda: not gc.collect() and not clients_of(masters[0]))
 
     run(main())
+
+
+@pytest.mark.usefixtures("brief")
+@pytest.mark.parametrize("closes_first", [True, False], ids=["closed", "stopped"])
+@pytest.mark.parametrize("kind", ["redis-py", "aioredlock"])
+def test_a_lock_that_is_lost_after_its_loop_has_ended_frees_its_connection(
+    kind, closes_first, masters, caplog
+):
+    async def main():
+        async with redis.asyncio.Redis.from_url(masters.urls[0]) as client:
+            if kind == "redis-py":
+                assert await aio.Lock(client, "res").acquire()
+            else:
+                await aioredlock.Aioredlock([client], internal_lock_timeout=0.6).lock("res")
+
+    with closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(main())
+        if closes_first:
+            loop.close()
+        masters[0].command("DEL", "res")
+        eventually(lambda: "was lost" in caplog.text)
+    eventually(lambda: not gc.collect() and not clients_of(masters[0]))
 
 
 def test_one_of_two_overlapping_releases_succeeds(run, masters):

@@ -1,0 +1,111 @@
+"""Drop-ins that 0.7.0 has pickled still work. Run with 0.7.0, this file prints their pickles."""
+
+import copy
+import io
+import json
+import pickle
+import sys
+from base64 import b64decode, b64encode
+from pathlib import Path
+
+import pytest
+import redis
+import redis.asyncio
+from support import dropins
+from support.dropins import Prefixing, scene_of
+
+from redlock_fast.compat import (
+    aioredlock,
+    path_of,
+    python_redis_lock,
+    redis_lock,
+    redis_lock_asyncio,
+)
+
+
+def dump(value):
+    """Pickle `value` without its redis-py client."""
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, obj):
+            return "client" if isinstance(obj, (redis.Redis, redis.asyncio.Redis)) else None
+
+    Pickler(file := io.BytesIO()).dump(value)
+    return b64encode(file.getvalue()).decode()
+
+
+def samples():
+    client, async_client = redis.Redis(), type("Mine", (Prefixing, redis.asyncio.Redis), {})()
+    made = {
+        "redis_lock": redis_lock.Lock(client, "res", 100, thread_local=False),
+        "redis_lock_asyncio": redis_lock_asyncio.Lock(async_client, "res", 100, thread_local=False),
+        "python_redis_lock": python_redis_lock.Lock(client, "res", 100, "token", auto_renewal=True),
+        "aioredlock": aioredlock.Lock(
+            aioredlock.Aioredlock([async_client]), "res", "token", 9, True
+        ),
+        "own script": redis_lock.Lock(client, "res", 100, thread_local=False),
+    }
+    made["redis_lock"].local.token = made["redis_lock_asyncio"].local.token = b"token"
+    made["own script"].lua_release = client.register_script("return 1")
+    return made
+
+
+class OwnState:
+    def __setstate__(self, state):
+        vars(self).update(state)
+
+
+@pytest.fixture(params=["as it is", "copied", "a subclass with __setstate__"])
+def load(request):
+    stored = json.loads(Path(__file__).with_name("pickles-0.7.0.json").read_text())
+
+    def load(sample, client):
+        class Unpickler(pickle.Unpickler):
+            def persistent_load(self, pid):
+                return client
+
+            def find_class(self, module, name):
+                kind = super().find_class(module, name)
+                is_subclassed = name == "Lock" and "subclass" in request.param
+                return type("Mine", (OwnState, kind), {}) if is_subclassed else kind
+
+        loaded = Unpickler(io.BytesIO(b64decode(stored[sample]))).load()
+        return copy.copy(loaded) if request.param == "copied" else loaded
+
+    return load
+
+
+@pytest.mark.parametrize("kind", dropins.SINGLE)
+def test_a_lock_releases_its_token_and_is_acquired_again(kind, load, masters):
+    masters[0].command("SET", kind.key, "token")
+    with scene_of(kind) as scene:
+        lock = load(kind.drop_in, scene.client(masters[0]))
+        assert path_of(lock).fast
+        scene.call(lock.release)
+        assert scene.call(lock.acquire, blocking=False)
+        assert 90 < masters[0].command("TTL", kind.key) <= 100
+        scene.call(lock.release)
+        assert not masters[0].command("EXISTS", kind.key)
+
+
+def test_an_aioredlock_lock_is_released_and_its_manager_locks_again(load, masters):
+    masters[0].command("SET", "shop:res", "token")
+    with scene_of(dropins.Aioredlock) as scene:
+        lock = load("aioredlock", scene.client(masters[0], Prefixing))
+        assert lock.valid
+        scene.call(lock.release)
+        assert scene.call(lock.lock_manager.lock, "res", 100).valid
+        scene.call(lock.lock_manager.destroy)
+        assert not masters[0].keys()
+
+
+def test_an_assigned_script_and_auto_renewal_are_kept(load, masters):
+    with redis.from_url(masters.urls[0]) as client:
+        assert "script" in path_of(load("own script", client)).reason
+        lock = load("python_redis_lock", client)
+        assert lock.acquire(timeout=200)  # above `expire`, which only `auto_renewal` allows
+        lock.release()
+
+
+if __name__ == "__main__":
+    json.dump({name: dump(value) for name, value in samples().items()}, sys.stdout, indent=1)

@@ -1,0 +1,44 @@
+"""A drop-in with time left gets a free lock after its own process has stalled."""
+
+import ctypes
+import threading
+
+import pytest
+from support import dropins
+from support.dropins import scene_of
+
+from redlock_fast.compat._shared import redis_lock_steps
+
+pytestmark = [pytest.mark.timing, pytest.mark.linux("usleep")]
+
+
+@pytest.mark.parametrize("is_connected", [True, False], ids=["late grant", "handshake"])
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (dropins.RedisPy, {}),
+        pytest.param(dropins.RedisPyAsyncio, {"blocking_timeout": 30}, marks=pytest.mark.extra),
+        pytest.param(dropins.PythonRedisLock, {}, marks=pytest.mark.slow),
+        pytest.param(dropins.RedisPy, {"token": "chosen"}, marks=pytest.mark.slow),
+        pytest.param(dropins.Pottery, {"raise_on_redis_errors": True}, marks=pytest.mark.slow),
+        pytest.param(dropins.PotteryAsyncio, {}, marks=pytest.mark.slow),
+    ],
+)
+def test_a_blocking_acquire_outlasts_a_call_that_keeps_the_gil(
+    kind, options, is_connected, masters, monkeypatch
+):
+    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 400)
+    monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
+    with scene_of(kind) as scene:
+        subject = scene.subject(scene.client(masters[0]), seconds=1)
+        if is_connected:
+            assert subject.acquire()
+            subject.release()
+        masters[0].command("CLIENT", "PAUSE", 300)  # so that the reply arrives during the stall
+        stall = threading.Timer(0.1, ctypes.PyDLL(None).usleep, [1_100_000])
+        stall.start()
+        try:
+            assert scene.call(subject.lock.acquire, **options)
+        finally:
+            stall.join()
+        assert masters[0].command("EXISTS", kind.key)

@@ -1,0 +1,63 @@
+"""A finalizer releases a lock although the collector has cleared weak references to its owner."""
+
+import gc
+import socket
+import time
+
+import pytest
+import redis
+from support.helpers import HOUR, eventually
+
+from redlock_fast import Redlock
+from redlock_fast.compat import pottery, python_redis_lock, redis_lock, redlock, redlock_py
+
+
+def block(context):
+    with context:
+        yield
+
+
+def nested(url):
+    client = Redlock(url)
+    with client.lock("res", HOUR, reentrant=True), client.lock("res", HOUR, reentrant=True):
+        yield
+
+
+def managed(url):
+    manager = redlock_py.Redlock([url])
+    lock = manager.lock("res", HOUR)
+    try:
+        yield
+    finally:
+        manager.unlock(lock)
+
+
+GENERATORS = {
+    "lock": lambda url: block(Redlock(url).lock("res", HOUR)),
+    "group": lambda url: block(Redlock(url).lock_all(["res", "other"], HOUR)),
+    "reader": lambda url: block(Redlock(url).read_lock("res", HOUR)),
+    "reentrant": nested,
+    "redis-py": lambda url: block(redis_lock.Lock(redis.from_url(url), "res", 100)),
+    "python-redis-lock": lambda url: block(python_redis_lock.Lock(redis.from_url(url), "res", 100)),
+    "pottery": lambda url: block(pottery.Redlock(key="res", masters={redis.from_url(url)})),
+    "glasslion": lambda url: block(redlock.RedLock("res", [url])),
+    "glasslion-reentrant": lambda url: block(redlock.ReentrantRedLock("res", [url])),
+    "redlock-py": managed,
+}
+
+
+@pytest.mark.parametrize("kind", GENERATORS)
+def test_a_generator_in_a_garbage_cycle_reconnects_and_releases_its_lock(
+    kind, masters, monkeypatch
+):
+    master, look_up = masters[0], socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *a, **k: look_up("127.0.0.1", *a, **k))
+    cycle = [GENERATORS[kind](f"redis://server.test:{master.port}")]
+    cycle.append(cycle)
+    next(cycle[0])
+    assert master.command("KEYS", "*res")
+    master.command("CLIENT", "KILL", "TYPE", "normal")
+    time.sleep(0.02)  # so that the connection is idle, and is checked before it is used
+    del cycle
+    gc.collect()
+    eventually(lambda: not master.command("EXISTS", "res", "other", "lock:res", "redlock:res"))
