@@ -28,16 +28,16 @@ from redlock_fast._api.arguments import Milliseconds
 from redlock_fast._config.masters import listed
 from redlock_fast._platform.entropy import draw_jitter
 from redlock_fast._protocol.rules import NS_PER_MS
-from redlock_fast.compat._shared import kept, native
+from redlock_fast.compat._shared import direct_redlock, keep_alive, native
 from redlock_fast.compat._shared.backend import Grant, Granted
-from redlock_fast.compat._shared.direct import AsyncDirect
+from redlock_fast.compat._shared.direct_redlock import AsyncDirect
+from redlock_fast.compat._shared.eligibility import is_client
 from redlock_fast.compat._shared.fast import AsyncFast
 from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.native import shown
 from redlock_fast.compat._shared.old_pickles import pickled_as
 from redlock_fast.compat._shared.paths import TRACED, DropIn
-from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.pools import why_not_plain
 from redlock_fast.compat._shared.releases import release, stop_background
 from redlock_fast.compat._shared.steps import run_async
@@ -82,6 +82,8 @@ log = logging.getLogger("redlock_fast")
 
 # This module also serves as the original's submodule, for `import aioredlock.errors`.
 errors = sys.modules[__name__]
+# A manager that 0.7.0 has pickled refers to `direct_redlock` by this name.
+sys.modules["redlock_fast.compat._shared.direct"] = direct_redlock
 
 # Ignored aioredis pool options. `_OF_POOLS` are harmless; `_HOOKS` could alter commands, and warn.
 _OF_POOLS = {"loop", "maxsize", "minsize", "parser"}
@@ -153,7 +155,7 @@ class Lock:
         return await self.lock_manager.is_locked(self)
 
     async def __aenter__(self) -> Self:
-        kept.forget(self._rf_held)
+        keep_alive.forget(self._rf_held)
         return self
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:
@@ -306,7 +308,7 @@ class Aioredlock(DropIn):
         if lock_timeout is None:
             with _failures():
                 self._rf_client.start_renewal(lock._rf_held, on_lost=_report)
-            kept.keep(lock._rf_held)
+            keep_alive.keep(lock._rf_held)
         return lock
 
     async def _rf_lock_as(self, resource: str, identifier: str, ttl: Milliseconds) -> Lock | None:
@@ -315,7 +317,7 @@ class Aioredlock(DropIn):
             lock = self._rf_known(resource, identifier)
             if lock is not None and await self._rf_client.extend(lock._rf_held, ttl):
                 self._rf_client.stop_renewal(lock._rf_held)
-                kept.forget(lock._rf_held)
+                keep_alive.forget(lock._rf_held)
                 return lock
             hold = await self._rf_client.acquire_as(resource, identifier.encode(), ttl)
             # If another task has recorded the same lock meanwhile, loop to share its `Lock`.
@@ -437,7 +439,7 @@ class Aioredlock(DropIn):
         holds = [lock._rf_held for lock in self._locks.values() if _lasts(lock)]
         self._locks.clear()
         for hold in holds:
-            kept.forget(hold)
+            keep_alive.forget(hold)
         if isinstance(self._rf_client, AsyncDirect):
             for hold in holds:
                 with suppress(NoQuorum):

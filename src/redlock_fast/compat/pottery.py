@@ -32,7 +32,7 @@ import redis
 
 from redlock_fast._api.decorator import wrapped, wrapped_coroutine
 from redlock_fast._config.values import trimmed
-from redlock_fast.compat._shared.direct import AsyncDirect, Direct
+from redlock_fast.compat._shared.direct_redlock import AsyncDirect, Direct
 from redlock_fast.compat._shared.fast import Fast, FastByLoop
 from redlock_fast.compat._shared.pottery_base import (
     BaseLock,

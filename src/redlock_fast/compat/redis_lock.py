@@ -23,7 +23,7 @@ from typing import Any, Literal, Self
 import redis.lock
 
 from redlock_fast._platform.clock import now_ns
-from redlock_fast.compat._shared import kept
+from redlock_fast.compat._shared import keep_alive
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.by_thread import HeldByThread
 from redlock_fast.compat._shared.fast import Fast
@@ -82,7 +82,7 @@ class Lock(BaseLock, redis.lock.Lock):
         if not self.acquire():
             raise self._rf_error("LockError", "the lock was not acquired in time")
         if not self.timeout:
-            kept.forget(held_of(self))
+            keep_alive.forget(held_of(self))
         return self
 
     def __exit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:

@@ -23,7 +23,7 @@ from typing import Any, Literal, Self
 import redis.asyncio.lock
 
 from redlock_fast._platform.clock import now_ns
-from redlock_fast.compat._shared import kept
+from redlock_fast.compat._shared import keep_alive
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.fast import AsyncFast
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, HeldBy
@@ -68,7 +68,7 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
         if not await self.acquire():
             raise self._rf_error("LockError", "the lock was not acquired in time")
         if not self.timeout:
-            kept.forget(held_of(self))
+            keep_alive.forget(held_of(self))
         return self
 
     async def __aexit__(self, kind: object, exc: BaseException | None, traceback: object) -> None:

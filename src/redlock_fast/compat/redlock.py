@@ -36,19 +36,19 @@ from redlock_fast._locking.request import Settings
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
 from redlock_fast._protocol import rules
 from redlock_fast._protocol.scripts import RELEASE
-from redlock_fast.compat._shared import in_turn
+from redlock_fast.compat._shared import serial_redlock
 from redlock_fast.compat._shared.backend import Grant, Granted, Name, Token
 from redlock_fast.compat._shared.commands import run_script, set_if_free
+from redlock_fast.compat._shared.current_lock import Taken, is_live, token_of
+from redlock_fast.compat._shared.eligibility import is_overridden
 from redlock_fast.compat._shared.fast import Fast
 from redlock_fast.compat._shared.masters import servers
 from redlock_fast.compat._shared.paths import DropIn, NotPlain
-from redlock_fast.compat._shared.plain import is_overridden
 from redlock_fast.compat._shared.pools import independent, shared, why_not_plain
 from redlock_fast.compat._shared.redis_errors import redis_error
 from redlock_fast.compat._shared.releases import release, release_now, stop_background
 from redlock_fast.compat._shared.retries import acquire, retried
 from redlock_fast.compat._shared.steps import run
-from redlock_fast.compat._shared.taken import Taken, is_live, token_of
 from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, retrying, timeouts_of
 from redlock_fast.compat._shared.values import name_of, span
 from redlock_fast.errors import ConfigurationError, NoQuorum
@@ -245,7 +245,7 @@ class RedLock(DropIn):
             try:
                 if client is None:
                     nodes, delete = self.redis_nodes, self._rf_deleter()
-                    released = in_turn.vote(nodes, self.quorum, delete, name, token.decode())
+                    released = serial_redlock.vote(nodes, self.quorum, delete, name, token.decode())
                 else:
                     released = run(release(client, self._rf_retrying(), name, token, False))
             except NoQuorum as error:
@@ -262,7 +262,9 @@ class RedLock(DropIn):
         client, name = self._rf_fast(), name_of(self.resource)
         try:
             if client is None:
-                return in_turn.vote(self.redis_nodes, self.quorum, lambda node: node.get(name))
+                return serial_redlock.vote(
+                    self.redis_nodes, self.quorum, lambda node: node.get(name)
+                )
             return bool(run(retried(client, self._rf_retrying(), partial(client.locked, name))))
         except NoQuorum as error:
             raise redis_error(error, exceptions) from error
@@ -301,7 +303,7 @@ class RedLock(DropIn):
 
     def _rf_acquire_directly(self, name: Name, ttl: arguments.Milliseconds) -> Granted | None:
         hooked = is_overridden(self.acquire_node, _ACQUIRE_NODE)
-        grant = in_turn.acquire(
+        grant = serial_redlock.acquire(
             self.redis_nodes,
             self.quorum,
             name,

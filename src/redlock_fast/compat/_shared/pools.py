@@ -15,10 +15,10 @@ from weakref import finalize, ref
 from redlock_fast import compat
 from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared.eligibility import check_attributes, check_class, check_connections
 from redlock_fast.compat._shared.fast import AsyncFast, Fast, FastByLoop
 from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.paths import TRACED, NotPlain
-from redlock_fast.compat._shared.plain import check_attributes, check_class, check_connections
 from redlock_fast.errors import ConfigurationError
 
 __all__ = ["independent", "shared", "why_not_plain"]

@@ -16,10 +16,10 @@ from weakref import ref
 from redlock_fast._protocol import rules
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.commands import run_script, set_if_free
+from redlock_fast.compat._shared.eligibility import is_client
 from redlock_fast.compat._shared.fast import AsyncFast, Fast
 from redlock_fast.compat._shared.old_pickles import pickled_as
 from redlock_fast.compat._shared.paths import DropIn
-from redlock_fast.compat._shared.plain import is_client
 from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
 from redlock_fast.compat._shared.redis_lock_state import (
     Held,

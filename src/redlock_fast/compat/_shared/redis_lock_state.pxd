@@ -1,6 +1,6 @@
 from redlock_fast.compat._shared.by_thread cimport HeldByThread
 from redlock_fast.compat._shared.pools cimport shared
-from redlock_fast.compat._shared.taken cimport is_live
+from redlock_fast.compat._shared.current_lock cimport is_live
 
 cpdef tuple sources_of(lock)
 cpdef route_of(lock)

@@ -11,13 +11,13 @@ from math import inf
 from typing import Any, TypeAlias
 
 from redlock_fast._api.arguments import Milliseconds
-from redlock_fast.compat._shared import kept, native
+from redlock_fast.compat._shared import keep_alive, native
 from redlock_fast.compat._shared.by_thread import HeldByThread
+from redlock_fast.compat._shared.current_lock import is_live
 from redlock_fast.compat._shared.fast import AsyncFast, Fast
 from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.paths import NotPlain, log_path
 from redlock_fast.compat._shared.pools import shared
-from redlock_fast.compat._shared.taken import is_live
 from redlock_fast.compat._shared.timeouts import timeouts_of
 from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import ConfigurationError
@@ -146,7 +146,7 @@ def keep(lock: BaseLock, hold: Any) -> bool:
             local.keep(hold)
         lock._rf_acquired_as = lock.name
         if not lock.timeout:
-            kept.keep(hold)
+            keep_alive.keep(hold)
     return hold is not None
 
 

@@ -1,5 +1,5 @@
 from redlock_fast._protocol.round cimport Round
-from redlock_fast.compat._shared.kept cimport forget
+from redlock_fast.compat._shared.keep_alive cimport forget
 from redlock_fast.compat._shared.native cimport client_of, is_open, release_round
 
 cdef int NO_QUORUM, UNDECIDED, YES
