@@ -35,7 +35,7 @@ _PACKAGES = re.compile(rb"redlock|pottery|redis(?!tri)|\.\s*lock\s*\(")
 
 
 def _files(paths: list[Path], unread: list[OSError]) -> Iterator[Path]:
-    """Yield the given files, and the Python files under the given folders."""
+    """Yield the given files except notebooks, and the Python files under the given folders."""
     for path in paths:
         if not path.is_dir():
             if path.suffix != ".ipynb":
