@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all ci tiers tiers-virtual tiers-real recipes cases \
     spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
-    compare smoke soak sweep regressions test-lowest platforms test-servers pins canary clean pip FORCE
+    compare smoke soak sweep regressions test-lowest platforms test-servers pins pins-check canary clean pip FORCE
 
 MAIN_TARGETS := demo test lint docs bench ci
 help:
@@ -223,6 +223,7 @@ mutants: setup ## plants bugs, and has the simulator or a test find each; BUGS="
 	$(IN_COPY) && python tests/simulation/mutants.py $(BUGS)
 
 fuzz: $(call has,test fuzz) ## any bytes as answers and as settings, for TIME=60 seconds
+	@$(PY) -c 'import sys; sys.exit(sys.version_info >= (3, 14) and "fuzz needs CPython 3.13 or earlier")'
 	$(PY) tests/tools/fuzz/run.py $(or $(TIME),60)
 
 # Resolved together first, so that what several files name has one version in all of them.
@@ -234,6 +235,19 @@ pins: $(VENV)/has-pins ## write the newest versions of all that make installs to
 	@for purpose in $(PURPOSES); do \
 	    $(COMPILE) -c build/pins.txt --group=$$purpose -o requirements/$$purpose.txt || exit 1; \
 	done
+	@$(MAKE) --no-print-directory pins-check
+
+# A package without a wheel may need Rust to build. These are known to need at most a C compiler.
+BUILT_FROM_SOURCE := lupa pyuwsgi redlock-py sysv-ipc
+SUPPORTED_PYTHONS = $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml)
+pins-check: $(VENV)/has-pins ## check that requirements/ installs without Rust on each supported CPython, on x86_64 Linux
+	@status=0; for python in $(SUPPORTED_PYTHONS); do for purpose in $(PURPOSES); do \
+	    grep -v $(BUILT_FROM_SOURCE:%=-e '^%==') requirements/$$purpose.txt | \
+	    $(VENV)/bin/uv pip install -q --dry-run --no-deps --only-binary :all: --target build/pins-check \
+	        --python $(PY) --python-version $$python --python-platform x86_64-manylinux_2_34 -r - || \
+	    { echo "requirements/$$purpose.txt does not install on CPython $$python" >&2; status=1; }; \
+	done; done; exit $$status
+	@echo 'All requirements install on CPython $(SUPPORTED_PYTHONS).'
 
 canary: COPY = build/canary
 canary: ## the quick tests with the newest versions of all that make installs

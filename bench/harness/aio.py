@@ -20,6 +20,7 @@ from bench.harness import loads
 from bench.harness.clients import (
     RELEASE,
     Contestant,
+    Glide,
     Vcache,
     glide_config,
     glide_nx_px,
@@ -242,7 +243,7 @@ class AsyncVcache(AsyncContestant):
 class AsyncGlide(AsyncContestant):
     """A minimal Redlock on valkey-glide that asks all servers concurrently."""
 
-    name = "lock on valkey-glide"
+    name, missing = Glide.name, Glide.missing
     tag = "ga"
 
     async def start(self) -> None:

@@ -356,6 +356,8 @@ class Glide(Contestant):
 
     name = "lock on valkey-glide"
     tag = "gl"
+    if not all(map(importlib.util.find_spec, ("glide", "glide_sync"))):
+        missing = "valkey-glide is not installed; it has wheels up to CPython 3.14"
 
     def __init__(self, urls: Sequence[str]) -> None:
         super().__init__(urls)

@@ -4,10 +4,18 @@ A row of the README's table comes from a run with one whole list. glasslion's re
 because it cannot be installed beside redlock-py: both packages are named `redlock`.
 """
 
+from collections.abc import Iterable
+
 from bench.harness import aio, clients
+from bench.harness.section import Omitted
 
 SEVERAL_SERVERS = (clients.RedlockPy, clients.Pottery, clients.Glide)
 ONE_SERVER = (clients.Vcache, clients.RedisBlock, clients.PythonRedisLock, *SEVERAL_SERVERS)
 WAITING_TASKS = (aio.AsyncVcache, aio.AsyncRedisLock, aio.AsyncPottery, aio.Aioredlock)
 TASKS = (*WAITING_TASKS, aio.AsyncGlide)
 """On one server. The minimal lock on valkey-glide cannot wait for a held name."""
+
+
+def omitted(libraries: Iterable[type[clients.Contestant]]) -> list[Omitted]:
+    """A note for each of these libraries that is not installed."""
+    return [Omitted(library.missing) for library in libraries if library.missing]

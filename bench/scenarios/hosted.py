@@ -21,7 +21,7 @@ from bench.harness.clients import Contestant, PythonRedisLock, RedisBlock, Uncon
 from bench.harness.compare import Comparison, Row, compare
 from bench.harness.contended import OURS, PEER, contend, many_names, one_name
 from bench.harness.loads import Load, Threads, beside_computing_thread, one_thread
-from bench.harness.section import Effort, Figure, Item, Omitted, Table
+from bench.harness.section import Effort, Figure, Item, Table
 from bench.harness.servers import server_version
 from bench.harness.tls import hosted
 
@@ -73,7 +73,7 @@ def run(effort: Effort) -> Iterator[Item]:
         row("8 processes: locks/s", hot),
     ]
     yield Table([f"On {version}", "redlock_fast", "Best peer", "Its result", "Gain"], rows)
-    yield from (Omitted(peer.missing) for peer in peers.TASKS if peer.missing)
+    yield from peers.omitted(peers.TASKS)
     yield Figure("one thread: rate / redis-py", one.ratio(OURS, RedisBlock.name), at_least=1)
     ideal = load.count * one.median(OURS)
     scaling = [rate / ideal for rate in threads.values(OURS)]

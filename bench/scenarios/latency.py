@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from bench.harness import node, peers
-from bench.harness.clients import Pottery, RedlockFast, RedlockPy, Vcache, WaitingBlock
+from bench.harness.clients import Pottery, RedlockFast, RedlockPy, WaitingBlock
 from bench.harness.compare import TEXTBOOK, Row, compare
-from bench.harness.section import Effort, Figure, Item, Omitted
+from bench.harness.section import Effort, Figure, Item
 from redlock_fast.testing import LocalMasters
 
 ORDER = 10
@@ -28,8 +28,7 @@ def run(effort: Effort) -> Iterator[Item]:
     yield found.table("1 server")
     yield Figure("1 server: with-block rate / C", found.ratio(BLOCK), at_least=0.75)
     yield found.headline(BLOCK, "one, loopback", "one thread")
-    if Vcache.missing:
-        yield Omitted(Vcache.missing)
+    yield from peers.omitted(one)
 
     with LocalMasters(5) as servers:
         five = [RedlockFast, WaitingBlock, *peers.SEVERAL_SERVERS]

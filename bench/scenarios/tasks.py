@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from bench.harness import aio
+from bench.harness import aio, peers
 from bench.harness.compare import Row, compare
 from bench.harness.section import Effort, Figure, Item
 from redlock_fast.testing import LocalMasters
@@ -25,7 +25,9 @@ def run(effort: Effort) -> Iterator[Item]:
         yield found.table("1 task", published=False)
         yield Figure("1 task: rate / C", found.ratio(OURS), at_least=0.5)
         yield Figure("1 task on uvloop: rate / C", found.ratio(aio.OnUvloop.name), at_least=0.65)
-        yield Figure("1 task: rate / valkey-glide", found.ratio(OURS, aio.AsyncGlide.name))
+        yield from peers.omitted(clients)
+        if not aio.AsyncGlide.missing:
+            yield Figure("1 task: rate / valkey-glide", found.ratio(OURS, aio.AsyncGlide.name))
         rows = [Row(aio.AsyncWithBlock, aio.Tasks(1))]
         ratio = compare(servers, rows, effort, urls=servers.urls[:1]).ratio(aio.AsyncWithBlock.name)
         yield Figure("1 task, 1 server: with-block rate / C", ratio, at_least=0.62)

@@ -46,3 +46,4 @@ def run(effort: Effort) -> Iterator[Item]:
         yield Figure(f"{label}: socket reads by the servers per pair", reads, at_most=most_reads)
     same_load = {row: name for row, name in found.peers.items() if row.endswith("64 threads")}
     yield replace(found, peers=same_load).headline(BLOCKS, "five, loopback", "64 threads")
+    yield from peers.omitted(peers.SEVERAL_SERVERS)

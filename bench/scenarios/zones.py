@@ -27,3 +27,4 @@ def run(effort: Effort) -> Iterator[Item]:
     cells = [[name, found.values(name), found.median(name, "cpu_us")] for name in found.results]
     yield Table(["One thread", "Locks/s", "CPU (µs)"], cells)
     yield found.headline(WaitingBlock.name, README, "one thread")
+    yield from peers.omitted(peers.SEVERAL_SERVERS)

@@ -127,6 +127,14 @@ def test_results_are_compared_with_the_fastest_installed_python_library(masters)
     assert "absent" not in found.results
 
 
+def test_the_comparison_skips_and_names_a_peer_that_is_not_installed():
+    program = "import sys, pytest; sys.modules['glide'] = None; sys.exit(pytest.main())"
+    options = ["bench/tests/test_comparison.py", "--benchmark-disable", "-k", "glide"]
+    output = subprocess.check_output([sys.executable, "-c", program, *options], cwd=ROOT, text=True)
+    assert output.count("valkey-glide is not installed") == 1
+    assert "passed" not in output
+
+
 def test_the_page_says_why_a_library_is_missing(tmp_path):
     Section("latency", items=[Omitted("x is not installed")]).save(tmp_path)
     assert page.body(Section.load(tmp_path, "latency")) == "Not measured: x is not installed."
