@@ -15,6 +15,9 @@ concurrency:
   group: ci-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
+env:
+  BENCH_REQUIRE_TLS: "1" # without a TLS server, benchmarks fail instead of being skipped
+
 jobs:
   tests:
     name: tests (${{ matrix.python }}, ${{ matrix.server }})
@@ -101,6 +104,11 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.13"
+      - name: Install a server with TLS
+        run: |
+          sudo apt-get update -qq
+          sudo apt-get install -qq redis-server
+          sudo systemctl stop redis-server
       - run: make pins-check PYTHON=python
       - run: make ci PYTHON=python
 
@@ -135,6 +143,11 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.13"
+      - name: Install a server with TLS
+        run: |
+          sudo apt-get update -qq
+          sudo apt-get install -qq redis-server
+          sudo systemctl stop redis-server
       - run: make bench ARGS=--quick PYTHON=python
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:

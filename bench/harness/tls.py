@@ -15,10 +15,14 @@ from unittest.mock import patch
 
 import trustme
 
+from bench import RUN_ID
 from bench.harness.relay import delayed
 from bench.harness.section import Unavailable
 from redlock_fast.testing import LocalMaster, LocalMasters, find_server
 
+ROOT = Path(__file__).parents[2]
+FAILED_DOWNLOAD = ROOT / "build/bench/failed-download"
+"""Holds the ID of the last run whose download failed, followed by the reason."""
 NEAR_MS = (1,)
 UNEQUAL_MS = (0.5, 1, 2, 3, 5)
 """Round trips: to one hosted server, and to five in different zones."""
@@ -44,20 +48,40 @@ def open_tls_port(master: LocalMaster) -> int:
     return port
 
 
+def download_server() -> str:
+    """The path of the Redis of `make test-servers`, which has TLS. It is downloaded if necessary.
+
+    Raises:
+        OSError: the download failed, now or earlier in any process of this run.
+    """
+    command = [sys.executable, ROOT / "tests/tools/servers/run.py", "--path", "redis-7.0"]
+    FAILED_DOWNLOAD.parent.mkdir(parents=True, exist_ok=True)
+    with FAILED_DOWNLOAD.open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # parallel tests would download into the same folder
+        if not FAILED_DOWNLOAD.read_text().startswith(RUN_ID):
+            done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
+            if done.returncode == 0:
+                return done.stdout.splitlines()[-1]
+            FAILED_DOWNLOAD.write_text(RUN_ID + done.stdout.strip())
+        raise OSError(FAILED_DOWNLOAD.read_text().removeprefix(RUN_ID))
+
+
 def tls_server() -> str:
-    """The usual server if it was built with TLS, or else the Redis of `make test-servers`."""
+    """The path of the usual server if it was built with TLS, or else of a downloaded one.
+
+    Raises:
+        Unavailable: there is neither, so the caller skips its benchmark.
+        RuntimeError: the same with `BENCH_REQUIRE_TLS=1`, so that the benchmark fails.
+    """
     # Asking would not work: Valkey without TLS lists `tls-port`, and exits when it is set.
     if b"SSL_CTX_new" in Path(server := find_server()).read_bytes():
         return server
-    fetch = Path(__file__).parents[2] / "tests/tools/servers/run.py"
-    command = [sys.executable, fetch, "--path", "redis-7.0"]
-    with fetch.open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # parallel tests would download into the same folder
-        try:
-            return subprocess.check_output(command, text=True).splitlines()[-1]
-        except subprocess.CalledProcessError as error:
-            reason = "no server with TLS was found; name one in `REDLOCK_SERVER`"
-            raise Unavailable(reason) from error
+    try:
+        return download_server()
+    except OSError as error:
+        kind = RuntimeError if os.environ.get("BENCH_REQUIRE_TLS") == "1" else Unavailable
+        reason = "no server with TLS was found; name one in `REDLOCK_SERVER`"
+        raise kind(f"{reason} (the download failed: {error})") from error
 
 
 @contextmanager

@@ -206,11 +206,12 @@ def cases(table, *marks):
 @pytest.mark.parametrize(
     ("setup", "where", "callers", "library"), [*cases(MAIN), *cases(LONG, pytest.mark.long)]
 )
-def test_locks(benchmark, connect, servers, setup, where, callers, library):
+def test_locks(benchmark, capsys, connect, servers, setup, where, callers, library):
     """Threads or tasks share one client, and lock different names."""
     if library.missing:
         pytest.skip(library.missing)
-    running, urls = servers(where)
+    with capsys.disabled():  # shows the notice of a download
+        running, urls = servers(where)
     client = connect(library, urls)
     with ThreadPoolExecutor(callers) as pool:
         if isinstance(client, aio.AsyncContestant):

@@ -3,7 +3,9 @@
 import json
 import os
 import re
+import runpy
 import select
+import shutil
 import socket
 import subprocess
 import sys
@@ -29,7 +31,7 @@ from bench.harness.servers import info
 from bench.report import page, plots, readme
 from bench.report.results import ROOT, Section
 from bench.tests.test_comparison import ROUND_S
-from redlock_fast.testing import LocalMasters
+from redlock_fast.testing import LocalMasters, find_server
 
 
 def test_comparing_two_builds_gives_a_ratio_and_raises_if_the_other_build_is_broken(tmp_path):
@@ -133,6 +135,61 @@ def test_the_comparison_skips_and_names_a_peer_that_is_not_installed():
     output = subprocess.check_output([sys.executable, "-c", program, *options], cwd=ROOT, text=True)
     assert output.count("valkey-glide is not installed") == 1
     assert "passed" not in output
+
+
+@pytest.fixture
+def offline(tmp_path):
+    """`offline(*args)` runs Python in a copy of the benchmarks, with no TLS server to be found.
+
+    Its `apt-get` fails, and adds a line to the file `attempts` each time.
+    """
+    for folder in ("bench", "tests/tools/servers"):
+        shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("node"))
+    shutil.copy(readme.README, tmp_path)
+    scripts = {
+        "apt-get": f"echo >>'{tmp_path}/attempts'; echo no network >&2; exit 100",
+        "valkey-server": f"exec '{find_server()}' \"$@\"",  # a script has no OpenSSL symbols
+    }
+    for name, script in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    dropped = ("BENCH_", "PYTEST_", "REDLOCK_SERVER")
+    inherited = {name: text for name, text in os.environ.items() if not name.startswith(dropped)}
+
+    def run(*args, **variables):
+        environment = inherited | variables | {"PATH": str(tmp_path)}
+        command = [sys.executable, *args]
+        return subprocess.run(
+            command, cwd=tmp_path, env=environment, capture_output=True, text=True
+        )
+
+    return run
+
+
+def test_without_a_tls_server_the_comparison_tries_one_download_and_skips(offline, tmp_path):
+    done = offline("-m", "pytest", "-rs", "bench", "-k", "TLS")
+    assert done.returncode == 0
+    assert (tmp_path / "attempts").read_text() == "\n"
+    assert done.stderr.count("Downloading Redis") == 1
+    assert len(re.findall("no server with TLS.*no network", done.stdout)) == 1
+
+
+def test_each_run_tries_one_download_for_all_sections_and_can_require_tls(offline, tmp_path):
+    done = offline("-m", "bench", "--smoke", "zones", "tls")
+    assert (done.returncode, (tmp_path / "attempts").read_text()) == (0, "\n")
+    done = offline("-m", "bench", "--smoke", "zones", BENCH_REQUIRE_TLS="1")
+    assert (done.returncode, (tmp_path / "attempts").read_text()) == (1, "\n\n")
+    assert "Failed: RuntimeError: no server with TLS" in done.stdout
+
+
+def test_a_download_that_hangs_ends_at_its_time_limit(tmp_path, monkeypatch):
+    (tmp_path / "apt-get").write_text("#!/bin/sh\nexec sleep 60\n")
+    (tmp_path / "apt-get").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    download = runpy.run_path(str(ROOT / "tests/tools/servers/run.py"))["apt_download"]
+    monkeypatch.setitem(download.__globals__, "APT_LIMIT_S", 0.1)
+    with pytest.raises(TimeoutError, match="did not finish"):
+        download(("redis-server",), tmp_path)
 
 
 def test_the_page_says_why_a_library_is_missing(tmp_path):

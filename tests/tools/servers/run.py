@@ -27,6 +27,7 @@ from redlock_fast.testing import find_server
 ROOT = Path(__file__).resolve().parents[3]
 FOLDER = ROOT / "build" / "servers"
 LIMIT_S = 300
+APT_LIMIT_S = 30
 TESTS_LIMIT_S = 1800
 
 
@@ -41,6 +42,21 @@ def from_pip(package: str, program: str) -> Path:
     return folder / program
 
 
+def apt_download(packages: tuple[str, ...], folder: Path) -> None:
+    """Make one attempt to download Debian packages. Raises OSError with a one-line reason."""
+    # As root, apt would turn into a user that cannot write here.
+    options = ["-qq", "-o", "APT::Sandbox::User=root", "-o", "Acquire::Retries=0"]
+    command = ["apt-get", *options, "download", *packages]
+    try:
+        done = subprocess.run(
+            command, cwd=folder, capture_output=True, text=True, timeout=APT_LIMIT_S, check=False
+        )
+    except subprocess.TimeoutExpired:
+        raise TimeoutError(f"apt-get did not finish within {APT_LIMIT_S} s") from None
+    if done.returncode:
+        raise OSError("apt-get: " + done.stderr.strip().rpartition("\n")[2])
+
+
 def from_debian(version: str, packages: tuple[str, ...]) -> Path:
     """The program on PATH, else that of Debian's packages, unpacked but not installed."""
     found = shutil.which("redis-server")
@@ -50,9 +66,11 @@ def from_debian(version: str, packages: tuple[str, ...]) -> Path:
     start = folder / "redis-server"
     if not start.is_file():
         folder.mkdir(parents=True, exist_ok=True)
-        # As root, apt would turn into a user that cannot write here.
-        get = ["apt-get", "-qq", "-o", "APT::Sandbox::User=root"]
-        subprocess.run([*get, "download", *packages], cwd=folder, check=True, timeout=LIMIT_S)
+        print(
+            f"Downloading Redis into {folder} with apt-get, for at most {APT_LIMIT_S} s.",
+            file=sys.stderr,
+        )
+        apt_download(packages, folder)
         for package in folder.glob("*.deb"):
             subprocess.run(["dpkg-deb", "-x", package, folder], check=True, timeout=LIMIT_S)
         (libraries,) = folder.glob("usr/lib/*-linux-gnu*")
@@ -96,7 +114,11 @@ def main() -> int:
         )
     if args.path:
         for name in names:
-            print(find_server(SERVERS[name]()))
+            try:
+                print(find_server(SERVERS[name]()))
+            except (OSError, ValueError, subprocess.SubprocessError) as error:
+                print(error)
+                return 1
         return 0
     rows = []
     for name in names:
