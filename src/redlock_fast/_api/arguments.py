@@ -123,7 +123,10 @@ def ttl_ms(value: Milliseconds, drift_factor: float, most: int = MAX_MS) -> int:
         raise ValueError(f"ttl: {ms} ms is above this client's max_ttl, {most} ms")
     ns = ns_of(ms)
     if ns <= drift_ns(ns, drift_factor):
-        raise ValueError(f"ttl: {ms} ms is not above its own drift, nothing would be left of it")
+        text = f"ttl: {ms} ms is not above its own drift, nothing would be left of it"
+        if not isinstance(value, timedelta):
+            text += f"; the unit is ms: write {ms}_000 or timedelta(seconds={ms}) for {ms} s"
+        raise ValueError(text)
     if ms < 1000 and not isinstance(value, timedelta):
         text = (
             f"ttl={ms} is {ms} ms: write {ms}_000 or timedelta(seconds={ms}) for {ms} s, "

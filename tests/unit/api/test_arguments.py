@@ -294,6 +294,13 @@ def test_a_ttl_that_does_not_exceed_its_drift_raises_value_error(factor: float, 
             arguments.ttl_ms(timedelta(milliseconds=ms), factor)
 
 
+def test_the_error_for_a_tiny_ttl_suggests_seconds_unless_it_is_a_timedelta() -> None:
+    with pytest.raises(ValueError, match=r"write 2_000 or timedelta\(seconds=2\) for 2 s$"):
+        arguments.ttl_ms(2, 0.01)
+    with pytest.raises(ValueError, match="left of it$"):
+        arguments.ttl_ms(timedelta(milliseconds=2), 0.01)
+
+
 @pytest.mark.case("C180")
 @pytest.mark.parametrize("value", [10, 999, Index(10)])
 def test_an_int_ttl_below_one_second_emits_short_ttl_warning(value: Any) -> None:
