@@ -26,6 +26,8 @@ jobs:
         with:
           python-version: "3.13"
       - run: python -m pip install -r requirements/wheels.txt -r requirements/build.txt
+      - name: Point the links of the page on PyPI at this repository
+        run: python docs/pypi.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_SHA"
       - run: python -m build --sdist --no-isolation
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
@@ -37,7 +39,8 @@ jobs:
     name: wheels (${{ matrix.platform }})
     needs: sdist
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    # MSVC compiles one module at a time.
+    timeout-minutes: ${{ startsWith(matrix.platform, 'win') && 120 || 60 }}
     permissions:
       contents: read
     strategy:

@@ -1,0 +1,31 @@
+"""docs/pypi.py points the package's page on PyPI at the repository that it is given."""
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+REPOSITORY = "https://example.org/owner/name"
+UNCHANGED = "[a](https://example.com) [b](#speed) `c[0](d)`\n```python\ne[0](f)\n```\n"
+
+
+def test_each_link_on_pypi_is_absolute_and_names_a_file_of_the_repository(tmp_path):
+    readme = (ROOT / "README.md").read_text("utf-8")
+    (tmp_path / "README.md").write_text(readme + UNCHANGED, "utf-8")
+    # In a released sdist, the file has its URLs already.
+    settings = (ROOT / "pyproject.toml").read_text("utf-8").partition("[project.urls]")[0]
+    (tmp_path / "pyproject.toml").write_text(settings, "utf-8")
+    subprocess.check_call([sys.executable, ROOT / "docs/pypi.py", REPOSITORY, "c0de"], cwd=tmp_path)
+    project = tomllib.loads((tmp_path / "pyproject.toml").read_text("utf-8"))["project"]
+    page = (tmp_path / project["readme"]).read_text("utf-8")
+
+    assert page.endswith(UNCHANGED)
+    assert project["urls"].pop("Source") == REPOSITORY
+    links = re.findall(r"\]\((.*?)\)", page.removesuffix(UNCHANGED))
+    assert len(links) == readme.count("](")
+    for link in (*links, *project["urls"].values()):
+        start, _, path = link.partition("/c0de/")
+        assert start == f"{REPOSITORY}/{'raw' if link.endswith('.svg') else 'blob'}"
+        assert (ROOT / path.partition("#")[0]).is_file()
