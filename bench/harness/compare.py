@@ -1,7 +1,6 @@
 """Compare clients on the same servers.
 
-Absolute rates drift with the machine. So the clients take turns, and a ratio is always computed
-from two runs of the same round.
+Absolute rates drift with the machine, so the clients take turns in several rounds.
 """
 
 from __future__ import annotations
@@ -19,12 +18,16 @@ from bench.harness.clients import Contestant
 from bench.harness.floor import run_floor
 from bench.harness.loads import Load, one_thread
 from bench.harness.measure import SETTLE, Result
-from bench.harness.section import Effort, Headline, Plot, Table
+from bench.harness.section import Effort, Figure, Headline, Item, Plot, Table
 from bench.harness.servers import expect_no_keys, usage
 from redlock_fast.testing import LocalMaster, LocalMasters
 
 TEXTBOOK = "textbook C client"
 COALESCING = "coalescing C client"
+TOLERANCE = 0.05
+"""The largest `Comparison.disagreement` of a row that was measured for long enough."""
+PROLONG_S = 10
+"""Limits the time that a noisy machine adds to each comparison; see `prolong`."""
 
 Run: TypeAlias = Callable[[float], Result]
 
@@ -45,6 +48,10 @@ class Comparison:
     results: dict[str, list[Result]]
     peers: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """For each row of another Python library, the name of that library."""
+    usual: str = ""
+    """The row of the library that a reader probably has."""
+    prolonged: Comparison | None = None
+    """With more rounds: only our rows, the usual library and the fastest peer."""
 
     def values(self, name: str, field: str = "pairs_per_s") -> list[float]:
         return [getattr(result, field) for result in self.results[name]]
@@ -76,11 +83,26 @@ class Comparison:
         """The row of the fastest other Python library."""
         return max(self.peers, key=self.median)
 
-    def headline(self, name: str, servers: str, callers: str) -> Headline:
-        """One row beside the best peer, with the words that the README has for its setup."""
-        best = self.best_peer()
-        rates = self.median(name), self.median(best)
-        return Headline(servers, callers, self.peers[best], self.ratio(name, best), *rates)
+    def disagreement(self, name: str) -> float:
+        """How far two estimates of a row's ratio to a peer differ, as a share, at the worst peer.
+
+        One is the median of each round's ratio, and the other the quotient of the median rates.
+        """
+        estimates = [
+            (statistics.median(self.ratio(name, peer)), self.median(name) / self.median(peer))
+            for peer in self.peers
+            if self.median(peer) and self.median(name)  # a very short run may count no lock
+        ]
+        return max((abs(ratio / quotient - 1) for ratio, quotient in estimates), default=1)
+
+    def headline(self, name: str, servers: str, callers: str) -> list[Item]:
+        """A row for the README, and a figure that says if it was measured for long enough."""
+        usual, best = ((self.peers[p], self.values(p)) for p in (self.usual, self.best_peer()))
+        label = f"{servers}; {callers}: median ratio differs from the quotient of the rates by"
+        return [
+            Headline(servers, callers, self.values(name), *usual, *best),
+            Figure(label, 100 * self.disagreement(name), "%", at_most=100 * TOLERANCE),
+        ]
 
     def plot(self, title: str) -> Plot:
         """The rate of every row."""
@@ -102,6 +124,27 @@ def interleave(
     return Comparison(results)
 
 
+def prolong(
+    found: Comparison, runs: Mapping[str, Run], ours: Sequence[str], effort: Effort
+) -> Comparison:
+    """Add rounds for the rows `ours`, the usual library and the fastest peer, and drop the others.
+
+    The number of rounds at least doubles. While ratios disagree, it grows up to five times, or
+    until `PROLONG_S` has passed.
+    """
+    peers = {name: found.peers[name] for name in (found.usual, found.best_peer())}
+    runs = {name: runs[name] for name in (*ours, *peers)}
+    found = replace(found, results={name: [*found.results[name]] for name in runs}, peers=peers)
+    end = time.monotonic() + PROLONG_S
+    for done in range(effort.rounds, 0 if effort.smoke else 5 * effort.rounds, 2):
+        agrees = max(map(found.disagreement, ours)) <= TOLERANCE
+        if done >= 2 * effort.rounds and (agrees or time.monotonic() > end):
+            break
+        for name, results in interleave(runs, replace(effort, rounds=2)).results.items():
+            found.results[name] += results
+    return found
+
+
 def metered(server: LocalMaster, run: Run, seconds: float) -> Result:
     """Add the server's costs to a run. Its SETs count the pairs, including the warm-up."""
     before = usage(server)
@@ -119,6 +162,7 @@ def compare(
     *,
     floor: int | None = 1,
     urls: Sequence[str] = (),
+    usual: str = "",
 ) -> Comparison:
     """Measure the rows, and check that our clients failed no call and left no key.
 
@@ -127,6 +171,7 @@ def compare(
     Args:
         floor: the batch size of the C clients, or None to leave them out.
         urls: where the clients connect, if not directly to all `servers`.
+        usual: as in `Comparison`. If it is given, the result has `prolonged`.
     """
     urls = urls or servers.urls
     runs: dict[str, Run] = {}
@@ -141,14 +186,15 @@ def compare(
             options = effort.options if row.client.native else {}
             clients[name] = stack.enter_context(closing(row.client(urls, **options)))
             runs[name] = partial(row.load, clients[name])
-        found = interleave(
-            {name: partial(metered, servers[0], runs[name]) for name in runs}, effort
-        )
-        for name, client in clients.items():
-            if client.ours:
-                found.expect_success(name, client.why)
-                expect_no_keys(servers, client.names.prefix)
+        runs = {name: partial(metered, servers[0], runs[name]) for name in runs}
+        ours = [name for name, client in clients.items() if client.ours]
+        peers = {name: one.name for name, one in clients.items() if one.python and not one.ours}
+        found = replace(interleave(runs, effort), peers=peers, usual=usual)
+        if usual:
+            found = replace(found, prolonged=prolong(found, runs, ours, effort))
+        for name in ours:
+            (found.prolonged or found).expect_success(name, clients[name].why)
+            expect_no_keys(servers, clients[name].names.prefix)
     if floor:
         expect_no_keys(servers, "fl:")
-    peers = {name: one.name for name, one in clients.items() if one.python and not one.ours}
-    return replace(found, peers=peers)
+    return found

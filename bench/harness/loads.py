@@ -154,6 +154,13 @@ class Threads:
         return tally.result()
 
 
+def eight_beside_computing_thread(contestant: Contestant, seconds: float) -> Result:
+    """Eight threads share one client, while a ninth competes with them for the GIL."""
+    contestant.pair(next(contestant.names))  # connecting would take most of the time
+    with computing_thread([]):
+        return Threads(8).stretch(contestant, 2 * seconds, timed=True)
+
+
 class Tally:
     """What several callers have done between two moments."""
 

@@ -11,6 +11,8 @@ import subprocess
 from pathlib import Path
 
 from bench.harness import node
+from redlock_fast._config.tls import tls_options
+from redlock_fast._protocol.tls_stream import fallback_reason
 from redlock_fast.testing import find_server
 
 PACKAGES = (
@@ -35,6 +37,11 @@ def processor() -> str:
     return platform.processor() or platform.machine()
 
 
+def tls_path() -> str:
+    """How redlock_fast encrypts in this process: "native" or "fallback"."""
+    return "fallback" if fallback_reason(tls_options({}, "localhost")) else "native"
+
+
 def describe() -> dict[str, str]:
     """The facts that are stored with every result."""
     versions = node.versions()
@@ -47,6 +54,7 @@ def describe() -> dict[str, str]:
         "Machine": f"{cores()} cores ({processor()}), {platform.system()} "
         f"{platform.release().partition('-')[0]}",
         "Python": f"{platform.python_implementation()} {platform.python_version()}",
+        "TLS": tls_path(),
         "Server": server.partition(" sha=")[0].replace("server v=", ""),
         "Packages": ", ".join(f"{name} {versions[name]}" for name in sorted(versions)),
     }

@@ -15,7 +15,7 @@ from bench.harness import machine
 from bench.harness.section import EFFORTS, Unavailable
 from bench.report.results import ROOT, Section
 
-LIMIT_S = 240
+LIMIT_S = 300
 
 
 def run_section(name: str, effort: str, folder: Path) -> Section:

@@ -81,14 +81,17 @@ class Plot:
 
 @dataclass(frozen=True)
 class Headline:
-    """A row of the README's table and the page's summary: our rate beside the fastest peer's."""
+    """A row of the README's table and the page's summary, with the rates of every round."""
 
     servers: str
     callers: str
-    peer: str
-    ratio: list[float]
-    rate: float
-    peer_rate: float
+    rates: list[float]
+    usual: str
+    """The library that a reader probably has: redis-py on one server, redlock-py on several."""
+    usual_rates: list[float]
+    fastest: str
+    """The fastest other Python library."""
+    fastest_rates: list[float]
 
 
 @dataclass(frozen=True)

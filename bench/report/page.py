@@ -18,18 +18,18 @@ PAGE = ROOT / "docs" / "reference/benchmarks.md"
 INTRODUCTION = """\
 # Benchmarks
 
-These figures help you to choose a library, an API and a setup. A rate in *locks per second* counts
+A rate in *locks per second* counts
 one acquire and one release as a lock. Times are medians (p50) or 99th percentiles (p99). "CPU" is
 the client's time per lock.
 
 Compare figures within a table only, because the machine's speed varies between tables."""
 
 SUMMARY = """\
-## Beside the fastest other library
+## Beside other libraries
 
-Each load ran with every Python library under [Method](#method) that supports it, and its row names
-the fastest. Callers use a `with` block, on free names unless a number of names is given. Compare
-rates only within a row."""
+The *usual* library is redlock-py on five servers, and redis-py on one. The *fastest peer* is the
+fastest other Python library under [Method](#method). Callers use a `with` block where there is one,
+on free names unless a number of names is given. Compare rates only within a row."""
 
 METHOD = """\
 ## Method
@@ -38,11 +38,11 @@ Clients and servers share one machine. A relay process adds any stated round tri
 overhead. redlock_fast is built as `pip install` builds it.
 
 The libraries of a comparison take turns on the same servers, typically for {effort.seconds:g} s in
-each of {effort.brief.rounds} to {effort.rounds} rounds. Results are medians, with the range in
-parentheses. A ratio is computed within each round, so it can differ from that of two medians.
-Treat differences under 10% as noise.
+each of at least {effort.brief.rounds} rounds. Results are medians, with the range in parentheses.
+The first table has more rounds, and the README divides its rates. Other ratios are computed within
+each round. Treat differences under 10% as noise.
 
-`make bench` generates this page. `make compare` is a shorter comparison for your own machine."""
+`make bench` generates this page."""
 
 
 def cell(value: str | Value) -> str:
@@ -56,19 +56,21 @@ def cell(value: str | Value) -> str:
     return f"{cell(median(value))} ({cell(min(value))}–{cell(max(value))})"
 
 
-def two_digits(ratio: float) -> str:
-    """A ratio as both the summary and the README show it."""
-    return f"{ratio:.{0 if ratio >= 9.95 else 1 if ratio >= 0.995 else 2}f}"
-
-
 def summary(sections: Sequence[Section]) -> Table:
-    """The README's table, with the rates and the range of each ratio."""
-    rows: list[list[str | Value]] = []
-    for item in headlines(sections):
-        middle, low, high = (two_digits(pick(item.ratio)) for pick in (median, min, max))
-        ratio = f"{middle} ({low}–{high})"
-        rows.append([item.servers, item.callers, item.rate, item.peer, item.peer_rate, ratio])
-    return Table(["Servers", "Callers", "Locks/s", "Fastest peer", "Its rate", "Ratio"], rows)
+    """The rates behind the README's table."""
+    rows: list[list[str | Value]] = [
+        [
+            row.servers,
+            row.callers,
+            row.rates,
+            median(row.usual_rates),
+            row.fastest,
+            row.fastest_rates,
+        ]
+        for row in headlines(sections)
+    ]
+    head = ["Servers", "Callers", "Locks/s", "Usual library", "Fastest peer", "Its rate"]
+    return Table(head, rows)
 
 
 def figure_row(figure: Figure) -> list[str | Value]:

@@ -7,21 +7,33 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.harness.section import median
-from bench.report.page import two_digits
+from bench.report.plots import rounded
 from bench.report.results import ROOT, Section, headlines
 
 README = ROOT / "README.md"
-HEAD = "| Servers | Callers | Rate, beside the fastest other Python library |\n|---|---|---|\n"
-"""The rows come from different runs, whose absolute rates cannot be compared."""
+HEAD = """\
+| Servers | Callers | Locks/s | Beside the usual library | Beside the fastest other |
+|---|---|--:|---|---|
+"""
 _TABLE = re.compile(r"(^## Speed\n(?:(?![|#]).*\n)*)(?:\|.*\n)+", re.MULTILINE)
+
+
+def compared(rate: float, library: str, its_rates: list[float]) -> str:
+    """A table cell with our rate as a multiple of another library's."""
+    if not median(its_rates):
+        return f"no result for {library}"
+    ratio = rate / median(its_rates)
+    return f"{ratio:.{0 if ratio >= 20 else 1 if ratio >= 2 else 2}f}× {library}"
 
 
 def with_table(text: str, sections: Sequence[Section]) -> str:
     """The text of the README, with a row for each `Headline`."""
     table = HEAD
     for item in headlines(sections):
-        compared = f"{two_digits(median(item.ratio))} times {item.peer}"
-        table += f"| {item.servers} | {item.callers} | {compared} |\n"
+        rate = median(item.rates)
+        usual = compared(rate, item.usual.removesuffix(" Lock"), item.usual_rates)
+        fastest = compared(rate, item.fastest, item.fastest_rates)
+        table += f"| {item.servers} | {item.callers} | {rounded(rate)} | {usual} | {fastest} |\n"
     text, found = _TABLE.subn(lambda match: match[1] + table, text, count=1)
     if not found:
         raise ValueError('README.md has no table under the heading "Speed"')

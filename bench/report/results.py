@@ -40,9 +40,10 @@ class Section:
 def headlines(sections: Sequence[Section]) -> list[Headline]:
     """The rows of the README's table and of the page's summary.
 
-    Of consecutive rows on the same servers, only the first names them.
+    Five servers come first. Of consecutive rows on the same servers, only the first names them.
     """
     items = [item for section in sections for item in section.items if isinstance(item, Headline)]
+    items.sort(key=lambda item: not item.servers.startswith("five"))
     later = (replace(b, servers="") if a.servers == b.servers else b for a, b in pairwise(items))
     return [*items[:1], *later]
 

@@ -1,8 +1,7 @@
 """Batches
 
-`acquire_many` and `release_many` are the fastest way to take many locks, here on five servers.
-redlock-py has no batches and takes them one by one. The *coalescing C client* releases 100 locks
-with one script and notifies no waiter.
+`acquire_many` and `release_many` on five servers. redlock-py has no batches and takes the locks one
+by one. The *coalescing C client* releases 100 locks with one script and notifies no waiter.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from bench.harness.loads import Batch
 from bench.harness.section import Effort, Figure, Item
 from redlock_fast.testing import LocalMasters
 
-ORDER = 30
+ORDER = None
 OURS = RedlockFast.name
 
 
@@ -27,15 +26,9 @@ def run(effort: Effort) -> Iterator[Item]:
         yield Figure("100 names: rate / C", found.ratio(OURS))
         rows = [Row(RedlockFast, Batch(1000)), Row(RedlockPy)]
         found = compare(servers, rows, replace(effort, seconds=2 * effort.seconds), floor=1000)
-    yield found.plot("batches of 1000")
     yield found.table("Batches of 1,000", published=False)
     yield Figure("1,000 names: rate / C", found.ratio(OURS), at_least=1.1)
     yield Figure("1,000 names: rate / coalescing C", found.ratio(OURS, COALESCING))
-    yield Figure(
-        "1,000 names: rate / redlock-py",
-        found.ratio(OURS, RedlockPy.name),
-        at_least=30,
-        published=True,
-    )
+    yield Figure("1,000 names: rate / redlock-py", found.ratio(OURS, RedlockPy.name), at_least=30)
     server_cpu = found.ratio(OURS, field="server_cpu_us")
     yield Figure("1,000 names: server CPU time per pair / C", server_cpu, at_most=0.7)

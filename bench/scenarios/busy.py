@@ -1,8 +1,7 @@
 """Beside a thread that computes
 
-A thread that runs Python code without blocking competes for the GIL. On loopback, a single caller
-keeps its low latency, but slows that thread down if it locks nonstop. Several callers wait for the
-GIL. There are five servers unless stated.
+A single caller [keeps the GIL](settings.md#keep_gil), but several wait for it. There are five
+servers on loopback unless stated.
 """
 
 from __future__ import annotations
@@ -13,11 +12,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 
-from bench.harness.clients import Contestant, RedlockFast
+from bench.harness.clients import RedlockFast
 from bench.harness.compare import Row, compare
-from bench.harness.loads import Threads, computing_thread
+from bench.harness.loads import Threads, computing_thread, eight_beside_computing_thread
 from bench.harness.machine import cores
-from bench.harness.measure import Result
 from bench.harness.processes import FORK
 from bench.harness.section import Effort, Figure, Item
 from redlock_fast.testing import LocalMasters
@@ -64,18 +62,14 @@ def one_caller(label: str, urls: list[str], effort: Effort) -> Iterator[Item]:
     )
 
 
-def eight_callers(client: Contestant, seconds: float) -> Result:
-    with computing_thread([]):
-        return Threads(8).stretch(client, seconds, timed=True)
-
-
 def run(effort: Effort) -> Iterator[Item]:
     rows = [Row(RedlockFast, Threads(8))]
     longer = replace(effort.brief, seconds=2 * effort.seconds)
     with LocalMasters(5) as servers:
         yield from one_caller("1 caller with 1 server", servers.urls[:1], effort)
         yield from one_caller("1 caller", servers.urls, effort)
-        found = compare(servers, [Row(RedlockFast, eight_callers)], longer, floor=None)
+        eight = [Row(RedlockFast, eight_beside_computing_thread)]
+        found = compare(servers, eight, effort.brief, floor=None)
         for what, limit in (("p50", 15), ("p99", 50)):
             ms = [us / 1000 for us in found.values(OURS, f"{what}_us")]
             yield Figure(

@@ -1,7 +1,6 @@
 """Quarantine and fencing tokens
 
-Both options make a lock somewhat slower, here with one thread and five servers. Fencing tokens
-require the quarantine.
+One thread uses five servers.
 """
 
 from __future__ import annotations

@@ -1,22 +1,21 @@
 """One server behind TLS, 1 ms away
 
 This is the usual hosted setup. A lock takes at least two round trips with any library, so a single
-thread gains little, unless `confirm_release=False` saves the second one. django-vcache is a cache
-backend for Django whose driver is written in Rust.
+thread gains little, unless `confirm_release=False` saves the second one.
 
 The 400 tasks run in four processes and hold each lock for 2 ms. The 8 processes hold one name for
-1 ms, beside python-redis-lock, the only peer that queues its waiters. A gain above 1 is in favour
-of redlock_fast.
+1 ms.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 from bench.harness import peers
-from bench.harness.aio import AsyncWithBlock, Tasks
+from bench.harness.aio import AsyncRedisLock, AsyncWithBlock, Tasks
 from bench.harness.clients import Contestant, PythonRedisLock, RedisBlock, Unconfirmed, WaitingBlock
 from bench.harness.compare import Comparison, Row, compare
 from bench.harness.contended import OURS, PEER, contend, many_names, one_name
@@ -30,12 +29,22 @@ README = "one, TLS, 1 ms away"
 
 
 def row(label: str, found: Comparison, field: str = "pairs_per_s") -> list[Any]:
-    """Our median, the best peer with its median, and our gain in each round. Times become ms."""
+    """Our median, and the best peer with its median. Times become ms."""
     is_time = field.endswith("_us")
     best = (min if is_time else max)(found.peers, key=lambda name: found.median(name, field))
     ours, theirs = (found.median(name, field) / (1000 if is_time else 1) for name in (OURS, best))
-    gains = found.ratio(best, OURS, field) if is_time else found.ratio(OURS, best, field)
-    return [label, ours, found.peers[best], theirs, [float(f"{gain:.2g}") for gain in gains]]
+    return [label, ours, found.peers[best], theirs]
+
+
+def with_many_names(url: str, effort: Effort) -> Comparison:
+    """Find the best peers for 400 tasks in one round, then measure beside them and redis-py."""
+    waiting = {peer.name: peer.name for peer in peers.WAITING_TASKS if not peer.missing}
+    found = contend(many_names, 4, url, replace(effort, rounds=1), waiting)
+    if not effort.smoke:
+        best_p99 = min(waiting, key=lambda name: found.median(name, "p99_us") or math.inf)
+        chosen = {name: name for name in (AsyncRedisLock.name, found.best_peer(), best_p99)}
+        found = contend(many_names, 4, url, effort, chosen)
+    return replace(found, usual=AsyncRedisLock.name)
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -43,15 +52,15 @@ def run(effort: Effort) -> Iterator[Item]:
         load: Load, ours: type[Contestant], others: Sequence[type[Contestant]]
     ) -> Comparison:
         rows = [Row(ours, load, OURS), *(Row(client, load) for client in others)]
-        return compare(servers, rows, effort.brief, floor=None, urls=urls)
+        usual = (AsyncRedisLock if isinstance(load, Tasks) else RedisBlock).name
+        return compare(servers, rows, effort.brief, floor=None, urls=urls, usual=usual).prolonged
 
     with hosted() as (servers, urls):
         version = server_version(servers[0])
         # These two fork, so they come before any peer has started its native threads.
-        longer = replace(effort.brief, seconds=4 * effort.seconds)
-        waiting = {peer.name: peer.name for peer in peers.WAITING_TASKS if not peer.missing}
-        mixed = contend(many_names, 4, urls[0], longer, waiting)
-        hot = contend(one_name, 8, urls[0], longer, {PEER: PythonRedisLock.name})
+        longer = replace(effort, seconds=4 * effort.seconds)
+        mixed = with_many_names(urls[0], longer)
+        hot = contend(one_name, 8, urls[0], longer.brief, {PEER: PythonRedisLock.name})
         one = measure(one_thread, WaitingBlock, [Unconfirmed, *peers.ONE_SERVER])
         busy = measure(beside_computing_thread, WaitingBlock, peers.ONE_SERVER)
         load = Threads(2 if effort.smoke else 32)
@@ -65,14 +74,14 @@ def run(effort: Effort) -> Iterator[Item]:
         ("100 tasks", tasks, OURS),
         ("400 tasks, 1,000 names", mixed, OURS),
     ):
-        yield found.headline(ours, README, callers)
+        yield from found.headline(ours, README, callers)
         rates = [[name, found.values(name)] for name in (ours, *found.peers)]
         yield Table([callers, "Locks/s"], rates, published=False)
     rows = [
         row("400 tasks: p99 wait (ms)", mixed, "p99_us"),
         row("8 processes: locks/s", hot),
     ]
-    yield Table([f"On {version}", "redlock_fast", "Best peer", "Its result", "Gain"], rows)
+    yield Table([f"On {version}", "redlock_fast", "Best peer", "Its result"], rows)
     yield from peers.omitted(peers.TASKS)
     yield Figure("one thread: rate / redis-py", one.ratio(OURS, RedisBlock.name), at_least=1)
     ideal = load.count * one.median(OURS)

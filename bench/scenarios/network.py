@@ -1,7 +1,6 @@
 """Network latency and number of servers
 
-redlock_fast waits only for a majority, so one slow server costs little. The table gives the median
-time of a lock in µs, with one thread and five servers unless stated.
+The table gives the median time of a lock in µs, with one thread and five servers unless stated.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from bench.harness.compare import Row, compare
 from bench.harness.section import Effort, Figure, Item
 from redlock_fast.testing import LocalMasters
 
-ORDER = 40
+ORDER = None
 OURS = aio.AsyncRedlockFast.name
 
 
@@ -36,14 +36,10 @@ def run(effort: Effort) -> Iterator[Item]:
         rows = [Row(client, load) for client in (*clients, aio.AsyncPottery)]
         rows.append(Row(aio.AsyncRedisLock, load, "redis.asyncio Lock, 1 server"))
         found = compare(servers, rows, effort.brief, floor=load.count)
-        yield found.plot("100 tasks")
         yield found.table("100 tasks", published=False)
         yield Figure("100 tasks: rate / C", found.ratio(OURS), at_least=0.85)
         yield Figure(
-            "100 tasks: rate / pottery",
-            found.ratio(OURS, aio.AsyncPottery.name),
-            at_least=40,
-            published=True,
+            "100 tasks: rate / pottery", found.ratio(OURS, aio.AsyncPottery.name), at_least=40
         )
         yield Figure("100 tasks: CPU", found.values(OURS, "cpu_us"), "µs", at_most=10)
 

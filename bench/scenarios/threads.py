@@ -1,13 +1,11 @@
 """Threads
 
-Threads that share a client also share its writes to the servers, so the rate grows with their
-number. Here they lock different names on five servers. The C client has one thread.
+Threads share one client and lock different names on five servers. The C client has one thread.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 
 from bench.harness import peers
 from bench.harness.clients import RedlockFast, RedlockPy, WaitingBlock
@@ -16,8 +14,7 @@ from bench.harness.loads import Threads
 from bench.harness.section import Effort, Figure, Item
 from redlock_fast.testing import LocalMasters
 
-ORDER = 20
-BLOCKS = f"{WaitingBlock.name}, 64 threads"
+ORDER = None
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -33,7 +30,6 @@ def run(effort: Effort) -> Iterator[Item]:
     ]
     with LocalMasters(5) as servers:
         found = compare(servers, rows, effort.brief)
-    yield found.plot("threads")
     yield found.table("Client", published=False)
     for count, of_floor, of_peer, most_reads in ((8, 1.7, 12, 3), (64, 2.2, 15, 1)):
         label = f"{count} threads"
@@ -41,9 +37,7 @@ def run(effort: Effort) -> Iterator[Item]:
         reads = 5 * found.median(ours, "server_reads")
         yield Figure(f"{label}: rate / C", found.ratio(ours), at_least=of_floor)
         ratio = found.ratio(ours, peer)
-        yield Figure(f"{label}: rate / redlock-py", ratio, at_least=of_peer, published=count == 8)
+        yield Figure(f"{label}: rate / redlock-py", ratio, at_least=of_peer)
         yield Figure(f"{label}: slowest thread / mean", found.values(ours, "slowest"), at_least=0.5)
         yield Figure(f"{label}: socket reads by the servers per pair", reads, at_most=most_reads)
-    same_load = {row: name for row, name in found.peers.items() if row.endswith("64 threads")}
-    yield replace(found, peers=same_load).headline(BLOCKS, "five, loopback", "64 threads")
     yield from peers.omitted(peers.SEVERAL_SERVERS)

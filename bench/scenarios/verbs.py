@@ -31,6 +31,5 @@ def run(effort: Effort) -> Iterator[Item]:
             found = compare(servers, list(map(Row, libraries)), effort.brief, floor=None, urls=urls)
             yield found.table(label, published=False)
             ours, best = libraries[0].name, found.best_peer()
-            rates = found.median(ours), best, found.median(best)
-            rows.append([label, *rates, found.ratio(ours, best)])
-    yield Table(["Per second", "redlock_fast", "Fastest peer", "Its rate", "Gain"], rows)
+            rows.append([label, found.median(ours), best, found.median(best)])
+    yield Table(["Per second", "redlock_fast", "Fastest peer", "Its rate"], rows)

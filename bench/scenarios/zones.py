@@ -2,7 +2,7 @@
 
 This is Redlock across zones, with round trips of 0.5, 1, 2, 3 and 5 ms. redlock_fast and pottery
 ask all servers at once, and wait for a majority. redlock-py asks one after the other. So does the
-minimal Redlock on valkey-glide, a client that has no lock of its own.
+minimal Redlock on valkey-glide.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from bench.harness import peers
-from bench.harness.clients import WaitingBlock
+from bench.harness.clients import CompatRedlockPy, RedlockPy, WaitingBlock
 from bench.harness.compare import Row, compare
 from bench.harness.section import Effort, Item, Table
 from bench.harness.tls import UNEQUAL_MS, hosted
@@ -20,11 +20,14 @@ README = "five, TLS, 0.5 to 5 ms away"
 
 
 def run(effort: Effort) -> Iterator[Item]:
-    rows = [Row(client) for client in (WaitingBlock, *peers.SEVERAL_SERVERS)]
+    rows = [Row(client) for client in (WaitingBlock, CompatRedlockPy, *peers.SEVERAL_SERVERS)]
     with hosted(UNEQUAL_MS) as (servers, urls):
-        found = compare(servers, rows, effort.brief, floor=None, urls=urls)
+        found = compare(servers, rows, effort.brief, floor=None, urls=urls, usual=RedlockPy.name)
     # A round has too few locks for percentiles.
     cells = [[name, found.values(name), found.median(name, "cpu_us")] for name in found.results]
     yield Table(["One thread", "Locks/s", "CPU (µs)"], cells)
-    yield found.headline(WaitingBlock.name, README, "one thread")
+    yield from found.prolonged.headline(WaitingBlock.name, README, "one thread")
+    yield from found.prolonged.headline(
+        CompatRedlockPy.name, README, "one thread, redlock-py drop-in"
+    )
     yield from peers.omitted(peers.SEVERAL_SERVERS)

@@ -66,6 +66,7 @@ def pytest_benchmark_group_stats(config, benchmarks):
 def pytest_terminal_summary(terminalreporter, config):
     if RESULTS in config.stash:
         terminalreporter.write_line(comparison.table(config.stash[RESULTS]))
+        terminalreporter.write_line(f"TLS path of redlock_fast: {machine.tls_path()}.")
 
 
 @pytest.fixture(scope="session")

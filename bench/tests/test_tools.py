@@ -1,5 +1,6 @@
 """Tests of `python -m bench`: every scenario in miniature, the harness and the page."""
 
+import itertools
 import json
 import os
 import re
@@ -7,10 +8,12 @@ import runpy
 import select
 import shutil
 import socket
+import ssl
 import subprocess
 import sys
 import time
 from contextlib import closing
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
@@ -18,18 +21,20 @@ import redis
 
 from bench import __main__ as command
 from bench import builds, scenarios
-from bench.harness import callgrind, refusals, runner
+from bench.harness import callgrind, machine, refusals, runner
 from bench.harness.clients import RedisLock, RedlockFast
-from bench.harness.compare import Row, compare
+from bench.harness.compare import Comparison, Row, compare, interleave, prolong
 from bench.harness.floor import FloorClock
-from bench.harness.loads import Paced
+from bench.harness.loads import Paced, one_thread
 from bench.harness.measure import Result
 from bench.harness.processes import in_processes
 from bench.harness.relay import delayed
-from bench.harness.section import EFFORTS, Effort, Figure, Headline, Omitted
+from bench.harness.section import EFFORTS, Effort, Figure, Headline, Omitted, Unavailable
 from bench.harness.servers import info
+from bench.harness.tls import with_tls
 from bench.report import page, plots, readme
 from bench.report.results import ROOT, Section
+from bench.scenarios.fallback import with_fallback
 from bench.tests.test_comparison import ROUND_S
 from redlock_fast.testing import LocalMasters, find_server
 
@@ -51,16 +56,16 @@ def test_each_benchmark_scenario_runs_and_renders_a_table(name, tmp_path):
         pytest.skip(section.unavailable)
     page.write(tmp_path / "page.md", [section], EFFORTS["smoke"])
     assert "| ---" in page.body(section, details=True)
-    assert bool(page.body(section)) == (name in scenarios.published())
+    assert ("| ---" in page.body(section)) == (name in scenarios.published())
 
 
 def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_results(
     tmp_path, monkeypatch, capsys
 ):
-    broken = {"batches"}
+    broken = {"callers"}
 
     def run_section(name, effort, folder):
-        row = Headline("one", name, "a peer", [1.26], 126, 100)
+        row = Headline("five" if name == "callers" else "one", name, [126], "x", [30], "y", [100])
         figure = Figure(f"figure of {name}", 1.26, at_least=2, published=True)
         items = [figure, row, Figure("a detail", 1)]
         section = Section(name, items=items, error="x" * (name in broken))
@@ -80,12 +85,14 @@ def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_result
     assert {path.stem for path in tmp_path.glob("quick/*.json")} == set(scenarios.names())
     assert not page.PAGE.exists()
     assert readme.README.read_text() == before
-    assert command.main(["batches"]) == 0
+    assert command.main(["callers"]) == 0
     assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.published())
     assert not re.search("missed|a detail", page.PAGE.read_text())
     head, _, tail = readme.README.read_text().partition(readme.HEAD)
-    assert tail.count("| 1.3 times a peer |\n") == len(scenarios.published())
-    assert page.PAGE.read_text().count(" 1.3 (1.3–1.3) |\n") == len(scenarios.published())
+    assert tail.startswith("| five | callers |")
+    assert tail.count("| 126 | 4.2× x | 1.26× y |\n") == len(scenarios.published())
+    summary = re.findall(r" 126 \| +30 \| +y \| +100 \|\n", page.PAGE.read_text())
+    assert len(summary) == len(scenarios.published())
     assert before.startswith(head)
     assert before.endswith(tail.partition("\n\n")[2])
 
@@ -123,10 +130,54 @@ def test_results_are_compared_with_the_fastest_installed_python_library(masters)
 
     rows = [row("ours", 12, ours=True), row("slow", 2), row("fast", 4)]
     rows += [row("in Node.js", 6, python=False), row("absent", 8, missing="not installed")]
-    found = compare(masters, rows, EFFORTS["smoke"], floor=None)
-    expected = Headline("one", "a thread", "fast", [3], 12, 4)
-    assert found.headline("ours", "one", "a thread") == expected
+    found = compare(masters, rows, EFFORTS["smoke"], floor=None, usual="slow")
+    expected = Headline("one", "a thread", [12], "slow", [2], "fast", [4])
+    assert found.prolonged.headline("ours", "one", "a thread")[0] == expected
     assert "absent" not in found.results
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "rounds", "agrees"),
+    [
+        ([2], [1], 7, True),
+        ([1, 2, 4] * 2 + [2] * 9, [2, 4, 1] * 2 + [2] * 9, 9, True),
+        ([1, 2, 4], [2, 4, 1], 15, False),
+    ],
+)
+def test_a_readme_row_gets_more_rounds_while_its_ratio_and_rates_disagree(
+    ours, theirs, rounds, agrees
+):
+    def replay(rates):
+        rates = itertools.cycle(rates)
+        return lambda _: Result(1, 0, next(rates), 0, 0, 0, 0)
+
+    runs, effort = {"ours": replay(ours), "peer": replay(theirs)}, Effort(0, 3)
+    first = Comparison(interleave(runs, effort).results, {"peer": "peer"}, "peer")
+    row, figure = prolong(first, runs, ["ours"], effort).headline("ours", "", "")
+    assert len(row.rates) == len(row.usual_rates) == rounds
+    assert figure.meets(figure.value) == agrees
+
+
+def test_only_the_fallback_row_encrypts_through_the_ssl_module(monkeypatch):
+    """Native TLS takes over after the handshake, so only the fallback writes through `ssl`."""
+    if machine.tls_path() != "native":
+        pytest.skip("this Python lacks native TLS")
+    wrap_bio, connections = ssl.SSLContext.wrap_bio, []
+
+    def recording(*args, **options):
+        tls = wrap_bio(*args, **options)
+        tls._sslobj = Mock(wraps=tls._sslobj, context=tls.context)
+        connections.append(tls._sslobj)
+        return tls
+
+    monkeypatch.setattr(ssl.SSLContext, "wrap_bio", recording)
+    rows = [Row(RedlockFast, with_fallback(one_thread), "fallback"), Row(RedlockFast)]
+    try:
+        with with_tls(1) as (servers, urls):
+            compare(servers, rows, EFFORTS["smoke"], floor=None, urls=urls)
+    except Unavailable as reason:
+        pytest.skip(str(reason))
+    assert [tls.write.called for tls in connections if tls.do_handshake.called] == [True, False]
 
 
 def test_the_comparison_skips_and_names_a_peer_that_is_not_installed():

@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 README, PAGE = ROOT / "README.md", ROOT / "docs/reference/benchmarks.md"
 
@@ -14,14 +16,21 @@ def rows(page, heading):
     return [[cell.strip() for cell in line.split("|")] for line in lines]
 
 
-def test_each_ratio_of_the_readme_is_on_the_page_with_its_load_and_peer():
-    measured = [
-        [servers, callers, f"{ratio.split()[0]} times {peer}"]
-        for servers, callers, _, peer, _, ratio in rows(PAGE, "Beside the fastest other library")
-    ]
-    assert measured
-    assert rows(README, "Speed") == measured
-    assert len(re.findall(r"\d times\s", README.read_text("utf-8"))) == len(measured)
+def number(cell):
+    """The number with which a cell begins."""
+    return float(re.match(r"[\d,.]+", cell)[0].replace(",", ""))
+
+
+def test_each_ratio_of_the_readme_is_the_quotient_of_two_rates_on_the_page():
+    shown, measured = rows(README, "Speed"), rows(PAGE, "Beside other libraries")
+    assert measured, "run make bench"
+    for ours, (servers, callers, rate, usual, peer, fastest) in zip(shown, measured, strict=True):
+        assert ours[:3] == [servers, callers, rate.split()[0]]
+        assert number(ours[3]) == pytest.approx(number(rate) / number(usual), rel=0.05)
+        assert number(ours[4]) == pytest.approx(number(rate) / number(fastest), rel=0.05)
+        assert ours[4].endswith(peer)
+    assert shown[0][0].startswith("five")
+    assert len(re.findall(r"\d(?:×| times)\s", README.read_text("utf-8"))) == 2 * len(shown)
 
 
 def test_the_published_run_had_every_library_that_the_readme_compares():
