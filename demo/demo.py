@@ -1,7 +1,7 @@
 """Show on one screen what redlock_fast does, on five real servers: `make demo`.
 
-Every figure is measured while this runs. What is not as promised gets a red cross, and the exit
-status is 1.
+Every figure is measured while this runs. A check that fails gets a red cross, and makes the exit
+status 1.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ DEAD_S = 0.5
 PEERS = (RedlockFast, RedlockPy)
 ROUNDS = 3
 RUN_S = 0.12
-"""Of each client in each round of the comparison."""
+"""How long each client runs in each round of the speed comparison."""
 THREADS = 16
 BAR = 40
 """Characters of the longest bar."""
@@ -55,7 +55,7 @@ failures = 0
 
 
 def painted(text: str, style: str) -> str:
-    """The text in this style, an SGR code, if stdout shows colours."""
+    """Wrap the text in an ANSI style code, such as "32" for green, if stdout shows colours."""
     return f"\x1b[{style}m{text}\x1b[0m" if style and IN_COLOUR else text
 
 
@@ -67,7 +67,7 @@ def timed(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> tuple[T, f
 
 
 def tell(what: str, result: str, ok: bool) -> None:
-    """One line: what was done, what came of it, and if that is as promised."""
+    """Print a step and its result, with a tick or a cross, and count it if it failed."""
     global failures
     failures += not ok
     mark = painted("✓", "32") if ok else painted("✗", "31;1")
@@ -75,18 +75,18 @@ def tell(what: str, result: str, ok: bool) -> None:
 
 
 def title(text: str) -> None:
-    """The head of a part."""
+    """Print a heading."""
     print(f"\n{painted(text, '1')}", flush=True)
 
 
 def progress(text: str = "") -> None:
-    """Replace the last line while something takes its time; without text, remove it."""
+    """Overwrite the progress line on a terminal. An empty text clears it."""
     if IN_COLOUR:
         print(f"\r\x1b[K{text}", end="", flush=True)
 
 
 def want(urls: list[str], pipe: Connection) -> None:
-    """Another process: wants the lock whenever it is told how long to wait for it."""
+    """The second process: for each `wait` from the pipe, try the lock and send back the result."""
     # It ends when the first process closes the pipe.
     with suppress(EOFError, BrokenPipeError), Redlock(urls) as client:
         client.connect()
@@ -103,11 +103,11 @@ def want(urls: list[str], pipe: Connection) -> None:
 
 @contextmanager
 def other_process(urls: list[str]) -> Iterator[Connection]:
-    """A pipe to a process that does `want`."""
+    """Run `want` in a second process, and yield the pipe to it."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
     process = context.Process(target=want, args=(urls, theirs), daemon=True)
-    # What a process ignores, those that it starts ignore: Ctrl-C is for the first one alone.
+    # The child inherits the ignored signal, so that only this process handles Ctrl-C.
     interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)
     process.start()
     signal.signal(signal.SIGINT, interrupt)
@@ -121,7 +121,7 @@ def other_process(urls: list[str]) -> Iterator[Connection]:
 
 
 def one_holder(client: Redlock, other: Connection) -> None:
-    """A lock is taken, refused, and handed over."""
+    """Show that a second process is refused a held lock, and gets it after the release."""
     title("Only one process holds the lock")
     lock, ms = timed(client.acquire, "lock:invoice:17", TTL)
     tell('This process acquires "lock:invoice:17"', f"{ms:.1f} ms", lock is not None)
@@ -169,7 +169,7 @@ def two_dead(client: Redlock, masters: LocalMasters) -> None:
 
 
 def speed(urls: list[str]) -> None:
-    """Bars beside redlock-py."""
+    """Measure this library and redlock-py, and print their rates as bars."""
     title("Locks taken and released per second, on five servers")
     with ExitStack() as stack:
         clients = [stack.enter_context(closing(peer(urls))) for peer in PEERS]
@@ -191,7 +191,7 @@ def speed(urls: list[str]) -> None:
 
 
 def show() -> int:
-    """Start servers, show everything, stop them; the exit status."""
+    """Run all parts on temporary servers, and return the exit status."""
     start = time.monotonic()
     with LocalMasters(5) as masters:
         ms = (time.monotonic() - start) * 1e3
@@ -209,7 +209,7 @@ def show() -> int:
 
 
 def main() -> int:
-    """Run the demonstration; the exit status."""
+    """Run the demonstration, and return the exit status."""
     try:
         return show()
     except KeyboardInterrupt:

@@ -1,6 +1,6 @@
 """Write docs/demo.svg, a picture of what `make demo` prints: `make demo-picture`.
 
-The demonstration runs on a terminal of its own. The picture has its own background, so it can be
+The demonstration runs in a pseudo-terminal. The picture has its own background, so it can be
 read on light and on dark pages, and names no font that must be fetched.
 """
 
@@ -18,12 +18,12 @@ HERE = Path(__file__).resolve().parent
 PICTURE = HERE.parent / "docs" / "demo.svg"
 
 WIDTH, HEIGHT, SIZE, MARGIN = 8.4, 20, 14, 20
-"""Of one character, a line, the letters and the frame, in pixels."""
+"""In pixels: the width of a character, the height of a line, the font size and the margin."""
 LOOKS = {"0": "", "1": 'font-weight="bold"', "2": 'fill="#8b949e"', "32": 'fill="#7ee787"'}
-"""By SGR code."""
+"""The SVG attributes for each ANSI style code."""
 STYLE = re.compile(r"\x1b\[([\d;]*)m")
 REPLACED = re.compile(r"\r\x1b\[K[^\r\n]*(?=\r\x1b\[K)|\r\x1b\[K")
-"""Lines of progress."""
+"""Matches the progress lines, which a terminal overwrites."""
 
 
 def recorded() -> str:
@@ -43,7 +43,7 @@ def recorded() -> str:
 
 
 def words(line: str) -> Iterator[tuple[int, str, str]]:
-    """What stands in a line: the column where it begins, the look it has, and the text."""
+    """Split a line into runs of text. Yields the column, SVG attributes and text of each."""
     column, look = 0, ""
     for i, piece in enumerate(STYLE.split(line)):
         if i % 2:
@@ -72,7 +72,7 @@ def drawn(text: str) -> str:
             x, length = f"{MARGIN + column * WIDTH:.1f}", f"{len(shown) * WIDTH:.1f}"
             if shown[0] == "█":
                 parts.append(f'<rect x="{x}" y="{y + 2}" width="{length}" height="16" {look}/>')
-            else:  # with its length, since fonts differ in width
+            else:  # textLength keeps the columns aligned in any font
                 parts.append(
                     f'<text x="{x}" y="{y + SIZE}" textLength="{length}" '
                     f'lengthAdjust="spacingAndGlyphs" {look}>{escape(shown)}</text>'

@@ -1,6 +1,6 @@
-"""The asyncio side of the benches: contestants whose pairs are awaited, and the load of tasks.
+"""The asyncio clients behind one interface, and the load that calls them from many tasks.
 
-A contestant has an event loop of its own, of asyncio or uvloop, which runs only while a load does.
+Each client has its own event loop, which runs only during a measurement.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from bench.harness.clients import (
 from bench.harness.measure import TTL, Result, collect_garbage
 
 JOIN_S = 60.0
-"""A task that does not come back by then fails the run."""
+"""Seconds to wait for the tasks to end, before the run fails."""
 PATIENT = {"socket_connect_timeout": JOIN_S, "socket_timeout": JOIN_S}
-"""For redis.asyncio, which has a connection for each task: their TLS handshakes take seconds."""
+"""Long timeouts for redis.asyncio: it connects once for each task, which takes seconds with TLS."""
 
 
 class AsyncContestant(Contestant):
     """A client for tasks: `pair` is awaited, and `Tasks` is its load."""
 
     fast_loop = False
-    """uvloop's instead of asyncio's own."""
+    """Whether to run on uvloop instead of asyncio's default loop."""
 
     def __init__(self, urls: Sequence[str], **options: Any) -> None:
         super().__init__(urls)
@@ -73,7 +73,7 @@ class AsyncContestant(Contestant):
 
 
 class AsyncRedlockFast(AsyncContestant):
-    """This project's."""
+    """The asyncio client of redlock_fast, with `acquire` and `release`."""
 
     name = "redlock_fast.asyncio"
     tag = "ra"
@@ -118,7 +118,7 @@ class AsyncWithBlock(AsyncRedlockFast):
 
 
 class AsyncPottery(AsyncContestant):
-    """pottery's; always waits for all masters."""
+    """pottery's `AIORedlock`, which always waits for all masters."""
 
     name = "pottery.AIORedlock"
     tag = "pa"
@@ -148,7 +148,7 @@ class AsyncPottery(AsyncContestant):
 
 
 class AsyncCompatPottery(AsyncPottery):
-    """This project's drop-in for it."""
+    """Our drop-in for pottery's `AIORedlock`."""
 
     name = "drop-in for pottery.AIORedlock"
     ours = True
@@ -162,7 +162,7 @@ class AsyncCompatPottery(AsyncPottery):
 
 
 class AsyncRedisLock(AsyncContestant):
-    """redis-py's own, on the first master only, with no quorum."""
+    """redis-py's asyncio `Lock`, on the first master only, with no quorum."""
 
     name = "redis.asyncio Lock"
     tag = "la"
@@ -221,7 +221,7 @@ class Aioredlock(AsyncContestant):
 
 
 class AsyncVcache(AsyncContestant):
-    """django-vcache's, on the first master only."""
+    """django-vcache's asyncio lock, on the first master only."""
 
     name, missing = Vcache.name, Vcache.missing
     tag = "da"
@@ -283,7 +283,7 @@ class Tasks:
         return loads.joined(rate, times)
 
     async def stretch(self, contestant: Any, seconds: float, timed: bool) -> Result:
-        """One stretch; p50, p99 and the slowest call are 0 unless `timed`."""
+        """Run all tasks for about `seconds`. The result's latencies are 0 unless `timed`."""
         tally = loads.Tally(contestant, self.count)
         pair = contestant.pair
         errors, next_name = contestant.errors, contestant.names.next

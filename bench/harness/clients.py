@@ -15,7 +15,7 @@ RELEASE = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KE
 
 
 class Contestant:
-    """A client that makes pairs. Made once, used in every round, closed at the end."""
+    """A lock library under test. One instance serves all rounds of a comparison."""
 
     name: str
     tag: str
@@ -43,15 +43,15 @@ class Contestant:
         raise NotImplementedError
 
     def blame(self, error: Exception) -> None:
-        """Keep what the first failed call raised."""
+        """Record the first error in `why`, for the report."""
         self.why = self.why or f"{type(error).__name__}: {error}"
 
     def in_flight(self) -> int | None:
-        """Replies still to come, where the client says so."""
+        """The number of outstanding replies, or None if the library does not count them."""
         return None
 
     def replies(self) -> list[int] | None:
-        """Replies so far from each master, where the client says so."""
+        """The number of replies from each master, or None if the library does not count them."""
         return None
 
     def close(self) -> None:
@@ -72,7 +72,7 @@ class Contestant:
 
 
 class RedlockFast(Contestant):
-    """This project."""
+    """The synchronous client of redlock_fast, with `acquire` and `release`."""
 
     name = "redlock_fast"
     tag = "rf"
@@ -91,7 +91,7 @@ class RedlockFast(Contestant):
         return lock is not None and self.release(lock)
 
     def batch(self, names: Sequence[str]) -> int:
-        """Acquire and release these locks together; how many were granted and released."""
+        """Acquire and release these locks together, and return how many succeeded."""
         locks = self.client.acquire_many(names, TTL)
         return sum(self.client.release_many([lock for lock in locks if lock is not None]))
 
@@ -169,7 +169,7 @@ class RedlockPy(Contestant):
 
 
 class CompatRedlockPy(RedlockPy):
-    """This project's drop-in for it; by the original's interface, so it cannot say more either."""
+    """Our drop-in for redlock-py. Like the original's, its `unlock` returns no result."""
 
     name = "drop-in for redlock-py"
     ours = True
@@ -187,7 +187,7 @@ class CompatRedlockPy(RedlockPy):
 
 
 class Pottery(Contestant):
-    """pottery's client; leaves a key now and then, a SET that arrives after its release."""
+    """pottery's `Redlock`. It sometimes leaves a key, when a SET arrives after the release."""
 
     name = "pottery"
     tag = "po"
@@ -224,7 +224,7 @@ class ExtendingPottery(Pottery):
 
 
 class CompatPottery(Pottery):
-    """This project's drop-in for it."""
+    """Our drop-in for pottery's `Redlock`."""
 
     name = "drop-in for pottery"
     ours = True
@@ -283,7 +283,7 @@ class RedisBlock(RedisLock):
 
 
 class CompatRedisBlock(RedisBlock):
-    """This project's drop-in for it."""
+    """Our drop-in for redis-py's `Lock`."""
 
     name = "drop-in for redis-py Lock"
     ours = True
@@ -296,7 +296,7 @@ class CompatRedisBlock(RedisBlock):
 
 
 class PythonRedisLock(Contestant):
-    """python-redis-lock, which knows one master, too."""
+    """python-redis-lock, on the first master only."""
 
     name = "python-redis-lock"
     tag = "pr"

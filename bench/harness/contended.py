@@ -27,11 +27,11 @@ from redlock_fast import Redlock
 OURS, PEER = "ours", "peer"
 WAIT = 60_000
 WARM_UP_SHARE = 0.3
-"""Of a run's time, before it: callers start together, and take a while to spread out."""
+"""The warm-up, as a share of a run's time. Callers start together, and need it to spread out."""
 
 
 class Hold(NamedTuple):
-    """One with-block, by `time.monotonic()`."""
+    """The lock name and the `time.monotonic()` timestamps of one with-block."""
 
     name: str
     granted: float
@@ -41,11 +41,11 @@ class Hold(NamedTuple):
 
 @dataclass(frozen=True)
 class Outcome:
-    """One run."""
+    """The result of one run of one library, over all processes."""
 
     pairs_per_s: float
     p99_us: float
-    """Of the time until a lock is granted."""
+    """The 99th percentile of the time until a lock is granted."""
     idle_us: float
     """The mean time between two holds of a name."""
 

@@ -26,7 +26,7 @@ class Fault:
         self.master = master
         self.kind = kind
         self.expired = False
-        """It had to be lifted while a client was still inside a call."""
+        """Whether FAULT_LIMIT ended the fault, which happens if a call blocks for that long."""
         self._over = False
         self._lock = threading.Lock()
         self._timer = threading.Timer(FAULT_LIMIT, self._expire)
@@ -54,8 +54,9 @@ class Fault:
 def recover(contestant: Contestant, master: Any, calls: int = 50) -> None:
     """Make pairs until the client is healthy again.
 
-    Healthy: `calls` good pairs in a row, and, where the client counts replies, answers to them from
-    every master, and no more in flight than the last pair's (they are read by the next call).
+    That takes `calls` successful pairs in a row. If the client counts replies, every master must
+    also have answered them. Only the last pair's replies may be outstanding, since the next call
+    reads those.
     """
     limit = time.monotonic() + RECOVERY
     while True:
@@ -116,7 +117,7 @@ class FaultRound:
 def fault_round(
     contestant: Contestant, masters: Any, which: int, kind: str, seconds: float
 ) -> FaultRound:
-    """Healthy, fault, detection, faulty, back, until the client is healthy again."""
+    """Measure before and during a fault of master `which`, then wait for the client to recover."""
     time.sleep(SETTLE)
     healthy = contestant.run(seconds, rate_too=False)
     fault = Fault(masters[which], kind)

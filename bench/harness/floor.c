@@ -1,8 +1,8 @@
-/* The floor: what a bare C client, with no Python, no parsing and no rules, reaches against the same masters in the
- * same run. It is the yardstick of the benchmarks, not a lock client: it never looks at what a reply says.
+/* The baseline ("floor") of the benchmarks: a minimal C client that shows the rate which the servers allow.
+ * It is not a usable lock client, because it counts replies without parsing them.
  *
- *   cc -O2 -o floor floor.c                              or, with what OpenSSL's headers and libraries need:
- *   cc -O2 -DOVER_TLS -o floor floor.c -lssl -lcrypto    over TLS, without a look at certificates
+ *   cc -O2 -o floor floor.c                              without TLS
+ *   cc -O2 -DOVER_TLS -o floor floor.c -lssl -lcrypto    with TLS; certificates are not verified
  *   floor textbook|coalescing SECONDS BATCH PORT|/SOCKET/PATH...
  *   floor textbook|coalescing - BATCH PORT|/SOCKET/PATH...
  *
@@ -11,10 +11,10 @@
  * textbook: one EVALSHA per key. coalescing: one per CHUNK keys, with a token and a result for each key.
  *
  * stdout: pairs_per_s p50_us p99_us cpu_us_per_pair      (p50, p99: one batch of pairs; cpu: user + system, this process)
- * stderr: owed REPLIES                                   (still to come when the clock stopped: a backlog flatters a run)
+ * stderr: owed REPLIES                                   (outstanding when the clock stopped; many inflate the rate)
  *
- * With `-` for SECONDS it waits to be told: for each number on a line of stdin it makes so many batches, and writes the
- * seconds that each took on a line of its own. Ends with stdin. So pytest-benchmark can have it beside the clients.
+ * `-` for SECONDS is for pytest-benchmark. For each number on stdin, the program runs that many batches, and prints
+ * the seconds of each on a line. It exits at the end of stdin.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -52,7 +52,7 @@
 static int fd[MAX_MASTERS], n_masters, quorum;
 static int chunk;              /* keys per EVALSHA */
 static long owed[MAX_MASTERS]; /* replies this master has yet to send, earlier rounds' included */
-static char sha[41];           /* of LUA, as the masters say it */
+static char sha[41];           /* the release script's SHA-1, from SCRIPT LOAD */
 
 static void die(const char *what) {
     perror(what);
@@ -81,7 +81,7 @@ static int ascending(const void *a, const void *b) {
     return (x > y) - (x < y);
 }
 
-/* A port of 127.0.0.1, or the path of a unix socket. */
+/* Connect to a port of 127.0.0.1, or to the path of a unix socket. */
 static int dial(const char *where) {
     int f, one = 1;
     if (where[0] == '/') {
@@ -100,7 +100,7 @@ static int dial(const char *where) {
     return f;
 }
 
-/* How bytes go out and come in: as send and recv do. `wait` for the set-up only. */
+/* The transport, with or without TLS. `out` and `in` act like send and recv; they block (`wait`) only in the set-up. */
 #ifdef OVER_TLS
 static SSL *tls[MAX_MASTERS];
 
@@ -171,7 +171,7 @@ static int put_set(char *to, const char *key) {
                    KEY_LEN, key, TOKEN);
 }
 
-/* The pid is in the key: what an earlier process left behind cannot refuse ours. */
+/* Keys contain the pid, so that they cannot collide with those left by an earlier process. */
 static void put_key(char key[KEY_LEN + 1], long k) {
     snprintf(key, KEY_LEN + 1, "fl:%07lu:%07lu", (unsigned long)getpid() % 10000000, (unsigned long)k % 10000000);
 }
@@ -189,7 +189,7 @@ static int put_delete(char *to, long first, int count) {
     return len;
 }
 
-/* Load the script and see once that both commands do what the measurement counts. */
+/* Load the script and check once that SET and the release succeed, since later replies are only counted. */
 static void set_up(int i) {
     char command[512], reply[512], key[KEY_LEN + 1];
     const char *lua = chunk > 1 ? LUA_MANY : LUA;
@@ -216,14 +216,14 @@ static void take(int i) {
     } while (more_in(i));
 }
 
-/* What the socket takes of these bytes now; the rest waits for POLLOUT. */
+/* Send without blocking, and return the number of bytes sent. The rest waits for POLLOUT. */
 static size_t give(int i, const char *bytes, size_t len) {
     ssize_t w = out(i, bytes, len, 0);
     if (w < 0 && errno != EAGAIN) die("send");
     return w < 0 ? 0 : w;
 }
 
-/* `count` commands, already encoded, to every master; back when a majority of them have answered all they owe. */
+/* Send `count` encoded commands to every master. Returns when a majority has no reply outstanding. */
 static void round_trip(const char *commands, size_t len, long count) {
     size_t sent[MAX_MASTERS];
     struct pollfd p[MAX_MASTERS];
@@ -268,7 +268,7 @@ static long total_owed(void) {
     return all;
 }
 
-/* After the measurement: read every straggler, so that no delete is thrown away with the connection. */
+/* After the measurement: read all outstanding replies, so that closing the connection discards no delete. */
 static void drain(void) {
     for (int i = 0; i < n_masters; i++)
         while (owed[i]) {

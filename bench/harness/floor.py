@@ -35,7 +35,7 @@ def build_floor(over_tls: bool = False) -> Path:
 
 
 def floor_address(url: str) -> str:
-    """What floor.c dials for this URL: a port of 127.0.0.1 or the path of a unix socket."""
+    """Convert a URL to an argument of floor.c: a port of 127.0.0.1 or the path of a unix socket."""
     parts = urlsplit(url)
     if parts.scheme == "unix":
         return unquote(parts.path)
@@ -78,14 +78,14 @@ def run_floor(
 
 
 class FloorClock:
-    """The C client as something that pytest-benchmark can time: its pairs, by its own clock.
+    """Lets pytest-benchmark time the C client by the client's own clock.
 
     Give `now` as the timer and `pair` as what is timed: a call moves the clock on by what one batch
     took in C, so the pipe to the process costs nothing.
     """
 
     BLOCK = 500
-    """Batches are made so many at a time: what the pipe costs must not let the masters rest."""
+    """Pairs to request at once, so that the servers do not idle while the pipe is read."""
 
     def __init__(self, urls: Sequence[str], batch: int = 1, mode: str = "textbook") -> None:
         command = [str(build_floor()), mode, "-", str(batch), *map(floor_address, urls)]
@@ -101,7 +101,7 @@ class FloorClock:
         return self.seconds
 
     def pair(self) -> None:
-        """One more batch."""
+        """Advance the clock by the duration of the next batch."""
         if not self.took:
             assert self.process.stdin and self.process.stdout  # noqa: PT018
             self.process.stdin.write(f"{self.block}\n")
@@ -109,7 +109,7 @@ class FloorClock:
         self.seconds += self.took.pop()
 
     def close(self) -> None:
-        """End the process, which takes up its last replies first."""
+        """End the process, which reads its outstanding replies first."""
         assert self.process.stdin and self.process.stdout  # noqa: PT018
         self.process.stdin.close()
         try:

@@ -1,7 +1,7 @@
 """How a client is driven: one thread, at a fixed rate, several threads, batches.
 
-A *load* takes a contestant and a time and gives a `Result`, as `Contestant.run` does for one thread
-that makes one pair after another. Anything with that shape can stand in a `Row`.
+A *load* is any callable that takes a contestant and a duration in seconds, and returns a `Result`.
+A *pair* is one acquire and one release.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from bench.harness.measure import WARM_UP, Result, collect_garbage, cpu_seconds,
 Load: TypeAlias = Callable[[Contestant, float], Result]
 
 START_S = 0.05
-"""For all threads to be under way, before anything counts."""
+"""Seconds for all callers to start, before the measurement begins."""
 SLOW_S = 5.0
-"""A stretch lasts longer, up to this, until there were as many pairs as threads."""
+"""A measurement is extended up to this many seconds, until it has as many pairs as callers."""
 JOIN_S = 60.0
-"""A thread that does not come back by then fails the run."""
+"""Seconds to wait for a thread to end, before the run fails."""
 
 
 def one_thread(contestant: Contestant, seconds: float) -> Result:
@@ -92,7 +92,7 @@ def computing_thread(rates: list[float]) -> Iterator[None]:
 
 
 def beside_computing_thread(contestant: Contestant, seconds: float) -> Result:
-    """One pair after another, while another thread wants the GIL. Pairs are slow, so it is long."""
+    """One caller competes with a computing thread for the GIL. The slow pairs need a longer run."""
     contestant.pair(next(contestant.names))  # connecting would take most of the time
     with computing_thread([]):
         return contestant.run(3 * seconds, warm_up=0, rate_too=False)
@@ -102,8 +102,8 @@ def beside_computing_thread(contestant: Contestant, seconds: float) -> Result:
 class Threads:
     """`count` threads share one client, each makes one pair after another.
 
-    As with one thread, rates and times come from two stretches: only the second reads a clock for
-    each pair. The rate is what all threads have done between two looks of another thread.
+    The threads run twice: first for the rate, and then for the latencies, because timing each pair
+    adds overhead.
     """
 
     count: int
@@ -113,7 +113,7 @@ class Threads:
         return joined(rate, self.stretch(contestant, seconds / 2, timed=True))
 
     def stretch(self, contestant: Contestant, seconds: float, *, timed: bool) -> Result:
-        """One stretch; p50, p99 and the slowest call are 0 unless `timed`."""
+        """Run all threads for about `seconds`. The result's latencies are 0 unless `timed`."""
         tally = Tally(contestant, self.count)
         pair, errors = contestant.pair, contestant.errors
 
@@ -162,34 +162,34 @@ def eight_beside_computing_thread(contestant: Contestant, seconds: float) -> Res
 
 
 class Tally:
-    """What several callers have done between two moments."""
+    """Counts the pairs that concurrent callers complete between `begin` and `end`."""
 
     def __init__(self, contestant: Contestant, count: int) -> None:
         self.contestant = contestant
         self.done, self.failed = [0] * count, [0] * count
         self.took: list[list[float]] = [[] for _ in range(count)]
         self.over = False
-        """The callers stop."""
+        """Set to True to stop the callers."""
 
     def begin(self) -> None:
-        """From here on it counts."""
+        """Start the measurement."""
         self.before = list(self.done)
         self.start, self.cpu = time.perf_counter(), cpu_seconds()
 
     def lacking(self) -> bool:
-        """Too few pairs to say anything, and there is time."""
+        """Whether to go on: there are fewer pairs than callers, and `SLOW_S` has not passed."""
         few = sum(self.done) - sum(self.before) < len(self.done)
         return few and time.perf_counter() - self.start < SLOW_S
 
     def end(self) -> None:
-        """Up to here it counts."""
+        """End the measurement."""
         self.elapsed = time.perf_counter() - self.start
         self.cpu = cpu_seconds() - self.cpu
         self.each = [b - a for a, b in zip(self.before, self.done, strict=True)]
         self.in_flight = self.contestant.in_flight()
 
     def result(self) -> Result:
-        """When all have stopped."""
+        """Summarize the measurement. Call this after all callers have stopped."""
         pairs = sum(self.each)
         calls = max(pairs, 1)
         flat = sorted(value for one in self.took for value in one) or [0.0]
@@ -207,7 +207,7 @@ class Tally:
 
 
 def joined(rate: Result, times: Result) -> Result:
-    """One result of a stretch for the rate and one for the times."""
+    """Combine the rate of one run with the latencies of another."""
     return dataclasses.replace(
         rate,
         failed=rate.failed + times.failed,
@@ -222,7 +222,7 @@ def joined(rate: Result, times: Result) -> Result:
 class Batch:
     """`count` pairs at a time with acquire_many and release_many; p50 and p99 are of a batch.
 
-    Names are made before the clock runs, as the floor's are.
+    Names are made outside the timed part, as in the C client.
     """
 
     count: int

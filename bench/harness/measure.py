@@ -18,7 +18,7 @@ TTL = 10_000
 WARM_UP = 30
 """The most pairs before a measurement."""
 SETTLE = 0.02
-"""Seconds between two runs, so that one's stragglers do not slow the other."""
+"""Seconds between two runs, so that late replies of one do not slow the next."""
 
 
 @dataclass(frozen=True)
@@ -28,22 +28,22 @@ class Result:
     pairs: int
     """Calls that were granted and released."""
     failed: int
-    """Calls that were not, or raised; their time is in the latencies, not in the rate."""
+    """Calls that were refused or raised. They count in the latencies, not in the rate."""
     pairs_per_s: float
     p50_us: float
     p99_us: float
     max_ms: float | None
-    """The slowest call; None for the floor."""
+    """The slowest call; None for the C and Node.js clients."""
     cpu_us: float
     """User and system time of the whole client process per call, threads included."""
     in_flight: int | None = None
-    """Replies still to come when the clock stopped; None where the client does not say."""
+    """Replies still to come when the clock stopped; None if the client does not count them."""
     server_cpu_us: float | None = None
     """CPU time of one server per pair."""
     server_reads: float | None = None
     """Socket reads of one server per pair; below 2 when commands share a write."""
     slowest: float | None = None
-    """Of several callers: the pairs of the slowest over the mean."""
+    """With several callers: the pairs of the slowest one, divided by the mean of all."""
 
 
 def quantile(ordered: Sequence[float], share: float) -> float:
@@ -52,17 +52,17 @@ def quantile(ordered: Sequence[float], share: float) -> float:
 
 
 BLOCK = 16
-"""Pairs between two looks at the clock, where the rate is measured."""
+"""How many pairs run between two readings of the clock while the rate is measured."""
 
 
 class Names:
-    """Lock names never used before: tag, pid, counter; 18 characters, like the floor's keys."""
+    """Generates unique lock names, `tag:pid:counter`, as long as the keys of floor.c."""
 
     counter = itertools.count(1_000_000)
 
     def __init__(self, tag: str) -> None:
         self.prefix = f"{tag}:{os.getpid() % 10_000_000:07d}:"
-        # As cheap as can be: what a name costs is not the client's.
+        # Kept cheap, because the time to make a name is counted as the client's.
         self.all = self.stream()
         self.next: Callable[[], str] = functools.partial(next, self.all)
 
@@ -90,7 +90,7 @@ def cpu_seconds() -> float:
 
 
 def collect_garbage(seconds: float) -> None:
-    """Keep earlier garbage out of a run this long, unless it is too short to measure anything."""
+    """Collect garbage before a run of `seconds`, unless the run is too short for it to matter."""
     if seconds > SETTLE:
         gc.collect()
 
@@ -107,11 +107,11 @@ def measure(
 ) -> Result:
     """Call `pair(name)` for about `seconds`, at least once.
 
-    A call is timed from the end of the one before to its own, the making of its name included. One
-    that returns False or raises one of `errors` has failed; any other exception comes out.
+    A call's time includes making its name. It has failed if it returns False or raises one of
+    `errors`; any other exception propagates.
 
-    With `rate_too`, rate and CPU time come from another loop of as long before that, which reads
-    no clock between calls: what timing a call costs in Python is not the client's either.
+    With `rate_too`, the rate and CPU time come from a first loop that does not time single calls,
+    because that adds overhead. A second loop of half the duration then gives the latencies.
     """
     warm = time.perf_counter() + seconds / 4
     for _ in range(warm_up):

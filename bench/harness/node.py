@@ -34,18 +34,18 @@ def versions() -> dict[str, str]:
 
 
 def command(what: str, client: str, detail: str, urls: Sequence[str]) -> list[str]:
-    """What starts the program."""
+    """The command line for clients.js, where `what` is "pairs" or "turns"."""
     return ["node", str(PROGRAM), what, client, *detail.split(), *map(floor_address, urls)]
 
 
 class NodeClient(Contestant):
-    """One of them."""
+    """A Node.js library, which is measured in a new process for each run."""
 
     package: str
     python = False
 
     def run(self, seconds: float, warm_up: int = 0, *, rate_too: bool = True) -> Result:
-        """One run; it warms itself up."""
+        """Measure for `seconds`. clients.js does its own warm-up, so the options are ignored."""
         detail = f"{seconds} {next(self.names)}:"
         done = subprocess.run(
             command("pairs", self.name, detail, self.urls),
@@ -66,11 +66,11 @@ class NodeClient(Contestant):
         )
 
     def close(self) -> None:
-        """Its processes have ended."""
+        """Nothing to close: each run's process has already ended."""
 
 
 class NodeRedlock(NodeClient):
-    """The `redlock` of npm."""
+    """The npm package `redlock`."""
 
     name = "node-redlock"
     package = "redlock"
@@ -78,7 +78,7 @@ class NodeRedlock(NodeClient):
 
 
 class RedisSemaphore(NodeClient):
-    """Its RedlockMutex, which goes on extending a lock; keys start with `mutex:`."""
+    """redis-semaphore's `RedlockMutex`, which renews its locks. Its keys start with `mutex:`."""
 
     name = package = "redis-semaphore"
     tag = "rs"

@@ -17,10 +17,11 @@ from urllib.parse import urlsplit
 
 @contextmanager
 def delayed(urls: Sequence[str], *delays_ms: float, outward: float = 0) -> Iterator[list[str]]:
-    """URLs that reach the same loopback servers later: by one delay for all, or one for each.
+    """Yield URLs that add latency to these servers. Give one delay for all, or one for each.
 
     Args:
-        outward: the share of the delay that falls on the commands. It matters where clients race.
+        outward: the share of the delay that applies to commands; the rest applies to replies.
+            It matters only if clients race for a lock.
     """
     targets = [
         f"{urlsplit(url).port}:{ms * outward}:{ms * (1 - outward)}"

@@ -31,7 +31,7 @@ class Effort:
 
     @property
     def fine(self) -> Effort:
-        """The same time in twice as many turns, for close results that drift would decide."""
+        """Twice as many rounds of half the length, so that the machine's drift matters less."""
         return self if self.smoke else Effort(self.seconds / 2, 2 * self.rounds)
 
 
@@ -105,5 +105,5 @@ Item: TypeAlias = Figure | Table | Plot | Headline | Omitted
 
 
 def median(value: Value) -> float:
-    """The number that stands for a value."""
+    """The median of several measurements, or the only one."""
     return statistics.median(value) if isinstance(value, list) else value

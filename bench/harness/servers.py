@@ -27,7 +27,10 @@ def server_version(server: LocalMaster) -> str:
 
 
 def usage(server: LocalMaster) -> Counter[str]:
-    """Totals since the server started, including commands that scripts ran. Subtract two."""
+    """Totals since the server started, including the commands that scripts ran.
+
+    Subtract two results to get the usage between them.
+    """
     fields = info(server)
     return Counter(
         sets=int(fields.get("cmdstat_set", "calls=0").split(",")[0].removeprefix("calls=")),

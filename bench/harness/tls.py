@@ -29,7 +29,7 @@ UNEQUAL_MS = (0.5, 1, 2, 3, 5)
 
 
 def certificate(folder: Path) -> tuple[str, str, str]:
-    """Files of an authority, of a certificate for 127.0.0.1, and of its key."""
+    """Write a CA certificate, a certificate for 127.0.0.1 and its key. Returns their paths."""
     authority = trustme.CA()
     server = authority.issue_cert("127.0.0.1")
     files = [folder / name for name in ("ca.pem", "cert.pem", "key.pem")]
@@ -40,7 +40,7 @@ def certificate(folder: Path) -> tuple[str, str, str]:
 
 
 def open_tls_port(master: LocalMaster) -> int:
-    """A second port of a master, for TLS."""
+    """Make a running server also listen with TLS, and return that port."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -73,7 +73,7 @@ def tls_server() -> str:
         Unavailable: there is neither, so the caller skips its benchmark.
         RuntimeError: the same with `BENCH_REQUIRE_TLS=1`, so that the benchmark fails.
     """
-    # Asking would not work: Valkey without TLS lists `tls-port`, and exits when it is set.
+    # Search the binary: Valkey without TLS also lists `tls-port`, and exits when it is set.
     if b"SSL_CTX_new" in Path(server := find_server()).read_bytes():
         return server
     try:
@@ -102,7 +102,7 @@ def with_tls(count: int) -> Iterator[tuple[LocalMasters, list[str]]]:
 
 @contextmanager
 def hosted(round_trips_ms: Sequence[float] = NEAR_MS) -> Iterator[tuple[LocalMasters, list[str]]]:
-    """The same for one server at each of these distances."""
+    """Start one TLS server for each round-trip time. Yields them, and URLs with those delays."""
     with (
         with_tls(len(round_trips_ms)) as (servers, direct),
         delayed(direct, *round_trips_ms) as urls,

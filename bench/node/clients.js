@@ -5,7 +5,7 @@
 //
 // `pairs` takes and releases locks that are free, one after the other, and prints pairs per second,
 // the 50th and 99th percentile and the processor time of a pair in microseconds, and how many failed.
-// `turns` does as `bench/scenarios/handover.py` asks, line by line.
+// `turns` holds the lock for the seconds on each line of stdin, for `bench/scenarios/handover.py`.
 
 import { createInterface } from "node:readline";
 import Redis from "ioredis";
@@ -15,7 +15,7 @@ import { RedlockMutex } from "redis-semaphore";
 const TTL = 10_000;
 const WAIT = 5_000;
 
-// Each: masters -> (name, whether to wait) -> what releases the lock.
+// Each entry takes the connections and returns acquire(name, wait), which returns a release function.
 const CLIENTS = {
   "node-redlock"(masters) {
     const once = new Redlock(masters, { retryCount: 0 });

@@ -46,7 +46,7 @@ each round. Treat differences under 10% as noise.
 
 
 def cell(value: str | Value) -> str:
-    """Text as it is, a number to three digits, several as their median and range."""
+    """Format a table cell. A list of numbers is shown as its median and range."""
     if isinstance(value, str):
         return value
     if not isinstance(value, list):

@@ -1,7 +1,7 @@
-"""Plots as SVG texts, with nothing but the standard library; readable in light and dark.
+"""Draw bar charts as SVG, with only the standard library.
 
-Colours are classes that `prefers-color-scheme` changes; the background stays the page's. Each plot
-has a title and a description for who cannot see it.
+The background is transparent, and the colours follow the reader's light or dark theme. Each chart
+has a title and a description for screen readers.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DARK["peer"] = "#f0883e"
 
 
 def coloured(colours: Mapping[str, str]) -> str:
-    """Class rules: `fill-NAME` and `line-NAME`."""
+    """CSS rules for the classes `fill-NAME` and `line-NAME` of each colour."""
     return " ".join(
         f".fill-{name} {{ fill: {colour} }} .line-{name} {{ stroke: {colour} }}"
         for name, colour in colours.items()
@@ -54,14 +54,14 @@ class Bar:
 
 
 def rounded(value: float) -> str:
-    """A value with three digits that mean something."""
+    """Format a value with three significant digits, or as a whole number from 100 on."""
     if value >= 100:
         return f"{value:,.0f}"
     return f"{value:.3g}"
 
 
 def label(x: float, y: float, what: str, place: str = "") -> str:
-    """A text; `place` is the class that aligns it."""
+    """An SVG text element. `place` is an additional CSS class."""
     classes = f"{place} fill-text".strip()
     return f'<text class="{classes}" x="{x:.1f}" y="{y:.1f}">{escape(what)}</text>'
 

@@ -24,7 +24,7 @@ from bench.harness.servers import usage
 from redlock_fast.testing import LocalCluster
 
 ORDER = None
-# The servers' default: gossip costs CPU time in proportion to its inverse.
+# Use the servers' default timeout. A shorter one causes more gossip, which costs CPU time.
 ARGS = "--cluster-node-timeout", "15000"
 
 

@@ -36,7 +36,10 @@ COLUMNS = {
 
 @dataclass(frozen=True)
 class Outcome:
-    """One run. `cpu_us` and `commands` are per hold. In a cycle, each process could hold once."""
+    """The result of one run. `cpu_us` and `commands` are the server's, per hold.
+
+    `cycles` is the longest wait, divided by the time in which every process could hold once.
+    """
 
     rate: float
     longest_ms: float

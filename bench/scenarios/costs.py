@@ -66,7 +66,7 @@ first.close()
 
 
 def evaluate(code: str, args: Sequence[str] = ()) -> float:
-    """What a fresh interpreter prints."""
+    """Run `code` in a new interpreter, and return the number that it prints."""
     done = subprocess.run(
         [sys.executable, "-c", code, *args],
         capture_output=True,

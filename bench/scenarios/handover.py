@@ -22,12 +22,12 @@ from redlock_fast.testing import LocalMasters
 
 ORDER = 50
 HELD_S = 0.02
-"""So long that the other process waits already."""
+"""How long each process holds the lock: long enough for the other to begin waiting."""
 TTL = 10_000
 WAIT = 5_000
 NAME = "turns"
 Acquire = Callable[[], Any]
-"""Gives what releases the lock."""
+"""Acquires the lock, and returns a function that releases it."""
 
 
 # ------------------------------------------------------------------------------ clients
@@ -115,7 +115,7 @@ ONE_MASTER = ("python-redis-lock", "redis-py Lock")
 
 
 def take_turns(acquire: Acquire) -> None:
-    """For each line that comes, hold the lock for so many seconds; print from when to when."""
+    """Hold the lock for the seconds on each line of stdin. Print the times of grant and release."""
     for line in sys.stdin:
         release = acquire()
         print(time.monotonic(), flush=True)
@@ -149,7 +149,7 @@ def measure(client: str, urls: Sequence[str], seconds: float) -> list[float]:
         def time_of(one: int) -> float:
             return float(pipes[one][1].readline())
 
-        for one in (0, 1):  # connected, before anything counts
+        for one in (0, 1):  # one untimed turn each, to connect
             start(one)
             time_of(one), time_of(one)
         holder = 0
@@ -163,7 +163,7 @@ def measure(client: str, urls: Sequence[str], seconds: float) -> list[float]:
             gaps.append(1e3 * (time_of(holder) - released))
         time_of(holder)
         for pipe, _ in pipes:
-            pipe.close()  # and the process ends, after its release
+            pipe.close()  # the process releases its lock and exits
         for process in processes:
             process.wait(WAIT / 1000)
     return gaps

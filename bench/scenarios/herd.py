@@ -28,7 +28,7 @@ WORK_S = 0.001
 
 
 def ours(url: str, clients: int, effort: Effort, ready: Ready) -> int:
-    """How many holds began in time."""
+    """Let `clients` of our clients compete for one name. Returns the holds within the run."""
 
     async def work(end: float) -> int:
         holds = 0
@@ -47,7 +47,7 @@ def ours(url: str, clients: int, effort: Effort, ready: Ready) -> int:
 
 
 def peer(url: str, clients: int, effort: Effort, ready: Ready) -> int:
-    """The same for python-redis-lock."""
+    """Like `ours`, with python-redis-lock and a thread for each client."""
 
     def work(end: float) -> int:
         holds = 0

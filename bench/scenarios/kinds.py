@@ -29,7 +29,7 @@ Turn = tuple[float, float]
 def contend(
     urls: Sequence[str], effort: Effort, roles: Sequence[Callable[[Redlock], Any]]
 ) -> list[list[Turn]]:
-    """The turns of one process for each role, which makes its context."""
+    """Run one process for each role, and return their turns. A role creates the lock to enter."""
     seconds = 10 * effort.seconds
     started = FORK.Value("i", 0)
 

@@ -19,7 +19,7 @@ ORDER = None
 
 
 def cost_per_name(urls: list[str], count: int, effort: Effort, ready: Ready) -> tuple[float, float]:
-    """Microseconds and bytes of peak memory."""
+    """Acquire and release one batch. Returns the µs and the bytes of peak memory per name."""
     names = Names("sc").take(count)
     with Redlock(urls, **effort.options) as client:
         client.release_many(client.acquire_many(names[:100], 60_000))

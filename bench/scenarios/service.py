@@ -69,7 +69,7 @@ def service(url: str, effort: Effort) -> Iterator[int]:
 
 
 async def requests(port: int, route: str, connections: int, seconds: float) -> Result:
-    """Send requests for so long, after one on each connection. Any failure raises."""
+    """Send requests for `seconds`, after an untimed one on each connection. A failure raises."""
     took: list[float] = []
 
     async def work(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, end: float) -> None:

@@ -27,7 +27,7 @@ def pytest_configure(config):
             "or pip install -r requirements/bench.txt"
         )
     config.addinivalue_line("markers", "long: a comparison that runs with --long only")
-    # pytest-benchmark's own tables are too wide, but it draws and profiles while it prints them.
+    # Hide pytest-benchmark's wide tables, except for histograms and profiles, which need them.
     if not (config.option.benchmark_histogram or config.option.benchmark_cprofile):
         config.option.benchmark_quiet = True
 

@@ -88,7 +88,7 @@ LONG = [
 
 
 class Clock:
-    """A timer on which a round takes the time of one of its locks."""
+    """A timer that is divided by the locks in a round, so that the statistics are per lock."""
 
     now, locks = time.perf_counter, 1
 
@@ -155,7 +155,7 @@ def measure(benchmark, setup, library, run, width=1, *, peer=False, now=time.per
 
 
 def pairs(client, count):
-    """Acquire and release so many locks; how many succeeded."""
+    """Acquire and release `count` locks, and return how many succeeded."""
     good = 0
     for name in itertools.islice(client.names.stream(), count):
         try:
