@@ -1,10 +1,10 @@
 # Everything is installed into .venv; `make help` lists the targets.
-# PYTHON=... chooses the interpreter that .venv is made with; REDLOCK_...: see setup.py.
+# PYTHON=... chooses the interpreter for .venv. setup.py explains the REDLOCK_... build switches.
 
 VENV := .venv
 PY := $(VENV)/bin/python
-# Tests on real servers wait half of the time, so two cores need more than two processes. Files run
-# in their order: that leaves the short ones for the end.
+# Tests on real servers wait half of the time, so two cores need more than two processes. Files are
+# handed out in the order of collection, which leaves the short ones for the end.
 WORKERS := 4
 SIDE_BY_SIDE = -n $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart=0
 PIP_INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --no-build-isolation --no-compile
@@ -12,7 +12,8 @@ SWITCHES := $(REDLOCK_DEBUG),$(REDLOCK_TRACE),$(REDLOCK_SANITIZE),$(REDLOCK_PORT
 C_TYPES := $(shell find src -name '*.pxd')
 CYTHON_SOURCES := $(C_TYPES) $(wildcard $(C_TYPES:.pxd=.pyx) $(C_TYPES:.pxd=.py) src/*/*/include/*.h) \
     $(shell find src -name '*.pxi')
-# Each has a group in pyproject.toml, and versions of all that it needs in requirements/.
+# Each purpose is a dependency group in pyproject.toml, pinned in requirements/PURPOSE.txt.
+# A target that depends on $(call has,PURPOSES) gets those groups and the built package.
 PURPOSES := build demo test peers slow recipes fuzz bench lint docs wheels platforms pins
 has = $(addprefix $(VENV)/has-,$(1)) $(VENV)/installed
 
@@ -34,36 +35,38 @@ help:
 	        print "\nMore checks and tools:"; \
 	        for (i = 1; i <= n; i++) if (order[i] in line) print line[order[i]] }' Makefile
 
-setup: $(call has,test) ## make .venv with what tests need, build the extension modules
+setup: $(call has,test) ## create .venv, install the test requirements, and build the extension modules
 
-demo: $(call has,demo) ## what the library does, on one screen; on servers of its own
+demo: $(call has,demo) ## demonstrate the library on temporary local servers
 	@$(PY) demo/demo.py
 
-demo-picture: $(call has,demo) ## docs/demo.svg, a picture of what make demo prints
+demo-picture: $(call has,demo) ## redraw docs/demo.svg from the output of make demo
 	@$(PY) demo/picture.py
 
-# Tests marked `timing` run afterwards, one at a time. Status 5 says that a pass has no test.
+# Tests marked `timing` run afterwards, one at a time. pytest exits with 5 if it selects no test,
+# which is accepted for one of the two runs.
 SELECTED = ($(or $(MARKS),not (slow or twin or extra)))
-test: setup $(VENV)/collected ## the quick tests; MARKS='...' selects others by their markers
+test: setup $(VENV)/collected ## run the quick tests; MARKS='...' selects others by their markers
 	$(PY) -m pytest $(SIDE_BY_SIDE) -m '$(SELECTED) and not timing' --junitxml=build/tests.xml; first=$$?; \
 	[ $$first = 0 ] || [ $$first = 5 ] || exit $$first; \
 	$(PY) -m pytest -q -m '$(SELECTED) and timing' --junitxml=build/timing.xml || [ $$?$$first = 50 ]
 	@$(if $(MARKS),,echo 'These were the quick tests; "make test-all" runs all, also on the other loops.')
 	@$(PY) tests/tools/total.py build/tests.xml build/timing.xml
 
-ci: ## what must pass before a change lands, on the last commit in a fresh clone (20 minutes)
+ci: ## run the checks that a change must pass, on the last commit in a fresh clone (20 minutes)
 	bash .ci/run
 
-test-all: $(call has,test slow recipes) ## all tests, and the quick ones with sanitizers
+test-all: $(call has,test slow recipes) ## run all tests, then peer-suites, test-lowest and sanitize
 	$(PY) -m pytest $(SIDE_BY_SIDE) -m 'not timing' -rs
 	$(PY) -m pytest -m timing -rs
 	$(MAKE) peer-suites
 	$(MAKE) test-lowest
 	$(MAKE) sanitize
 
-tiers: tiers-virtual tiers-real ## a few seconds of simulate, spec, soak, fuzz and the mixed fleets
+tiers: tiers-virtual tiers-real ## run simulate, spec, soak, fuzz and the drop-ins beside their originals, a few seconds each
 
-# That the mutants' patches apply is a quick test. The fuzzer has no wheel after CPython 3.13.
+# `make mutants` is left out: `make test` already checks that its patches apply.
+# The fuzzer has no wheel after CPython 3.13.
 tiers-virtual: setup
 	$(PY) tests/simulation/run.py --first 200 --steps 300000
 	$(PY) spec/run.py brief
@@ -76,19 +79,19 @@ tiers-real: setup
 	$(PY) tests/tools/soak/run.py --time 6 --seed 37
 	$(PY) -m pytest -q tests/compat/peers/mixed.py
 
-recipes: $(call has,test recipes) ## what docs/guides/recipes.md shows, with FastAPI, Flask, Celery and Django
+recipes: $(call has,test recipes) ## test the programs of docs/guides/recipes.md with FastAPI, Flask, Celery and Django
 	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py \
 	    tests/project/test_gevent_workers.py tests/compat/test_tracers.py
 
-cases: setup ## the tests of reported failures (tests/cases.md), and which of them covers what
+cases: setup ## test the failures reported for other clients (tests/cases.md), and list the tests of each
 	$(PY) tests/cases.py $(SIDE_BY_SIDE) -q -m 'not slow'
 
-# ROWS=all: also those that take longer; ROWS=quarantine: those with that word.
-spec: $(PY) ## which designs of the lock hold, by exhaustive search (spec/README.md); needs g++
+# ROWS=all adds the slow rows of spec/README.md. ROWS=quarantine selects the rows with that word.
+spec: $(PY) ## check the models of the lock by exhaustive search (spec/README.md); needs g++
 	$(PY) spec/run.py $(ROWS)
 
-# Downloads the suites. With --original behind a command it tests the package itself.
-peer-suites: $(call has,test peers) ## the test suites of the packages that drop-ins replace, with the drop-ins
+# Downloads the suites. Add --original to a peers/run.py command to test the replaced package instead.
+peer-suites: $(call has,test peers) ## run the replaced packages' own test suites against the drop-ins
 	$(PY) tests/compat/peers/run.py redlock_py
 	$(PY) tests/compat/peers/run.py redlock
 	$(PY) tests/compat/peers/run.py pottery
@@ -101,28 +104,28 @@ peer-suites: $(call has,test peers) ## the test suites of the packages that drop
 	$(PY) tests/compat/differential/run.py glasslion --fetch --seeds 0:25
 
 # PYTHONS='python3.11 python3.15' chooses interpreters, PYTHONS=--all takes every CPython found;
-# DIST=dist keeps what is built.
-smoke: $(call has,test lint) ## sdist and wheel, built, installed in an empty venv and tried
+# DIST=dist keeps the sdist and the wheels in that folder.
+smoke: $(call has,test lint) ## build the sdist and the wheel, and test them in an empty venv
 	$(PY) tests/tools/smoke/run.py $(if $(DIST),--output $(DIST)) $(PYTHONS)
 
-# PLATFORMS='musl windows' chooses. Names the programs that it lacks; see CONTRIBUTING.md.
-platforms: $(call has,test platforms) ## the portable backend, 3.14t, musl, aarch64, Windows and macOS (slow)
+# PLATFORMS='musl windows' selects platforms. Missing system tools are reported; see CONTRIBUTING.md.
+platforms: $(call has,test platforms) ## check the portable backend, 3.14t, musl, aarch64, Windows and macOS (slow)
 	$(PY) tests/tools/platforms/run.py $(PLATFORMS)
 
-soak: setup ## many clients for TIME=300 seconds while servers and clients fail; SEED=..., TOPOLOGY=sentinel or cluster
+soak: setup ## run many clients for TIME=300 seconds while servers and clients fail; SEED=..., TOPOLOGY=sentinel or cluster
 	$(PY) tests/tools/soak/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(TOPOLOGY),--topology $(TOPOLOGY))
 
-sweep: setup ## each fault at each moment of each operation (hours); TIME=60, SEED=..., PAIRS=1
+sweep: setup ## inject each fault at each moment of each operation (hours); TIME=60, SEED=..., PAIRS=1
 	$(PY) tests/tools/sweep/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(PAIRS),--pairs)
 
-regressions: setup ## what works in OLD=commit and fails here (7 to 10 minutes, after its build); TIME=..., SEED=...
+regressions: setup ## list what works in OLD=commit and fails here (7 to 10 minutes, after its build); TIME=..., SEED=...
 	$(PY) tests/tools/regressions/run.py '$(or $(OLD),$(error name a commit or a built tree: OLD=...))' \
 	    $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED))
 
-# Downloads servers, into build/servers; SERVERS='valkey-8.1 redis-7.0' chooses.
-test-servers: setup ## the integration tests on Valkey 8.1, Redis 6.2, 7.0 and 8.2, one after the other
+# Downloads the servers into build/servers. SERVERS='valkey-8.1 redis-7.0' selects some of them.
+test-servers: setup ## run the integration tests on Valkey 8.1, Redis 6.2, 7.0 and 8.2, one after the other
 	$(PY) tests/tools/servers/run.py $(SERVERS)
 
 LOWEST := build/lowest
@@ -131,7 +134,7 @@ LOWEST_VERSIONS := import tomllib; project = tomllib.load(open("pyproject.toml",
 # Retries changed in redis-py 6.0 and 7.2.
 RETRY_VERSIONS := 6.4.0 7.1.1 7.4.0
 RETRY_TESTS := $(addprefix tests/compat/test_,retries.py client_settings_and_key_state.py extend_and_release_faults.py)
-test-lowest: setup ## tests that use redis-py or hiredis directly, with their lowest versions; retries with redis-py 5 to 7
+test-lowest: setup ## test with the oldest supported redis-py and hiredis, and test retries with redis-py 5 to 7
 	rm -rf $(LOWEST) && mkdir -p $(LOWEST)
 	$(PY) -c '$(LOWEST_VERSIONS)' >$(LOWEST)/requirements.txt
 	$(PIP_INSTALL) --no-warn-conflicts --target $(LOWEST) -r $(LOWEST)/requirements.txt
@@ -146,28 +149,29 @@ test-lowest: setup ## tests that use redis-py or hiredis directly, with their lo
 	done
 	PYTHONPATH='$(CURDIR)/$(LOWEST)/6.4.0' $(PY) tests/compat/differential/run.py --long
 
-# Clients of Node.js are measured where there is npm.
+# The Node.js clients are benchmarked only if npm is installed.
 NODE_CLIENTS := $(if $(shell command -v npm),bench/node/node_modules)
 bench/node/node_modules: bench/node/package-lock.json
 	npm ci --silent --prefix bench/node
 	@touch $@
 
-# Outside .venv: the drop-in would take its exceptions, and the tests expect it to be absent.
+# Kept out of .venv: if aioredlock is installed, its drop-in reuses its exception classes, and the
+# tests expect it to be absent.
 build/aioredlock: | $(VENV)/has-bench
 	$(PIP_INSTALL) --no-deps --target $@ aioredlock==0.7.3 aioredis==1.3.1 async-timeout==5.0.1
 
 # ARGS=--help lists the sections and options; ARGS=--quick leaves the documentation alone.
-bench: $(call has,bench) $(NODE_CLIENTS) build/aioredlock ## measures and writes the benchmarks page (at most 8 minutes)
+bench: $(call has,bench) $(NODE_CLIENTS) build/aioredlock ## run the benchmarks, and rewrite their page and the README's table (about 8 minutes)
 	PYTHONPATH='$(CURDIR)/build/aioredlock' $(PY) -m bench $(ARGS)
 
 # ARGS go to pytest: --long, --benchmark-json=FILE, --benchmark-autosave, --benchmark-compare.
-compare: $(call has,bench) ## locks per second beside other libraries, by pytest-benchmark (under a minute)
+compare: $(call has,bench) ## compare locks per second with other libraries, using pytest-benchmark (under a minute)
 	@$(PY) -m pytest -q bench $(ARGS)
 
-# What type checkers read has the names and signatures of what is compiled.
+# stubtest checks that the stubs and annotations match the compiled modules.
 STUBTEST := --mypy-config-file pyproject.toml --concise --allowlist tests/no_stubs.txt \
     --ignore-unused-allowlist --ignore-disjoint-bases
-lint: $(call has,test bench lint) ## style, types and workflows
+lint: $(call has,test bench lint) ## check style, types and workflows
 	$(PY) -m ruff check
 	$(PY) -m ruff format --check
 	$(PY) -m mypy src
@@ -176,24 +180,24 @@ lint: $(call has,test bench lint) ## style, types and workflows
 	$(PY) -m mypy.stubtest $(STUBTEST) redlock_fast
 	$(VENV)/bin/zizmor --quiet --offline .github
 
-docs: $(call has,docs) ## the documentation, as build/docs/index.html
+docs: $(call has,docs) ## build the documentation, as build/docs/index.html
 	@rm -rf build/docs
 	$(PY) -m sphinx -W --keep-going -q -E -b html docs build/docs
 	@echo build/docs/index.html
 
-# PICTURES=/tmp/pictures: also a picture of each page.
-site-check: docs ## the documentation as readers see it: widths, links, search; needs chromium
+# PICTURES=/tmp/pictures saves a screenshot of each page there.
+site-check: docs ## check the documentation's layout, links and search in a browser; needs chromium
 	$(PY) docs/check.py build/docs $(if $(PICTURES),--pictures '$(PICTURES)')
 	@echo 'The site is in order.'
 
-# In copies of the tree: these modules are slow, and the C files of traced ones must lie beside the
-# sources, where coverage looks for them.
+# Instrumented builds use a copy of the tree. Their modules are too slow for other work, and coverage
+# needs the generated C files beside the sources.
 COPY = build/copy
 FRESH_COPY = rm -rf $(COPY) && mkdir -p $(COPY) && \
 	tar -cf - $(addprefix --exclude=,./.git ./$(VENV) ./build ./.coverage '*.so') . | tar -xf - -C $(COPY)
 IN_COPY = export PYTHONPATH='$(CURDIR)/$(COPY)/src' PATH="$(CURDIR)/$(VENV)/bin:$$PATH" && cd $(COPY)
 
-coverage: setup ## line coverage of Python and Cython by the quick tests
+coverage: setup ## measure the line coverage of Python and Cython by the quick tests
 	$(FRESH_COPY)
 	export REDLOCK_TRACE=1 && $(IN_COPY) && python setup.py -q build_ext --inplace && \
 	{ python -m coverage run -m pytest; status=$$?; python -m coverage report && exit $$status; }
@@ -201,7 +205,7 @@ coverage: setup ## line coverage of Python and Cython by the quick tests
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
 UNSANITIZED := --deselect tests/integration/process/test_gevent.py \
     --deselect tests/integration/testing/test_local_masters.py
-sanitize: setup ## the quick tests, except those of gevent, with AddressSanitizer and UBSan
+sanitize: setup ## run the quick tests, except those of gevent, with AddressSanitizer and UBSan
 	$(FRESH_COPY)
 	export REDLOCK_SANITIZE=address,undefined && $(IN_COPY) && python setup.py -q build_ext --inplace && \
 	export LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 && \
@@ -210,26 +214,26 @@ sanitize: setup ## the quick tests, except those of gevent, with AddressSanitize
 	python -m pytest -q $(UNSANITIZED) -m '$(SELECTED) and timing'
 
 STEPS := 10000000
-simulate: setup ## clients and masters in virtual time, with faults; STEPS=10000000
+simulate: setup ## simulate clients and servers in virtual time, with faults; STEPS=10000000
 	$(PY) tests/simulation/run.py --steps $(STEPS)
 	$(PY) -m pytest -q -m slow tests/integration/test_api_property.py
 
-# The copy has what is built, so only the module with the bug is compiled.
+# The copy includes the build output, so only the module with the bug is compiled.
 mutants: COPY = build/mutants
-mutants: setup ## plants bugs, and has the simulator or a test find each; BUGS="'a name'" chooses
+mutants: setup ## plant bugs, and check that the simulator or a test finds each; BUGS="'a name'" selects some
 	rm -rf $(COPY) && mkdir -p $(COPY)/build
 	cp -pR src tests setup.py pyproject.toml README.md LICENSE $(COPY)
 	cp -pR build/cython build/inplace $(COPY)/build
 	$(IN_COPY) && python tests/simulation/mutants.py $(BUGS)
 
-fuzz: $(call has,test fuzz) ## any bytes as answers and as settings, for TIME=60 seconds
+fuzz: $(call has,test fuzz) ## fuzz the parsers of replies and settings, for TIME=60 seconds
 	@$(PY) -c 'import sys; sys.exit(sys.version_info >= (3, 14) and "fuzz needs CPython 3.13 or earlier")'
 	$(PY) tests/tools/fuzz/run.py $(or $(TIME),60)
 
-# Resolved together first, so that what several files name has one version in all of them.
+# All groups are resolved together first, so that a package has the same version in every file.
 COMPILE := $(VENV)/bin/uv pip compile -q --universal --python-version 3.11 --no-annotate \
     --custom-compile-command 'make pins' pyproject.toml
-pins: $(VENV)/has-pins ## write the newest versions of all that make installs to requirements/
+pins: $(VENV)/has-pins ## upgrade all pinned versions in requirements/
 	@mkdir -p build
 	$(COMPILE) --upgrade $(addprefix --group=,$(PURPOSES)) -o build/pins.txt
 	@for purpose in $(PURPOSES); do \
@@ -250,18 +254,18 @@ pins-check: $(VENV)/has-pins ## check that requirements/ installs without Rust o
 	@echo 'All requirements install on CPython $(SUPPORTED_PYTHONS).'
 
 canary: COPY = build/canary
-canary: ## the quick tests with the newest versions of all that make installs
+canary: ## run the quick tests with the newest versions of all dependencies
 	$(FRESH_COPY)
 	$(MAKE) -C $(COPY) pins
 	diff -r requirements $(COPY)/requirements || true
 	$(MAKE) -C $(COPY) test
 
-clean: ## remove all that was made here, .venv too
+clean: ## remove .venv, the build output and the caches
 	rm -rf $(VENV) build dist bench/node/node_modules src/*.egg-info .coverage .hypothesis .benchmarks .*_cache
 	find . -name __pycache__ -prune -exec rm -r {} +
 	find src -name '*.so' -delete -o -name '*.c' -delete
 
-# The steps of setup. Each leaves a stamp in .venv.
+# The steps of setup. Each touches a stamp file in .venv, so that make does not repeat it.
 
 define CHECK_PYTHON
 import os, shutil, sys, sysconfig
@@ -292,7 +296,7 @@ $(PY):
 	echo 'If one is elsewhere: make PYTHON=/path/to/python3' >&2; \
 	exit 1
 
-# What one purpose needs. Sdists among it are built with what is in requirements/build.txt.
+# Installs one dependency group. Packages without a wheel are built with requirements/build.txt.
 $(VENV)/has-%: requirements/%.txt $(PY)
 	@echo 'installing $<'
 	@$(FLAGS_$*) $(PIP_INSTALL) -r $<
@@ -301,6 +305,7 @@ $(VENV)/has-%: requirements/%.txt $(PY)
 $(patsubst %,$(VENV)/has-%,$(filter-out build,$(PURPOSES))): $(VENV)/has-build
 
 # `uv sync` makes a .venv without pip, and removes what make has installed, but not the stamps.
+# So install again if Cython is gone.
 $(VENV)/has-build: $(if $(wildcard $(VENV)/lib/*/site-packages/Cython),,FORCE) | pip
 pip: $(PY)
 	@[ -d $(VENV)/lib/*/site-packages/pip ] || $(PY) -m ensurepip >/dev/null 2>&1 || \
@@ -309,7 +314,7 @@ pip: $(PY)
 # lupa, for fakeredis, takes minutes to optimise on a CPython for which it has no wheel yet.
 FLAGS_test := CFLAGS='-O0 -g0'
 
-# Changes only when the switches do.
+# Records the build switches. It is rewritten only if they differ, which triggers a rebuild.
 $(VENV)/switches: FORCE | $(PY)
 	@echo '$(SWITCHES)' | cmp -s - $@ || echo '$(SWITCHES)' >$@
 
@@ -319,7 +324,7 @@ $(VENV)/built: $(VENV)/has-build $(VENV)/switches setup.py $(CYTHON_SOURCES)
 	@$(PY) setup.py -q build_ext --inplace $(if $(filter-out $(CYTHON_SOURCES),$?),--force)
 	@touch $@
 
-# What is built already is not built again here.
+# The editable install reuses the extension modules of the step above.
 $(VENV)/installed: $(VENV)/has-build setup.py pyproject.toml | $(VENV)/built
 	@$(PIP_INSTALL) --no-deps -e .
 	@touch $@

@@ -1,12 +1,12 @@
-"""Builds the extension modules; all else about the package stands in pyproject.toml.
+"""Builds the extension modules; the rest of the package's configuration is in pyproject.toml.
 
 Switches are read from the environment (make rebuilds everything when one of them changes):
 
 REDLOCK_DEBUG=1        no optimisation, debug symbols, C assertions, and the C macro REDLOCK_DEBUG
 REDLOCK_TRACE=1        line tracing for coverage. A traced line takes the GIL, in nogil code too, so
                        code that holds a C mutex must be marked @cython.linetrace(False)
-REDLOCK_PORTABLE=1     on Linux, the poller and waits of macOS and Windows, to test them
-REDLOCK_SANITIZE=LIST  what gcc's -fsanitize takes, such as address,undefined
+REDLOCK_PORTABLE=1     use the polling and waiting code of macOS and Windows on Linux, to test it
+REDLOCK_SANITIZE=LIST  the value for gcc's -fsanitize, such as address,undefined
 """
 
 import contextlib
@@ -43,12 +43,12 @@ SOURCES.sort(key=lambda source: -Path("src", source).stat().st_size)
 SHARED = "redlock_fast._cyutility"
 INCLUDE = Path("src/redlock_fast/_platform/include")
 
-Options.closure_freelist_size = 1024  # as many coroutines of one kind may well be under way
+Options.closure_freelist_size = 1024  # reuse the frames of up to 1,024 concurrent coroutines
 
 DIRECTIVES = {
     "language_level": 3,
-    "auto_pickle": False,  # no compiled class is pickled, and it is a quarter of the build time
-    "annotation_typing": False,  # annotations are for type checkers; C types stand in the .pxd
+    "auto_pickle": False,  # unused, and it would take a quarter of the build time
+    "annotation_typing": False,  # annotations are for type checkers; C types are in the .pxd
     "linetrace": TRACE,
 }  # bounds, wrap-around and initialisation checks stay at Cython's defaults: on
 
@@ -60,14 +60,15 @@ if sys.platform == "linux":
     compile_args += ["-pthread", "-fno-plt"]
     link_args += ["-pthread"]
 if not DEBUG and "gcc" in (sysconfig.get_config_var("CC") or ""):
-    # Each module's large initialisation runs once, and -Wall analyses generated code.
+    # For a faster build: do not optimise module initialisation, which is large and runs once, and
+    # do not analyse generated code for warnings.
     macros += [("CYTHON_SMALL_CODE", '__attribute__((cold,optimize("O0")))')]
     compile_args += ["-Wno-all"]
 if DEBUG:
     compile_args += ["-O0", "-g", "-UNDEBUG"]
     macros += [("REDLOCK_DEBUG", "1")]
 if TRACE:
-    # From 3.13 on Cython would report to sys.monitoring, where coverage's plugins hear nothing.
+    # From 3.13 on Cython would report to sys.monitoring, which coverage's plugins do not use.
     compile_args += ["-O0"]
     macros += [("CYTHON_TRACE_NOGIL", "1"), ("CYTHON_USE_SYS_MONITORING", "0")]
 if SANITIZE:
@@ -81,7 +82,8 @@ def cpu_quotas(root: Path) -> list[float]:
     with contextlib.suppress(OSError, ValueError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            # Only version 1 names controllers. A container sees its own group at the mount point.
+            # Only cgroup v1 lists controllers. In a container, the process's own group is mounted
+            # as the root, which the last ancestor covers.
             files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"] if controllers else ["cpu.max"]
             group = Path(path.lstrip("/"))
             for ancestor in (group, *group.parents):
@@ -113,7 +115,7 @@ def module(name: str, sources: list[str]) -> Extension:
 
 
 class Build(build):
-    """Compiles first, so that an error does not follow a line for each copied file."""
+    """Compiles before it copies files, so that a compiler error is not buried in their log."""
 
     sub_commands = sorted(build.sub_commands, key=lambda command: command[0] != "build_ext")
 
@@ -141,7 +143,7 @@ class BuildExt(build_ext):
                 )
 
     def generate_c(self):
-        """Generate C out of the source tree, or beside the sources, where Cython.Coverage looks."""
+        """Run Cython. C files go to build/cython, or for coverage beside their sources."""
         build_dir = None if TRACE else "build/cython"
         # Only forked workers inherit `Options`, and forking is safe on Linux only.
         forks = workers() if sys.platform == "linux" else 0
@@ -162,7 +164,7 @@ class BuildExt(build_ext):
             extension.sources = result.sources
 
     def build_extensions(self):
-        """The flags above are for gcc and clang; MSVC optimises by default."""
+        """Generate C and compile it. MSVC gets its own flags, and optimises by default."""
         self.check_headers()
         self.generate_c()
         if self.compiler.compiler_type == "msvc":

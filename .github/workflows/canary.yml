@@ -1,4 +1,4 @@
-# The tests with the newest versions of all that `make` installs, to hear early of what breaks.
+# Runs the quick tests with the newest versions of all dependencies, to find breaking changes early.
 name: canary
 
 on:

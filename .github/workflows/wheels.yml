@@ -1,4 +1,4 @@
-# sdist, and wheels from it, as artifacts. release.yml publishes them.
+# Builds the sdist, then wheels from it, and uploads both as artifacts. release.yml publishes them.
 name: wheels
 
 on:
@@ -8,7 +8,7 @@ on:
 permissions: {}
 
 concurrency:
-  # The caller's name and ref stand in github.workflow when this is called.
+  # The prefix keeps this group apart from that of a calling workflow, as in ci.yml.
   group: wheels-${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
@@ -65,7 +65,7 @@ jobs:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
           name: sdist
-      # Its settings stand in pyproject.toml.
+      # cibuildwheel is configured in pyproject.toml.
       - run: python -m cibuildwheel --output-dir wheelhouse ./*.tar.gz
         shell: bash
         env:
