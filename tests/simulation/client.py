@@ -61,6 +61,7 @@ class Client(Driver):
         has_loop: so does `maintain`, since only an event loop is blocked.
         encrypted: the native renewer cannot renew its locks.
         resumed_ns: when either of these last ended, by its own clock.
+        slow_ns: the most that a fault has added to the latency of one of its connections.
         connected: False after a crash, and soon after `close`.
         background: the call that runs `maintain`.
     """
@@ -89,7 +90,7 @@ class Client(Driver):
         self.current = self.background = None
         self.stopped = self.away = False
         self.connected = True
-        self.resumed_ns = 0
+        self.resumed_ns = self.slow_ns = 0
         self._upkeep_ns = FOREVER
         self._alarms = {}
         self._seen_ns = self._tick_ns = 0

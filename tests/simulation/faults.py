@@ -86,6 +86,7 @@ def slow_down(client, server, random):
     """One connection is slow, while the next one is as fast as ever."""
     for link in _links(client, server):
         link.slow_ns = random.choice([15, 30, 100, 700]) * MS
+        client.slow_ns = max(client.slow_ns, link.slow_ns)
 
 
 # -- servers

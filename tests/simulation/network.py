@@ -51,6 +51,7 @@ class Link:
 
     def send(self, data):
         """Carry bytes to the server."""
+        self.world.sends(self, data)
         self._sent_ns = self._arrival_ns(self._sent_ns)
         self.world.at(self._sent_ns, self._at_server, data)
 

@@ -12,14 +12,19 @@ from redlock_fast._protocol.rules import FOREVER
 OVERTIME_NS = 750 * MS
 
 
-def overtime_ns(world, request):
+def overtime_ns(client, request):
     """How long a call may last beyond its limit.
 
     A positive `wait` is a bound, except in the drop-ins, where it cuts no round short. Otherwise
     a call may wait for slow servers: to connect, to ask the queue or get a fence, and to try.
+    A slowed connection adds its round trips: two for the last attempt, or one for each retry.
     """
-    is_bound = request.wait_ns > 0 and not world.timeouts.is_drop_in
-    return OVERTIME_NS + (0 if is_bound else 3 * world.timeouts.patience_ns)
+    timeouts = client.world.timeouts
+    trip_ns = min(2 * client.slow_ns, timeouts.reply_ns)
+    if request.wait_ns > 0 and not timeouts.is_drop_in:
+        return OVERTIME_NS + 2 * trip_ns
+    retries = client.session.settings_of(request).retries if request.wait_ns == BY_RETRIES else 0
+    return OVERTIME_NS + 3 * timeouts.patience_ns + retries * trip_ns
 
 
 class Lock(LockView):
@@ -114,7 +119,7 @@ def acquire(client, request, key):
     hold = yield from plans.acquire(client.session, request, key)
     if hold is None:
         world.refused(client, [key])
-    if client.now() > max(limit_ns, client.resumed_ns) + overtime_ns(world, request):
+    if client.now() > max(limit_ns, client.resumed_ns) + overtime_ns(client, request):
         world.fail(f"{client.name} waits past its limit")
     return hold and Lock(client, hold, since_ns)
 

@@ -9,7 +9,7 @@ from random import Random
 from support.world import MS, make_engine
 
 from redlock_fast._locking.hold import HELD, LOST
-from redlock_fast._locking.request import Request
+from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._protocol.timeouts import Timeouts
 from simulation import invariants, program
 from simulation.client import Client
@@ -180,6 +180,9 @@ class World:
         """Called when the current caller of a client begins to acquire any or all of these keys."""
         self.askers.update(keys)
 
+    def sends(self, link, data):
+        """Called with all bytes that a client sends, except those of its subscriber."""
+
     def refused(self, client, keys):
         """Called where that call raises `NotAcquired`, or returns None."""
         self.counts["refusals"] += 1
@@ -193,10 +196,10 @@ class World:
     def finish(self):
         """Let the faults end, release all locks, and check that nothing is left."""
         self.run(10_000 * MS)
+        for client in self.clients:
+            self._await_calls(client)
         self.note("all locks are released")
         for client in self.clients:
-            if any(not call.endless and call is not client.background for call in client.calls):
-                self.fail(f"a call of {client.name} does not end")
             for link in client.links.values():  # or it may be too slow for any reply to count
                 link.slow_ns = 0
             for lock in client.locks:
@@ -211,6 +214,14 @@ class World:
             invariants.check_client_at_rest(self, client)
         for server in self.servers:
             invariants.check_server_at_rest(self, server)
+
+    def _await_calls(self, client):
+        """Calls with a limit must have ended, unless their process has only just resumed."""
+        limit_ns = client.resumed_ns + program.overtime_ns(client, Request(1000, BY_RETRIES))
+        while any(not call.endless and call is not client.background for call in client.calls):
+            if client.now() > limit_ns:
+                self.fail(f"a call of {client.name} does not end")
+            self.run(100 * MS)
 
     def _serve_waiters(self):
         """Run for as long as locks are granted. Keys without an owner are not waited for."""

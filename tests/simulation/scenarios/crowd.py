@@ -8,11 +8,13 @@ from redlock_fast._locking.request import BY_RETRIES
 from redlock_fast._locking.waiting.position import ENTRY_MS, REFRESH_NS
 from redlock_fast._protocol.queue_scripts import QUEUE
 from redlock_fast._protocol.rules import FOREVER
-from redlock_fast._protocol.scripts import QUARANTINE_KEY
+from redlock_fast._protocol.scripts import CHANNEL, QUARANTINE_KEY
 from simulation import faults, program, verbs
 from simulation.world import World
 
 KEY = b"a"
+# How long the first client may take from joining to subscribing: three round trips, if preempted.
+SUBSCRIBE_NS = 20 * MS
 
 
 @verbs.verb
@@ -35,6 +37,7 @@ class Crowd(World):
         most_passes: how often servers may grant it to one client while another one is queued.
         idle_since: since when each client has been waiting for the free lock.
         passes: for each entry in the queue, the grants to each client since it was added.
+        seen_ns: for each entry, the time of the first of those grants.
     """
 
     actions = {work: 10, verbs.cancel: 2}  # noqa: RUF012
@@ -55,6 +58,7 @@ class Crowd(World):
         self.message_loss = 0
         self.idle_since = {}
         self.passes = {}
+        self.seen_ns = {}
 
     def check(self):
         super().check()
@@ -79,7 +83,13 @@ class Crowd(World):
         ours = {token[-20:] for token in lock.client.tokens}  # one of them ends its id in the queue
         others = [entry for entry in set.intersection(*queues) if entry[19:39] not in ours]
         self.passes = {entry: self.passes.get(entry, Counter()) for entry in others}
-        for passes in () if handed_over else self.passes.values():
+        self.seen_ns = {entry: self.seen_ns.get(entry, self.now) for entry in others}
+        # A client outside the queue learns of waiters only if its release has a subscriber.
+        is_queued = any(entry[19:39] in ours for entry in set.union(*queues))
+        may_know = is_queued or any(server.channels.get(KEY + CHANNEL) for server in self.servers)
+        for entry, passes in () if handed_over else self.passes.items():
+            if not may_know and self.now - self.seen_ns[entry] < SUBSCRIBE_NS:
+                continue
             passes[lock.client] += 1
             if passes[lock.client] > self.most_passes:
                 self.fail(f"{lock.client.name} keeps passing a client in the queue")

@@ -10,7 +10,7 @@ from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.request import BY_RETRIES
 from redlock_fast._locking.waiting.position import REFRESH_NS
-from redlock_fast._protocol.queue_scripts import MAX_ENTRIES
+from redlock_fast._protocol.queue_scripts import MAX_ENTRIES, QUEUE
 from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.scripts import QUARANTINE_KEY
 from simulation import program, verbs
@@ -21,7 +21,7 @@ KINDS = ("plain", "fair", "reader", "permit", "group")
 
 def block(client, kind, wait_ns, work_ns, confirm=True):
     """One with-block on the name "a", or on the semaphore. Returns whether its body ran."""
-    request = program.Request(5000, wait_ns, renew=True, fair=kind == "fair")
+    request = program.Request(5000, wait_ns, renew=True, fair=kind in ("fair", "reader"))
     if kind == "reader":
         locks = yield from kinds.enter(client, acquire_read, request, b"a", b"a")
     elif kind == "permit":
@@ -114,7 +114,7 @@ class Healthy(kinds.Kinds):
                     self.fail(f"a caller of {lock.client.name} keeps passing one of {client.name}")
 
 
-def _refuse_writes(server, error):
+def refuse_writes(server, error):
     def script(words):
         name = BY_SHA.get(words[1]) or BY_TEXT.get(words[1])
         return error if name in ("join", "share", "guarded share", "guarded set") else None
@@ -123,7 +123,15 @@ def _refuse_writes(server, error):
 
 
 class Outage(kinds.Kinds):
-    """A quorum grants nothing until the end. No name is held, so no call raises `NotAcquired`."""
+    """A quorum grants nothing until the end. No name is held, so no call raises `NotAcquired`.
+
+    The exception is a fair caller or reader with `wait=0` that finds a waiter ahead of it. It sends
+    no write, so it cannot tell that servers refuse writes.
+
+    Attributes:
+        requests: the latest request of each caller, and its time.
+        queued_ns: when a server last had an entry in the queue.
+    """
 
     actions = {worker: 1, brief_call: 6}  # noqa: RUF012
     reaches = ("no quorum", "error QUARANTINED", "error OOM", "error READONLY")
@@ -134,6 +142,8 @@ class Outage(kinds.Kinds):
         super().configure(random)
         self.outage = random.choice(["down", "hung", "quarantine", "OOM", "READONLY"])
         self.guarded = self.outage == "quarantine"
+        self.requests = {}
+        self.queued_ns = -1
 
     def make_servers(self, random):
         servers = super().make_servers(random)
@@ -142,11 +152,22 @@ class Outage(kinds.Kinds):
             if self.outage == "quarantine":
                 server.keys[QUARANTINE_KEY] = (b"1", server.now() + 10_000 * MS)
             elif self.outage in ("OOM", "READONLY"):
-                _refuse_writes(server, b"-%s x\r\n" % self.outage.encode())
+                refuse_writes(server, b"-%s x\r\n" % self.outage.encode())
         return servers
 
+    def check(self):
+        super().check()
+        if any(server.get(b"a" + QUEUE, server.now()) for server in self.servers):
+            self.queued_ns = self.now
+
+    def asks(self, client, keys, request):
+        super().asks(client, keys, request)
+        self.requests[client.current] = request, self.now
+
     def refused(self, client, keys):
-        if self.outage:
+        request, since_ns = self.requests[client.current]
+        is_behind = request.fair and request.wait_ns == 0 and self.queued_ns >= since_ns
+        if self.outage and not (is_behind and self.outage in ("OOM", "READONLY")):
             self.fail(f"{client.name} takes an outage for contention: {self.outage}")
 
     def finish(self):
