@@ -15,7 +15,7 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
 from redlock_fast._protocol.commands import HOLDER
 from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import NO, NO_QUORUM, NS_PER_MS, quorum
+from redlock_fast._protocol.rules import MAX_TRIP_NS, NO, NO_QUORUM, NS_PER_MS, quorum
 from redlock_fast._protocol.scripts import TOKEN_LENGTH
 
 _REPLY: Final = re.compile(rb"(-?\d{1,18}) (\w{1,8})(.*)")
@@ -53,7 +53,7 @@ def find_holder(session: Session, name: str | bytes, key: bytes) -> Plan[Holder 
     if round.verdict(0) == NO:
         return None
     now = session.driver.now()
-    until_ns = now + max(now - round.started_at, engine.timeouts.slow_ns)
+    until_ns = now + max(min(now - round.started_at, MAX_TRIP_NS), engine.timeouts.slow_ns)
     # Wait for more replies: the first quorum may include a key of another client's failed attempt.
     while (found := _agreed(round)) is UNKNOWN and sum(round.votes()) < engine.n and now < until_ns:
         yield Wait(now + _POLL_NS)

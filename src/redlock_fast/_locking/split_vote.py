@@ -15,7 +15,7 @@ from redlock_fast._locking.plan import Plan, Wait
 from redlock_fast._locking.waiting.waiter import Waiter
 from redlock_fast._protocol.commands import FINGERPRINT
 from redlock_fast._protocol.round import Round
-from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, is_quorum, quorum
+from redlock_fast._protocol.rules import FOREVER, MAX_TRIP_NS, NS_PER_MS, is_quorum, quorum
 
 MAX_RETRIES: Final = 8
 # Attempts collide unless they are about a round trip apart. So the random pause is up to this many
@@ -38,7 +38,9 @@ def retry_split(waiter: Waiter, refused: Hold) -> Plan[bool]:
         now = session.driver.now()
         if _is_taken(query, earlier, attempt) or not call.left_ns(now):
             break
-        longest_ns = max(min(_FIRST_PAUSE_NS << retry, _MAX_PAUSE_NS), _pause_ns(attempt))
+        # A stall of this process looks like a slow reply, so go by the faster of the two rounds.
+        trip_ns = min(_trip_ns(attempt), _trip_ns(query), MAX_TRIP_NS)
+        longest_ns = max(min(_FIRST_PAUSE_NS << retry, _MAX_PAUSE_NS), _PAUSE_TRIPS * trip_ns)
         yield Wait(now + int(min(longest_ns, call.left_ns(now)) * session.settings.jitter()))
         call.note_progress()
         if (yield from waiter.attempt(refused.key)) and (yield from waiter.confirm_fence()):
@@ -79,7 +81,7 @@ def _masters_by_token(query: Round) -> dict[int, int]:
     return found
 
 
-def _pause_ns(attempt: Round) -> int:
-    """`_PAUSE_TRIPS` times as long as a quorum took to reply to an attempt."""
-    times = sorted(ms for _, _, ms in attempt.outcomes() if ms is not None)
-    return int(_PAUSE_TRIPS * NS_PER_MS * max(times[: quorum(attempt.master_count)], default=0))
+def _trip_ns(round: Round) -> int:
+    """Return how long a quorum took to reply to a round."""
+    times = sorted(ms for _, _, ms in round.outcomes() if ms is not None)
+    return int(NS_PER_MS * max(times[: quorum(round.master_count)], default=0))

@@ -17,6 +17,8 @@ FOREVER = 1 << 62
 MAX_MS = 2**42
 # The shortest pause between two attempts of a wait, even with `retry_delay=0`.
 MIN_PAUSE_NS = 5 * NS_PER_MS
+# The longest round trip that a pause is derived from. A longer one may be a stall of this process.
+MAX_TRIP_NS = 250 * NS_PER_MS
 # A failing master's backoff starts at BACKOFF_FIRST_NS, and doubles up to BACKOFF_LAST_NS.
 BACKOFF_FIRST_NS = 10 * NS_PER_MS
 BACKOFF_LAST_NS = 500 * NS_PER_MS
