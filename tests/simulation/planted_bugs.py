@@ -83,6 +83,13 @@ ACQUIRING = [
         "Races",
     ),
     Mutant(
+        "a stall that counts as a round trip",
+        "_locking/split_vote.py",
+        "min(_trip_ns(attempt), _trip_ns(query), MAX_TRIP_NS)",
+        "_trip_ns(attempt)",
+        "Stalls",
+    ),
+    Mutant(
         "a rival's attempt that counts as a key that stays",
         "_locking/split_vote.py",
         "    if earlier is None:\n        return False",
@@ -308,6 +315,20 @@ WAITING = [
         "if not reached:",
         "if True:",
         "Crowd",
+    ),
+    Mutant(
+        "a client that moves to the back without a pause",
+        "_locking/waiting/position.py",
+        "round.started_at + _GIVE_WAY_NS",
+        "round.started_at",
+        "Unavailable",
+    ),
+    Mutant(
+        "a query of all permits after each failed attempt",
+        "_locking/waiting/waiter.py",
+        "return TRYING if is_known else CHECKING",
+        "return CHECKING",
+        "Unavailable",
     ),
     Mutant(
         "a waiter that relies on its notification",

@@ -1,0 +1,128 @@
+"""While a name stays unavailable, its waiters' rate of commands is bounded."""
+
+from collections import Counter
+
+from support.world import MS, parse
+
+from redlock_fast._locking import batch, chosen_token
+from redlock_fast._locking.call import MAX_REPEATS
+from redlock_fast._locking.kinds.readers import acquire_read
+from redlock_fast._locking.kinds.semaphore import acquire_permit, permits_of
+from redlock_fast._protocol.rules import FOREVER, quorum
+from redlock_fast._protocol.scripts import QUARANTINE_KEY
+from simulation import faults, program, verbs
+from simulation.scenarios import kinds, verdicts
+
+MANY = 24
+BLOCKED = (b"a", *permits_of(b"s", b"s", MANY))
+KINDS = (*verdicts.KINDS, "many permits", "nested reader", "batch", "chosen token")
+FAILURES = ("down", "hung", "quarantine", "OOM", "READONLY", "LOADING", "closing", "lossy")
+# The commands that a caller may send to one server for each of its keys: for each poll, each
+# second for the queue and for connecting, and in a burst.
+PER_POLL, PER_SECOND, BURST = 3, 30, 60
+
+
+@verbs.verb
+def wait_in_vain(client, random):
+    """One caller waits. Its budget stays with the client, because deletes outlast a call."""
+    session, kind = client.session, random.choice(client.world.kinds)
+    client.world.counts[f"waiting {kind}"] += 1
+    client.world.wanted[client] += {"permit": kinds.LIMIT, "many permits": MANY}.get(kind, 1)
+    request = program.Request(5000, 1500 * MS)  # it ends while the name is still unavailable
+    if kind == "many permits":
+        return acquire_permit(session, request, b"s", b"s", MANY)
+    if kind == "nested reader":
+        return acquire_read(session, request, b"a", b"a", True)
+    if kind == "batch":
+        return batch.acquire_many(session, request, [b"a"], [b"a"])
+    if kind == "chosen token":
+        (token,) = session.settings.draw(1)
+        client.world.repeatable.add(token)
+        client.world.orphans.add(token)  # its deletes end with the call
+        return chosen_token.acquire_as(session, request, b"a", b"a", token)
+    return verdicts.block(client, kind, random.choice([2500 * MS, FOREVER]), MS)
+
+
+class Unavailable(kinds.Kinds):
+    """Foreign keys and failed servers, in any mix, leave no quorum until the end.
+
+    Attributes:
+        kinds: the kinds of callers in this run.
+        failed, failure: the servers that fail until the end, and how.
+        wanted: how many keys the callers of each client have waited for, in sum.
+        excess: for each client and server, the commands beyond the permitted rate, as of `sent_ns`.
+    """
+
+    actions = faults.CONNECTIONS | {wait_in_vain: 40, faults.flush_queues: 1, faults.restart: 1}
+    reaches = (*(f"waiting {kind}" for kind in KINDS), "script join")
+    length = 7
+    pauses_ms = (0, 1, 5, 60)
+    ttls_ms = (5000,)
+    is_blocked = True
+
+    def configure(self, random):
+        super().configure(random)
+        self.n = random.choice([1, 2, 3, 3, 3, 4, 5])
+        self.processes = random.randint(2, 4)
+        self.retry_delay_ns = random.choice([50, 200, 200]) * MS
+        self.kinds = random.sample(KINDS * 2, random.choice([1, 2, 8]))
+        self.failure = random.choice(FAILURES)
+        self.guarded = self.failure == "quarantine"
+        self.wanted, self.excess, self.sent_ns = Counter(), Counter(), Counter()
+
+    def make_servers(self, random):
+        servers = super().make_servers(random)
+        usable = random.choice([quorum(self.n) - 1, random.randrange(quorum(self.n))])
+        others = random.sample(servers, self.n - usable)
+        self.failed = others[: random.choice([1, random.randint(0, len(others))])]
+        self.stored.update(BLOCKED)
+        for server in others:
+            token = random.choice([b"x", b"x", b"y"]) * 40
+            server.keys.update(dict.fromkeys(BLOCKED, (token, FOREVER)))
+        self.later(random.choice([0, 50, 500]) * MS, self._fail_servers)
+        return servers
+
+    def _fail_servers(self):
+        for server in self.failed:
+            self.note(f"master {server.index}: {self.failure}")
+            error = b"-%s x\r\n" % self.failure.encode()
+            if self.failure in ("OOM", "READONLY") and self.random.random() < 0.5:
+                server.keys.clear()  # so queries find the names free
+            server.up, server.stopped = self.failure != "down", self.failure == "hung"
+            if self.failure == "down":
+                server.disconnect()
+            elif self.failure == "quarantine":
+                server.keys[QUARANTINE_KEY] = (b"1", server.now() + 4000 * MS)
+            elif self.failure == "LOADING":
+                server.answers = {"SET": error, "script": error}
+            elif self.failure in ("OOM", "READONLY"):
+                verdicts.refuse_writes(server, error)
+
+    def sends(self, link, data):
+        if not self.is_blocked:
+            return
+        client, pair = link.client, (link.client, link.server)
+        if link.server in self.failed and b"SET" in data:
+            link.lossy |= self.failure == "lossy"
+            if self.failure == "closing":
+                link.close_by_server()
+        budgets = max(self.wanted[client], 1)
+        if self.failure == "closing":  # rule 4 repeats each round, and a handshake doubles its cost
+            budgets *= (1 + MAX_REPEATS) * (2 if link.server in self.failed else 1)
+        rate = PER_POLL / (self.retry_delay_ns / 2) + PER_SECOND / (1000 * MS)
+        permitted = budgets * rate * (self.now - self.sent_ns[pair])
+        self.excess[pair] = max(self.excess[pair] - permitted, 0) + len(parse(data)[0])
+        self.sent_ns[pair] = self.now
+        if self.excess[pair] > budgets * BURST:
+            self.fail(f"{client.name} sends too many commands for a name that is unavailable")
+
+    def finish(self):
+        self.run(3000 * MS)
+        self.is_blocked = False
+        for server in self.servers:
+            server.up, server.answers = True, {}
+            server.resume()
+            for key in BLOCKED:
+                if server.keys.get(key, (None, 0))[1] == FOREVER:
+                    del server.keys[key]
+        super().finish()
