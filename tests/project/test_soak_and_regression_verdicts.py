@@ -94,3 +94,15 @@ def test_a_flaky_case_is_listed_as_regressed_only_if_its_failure_rate_has_risen(
     builds = case(old, 0), case(new, 1)
     listed = sum(repeat_case(*builds)[0] == "regressed" for _ in range(1000))
     assert least <= listed / 1000 <= most, listed
+
+
+@pytest.mark.parametrize(
+    ("found", "lines"),
+    [
+        ({"subject": "NoQuorum"}, []),
+        ({"subject": "NoQuorum", "two-holders": "twice"}, ["in 1 of 1 runs (old: 1): twice"]),
+    ],
+)
+def test_a_problem_of_both_builds_is_listed_unless_it_is_excused(found, lines):
+    result = repeat_case(found.copy, found.copy, ["two-holders"], lambda kinds: kinds - {"subject"})
+    assert result == ("work in neither", lines)

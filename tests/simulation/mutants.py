@@ -64,10 +64,10 @@ def catch(mutant):
             done = python(*command)
         else:
             command = ["tests/simulation/run.py", mutant.finder]
-            done = python(*command, f"--steps={STEPS}", "--failures=1", "--brief")
+            done = python(*command, "--first=0", f"--steps={STEPS}", "--failures=1", "--brief")
     if done.returncode == 0:
         return None
-    if done.returncode != 1 or not done.stdout:
+    if done.returncode != 1 or len(done.stdout.splitlines()) < 2:
         sys.exit(f"{mutant.finder} does not run:\n{done.stdout}{done.stderr}")
     found = mutant.finder
     if not is_test:

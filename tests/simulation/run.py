@@ -1,6 +1,7 @@
 """Runs of the simulator: `make simulate`, or one seed again.
 
-    python tests/simulation/run.py --steps 10000000     # all scenarios, on all cores
+    python tests/simulation/run.py --steps 10000000     # all scenarios and cores, from a new seed
+    python tests/simulation/run.py --first 200          # the same, from this seed
     python tests/simulation/run.py Mixed --seed 17      # one run, and what happens in it
 
 A run that fails is shrunk to the actions that matter, and printed. Exit status 1 if any fails.
@@ -17,7 +18,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from random import Random
+from random import Random, randrange
 from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -129,7 +130,7 @@ def main():
     )
     parser.add_argument("names", nargs="*", metavar="SCENARIO", help=", ".join(SCENARIOS))
     parser.add_argument("--steps", type=int, default=10_000_000)
-    parser.add_argument("--first", type=int, default=0, metavar="SEED")
+    parser.add_argument("--first", type=int, default=randrange(10**9), metavar="SEED")
     parser.add_argument("--seed", type=int)
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--failures", type=int, default=3, help="stop after so many")
@@ -144,6 +145,7 @@ def main():
         for name in names:
             print(report(SCENARIOS[name], args.seed, args.verbose))
         return int(any(failure(SCENARIOS[name], args.seed) for name in names))
+    print(f"first seed {args.first}", flush=True)
     began = time.monotonic()
     total, failed = search(names, args.first, args.steps, args.processes, args.failures)
     counts = [f"{total[name]:,} {name}" for name in ("runs", "steps", "faults", "locks", "fences")]

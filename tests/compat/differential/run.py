@@ -3,7 +3,8 @@
 Also how long a refused call takes, and how many attempts it makes. `--long` instead counts the
 commands of long waits, and restarts the servers with a command in flight.
 
-    python run.py --seeds 0:50                   # all libraries
+    python run.py                                # all libraries, with 25 new seeds
+    python run.py --seeds 50                     # the same, from this seed
     python run.py redis_py --seeds 7:8 --trace   # every step of one sequence
     python run.py glasslion --fetch              # download it: it has redlock-py's module name
 
@@ -16,6 +17,7 @@ Without its original, a drop-in is compared with its own direct path. A differen
 import argparse
 import logging
 import os
+import random
 import sys
 import tempfile
 import warnings
@@ -158,7 +160,7 @@ def main():
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("libraries", nargs="*", default=LIBRARIES, help=", ".join(LIBRARIES))
-    parser.add_argument("--seeds", default="0:20")
+    parser.add_argument("--seeds", metavar="FIRST[:END]", default=str(random.randrange(10**6)))
     parser.add_argument("--trace", action="store_true")
     parser.add_argument("--fetch", action="store_true")
     parser.add_argument("--long", action="store_true")
@@ -167,7 +169,10 @@ def main():
     logging.disable(logging.CRITICAL)
     warnings.simplefilter("ignore")
     BaseLock.default_timeout, redis_lock_steps.FIRST_WAIT_MS = LEASE_S, 50
-    passed, seeds = True, range(*map(int, args.seeds.split(":")))
+    first, _, end = args.seeds.partition(":")
+    passed, seeds = True, range(int(first), int(end or int(first) + 25))
+    if not args.long:
+        print(f"first seed {first}", flush=True)
     with tempfile.TemporaryDirectory(prefix="redlock_fast-differential-") as folder:
         if args.fetch:
             peers = import_module("compat.peers.run")

@@ -20,10 +20,11 @@ def is_clear(new, old, runs):
     return chance < CHANCE
 
 
-def repeat_case(run_old, run_new, certain=()):
+def repeat_case(run_old, run_new, certain=(), unexcused=set):
     """Run a case until the new build is clearly worse, or is not. Return outcome and findings.
 
-    A problem of a `certain` kind counts at once, unless the old build has it too.
+    A problem of a `certain` kind counts at once, unless the old build has it too. The findings
+    are the problems that have become more frequent, and those that `unexcused(kinds)` returns.
     """
     new, old, texts = Counter(), Counter(), {}
     for runs in range(1, MOST_RUNS + 1):
@@ -42,8 +43,9 @@ def repeat_case(run_old, run_new, certain=()):
         )
         if regressed or max(worse.values(), default=0) <= runs / 5:
             break
-    if not worse:
-        return "work in neither" if new else "work", []
-    kinds = {texts[kind]: kind for kind in worse}  # a failed call may be a verdict too
+    listed = [*sorted(unexcused(new.keys() - worse.keys())), *worse]
+    kinds = {texts[kind]: kind for kind in listed}  # a failed call may be a verdict too
     lines = [f"in {new[k]} of {runs} runs (old: {old[k]}): {text}" for text, k in kinds.items()]
+    if not worse:
+        return "work in neither" if new else "work", lines
     return "regressed" if regressed else "intermittent", lines

@@ -9,7 +9,7 @@ Both builds get this tree's tests: the generated calls of `tools/ordinary`, and 
 sweep. The sample leaves out the heavy loads, and begins with the basic cases: each operation after
 an idle connection was closed, dropped or paused. A failed call counts here even if the sweep would
 excuse it. A case runs on the old build only if it fails on the new one, and a difference is
-repeated on both.
+repeated on both. A case that works in neither is listed if the sweep would not excuse it.
 
 Before those, a fleet of clients runs on both builds at the same time (`fleet.py`), and the costs of
 its work are compared (`figures.py`). A difference counts if three runs in a row show it. An untrue
@@ -23,6 +23,7 @@ import argparse
 import json
 import math
 import os
+import random
 import subprocess
 import sys
 import tempfile
@@ -49,6 +50,9 @@ SCENES = ("zones", "proxy")  # these run side by side
 OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
 BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
 LAST_CASE_S = 20  # no case starts with less time left
+# The failures that are compared even if the faults excuse them, under names that no verdict has.
+# Whether a fault meets the calls of other roles depends on how long the subject's took.
+EXCUSABLE = {"subject": "subject", "bystander": "bystander", "any key left": "key-left"}
 
 
 def run_calls(library, names):
@@ -88,9 +92,16 @@ def problems(stage, case, library):
     """Run a case. Return a description of each kind of problem, excused or not."""
     trial = Trial(stage, case, library=library)
     failures = judge.failures(trial)
-    # Whether a fault meets the calls of other roles depends on how long the subject's took.
-    comparable = failures.keys() & {"subject", "bystander", "key-left"}
-    return {kind: failures[kind] for kind in sorted(comparable)} | judge.verdicts(trial)
+    found = {kind: failures[failure] for kind, failure in EXCUSABLE.items() if failure in failures}
+    return found | judge.verdicts(trial)
+
+
+def unexcused(stage, case, kinds):
+    """Return those of these kinds of problems that the sweep would not excuse."""
+    verdicts = set(kinds) - set(EXCUSABLE)
+    if verdicts and all(judge.needs_reference(case, kind) for kind in verdicts):
+        return verdicts - set(judge.verdicts(Trial(stage, case, reference=True)))
+    return verdicts
 
 
 def run_fleets(scene, *libraries):
@@ -158,7 +169,7 @@ class Comparison:
 
     def compare_case(self, stage, case):
         builds = (partial(problems, stage, case, library) for library in (self.old, self.new))
-        outcome, lines = repeat_case(*builds, judge.CERTAIN)
+        outcome, lines = repeat_case(*builds, judge.CERTAIN, partial(unexcused, stage, case))
         with self._lock:
             self.counts["sweep"][outcome] += 1
             if lines:
@@ -176,11 +187,12 @@ def main():
     parser.add_argument(
         "--time", type=float, default=300, help="seconds after the fleet; all basic cases run"
     )
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--jobs", type=int, default=8, help="cases that run at once")
     options = parser.parse_intermixed_args()
     if options.fleet and options.cases:
         parser.error("--fleet runs no case of the sweep")
+    print(f"seed {options.seed}", flush=True)
     cases, _ = singles()
     if not options.cases:
         basic, others = sample(cases, options.seed)

@@ -6,8 +6,8 @@
     python tests/tools/sweep/run.py 'release/asyncio/*/reset@*'
 
 A case is named operation/caller/state/load/servers/transport/fault@moment; `cases.py` has the
-values and `judge.py` the rules. The seed fixes the order of the cases, and the time says how far a
-run gets. Each case has one outcome, and only the last gives exit status 1:
+values and `judge.py` the rules. The seed, a new one by default, fixes the order of the cases, and
+the time says how far a run gets. Each case has one outcome, and only the last gives exit status 1:
 
     passed        every fault struck, every call succeeded, and no rule was broken
     not struck    no rule was broken, but a fault's moment never came, or it met nothing
@@ -19,6 +19,7 @@ run gets. Each case has one outcome, and only the last gives exit status 1:
 """
 
 import argparse
+import random
 import sys
 import threading
 import time
@@ -121,12 +122,13 @@ def main():
     )
     parser.add_argument("cases", nargs="*", help="names of cases, with * for any text")
     parser.add_argument("--time", type=float, default=float("inf"), help="in seconds")
-    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--pairs", action="store_true", help="draw a second fault for each case")
     parser.add_argument("--jobs", type=int, default=8, help="light cases that run at once")
     parser.add_argument("--once", action="store_true", help="count verdicts without repeating them")
     parser.add_argument("--verbose", action="store_true", help="print each case")
     options = parser.parse_args()
+    print(f"seed {options.seed}", flush=True)
     if not (cases := select(options)):
         parser.error("no case has such a name")
     heavy = [case for case in cases if case.load in HEAVY]
