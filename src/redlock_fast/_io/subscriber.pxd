@@ -36,6 +36,7 @@ cdef class Subscriber:
     cdef Reactor _detach(self)
     cdef _disconnect(self)
     cdef _changed(self, bytes channel)
+    cdef _send_changes(self)
     cdef _exchange(self, Engine engine)
     cdef _dropped(self, int i)
     cdef _deliver(self, int i, Connection connection, parser)

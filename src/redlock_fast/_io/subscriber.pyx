@@ -114,12 +114,21 @@ cdef class Subscriber:
         finally:
             self.pipelines -= 1
             if self.unsent:
-                self.poll()
+                self._send_changes()
 
     cdef _changed(self, bytes channel):
         self.unsent[channel] = None
         if not self.pipelines:
+            self._send_changes()
+
+    cdef _send_changes(self):
+        """Send the changed subscriptions. Those of one event loop iteration share a write."""
+        cdef Reactor reactor = self.reactor
+        if reactor is None or self.watcher is None or not self.loop.is_running():
             self.poll()
+        elif not reactor.sockets.run_requested:
+            # Unlike a scheduled callback, the poller's event also reaches a later loop.
+            reactor.sockets.request_run()
 
     cpdef bint is_refused(self) noexcept:
         """Return whether too few masters for a quorum accept connections and subscriptions."""
