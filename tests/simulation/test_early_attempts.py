@@ -59,7 +59,7 @@ def test_early_attempts_overtake_a_slow_client_at_most_once_per_turn():
 
 def become_second(kinds, cancel=False):
     """Callers of a client with a recent short hold wait behind two rivals, and the first leaves."""
-    world = contend(clients=2, times=1)
+    world = contend(clients=2, times=1, hold=1)
     world.run(200 * MS)
     client, (server,) = world.history[-1].client, world.servers  # it has waited in the queue
     rivals = [b"%015d%024d1" % (number, 0) for number in (1, 2)]

@@ -1,0 +1,73 @@
+"""A refused caller tries once more before it joins an empty queue."""
+
+import pytest
+from support.world import MS, Queue
+
+from redlock_fast._locking.request import BY_RETRIES
+from redlock_fast._protocol.queue_scripts import QUEUE
+from redlock_fast._protocol.rules import FOREVER
+from simulation.scenarios.verdicts import block
+from simulation.test_fairness import healthy, start
+
+ROUND_TRIP_NS = 2 * MS
+
+
+def collide(n=1, free_on=0, wait_ns=FOREVER):
+    """Run a call until its first attempt is refused.
+
+    Returns:
+        The world, the names of the first server's commands, and a list for the call's result.
+    """
+    world = healthy(1, n)
+    (client,), first = world.clients, world.servers[0]
+    start(client, block(client, "plain", 0, 0))  # connects
+    world.run(20 * MS)
+    world.latency = lambda: ROUND_TRIP_NS // 2
+    client.session.settings.jitter = lambda: 0.5
+    client.session.settings.retries = 3
+    commands, run = [], first.run
+    first.run = lambda name, *args: commands.append(name) or run(name, *args)
+    for server in world.servers[free_on:]:
+        server.keys[b"a"] = (b"rival", FOREVER)
+    results = start(client, block(client, "plain", wait_ns, 0))
+    while not commands:
+        world.run(ROUND_TRIP_NS // 10)
+    return world, commands, results
+
+
+def test_a_collision_with_a_short_hold_needs_no_queue_entry_or_subscription():
+    world, commands, results = collide()
+    del world.servers[0].keys[b"a"]
+    world.run(10 * ROUND_TRIP_NS)
+    assert results == [True]
+    assert commands == ["set", "number", "set", "release"]
+    assert not world.servers[0].channels
+
+
+def test_a_caller_that_is_refused_again_joins_the_queue():
+    world, commands, _ = collide()
+    world.run(10 * ROUND_TRIP_NS)
+    assert commands[: commands.index("join")].count("set") == 2
+
+
+def test_the_second_attempt_passes_no_waiter():
+    world, commands, results = collide()
+    world.servers[0].keys[b"a" + QUEUE] = (Queue({b"%015d%024d1" % (1, 0): FOREVER}), FOREVER)
+    del world.servers[0].keys[b"a"]
+    world.run(500 * MS)
+    assert (commands.count("set"), results) == (1, [])
+
+
+def test_the_second_attempt_uses_up_no_retry():
+    world, _, results = collide(wait_ns=BY_RETRIES)
+    world.run(290 * MS)  # three pauses take 300 ms
+    assert results == []
+    world.run(50 * MS)
+    assert results == [False]
+
+
+@pytest.mark.parametrize(("free_on", "attempts"), [(0, 2), (1, 1)], ids=["held", "split"])
+def test_no_second_attempt_follows_a_split_vote(free_on, attempts):
+    world, commands, _ = collide(3, free_on)
+    world.run(10 * ROUND_TRIP_NS)
+    assert commands[: commands.index("join")].count("set") == attempts
