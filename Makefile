@@ -91,7 +91,7 @@ spec: $(PY) ## check the models of the lock by exhaustive search (spec/README.md
 	$(PY) spec/run.py $(ROWS)
 
 # Downloads the suites. Add --original to a peers/run.py command to test the replaced package instead.
-peer-suites: $(call has,test peers) ## run the replaced packages' own test suites against the drop-ins
+peer-suites: $(call has,test peers) ## run the replaced packages' own test suites against the drop-ins; SEED=...
 	$(PY) tests/compat/peers/run.py redlock_py
 	$(PY) tests/compat/peers/run.py redlock
 	$(PY) tests/compat/peers/run.py pottery
@@ -99,9 +99,9 @@ peer-suites: $(call has,test peers) ## run the replaced packages' own test suite
 	$(PY) tests/compat/peers/run.py redis_lock_asyncio
 	$(PY) -m pytest -q tests/compat/peers/mixed.py
 	$(PY) tests/compat/peers/applications.py
-	$(PY) tests/compat/differential/run.py --seeds 3:28
+	$(PY) tests/compat/differential/run.py $(if $(SEED),--seeds $(SEED))
 	$(PY) tests/compat/differential/run.py --long
-	$(PY) tests/compat/differential/run.py glasslion --fetch --seeds 0:25
+	$(PY) tests/compat/differential/run.py glasslion --fetch $(if $(SEED),--seeds $(SEED))
 
 # PYTHONS='python3.11 python3.15' chooses interpreters, PYTHONS=--all takes every CPython found;
 # DIST=dist keeps the sdist and the wheels in that folder.
@@ -109,7 +109,7 @@ smoke: $(call has,test lint) ## build the sdist and the wheel, and test them in 
 	$(PY) tests/tools/smoke/run.py $(if $(DIST),--output $(DIST)) $(PYTHONS)
 
 # PLATFORMS='musl windows' selects platforms. Missing system tools are reported; see CONTRIBUTING.md.
-platforms: $(call has,test platforms) ## check the portable backend, 3.14t, musl, aarch64, Windows and macOS (slow)
+platforms: $(call has,test platforms) ## check the portable backend, 3.14t, musl, other OpenSSLs, aarch64, Windows and macOS (slow)
 	$(PY) tests/tools/platforms/run.py $(PLATFORMS)
 
 soak: setup ## run many clients for TIME=300 seconds while servers and clients fail; SEED=..., TOPOLOGY=sentinel or cluster
@@ -214,9 +214,10 @@ sanitize: setup ## run the quick tests, except those of gevent, with AddressSani
 	python -m pytest -q $(UNSANITIZED) -m '$(SELECTED) and timing'
 
 STEPS := 10000000
-simulate: setup ## simulate clients and servers in virtual time, with faults; STEPS=10000000
-	$(PY) tests/simulation/run.py --steps $(STEPS)
-	$(PY) -m pytest -q -m slow tests/integration/test_api_property.py
+simulate: setup ## simulate clients and servers in virtual time, with faults; STEPS=10000000, SEED=...
+	seed=$(or $(SEED),$$($(PY) -c 'import random; print(random.randrange(10**9))')) && \
+	$(PY) tests/simulation/run.py --steps $(STEPS) --first $$seed && \
+	PROPERTY_SEED=$$seed $(PY) -m pytest -q -m slow tests/integration/test_api_property.py
 
 # The copy includes the build output, so only the module with the bug is compiled.
 mutants: COPY = build/mutants

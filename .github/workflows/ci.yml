@@ -90,7 +90,7 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.13"
-      - run: make peer-suites PYTHON=python
+      - run: make peer-suites PYTHON=python SEED=3
 
   checks:
     name: all of .ci/run

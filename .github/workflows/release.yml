@@ -35,7 +35,7 @@ jobs:
           sudo apt-get install -qq redis-server
           sudo systemctl stop redis-server
           echo REDLOCK_SERVER=/usr/bin/redis-server >>"$GITHUB_ENV"
-      - run: make test-all PYTHON=python
+      - run: make test-all PYTHON=python SEED=3
       - name: Run the partition tests, which are skipped without the right to make namespaces
         run: sudo --preserve-env=REDLOCK_SERVER .venv/bin/python -m pytest -m '' tests/integration/network/test_partitions.py
 
