@@ -44,7 +44,7 @@ def tree_with(bug, tree):
 
 
 def run(tool, *arguments, **env):
-    command = [sys.executable, TOOLS / tool / "run.py", *arguments]
+    command = [sys.executable, TOOLS / tool / "run.py", "--seed=0", *arguments]
     done = subprocess.run(command, env=os.environ | env, stdout=subprocess.PIPE, text=True)
     return done.returncode, done.stdout
 
