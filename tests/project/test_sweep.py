@@ -99,4 +99,5 @@ def test_the_comparison_lists_what_fails_only_in_the_new_build(tmp_path):
     status, output = run("regressions", old, "--new", new, ENTER + "none@*", ENTER + "close@idle")
     assert status == 1
     assert f"REGRESSED {ENTER}close@idle" in output
+    assert f"WORK IN NEITHER {ENTER}none@" in output
     assert "sweep: 0 work, 1 work in neither, 0 intermittent, 1 regressed" in output
