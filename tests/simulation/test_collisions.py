@@ -12,6 +12,11 @@ from simulation.test_fairness import healthy, start
 ROUND_TRIP_NS = 2 * MS
 
 
+def run_until(world, condition):
+    while not condition():
+        world.run(ROUND_TRIP_NS // 10)
+
+
 def collide(n=1, free_on=0, wait_ns=FOREVER):
     """Run a call until its first attempt is refused.
 
@@ -30,8 +35,7 @@ def collide(n=1, free_on=0, wait_ns=FOREVER):
     for server in world.servers[free_on:]:
         server.keys[b"a"] = (b"rival", FOREVER)
     results = start(client, block(client, "plain", wait_ns, 0))
-    while not commands:
-        world.run(ROUND_TRIP_NS // 10)
+    run_until(world, lambda: commands)
     return world, commands, results
 
 
@@ -44,10 +48,26 @@ def test_a_collision_with_a_short_hold_needs_no_queue_entry_or_subscription():
     assert not world.servers[0].channels
 
 
-def test_a_caller_that_is_refused_again_joins_the_queue():
+def test_a_caller_that_is_refused_again_joins_with_one_query_and_one_subscription():
     world, commands, _ = collide()
     world.run(10 * ROUND_TRIP_NS)
-    assert commands[: commands.index("join")].count("set") == 2
+    assert commands[:4] == ["set", "number", "set", "join"]
+    assert list(world.servers[0].channels) == [b"a:released"]
+
+
+@pytest.mark.parametrize("delay_ns", range(0, 4 * ROUND_TRIP_NS, ROUND_TRIP_NS // 2))
+def test_a_caller_that_finds_itself_second_after_an_empty_queue_is_notified(delay_ns):
+    world, commands, results = collide()
+    (server,), rival = world.servers, b"%015d%024d1" % (1, 0)
+    run_until(world, lambda: "number" in commands)
+    server.keys[b"a" + QUEUE] = (Queue({rival: FOREVER}), FOREVER)
+    run_until(world, lambda: "join" in commands)
+    del server.keys[b"a"]
+    world.run(delay_ns)
+    assert commands.count("set") == 2
+    server.run("leave", [b"a" + QUEUE, rival], server.now())
+    world.run(10 * ROUND_TRIP_NS)
+    assert results == [True]
 
 
 def test_the_second_attempt_passes_no_waiter():
