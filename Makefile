@@ -53,12 +53,14 @@ test: setup $(VENV)/collected ## run the quick tests; MARKS='...' selects others
 	@$(if $(MARKS),,echo 'These were the quick tests; "make test-all" runs all, also on the other loops.')
 	@$(PY) tests/tools/total.py build/tests.xml build/timing.xml
 
-ci: ## run the checks that a change must pass, on the last commit in a fresh clone (20 minutes)
+ci: ## run the checks that a change must pass, on the last commit in a fresh clone (12 minutes)
 	bash .ci/run
 
-test-all: $(call has,test slow recipes) ## run all tests, then peer-suites, test-lowest and sanitize
+test-all: $(call has,test slow recipes) ## run all tests, then a minute of sweep, the portable backend, peer-suites, test-lowest and sanitize
 	$(PY) -m pytest $(SIDE_BY_SIDE) -m 'not timing' -rs
 	$(PY) -m pytest -m timing -rs
+	$(MAKE) sweep TIME=60
+	$(PY) tests/tools/platforms/run.py portable-core
 	$(MAKE) peer-suites
 	$(MAKE) test-lowest
 	$(MAKE) sanitize

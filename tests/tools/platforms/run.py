@@ -220,7 +220,7 @@ PLATFORMS = {
 
 
 def main():
-    parts = {"portable-build": build_portable, "portable-core": lambda: portable(*CORE_TESTS)}
+    parts = {"portable-core": lambda: portable(*CORE_TESTS)}
     known = PLATFORMS | parts
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("platforms", nargs="*", default=PLATFORMS, help=", ".join(known))
