@@ -100,6 +100,7 @@ cdef int _end_spare(Node node, Connection spare, int64_t now) except -1:
     if was_open and spare.outcome == "timeout" and spare.options.tls is None:
         # The server is paused, and plain TCP has no probe, so delay the next spare to limit load.
         node.spare_ns = now + spare.timeouts.connect_ns + node.shared.jittered_ns(SILENCE_NS)
-    elif spare.dial is not None:        # time spent on this spare does not make the next one late
+    elif spare.dial is not None:
+        # The next spare was not due while this one was connecting, so it must not count as late.
         node.spare_ns = max(node.spare_ns, min(now, spare.dial.limit_ns))
     return node._count_end(spare)
