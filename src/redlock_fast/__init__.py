@@ -26,7 +26,7 @@ from redlock_fast.errors import (
     ShortTTLWarning,
 )
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "ClosedError",
