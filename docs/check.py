@@ -1,10 +1,10 @@
-"""Looks at the site in a browser, as readers do: `make site-check`.
+"""Check the built documentation site in a browser: `make site-check`.
 
     python docs/check.py build/docs --pictures /tmp/pictures
 
-Serves the folder on this machine, opens each page in Chromium, wide and narrow, light and dark, and
-fails if a reader would have to scroll sideways, follow a broken link, miss a picture or a result of
-the search, or if a script fails. Links to other sites are not followed.
+Serves the folder on loopback and opens each page in Chromium, at two widths and in both themes.
+Fails on horizontal scrolling, a broken link or image, a search without results, or a JavaScript
+error. Links to other sites are not followed.
 """
 
 from __future__ import annotations
@@ -61,12 +61,12 @@ SEARCH_S = 5
 
 
 class Browser:
-    """One tab of Chromium, by the DevTools protocol: JSON that ends with a zero byte, in pipes."""
+    """Controls one Chromium tab with the DevTools protocol (NUL-terminated JSON over pipes)."""
 
     def __init__(self, program: str, profile: str) -> None:
         theirs_in, self._out = os.pipe()
         self._in, theirs_out = os.pipe()
-        root = ["--no-sandbox"] if os.geteuid() == 0 else []  # it refuses to start otherwise
+        root = ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium requires this flag as root
         self._pid = os.posix_spawn(
             program,
             [program, *FLAGS, *root, f"--user-data-dir={profile}", "--remote-debugging-pipe"],
@@ -113,19 +113,19 @@ class Browser:
         return result
 
     def open(self, url: str) -> None:
-        """Go to a page, and wait until all of it is there."""
+        """Navigate to a page, and wait until it has loaded."""
         self.events.clear()
         self.do("Page.navigate", url=url)
         while not any(event["method"] == "Page.loadEventFired" for event in self.events):
             self.events.append(self._message())
 
     def ask(self, expression: str) -> Any:
-        """The value of some JavaScript."""
+        """Evaluate a JavaScript expression in the page, and return its value."""
         done = self.do("Runtime.evaluate", expression=expression, returnByValue=True)
         return done["result"]["value"]
 
     def show(self, width: int, theme: str) -> None:
-        """Change the screen."""
+        """Set the viewport's width and the preferred color scheme."""
         self.do(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -137,14 +137,14 @@ class Browser:
         self.do("Emulation.setEmulatedMedia", features=features)
 
     def picture(self) -> bytes:
-        """The whole page as PNG."""
+        """Return a PNG screenshot of the whole page."""
         size = self.do("Page.getLayoutMetrics")["cssContentSize"]
         clip = {**size, "scale": 1}
         done = self.do("Page.captureScreenshot", captureBeyondViewport=True, clip=clip)
         return base64.b64decode(done["data"])
 
     def errors(self) -> Iterator[str]:
-        """What failed since the page was opened."""
+        """Yield the JavaScript exceptions and logged errors since the page was opened."""
         for event in self.events:
             if event["method"] == "Runtime.exceptionThrown":
                 yield event["params"]["exceptionDetails"]["exception"]["description"]
@@ -161,15 +161,15 @@ class Browser:
 
 
 class Quiet(SimpleHTTPRequestHandler):
-    """Logs nothing."""
+    """A static file handler that does not log requests."""
 
     def log_message(self, *args: object) -> None:
-        """Called for each request."""
+        """Discard the log message."""
 
 
 @contextmanager
 def served(folder: Path) -> Iterator[str]:
-    """Its URL while it is served, on this machine only."""
+    """Serve `folder` on loopback for the duration of the block, and yield its URL."""
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(folder))) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield f"http://127.0.0.1:{server.server_port}/"
@@ -177,7 +177,7 @@ def served(folder: Path) -> Iterator[str]:
 
 
 def look(browser: Browser, site: str, folder: Path, pictures: Path | None) -> Iterator[str]:
-    """Each fault, in words."""
+    """Open every page, and yield a message for each overflow, error, or broken link or image."""
     ids: dict[str, set[str]] = {}
     links: dict[str, set[str]] = defaultdict(set)
     for file in sorted(folder.rglob("*.html")):
@@ -207,7 +207,7 @@ def look(browser: Browser, site: str, folder: Path, pictures: Path | None) -> It
 
 
 def search(browser: Browser, site: str) -> Iterator[str]:
-    """Each word that the search of the site does not find."""
+    """Yield a message for each word in `SEARCHES` that the site's search does not find."""
     for word in SEARCHES:
         browser.open(f"{site}search.html?q={word}")
         until = time.monotonic() + SEARCH_S
@@ -219,7 +219,7 @@ def search(browser: Browser, site: str) -> Iterator[str]:
 
 
 def main() -> None:
-    """Read the command line, look at the site, and tell what is wrong."""
+    """Check the site, and exit with the list of problems if there are any."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("folder", type=Path, help="the site, as `make docs` builds it")
     parser.add_argument("--pictures", type=Path, help="a folder for a PNG of each page")

@@ -27,7 +27,7 @@ def with_absolute_links(markdown: str, repository: str, commit: str) -> str:
 
 
 def main() -> None:
-    """Write both files in the current folder."""
+    """Write README-PyPI.md and update pyproject.toml, in the current folder."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("repository", help="the URL of the repository on GitHub")
     parser.add_argument("commit", help="the commit whose files the links show")

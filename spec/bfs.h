@@ -38,16 +38,19 @@ static string text(const char* format, ...) {
 
 static int count(int bits) { return __builtin_popcount(bits); }
 
-// State: bytes only, so that it has no padding. A model adds its first states, and gives `run` a
-// function that emits all that can follow a state.
+// `State` must consist of bytes only: states are compared with memcmp, so they cannot have padding.
+// A model adds its initial states, and passes `run` a function that emits a state's successors.
 template <class State>
 struct Search {
   static constexpr uint32_t NONE = UINT32_MAX;
   std::vector<State> states;
-  std::vector<uint32_t> parents, table = std::vector<uint32_t>(1 << 20);  // table: index + 1
-  std::map<string, std::pair<uint32_t, string>> broken;  // property: state before, last step
+  // `table` is a hash table. Each slot holds an index into `states` plus 1, or 0 if it is empty.
+  std::vector<uint32_t> parents, table = std::vector<uint32_t>(1 << 20);
+  // For each violated property: the index of the preceding state, and the step that violated it.
+  std::map<string, std::pair<uint32_t, string>> broken;
   uint32_t current = NONE;
-  const State* wanted = nullptr;  // while a trace is told: the state whose step is looked for
+  // While printing a trace: the successor whose step label is needed.
+  const State* wanted = nullptr;
   string step;
 
   static uint64_t hash(const State& state) {
@@ -65,7 +68,7 @@ struct Search {
     return h ^ h >> 32;
   }
 
-  // Where the table has this state, or has room for it.
+  // Returns the hash table slot that holds this state, or the empty slot where it belongs.
   uint32_t& find(const State& state) {
     size_t mask = table.size() - 1, at = hash(state) & mask;
     while (table[at] && memcmp(&states[table[at] - 1], &state, sizeof state)) at = (at + 1) & mask;
@@ -84,7 +87,8 @@ struct Search {
     place = states.size();
   }
 
-  // `label` tells the step in words; `violated` names the properties that it breaks, each with a |.
+  // Adds a successor of the current state. `label()` describes the step that leads to it.
+  // `violated` lists the properties that the step violates, each followed by "|".
   template <class Label>
   void emit(const State& state, const string& violated, Label label) {
     if (wanted) {
@@ -110,15 +114,15 @@ struct Search {
     printf("    %s\n", step.c_str());
   }
 
-  // Checks the properties that the command line names, in capitals. Ends when all of them are
-  // broken, or all states were seen, or `lim` million.
+  // Checks the properties named in capitals on the command line. Stops when all of them are
+  // violated, when all states are explored, or after `lim` million states.
   template <class Follow>
   void run(Follow follow) {
     size_t limit = option("lim", 100) * 1000000ul, asked = 0;
     for (auto& [name, value] : options) asked += isupper(name[0]) != 0;
     for (current = 0; current < states.size() && states.size() <= limit; current++) {
       if (broken.size() == asked) break;
-      State state = states[current];  // a copy: `states` moves as it grows
+      State state = states[current];  // copied, because `states` reallocates as it grows
       follow(state);
     }
     bool all = current == states.size();

@@ -12,24 +12,31 @@ const int N = 3, QUORUM = N / 2 + 1, ROUNDS = 3, LONGEST = 3, NONE_LOST = LONGES
 
 struct Master {
   uint8_t left;               // ticks until its key expires
-  uint8_t sent, lost;         // a bit for each extension
-  uint8_t replied;            // it has confirmed the last one
-  uint8_t shortest, doubted;  // the shortest ttl that was lost; that the client allows for
+  uint8_t sent, lost;         // bit masks of the extensions that are in flight, and that were lost
+  uint8_t replied;            // 1 if this master has confirmed the latest extension
+  // The shortest ttl of a lost extension: the true value, and the value that the client assumes.
+  uint8_t shortest, doubted;
 
   bool operator<(const Master& other) const { return memcmp(this, &other, sizeof other) < 0; }
 };
 
 struct State {
-  uint8_t valid, extensions, age;  // ticks until the deadline; how many; ticks since the last one
+  // Ticks until the deadline, number of extensions sent, and ticks since the latest extension.
+  uint8_t valid, extensions, age;
   uint8_t ttl[ROUNDS];
   Master masters[N];  // sorted, since they are interchangeable
 };
 
 struct Expiry : Search<State> {
-  // A broken connection puts in doubt 0: nothing; 1: every lock; 2: the locks whose commands it
-  // lost; 3: the same, for the shortest ttl of those commands; 4: for the ttl of the last one.
+  // What the client assumes after a connection breaks:
+  //   0: no lost command will run;
+  //   1: the key of any lock may be shortened;
+  //   2: only the keys of locks with lost commands may be shortened;
+  //   3: like 2, but no further than to the shortest ttl of those commands;
+  //   4: like 2, but no further than to the ttl of the last of those commands.
   const int doubt = option("doubt", 3);
-  // When the table of doubts is full, an entry 1: is dropped; 2: merges with those of other locks.
+  // What happens to an entry when the client's table of lost commands is full. 1: it is dropped; 2:
+  // it is merged with the entries of other locks.
   const int evict = option("evict", 0);
 
   void follow(const State& s) {
@@ -53,7 +60,7 @@ struct Expiry : Search<State> {
     int lasting = 0;
     for (Master& m : x.masters) {
       lasting += m.left >= x.valid;
-      if (!m.left && !m.replied) m = {};  // it never has the key again
+      if (!m.left && !m.replied) m = {};  // an expired key never returns, so merge these states
     }
     std::sort(x.masters, x.masters + N);
     emit(x, lasting < QUORUM ? violated + "LASTS|" : violated, label);
@@ -77,10 +84,10 @@ struct Expiry : Search<State> {
     step(x, "", [&] { return text("a master runs extension %d%s", k + 1, next ? "" : ", late"); });
   }
 
-  // `killed`: the next connection proves that this one is gone.
+  // Breaks a connection. With `killed`, CLIENT KILL succeeds, so its commands can no longer run.
   void break_off(State x, int n, bool killed) {
     Master& m = x.masters[n];
-    if (doubt == 1 && !killed) m.doubted = 0;  // it may have lost commands of other locks
+    if (doubt == 1 && !killed) m.doubted = 0;  // commands of other locks may have been lost
     for (int k = 0; k < x.extensions && !killed; k++) {
       if (!(m.sent >> k & 1)) continue;
       m.lost |= 1 << k;
@@ -116,7 +123,7 @@ struct Expiry : Search<State> {
       m.replied = 0;
     }
     if (replies < QUORUM) return;
-    // No command of this lock is shorter than the shortest ttl that it has had.
+    // A lost extension cannot have a shorter ttl than the shortest one ever sent for this lock.
     least = std::max<int>(least, *std::min_element(x.ttl, x.ttl + x.extensions));
     int given = trusted >= QUORUM ? ttl : least;
     x.valid = std::max<int>(x.valid, given - x.age);

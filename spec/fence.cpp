@@ -1,26 +1,27 @@
-// Fencing tokens from masters' counters: does each lock get a number of its own, and a later one a
-// larger number?
+// Are fencing tokens, which come from the masters' counters, unique and increasing?
 //
-// Three masters, each with a counter; two tries (TRIES) for the lock. A SET that is granted raises
-// the master's counter, and answers it. The largest answer of a quorum is the fencing token. Unless
-// a quorum has exactly that, it is written back: smaller counters are set to it. There is no time:
-// a key may vanish at any moment, a message take for ever, a client pause anywhere.
+// There are three masters, each with a counter, and TRIES attempts to acquire the lock. A granted
+// SET increments the master's counter and returns it. The fencing token is the largest reply from a
+// quorum. Unless a quorum returned exactly that value, the token is written back: smaller counters
+// are raised to it. Time is not modelled: a key may vanish at any moment, a message may be delayed
+// indefinitely, and a client may pause anywhere.
 //
-// UNIQUE: no two tries obtain the same token.
-// ORDER: a try that begins after another one has obtained its token obtains a larger one.
-// OBTORDER: a token that is obtained later is larger, also if the tries overlap.
+// UNIQUE: no two attempts obtain the same token.
+// ORDER: an attempt that begins after another has obtained its token obtains a larger one.
+// OBTORDER: a token that is obtained later is larger, even if the attempts overlap.
 #include "bfs.h"
 #ifndef TRIES
 #define TRIES 2
 #endif
-const int N = 3, QUORUM = N / 2 + 1, MOST = 14;  // MOST: no counter is larger
+const int N = 3, QUORUM = N / 2 + 1, MOST = 14;  // MOST is the upper bound of the counters
 enum Phase { IDLE, TRYING, WRITING, DONE, OVER };
 
 struct Try {
-  uint8_t phase, before, token;  // before: the largest token that was obtained before it began
-  uint8_t answer[N];             // the counter that each master answered; 0: none
-  uint8_t read, written;         // masters whose answers made the token; that have written it back
-  uint8_t twice, old;            // masters that executed the SET twice; 1: begun before a crash
+  uint8_t phase, before, token;  // before: the largest token obtained before this attempt began
+  uint8_t answer[N];             // the counter that each master returned; 0: no reply
+  uint8_t read, written;         // bit masks: masters whose reply was used; that ran the write-back
+  // Mask of masters that ran the SET twice; 1 if begun before a crash.
+  uint8_t twice, old;
 };
 
 struct State {
@@ -29,25 +30,27 @@ struct State {
 };
 
 struct Fence : Search<State> {
-  const int fast = option("fast", 1);  // 1: a token that a quorum has answered is not written back
-  const int back = option("back", 1);  // 0: nor is any other
-  const int all = option("all", 0);    // 1: also to masters whose answers did not make the token
-  const int cond = option("cond", 1);  // 0: also where the key is no longer the try's
-  const int enough = option("enough", QUORUM);  // how many masters must have written it
-  const int jump = option("jump", 1);           // a SET raises the counter by up to that
+  const int fast = option("fast", 1);  // 1: skip the write-back if a quorum returned the token
+  const int back = option("back", 1);  // 0: never write the token back
+  const int all = option("all", 0);    // 1: also write back to masters whose replies were unused
+  const int cond = option("cond", 1);  // 0: write back even if the master has lost the key
+  const int enough = option("enough", QUORUM);  // masters that must confirm the write-back
+  const int jump = option("jump", 1);           // the most that one SET adds to the counter
   const int refused = option("refused", 0);     // 1: masters that refused may raise the token
   const int twice = option("twice", 0);         // 1: a SET may be executed twice
-  const int undo = option("undo", 0);           // 1: a try that failed takes its increments back
-  // A master that lost the key gets it again 1: once the token is obtained; 2: at any time.
+  const int undo = option("undo", 0);           // 1: a failed attempt undoes its increments
+  // When a master's lost key may be set again. 1: after the token is obtained; 2: at any time.
   const int heal = option("heal", 0);
-  const int timely = option("timely", 0);  // 1: a try ends when one of its keys does
+  const int timely = option("timely", 0);  // 1: an attempt fails when any of its keys expires
   const int others = option("others", 0);  // how often locks of other names raise a counter
   const int first = option("first", 2);    // the largest counter at the beginning
-  const int crash = option("crash", 0);    // how many masters crash. Their counters are then
-  // 0: lost; 1: the largest of a quorum of others; 2: that of one other master; 3: the largest of
-  // all at the crash; 4: one less; 5: kept.
+  const int crash = option("crash", 0);    // the maximum number of crashes
+  // A master's counter after a crash. 0: lost; 1: the largest among a quorum of other masters; 2:
+  // copied from one other master; 3: the largest of all counters at the time of the crash; 4: like
+  // 3, minus one; 5: unchanged.
   const int seed = option("seed", 0);
-  const int closed = option("closed", 0);  // 1: it comes back when all tries from before are over
+  // 1: a crashed master returns only after all attempts from before the crash have ended.
+  const int closed = option("closed", 0);
 
   string obtain(State& x, int a) {
     Try& t = x.tries[a];
@@ -140,7 +143,7 @@ struct Fence : Search<State> {
       };
       if (t.answer[n]) {
         x.tries[a].twice |= bit;
-        emit(x, "", label);  // the client reads the first answer, or the second
+        emit(x, "", label);  // here the client reads the first reply; below, the second
       }
       x.tries[a].answer[n] = x.counter[n];
       emit(x, "", label);
@@ -190,7 +193,7 @@ struct Fence : Search<State> {
     }
   }
 
-  // Of the answers, any quorum may have been read.
+  // Computes the token for each quorum of replies that the client may have read.
   void judge(const State& s, int a) {
     const Try& t = s.tries[a];
     for (int read = 1; read < 1 << N; read++) {
@@ -227,7 +230,7 @@ struct Fence : Search<State> {
 int main(int argc, char** argv) {
   read_options(argc, argv);
   Fence fence;
-  // Masters are alike, so it is enough to begin with counters that do not rise.
+  // The masters are interchangeable, so only initial counters in descending order are needed.
   for (int i = 0; i <= fence.first; i++) {
     for (int j = 0; j <= i; j++) {
       for (int k = 0; k <= j; k++) {

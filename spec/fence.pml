@@ -1,13 +1,13 @@
-/* The design of fence.cpp that holds, for SPIN: three masters, two tries, and no time.
-   -DCOND=0: the token is written back also where the key is no longer the try's own. */
+/* The default design of fence.cpp as a SPIN model: three masters, two attempts, and no clocks.
+   -DCOND=0: the token is written back even to masters that no longer have the attempt's key. */
 #ifndef COND
 #define COND 1
 #endif
 
-byte own[3], c[3];  /* of each master: the try whose key it has (0: none), the counter */
-byte v[6], g[6];    /* of each try and master: its answer; 1: it made the token */
-byte w[6];          /* 1: it has written the token back */
-byte t[2], m[2];    /* of each try: its token; the other's, if that was obtained before it began */
+byte own[3], c[3];  /* per master: the attempt that owns its key (0: none); its counter */
+byte v[6], g[6];    /* per attempt and master: the reply; 1 if the reply was used for the token */
+byte w[6];          /* per attempt and master: 1 if the token was written back */
+byte t[2], m[2];    /* per attempt: its token; the token that the other had when this one began */
 bool started[2], wb[2], got[2];
 
 active proctype begin() {

@@ -1,71 +1,84 @@
-// Can two clients hold one lock? The rules of docs/design.md, and variants that break one of them.
+// Can two clients hold one lock? Models the rules of docs/design.md, and variants that break one.
 //
-// Three masters, and two tries (TRIES) for the lock, each by a client of its own. Time goes in
-// ticks, without end. Any message may take for ever, any client may pause anywhere. Clocks drift: a
-// key lives for its ttl, give or take `dn` ticks; a client goes on for up to `dc` ticks too long.
+// There are three masters, and TRIES attempts to acquire the lock, each by a different client. Time
+// advances in ticks, without a bound. A message may be delayed indefinitely, and a client may pause
+// anywhere. Clocks drift: a key lives for its ttl plus or minus `dn` ticks, and a client may
+// overrun its deadline by up to `dc` ticks.
 //
-// MUTEX: no two tries hold the lock at a time, each before its own deadline.
-// CONT: a lock that late answers saved after its deadline was nobody else's in between.
-// ORPHAN: no key is set behind the clean-up of its own try.
+// MUTEX: no two attempts hold the lock at the same time, each before its own deadline.
+// CONT: if replies after the deadline keep a lock, no other client has held it in between.
+// ORPHAN: no attempt sets a key after its own delete has run.
 #include "bfs.h"
 #ifndef TRIES
 #define TRIES 2
 #endif
 const int N = 3, QUORUM = N / 2 + 1, ROUNDS = 2;
-enum Phase { IDLE, TRYING, HOLDING, LATE, OVER };  // LATE: past the deadline, answers may come
+// LATE means that the deadline has passed, but replies to an extension may still keep the lock.
+enum Phase { IDLE, TRYING, HOLDING, LATE, OVER };
 
 struct Try {
-  uint8_t phase, age, extension_age, extensions;  // ages in ticks, from before the first byte
-  // A bit for each master:
-  uint8_t granted, killed, deleted;  // its SET was executed, can no longer be; its DEL was executed
-  uint8_t voters, again;             // its answers count; it got the key again
-  uint8_t sent[ROUNDS], answers[ROUNDS];  // of each extension: under way, and counted
-  uint8_t cached;                         // connected before it restarted
-  uint8_t others;                         // not a mask: somebody else held it since the deadline
-  uint8_t epoch[N];                       // which run of each master the client knows
+  uint8_t phase, age, extension_age, extensions;  // ages: ticks since just before sending
+  // Bit masks, with one bit for each master:
+  uint8_t granted, killed, deleted;  // the SET was granted; the SET can no longer run; the DEL ran
+  uint8_t voters, again;             // its replies count; an extension has recreated its key
+  uint8_t sent[ROUNDS], answers[ROUNDS];  // per extension: still in flight; confirmed and counted
+  uint8_t cached;                         // the client was connected before the master restarted
+  uint8_t others;                         // a flag: a rival has held the lock since the deadline
+  // Not a mask: each master's run ID, as the client knows it.
+  uint8_t epoch[N];
 };
 
 struct State {
-  uint8_t key[N], left[N], healed[N];  // whose key it has, for how long; 1: from an extension
+  // Per master: the key's token, its remaining ticks, and 1 if an extension has recreated it.
+  uint8_t key[N], left[N], healed[N];
   uint8_t uptime[N], crashes;
-  uint8_t marker[N], closed[N], epoch[N];  // with `mark`: the marker, ticks of quarantine, the run
+  // Per master, with the option `mark`: the stored run ID, the remaining ticks of quarantine, and
+  // the actual run ID.
+  uint8_t marker[N], closed[N], epoch[N];
   Try tries[TRIES];
 };
 
 struct Lock : Search<State> {
   const int ttl = option("ttl", 4);
-  const int ttl1 = option("ttl1", ttl);  // of the first try
+  const int ttl1 = option("ttl1", ttl);  // the ttl of the first attempt
   const int dn = option("dn", 1), dc = option("dc", 1);
-  const int drift = option("drift", dn + dc);  // what clients take off their validity
-  const int stamp = option("stamp", 0);        // 1: the validity counts from the answers on
-  // 1: the second try has the token of the first one; 2: and is only for masters that have carried
-  // out the clean-up of that.
+  const int drift = option("drift", dn + dc);  // ticks that clients subtract from the validity
+  const int stamp = option("stamp", 0);        // 1: the validity starts when the replies arrive
+  // 1: the second attempt reuses the first attempt's token. 2: like 1, but its SET goes only to
+  // masters that have run the first attempt's delete.
   const int reuse = option("reuse", 0);
-  const int mine = option("mine", 0);          // 1: and to find that on a master is a grant
-  // The clean-up goes 0: over any connection; 1: behind the SET; 2: after the SET was killed.
+  const int mine = option("mine", 0);          // 1: finding one's own token counts as a grant
+  // How the delete is sent:
+  //   0: on any connection;
+  //   1: after the SET, on the same connection;
+  //   2: after the SET's connection has been killed.
   const int clean = option("clean", 0);
-  const int crash = option("crash", 0);    // how many restarts without keys
-  const int closed = option("closed", 0);  // ticks for which a master grants nothing after one
-  const int cached = option("cached", 0);  // 1: clients that were connected do not notice
-  // 1: clients notice a restart by a marker among the keys, which their SET compares with the run's
-  // id. snap: it was in a snapshot; stale: they know the old id; flush: no restart, but FLUSHALL.
+  const int crash = option("crash", 0);    // the maximum number of restarts that lose the keys
+  const int closed = option("closed", 0);  // ticks for which a restarted master grants nothing
+  const int cached = option("cached", 0);  // 1: clients that were connected miss the restart
+  // mark=1: each SET detects a restart by comparing a marker key with the master's run ID.
+  // snap=1: the marker survives the restart, in a snapshot.
+  // stale=1: clients keep using the old run ID.
+  // flush=1: the keys are lost through FLUSHALL instead of a restart.
   const int mark = option("mark", 0), snap = option("snap", 0), stale = option("stale", 0);
   const int flush = option("flush", 0);
-  const int extend = option("extend", 0);  // how many extensions a try makes
-  const int both = option("both", 0);      // 1: both tries, not only the first
-  // A master that lost the key 0: stays without; gets it again, and 1: never votes again; 2: votes
-  // from the next extension on; 3: votes at once.
+  const int extend = option("extend", 0);  // the maximum number of extensions per attempt
+  const int both = option("both", 0);      // 1: both attempts extend, not only the first
+  // Whether an extension recreates a master's lost key. 0: no; 1: yes, but the master never votes
+  // again; 2: yes, and it votes from the next extension on; 3: yes, and it votes at once.
   const int heal = option("heal", 0);
-  // Whose answers count 0: of all that have the key; 1: of those that granted it; 2: and of those
-  // that got it again; 3: as rule 7 has it.
+  // Which masters' replies to an extension count. 0: all that have the key; 1: those that granted
+  // the lock; 2: also those whose key was recreated; 3: as in rule 7 of docs/design.md.
   const int rule = option("rule", 0);
   const int late = option("late", 0);  // 1: answers count after the deadline, too
-  const int held = option("held", 0);  // 1: at first, all masters have granted the first try
+  const int held = option("held", 0);  // 1: start with the first attempt granted by all masters
 
   int token(int a) { return reuse && a <= 1 ? 1 : a + 1; }
   int ttl_of(int a) { return a == 0 ? ttl1 : ttl; }
-  int end(int a) { return ttl_of(a) - drift + dc; }  // by this age, the client has stopped
-  bool open(const State& s, int n) { return s.uptime[n] + dn >= closed; }  // its clock may be fast
+  // The age by which the client has stopped using the lock, even if its clock is slow.
+  int end(int a) { return ttl_of(a) - drift + dc; }
+  // Whether a restarted master may grant locks again. Its clock may be `dn` ticks fast.
+  bool open(const State& s, int n) { return s.uptime[n] + dn >= closed; }
 
   string hold(State& x, int a) {
     string violated;
@@ -229,7 +242,7 @@ struct Lock : Search<State> {
     emit(x, "", [&] { return text("%c begins, and sends its SETs", 'A' + a); });
   }
 
-  // Of the grants, any quorum may have been read.
+  // The attempt gives up, or succeeds with any quorum of the grants so far.
   void judge(const State& s, int a) {
     int granted = s.tries[a].granted;
     State over = s;
@@ -276,7 +289,7 @@ struct Lock : Search<State> {
     string violated;
     if (t.phase == LATE) {
       violated = hold(x, a);
-    } else if (rule == 3) {  // a SET that is on its way may set the key anew
+    } else if (rule == 3) {  // an earlier extension in flight may still recreate the key
       for (int k = 0; k < t.extensions - 1; k++) answers &= ~t.sent[k];
       y.voters |= answers;
     }

@@ -7,7 +7,7 @@
 // LASTS: a quorum has the key until the holder's deadline.
 // SHORT: the SET's ttl is no more than what was left of the lock when it was prepared.
 // GONE: once a release and all other commands have run, no master has the key.
-// FREE: no quorum has it then.
+// FREE: at that point, no quorum has the key.
 // KNOWN: a repair that begins after a release has run sends no SET.
 #include <algorithm>
 
@@ -18,7 +18,9 @@ enum Repair : uint8_t { NOT_BEGUN, CHECKING, PREPARED, OVER };
 
 struct State {
   uint8_t left[N], queue[N][DEPTH];  // ticks until a key expires; commands in flight
-  uint8_t valid, released, reached;  // ticks until the deadline; bits of masters that get a release
+  // Ticks until the deadline, 1 after the release, and the bit mask of masters that get the
+  // release.
+  uint8_t valid, released, reached;
   uint8_t repair, checked, set_ttl, begun_after;
   uint8_t extend_ttl, extend_left, confirmed;
   uint8_t deleted;  // bits of the masters that have run another client's release
@@ -28,8 +30,8 @@ struct Model : Search<State> {
   const int check = option("check", 1);    // a quorum has to confirm the key first
   const int cancel = option("cancel", 1);  // a release cancels a SET that is not sent yet
   const int follow_set = option("follow", 1);  // a release also goes where the SET went
-  const int whole = option("whole", 0);        // the SET has the whole ttl
-  const int votes = option("votes", 0);        // its reply counts for an extension under way
+  const int whole = option("whole", 0);        // the SET uses the full ttl, not the remainder
+  const int votes = option("votes", 0);        // the SET's reply counts as a vote for an extension
   const int other = option("other", 0);        // another client releases the lock by its token
 
   static void send(State& x, int masters, Command command) {

@@ -1,11 +1,12 @@
-"""Search all states of the designs in README.md, and compare the verdicts: `make spec`.
+"""Model-check the designs in README.md, and compare the results with its tables: `make spec`.
 
-    python spec/run.py         # rows of less than 30 s
-    python spec/run.py all     # all rows
-    python spec/run.py brief   # of each model, the first row of 1 s
-    python spec/run.py quarantine  # rows with that word
+    python spec/run.py             # the rows that take less than 30 s
+    python spec/run.py all         # all rows
+    python spec/run.py brief       # for each model, the first row that takes 1 s
+    python spec/run.py quarantine  # the rows that contain this word
 
-Exit status 1 if a verdict differs from the table's; the shortest way there is shown then.
+If a verdict differs from the table, prints the model's output, with the shortest counterexample if
+there is one, and exits with status 1.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ QUICK_S = 30
 
 @cache
 def build(model: str, tries: str) -> Path:
-    """Compile a model for so many tries."""
+    """Compile a model with `tries` acquire attempts, and return the path of the binary."""
     BUILD.mkdir(parents=True, exist_ok=True)
     binary = BUILD / f"{model}{tries}"
     source = HERE / f"{model}.cpp"
@@ -35,7 +36,7 @@ def build(model: str, tries: str) -> Path:
 
 
 def main(wanted: str) -> int:
-    """Search the rows that are wanted."""
+    """Check the README rows that `wanted` selects, and return the exit status."""
     differ = 0
     searched = set()
     for row in ROW.finditer((HERE / "README.md").read_text()):

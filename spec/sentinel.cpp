@@ -1,23 +1,24 @@
-// One Sentinel set: three Sentinels, three data servers, two clients and one lock. Exact clocks.
+// Models one Sentinel set: three Sentinels, three data servers, two clients and one lock.
 //
-// Server 0 is the primary, 1 its replica, and 2 an unrelated server. A deposed primary accepts
-// writes for ever, and a promoted one has none of its keys. A look-up reads the Sentinels one by
-// one, and anything can happen in between.
+// Server 0 is the primary, 1 its replica, and 2 an unrelated server. After a failover, the old
+// primary keeps accepting writes, and the new one has none of its keys. A look-up queries the
+// Sentinels one by one, and any other event can occur in between. Clocks are exact.
 //
-//   rule=0      the highest epoch, then the larger address, of those heard until a majority agrees;
-//               a connected client ignores a lower epoch
-//   rule=1      a majority; else the Sentinels that know the others, by epoch; a tie is no result.
-//               A connected client leaves for a majority or for a higher epoch
-//   rule=2      a majority, or no result
-//   view=N      quarantine: a majority must agree on the epoch too, which holds for N ticks from
-//               before it was asked. A server grants nothing for `closed` ticks after a client has
-//               connected with another epoch than the last one
+//   rule=0      query until a majority agrees, then choose the reply with the highest epoch (on a
+//               tie, the larger address). A connected client ignores a lower epoch
+//   rule=1      choose the majority's primary. Without one, prefer Sentinels that know their peers,
+//               then the highest epoch; a tie gives no result. A connected client switches servers
+//               only for a majority or a higher epoch
+//   rule=2      choose the majority's primary, or give no result
+//   view=N      quarantine: the majority must also agree on the epoch, and the result (the view) is
+//               valid for N ticks from the start of the look-up. A server grants nothing for
+//               `closed` ticks after a client connects with an epoch other than the recorded one
 //   deaf=N      a look-up may miss N Sentinels; with warm=1, only once the client is connected
-//   failover=N  failovers; one Sentinel knows first, and the others learn from it
-//   stray=N     Sentinel 0 returns without its state, monitors server 2, and has epoch N - 1
-//   revert=1    Sentinel 0 returns with the configuration that it had at the start
+//   failover=N  up to N failovers; one Sentinel knows first, and the others learn from it
+//   stray=N     Sentinel 0 restarts without its state, monitors server 2, and has epoch N - 1
+//   revert=1    Sentinel 0 restarts with its initial configuration
 //   monitor=N   N times, all Sentinels are told, one by one, to monitor the other server at epoch 0
-//   clear=1     ... after it was restarted, when no view of it was left
+//   clear=1     with `monitor`: that server is restarted first, once all views of it have expired
 #include "bfs.h"
 
 constexpr int S = 3, NOWHERE = 3;
@@ -29,18 +30,20 @@ struct Config {
 };
 
 struct Client {
-  Config at;         // its connection
-  uint8_t view = 0;  // ticks left
-  uint8_t held = 0;  // ticks left of its lock,
-  uint8_t key = 0;   // ... which is on this server
-  uint8_t asked = 0, age = 0, steady = 0;  // the look-up: Sentinels done; none has changed since
+  Config at;         // the server and epoch that the client is connected to
+  uint8_t view = 0;  // ticks for which the last look-up's result stays valid
+  uint8_t held = 0;  // ticks until the client's lock expires
+  uint8_t key = 0;   // the server that has the lock's key
+  // The current look-up: the bit mask of Sentinels queried, the ticks since it began, and 1 if no
+  // Sentinel has changed since then.
+  uint8_t asked = 0, age = 0, steady = 0;
   Config heard[S];
 };
 
 struct State {
   Config sentinels[S];
   Client clients[2];
-  uint8_t record[3] = {1, 0, 0};  // epoch + 1 of the last connection; 0: none
+  uint8_t record[3] = {1, 0, 0};  // per server: its last connection's epoch + 1; 0: none
   uint8_t closed[3] = {};
   uint8_t failovers = 0, restarted = 0, monitors = 0, untold = 0, target = 0;
 };
@@ -74,7 +77,7 @@ static Config choose(const Config* heard) {
     if (rank == top && one.server != best.server) best.server = NOWHERE;
     if (rank > top) top = rank, best = one;
   }
-  if (rule && best.alone) best.epoch = 0;  // no other Sentinel has voted for its failovers
+  if (rule && best.alone) best.epoch = 0;  // no peer has voted for an isolated Sentinel's epoch
   return best;
 }
 
@@ -101,7 +104,7 @@ static void finish_lookup(State s, int c) {
   Config most = majority(s.sentinels, view);
   if (me.steady && (all || agreed) && most.server != NOWHERE && me.at.server != most.server)
     violated += "MAJORITY|";
-  // With no majority heard, a Sentinel that knows of the last failover is enough.
+  // FAILOVER: without a majority, the client must follow a Sentinel that knows the last failover.
   for (int i = 0; i < S && !agreed && s.failovers; i++) {
     Config one = me.heard[i];
     bool latest = one.server != NOWHERE && !one.alone && one.epoch == s.failovers;
@@ -118,7 +121,7 @@ static void follow_client(const State& from, int c) {
   for (int i = 0; i < S; i++) missed += me.asked >> i & 1 && me.heard[i].server == NOWHERE;
   if (me.asked == 7 || majority(me.heard, view || !rule).server != NOWHERE) {
     finish_lookup(from, c);
-  } else if (!from.clients[1 - c].asked || view) {  // only a view depends on how look-ups overlap
+  } else if (!from.clients[1 - c].asked || view) {  // overlapping look-ups matter only with `view`
     for (int i = 0; i < S; i++) {
       if (me.asked >> i & 1) continue;
       State s = from;
@@ -175,7 +178,7 @@ static void follow_sentinels(const State& from) {
     s.monitors++;
     s.untold = 7;
     s.target = 1 - s.sentinels[0].server;
-    if (clear) {  // a restart ends its connections, and outdates its record
+    if (clear) {  // a restart closes the server's connections, and invalidates its recorded epoch
       s.record[s.target] = 0;
       for (Client& client : s.clients) {
         bool recent = client.age < view && naming(client.heard, {s.target}, false);

@@ -1,6 +1,6 @@
-"""Run the tests that carry a case of cases.md, and show which case is covered: `make cases`.
+"""Run the tests marked with a case from cases.md, and print a table of results: `make cases`.
 
-The table also goes to build/cases.md. Arguments go to pytest.
+The table is also written to build/cases.md. Arguments are passed to pytest.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ REASON = re.compile(r"^- \*\*No test:\*\* (.+(?:\n  .+)*)", re.MULTILINE)
 
 
 def read_cases() -> dict[str, tuple[str, str]]:
-    """Per number of a case: its name, and why it has no test."""
+    """Map each case number to its title and its reason for having no test (or "")."""
     cases = {}
     for number, name, body in CASE.findall((TESTS / "cases.md").read_text()):
         reason = REASON.search(body)
@@ -29,14 +29,14 @@ def read_cases() -> dict[str, tuple[str, str]]:
 
 
 def _marks(nodes: list[ast.expr]) -> Iterator[str]:
-    """The numbers in `pytest.mark.case(...)`, also where it has a short name."""
+    """Yield the case numbers in calls of `pytest.mark.case(...)` or plain `case(...)`."""
     for call in (part for node in nodes for part in ast.walk(node)):
         if isinstance(call, ast.Call) and ast.unparse(call.func).rpartition(".")[2] == "case":
             yield from map(ast.literal_eval, call.args)
 
 
 def read_tests() -> dict[str, set[str]]:
-    """Per number of a case: the tests that carry it, by pytest's names."""
+    """Map each case number to the pytest node IDs of the tests that are marked with it."""
     tests = defaultdict(set)
     for path in TESTS.rglob("test_*.py"):
         module = ast.parse(path.read_text()).body
@@ -53,7 +53,7 @@ def read_tests() -> dict[str, set[str]]:
 
 
 def find_gaps(cases: dict[str, tuple[str, str]], tests: dict[str, set[str]]) -> list[str]:
-    """What tests/cases.md and the tests do not agree on."""
+    """Return a message for each inconsistency between tests/cases.md and the tests' markers."""
     gaps = [f"{each}: not in tests/cases.md: {min(tests[each])}" for each in tests.keys() - cases]
     for number, (_, reason) in cases.items():
         if number not in tests and not reason:
@@ -64,7 +64,7 @@ def find_gaps(cases: dict[str, tuple[str, str]], tests: dict[str, set[str]]) -> 
 
 
 class Results:
-    """Counts how each test ended, in whichever process it ran."""
+    """A pytest plugin that counts each test's outcomes, including those from xdist workers."""
 
     def __init__(self) -> None:
         self.of: dict[str, Counter[str]] = defaultdict(Counter)

@@ -1,6 +1,6 @@
-"""What all tests have in common: fixtures, and the report's first lines.
+"""Shared fixtures and pytest hooks, including the header of the test report.
 
-`from conftest import eventually, keys_of`, or the whole of `support.helpers`.
+`eventually` and `keys_of` are re-exported here. Import other helpers from `support.helpers`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         pytest.skip(f"needs Linux: {mark.args[0]}")
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects
+@pytest.hookimpl(tryfirst=True)  # add the markers before `-m` selects tests
 def pytest_collection_modifyitems(items):
     seen = set()
     for item in items:
@@ -86,7 +86,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture
 def facade(request: pytest.FixtureRequest) -> Iterator[Any]:
-    """The type of client: `redlock_fast.Redlock`, or the asyncio one behind the same verbs."""
+    """The client factory: `Redlock`, or one that wraps the asyncio client in blocking methods."""
     kind = getattr(request, "param", "threads")
     if kind == "threads":
         yield Redlock
@@ -98,7 +98,7 @@ def facade(request: pytest.FixtureRequest) -> Iterator[Any]:
 
 @pytest.fixture(params=["asyncio", pytest.param("uvloop", marks=pytest.mark.twin)])
 def run(request: pytest.FixtureRequest, make_local_masters: Any, net: Any) -> Iterator[Runner]:
-    """Runs a coroutine on a fresh loop, of each kind in turn; nothing may fail there unseen."""
+    """Run a coroutine on a new asyncio or uvloop loop. Unhandled exceptions fail the test."""
     runner = Runner(request.param)
     yield runner
     runner.check()
@@ -108,12 +108,14 @@ def run(request: pytest.FixtureRequest, make_local_masters: Any, net: Any) -> It
 def make_client(
     make_local_masters: MakeLocalMasters, net: Any, facade: Any
 ) -> Iterator[MakeClient]:
-    """A function that makes a client, closed after the test.
+    """A factory for clients that are closed after the test.
 
-    Takes masters, fakes, proxies, and what `Redlock` takes. Settings have their defaults, except
-    for `retries=0`. The client has tried to connect, unless `warm=False`: a cold one may be granted
-    its first lock by a quorum before the other connections are there, so those get it only later.
-    (The fixture needs the other ones so that clients are closed before servers.)
+    It accepts local masters, fakes, proxies, and anything that `Redlock` accepts. Settings have
+    their defaults, except for `retries=0`. It calls `connect()` unless `warm=False`. Without that
+    call, a quorum may grant the first lock while the other masters are still connecting, and those
+    get the key only later.
+
+    The fixture depends on `make_local_masters` and `net` so that clients close before servers.
     """
     with ExitStack() as stack:
 
@@ -131,19 +133,19 @@ def make_client(
 
 @pytest.fixture
 def masters(make_local_masters: MakeLocalMasters) -> LocalMasters:
-    """Three empty masters that know the scripts."""
+    """Three empty masters with the Lua scripts already loaded."""
     return with_scripts_loaded(make_local_masters(3))
 
 
 @pytest.fixture
 def client(masters: LocalMasters, make_client: MakeClient) -> Redlock:
-    """A client of these three: connected, one try per acquire."""
+    """A connected client for the `masters` fixture, with `retries=0`."""
     return make_client(masters)
 
 
 @pytest.fixture
 def hasty() -> Iterator[None]:
-    """Threads change places as often as can be."""
+    """Make the interpreter switch threads as often as possible, to provoke races."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     try:

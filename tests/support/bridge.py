@@ -1,8 +1,8 @@
-"""The asyncio client behind the sync client's verbs, so that one test serves both facades.
+"""Wraps the asyncio client in blocking methods, so that one test covers both clients.
 
-A `Bridge` is an event loop in a thread, of a given kind; `bridge.client(...)` makes a client whose
-verbs run on that loop while the calling thread waits. `Runner` (the fixture `run`) runs a coroutine
-of a test's own. Both fail a test that left an unhandled exception on its loop.
+A `Bridge` runs an asyncio or uvloop event loop in a thread. `bridge.client(...)` returns a client
+whose methods run on that loop while the calling thread waits. `Runner` (the fixture `run`) runs a
+test's own coroutine instead. Both fail the test if an exception on the loop goes unhandled.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from support.helpers import names
 from redlock_fast import asyncio as aio
 
 T = TypeVar("T")
-Run = Callable[[Coroutine[Any, Any, None]], None]  # the fixture `run`
+Run = Callable[[Coroutine[Any, Any, None]], None]  # the type of the fixture `run`
 
-LIMIT_S = 60.0  # no test waits longer for its loop
+LIMIT_S = 60.0  # the longest that a test waits for a coroutine
 LOOPS = ["asyncio", "uvloop"]
 
 
 def new_loop(kind: str) -> asyncio.AbstractEventLoop:
-    """A loop of this kind; the test is skipped where it is not installed."""
+    """Create an "asyncio" or "uvloop" loop. Skip the test if it needs a missing uvloop."""
     if kind == "asyncio":
         return asyncio.new_event_loop()
     loop: asyncio.AbstractEventLoop = pytest.importorskip("uvloop").new_event_loop()
@@ -41,7 +41,7 @@ async def _end_others() -> None:
 
 
 async def soon(predicate: Callable[[], Any], seconds: float = 5.0) -> None:
-    """As `eventually`, with the loop going on."""
+    """Wait until `predicate()` is true, without blocking the event loop."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     while not predicate():
@@ -50,7 +50,7 @@ async def soon(predicate: Callable[[], Any], seconds: float = 5.0) -> None:
 
 
 class Runner:
-    """Runs coroutines on a fresh loop, and closes it."""
+    """Runs each coroutine on a new event loop, which it closes afterwards."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -69,13 +69,13 @@ class Runner:
                 loop.close()
 
     def check(self) -> None:
-        """No callback and no task has failed unseen."""
+        """Assert that no callback or task raised an unhandled exception."""
         assert not self.problems
 
 
 @asynccontextmanager
 async def ready(masters: Any, *, warm: bool = True, **settings: Any) -> AsyncIterator[aio.Redlock]:
-    """A client as the fixture `make_client` makes them, closed afterwards."""
+    """Yield an asyncio client with the same defaults as the fixture `make_client`."""
     places = [getattr(master, "url", master) for master in masters]
     settings = {"retries": 0, **settings}
     async with aio.Redlock(places, **settings) as client:
@@ -85,7 +85,7 @@ async def ready(masters: Any, *, warm: bool = True, **settings: Any) -> AsyncIte
 
 
 class Bridge:
-    """A loop in a thread; `client(...)` makes a client there."""
+    """Runs an event loop in a background thread, for the clients that `client()` creates."""
 
     def __init__(self, kind: str) -> None:
         self.problems: list[dict[str, Any]] = []
@@ -95,7 +95,7 @@ class Bridge:
         self._thread.start()
 
     def run(self, awaitable: Awaitable[T]) -> T:
-        """Run it on the loop, and wait for its result."""
+        """Run `awaitable` on the loop, and wait for its result."""
 
         async def main() -> T:
             return await awaitable
@@ -110,7 +110,7 @@ class Bridge:
         assert not self.problems
 
     def client(self, *args: Any, **keywords: Any) -> BridgedClient:
-        """A client whose verbs are those of the sync one."""
+        """Create an asyncio client that is wrapped in blocking methods."""
         return BridgedClient(self, aio.Redlock(*args, **keywords))
 
 
@@ -168,7 +168,7 @@ class _Bridged:
 
 
 class BridgedLock(_Bridged):
-    """A lock of an asyncio client; two of the same lock are equal."""
+    """A blocking wrapper for an asyncio lock. Wrappers of the same lock compare equal."""
 
     VERBS = names("release extend")
 
@@ -180,11 +180,11 @@ class BridgedLock(_Bridged):
 
 
 class BridgedContext(_Bridged):
-    """What `BridgedClient.lock` returns; also a decorator of plain functions."""
+    """The context manager that `BridgedClient.lock` returns. It also decorates sync functions."""
 
     def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
         async def body(*args: Any, **keywords: Any) -> Any:
-            # In a thread, as the function may use the client.
+            # Use a thread: the function may call the wrapped client, which waits for this loop.
             return await asyncio.to_thread(function, *args, **keywords)
 
         body.__name__ = function.__name__
@@ -200,7 +200,7 @@ class BridgedContext(_Bridged):
 
 
 class BridgedClient(_Bridged):
-    """An asyncio client with the verbs of the sync one."""
+    """Wraps an asyncio client in the blocking methods of the sync client."""
 
     VERBS = names(
         """acquire extend release acquire_many extend_many release_many locked owned adopt

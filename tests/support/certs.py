@@ -1,7 +1,7 @@
-"""Certificates for tests, made with trustme: one authority, and who it vouches for.
+"""A test certificate authority (CA) and its certificates, created with trustme.
 
-The fixture `certs` makes them once for all tests, as PEM files in a temporary folder. What needs a
-context of a server asks `Certs.server_context` for a new one.
+The fixture `certs` writes them once per test run, as PEM files in a temporary folder.
+`Certs.server_context` creates a server-side `SSLContext` from them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import pytest
 
-KEY_PASSWORD = "S3cr3t! k\u00e9y"  # of `Certs.locked_key`
+KEY_PASSWORD = "S3cr3t! k\u00e9y"  # decrypts `Certs.locked_key`
 
 
 @dataclass(frozen=True)
@@ -35,26 +35,26 @@ class Identity:
 
 
 class Certs:
-    """Files in PEM.
+    """The test certificates, as PEM files.
 
     Attributes:
-        ca: the authority's own certificate; `ca_pem` and `ca_der` are its content.
-        ca_folder: a folder with it, under the name that OpenSSL looks for.
-        other_ca: of an authority that signed `stranger` only.
-        server: for 127.0.0.1, ::1 and localhost.
-        names: for localhost, redis.example and *.wild.example, but for no address.
-        other: for other.example.
-        docs: for *.example.org, which the documents name.
-        expired: for all that `server` is for, until yesterday.
-        ending: for all that `server` is for, for another week.
-        stranger: for all that `server` is for, signed by the other authority.
-        client: for a client.
+        ca: the CA's certificate; `ca_pem` and `ca_der` are its content.
+        ca_folder: a folder with the CA's certificate, under the hashed name that OpenSSL expects.
+        other_ca: the certificate of a second CA, which has signed only `stranger`.
+        server: valid for 127.0.0.1, ::1 and localhost.
+        names: valid for localhost, redis.example and *.wild.example, but for no IP address.
+        other: valid for other.example.
+        docs: valid for *.example.org, which the documentation's examples use.
+        expired: like `server`, but expired yesterday.
+        ending: like `server`, but expires in a week.
+        stranger: like `server`, but signed by the second CA.
+        client: a client certificate.
         locked_key: the client's key, encrypted with `KEY_PASSWORD`.
-        junk: a text file that is neither.
+        junk: a text file that is neither a certificate nor a key.
     """
 
     def __init__(self, folder: Path) -> None:
-        import trustme  # slow, and most runs of single tests need none of this
+        import trustme  # slow to import, and most runs of single tests need no certificates
         from cryptography.hazmat.primitives import serialization
 
         self._folder = folder
@@ -102,10 +102,10 @@ class Certs:
         client_certs: bool = False,
         tickets: int | None = None,
     ) -> ssl.SSLContext:
-        """The TLS side of a server.
+        """Create a server-side `SSLContext`.
 
         Args:
-            identity: who it is; `server` by default.
+            identity: the server's certificate and key; `server` by default.
             version: the only version of TLS that it speaks; 1.2 and 1.3 by default.
             client_certs: whether clients must have a certificate of the authority.
             tickets: how many session tickets it sends after a handshake of TLS 1.3.
@@ -123,7 +123,7 @@ class Certs:
         return context
 
     def url(self, port: int, host: str = "127.0.0.1", **options: str) -> str:
-        """The URL of a master whose certificate the authority has signed."""
+        """Return a rediss:// URL whose options make the client trust the test CA."""
         query = "&".join(f"{k}={quote(v)}" for k, v in {"ssl_ca_certs": self.ca, **options}.items())
         return f"rediss://{host}:{port}/0?{query}"
 
@@ -145,11 +145,10 @@ class Certs:
         )
 
     def _hashed_name(self, authority: Any) -> str:
-        """The name under which OpenSSL looks for the certificate of an authority in a folder.
+        """Return the file name under which OpenSSL looks for a CA's certificate in a folder.
 
-        That of X509_NAME_hash(3): SHA-1 of the canonical form of the subject, which is UTF-8, in
-        lower case and without the head of the outermost sequence; its first four bytes as a
-        little-endian number.
+        As in X509_NAME_hash(3), this is the first four bytes, little-endian, of the SHA-1 of the
+        canonical subject: lower-case UTF-8, without the header of the outermost DER sequence.
         """
         from cryptography import x509
 
@@ -160,7 +159,7 @@ class Certs:
         subject = x509.load_pem_x509_certificate(authority.cert_pem.bytes()).subject
         canonical = b""
         for attribute in subject:
-            *_, arc = attribute.oid.dotted_string.split(".")  # all are 2.5.4.x
+            *_, arc = attribute.oid.dotted_string.split(".")  # all these OIDs are 2.5.4.x
             kind = der(6, bytes([0x55, 4, int(arc)]))
             value = der(12, " ".join(str(attribute.value).lower().split()).encode())
             canonical += der(0x31, der(0x30, kind + value))
@@ -170,5 +169,5 @@ class Certs:
 
 @pytest.fixture(scope="session")
 def certs(tmp_path_factory: pytest.TempPathFactory) -> Certs:
-    """Certificates of one authority, and what may be wrong with some."""
+    """The test CA, and a set of valid and deliberately invalid certificates."""
     return Certs(tmp_path_factory.mktemp("certs"))

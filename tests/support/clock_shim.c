@@ -1,8 +1,8 @@
-/* Preloaded into a client's process: its clocks can be made to jump, each by itself.
+/* An LD_PRELOAD library that lets a test shift a process's clocks independently of each other.
  *
- * The file named by CLOCK_SHIM holds two 64-bit numbers: nanoseconds that CLOCK_REALTIME (a wall
- * clock that was set) and CLOCK_BOOTTIME (a machine that was suspended) are ahead by. It is mapped,
- * so whoever writes to it, this process or another, moves them at once.
+ * The file named by CLOCK_SHIM holds two 64-bit offsets in nanoseconds: for CLOCK_REALTIME (to
+ * simulate setting the wall clock) and for CLOCK_BOOTTIME (to simulate a suspend). The file is
+ * memory-mapped, so a write from any process takes effect at once.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>

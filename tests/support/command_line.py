@@ -22,7 +22,7 @@ Start = Callable[..., "subprocess.Popen[str]"]
 
 @pytest.fixture
 def environment(masters: LocalMasters, tmp_path: Path) -> dict[str, str]:
-    """Names the three masters, and has clients be patient with them."""
+    """Environment variables that give the command three masters and a long `master_timeout`."""
     config = tmp_path / "patient.toml"
     config.write_text(f"master_timeout = {PATIENT}")
     urls = " ".join(masters.urls)
@@ -31,7 +31,7 @@ def environment(masters: LocalMasters, tmp_path: Path) -> dict[str, str]:
 
 @pytest.fixture
 def start(environment: dict[str, str]) -> Iterator[Start]:
-    """Starts `redlock-fast` with these words, on the three masters."""
+    """A function that starts `redlock-fast` with the given arguments, using the three masters."""
     with ExitStack() as stack:
 
         def start(*words: str | Path, **env: str) -> subprocess.Popen[str]:
@@ -53,7 +53,7 @@ def start(environment: dict[str, str]) -> Iterator[Start]:
 
 @pytest.fixture
 def call(start: Start) -> Callable[..., tuple[int, str, str]]:
-    """The same, to its end. Returns exit status, output and errors."""
+    """A function that runs `redlock-fast`, and returns its exit status, stdout and stderr."""
 
     def call(*words: str | Path, **env: str) -> tuple[int, str, str]:
         process = start(*words, **env)
@@ -108,5 +108,5 @@ def command_of(pid: int | str) -> bytes:
 
 
 def runs(pid: int | str) -> bool:
-    """Does this process run? (Of one that nobody has waited for there is no command line.)"""
+    """Return whether the process is running. A zombie has an empty command line."""
     return command_of(pid) != b""

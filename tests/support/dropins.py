@@ -1,4 +1,4 @@
-"""One interface for all drop-ins and their originals, and clients that are not plain."""
+"""A common test interface for all drop-ins and their originals, and customized Redis clients."""
 
 import inspect
 from contextlib import contextmanager
@@ -26,21 +26,24 @@ class Prefixing:
 
 
 def patient(kind, timeout):
-    """A subclass that waits for a busy machine, and keeps an original's scripts to itself."""
+    """Subclass `kind` with a `master_timeout` that is long enough for a busy machine.
+
+    Scripts that the original library caches on the class then also stay local to this subclass.
+    """
     return type(kind.__name__, (kind,), {"master_timeout": timeout, "__slots__": ()})
 
 
 class Subject:
-    """A lock named "res". Methods return what the lock's own do, awaited if need be."""
+    """Adapts one library's lock, named "res". Methods return the lock's results, awaited."""
 
     key = "res"
     library = redis
-    original = None  # the module, if the test environment can have it
+    original = None  # the original library's module name, if it can be installed for the tests
 
     def __init__(self, call, clients, seconds=100, original=False):
         name = self.original if original else f"redlock_fast.compat.{self.drop_in}"
         self.module, self.call, self.seconds = import_module(name), call, seconds
-        self.lock = call(self.make, clients)  # in the thread that uses it
+        self.lock = call(self.make, clients)  # create the lock in the thread that will use it
 
     def acquire(self):
         return self.call(self.lock.acquire, blocking=False)
@@ -202,7 +205,7 @@ def close_client(client):
 
 
 class Scene:
-    """Makes clients and locks of one kind; see `scene_of`."""
+    """Creates Redis clients and locks for one `Subject` class. Use it through `scene_of`."""
 
     def __init__(self, kind, bridge):
         self.kind, self.bridge = kind, bridge

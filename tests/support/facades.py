@@ -15,7 +15,7 @@ from support.bridge import Bridge
 import redlock_fast
 import redlock_fast.asyncio
 
-# A call that takes longer than this hangs.
+# A call that takes longer than this is considered hung.
 HANG_S = 30
 
 
@@ -25,12 +25,13 @@ class Block:
     def __init__(self, api, context):
         self.entered = Future()
         self.leaving = Future()
-        self.leaving.set_running_or_notify_cancel()  # cancelling the body must not cancel it
+        # So that cancelling the body cannot cancel this future.
+        self.leaving.set_running_or_notify_cancel()
         self.ended = api.start(api.run_block, context, self)
 
     @property
     def lock(self):
-        """Wait for the entry and return the lock, or raise what the entry raised."""
+        """Wait until the block is entered and return its lock, or raise the error from entering."""
         wait([self.entered, self.ended], HANG_S, FIRST_COMPLETED)
         return (self.entered if self.entered.done() else self.ended).result(0)
 
@@ -39,13 +40,13 @@ class Block:
             self.leaving.set_result(None)
 
     def leave(self):
-        """Wait for the exit, and raise what it raised."""
+        """Let the body finish, wait for the block to exit, and re-raise any exception."""
         self.finish_body()
         self.ended.result(HANG_S)
 
 
 class Facade:
-    """Makes clients and callers, and ends them all on exit."""
+    """Creates clients, and threads or tasks that call them. Closes and joins them on exit."""
 
     def __init__(self):
         self._clients = []
@@ -90,7 +91,7 @@ class Threads(Facade):
         return function(*args, **options)
 
     def start(self, function, *args, **options):
-        """Call it in a new thread, and return a future."""
+        """Call `function` in a new thread, and return a future."""
         future = Future()
         future.set_running_or_notify_cancel()
 
@@ -113,12 +114,12 @@ class Threads(Facade):
             block.leaving.result()
 
     def within(self, context, body):
-        """Call `body` in a with-statement without `as`. For `call` or `start`."""
+        """Call `body` in a with-statement without `as`. Pass this method to `call` or `start`."""
         with context:
             return body()
 
     def decorated(self, context, body):
-        """Call `body` in a decorated function. For `call` or `start`."""
+        """Call `body` decorated with `context`. Pass this method to `call` or `start`."""
         return context(body)()
 
     def _join(self):
@@ -143,7 +144,7 @@ class Tasks(Facade):
         return self.start(function, *args, **options).result(HANG_S)
 
     def start(self, function, *args, **options):
-        """Call it in a new task, and return a future that can cancel the task."""
+        """Call `function` in a new task, and return a future that can cancel the task."""
         coroutine = _awaited(function, *args, **options)
         return asyncio.run_coroutine_threadsafe(coroutine, self._bridge.loop)
 
@@ -175,6 +176,9 @@ class Tasks(Facade):
 
 @pytest.fixture(name="api", params=[Threads, pytest.param(Tasks, marks=pytest.mark.twin)])
 def api_fixture(request, make_local_masters, net):
-    """Each facade in turn. Depends on the servers and proxies so that it ends before them."""
+    """Run the test once with the sync client and once with the asyncio client.
+
+    The fixture depends on the servers and proxies so that it is torn down before them.
+    """
     with request.param() as api:
         yield api

@@ -1,10 +1,10 @@
-"""A scripted master and a misbehaving network, on loopback, for tests.
+"""A scriptable fake Redis server and a fault-injecting proxy, both on loopback.
 
-`FakeMaster` answers as a small master does, but for what the test says otherwise; `Proxy` stands
-between a client and a real master and delays, holds, drops and resets. Both are made by a fixture
-(`make_fake`, `make_proxy`), are ended by it, and have a `url` and a `port`. Their sockets live on
-the event loop of one thread (`Net`), which is started when the first of them is made. Attributes
-may be set, and methods called, by any thread at any time.
+`FakeMaster` acts as a minimal Redis server, unless the test overrides its replies. `Proxy` sits
+between a client and a real master, and can delay, hold or drop bytes and reset connections. Both
+have a `url` and a `port`. The fixtures `make_fake` and `make_proxy` create and close them. Their
+sockets share one event loop in a background thread (`Net`), which starts on first use. Any thread
+may set their attributes and call their methods at any time.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class Action(enum.Enum):
-    """What to do instead of sending bytes."""
+    """What a fake or proxy can do instead of sending given bytes."""
 
     PASS = "as a real master would"
     CLOSE = "close the connection in good order"
@@ -42,10 +42,10 @@ RESET: Final = Action.RESET
 HALF: Final = Action.HALF
 SILENCE: Final = b""
 
-# Bytes, an action, or steps: bytes and actions, and between them pauses in seconds.
+# A fake's reply: bytes, an action, or a sequence of bytes, actions and pauses in seconds.
 Answer: TypeAlias = "bytes | Action | Sequence[bytes | Action | float]"
-MakeFake: TypeAlias = "Callable[..., FakeMaster]"  # the fixture `make_fake`
-MakeProxy: TypeAlias = "Callable[[Listening], Proxy]"  # the fixture `make_proxy`
+MakeFake: TypeAlias = "Callable[..., FakeMaster]"  # the type of the fixture `make_fake`
+MakeProxy: TypeAlias = "Callable[[Listening], Proxy]"  # the type of the fixture `make_proxy`
 
 
 class Net:
@@ -58,7 +58,7 @@ class Net:
         self._servers: list[asyncio.Server] = []
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run it on the loop, and wait for its result."""
+        """Run `coroutine` on the loop, and wait for its result."""
         if self.loop is None:
             self.loop = asyncio.new_event_loop()
             self.loop.set_exception_handler(_log_unless_reset)
@@ -67,9 +67,9 @@ class Net:
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(20)
 
     def listen(self, host: Callable[..., Any], sock: socket.socket | None = None) -> int:
-        """Accept connections, each served by `host(reader, writer)`.
+        """Serve each connection with `host(reader, writer)`, and return the port.
 
-        On a free port, or on a socket that listens already.
+        Uses the listening socket `sock` if it is given, and otherwise a free port.
         """
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -97,19 +97,19 @@ class Net:
             return
 
         async def end() -> None:
-            # First accept no more: asyncio forgets, unclosed, a connection that it is accepting
-            # while its server closes.
+            # Stop accepting first: asyncio leaks a connection that is being accepted while its
+            # server closes.
             for sock in [sock for server in self._servers for sock in server.sockets]:
                 loop.remove_reader(sock.fileno())
             while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
-                # Hosts only: asyncio's own tasks are about to hand a connection to one, and each
-                # host sees to the tasks that it has started.
+                # Cancel only the connection handlers, which cancel their own subtasks. asyncio's
+                # internal tasks are about to pass a connection to a handler, and must finish.
                 for host in self.hosts & tasks:
                     host.cancel()
                 await asyncio.wait(tasks, timeout=0.01)
             for server in self._servers:
                 server.close()
-            # One that has bytes left, to a client that reads no more, would wait for ever.
+            # Abort, because close() would wait forever to flush to a client that no longer reads.
             for writer in list(self.writers):
                 writer.transport.abort()
             await asyncio.sleep(0.001)  # transports close their sockets in a callback
@@ -121,7 +121,10 @@ class Net:
 
 
 def _log_unless_reset(loop, context):
-    """Clients reset connections. A stream would log that when it is collected, in a later test."""
+    """Log the loop's exceptions, except for the expected connection resets by clients.
+
+    A stream would otherwise log a reset when it is garbage-collected, during a later test.
+    """
     if not isinstance(context.get("exception"), ConnectionError):
         loop.default_exception_handler(context)
 
@@ -142,7 +145,7 @@ class Talk:
     """One connection of a `FakeMaster`.
 
     Attributes:
-        index: the how-manieth it is, from 0.
+        index: its position in the order of connections, starting at 0.
         received: its commands, as lists of bytes, the name in upper case.
     """
 
@@ -153,19 +156,19 @@ class Talk:
 
 
 class FakeMaster:
-    """A master that does what the test says.
+    """A fake Redis server whose replies the test controls.
 
     Args:
-        answer: given a command (list of bytes, the name in upper case) and its `Talk`, says what
-            to answer; PASS, or no function at all: as a small real master does.
-        greeting: what each new connection gets before anything came.
+        answer: called with each command (a list of bytes, the name in upper case) and its `Talk`;
+            returns the reply. If it returns PASS or is None, the fake replies as Redis would.
+        greeting: sent on each new connection, before any command is read.
 
     Attributes:
         answer, greeting: may be changed at any time.
-        received: all commands, of all connections, in the order they came.
-        talks: all connections there were.
-        open: how many connections there are.
-        data: its keys: (value, time of expiry on `time.monotonic`).
+        received: the commands of all connections, in order of arrival.
+        talks: all connections so far, including closed ones.
+        open: the number of open connections.
+        data: maps each key to (value, expiry time on `time.monotonic`).
     """
 
     def __init__(
@@ -189,7 +192,7 @@ class FakeMaster:
         return f"redis://127.0.0.1:{self.port}/0"
 
     def named(self, *names: str) -> list[list[bytes]]:
-        """Those of `received` with one of these names."""
+        """Return the received commands that have one of these names."""
         wanted = {name.encode() for name in names}
         return [command for command in list(self.received) if command[0] in wanted]
 
@@ -228,7 +231,7 @@ class FakeMaster:
     async def _say(
         self, answer: Answer, command: list[bytes], writer: asyncio.StreamWriter
     ) -> bool:
-        """Do all steps; False: the connection has ended."""
+        """Perform the steps of `answer`. Return False if one of them ends the connection."""
         steps = [answer] if isinstance(answer, (bytes, Action)) else answer
         for step in steps:
             if isinstance(step, float):
@@ -245,7 +248,7 @@ class FakeMaster:
         return True
 
     def behave(self, command: list[bytes]) -> bytes:
-        """What a real master answers, as far as a lock client can tell."""
+        """Execute a lock client's command, and return the reply that a real server would give."""
         name = command[0]
         now = time.monotonic()
         if name == b"SET":
@@ -282,7 +285,7 @@ class FakeMaster:
 
 
 async def _read_command(reader: asyncio.StreamReader) -> list[bytes]:
-    """The next command; an empty one at the end of the connection."""
+    """Read the next command. Return an empty list at EOF."""
     head = await reader.readline()
     if not head.endswith(b"\r\n"):
         return []
@@ -297,16 +300,16 @@ async def _read_command(reader: asyncio.StreamReader) -> list[bytes]:
 
 
 class Way:
-    """One direction through a `Proxy`; all attributes may be changed at any time.
+    """One direction through a `Proxy`. All attributes may be changed at any time.
 
     Attributes:
-        delay_ms: everything arrives so much later, in order.
-        holding: nothing arrives; what comes meanwhile is kept, and goes on when this is False.
-        dropping: what comes is swallowed for good.
-        gather_ms: after the first bytes, wait so long for more, and pass all on as one piece.
-        change: given bytes as they come, returns those to pass on instead, or RESET to end the
-            connection on both sides.
-        passed: bytes that came this way.
+        delay_ms: the latency that is added to all data. The order is preserved.
+        holding: while True, data is buffered instead of delivered.
+        dropping: while True, data is discarded.
+        gather_ms: how long to collect more data after a read, before forwarding it in one write.
+        change: called with each chunk; returns the bytes to forward instead, or RESET to reset
+            both sides of the connection.
+        passed: the number of bytes read in this direction.
     """
 
     def __init__(self) -> None:
@@ -314,7 +317,7 @@ class Way:
         self.heal()
 
     def heal(self) -> None:
-        """From now on all is well."""
+        """Turn off all faults in this direction."""
         self.delay_ms = 0.0
         self.holding = False
         self.dropping = False
@@ -323,21 +326,21 @@ class Way:
 
 
 class Listening(Protocol):
-    """A master, or what stands for one: something on a port of 127.0.0.1."""
+    """A master, fake or proxy that listens on a port of 127.0.0.1."""
 
     @property
     def port(self) -> int: ...
 
 
 class Proxy:
-    """Stands between a client and a master.
+    """A TCP proxy that injects faults between a client and a master.
 
     Attributes:
-        up: the way to the master.
-        down: the way to the client.
-        refusing: new connections are reset at once.
-        accepted: how many connections there were.
-        open: how many there are.
+        up: the direction from the client to the master.
+        down: the direction from the master to the client.
+        refusing: while True, new connections are reset at once.
+        accepted: the number of connections so far.
+        open: the number of open connections.
     """
 
     def __init__(self, net: Net, master: Listening) -> None:
@@ -359,13 +362,13 @@ class Proxy:
         return len(self._pairs)
 
     def heal(self) -> None:
-        """From now on all is well; what was held arrives."""
+        """Turn off all faults, and deliver any data that was held back."""
         self.refusing = False
         self.up.heal()
         self.down.heal()
 
     def reset(self) -> None:
-        """Reset all connections, on both sides; what is on the way is lost."""
+        """Reset both sides of all connections. Data in transit is lost."""
 
         async def reset() -> None:
             for pair in tuple(self._pairs):
@@ -414,14 +417,14 @@ class Proxy:
     async def _receive(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[Any, Any] | None:
-        """What reads from and writes to a client, as streams do; None to close the connection."""
+        """Return the reader and writer to use for a new client, or None to disconnect it."""
         return reader, writer
 
     async def _put(self, writer: Any, data: bytes) -> None:
         writer.write(data)
 
     async def _carry(self, reader: Any, writer: Any, way: Way) -> Action:
-        """Carry bytes one way until that side ends: CLOSE, or RESET."""
+        """Forward bytes in one direction until the stream ends. Return CLOSE or RESET."""
         parcels: asyncio.Queue[tuple[float, bytes] | None] = asyncio.Queue()
         loop = asyncio.get_running_loop()
 
@@ -456,7 +459,7 @@ class Proxy:
 
 
 async def _read_for(reader: Any, seconds: float) -> bytes:
-    """What comes within this time."""
+    """Return all bytes that arrive within `seconds`."""
     data = b""
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
@@ -471,7 +474,7 @@ async def _read_for(reader: Any, seconds: float) -> bytes:
 
 @pytest.fixture
 def net() -> Iterator[Net]:
-    """Where fakes and proxies live."""
+    """The background event loop that runs the test's fakes and proxies."""
     net = Net()
     yield net
     net.close()
@@ -479,7 +482,7 @@ def net() -> Iterator[Net]:
 
 @pytest.fixture
 def make_fake(net: Net) -> MakeFake:
-    """A function that starts a `FakeMaster`; arguments are its."""
+    """A function that starts a `FakeMaster` with the given `answer` and `greeting`."""
 
     def make(
         answer: Callable[[list[bytes], Talk], Answer] | None = None, greeting: Answer = SILENCE
@@ -491,5 +494,5 @@ def make_fake(net: Net) -> MakeFake:
 
 @pytest.fixture
 def make_proxy(net: Net) -> MakeProxy:
-    """A function that starts a `Proxy` before a master."""
+    """A function that starts a `Proxy` in front of a master."""
     return lambda master: Proxy(net, master)

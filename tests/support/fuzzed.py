@@ -1,7 +1,7 @@
-"""What any bytes lead to: as the answers of servers, and as the settings of masters.
+"""Fuzz targets that use arbitrary bytes as server replies and as master settings.
 
-`replies` and `masters` are given bytes, and raise if anything is wrong. Hypothesis draws the bytes
-in `test_fuzzed`, and a fuzzer, guided by the code that they reach, in `tests/tools/fuzz/run.py`.
+`replies` and `masters` take bytes, and raise if an invariant is violated. The inputs come from
+Hypothesis in `test_fuzzed`, and from a coverage-guided fuzzer in `tests/tools/fuzz/run.py`.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
 from redlock_fast.errors import ConfigurationError
 
-SECRET = "S3cr3t!"  # in passwords and tokens; no text may show it
+SECRET = "S3cr3t!"  # part of passwords and tokens; must never appear in a message
 MASTERS = parse_masters(
     [
         {"host": "127.0.0.1", "port": 7001, "password": SECRET, "db": 1, "client_name": "w1"},
@@ -53,7 +53,7 @@ MASTERS = parse_masters(
 )
 SAY_OK = {b"SET", b"AUTH", b"SELECT", b"SETNAME"}  # the answer to other commands is :1
 
-# By kind of round: its command, and the lines that vote yes and no.
+# For each kind of round: its command, the replies that vote yes, and the replies that vote no.
 VOTES = {
     ACQUIRE: ("SET", {OK}, {NIL}),
     EXTEND: ("extend", {OURS}, {FOREIGN, MISSING}),
@@ -64,19 +64,20 @@ VOTES = {
 
 
 class Talk:
-    """One connection: the commands that were sent on it, and the bytes that came."""
+    """Records one connection's sent commands and received bytes."""
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
-        self.in_flight: list[tuple[list[bytes], int]] = []  # ... and what had come before, in bytes
+        # Each unanswered command, with the number of bytes received before it was sent.
+        self.in_flight: list[tuple[list[bytes], int]] = []
         self.answers: list[tuple[list[bytes], bytes]] = []  # each command with its own answer
         self.came = bytearray()
-        self.at = 0  # where the next answer begins
-        self.next = bytearray()  # what comes in the next turn
-        self.correct = True  # the server has only answered as it should
+        self.at = 0  # the offset of the next reply in `came`
+        self.next = bytearray()  # bytes to deliver in the next `Play.turn`
+        self.correct = True  # whether the server has sent only valid replies so far
 
     def look(self) -> None:
-        """Take what was sent, and find the answers in what came."""
+        """Collect the newly sent commands, and match the received replies to their commands."""
         if data := self.connection.take():
             self.in_flight += [(words, len(self.came)) for words in commands(data)]
         while self.in_flight:
@@ -92,14 +93,14 @@ class Talk:
 
 
 class Play:
-    """Three masters, whose bytes are written by whoever plays; each method of `MOVES` is a move."""
+    """An engine with three masters, whose replies and events (`MOVES`) the fuzz input chooses."""
 
     def __init__(self) -> None:
         self.engine = Engine(MASTERS, Timeouts.fixed(50), lambda: 0.0)
-        self.now = now_ns()  # the renewer's clock
+        self.now = now_ns()  # the real clock, because the native renewer reads it too
         self.talks: list[Talk] = []
         self.rounds: list[Round] = []
-        self.waited: list[Round] = []  # those of them that somebody waits for
+        self.waited: list[Round] = []  # the rounds that a caller still waits for
         self.handles: list[tuple[bytes, Any]] = []
         self.native_renewer: NativeRenewer | None = None
         self.master = 0
@@ -108,12 +109,12 @@ class Play:
 
     @property
     def talk(self) -> Talk | None:
-        """The connection that bytes come on."""
+        """The currently selected connection, which receives the bytes given to `write`."""
         connection = connection_of(self.engine, self.master, self.spare)
         return next((talk for talk in self.talks if talk.connection is connection), None)
 
     def write(self, data: bytes) -> None:
-        """The server sends these bytes in the next turn."""
+        """Queue bytes from the server, to be delivered by the next `turn`."""
         if self.talk:
             self.talk.next += data
             self.talk.correct = False
@@ -121,10 +122,10 @@ class Play:
     def new_token(self) -> bytes:
         return b"%s%d" % (SECRET.encode(), len(self.rounds) + len(self.handles))
 
-    # -- moves
+    # -- actions that the fuzz input can choose
 
     def turn(self) -> None:
-        """What was sent arrives, then what servers have sent, in one piece for each."""
+        """Exchange the pending bytes of each connection, and open the connections that are due."""
         live = [talk for talk in self.talks if talk.connection.state != DOWN]
         for talk in live:
             talk.look()
@@ -146,7 +147,7 @@ class Play:
             talk.look()
 
     def start(self, kind: int, items: int = 1) -> None:
-        """A round begins."""
+        """Start a round of this kind for `items` keys."""
         tokens = [self.new_token() + b":%d" % j for j in range(items)]
         ttl_ms = 1000 if kind in (ACQUIRE, EXTEND) else -1
         self.rounds.append(Round(kind, 3, [b"k%d" % j for j in range(items)], tokens, ttl_ms))
@@ -154,7 +155,10 @@ class Play:
         self.engine.start(self.rounds[-1], self.now)
 
     def renew(self) -> None:
-        """The renewer renews a lock: seldom, as a thread starts for it, which may take its time."""
+        """Have the native renewer send a renewal.
+
+        This is limited to three per input, because each starts a thread, which can be slow.
+        """
         ready = any(master.state == READY for master in self.engine.topology.nodes)
         if ready and len(self.handles) < 3:
             self.native_renewer = self.native_renewer or NativeRenewer(Reactor(self.engine))
@@ -168,7 +172,7 @@ class Play:
             self.native_renewer.end()
 
     def leave(self) -> None:
-        """Whoever waits for the last round does not any more, and what it has set is deleted."""
+        """Abandon the latest round, and delete any keys that it has set."""
         if self.waited:
             round = self.waited.pop()
             self.engine.finish(round)
@@ -176,7 +180,7 @@ class Play:
                 self.engine.clean_up(round)
 
     def wait(self) -> None:
-        """So long that masters are silent."""
+        """Advance the clock past the 50 ms timeout for replies."""
         self.turn()
         self.now += 60 * MS
         self.turn()
@@ -188,18 +192,18 @@ class Play:
         self.spare = not self.spare
 
     def repeat(self) -> None:
-        """What was written comes so often that no line may be as long."""
+        """Repeat the queued bytes to about 70 kB, which exceeds the limit for a reply line."""
         if self.talk:
             self.talk.next *= 70_000 // max(len(self.talk.next), 1)
 
     def echo(self) -> None:
-        """The server refuses the first command in flight, and repeats it."""
+        """Reply to the oldest command in flight with an error that quotes its arguments."""
         if self.talk and self.talk.in_flight:
             words = b" ".join(self.talk.in_flight[0][0]).replace(b"\n", b" ")
             self.write(b"-ERR unknown command '%s'\r\n" % words)
 
     def answer(self) -> None:
-        """All servers answer all that they were sent, and the greeting, as they should."""
+        """Have all servers reply correctly to all pending commands, including the handshake."""
         for _ in range(4):
             for talk in self.talks:
                 talk.look()
@@ -215,10 +219,10 @@ class Play:
         if self.talk:
             self.engine.broke(self.talk.connection, "closed", "by the server", self.now)
 
-    # -- what must hold
+    # -- invariants
 
     def check(self) -> None:
-        """Only a command's own answer counted, no secret is told, and every round ends."""
+        """Assert that each vote had a matching reply, every round ends, and no secret leaks."""
         self.turn()
         heard: dict[tuple[str, bytes, bytes], set[int]] = defaultdict(set)
         for talk in self.talks:
@@ -239,7 +243,7 @@ class Play:
                     assert votes <= len(set().union(*said))
         for token, handle in self.handles:
             assert handle.until_ns(7) == 0 or len(heard["extend", token, OURS]) >= 2
-        for _ in range(3):  # to connect, to begin, to end
+        for _ in range(3):  # a round may need one turn each to connect, begin and time out
             self.now += 60_000 * MS
             self.turn()
         assert all(round.ended for round in self.waited)
@@ -251,11 +255,12 @@ class Play:
         assert SECRET not in repr(told)
 
 
-# What servers may well send, and pieces of it.
+# Plausible server replies, and fragments of them.
 LINES = [OK, NIL, OURS, FOREIGN, MISSING, b"$8\r\nrun_id:7\r\n", b"-OOM x\r\n"]
 LINES += [b"-NOSCRIPT x\r\n", b"-LOADING x\r\n", b"-READONLY x\r\n", b"+O", b"K\r\n"]
 
-# What the bytes from 0x81 on stand for. All others are sent as they are, and so is one behind 0x80.
+# Input bytes from 0x81 upwards select these actions. All other bytes are sent as server data,
+# except for 0x80, which escapes the next byte.
 MOVES: list[Callable[[Play], None]] = [
     lambda play: play.start(ACQUIRE),
     lambda play: play.start(EXTEND),
@@ -278,7 +283,7 @@ MOVES: list[Callable[[Play], None]] = [
 
 
 def replies(data: bytes) -> None:
-    """Bytes of servers, with `MOVES` in between."""
+    """Fuzz the engine: interpret `data` as server bytes, interleaved with actions from `MOVES`."""
     play = Play()
     rest = iter(data)
     for byte in rest:
@@ -290,7 +295,10 @@ def replies(data: bytes) -> None:
 
 
 def masters(data: bytes) -> None:
-    """A text as a URL, as one with a password, and as keywords: name=value&..."""
+    """Fuzz `parse_masters`, and assert that it reveals no password.
+
+    `data` is tried as a URL, as a URL with credentials added, and as options (name=value&...).
+    """
     text = data.decode(errors="surrogateescape")
     scheme, _, rest = text.partition("://")
     keywords = dict(pair.partition("=")[::2] for pair in text.split("&"))

@@ -15,11 +15,14 @@ import pytest
 from support.helpers import descriptors
 
 SLOW_FACTOR = 6  # tests marked `slow` may take this many times as long
-GRACE_S = 10  # for a test that is out of time to clean up, before its process is ended
+GRACE_S = 10  # how long a timed-out test may clean up before its process is ended
 
 
 def children():
-    """The ids of this process's children. psutil reads every process, too slow for each test."""
+    """Return the PIDs of this process's children.
+
+    Prefers /proc, because psutil scans all processes, which is too slow to do for each test.
+    """
     if not os.path.exists("/proc/thread-self/children"):
         return {child.pid for child in psutil.Process().children()}
     found = set()
@@ -30,7 +33,10 @@ def children():
 
 
 def strays(pids):
-    """Those of these processes that run, and that nothing else will end, with their commands."""
+    """Map the running processes among `pids` to their command lines.
+
+    Omits test servers and helper processes, which have their own cleanup.
+    """
     found = {}
     for pid in pids:
         with suppress(psutil.Error):
@@ -60,7 +66,8 @@ class Watchdog:
 
     def __init__(self, limit_s):
         self._limit_s = limit_s
-        self._stderr = os.dup(sys.__stderr__.fileno())  # not captured
+        # A copy that pytest's output capture does not redirect.
+        self._stderr = os.dup(sys.__stderr__.fileno())
         self._ended = threading.Event()
         self._test_limit_s = self._deadline = 0
 
@@ -130,7 +137,7 @@ def restart_limit(pytestconfig):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    gc.disable()  # nearly all that is allocated here stays
+    gc.disable()  # collecting tests creates almost no garbage, so the collector would waste time
     try:
         return (yield)
     finally:

@@ -1,6 +1,6 @@
-"""What the integration tests have in common: looking at masters, waiting, measuring.
+"""Helpers for integration tests: inspecting masters, waiting for conditions, and timing.
 
-Used as `from support.helpers import ...`; `tests` is on the path since it has a conftest.
+Import them from `support.helpers`. pytest puts `tests` on `sys.path`, because it has a conftest.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from redlock_fast._protocol import scripts
 from redlock_fast.testing import LocalMaster, LocalMasters
 
 T = TypeVar("T")
-MakeClient = Callable[..., Redlock]  # the fixture `make_client`
+MakeClient = Callable[..., Redlock]  # the type of the fixture `make_client`
 
-# What a busy machine of two cores may add to any call or effect, in ms. Tests that bound a time
-# bound it by what the library promises plus this.
+# The delay that a busy two-core machine may add to any operation, in ms. Tests add it to each time
+# limit that the library promises.
 SLACK_MS = 600
 # `master_timeout` of clients that meet hung masters, in ms.
 SHORT_TIMEOUT_MS = 150
@@ -42,7 +42,7 @@ PATIENT = 1000
 
 HOUR = 3_600_000
 _SCRIPTS = (scripts.RELEASE, scripts.EXTEND, scripts.LOOK)
-# Outcome words of a master that was asked and did not answer in time.
+# The values of `Report.outcome` for a master that did not reply in time.
 LATE = {"timeout", "suspect"}
 
 
@@ -59,13 +59,13 @@ def pair(client: Redlock, name: str = "res", **keywords: Any) -> None:
 
 
 def ready(client: Redlock, i: int) -> bool:
-    """Use the client; is this master's connection ready then?"""
+    """Acquire and release a lock, then return whether master `i`'s connection is ready."""
     pair(client, wait=5000)
     return bool(state_of(client, i)["state"] == "ready")
 
 
 def fails_with(client: Redlock, i: int, kind: str) -> bool:
-    """Use the client; has this master failed in this way by then?"""
+    """Acquire and release a lock, then return whether master `i` has had an error of `kind`."""
     pair(client)
     return kind in state_of(client, i)["errors"]
 
@@ -86,7 +86,7 @@ def eventually(predicate: Callable[[], T], seconds: float = 5.0) -> T:
 
 
 def in_time(ms: float) -> float:
-    """Seconds in which something has to be seen that is promised within `ms`."""
+    """Return the timeout in seconds, with slack, for an event that is promised within `ms`."""
     return (ms + SLACK_MS) / 1000
 
 
@@ -102,7 +102,6 @@ class Stopwatch:
 
 
 def names(text: str) -> frozenset[str]:
-    """The words of a text."""
     return frozenset(text.split())
 
 
@@ -110,13 +109,13 @@ def names(text: str) -> frozenset[str]:
 
 
 def with_scripts_loaded(masters: LocalMasters) -> LocalMasters:
-    """Let these masters know all scripts, as they do once any client has used them.
+    """Preload the release, extend and look scripts, as on servers that a client has used.
 
-    So each command is one round trip. What happens on a master that does not know a script is
-    tested where it matters (cases C12 and C59 among others).
+    Each command then takes one round trip. Separate tests cover a master that lacks a script (for
+    example, C12 and C59 in tests/cases.md).
     """
     for master in masters:
-        # All on one connection: this is done before most tests.
+        # Use a single connection for speed, because this runs before most tests.
         loads = [("SCRIPT", "LOAD", script.text) for script in _SCRIPTS]
         assert master._ask(*loads, limit_s=5.0) == [script.sha for script in _SCRIPTS]
     return masters
@@ -126,7 +125,7 @@ def with_scripts_loaded(masters: LocalMasters) -> LocalMasters:
 
 
 def ask(master: LocalMaster, *words: str | bytes | int) -> Any:
-    """`master.command` for helpers that poll: one round trip, at a quarter of the cost."""
+    """Like `master.command`, but in one round trip and at a quarter of the cost, for polling."""
     (reply,) = master._ask(words, limit_s=5.0)
     assert not isinstance(reply, Exception), reply
     return reply
@@ -138,7 +137,7 @@ def keys_of(masters: Iterable[LocalMaster]) -> list[list[bytes]]:
 
 
 def are_clean(masters: Iterable[LocalMaster]) -> bool:
-    """Whether no reachable master has any key, but for what a quarantine needs."""
+    """Return whether the reachable masters have no keys except the quarantine's own."""
     return all(key.startswith(b"redlock_fast:") for keys in keys_of(masters) for key in keys)
 
 
@@ -153,7 +152,10 @@ def pttls_of(masters: Iterable[LocalMaster], key: str | bytes) -> list[int]:
 
 
 def is_renewed(master: LocalMaster, key: str, most_ms: float) -> Callable[[], bool]:
-    """Whether the key's expiry was put off since; it must always have one."""
+    """Return a predicate that is true when the key's ttl has risen since an earlier call.
+
+    Each call also asserts that the key has a ttl of at most `most_ms`.
+    """
     least = math.inf
 
     def look() -> bool:
@@ -169,7 +171,7 @@ def is_renewed(master: LocalMaster, key: str, most_ms: float) -> Callable[[], bo
 def all_have(masters: Iterable[LocalMaster], key: str | bytes, token: str) -> None:
     """Wait until each master holds `key` with `token`.
 
-    A lock is granted at the deciding reply: the last masters get their SET a little later.
+    `acquire` returns once a quorum has replied, so the other masters may run their SET later.
     """
     masters = list(masters)
     eventually(lambda: values_of(masters, key) == [token.encode()] * len(masters))
@@ -194,13 +196,13 @@ def calls_of(master: LocalMaster) -> dict[str, int]:
 
 
 def clients_of(master: LocalMaster) -> int:
-    """How many other connections a master has than the one that asks."""
+    """Return the number of a master's connections, excluding the one used for this query."""
     info = ask(master, "INFO", "clients").decode()
     return int(re.search(r"connected_clients:(\d+)", info)[1]) - 1  # type: ignore[index]
 
 
 def refresh_stats(masters: Iterable[LocalMaster]) -> None:
-    """Start the counts of `calls_of` anew."""
+    """Reset the command counts that `calls_of` returns."""
     for master in masters:
         ask(master, "CONFIG", "RESETSTAT")
 
@@ -241,7 +243,7 @@ class Monitor:
         self._talk.close()
 
     def _catch_up(self) -> None:
-        """Read until a command of our own shows up: all that ran before is here then."""
+        """Send a marker command and read up to it, so that all earlier commands are recorded."""
         self._marks += 1
         mark = b"mark %d" % self._marks
         # Not through redis-py, whose CLIENT SETINFO would be recorded from Redis 7.2 on.
@@ -259,11 +261,11 @@ class Monitor:
             self._seen.append((head.endswith(b" lua"), words))
 
     def commands(self, *names: str) -> list[list[bytes]]:
-        """What clients sent, in order, the name in upper case; only these names, if any."""
+        """Return the clients' commands in order, with upper-case names, filtered by any `names`."""
         return self._some(False, names)
 
     def inner(self, *names: str) -> list[list[bytes]]:
-        """What scripts executed."""
+        """Return the commands that Lua scripts executed, filtered by any `names`."""
         return self._some(True, names)
 
     def _some(self, lua: bool, names: tuple[str, ...]) -> list[list[bytes]]:
@@ -279,7 +281,7 @@ LIMIT_S = 20.0
 
 
 class Child:
-    """A forked child that runs `work` and ends; `fork` is how it is made."""
+    """A child process, created by calling `fork`, that runs `work` and exits."""
 
     def __init__(self, work: Callable[[], Any], fork: Callable[[], int] = os.fork) -> None:
         self._pipe, pipe = os.pipe()
@@ -287,20 +289,20 @@ class Child:
         if self.pid:
             os.close(pipe)
             return
-        # No pytest in here: neither its output nor its clean-ups.
+        # The child must never return into pytest, which would repeat its output and teardown.
         told = b"ok"
         faulthandler.register(signal.SIGXCPU, pipe)
         try:
             work()
-        except BaseException:  # noqa: BLE001 - told to the parent
+        except BaseException:  # noqa: BLE001 - reported to the parent
             told = traceback.format_exc().encode()
         finally:
-            sys.stderr.flush()  # exceptions that no caller could be given
+            sys.stderr.flush()  # os._exit would drop buffered reports of unraisable exceptions
             os.write(pipe, told)
             os._exit(0)
 
     def join(self) -> None:
-        """Wait for its end; what went wrong there fails the test."""
+        """Wait for the child to exit. Fail the test if the child raised an exception or hangs."""
         told = b""
         end = time.monotonic() + LIMIT_S
         try:
@@ -311,7 +313,7 @@ class Child:
                 told += data
             else:
                 os.kill(self.pid, signal.SIGXCPU)
-                time.sleep(1)  # for its tracebacks
+                time.sleep(1)  # let the child write its tracebacks
                 os.set_blocking(self._pipe, False)
                 with contextlib.suppress(BlockingIOError):
                     told += os.read(self._pipe, 65536)
@@ -325,7 +327,7 @@ class Child:
 
 
 def in_child(work: Callable[[], Any], fork: Callable[[], int] = os.fork) -> None:
-    """Do this in a forked child, which has to end well."""
+    """Run `work` in a forked child, and fail the test if it raises or hangs."""
     Child(work, fork).join()
 
 
@@ -342,7 +344,7 @@ def closed_port() -> Iterator[int]:
 def black_hole(
     family: socket.AddressFamily = socket.AF_INET, host: str = "127.0.0.1"
 ) -> Iterator[socket.socket]:
-    """A listening socket whose queue is full: connecting to it comes to no end."""
+    """Yield a listening socket whose backlog is full, so that connecting to it hangs."""
     with contextlib.ExitStack() as stack:
         hole = stack.enter_context(socket.socket(family))
         hole.bind((host, 0))
@@ -360,18 +362,18 @@ def black_hole(
 
 
 def descriptors(ends: bool = True) -> dict[str, str]:
-    """The descriptors of this process, of the kinds that clients and servers open.
+    """List this process's sockets and its epoll and eventfd descriptors.
 
     Returns:
-        Each with its name in the kernel (`socket:[4711]`; a number that is not used again), and
-        with `ends` the two addresses of a socket.
+        A dict keyed by kernel name, such as `socket:[4711]`, whose inode number is not reused.
+        With `ends`, a socket's value is its local and peer address. Other values are empty.
     """
     found = {}
     for name in os.listdir("/dev/fd"):
         with contextlib.suppress(OSError):
             status = os.fstat(int(name))
             if stat.S_ISSOCK(status.st_mode):
-                inode = status.st_ino or name  # none on macOS
+                inode = status.st_ino or name  # sockets have no inode number on macOS
                 found[f"socket:[{inode}]"] = _ends(int(name)) if ends else ""
             elif (target := os.readlink(f"/dev/fd/{name}")).startswith("anon_inode:[event"):
                 found[f"{target} {name}"] = ""
@@ -390,7 +392,7 @@ def _ends(fd: int) -> str:
 
 
 def run_script(code: str, *args: str, limit_s: float = 30.0) -> subprocess.CompletedProcess[str]:
-    """Run a Python script to its end; one that hangs is a `subprocess.TimeoutExpired`."""
+    """Run Python code in a subprocess. Raise `subprocess.TimeoutExpired` if it hangs."""
     return subprocess.run(
         [sys.executable, "-c", code, *args],
         capture_output=True,
@@ -406,7 +408,7 @@ def thread_count() -> int:
 
 
 def outcomes(error: Any) -> list[str]:
-    """The outcome words of an error's reports, in the order of the configuration."""
+    """Return each master's `outcome` from an error's reports, in the configured order."""
     return [report.outcome for report in error.reports]
 
 

@@ -6,7 +6,7 @@ from redlock_fast._locking.waiting.contend import contend
 
 
 class Deaf:
-    """A subscriber that masters refuse, so that waiters poll."""
+    """A stub subscriber whose subscriptions are always refused, so that waiters poll."""
 
     def listen(self, channel, key, listener):
         return 0
@@ -22,7 +22,7 @@ class Deaf:
 
 
 class ManualDriver(Driver):
-    """Has the test's clock, and does nothing in the background."""
+    """A driver that reads the test's clock, and does no background work."""
 
     def __init__(self, clock):
         self.clock = clock
@@ -45,7 +45,7 @@ class ManualDriver(Driver):
 
 
 def acquire(session, request, key):
-    """What the drivers do to acquire one lock, as a plan. Returns its hold, or None."""
+    """A plan that acquires one lock as the real drivers do. Returns the `Hold`, or None."""
     hold = session.first_attempt(request, key, key)
     try:
         is_over = hold is not None and session.judge_first(hold, (yield hold.acquire_round))
@@ -58,7 +58,7 @@ def acquire(session, request, key):
 
 
 def release(session, hold, confirm=True):
-    """What the drivers do to release one lock, as a plan."""
+    """A plan that releases one lock as the real drivers do."""
     round = session.release(hold)
     if round is None:
         return not hold.reason

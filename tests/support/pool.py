@@ -13,7 +13,7 @@ import pytest
 
 from redlock_fast.testing import LocalMasters
 
-# Connections go first: a command that is still unread must not run after the flush.
+# Kill the connections first, so that a command that is still unread cannot run after the flush.
 RESET = (
     ("CLIENT", "UNPAUSE"),
     ("CLIENT", "KILL", "TYPE", "normal"),
@@ -23,7 +23,7 @@ RESET = (
     ("ACL", "LOG", "RESET"),
     ("SLOWLOG", "RESET"),
 )
-# What RESET does not undo. A server is restarted if a test has changed any of it.
+# Queries for the state that RESET does not restore. A server is restarted if that has changed.
 STATE = ("CONFIG", "GET", "*"), ("ACL", "LIST"), ("ROLE",)
 
 
@@ -40,7 +40,7 @@ def reset(master):
 
 
 class Pool:
-    """Sets of servers, by their size."""
+    """Reusable sets of servers, grouped by the number of servers in a set."""
 
     def __init__(self):
         self._idle = defaultdict(list)
@@ -48,7 +48,7 @@ class Pool:
 
     @contextmanager
     def lend(self, n):
-        """A set of n servers that are as good as new."""
+        """Lend a set of `n` servers, empty and with their initial configuration."""
         self._pause_idle(n)
         if self._idle[n]:
             masters = self._idle[n].pop()
@@ -69,7 +69,7 @@ class Pool:
                 del self._initial[masters]
 
     def _pause_idle(self, wanted):
-        """Idle servers run timers, which over a whole run add up to seconds of CPU time."""
+        """Pause unused servers, whose timers would cost seconds of CPU time over a test run."""
         for n, sets in self._idle.items():
             for masters in sets[:-1] if n == wanted else sets:
                 for master in masters:

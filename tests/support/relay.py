@@ -7,7 +7,7 @@ from support.tls_front import TlsFront
 
 
 class Relay(Proxy):
-    """Forwards encrypted bytes to a TLS front of `master`. Only the TCP handshake has no delay."""
+    """Forwards encrypted bytes to a `TlsFront` for `master`, delaying all but the TCP handshake."""
 
     def __init__(self, net, certs, master, round_trip_ms):
         super().__init__(net, TlsFront(net, master, certs, certs.server_context()))
@@ -34,7 +34,7 @@ class Relay(Proxy):
         self._net.call(start())
 
     def silence(self):
-        """Drop all bytes of the open connections, as a NAT does that has forgotten them."""
+        """Drop all bytes of the open connections, like a NAT that has lost their mappings."""
         self._silenced.update(writer for pair in list(self._pairs) for writer in pair)
 
     async def _put(self, writer, data):

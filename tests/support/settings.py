@@ -1,4 +1,4 @@
-"""What the tests of `options` and `tls` have in common."""
+"""Helpers shared by the tests of master options and TLS options."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast.errors import ConfigurationError
 
 PACKAGE = os.path.dirname(redlock_fast.__file__)
-# Typed as anything: what is done with them is what their stubs forbid.
+# Typed as Any, because the tests use these modules in ways that their stubs forbid.
 LIBRARIES: list[Any] = [
     importlib.import_module(name) for name in ("redis", "redis.asyncio", "valkey", "valkey.asyncio")
 ]
@@ -32,7 +32,10 @@ def one(master: Any) -> MasterOptions:
 
 
 def refused(masters: Any, *secrets: str) -> str:
-    """The message of the refusal, after a look into all that hangs on it."""
+    """Assert that `masters` is rejected, and return the error message.
+
+    Also asserts that no secret appears in the exception or in its traceback's local variables.
+    """
     with pytest.raises(ConfigurationError) as info:
         parse_masters(masters)
     error = info.value
@@ -43,7 +46,7 @@ def refused(masters: Any, *secrets: str) -> str:
         for frame, line in traceback.walk_tb(error.__traceback__)
         if frame.f_code.co_filename.startswith(PACKAGE)
     ]
-    assert len(frames) == 1  # only `parse_masters` itself
+    assert len(frames) == 1  # the only library frame is that of `parse_masters`
     shown = [str(error), repr(error), repr(error.args)]
     shown += traceback.StackSummary.extract(iter(frames), capture_locals=True).format()
     for frame, _ in frames:

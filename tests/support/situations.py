@@ -1,4 +1,4 @@
-"""Situations of a `World` that tests of plans begin with, and what they read from it."""
+"""Helpers that set up and inspect a `World`, for the tests of plans."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def taken(n: int = 3, held: int = 3, **settings: Any) -> World:
 
 
 def acquired(n: int = 3, ttl_ms: int = 1000, **settings: Any) -> tuple[World, Any]:
-    """A world, and a lock on `k` that it holds everywhere."""
+    """Return a new world, and a lock on `k` that all its masters have granted."""
     world = World(n, **settings)
     hold = world.acquire(ttl_ms=ttl_ms)
     world.settle()
@@ -52,7 +52,7 @@ def slow(world: World, delay_ns: int) -> None:
 
 
 def slow_tries(world: World, *delays_ns: int) -> None:
-    """Each try has a delay of its own."""
+    """Delay the replies to each successive acquire attempt by the next of `delays_ns`."""
     draw, left = world.settings.draw, iter(delays_ns)
 
     def slower(number: int) -> list[bytes]:

@@ -27,8 +27,8 @@ def compiled_sources(package: Path) -> list[Path]:
 def changed_sources(root: Path, package: Path, environment: Path) -> list[Path]:
     """The compiled sources of the tree at `root` that are newer than its last in-place build.
 
-    A build updates all extension modules or none, so the newest one dates it. That covers included
-    and cimported files without a dependency graph.
+    A build updates all extension modules or none, so the newest one gives the time of the build.
+    That covers included and cimported files without a dependency graph.
 
     Args:
         package: the folder from which the tests import redlock_fast.
@@ -39,13 +39,14 @@ def changed_sources(root: Path, package: Path, environment: Path) -> list[Path]:
     built = list(package.rglob(f"*{EXTENSION_SUFFIXES[0]}"))
     if not built:
         return []
-    # `make setup` may find nothing to compile, as for a .pxi that no module includes yet. Its stamp
-    # also holds for the copies of the tree in build/, which keep the sources' times.
+    # `make setup` may find nothing to compile, as for a .pxi that no module includes yet, so its
+    # stamp file counts as a build too. The stamp also applies to the copies of the tree in build/,
+    # which preserve the sources' modification times.
     stamp = environment / "built"
     if root.is_relative_to(environment.parent) and stamp.exists():
         built.append(stamp)
     built_at, now = max(path.stat().st_mtime for path in built), time.time()
-    # No build can become newer than a file that is dated in the future.
+    # Ignore files dated in the future, because no rebuild could make them look up to date.
     return [path for path in compiled_sources(package) if built_at < path.stat().st_mtime <= now]
 
 

@@ -1,4 +1,4 @@
-"""Describe what programs can depend on in the installed version, as a flat dict of texts.
+"""Describe the public API of the installed version, as a flat dict of strings.
 
 To store the description of a release, run this file with that release installed:
 
@@ -26,7 +26,7 @@ from redlock_fast.compat import redlock_py
 from redlock_fast.testing import LocalMasters
 
 DROP_INS = "redlock_py redlock aioredlock pottery redis_lock redis_lock_asyncio python_redis_lock"
-# The public modules, with their names where these differ from `__all__`.
+# Maps each public module to its public names. An empty string means the module's `__all__`.
 MODULES = {
     "": "",
     ".asyncio": "",
@@ -60,7 +60,7 @@ def exported():
 
 
 def signature(function):
-    """As source text without annotations; empty if it has none."""
+    """Return the signature as source text without annotations, or "" if it is unavailable."""
     try:
         parameters = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
@@ -166,7 +166,8 @@ def describe():
     with LocalMasters(1) as masters, redlock_fast.Redlock(masters.urls, master_timeout=5000) as one:
         one.acquire("job", 60_000).release()
         found.update(stats(one.stats()))
-        with redlock_py.Redlock(masters.urls) as drop_in:  # an attribute can replace a property
+        # Include instance attributes, because one version's property may be another's attribute.
+        with redlock_py.Redlock(masters.urls) as drop_in:
             for name in vars(drop_in):
                 if not name.startswith("_"):
                     found.setdefault(f"name {redlock_py.__name__}.Redlock.{name}", "")

@@ -1,10 +1,10 @@
-"""A master that speaks TLS: a proxy that ends TLS before a master that does not.
+"""A TLS-terminating proxy, which makes a plain master look like a TLS server.
 
-`TlsFront` is a `fakes.Proxy` whose clients speak TLS to it, so that all of a proxy's verbs and
-ways work on the plain bytes; before it may stand another proxy, which works on the encrypted ones:
-`make_proxy(front)`. Behind it may be a `FakeMaster`, for replies that are exact to the byte. It
-decides itself which bytes leave when, which a server's OpenSSL would not let a test do. Made by
-the fixture `make_tls_front`, ended by it, and run by the thread of `Net`.
+`TlsFront` is a `fakes.Proxy`, and its inherited faults apply to the decrypted bytes. To inject
+faults into the encrypted bytes, put another proxy in front of it with `make_proxy(front)`. For
+exact control of the replies, put a `FakeMaster` behind it. Unlike a real server, it lets a test
+choose which bytes are sent when. The fixture `make_tls_front` creates it, and it runs on the `Net`
+thread until the test ends.
 """
 
 from __future__ import annotations
@@ -19,34 +19,33 @@ import pytest
 from support.certs import Certs
 from support.fakes import Listening, Net, Proxy
 
-MakeTlsFront: TypeAlias = "Callable[..., TlsFront]"  # the fixture `make_tls_front`
+MakeTlsFront: TypeAlias = "Callable[..., TlsFront]"  # the type of the fixture `make_tls_front`
 
 
 class TlsFront(Proxy):
-    """Ends TLS before a master.
+    """A proxy that terminates TLS in front of a master.
 
     Args:
-        context: the server's side (`Certs.server_context`), for this front alone. By default one
-            with a good certificate for 127.0.0.1, ::1 and localhost.
+        context: a context from `Certs.server_context`, not shared with another proxy. The
+            fixture's default has a valid certificate for 127.0.0.1, ::1 and localhost.
 
-    Attributes (to be changed at any time; for connections that come later, unless said otherwise):
-        record_size: bytes of plain text in one record, at most; 0: as many as came from the master
-            in one piece. Takes effect at once.
-        piece_size: bytes of cipher text that leave in one piece, handshake included; 0: all.
+    Settings (may be changed at any time; they apply to later connections, unless noted):
+        record_size: the maximum plaintext bytes per TLS record; 0: each chunk from the master is
+            encrypted whole. Takes effect at once.
+        piece_size: the maximum encrypted bytes per write, including the handshake; 0: no limit.
             Takes effect at once.
-        piece_pause_ms: pause between two pieces; 0: the time of a turn of the event loop.
-        silent_after: bytes of the handshake after which the front says nothing for now; None: it
-            talks. 0 is a server that accepts and waits. Going back to None wakes it.
-        hold_tickets: in TLS 1.3, the end of the handshake (the session tickets) leaves together
-            with the first reply and not before.
+        piece_pause_ms: the pause between those writes; 0: one iteration of the event loop.
+        silent_after: stall after sending this many bytes of the handshake, until this is set back
+            to None. With 0, the proxy accepts connections and sends nothing.
+        hold_tickets: in TLS 1.3, hold back the session tickets until the first reply.
 
-    Attributes (to be read):
-        accepted, open: as of a proxy; `open` counts finished handshakes only.
-        handshakes: how many were finished.
-        latest: the server's end of the last of those.
-        versions: `TLSv1.2` or `TLSv1.3`, of each finished handshake.
-        server_names: the names that clients asked for (SNI), None for none.
-        client_certs: the subjects of the clients' certificates, if the context asks for one.
+    Attributes:
+        accepted, open: as in `Proxy`, but `open` counts only completed handshakes.
+        handshakes: the number of completed handshakes.
+        latest: the server side of the connection that last completed its handshake.
+        versions: `TLSv1.2` or `TLSv1.3`, for each completed handshake.
+        server_names: the name that each client sent with SNI, or None.
+        client_certs: the subjectAltName of each client certificate, if the context requires one.
     """
 
     def __init__(self, net: Net, master: Listening, certs: Certs, context: ssl.SSLContext) -> None:
@@ -66,7 +65,7 @@ class TlsFront(Proxy):
 
     @property
     def url(self) -> str:
-        """With the option that makes clients trust the authority of the tests."""
+        """The proxy's URL, with the option that makes clients trust the test CA."""
         return self._certs.url(self.port)
 
     def _note_name(self, _tls: Any, name: str | None, _context: ssl.SSLContext) -> None:
@@ -80,7 +79,7 @@ class TlsFront(Proxy):
             if not await encrypted.greet():
                 return None
         except ssl.SSLError:
-            await encrypted.flush()  # the alert
+            await encrypted.flush()  # send the TLS alert
             return None
         except OSError:
             return None
@@ -99,7 +98,7 @@ class TlsFront(Proxy):
 
 
 class _Sealed:
-    """The client's end of a connection: plain bytes on our side, TLS on the other."""
+    """A TLS connection from a client, through which the proxy reads and writes plaintext."""
 
     def __init__(
         self,
@@ -119,7 +118,7 @@ class _Sealed:
         self.get_extra_info = writer.get_extra_info
 
     async def greet(self) -> bool:
-        """The handshake; False if the client went away."""
+        """Perform the TLS handshake. Return False if the client disconnects."""
         sent = 0
         while True:
             try:
@@ -147,7 +146,7 @@ class _Sealed:
             self._incoming.write(data)
 
     async def read(self, n: int) -> bytes:
-        """Plain bytes; none at the end."""
+        """Read up to `n` decrypted bytes. The result is empty at EOF or after a TLS error."""
         while True:
             try:
                 return self.tls.read(n)
@@ -164,7 +163,7 @@ class _Sealed:
             self._incoming.write(data)
 
     async def put(self, data: bytes) -> None:
-        """Send plain bytes."""
+        """Encrypt and send `data`."""
         while True:
             try:
                 return await self._pour(self.seal(data))
@@ -172,7 +171,7 @@ class _Sealed:
                 await asyncio.sleep(0.001)
 
     def seal(self, data: bytes) -> bytes:
-        """The records for plain bytes, which must be sent next."""
+        """Encrypt `data` into TLS records. The caller must send them before any other records."""
         size = self._front.record_size or len(data)
         for start in range(0, len(data), size):
             self.tls.write(data[start : start + size])
@@ -200,7 +199,7 @@ class _Sealed:
 
 @pytest.fixture
 def make_tls_front(net: Net, certs: Certs, tls_path: object) -> MakeTlsFront:
-    """A function that puts a `TlsFront` before a master; keywords are those of `server_context`."""
+    """A function that starts a `TlsFront` for a master. Keywords go to `Certs.server_context`."""
 
     def make(master: Listening, **options: Any) -> TlsFront:
         return TlsFront(net, master, certs, certs.server_context(**options))

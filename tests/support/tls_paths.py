@@ -1,7 +1,8 @@
-"""Runs each test that has a TLS front on both TLS paths, and checks which one its clients took.
+"""Runs each test that uses a `TlsFront` on both TLS paths: native TLS and the `ssl` fallback.
 
-The marker `tls_path("native")` or `tls_path("fallback")` limits a test to one. Child processes get
-the same path through the environment.
+Afterwards it checks which path the clients took. The marker `tls_path("native")` or
+`tls_path("fallback")` limits a test to one. Child processes get the same path through the
+environment.
 """
 
 import _ssl
@@ -14,7 +15,7 @@ import pytest
 from redlock_fast._config.tls import tls_options
 from redlock_fast._protocol.tls_stream import fallback_reason
 
-# Decided without the library, so that a fault in its own decision cannot skip the tests.
+# Computed independently of the library, so that a bug in its detection cannot skip the tests.
 HAS_NATIVE_TLS = (
     sys.platform == "linux"
     and hasattr(_ssl, "__file__")
@@ -36,10 +37,10 @@ def pytest_generate_tests(metafunc):
 
 
 class TlsPath:
-    """Counts what the library's connections in this process do through `ssl`.
+    """Counts the handshakes and writes that the library makes through `ssl` in this process.
 
     Attributes:
-        expected: the path that is checked after the test.
+        expected: "native" or "fallback"; the TLS path that the test's clients must have used.
     """
 
     def __init__(self, expected):
@@ -48,7 +49,7 @@ class TlsPath:
 
 
 class _Counting:
-    """Stands in for the C object inside an `SSLObject`, whose own methods must stay unchanged."""
+    """Counts calls to the C object inside an `SSLObject`, whose own methods must stay unpatched."""
 
     def __init__(self, inner, path):
         self._inner = inner
@@ -68,7 +69,10 @@ class _Counting:
 
 @pytest.fixture
 def tls_path(request, monkeypatch):
-    """Select a path. Only the fallback encrypts through `ssl`, and it always does."""
+    """Select native TLS or the fallback, and check after the test that it was used.
+
+    Writes through `ssl` tell them apart: the fallback always makes some, and native TLS none.
+    """
     path = TlsPath(getattr(request, "param", "native" if HAS_NATIVE_TLS else "fallback"))
     is_native = path.expected == "native"
     if is_native and not HAS_NATIVE_TLS:
@@ -80,7 +84,8 @@ def tls_path(request, monkeypatch):
 
     def counting_wrap_bio(*args, **options):
         tls = wrap_bio(*args, **options)
-        # The compiled caller has no frame. Servers, discovery and asyncio's streams have one.
+        # Count only calls from the library's compiled code, which has no Python frame. Test
+        # servers, discovery and asyncio's streams call `wrap_bio` from Python.
         caller = sys._getframe().f_back
         if caller is None or "wrap_bio" not in caller.f_code.co_names:
             tls._sslobj = _Counting(tls._sslobj, path)

@@ -1,8 +1,8 @@
-"""A world made of dicts: masters, connections and a clock, to drive an engine and plans by hand.
+"""In-memory masters, connections and a clock, for driving the real engine and plans step by step.
 
-No sockets, no sleeps. Time is an int of nanoseconds that moves only when there is something to
-wait for, so every rule about time is exact. `World` moves bytes and tells the time, one event after
-the other; all else is done by the engine that runs in production.
+There are no sockets or sleeps. Time is an integer of nanoseconds that advances only during waits,
+so tests can check timing rules exactly. `World` delivers bytes and advances the clock, one event at
+a time. The production engine does everything else.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from redlock_fast._protocol.wire import error_kind, error_text
 from redlock_fast.errors import NoQuorum
 
 MS = 1_000_000
-T0 = 1_000_000 * MS  # when every clock here starts
+T0 = 1_000_000 * MS  # the initial time of the simulated clocks
 
 ACQUIRE, EXTEND, RELEASE, OWNED, LOCKED = range(1, 6)
 UNDECIDED, YES, NO, NO_QUORUM = range(4)
 DOWN, CONNECTING, GREETING, READY = range(4)
 
-# Hypothesis without surprises: the same examples every time, no clock.
+# Deterministic Hypothesis settings: the same examples in every run, and no deadline.
 QUICK = hypothesis_settings(derandomize=True, deadline=None, database=None, max_examples=50)
 
 OK = b"+OK\r\n"
@@ -49,7 +49,7 @@ FOREIGN = b":0\r\n"
 MISSING = b":-1\r\n"
 
 
-# -- the wire, written a second time --------------------------------------------------------------
+# -- RESP, implemented independently of the library -----------------------------------------------
 
 
 def resp(*words: bytes | str | int) -> bytes:
@@ -63,7 +63,7 @@ def resp(*words: bytes | str | int) -> bytes:
 
 
 def parse(data: bytes) -> tuple[list[list[bytes]], bytes]:
-    """The whole commands in `data`, and what is left of it."""
+    """Return the complete commands in `data`, and the unparsed remainder."""
     found: list[list[bytes]] = []
     at = 0
     while at < len(data):
@@ -98,12 +98,12 @@ def commands(data: bytes) -> list[list[bytes]]:
 
 
 def verbs(data: bytes) -> list[str]:
-    """The verbs of the commands in `data`; scripts by what they do, in full or by their hash."""
+    """Return the command names in `data`. EVAL and EVALSHA appear as the name from `SCRIPTS`."""
     return [name.rstrip("!") for name in forms(data)]
 
 
 def forms(data: bytes) -> list[str]:
-    """As `verbs`, with a `!` where a script's text was sent."""
+    """Like `verbs`, but append `!` to a script that was sent with EVAL instead of EVALSHA."""
     names = []
     for words in commands(data):
         verb = words[0].decode()
@@ -176,11 +176,12 @@ def make_engine(
     return Engine(options, timeouts or Timeouts.fixed(patience_ms, connect_ms), jitter, quarantine)
 
 
-# The reactor's part, by hand. `i` is a master; `spare`: its spare connection instead of its first.
+# These functions let a test act as the reactor. `i` is a master's index, and `spare` selects that
+# master's spare connection instead of its main one.
 
 
 def due(engine: Engine, now: int, spare: bool = False) -> int:
-    """Bits of the masters for which a socket is to be opened, if connections are wanted."""
+    """Return the bit mask of the masters that are due for a connection attempt at `now`."""
     return sum(
         [1 << master.index for master in engine.topology.nodes if master.due_ns(spare) <= now]
     )
@@ -194,7 +195,7 @@ def stats_of(engine: Engine) -> dict[str, Any]:
 
 
 def connection_of(engine: Engine, i: int, spare: bool = False) -> Any:
-    """The connection, or None."""
+    """Return master `i`'s main or spare connection, or None."""
     return engine.topology.nodes[i].spare if spare else engine.topology.nodes[i].connection
 
 
@@ -205,17 +206,17 @@ def begin_dial(engine: Engine, i: int, now: int, spare: bool = False) -> None:
 
 
 def must_ask(engine: Engine, i: int) -> bool:
-    """Are the addresses, or the credentials, to be asked for?"""
+    """Return whether master `i`'s addresses or credentials must be looked up before connecting."""
     return engine.topology.nodes[i].locator.needs_lookup(connection_of(engine, i).dial)
 
 
 def was_asked(engine: Engine, i: int, answer: LookupResult, now: int) -> None:
-    """They were asked for; this answer is filled in, now or later."""
+    """Record that a lookup for master `i` has started. `answer` may be filled in later."""
     engine.topology.nodes[i].locator.set_lookup(answer, now)
 
 
 def next_address(engine: Engine, i: int, now: int) -> Any:
-    """Where to connect to: (family, sockaddr); None as long as that is not known."""
+    """Return the next (family, sockaddr) to connect to, or None while it is unknown."""
     connection = connection_of(engine, i)
     address = connection.next_address(engine.topology.nodes[i].locator, now)
     if connection.state == DOWN:
@@ -224,12 +225,12 @@ def next_address(engine: Engine, i: int, now: int) -> Any:
 
 
 def opened(engine: Engine, i: int, now: int, spare: bool = False) -> None:
-    """The socket is connected; the greeting is there to `take`."""
+    """Report that the socket has connected. `take` then returns the handshake commands."""
     connection_of(engine, i, spare).connected(now)
 
 
 def receive(engine: Engine, i: int, data: bytes, now: int, spare: bool = False) -> None:
-    """Bytes came on the connection, cut anywhere."""
+    """Feed the engine bytes from master `i`. They need not end at a reply boundary."""
     connection = connection_of(engine, i, spare)
     if connection is not None:
         engine.feed(connection, data, len(data), now)
@@ -238,14 +239,14 @@ def receive(engine: Engine, i: int, data: bytes, now: int, spare: bool = False) 
 
 
 def lose(engine: Engine, i: int, outcome: str, cause: str, now: int, spare: bool = False) -> None:
-    """The connection fails; if there is none, the attempt to make one does."""
+    """Break the connection to master `i`. If there is none, fail an attempt to connect."""
     begin_dial(engine, i, now, spare)
     engine.broke(connection_of(engine, i, spare), outcome, cause, now)
     engine.tick(now)
 
 
 def take(engine: Engine, i: int, spare: bool = False) -> bytes:
-    """Take away the bytes to be sent on the connection."""
+    """Remove and return the bytes that the engine has queued for master `i`."""
     engine.do_deferred()
     connection = connection_of(engine, i, spare)
     return b"" if connection is None else connection.take()
@@ -267,7 +268,7 @@ def info(run_id: str, **fields: str | None) -> bytes:
 
 
 def connect(engine: Engine, i: int = 0, now: int = T0) -> None:
-    """Open a connection up to READY (masters without password)."""
+    """Connect master `i`, which must have no password, and complete its handshake."""
     begin_dial(engine, i, now)
     opened(engine, i, now)
     assert take(engine, i).endswith(resp("CLIENT", "ID"))
@@ -286,7 +287,7 @@ def ready_engine(n: int = 1, **keywords: Any) -> Engine:
 
 
 def end_lingering(engine: Engine, now: int = T0) -> None:
-    """Let an earlier round have had the one wait for the masters that are not connected."""
+    """Use up the one-time wait for unconnected masters, so that later rounds do not wait."""
     round = set_round(engine.n, b"earlier")
     engine.start(round, now - 50 * MS)
     assert round.is_connecting
@@ -294,12 +295,12 @@ def end_lingering(engine: Engine, now: int = T0) -> None:
 
 
 def set_round(n: int, key: bytes = b"k", token: bytes = b"t", ttl_ms: int = 1000) -> Round:
-    """A try for one lock."""
+    """Create a round that acquires one lock."""
     return Round(ACQUIRE, n, [key], [token], ttl_ms)
 
 
 def many(kind: int, n: int, k: int, ttl_ms: int = -1) -> Round:
-    """A round over `k` items."""
+    """Create a round for `k` locks on `n` masters."""
     return Round(kind, n, [b"k%d" % j for j in range(k)], [b"t%d" % j for j in range(k)], ttl_ms)
 
 
@@ -318,7 +319,7 @@ def outcome(round: Round, i: int = 0) -> str | None:
 
 
 def told(reply: bytes) -> str:
-    """What is told of a server's error."""
+    """Return the text that the library reports for a server's error reply."""
     text = reply[1:].decode().strip()
     return error_text(error_kind(text), text)
 
@@ -329,7 +330,7 @@ def cause(round: Round, i: int = 0) -> str:
 
 
 def greet(quarantine: Any = None, **options: Any) -> Engine:
-    """An engine of one master that is connected, and not yet greeted."""
+    """Return an engine whose only master has connected, but not completed the handshake."""
     master = {"host": "127.0.0.1", "port": 7001, **options}
     engine = make_engine(masters=[master], quarantine=quarantine)
     begin_dial(engine, 0, T0)
@@ -347,7 +348,7 @@ class Queue(dict):
     """The value of a wait queue's key: entry -> when its lease ends, in ns."""
 
     def eligible(self, now: int = -1) -> list[bytes]:
-        """The live entries before which no conflicting one sorts."""
+        """Return the unexpired entries whose turn it is: the leading readers, or one writer."""
         live = sorted(entry for entry, ends in self.items() if now < ends)
         return list(takewhile(lambda entry: entry.endswith(b"0"), live)) or live[:1]
 
@@ -357,27 +358,28 @@ class Readers(dict):
 
 
 def queue_entries(value: bytes | None) -> list[bytes]:
-    """The entries, in order, in what a real server replies to GET of a wait queue."""
+    """Parse a wait queue's value, as read with GET from a real server, into its ordered entries."""
     return [line.split()[0] for line in (value or b"").splitlines()[1:]]
 
 
 class Master:
-    """One master: a callable that is given a command and the time, and returns its reply.
+    """A model of a Redis server. Call it with a command and the time to get the reply.
 
     Attributes:
-        keys: what it holds: key -> (value, when that expires in ns).
-        labels: the label of each (key, token). `keys` has the tokens alone.
-        known: hashes of the scripts it knows.
+        keys: maps each key to (value, expiry time in ns).
+        labels: the owner label of each (key, token). `keys` stores tokens without their labels.
+        known: the hashes of the loaded scripts.
         seen: every command it has executed.
         published: every (channel, payload) that `publish` was given.
-        subscribed: channels that have a subscriber.
-        up: accepts connections.
-        stopped: reads nothing (SIGSTOP); goes on where it was afterwards.
-        mute: executes, but its replies do not come before it is no longer mute.
+        subscribed: the channels that have a subscriber.
+        up: whether it accepts connections.
+        stopped: while True, commands wait unread, as after SIGSTOP.
+        mute: while True, commands are executed but their replies are held back.
         delay_ns: how long a reply takes.
-        connect_ns: how long a connect takes.
-        max_entries: how much of a wait queue it stores.
-        answers: verb (or "script") -> what it says instead of executing: bytes, or a callable.
+        connect_ns: how long connecting takes.
+        max_entries: how many entries of a wait queue it stores.
+        answers: maps a command name (or "script") to a reply that replaces the execution: bytes,
+            or a function of the command.
     """
 
     def __init__(self) -> None:
@@ -388,7 +390,7 @@ class Master:
         self.published: list[tuple[bytes, bytes]] = []
         self.subscribed: set[bytes] = set()
         self.up = True
-        self.refusals = 0  # of connections, while it was not up
+        self.refusals = 0  # the number of connections refused while `up` was False
         self.stopped = False
         self.mute = False
         self.delay_ns = 0
@@ -405,7 +407,7 @@ class Master:
         return None
 
     def pttl(self, key: bytes, now: int) -> int:
-        """How long a key lasts, in ns."""
+        """Return a key's remaining ttl in ns, or -1 if it does not exist."""
         return self.keys[key][1] - now if self.get(key, now) is not None else -1
 
     def __call__(self, words: list[bytes], now: int) -> bytes:
@@ -437,7 +439,11 @@ class Master:
         return OK
 
     def call(self, name: str, words: list[bytes], now: int) -> bytes:
-        """A script, from the number of its keys on. A combined one is a `run` for each key."""
+        """Run a script.
+
+        `words` are EVAL's arguments, starting with the number of keys. A script for many keys is
+        modelled by running its single-key version on each key.
+        """
         if not name.endswith(" many"):
             return self.run(name, words[1:], now)
         n, width = int(words[0]), 1 if name == "release many" else 2
@@ -452,7 +458,7 @@ class Master:
         return b"+%s0\r\n" % results
 
     def run(self, name: str, words: list[bytes], now: int) -> bytes:
-        """A script: what `scripts` says that it does."""
+        """Emulate the Lua script `name` for one key, and return its reply."""
         if name == "greet":
             return self.greet(words, now)
         if name.startswith(("guarded", "counted", "counter", "raise", "seed")):
@@ -540,7 +546,7 @@ class Master:
         return b":2\r\n" if self.publish(key + scripts.CHANNEL, b"") else OURS
 
     def run_queue(self, name: str, words: list[bytes], now: int) -> bytes:
-        """A script of the wait queue."""
+        """Emulate one of the wait queue's scripts: "number", "join" or "leave"."""
         key, me = words[:2]
         old = Queue() if self.get(key, now) is None else self.get(key, now)
         if not isinstance(old, Queue):
@@ -574,7 +580,8 @@ class Master:
             if entry != me and entry not in old.eligible():
                 self.publish(key + b":" + entry[15:39] + scripts.CHANNEL, entry)
                 second = min((each for each in new if each > entry), default=b"")
-                if entry[-1:] == b"1" and second[15:].startswith(b"eeee"):  # queue_scripts.EARLY
+                # Entries that want early attempts are marked with queue_scripts.EARLY.
+                if entry[-1:] == b"1" and second[15:].startswith(b"eeee"):
                     self.publish(key + b":" + second[15:39] + scripts.CHANNEL, b"second " + second)
         if name == "leave":
             return OURS if now < old.get(me, 0) else MISSING
@@ -585,7 +592,7 @@ class Master:
         return b":%d\r\n" % (max(ahead, self.max_entries) if is_far else 0)
 
     def run_readers(self, name: str, words: list[bytes], now: int) -> bytes:
-        """A script of a read lock."""
+        """Emulate one of the scripts for read locks."""
         key, me = words[:2]
         old = Readers() if self.get(key, now) is None else self.get(key, now)
         if not isinstance(old, Readers):
@@ -603,13 +610,13 @@ class Master:
         return OK if name == "share" else OURS
 
     def greet(self, words: list[bytes], now: int) -> bytes:
-        """Begin a quarantine, unless this run of the server is known."""
+        """Emulate the handshake script, which starts a quarantine after a restart or failover."""
         run, quarantine, count, history, run_id, max_ttl, ms, count_from, replid = words
         known = self.get(run, now) == run_id + b" " + max_ttl
         if replid:
             last_run_id, _, last_replid = (self.get(history, now) or b"").partition(b" ")
             if last_run_id == run_id and last_replid.startswith(replid + b" "):
-                replid = last_replid  # with the epoch of a Sentinel set
+                replid = last_replid  # keep the Sentinel epoch that is stored after the ID
             known = known and (last_run_id != run_id or last_replid == replid)
             self.keys[history] = (run_id + b" " + replid, 1 << 62)
         if not known:
@@ -621,20 +628,20 @@ class Master:
         return OURS if self.get(count, now) else b":2\r\n"
 
     def count(self, verb: str) -> int:
-        """How many commands of this verb it was sent; "script" is EVAL and EVALSHA."""
+        """Count the received commands with this name. "script" counts EVAL and EVALSHA."""
         verbs = ("EVAL", "EVALSHA") if verb == "script" else (verb,)
         return sum(words[0].decode() in verbs for words in self.seen)
 
 
 def interrupt(engine: Engine, round: Round) -> None:
-    """A round is cut short, begun or not: what the drivers do."""
+    """Abandon a round, whether or not it has started, as the drivers do on an interrupt."""
     engine.finish(round)
     if round.must_arrive and round.started_at == 0:
         engine.clean_up(round)
 
 
 def finish_ended(engine, step):
-    """What the drivers do after the wait of an `AnyRound`."""
+    """Finish the ended rounds of an `AnyRound`, as the drivers do after waiting for it."""
     step.notified = False
     for round in [round for round in step.open if round.ended]:
         assert sum(round.votes()) <= engine.n, "a master votes twice"
@@ -646,8 +653,8 @@ class World:
     """Masters, an engine, and a driver that runs plans.
 
     Args:
-        masters: how many, or those of another world (a rival's client).
-        jitter: what every draw gives, or an iterator of draws.
+        masters: the number of masters, or another world's masters, to model a rival client.
+        jitter: the value to use for every random jitter, or an iterator of such values.
         now: when it starts, in ns.
         ready: connect before anything happens.
         quarantine: see `Engine`.
@@ -691,14 +698,15 @@ class World:
         self.pauses: list[int] = []
         self._events: list[tuple[int, int, int, int, Callable[[], None]]] = []
         self._order = count()
-        self._life = [0] * self.n  # which connection an event belongs to
+        self._life = [0] * self.n  # per master: a connection counter, to discard stale events
         self._inbox = [b""] * self.n
         self._held: list[list[bytes]] = [[] for _ in range(self.n)]
-        self._said = [0] * self.n  # when the last reply of each arrives; they keep their order
+        # Per master: when its last reply arrives, to keep replies ordered.
+        self._said = [0] * self.n
         if ready:
             self.settle(0)
 
-    # -- what plans are given
+    # -- deterministic tokens and jitter
 
     _serial = count(1)
 
@@ -710,15 +718,14 @@ class World:
     def _draw_jitter(self) -> float:
         return self.jitter if isinstance(self.jitter, float) else next(self.jitter)
 
-    # -- the plans, ready to run
+    # -- shortcuts that run one plan
 
     def acquire(self, key: bytes = b"k", ttl_ms: int = 1000, wait_ns: int | None = 0) -> Any:
-        """Acquire one lock; the lock or None."""
+        """Acquire one lock. Return its `Hold`, or None."""
         request = Request(ttl_ms, BY_RETRIES if wait_ns is None else wait_ns)
         return self.run(acquire(self.session, request, key))
 
     def acquire_many(self, keys: list[bytes], ttl_ms: int = 1000, wait_ns: int | None = 0) -> Any:
-        """Run `batch.acquire_many`."""
         request = Request(ttl_ms, BY_RETRIES if wait_ns is None else wait_ns)
         return self.run(batch.acquire_many(self.session, request, keys, keys))
 
@@ -730,11 +737,10 @@ class World:
             return None
 
     def release(self, hold: Any) -> bool:
-        """Release one lock."""
         result: bool = self.run(release(self.session, hold))
         return result
 
-    # -- driving
+    # -- running plans and advancing time
 
     def run(self, steps: Any) -> Any:
         """Run a plan to its end."""
@@ -755,14 +761,14 @@ class World:
             self.flush()
 
     def pause(self, step: Any) -> None:
-        """Sleep as a `Wait` says."""
+        """Sleep until the deadline of a `Wait` step, unless it has already been notified."""
         pause = 0 if step.notified else max(step.until_ns - self.now, 0)
         step.notified = False
         self.pauses.append(pause)
         self.sleep(pause)
 
     def next_round(self, steps: Any) -> Round:
-        """The next round of a plan, after its pauses."""
+        """Advance a plan through any waits, and return the next round that it yields."""
         step = steps.send(self.now)
         while not isinstance(step, Round):
             self.pause(step)
@@ -777,7 +783,7 @@ class World:
         self.engine.finish(round)
 
     def run_any(self, step):
-        """Begin the new rounds of an `AnyRound`, and let the next thing happen."""
+        """Start the new rounds of an `AnyRound`, and advance to the next event."""
         while step.new:
             step.open[step.new[0]] = None
             self.begin(step.new.pop(0))
@@ -794,14 +800,14 @@ class World:
         self.engine.start(round, self.now)
 
     def step(self, round: Round) -> None:
-        """Send, then let the next thing happen that this round waits for."""
+        """Send pending commands, then advance to the next event unless `round` has ended."""
         self.flush()
         if not round.ended:
             self.now = max(self.now, self._next())
             self.happen()
 
     def sleep(self, ns: int) -> None:
-        """Let time pass, with everything that happens meanwhile."""
+        """Advance the clock by `ns`, processing all events in that time."""
         until = self.now + ns
         for _ in range(100_000):
             self.flush()
@@ -814,12 +820,12 @@ class World:
         raise AssertionError("the world does not come to rest")
 
     def settle(self, ms: int = 100) -> None:
-        """Have the connections opened that are due, and let time pass."""
+        """Open the connections that are due, then advance the clock by `ms`."""
         self.tick()
         self.sleep(ms * MS)
 
     def flush(self) -> None:
-        """Send what is to be sent; masters read it at once, unless they are stopped."""
+        """Send the queued commands. Masters execute them at once, unless they are stopped."""
         for i, master in enumerate(self.masters):
             self._bury(i)
             if self.engine.topology.nodes[i].state in (GREETING, READY):
@@ -833,19 +839,19 @@ class World:
                 self._held[i] = []
 
     def cut(self, i: int, word: str = "closed", cause: str = "connection reset by peer") -> None:
-        """The connection to this master breaks; what was under way is lost."""
+        """Break the connection to master `i`. Data in transit is lost."""
         self.flush()
         lose(self.engine, i, word, cause, self.now)
         self._bury(i)
 
-    # -- what tests look at
+    # -- access to the masters' keys
 
     def values(self, key: bytes = b"k") -> list[bytes | None]:
         """Each master's value of a key."""
         return [master.get(key, self.now) for master in self.masters]
 
     def clean(self, *keys: bytes) -> bool:
-        """Does no master hold a token that was drawn here?"""
+        """Return whether the masters are free of all tokens that this world's client generated."""
         ours = set(self.tokens)
         return not any(
             not ours.isdisjoint(value if isinstance(value, dict) else [value])
@@ -855,10 +861,10 @@ class World:
         )
 
     def plant(self, i: int, key: bytes = b"k", value: bytes = b"rival", ms: int = 60_000) -> None:
-        """A key of somebody else."""
+        """Set a rival's key on master `i`."""
         self.masters[i].keys[key] = (value, self.now + ms * MS)
 
-    # -- inside
+    # -- internals
 
     def _say(self, i: int, data: bytes, delay_ns: int) -> None:
         self._said[i] = max(self._said[i], self.now + delay_ns)
@@ -873,7 +879,7 @@ class World:
         return min(at, self.engine.next_ns())
 
     def happen(self) -> bool:
-        """Let the first event happen that is due, and time pass. Was there one?"""
+        """Process the first due event, and tick the engine. Return whether an event was due."""
         happened = False
         while not happened and self._events and self._events[0][0] <= self.now:
             _, _, i, life, what = heapq.heappop(self._events)
@@ -889,7 +895,8 @@ class World:
         self.engine.tick(self.now)
         for i in range(self.n):
             if due(self.engine, self.now, spare=True) >> i & 1:
-                begin_dial(self.engine, i, self.now, spare=True)  # which is never answered
+                # Here, spares never finish connecting.
+                begin_dial(self.engine, i, self.now, spare=True)
         wanted = due(self.engine, self.now)
         for i, master in enumerate(self.masters):
             if not wanted >> i & 1:
@@ -910,7 +917,7 @@ class World:
             lose(self.engine, i, "refused", "connection refused", self.now)
 
     def _bury(self, i: int) -> None:
-        """A master that is DOWN has no connection any more, nor anything on its way."""
+        """If master `i`'s connection has ended, discard its buffered data and pending events."""
         if self.engine.topology.nodes[i].state == DOWN or connection_of(self.engine, i).try_next:
             self._life[i] += 1
             self._said[i] = 0

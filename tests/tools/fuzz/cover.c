@@ -1,12 +1,12 @@
-/* Tells libFuzzer which code was reached that gcc has compiled with -fsanitize-coverage=trace-pc:
-   clang's kinds of coverage, which it reads by itself, are not gcc's. */
+/* Passes coverage from gcc's -fsanitize-coverage=trace-pc to libFuzzer, which natively supports
+   only clang's instrumentation. */
 
 #include <stdint.h>
 
 enum { PLACES = 1 << 16 };
 
 static uint8_t counters[PLACES];
-static uintptr_t places[PLACES][2]; /* address and flags, for its reports */
+static uintptr_t places[PLACES][2]; /* address and flags, for libFuzzer's reports */
 
 void __sanitizer_cov_8bit_counters_init(uint8_t *, uint8_t *);
 void __sanitizer_cov_pcs_init(const uintptr_t *, const uintptr_t *);

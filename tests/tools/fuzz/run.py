@@ -1,12 +1,11 @@
-"""Give `support.fuzzed` bytes that reach ever more code, and keep those that something fails with.
+"""Run coverage-guided fuzzing on the targets in `support.fuzzed`, and save failing inputs.
 
-    python tests/tools/fuzz/run.py 60             # seconds, for all that there is to be tried
-    python tests/tools/fuzz/run.py 60 replies     # for this alone
+    python tests/tools/fuzz/run.py 60             # 60 seconds, split among all targets
+    python tests/tools/fuzz/run.py 60 replies     # only this target
     python tests/tools/fuzz/run.py 4 --brief      # one seed and only the parser, to test this tool
 
-The engine is compiled once more for that, with sanitizers and with what tells the fuzzer which code
-was reached. What reached new code stays in build/fuzz, and is where the next run begins. Exit
-status 0 only if nothing failed.
+The engine is recompiled with sanitizers and coverage instrumentation. The corpus stays in
+build/fuzz, and the next run starts from it. The exit status is 0 only if nothing failed.
 """
 
 from __future__ import annotations
@@ -27,13 +26,15 @@ import atheris
 
 ROOT = Path(__file__).resolve().parents[3]
 FOLDER = ROOT / "build" / "fuzz"
-CORE = ROOT / "build" / "cython" / "src" / "redlock_fast" / "_protocol"  # as `make setup` leaves it
+# The C files that `make setup` generates.
+CORE = ROOT / "build" / "cython" / "src" / "redlock_fast" / "_protocol"
 ENGINE = ["wire", "round", "renewal_handle", "connection", "node", "topology", "engine"]
 GCC = ["gcc", "-O1", "-g", "-fPIC", "-shared", "-pthread", f"-I{sysconfig.get_path('include')}"]
 GCC += [f"-I{ROOT}/src/redlock_fast/_platform/include"]
 CHECKS = ["-fsanitize=address,undefined", "-fsanitize-coverage=trace-pc", "-fno-omit-frame-pointer"]
-CHECKS += ["-nodefaultlibs", "-lc"]  # the sanitizers that come with atheris know libFuzzer
-# What the first run begins with; of "replies": greetings, three commands, an echo, answers.
+CHECKS += ["-nodefaultlibs", "-lc"]  # use atheris's sanitizer runtime, which works with libFuzzer
+# The initial corpus. The input for "replies" encodes the handshakes, three commands, an error that
+# quotes a command, and some replies (see `fuzzed.MOVES`).
 SEEDS = {
     "replies": [b"\x8f\x81\x82\x83\x89\x8e\x93\x94\x8b\x92\x97\x93\x89"],
     "masters": [
@@ -46,14 +47,14 @@ SEEDS = {
 
 
 def build(source: Path, module: Path, options: Sequence[str] = ()) -> None:
-    """Compile one C file, unless that was done."""
+    """Compile one C file, unless `module` is up to date."""
     if not module.exists() or module.stat().st_mtime < source.stat().st_mtime:
         print(f"compiling {module.name}", flush=True)
         subprocess.run([*GCC, *options, str(source), "-o", str(module)], check=True)
 
 
 def run(name: str, seconds: int, seed: int) -> bool:
-    """Try one function in a process of its own. Did nothing fail? Seed 0 draws a random one."""
+    """Fuzz one target in a subprocess, and return whether it passed. Seed 0 means a random seed."""
     folder = FOLDER / name
     folder.mkdir(exist_ok=True)
     for number, data in enumerate(SEEDS[name]):
@@ -79,7 +80,7 @@ def run(name: str, seconds: int, seed: int) -> bool:
 
 
 class Finder:
-    """Finds the modules that were compiled here before those that are installed."""
+    """An import hook that prefers the instrumented modules in build/fuzz to the installed ones."""
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
@@ -97,8 +98,8 @@ def fuzz(name: str) -> None:
     def target(data: bytes) -> None:
         try:
             getattr(fuzzed, name)(data)
-        except BaseException:  # noqa: BLE001 - as it is shown, and ends the process
-            # libFuzzer keeps by itself only what ends the process in C.
+        except BaseException:  # noqa: BLE001 - printed before the process exits
+            # Save the input here, because libFuzzer saves only inputs that crash in C.
             traceback.print_exc()
             (FOLDER / f"crash-{os.getpid()}").write_bytes(data)
             os._exit(1)

@@ -1,6 +1,6 @@
-"""Values and scenarios for the drop-ins, on the fast path and through the caller's client.
+"""Argument values and scenarios for the drop-ins, on the fast path and the direct path.
 
-Servers are always passed: the default would be whichever one runs on this machine.
+Scenarios always pass their servers, because the default would use any Redis on localhost.
 """
 
 import math
@@ -20,13 +20,14 @@ WAITS = v.in_seconds(v.WAITS)
 TTLS_MS = (*v.TTLS, v.SHORT_TTL)
 TTLS = v.in_seconds(TTLS_MS)
 LONG_TTLS = v.in_seconds(v.LONG_TTLS)
-TTL_S = 30  # of a lock that a scenario needs for its subject
-RENEWED_S = 10  # the ttl of a lock without one
+TTL_S = 30  # the ttl of a lock that a scenario acquires only as setup
+RENEWED_S = 10  # the automatically renewed ttl that a drop-in uses when the caller gives none
 
 
 def both_paths(module, values, long_values, name=None, **more):
     fast = Api(name or module, f"redlock_fast.compat.{module}", values, long_values, **more)
-    fewer = long_values | {"held": {}}  # these callers poll, which costs too much CPU time
+    # Waiters on the direct path poll, which costs too much CPU time for the long waits.
+    fewer = long_values | {"held": {}}
     return fast, replace(fast, name=f"{fast.name}+subclass", long_values=fewer, subclassed=True)
 
 
@@ -37,7 +38,10 @@ def long_waits(names, unlimited):
 
 
 def holding(t, lock, acquire):
-    """An attempt that uses a with-block, unless the case is about the method `acquire`."""
+    """Return a coroutine function that runs a body while holding `lock`.
+
+    It calls the method named `acquire` if the case tests that, and otherwise uses a with-block.
+    """
 
     async def attempt(body):
         if t.member != acquire:
@@ -58,7 +62,7 @@ async def prepare(t, lock):
 
 
 async def expect_key(t, key, ttl, since):
-    """The key has got this ttl, or is gone if that is false."""
+    """Check that the key has this ttl, or that it is deleted if `ttl` is falsy."""
     await result(t.expect_ttl([key], ttl, since) if ttl else t.expect_free([key]))
 
 
@@ -95,7 +99,8 @@ async def redis_py_acquire(t):
     overrides = {n: each for n, each in t.arguments("Lock.acquire").items() if each is not None}
     given = {**t.arguments("Lock"), **overrides}
     wait = t.seconds(given["blocking_timeout"]) if given["blocking"] else 0
-    polls = t.api.subclassed or "token" in given  # and gives up if the next poll would be late
+    # A polling caller gives up early if its next poll would come after the timeout.
+    polls = t.api.subclassed or "token" in given
     await t.contend(
         holding(t, t.start("Lock"), "Lock.acquire"),
         [given["name"]],
@@ -186,7 +191,8 @@ async def python_redis_lock_use(t):
 
 @scenario(PYTHON_REDIS_LOCK, "reset_all")
 async def python_redis_lock_reset(t):
-    t.servers = t.stage.fenced  # where no other scenario has such keys
+    # `reset_all` deletes all "lock:" keys, so use a server on which no other scenario has any.
+    t.servers = t.stage.fenced
     t.servers.inspectors[0].set(f"lock:{t.name}", "rival")
     await t.call()
     await t.expect_free([f"lock:{t.name}"])
@@ -227,7 +233,8 @@ async def redlock_py_acquire(t):
     manager = await t.enter(t.start("Redlock"))
     count, delay = (t.arguments("Redlock")[name] for name in ("retry_count", "retry_delay"))
     pause = 0.2 if delay is None else delay
-    wait = (2 if count is None else max(count - 1, 0)) * pause  # until the last attempt
+    # The time until the last attempt starts.
+    wait = (2 if count is None else max(count - 1, 0)) * pause
     longest = (wait + pause) * 1.25
     given = t.arguments("Redlock.lock")
     keys, ttl = [v.encoded(given["resource"])], t.seconds(given["ttl"] / 1000)
@@ -271,7 +278,7 @@ GLASSLION = both_paths(
         "retry_times": (0, 1, 5),
         "retry_delay": (0, 1, 300),
         "ttl": TTLS_MS,
-        "created_by_factory": (False,),  # True is for `create_lock` alone
+        "created_by_factory": (False,),  # only `create_lock` may pass True
         "node": (Made("node", lambda t: t.lock.redis_nodes[0]),),
     },
     {"free": {"ttl": v.LONG_TTLS}, "held": {"retry_delay": (11_000,)}},
@@ -391,7 +398,7 @@ AIOREDLOCK = both_paths(
     "aioredlock",
     {
         "redis_connections": (*v.CLIENTS, v.URLS, v.DICTS, PAIRS),
-        "retry_count": (1, 2, 20),  # with the longest delay, still below HANG_S
+        "retry_count": (1, 2, 20),  # 20 retries at the longest delay stay below run.HANG_S
         "retry_delay_min": (0.001, 0.2),
         "retry_delay_max": (0.2, 1),
         "internal_lock_timeout": TTLS,

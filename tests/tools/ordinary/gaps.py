@@ -8,18 +8,18 @@ from generate import SCENARIOS, parameters, values_of
 from support import surface
 
 EXEMPT = (
-    # The library makes these objects; the scenarios use their methods.
+    # Only the library constructs these classes. The scenarios cover their methods.
     r"redlock_fast(\.asyncio|\.client)?\.(Lock|LockGroup|\w*Context)",
     r"redlock_fast\.compat\.aioredlock\.Lock",
-    # It always raises.
+    # This constructor always raises.
     r"redlock_fast\.compat\.aioredlock\.Sentinel",
-    # Each call would need servers of its own: see tests/integration/testing.
+    # Each call would start its own servers, so tests/integration/testing covers these instead.
     r"redlock_fast\.testing\.(Local|MakeLocal|local_|make_local_).*",
 )
 
 
 def public():
-    """The path, the exported object and the method's name of all that has a signature."""
+    """Yield (dotted path, exported object, method name or "") for each public callable."""
     exported = dict(surface.exported())
     for name in "redlock_fast.testing", "redlock_fast.compat":
         module = importlib.import_module(name)

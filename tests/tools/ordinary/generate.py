@@ -12,14 +12,17 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-MIXES = 4  # cases of each member and state that draw all parameters
+MIXES = 4  # the number of cases per member and state that choose random values for all parameters
 BOOLS = (False, True)
 SCENARIOS = []
 
 
 @dataclass(frozen=True)
 class Made:
-    """A value that `make(trial)` provides, or one without a stable `repr`."""
+    """An argument value that `make(trial)` creates, with a label for the case's name.
+
+    Used for values that depend on the trial, or that have no stable `repr`.
+    """
 
     label: str
     make: Callable
@@ -30,15 +33,17 @@ class Made:
 
 @dataclass(eq=False)
 class Api:
-    """A public module and the values of its parameters.
+    """A public module, and the argument values to test it with.
 
     Attributes:
-        values: by "parameter", or by "Member.parameter". A required one gets the first by default.
-        long_values: such a table for each state, for the cases that take real time.
+        values: maps "parameter" or "Member.parameter" to its values. A required parameter gets
+            the first value, unless the case chooses another.
+        long_values: a table like `values` for each lock state, used by the long-running cases.
         always: optional parameters that are treated as required.
-        forwards: for a member that takes `**kwargs`, the member that gets them.
-        unit: of a duration, in seconds.
-        subclassed: the redis-py clients override a method, so commands go through them.
+        forwards: maps a member that takes `**kwargs` to the member that it passes them to.
+        unit: the module's unit for durations, in seconds.
+        subclassed: use redis-py clients that override a method, so that the drop-in must send its
+            commands through them.
     """
 
     name: str
@@ -64,7 +69,7 @@ class Api:
 def parameters(api, member):
     found = api.find(api.forwards.get(member, member))
     if inspect.isclass(found) and inspect.isfunction(found.__init__):
-        found = found.__init__  # a `__new__` would hide it
+        found = found.__init__  # `inspect.signature` of the class might report `__new__` instead
     return {
         name: each
         for name, each in inspect.signature(found).parameters.items()
@@ -120,7 +125,10 @@ def draw(values, of, *seed):
 
 
 def quick_cases(of, brief):
-    """`brief` keeps one value and one state for each way to pass each parameter."""
+    """Yield a scenario's quick cases.
+
+    With `brief`, each way of passing a parameter gets only one value and one lock state.
+    """
     found = parameters(of.api, of.member)
     table = {name: each for name in found if (each := values_of(of.api.values, of.member, name))}
 
@@ -149,7 +157,7 @@ def long_cases(of):
 
 
 def cases(long, brief):
-    """The cases by their names. The long ones come first, so that the others run meanwhile."""
+    """Map names to cases. The long cases come first, so that the others run while they wait."""
     found = [case for of in SCENARIOS if long for case in long_cases(of)]
     for of in SCENARIOS:
         if not (brief and of.api.subclassed):

@@ -13,7 +13,7 @@ from trial import FENCED, LONG_RIVAL_S, expect, result
 
 from redlock_fast import ClosedError, LockLost, NotAcquired
 
-TTL_S = 120  # of a lock that a scenario needs for its subject
+TTL_S = 120  # the ttl of a lock that a scenario acquires only as setup
 TYPES = (timedelta(seconds=20), Made("IntEnum", lambda t: enum.IntEnum("Ms", {"A": 20_000}).A))
 TTLS = (*v.TTLS, *TYPES, timedelta(milliseconds=v.SHORT_TTL))
 
@@ -153,7 +153,10 @@ async def decorator(t):
 
 
 async def subject(t):
-    """Acquire `t.lock`, and release it if the state is "free". Returns the member's object."""
+    """Acquire `t.lock`, and release it again if the state is "free".
+
+    Returns the client or lock whose method the case tests.
+    """
     client = await connect(t)
     owner = t.member.partition(".")[0]
     t.keys = pair(t) if owner == "LockGroup" else [t.case.chosen.get("resource", v.NAME).make(t)]
@@ -236,7 +239,7 @@ async def wait_lost(t):
     duration = t.seconds(t.arguments()["timeout"], limit=False) if t.held else 0
     life = timedelta(seconds=LONG_RIVAL_S["held"] if t.case.long else 1)
     if expires := duration > life.total_seconds():
-        duration = t.seconds(life) * 0.99  # less the clock drift
+        duration = t.seconds(life) * 0.99  # minus the allowance for clock drift
         await result(lock.extend(life))
     t.idle.set()
     expect(await t.call(on=lock), expires)

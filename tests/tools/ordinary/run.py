@@ -2,7 +2,7 @@
 
     python tests/tools/ordinary/run.py                      the quick cases
     python tests/tools/ordinary/run.py --long               also waits and holds of up to 70 s
-    python tests/tools/ordinary/run.py --long --brief       those, and few of the quick cases
+    python tests/tools/ordinary/run.py --long --brief       the long cases, and a few quick ones
     python tests/tools/ordinary/run.py 'asyncio/*wait_lost*'
 
 It tests whichever build is importable. A case is named api/scenario/call/style/state. Two more
@@ -75,7 +75,7 @@ class Run(threading.Thread):
         try:
             self.trial.run()
             self.verdict = OK
-        except BaseException as error:  # noqa: BLE001 - also a cancellation is a verdict
+        except BaseException as error:  # noqa: BLE001 - a cancellation is a failure too
             self.verdict = one_line(error)
             certain = type(error).__module__ == "builtins" or isinstance(error, Warning)
             self.may_repeat = self.trial.tight and not certain
@@ -90,7 +90,10 @@ class Run(threading.Thread):
 
 
 def run_all(selected, stage, verbose):
-    """Start each case once the one before it waits, so that they overlap without a rush."""
+    """Run the cases concurrently, and return their results by name.
+
+    Each case starts when the previous one begins to wait, which avoids a burst of CPU load.
+    """
     runs, results = {}, {}
     for name, case in selected.items():
         trial = Trial(case, stage, 0)
@@ -113,9 +116,9 @@ def main():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("patterns", nargs="*", default=["*"], help="of names; * is any text")
-    parser.add_argument("--long", action="store_true", help="add the cases that take real time")
-    parser.add_argument("--brief", action="store_true", help="one value for each parameter")
+    parser.add_argument("patterns", nargs="*", default=["*"], help="case names; * matches any text")
+    parser.add_argument("--long", action="store_true", help="also run the long waits and holds")
+    parser.add_argument("--brief", action="store_true", help="try only one value per parameter")
     parser.add_argument("--json", type=Path, help='write {name: "ok" or the failure} to this file')
     parser.add_argument("--verbose", action="store_true", help="print tracebacks")
     options = parser.parse_args()
@@ -126,7 +129,8 @@ def main():
         parser.error("no case has such a name")
 
     faulthandler.enable()
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # each case has connections of its own
+    # Raise the limit on open files, because each case opens its own connections.
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (10_240 if most < 0 else min(most, 65_536), most))
     results = {"gaps": "; ".join(sorted(set(gaps()))) or OK}
     gc.freeze()  # shortens the pauses of the collector

@@ -1,4 +1,4 @@
-"""Run one case: pass its arguments, play the rival, and judge by the servers and the clock.
+"""Run one case with its arguments and a rival client, and check the keys and the elapsed time.
 
 Scenarios are coroutines for all APIs. With a blocking API they never suspend, and need no loop.
 """
@@ -19,11 +19,11 @@ from generate import Made, parameters, values_of
 import redlock_fast
 from redlock_fast.testing import LocalMasters
 
-SLACK_S = 4  # on each upper bound: a second until a waiter polls, and the rest for a busy machine
+SLACK_S = 4  # added to each time limit: 1 s until a waiter polls, and 3 s for a busy machine
 ROUNDING_S = 0.01
 LONG_HOLD_S = 70
-# For how long the rival keeps the lock from a caller who waits longer. An "expiring" key ends
-# without a notification.
+# How long the rival holds the lock, if the caller's wait is long enough to get it afterwards. In
+# the "expiring" state the key just expires, so no waiter is notified.
 RIVAL_S = 0.1
 LONG_RIVAL_S = {"held": 64, "expiring": 7}
 FENCED = {"quarantine": True, "max_ttl": 2**40}
@@ -53,7 +53,7 @@ async def result(value):
 
 
 class Servers:
-    """The servers of a lock, with clients that inspect them and one that competes."""
+    """A set of masters, with redis-py clients to inspect them and a rival Redlock client."""
 
     def __init__(self, stack, count, **options):
         masters = stack.enter_context(LocalMasters(count))
@@ -66,7 +66,7 @@ class Servers:
         stack.enter_context(self.rival)
 
     def ttls(self, keys):
-        """The seconds left on a majority, for each of the keys that a majority has."""
+        """Return the median ttl in seconds of each key that exists on a majority of the servers."""
         rows = [each.eval(PTTLS, len(keys), *keys) for each in self.inspectors]
         medians = [sorted(column)[len(rows) // 2] for column in zip(*rows, strict=True)]
         return [math.inf if ms == -1 else ms / 1000 for ms in medians if ms != -2]
@@ -84,8 +84,8 @@ class Trial:
 
     Attributes:
         name: a lock name that no other trial uses.
-        idle: set once it waits or has ended, so that the next trial can start.
-        tight: it uses a duration so short that a busy machine can fail it.
+        idle: set once this trial waits or has ended, so that the next trial can start.
+        tight: whether the trial has a time limit so short that a busy machine can miss it.
     """
 
     def __init__(self, case, stage, attempt):
@@ -110,7 +110,7 @@ class Trial:
     # -- making calls ----------------------------------------------------------------------------
 
     def arguments(self, member=None):
-        """What `call` will pass, over the defaults. A scenario may assign to it."""
+        """Return the arguments that `call` will pass, with defaults. A scenario may change them."""
         member = member or self.member
         if member not in self._arguments:
             found = parameters(self.api, member)
@@ -150,14 +150,14 @@ class Trial:
             return next(each for each in errors if isinstance(error, each))
 
     async def enter(self, context, stack=None):
-        """Enter a context manager until the stack ends, by default with the trial."""
+        """Enter a context manager on `stack`. By default it exits when the trial ends."""
         stack = stack or self.stack
         if self.api.awaited:
             return await stack.enter_async_context(context)
         return stack.enter_context(context)
 
     async def within(self, context, body):
-        """Run `body` in a with-block, unless that gives None."""
+        """Run `body` inside `context`, unless entering it returns None (lock not acquired)."""
         async with contextlib.AsyncExitStack() as stack:
             if await self.enter(context, stack) is not None:
                 await body()
@@ -173,7 +173,10 @@ class Trial:
         await result((asyncio if self.api.awaited else time).sleep(seconds))
 
     def seconds(self, duration, limit=True):
-        """A duration of this API in seconds; None is infinite. A short `limit` sets `tight`."""
+        """Convert a duration from the API's unit to seconds; None becomes infinity.
+
+        If it is a time limit (`limit`) below SLACK_S, also mark the trial as `tight`.
+        """
         if duration is None:
             return math.inf
         is_delta = isinstance(duration, timedelta)
@@ -181,7 +184,7 @@ class Trial:
         self.tight |= limit and 0 < seconds < SLACK_S
         return seconds
 
-    # -- judging ---------------------------------------------------------------------------------
+    # -- checking results ------------------------------------------------------------------------
 
     def expect_duration(self, since, least, most):
         took = time.monotonic() - since
@@ -189,7 +192,7 @@ class Trial:
             raise Mismatch(f"it took {took:.3f} s, not {least:g} to {most:g} s")
 
     def expect_ttl(self, keys, ttl, since, count=None):
-        """All keys, or `count` of them, were given this ttl at some time after `since`."""
+        """Check that all keys, or `count` of them, got this ttl at some time after `since`."""
         found = self.servers.ttls(keys)
         expect(len(found), count or len(keys), "the number of keys")
         least = ttl - (time.monotonic() - since)
@@ -218,13 +221,15 @@ class Trial:
             self.stack.callback(timer.cancel)
 
     async def contend(self, attempt, keys, *, wait, ttl, lasts=None, refusal=(), count=None):
-        """Judge `attempt(body)`, which awaits `body()` while it holds the lock, if it gets it.
+        """Run `attempt(body)`, against a rival unless the state is "free", and check the result.
 
         Args:
-            wait: the least and the most seconds after which it gives up.
-            ttl, lasts: the seconds of the key's expiry, and those until renewal ends.
-            refusal: the exception that means that the lock is held.
-            count: how many of the keys it takes; by default all.
+            attempt: tries to acquire the lock, and awaits `body()` while holding it.
+            wait: the minimum and maximum seconds after which the attempt gives up.
+            ttl: the expected ttl of the keys, in seconds.
+            lasts: the seconds until renewal ends.
+            refusal: the exception that means that another client holds the lock.
+            count: how many of the keys the attempt acquires; by default all.
         """
         busy, entries = 0, []
         occupied = time.monotonic()

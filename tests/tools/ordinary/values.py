@@ -6,14 +6,15 @@ import importlib
 
 from generate import Made
 
-# In ms, between the thresholds of the source: 5 ms (the shortest pause), 50 ms (a slow server, a
-# turn), 100 ms (a tick), 500 and 600 ms (a short wait, the refresh of a queue entry), 1 s (a poll),
-# 2 s (a silent server), 5 s (a drop-in's patience), 10 s (the default ttl), 60 s (a long wait), an
-# hour (the longest timer), and 10**9 and 2**32 (C integers).
+# Durations in ms, chosen to fall between the library's internal thresholds: 5 ms (the shortest
+# pause), 50 ms (a slow server, a client's turn), 100 ms (a tick), 500 and 600 ms (a short wait, the
+# refresh of a queue entry), 1 s (a poll), 2 s (a silent server), 5 s (a drop-in's reply timeout),
+# 10 s (the default ttl), 60 s (a long wait), an hour (the longest timer), and 10**9 and 2**32 (C
+# integers).
 WAITS = (0, 1, 30, 70, 300, 700, 1500, 4500, 5500, 30_000, 90_000, 4_000_000, 5_000_000_000)
 TTLS = (30_000, 1000, 4500, 5500, 90_000, 4_000_000, 5_000_000_000)
 SHORT_TTL = 450
-# By the state of the lock. Each but the last of a state runs out while the rival holds it.
+# Long waits in ms for each lock state. Only a state's last wait outlasts the rival's hold.
 LONG_WAITS = {"held": (1500, 5500, 11_000, 70_000), "expiring": (30_000,)}
 LONG_TTLS = (6000, 90_000)
 
@@ -28,7 +29,7 @@ LOCK = Made("lock", lambda t: t.lock)
 
 
 def in_seconds(durations):
-    """Whole seconds as int, and the others as float."""
+    """Convert ms to seconds: an int if the result is whole, and otherwise a float."""
     return tuple(ms / 1000 if ms % 1000 else ms // 1000 for ms in durations)
 
 
@@ -46,7 +47,7 @@ def subclass(base):
 
 
 def clients(t, package="redis", **options):
-    """A client of redis-py or valkey-py for each server, until the trial ends."""
+    """Create a redis-py or valkey-py client for each server. They close when the trial ends."""
     base = importlib.import_module(package + ".asyncio" * t.api.awaited).Redis
     kind = subclass(base) if t.api.subclassed else base
     made = [kind(host="127.0.0.1", port=port, **options) for port in t.servers.ports]
@@ -71,7 +72,7 @@ DICTS = Made("dicts", lambda t: [{"host": "127.0.0.1", "port": n} for n in t.ser
 
 
 def single(servers):
-    """The value for one server, from that for a list of them."""
+    """Turn a `Made` that gives a list of servers into one that gives a single server."""
 
     def make(t):
         if t.servers is t.stage.three:

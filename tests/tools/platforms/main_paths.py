@@ -23,14 +23,14 @@ from redlock_fast import NoQuorum, Redlock
 from redlock_fast import asyncio as aio
 from redlock_fast.testing import LocalMasters
 
-# Emulators are slow.
+# Long timeouts, because emulators are slow.
 PATIENT = {"master_timeout": 20_000, "connect_timeout": 20_000}
 LONG_MS = 120_000
 TTL_MS = 2000
 
 
 def threads(urls):
-    """Threads of two clients, on locks of their own and waiting for a common one."""
+    """Threads of two clients take separate locks, and contend for a shared one."""
     count = 0
 
     def work(i):
@@ -53,7 +53,7 @@ def threads(urls):
 
 
 def tasks(urls):
-    """The same with tasks, on the default loop (Proactor on Windows) and on the selector loop."""
+    """Like `threads`, with tasks on the default loop (Proactor on Windows) and a selector loop."""
 
     async def main():
         count = 0
@@ -79,14 +79,14 @@ def tasks(urls):
 
 
 def batches(urls):
-    """More than a socket's buffer takes."""
+    """Acquire and release a batch whose commands exceed the socket's buffer."""
     names = [f"{i:03000}" for i in range(2000)]
     with Redlock(urls, **PATIENT) as client:
         assert client.release_many(client.acquire_many(names, LONG_MS)) == [True] * len(names)
 
 
 def renewal(urls):
-    """By the maintenance thread, and by the native renewer while the event loop is blocked."""
+    """Check renewal of a sync client's lock, and of an asyncio lock whose loop is blocked."""
 
     async def blocked():
         async with aio.Redlock(urls, **PATIENT) as other, other.lock("native", TTL_MS) as lock:
@@ -127,7 +127,7 @@ def commands(urls):
     os.environ["REDLOCK_MASTERS"] = " ".join(urls)
     with Redlock(urls, **PATIENT) as client, client.lock("shown"):
         for words in (["masters"], ["status", "shown"], ["doctor"]):
-            # In this process, since an emulated interpreter cannot start itself.
+            # Run the command in this process, because an emulated interpreter cannot spawn itself.
             sys.argv[1:] = words
             with contextlib.redirect_stdout(io.StringIO()) as output:
                 command_line()
@@ -163,15 +163,15 @@ def main():
     if "WINEPREFIX" in os.environ:  # redis-py sets these options, and Wine 8 refuses them
         del socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT
     checks = [threads, tasks, batches, renewal, dead_server]
-    if find_spec("_ssl"):  # these use redis-py, which cannot be imported without it
+    if find_spec("_ssl"):  # these checks use redis-py, which cannot be imported without `_ssl`
         checks += [drop_in, commands]
     if hasattr(os, "fork"):
-        checks.insert(0, fork)  # before others start threads
+        checks.insert(0, fork)  # fork before the other checks start threads
     with contextlib.ExitStack() as stack:
         urls = sys.argv[1:] or stack.enter_context(LocalMasters(3)).urls
         if urls == ["--fakeredis"]:
             urls = [fake_server() for _ in range(3)]
-            checks.remove(commands)  # they need INFO
+            checks.remove(commands)  # the CLI commands need INFO, which fakeredis lacks
         for check in checks:
             check(urls)
     print(f"CPython {sys.version.split()[0]}:", ", ".join(check.__name__ for check in checks))

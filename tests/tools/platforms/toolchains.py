@@ -13,8 +13,8 @@ ROOT = Path(__file__).resolve().parents[3]
 CACHE = Path(os.environ.get("REDLOCK_PLATFORMS_CACHE") or ROOT / "build" / "platforms").resolve()
 PIP_INSTALL = ("-m", "pip", "install", "-qq", "--disable-pip-version-check", "--no-compile")
 PINS = ROOT / "requirements" / "test.txt"
-# Shell commands by Debian source package, in build order. musl-gcc has no kernel headers, which
-# libffi's static trampolines and OpenSSL's secure memory and AF_ALG engine would need.
+# The build commands for each Debian source package, in build order. libffi's static trampolines and
+# OpenSSL's secure memory and AF_ALG engine are disabled, because musl-gcc lacks kernel headers.
 MUSL_BUILDS = {
     ("zlib", "bookworm"): ['./configure --prefix="$PREFIX"', "make install"],
     ("libffi", "bookworm"): [
@@ -40,7 +40,7 @@ MUSL_BUILDS = {
         'cp lib/libc.so "$PREFIX/lib/ld-musl-x86_64.so.1"',
     ],
     ("python3.11", "bookworm"): [
-        # Both would find the headers and libraries of glibc.
+        # Disable multiarch detection, which would pick up glibc's headers and libraries.
         "sed -i 's/MULTIARCH=$($CC --print-multiarch.*/MULTIARCH=/' configure",
         "sed -i '/self.add_multiarch_paths()/d' setup.py",
         (
@@ -48,11 +48,11 @@ MUSL_BUILDS = {
             " --without-ensurepip --disable-test-modules"
             " --build=x86_64-linux-musl"  # for the module suffix of musllinux wheels
             ' LDFLAGS="$LDFLAGS -Wl,--dynamic-linker=$PREFIX/lib/ld-musl-x86_64.so.1"'
-            # As in Docker's Alpine images. Python's threads overflow musl's default of 128 KiB.
+            # Use 1 MiB stacks, like Docker's Alpine images: Python overflows musl's 128 KiB.
             ' OPT="-DNDEBUG -fwrapv -DTHREAD_STACK_SIZE=0x100000"'
         ),
         "make",
-        "./python -c 'import ctypes, ssl, zlib'",  # make succeeds without optional modules
+        "./python -c 'import ctypes, ssl, zlib'",  # make does not fail if these modules are missing
     ],
 }
 
@@ -104,10 +104,10 @@ def foreign_python(platform):
 
 
 def dependencies(tags, version, *more):
-    """A folder with the client's dependencies and `more`, as pinned, in wheels of another platform.
+    """Install the pinned dependencies and `more` for another platform, and return their folder.
 
     Args:
-        tags: the platform tags in order of preference, joined by dots.
+        tags: the wheels' platform tags in order of preference, joined by dots.
     """
     key = hashlib.sha256(repr((version, more, PINS.read_text())).encode()).hexdigest()[:8]
     folder = CACHE / f"dependencies-{tags}-{key}"

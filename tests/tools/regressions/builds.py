@@ -25,7 +25,7 @@ def build(revision):
         shutil.rmtree(tree, ignore_errors=True)
         tree.mkdir(parents=True)
         subprocess.run(["tar", "-x", "-C", tree], input=git("archive", commit), check=True)
-        # A build switch would stay in the cache.
+        # Drop build switches such as REDLOCK_DEBUG, because later runs reuse this build.
         plain = {k: v for k, v in os.environ.items() if not k.startswith("REDLOCK_")}
         command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
         subprocess.run(command, cwd=tree, env=plain, check=True)

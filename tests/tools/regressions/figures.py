@@ -2,8 +2,8 @@
 
 import math
 
-# A figure is worse if it exceeds the old one by this factor, and then by this margin. Shares are
-# percentages, whose margin also grows with what chance does to so few calls.
+# (factor, margin) for each figure: it is worse if new > factor * old + margin. For percentages,
+# `is_worse` widens the margin by the sampling error.
 LIMITS = {
     "failed %": (1.5, 1),
     "slow %": (1.2, 5),
@@ -17,18 +17,18 @@ LIMITS = {
     "threads": (1.3, 15),
     "warnings": (1.5, 15),
 }
-# The counts of which each ratio consists.
+# The numerator and denominator of each figure that is a ratio.
 RATIOS = {
     "failed %": ("failed calls", "calls"),
     "slow %": ("slow calls", "free grants"),
-    "delay ms": ("delay", "free grants"),  # beyond the round trip to a quorum
-    "try ms": ("try time", "tries"),  # of a contended call that does not wait
+    "delay ms": ("delay", "free grants"),  # latency beyond the round trip to a quorum
+    "try ms": ("try time", "tries"),  # the duration of a contended call with wait=0
     "refused %": ("refusals", "contended calls"),
     "cmds/free": ("free", "free calls"),
     "cmds/contended": ("other", "contended calls"),
 }
-FEWEST_CALLS = 20  # for a ratio
-RUNS = 3  # a difference counts if it comes in each of so many runs
+FEWEST_CALLS = 20  # a ratio over fewer calls is not compared
+RUNS = 3  # a difference is a regression only if it appears in this many runs in a row
 
 
 def value_of(figure, counts):
@@ -56,7 +56,7 @@ def shown(figure, counts):
 
 
 def differences(old, new):
-    """Describe each figure that is worse in `new`, and each kind of untruth in its log."""
+    """Describe each figure that is worse in `new`, and each kind of wrong or missing log record."""
     found = {}
     for phase, before in old["figures"].items():
         now = new["figures"].get(phase, {})
@@ -66,7 +66,7 @@ def differences(old, new):
             example = new["examples"].get(f"{phase}/{RATIOS.get(figure, [figure])[0]}")
             text = f"{shown(figure, now)} (old: {shown(figure, before)})"
             found[f"{phase}: {figure}"] = f"{text}, such as {example}" if example else text
-    for what, texts in new["untruths"].items():  # these need no reference
+    for what, texts in new["untruths"].items():  # these count whatever the old build logs
         before = len(old["untruths"].get(what, ()))
         found[f"log: {what}"] = f"{len(texts)} (old: {before}), such as {texts[0]}"
     return found
@@ -88,7 +88,8 @@ def judge(run_both):
     found = {
         what: ("regressed" if what in lasting else "intermittent", texts[what]) for what in texts
     }
-    # Two holders, a hang or a crash count even once. If the old build has one, nothing is compared.
+    # Two holders, a hang or a crash fail the comparison even if seen once. That includes the old
+    # build, whose figures are then no valid baseline.
     for side, build in enumerate(("old", "new")):
         if breaches := [breach for run in runs for breach in run[side]["breaches"]]:
             found[f"the {build} build broke the run"] = "regressed", breaches
@@ -96,7 +97,7 @@ def judge(run_both):
 
 
 def table(scene, old, new):
-    """Return the lines of a table with "old|new" in each cell, and a star if that is worse."""
+    """Return the lines of a table with "old|new" in each cell, starred where new is worse."""
     figures = ["calls", *LIMITS, "log errors"]
     rows = [[f"{scene}, old|new", *figures]]
     for phase, before in old["figures"].items():

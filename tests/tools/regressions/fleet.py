@@ -1,9 +1,10 @@
-"""Take a fleet of clients through all phases, and print its figures as JSON.
+"""Run many clients through healthy and faulty phases, and print their metrics as JSON.
 
     python tests/tools/regressions/fleet.py zones ../old/src < /dev/null
 
-Servers, proxies and clocks are this tree's. Only the client processes (`members.py`) import the
-given build. Each client has its own host names, which tell its log records from the others'.
+The code for servers, proxies and clocks comes from this tree. Only the client processes
+(`members.py`) import the given build. Each client uses its own host names for the servers, so that
+log records can be attributed to it.
 """
 
 import asyncio
@@ -35,7 +36,8 @@ from tools.soak.topologies import DURABLE, Topology
 from redlock_fast.testing import LocalMasters
 
 WAITS = (0, None, 500)
-# In seconds. The first is not compared. Outages are long enough for a renewal to meet them.
+# The duration of each phase, in seconds. "start" is not compared between builds. Each outage is
+# long enough to include a renewal.
 PHASES = {
     "start": 3,
     "healthy": 6,
@@ -45,23 +47,23 @@ PHASES = {
     "dead": 5,
     "back": CALM_S + 1,
 }
-HUNG_PHASES = {"hung": 5, "resumed": 3}  # only where the other servers are a quorum
+HUNG_PHASES = {"hung": 5, "resumed": 3}  # only for scenes with a quorum of other servers
 PAUSES, PAUSE_S = 4, 0.3
-SLOW_S = 0.025  # a call is slow if a free lock takes so much longer than a quorum's round trip
-LONGEST_DELAY_S = 0.1  # a longer one counts as this, so that one stall does not set the mean
-LONGEST_TRY_S = 0.5  # the same for a contended call without a wait, which may take several rounds
-LEFT_S = 2.5  # a free name's key of this age is left behind
+SLOW_S = 0.025  # an uncontended acquire is slow if it exceeds a quorum's round trip by this much
+LONGEST_DELAY_S = 0.1  # delays are capped at this, so that one stall cannot dominate the mean
+LONGEST_TRY_S = 0.5  # the cap for a contended call with wait=0, which may take several rounds
+LEFT_S = 2.5  # an uncontended lock's key that is older than this counts as leaked
 HANDSHAKE_S = 0.01
 COMMAND = re.compile(rb"(?:^|\r\n)\*\d+\r\n")
 
 
 class Client(NamedTuple):
-    process: int  # an index of `CLIENTS`
-    style: str  # a class of `members.py`
+    process: int  # an index into the soak's `CLIENTS`: 0 for threads, 1 for asyncio
+    style: str  # the name of a class in `members.py`
     zone: int
     wait: int | None
-    pause_s: float  # between two calls for free names; many more calls would saturate two cores
-    workers: int  # 2 if it also takes shared names
+    pause_s: float  # the pause between uncontended calls; much less would saturate two cores
+    workers: int  # 1, or 2 if the client also takes contended locks
 
     def __str__(self):
         style = "Redlock" if self.style == "Member" else self.style
@@ -81,7 +83,7 @@ class Scene(Topology):
         self.net, self.commands = Net(), Counter()
         stack.callback(self.net.close)
         self.paths = [list(map(self.path_to, self.nodes, row)) for row in self.round_trips_ms]
-        # A replica needs a primary's address. This one is reserved, and refuses connections.
+        # The read-only phase needs an address for REPLICAOF. This port refuses all connections.
         self.no_primary = stack.enter_context(socket.socket())
         self.no_primary.bind(("127.0.0.1", 0))
 
@@ -159,7 +161,10 @@ class Zones(Scene):
 
 
 class Few(Zones):
-    """Two busy clients in those zones. The reconnects of many would delay calls on any build."""
+    """Like `Zones`, with only two busy clients.
+
+    With many clients, their reconnects would delay calls on any build.
+    """
 
     phases = MappingProxyType({"start": 2, "healthy": 3, "read-only": 4, "writable": 2})
 
@@ -196,7 +201,8 @@ class Tunnel(Scene):
     proxy = BusyProxy
 
     def act(self, phase, seconds, trouble):
-        # In an outage each call dials. The proxy would then be behind for a time that is chance.
+        # Make handshakes slow only in these phases. During an outage every call reconnects, which
+        # would give the proxy a backlog of unpredictable length.
         self.paths[0][0].handshake_s = HANDSHAKE_S * (phase in ("healthy", "pauses"))
         super().act(phase, seconds, trouble)
 
@@ -213,20 +219,22 @@ SCENES = {"few": Few, "jobs": Jobs, "zones": Zones, "proxy": Tunnel}
 
 
 def wait_for_other_build():
-    """Say that the clients run, and wait for the end of stdin, so that phases begin together."""
+    """Report "ready" and wait for EOF on stdin, so that both builds start their phases together."""
     print("ready", flush=True)
     sys.stdin.read()
 
 
 class Fleet(Soak):
     processes = 2
-    stall_s = 0.5  # with the default ttl, only a far longer silence may be logged
+    # Shorter stalls excuse no logged failure: with the default ttl, only a far longer silence may
+    # be logged.
+    stall_s = 0.5
 
     def __init__(self, scene, library):
         self.library = library
         self.roster = {f"c{i}": client for i, client in enumerate(scene.clients())}
-        self.ends = {}  # of each phase
-        self.figures = defaultdict(Counter)  # by phase
+        self.ends = {}  # when each phase ended
+        self.figures = defaultdict(Counter)  # the counts of each phase
         self.examples = {}
         super().__init__(scene, seed=0)
 
@@ -244,7 +252,7 @@ class Fleet(Soak):
         watcher = threading.Thread(target=self.guarded, args=(self.watch_masters,))
         watcher.start()
         try:
-            with self.trouble():  # so many first connections are a load of their own
+            with self.trouble():  # the load of all clients connecting at once may cause failures
                 self.wait_for_clients()
                 wait_for_other_build()
             for phase, seconds in self.topology.phases.items():
@@ -294,7 +302,7 @@ class Fleet(Soak):
                 self.add(start, figure, text, counted[figure])
 
     def count_warnings(self, records):
-        """Count all but each client's first record of an outage, which it has to log."""
+        """Count warnings, except each client's first one about an outage, which is required."""
         logged = set()
         for record in (record for record in records if record.level >= logging.WARNING):
             due = {
@@ -302,14 +310,15 @@ class Fleet(Soak):
                 for host, start, end in self.topology.outages
                 if record.master.startswith(host) and start <= record.at <= end
             }
-            # This one comes once a minute at most, so an early stall decides in which phase.
+            # This warning is limited to one per minute, so its phase would depend on earlier
+            # stalls. Always count it in the final phase.
             is_limited = record.text.startswith("released, but not confirmed")
             if due <= logged:
                 self.add(math.inf if is_limited else record.at, "warnings", record.text)
             logged |= due
 
     def report(self):
-        """Return the figures by phase, the untruths in the logs, and what must never happen."""
+        """Return the figures by phase, the wrong or missing log records, and any fatal errors."""
         if overlaps := self.board.counts()["overlaps"]:
             self.breaches.append(f"{overlaps} times two holders")
         if complaints := self.complaints.read_text():
@@ -338,7 +347,7 @@ class Fleet(Soak):
 def main(scene, library):
     asyncio.new_event_loop = (
         uvloop.new_event_loop
-    )  # for `Net`, which then needs half of the CPU time
+    )  # uvloop halves the CPU time of the proxies in `Net`
     with ExitStack() as stack:
         fleet = Fleet(SCENES[scene](stack, LONGEST_S), library)
         fleet.run()

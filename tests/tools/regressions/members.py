@@ -33,18 +33,18 @@ from tools.soak import logs
 from tools.soak.run import CLIENTS, Board, Crowd, result_of, run_workers
 from tools.soak.topologies import imitate_dns
 
-TTL_S = 10  # the default of `lock`
-SHARED_PAUSE_S = 1  # between two calls for a shared name, on average
+TTL_S = 10  # the default ttl of `Redlock.lock`
+SHARED_PAUSE_S = 1  # the mean pause between two calls for a contended lock
 
 
 class Member(Crowd):
-    """One client. Worker 0 takes free names, and worker 1 names that other clients want too.
+    """One client of the fleet. Worker 0 takes uncontended locks, and worker 1 contended ones.
 
-    A call is noted as (is shared, start, seconds until its result, outcome).
+    Each call is recorded as (is contended, start time, seconds until its result, outcome).
     """
 
     shared_names = 2
-    holds_s = (0.01, 0.05, 1)  # of a shared name; the last outlasts each finite wait
+    holds_s = (0.01, 0.05, 1)  # hold times of a contended lock; the last outlasts all finite waits
 
     def __init__(self, board, journal, kind, name, urls, wait, pause_s):
         self.name, self.urls, self.wait, self.pause_s = name, urls, wait, pause_s
@@ -53,7 +53,10 @@ class Member(Crowd):
 
     @property
     def notice_s(self):
-        """Until its log must be true. A thread may read a distant reply only in its next call."""
+        """How long this client may take to log a server's failure or recovery.
+
+        A sync client may read a distant server's reply only during its next call.
+        """
         return max(logs.NOTICE_S, 3 * self.pause_s + 0.5)
 
     def open(self, kind):
@@ -85,14 +88,14 @@ class Member(Crowd):
                     await self.sleep(draw.choice(self.holds_s))
         except NotAcquired:
             outcome = "refused"
-        except Exception as error:  # noqa: BLE001 - each drop-in has its own, and all are counted
+        except Exception as error:  # noqa: BLE001 - exception types differ among the drop-ins
             outcome = f"{type(error).__name__}: {error}"
             self.failed_calls.append(time.monotonic())
         self.calls.append((is_shared, start, min(granted, time.monotonic()) - start, outcome))
 
 
 class Scheduler(Member):
-    """It tries one name at each multiple of its pause, as all other schedulers do."""
+    """Tries one shared lock at each multiple of `pause_s`, at the same time as other schedulers."""
 
     shared_names, holds_s = 1, (0.05,)
 
@@ -104,11 +107,12 @@ class Scheduler(Member):
 
 
 class Leader(Member):
-    """It only renews one lock, or waits without a limit while another leader has it."""
+    """Holds and renews a single lock, or waits indefinitely while another leader holds it."""
 
     @property
     def notice_s(self):
-        renewals = 2 if self.kind == "threads" else 1  # as with the calls of a `Member`
+        # A sync client may read a distant server's reply only during its next renewal.
+        renewals = 2 if self.kind == "threads" else 1
         return renewals * TTL_S / 3 + 1
 
     async def work(self, number):
@@ -122,7 +126,7 @@ class Leader(Member):
 
 
 class DropIn(Member):
-    """A drop-in, with the arguments that come closest to `wait`."""
+    """A client that uses a drop-in, with the arguments that best approximate `wait`."""
 
     def open(self, kind):
         module = redis if kind == "threads" else redis.asyncio
@@ -213,7 +217,7 @@ def main(path, me, stall_s, roster):
     for style, name, urls, wait, pause_s, workers in roster:
         members.append(member := globals()[style](board, journal, kind, name, urls, wait, pause_s))
         works += map(member.work, range(workers))
-    Path(f"{path}.{me}").touch()  # the phases may begin
+    Path(f"{path}.{me}").touch()  # tells the parent that this process is ready
     span = run_workers(kind, members, works)
     report = {"records": journal.records, "members": {}}
     for member in members:

@@ -4,12 +4,12 @@ import math
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-MOST_RUNS = 30  # of a case that differs, on each build
-CHANCE = 0.001  # a difference is clear if equal builds would show it less often
+MOST_RUNS = 30  # the maximum number of runs of one case on each build
+CHANCE = 0.001  # the significance level for a difference between the builds
 
 
 def is_clear(new, old, runs):
-    """Is it unlikely to be chance that a problem came in `new` of these runs, against `old`?
+    """Return whether `new` failures are significantly more than `old`, in `runs` runs each.
 
     This is Fisher's exact test, one-sided.
     """
@@ -21,15 +21,16 @@ def is_clear(new, old, runs):
 
 
 def repeat_case(run_old, run_new, certain=(), unexcused=set):
-    """Run a case until the new build is clearly worse, or is not. Return outcome and findings.
+    """Repeat a case on both builds to see if the new one is worse. Return (outcome, findings).
 
-    A problem of a `certain` kind counts at once, unless the old build has it too. The findings
-    are the problems that have become more frequent, and those that `unexcused(kinds)` returns.
+    A problem whose kind is in `certain` is a regression at once, unless the old build has it too.
+    The findings describe the problems that have become more frequent, and those that
+    `unexcused(kinds)` returns.
     """
     new, old, texts = Counter(), Counter(), {}
     for runs in range(1, MOST_RUNS + 1):
         if new:
-            with ThreadPoolExecutor(1) as pool:  # at the same time, so other load meets both alike
+            with ThreadPoolExecutor(1) as pool:  # concurrently, so both builds see the same load
                 pending, found = pool.submit(run_old), run_new()
             old.update(list(pending.result()))
         elif found := run_new():
@@ -44,7 +45,7 @@ def repeat_case(run_old, run_new, certain=(), unexcused=set):
         if regressed or max(worse.values(), default=0) <= runs / 5:
             break
     listed = [*sorted(unexcused(new.keys() - worse.keys())), *worse]
-    kinds = {texts[kind]: kind for kind in listed}  # a failed call may be a verdict too
+    kinds = {texts[kind]: kind for kind in listed}  # one failure may be listed under two kinds
     lines = [f"in {new[k]} of {runs} runs (old: {old[k]}): {text}" for text, k in kinds.items()]
     if not worse:
         return "work in neither" if new else "work", lines

@@ -1,22 +1,23 @@
 """List what works in an earlier commit and fails in this tree.
 
-    python tests/tools/regressions/run.py v0.4.0          six minutes, after a build that is kept
+    python tests/tools/regressions/run.py v0.4.0          six minutes, plus a one-time build
     python tests/tools/regressions/run.py ../old --new ../new          trees that are built in place
     python tests/tools/regressions/run.py v0.4.0 'short_*/silence@*'   only these cases of the sweep
     python tests/tools/regressions/run.py v0.4.0 --fleet  only the fleet: 105 s for each run
 
-Both builds get this tree's tests: the generated calls of `tools/ordinary`, and a sample of the
-sweep. The sample leaves out the heavy loads, and begins with the basic cases: each operation after
-an idle connection was closed, dropped or paused. A failed call counts here even if the sweep would
-excuse it. A case runs on the old build only if it fails on the new one, and a difference is
-repeated on both. A case that works in neither is listed if the sweep would not excuse it.
+First, a fleet of clients runs on both builds at the same time (`fleet.py`), and their metrics are
+compared (`figures.py`). A difference counts if three runs in a row show it. A wrong or missing log
+record counts in the same way, even if the old build has it too.
 
-Before those, a fleet of clients runs on both builds at the same time (`fleet.py`), and the costs of
-its work are compared (`figures.py`). A difference counts if three runs in a row show it. An untrue
-log does so whatever the old build logs.
+Then both builds run this tree's tests: the generated calls of `tools/ordinary`, and a sample of the
+fault sweep in `tools/sweep`. The sample omits the heavy loads, and begins with the basic cases:
+each operation after an idle connection was closed, dropped or paused. A failed call counts here
+even if the sweep would tolerate it. A case runs on the old build only if it fails on the new one,
+and a difference is repeated on both. A case that fails on both is listed unless the sweep would
+tolerate the failure.
 
-Exit status 1 if there is a regression. A difference that may be chance is listed as intermittent,
-but two holders, a hang or a crash in the sweep count even once.
+The exit status is 1 if there is a regression. A difference that may be chance is listed as
+intermittent, but two holders, a hang or a crash in the sweep count even once.
 """
 
 import argparse
@@ -46,12 +47,13 @@ from trial import Stage, Trial, run_each
 
 CALLS = ROOT / "tests/tools/ordinary/run.py"
 FLEET = Path(__file__).with_name("fleet.py")
-SCENES = ("zones", "proxy")  # these run side by side
+SCENES = ("zones", "proxy")  # the fleet scenes that run concurrently
 OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
 BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
-LAST_CASE_S = 20  # no case starts with less time left
-# The failures that are compared even if the faults excuse them, under names that no verdict has.
-# Whether a fault meets the calls of other roles depends on how long the subject's took.
+LAST_CASE_S = 20  # no case starts when less than this remains of the time budget
+# The entries of `judge.failures` that are compared even if the faults excuse them. The keys are
+# their names here, which must not clash with those of `judge.verdicts`. Other callers' failures are
+# left out, because whether a fault hits them depends on how long the call under test took.
 EXCUSABLE = {"subject": "subject", "bystander": "bystander", "any key left": "key-left"}
 
 
@@ -97,7 +99,7 @@ def problems(stage, case, library):
 
 
 def unexcused(stage, case, kinds):
-    """Return those of these kinds of problems that the sweep would not excuse."""
+    """Return the kinds of problems, among `kinds`, that the sweep would report as failures."""
     verdicts = set(kinds) - set(EXCUSABLE)
     if verdicts and all(judge.needs_reference(case, kind) for kind in verdicts):
         return verdicts - set(judge.verdicts(Trial(stage, case, reference=True)))
@@ -105,7 +107,7 @@ def unexcused(stage, case, kinds):
 
 
 def run_fleets(scene, *libraries):
-    """Return each build's report. They run at the same time, so other load meets them alike."""
+    """Run a scene on all builds concurrently, so they see the same load. Return their reports."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     fleets = [subprocess.Popen([sys.executable, FLEET, scene, each], **pipes) for each in libraries]
     for fleet in fleets:
@@ -121,7 +123,7 @@ def run_fleets(scene, *libraries):
 class Comparison:
     def __init__(self, old, new):
         self.old, self.new = old, new
-        self.counts = defaultdict(Counter)  # of the outcomes, for each part
+        self.counts = defaultdict(Counter)  # outcome counts for "fleet", "calls" and "sweep"
         self._lock = threading.Lock()
 
     def compare_fleet(self, scene):
@@ -150,7 +152,7 @@ class Comparison:
 
         old, new = run_both()
         first = differences(old, new)
-        # Some results, such as errors in the background, are those of a whole run.
+        # Rerun only the differing cases if possible. Results such as "background" need a full run.
         can_select = len(first) < 1000 and all("/" in name and name in new for name in first)
         again = differences(*run_both(list(first) if can_select else ())) if first else {}
         worse, alike = first | again, defaultdict(list)
@@ -180,15 +182,18 @@ def main():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("old", help="a commit, or a built tree")
+    parser.add_argument("old", help="the baseline: a commit, or a built tree")
     parser.add_argument("cases", nargs="*", help="names of cases of the sweep, with * for any text")
-    parser.add_argument("--new", default=ROOT, help="a commit or a built tree, instead of this one")
+    parser.add_argument("--new", default=ROOT, help="a commit or built tree (default: this tree)")
     parser.add_argument("--fleet", action="store_true", help="run only the fleet")
     parser.add_argument(
-        "--time", type=float, default=300, help="seconds after the fleet; all basic cases run"
+        "--time",
+        type=float,
+        default=300,
+        help="time budget in seconds, excluding the fleet; the basic cases always run",
     )
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
-    parser.add_argument("--jobs", type=int, default=8, help="cases that run at once")
+    parser.add_argument("--jobs", type=int, default=8, help="how many cases run concurrently")
     options = parser.parse_intermixed_args()
     if options.fleet and options.cases:
         parser.error("--fleet runs no case of the sweep")
@@ -203,7 +208,7 @@ def main():
     comparison = Comparison(library_of(options.old), library_of(options.new))
     start = time.monotonic()
     if not options.cases:
-        for scene in "few", "jobs":  # alone, as they measure delays of some milliseconds
+        for scene in "few", "jobs":  # one at a time, because they measure delays of a few ms
             comparison.compare_fleet(scene)
         with ThreadPoolExecutor(len(SCENES)) as pool:
             list(pool.map(comparison.compare_fleet, SCENES))

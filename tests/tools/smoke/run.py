@@ -1,12 +1,12 @@
-"""Build the sdist and from it a wheel, install that where nothing else is, and try it.
+"""Build the sdist, build a wheel from it, and test the wheel in an empty virtual environment.
 
     python tests/tools/smoke/run.py                        # with this interpreter
     python tests/tools/smoke/run.py python3.11 python3.15  # with these
     python tests/tools/smoke/run.py --all                  # with every CPython 3.11+ found here
 
-What git holds must be in the sdist, all sources but C, .pyx and .pxi files in the wheel, with a
-.pxd for each compiled module. In the empty environment of each interpreter `smoke.py` must pass,
-and mypy and pyright must find the types of `usage.py`. `--output FOLDER` keeps what was built.
+The sdist must contain the files that git tracks. The wheel must contain all sources except C, .pyx
+and .pxi files, and a .pxd for each compiled module. With each interpreter, `smoke.py` must pass,
+and `usage.py` must pass mypy and pyright. `--output FOLDER` keeps the sdist and the wheels.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LIMIT_S = 600
 # What setuptools adds to an sdist.
 MADE = ("PKG-INFO", "setup.cfg")
 PIP = ("-m", "pip", "-qq", "--disable-pip-version-check")
-# For pip, whose newer versions want to be told apart for what a build installs.
+# Constraints for pip. Newer versions need them in a separate variable for build dependencies.
 PINS = (ROOT / "requirements" / "build.txt").as_uri()
 FACTS = (
     "import sys; v = sys.version_info; print(sys.implementation.name, v[0], v[1], sys.executable)"
@@ -37,7 +37,7 @@ FACTS = (
 
 
 def run(*command: str | Path, cwd: Path | None = None, **env: str) -> str:
-    """Run to the end and return what it wrote; what it wrote is shown if it fails."""
+    """Run a command and return its output. If it fails, print the output and exit."""
     done = subprocess.run(
         command,
         cwd=cwd,
@@ -54,7 +54,7 @@ def run(*command: str | Path, cwd: Path | None = None, **env: str) -> str:
 
 
 def tracked() -> set[str]:
-    """The names of all files that git holds here, or would."""
+    """Return the files that git tracks, plus the untracked ones that it does not ignore."""
     listed = run("git", "ls-files", "-z", "-co", "--exclude-standard", cwd=ROOT)
     return {name for name in listed.split("\0") if (ROOT / name).is_file()}
 
@@ -68,7 +68,7 @@ def compare(what: str, held: set[str], wanted: set[str]) -> None:
 
 
 def build_sdist(folder: Path) -> Path:
-    """Build from a copy: setuptools would take the list of files from a former build."""
+    """Build and check the sdist, in a copy of the tree so that no stale file list is reused."""
     copy = folder / "copy"
     for name in tracked():
         (copy / name).parent.mkdir(parents=True, exist_ok=True)
@@ -84,7 +84,10 @@ def build_sdist(folder: Path) -> Path:
 
 
 def check_wheel(wheel: Path) -> None:
-    """Every source but C, .pyx and .pxi files, and for each compiled module .pxd and binary."""
+    """Check that the wheel has exactly the expected files.
+
+    These are all sources except C, .pyx and .pxi files, and each compiled module's .pxd and binary.
+    """
     with zipfile.ZipFile(wheel) as archive:
         names = [PurePosixPath(name) for name in archive.namelist()]
     held = {str(name) for name in names if not name.parts[0].endswith(".dist-info")}
@@ -153,11 +156,10 @@ def interpreters() -> list[str]:
 
 
 def main() -> None:
-    """Exit status 0 if all is well."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("python", nargs="*", default=[sys.executable], help="interpreters")
-    parser.add_argument("--all", action="store_true", help="every CPython that is found here")
-    parser.add_argument("--output", type=Path, help="keep sdist and wheels there")
+    parser.add_argument("python", nargs="*", default=[sys.executable], help="interpreters to test")
+    parser.add_argument("--all", action="store_true", help="test every installed CPython 3.11+")
+    parser.add_argument("--output", type=Path, help="copy the sdist and wheels to this folder")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="redlock_fast-smoke-") as name:
         folder = Path(name)

@@ -1,9 +1,8 @@
-"""Does the installed package work? Run by an interpreter that has it, from any folder.
+"""Smoke-test the installed package. Run this with its interpreter, from any folder.
 
     REDLOCK_SERVER=/path/to/redis-server python -I smoke.py
 
-Imports every module, and takes one lock each with the sync client, the asyncio client and the
-drop-in, on real masters.
+Imports every module, and uses the sync client, the asyncio client and a drop-in on real masters.
 """
 
 import asyncio
@@ -20,9 +19,9 @@ from redlock_fast.testing import LocalMasters
 
 
 def modules() -> tuple[int, int]:
-    """Import every module; how many there are, and how many of them are compiled."""
+    """Import every module. Return the number of modules, and the number of compiled ones."""
     names = [found.name for found in pkgutil.walk_packages(redlock_fast.__path__, "redlock_fast.")]
-    # But for those that need packages which are not here: PyInstaller, extras and gevent.
+    # Skip the modules that need optional packages: PyInstaller, the extras and gevent.
     names = [name for name in names if ".hook-" not in name and ".contrib." not in name]
     names.remove("redlock_fast._platform.green")
     paths = [importlib.import_module(name).__file__ or "" for name in ["redlock_fast", *names]]
@@ -33,14 +32,13 @@ def modules() -> tuple[int, int]:
 
 
 def main() -> None:
-    """Raise if anything is wrong."""
     version = importlib.metadata.version("redlock-fast")
     assert version == redlock_fast.__version__, version
     found = modules()
-    # A stalled machine is no defect of the package.
+    # The clients have long timeouts, so that a stalled machine does not fail the test.
     with LocalMasters(3) as masters:
         with redlock_fast.Redlock(masters.urls, master_timeout=5000) as client:
-            client.connect()  # or a quorum may grant all locks before the last master is connected
+            client.connect()  # so that all masters get the keys, not only the first quorum
             with client.lock("name", ttl=60_000) as lock:
                 assert client.acquire("name", 60_000) is None
                 assert lock.extend()

@@ -1,8 +1,8 @@
-"""What users write, as a type checker sees it. Nothing runs this file.
+"""Typical user code, for checking the public types. This file is never executed.
 
-mypy (strict) and pyright read it beside the sources (`make lint`), and beside the installed wheel
-(`make smoke`), where they find types only if the wheel brings `py.typed` and the stubs. A line that
-must not pass carries `ignore`; one that is not needed is an error as well.
+mypy (strict) and pyright check it against the sources (`make lint`) and against the installed wheel
+(`make smoke`), which has types only if it includes `py.typed` and the stubs. Each line that must be
+rejected has a type-ignore comment, and both checkers report such a comment if it is unused.
 """
 # pyright: strict, reportMissingModuleSource=false, reportUnnecessaryTypeIgnoreComment=true
 
@@ -64,7 +64,7 @@ def lost(lock: Lock, reason: str) -> None: ...
 
 
 def name_of(order: int) -> str:
-    """What strict pyright wants in place of a lambda, whose argument has no type."""
+    """Replaces a lambda, whose untyped parameter strict pyright would reject."""
     return f"order:{order}"
 
 

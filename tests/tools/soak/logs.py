@@ -1,7 +1,7 @@
-"""Is what a client logs about its masters true? All times are seconds of `time.monotonic`.
+"""Check a client's log against what really happened to its masters.
 
 A healthy phase must log no failure, and each outage and each recovery must be logged. The rules are
-those of "Logging" in docs/operations/monitoring.md.
+those of "Logging" in docs/operations/monitoring.md. All times are seconds of `time.monotonic`.
 """
 
 import logging
@@ -9,9 +9,10 @@ import math
 import time
 from typing import NamedTuple
 
-NOTICE_S = 2.5  # until a client that keeps calling has met a change: its backoff, and a call
-STABLE_S = 10  # after repeated failures, a recovery is logged only when it has lasted so long
-FAILED_CALL_S = 1  # between a failed call and its record, at most
+NOTICE_S = 2.5  # how long an active client may take to notice a change: its backoff, plus a call
+# After repeated failures, a master must stay healthy this long to be logged as recovered.
+STABLE_S = 10
+FAILED_CALL_S = 1  # the maximum time between a failed call and its log record
 SILENCES = ("timeout", "suspect")
 FINDINGS = ("false failures", "unlogged outages", "unlogged recoveries")
 
@@ -25,7 +26,7 @@ class Record(NamedTuple):
 
 
 class Journal(logging.Handler):
-    """Collects the library's records in a client process, and when that process stood still."""
+    """Collects the library's log records in a client process, and that process's stalls."""
 
     def __init__(self, stall_s):
         super().__init__()
@@ -37,7 +38,7 @@ class Journal(logging.Handler):
         logger = logging.getLogger("redlock_fast")
         logger.setLevel(logging.INFO)
         logger.addHandler(self)
-        logger.addHandler(errors := logging.StreamHandler())  # stderr counts as a complaint
+        logger.addHandler(errors := logging.StreamHandler())  # any output on stderr fails the run
         errors.setLevel(logging.ERROR)
         logger.propagate = False
 
@@ -46,7 +47,7 @@ class Journal(logging.Handler):
         self.records.append(Record(time.monotonic(), record.levelno, *about, record.getMessage()))
 
     def note_delay(self, seconds):
-        """A sleeper has woken so much too late."""
+        """Record a stall if a sleep overran by more than `stall_s`. `seconds` is the overrun."""
         if seconds > self.stall_s:
             now = time.monotonic()
             self.stalls.append((now - seconds, now + FAILED_CALL_S))
@@ -66,7 +67,7 @@ class History:
 
 
 class Witness(NamedTuple):
-    """What one client has seen between `start` and `end`, while it kept calling."""
+    """One client's log records, stalls and failed calls, while active from `start` to `end`."""
 
     start: float
     end: float
@@ -89,7 +90,7 @@ def is_failure(record):
 
 
 def findings(history, client):
-    """Yield one of `FINDINGS`, a time and a description for each untruth in a client's log."""
+    """Yield (one of `FINDINGS`, time, description) for each wrong or missing log record."""
     records = [record for record in map(Record._make, client.records) if record.master]
     troubles = [*history.troubles, *client.stalls]
     failed_calls = [(at - FAILED_CALL_S, at + FAILED_CALL_S) for at in client.failed_calls]
@@ -106,7 +107,7 @@ def findings(history, client):
 
     failed_before = set()
     for record in filter(is_failure, records):
-        # A stall that is too brief for the history can still fail a call with a short wait.
+        # A stall too brief to be recorded in `history` can still time out a call with a short wait.
         excuses = troubles + failed_calls * (record.outcome in SILENCES)
         if not any(start <= record.at <= end for start, end in excuses):
             yield FINDINGS[0], record.at, record.text

@@ -1,22 +1,27 @@
-"""Lock for minutes while servers and clients fail, and look for two holders of one name.
+"""Check mutual exclusion for minutes, while servers and clients fail.
 
     python tests/tools/soak/run.py --time 300 --seed 7 --topology sentinel
 
-Client processes, each with 16 threads or 1,000 tasks, want the same few hundred names. Meanwhile
-servers fail, operators change them (`topologies.py`), and clients are killed and stopped. A
-holder writes its lock into shared memory, which no master knows of, and looks for others there.
-All kinds of lock take part: only readers may share a name, and each permit counts as a name. Half
-of the clients have the default timeouts. With independent servers, half use TLS.
+Client processes, each with 16 threads or 1,000 tasks, contend for a few hundred lock names.
+Meanwhile servers fail and are reconfigured (`topologies.py`), and clients are killed and paused.
+Each holder records its lock in shared memory, independently of the masters, and checks for other
+holders there. All kinds of lock take part: only readers may share a name, and each semaphore permit
+counts as a name. Half of the clients have the default timeouts. With independent servers, half use
+TLS.
 
-Exit status 1 if two held one name outside the documented windows, clients were back more than 5 s
-after the servers, a key outlived its ttl, memory or descriptors grew, a client ended by itself or
-had another error than `NoQuorum`, a lock was lost that no fault explains, or a healthy master did
-not get the key of an uncontended lock, or that of a renewed lock back. A lock is "judged" if no
-fault would have explained its loss, and a long run also fails if too few were. It also fails if a
-client logs a healthy master as failing, or does not log an outage or a recovery (`logs.py`).
+The exit status is 1 if:
 
-A run of more than 10 s has a healthy phase before and after that time. The seed settles which
-faults come, but not what meets them. Ctrl-C ends it early, with a summary.
+- two clients held one lock, except where the documentation allows it, as in a failover;
+- clients recovered more than 5 s after the servers;
+- a key outlived its ttl, or memory or descriptors grew;
+- a client exited by itself, or raised an error other than `NoQuorum`;
+- a lock was lost, and no fault explains it;
+- a healthy master did not get an uncontended lock's key, or did not regain a renewed lock's key;
+- a client logged a healthy master as failing, or did not log an outage or a recovery (`logs.py`);
+- a long run "judged" too few locks. A lock is judged if no fault would have explained its loss.
+
+A run of more than 10 s also has a phase without faults at each end. The seed determines the faults,
+but not which calls they hit. Ctrl-C ends the run early, with a summary.
 """
 
 from __future__ import annotations
@@ -57,14 +62,14 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from tools.soak import logs
 from tools.soak.topologies import TOPOLOGIES, Topology, imitate_dns
 
-MASTERS = 5  # at most
-# The first two live as long as the run, so that their memory can be compared. Others get killed.
+MASTERS = 5  # the most masters that any topology has
+# The first two clients are never killed, so that their memory growth can be measured.
 CLIENTS = ["threads", "asyncio", "threads", "uvloop"]
 SETTINGS = [{}, {}, {"master_timeout": 200}, {"master_timeout": 200}]
-WITH_TLS = [(0, 3), (1, 2)]  # the clients that use it, for even seeds and for odd ones
+WITH_TLS = [(0, 3), (1, 2)]  # the indexes of the TLS clients, for even seeds and for odd seeds
 WORKERS = {"threads": 16, "asyncio": 1000, "uvloop": 1000}
-PAUSE_S = {"threads": 0.05, "asyncio": 3.0, "uvloop": 3.0}  # between two turns of a worker, at most
-KEEPERS = 8  # one of so many workers keeps uncontended locks, for up to `KEEP_S`
+PAUSE_S = {"threads": 0.05, "asyncio": 3.0, "uvloop": 3.0}  # a worker's longest pause between locks
+KEEPERS = 8  # every 8th worker is a "keeper": it holds uncontended locks, for up to `KEEP_S`
 KEEP_S = 30
 NAMES = 500
 SEMAPHORES, LIMIT = 5, 3
@@ -72,18 +77,20 @@ KINDS = ["lock", "reentrant", "read_lock", "write_lock", "semaphore", "lock_all"
 TTLS = [1000, 2000, 3000]
 LONGEST_S = TTLS[-1] / 1000
 
-# A master that answers later, or a client whose sleepers wake later, has a fault. So a machine that
-# has too much to do explains a loss, too.
+# A master's reply or a client's wake-up that is later than this counts as a fault. An overloaded
+# machine therefore also excuses a lost lock.
 LATE_S = 0.2
 RECOVERY_S = 5
-REPAIR_S = 1  # until a master that is back gets renewals: the longest backoff, and a handshake
-EVERYWHERE_S = 2  # until an uncontended lock is on every healthy master
-# A long run must judge these shares of all locks, and of the checks that keepers make of theirs.
+REPAIR_S = 1  # time for renewals to reach a recovered master: the longest backoff, plus a handshake
+EVERYWHERE_S = 2  # the time limit for an uncontended lock to reach every healthy master
+# In a long run, at least these fractions of the locks and of the keepers' periodic checks must be
+# judged, which means that no fault would have excused a loss.
 LEAST_JUDGED = {"locks": 0.5, "keepers' checks": 0.05}
 LONG_RUN_S = 120
-WARM_UP_S = 10  # clients still grow until then, so a shorter run does not judge their memory
-SETTLE_S = 2.5  # after a fault, until a connection attempt that it met has timed out
-CALM_S = SETTLE_S + logs.STABLE_S + logs.NOTICE_S + 1  # until each recovery must be logged
+WARM_UP_S = 10  # client memory grows for this long, so shorter runs do not check it
+SETTLE_S = 2.5  # how long after a fault an affected connection attempt may take to time out
+# The length of the final phase without faults, by whose end every recovery must be logged.
+CALM_S = SETTLE_S + logs.STABLE_S + logs.NOTICE_S + 1
 COUNTED = [
     "locks held",
     *(f"blocks: {kind}" for kind in KINDS),
@@ -101,15 +108,15 @@ BREACHES = COUNTED[-3:]
 
 
 def timed(what: str) -> str:
-    """A line of the log."""
+    """Prefix a log message with the current time."""
     return f"{now_ns() / 1e9:.3f}: {what}"
 
 
 class Board:
-    """Memory that all processes share: who is inside until when, counts, when masters had faults.
+    """Shared memory for all processes: lock holders, counters, and each master's last fault time.
 
-    Each number has one process that writes it. A holder's claim ends with the validity that it has
-    published, so a process that was stopped or killed inside disturbs nobody after that.
+    Each cell has a single writing process. A holder's claim expires at the deadline that it has
+    published, so a process that is paused or killed while holding a lock causes no false overlap.
     """
 
     def __init__(self, path: str, me: int = 0) -> None:
@@ -120,7 +127,8 @@ class Board:
             cells = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
         ends = accumulate(sizes)
         parts = [cells[end - size : end] for size, end in zip(sizes, ends, strict=True)]
-        # The claims are exclusive ones and shared ones. Overlaps are expected until `window_ns`.
+        # `_claims` has two tables of deadlines: for exclusive locks, and for read locks. Two
+        # holders are tolerated until the time in `window_ns`.
         self._counts, self.faults_ns, self.window_ns, *self._claims = parts
         self._me = me
         self._holders: dict[tuple[int, bool], dict[Any, int]] = {}  # the claims of this process
@@ -134,7 +142,7 @@ class Board:
         return {what: sum(self._counts[i :: len(COUNTED)]) for i, what in enumerate(COUNTED)}
 
     def enter(self, name: int, lock: Any, shared: bool) -> None:
-        """Publish that this lock's holder is inside while it is valid, and look for conflicts."""
+        """Record the lock as held until its deadline, and check for conflicting holders."""
         self._claim(name, lock, shared, deadline_ns(lock))
 
     def leave(self, name: int, lock: Any, shared: bool) -> None:
@@ -151,7 +159,7 @@ class Board:
             others = list(rows[not shared])
             if not shared:
                 others += [rest, *(claim for i, claim in enumerate(rows[0]) if i != self._me)]
-            # The clock is read last: whoever was stopped in between has no claim any more.
+            # Read the clock last, so that claims that expired during a pause here do not count.
             overlap = min(mine, max(others)) - now_ns()
             if until:
                 local[lock] = until
@@ -168,19 +176,20 @@ class Board:
 
 
 async def result_of(value: Any) -> Any:
-    """What a verb returns, of either facade."""
+    """Return the result of a sync or asyncio client's method, awaiting it if necessary."""
     return await value if inspect.isawaitable(value) else value
 
 
 def deadline_ns(lock: Any) -> int:
-    """Until when a lock claims to be valid."""
+    """Return the lock's deadline, according to its own `remaining()`."""
     return now_ns() + int(lock.remaining() * 1e6)
 
 
 def repair_start_ns(lock: Any, now: int) -> float:
-    """A master that has been healthy since then got the lock's key at least a ttl before `now`.
+    """Return the time since which a master must have been healthy to be sure to have the key.
 
-    A loss shows up to a ttl after its cause. The repair takes renewals, which need less than a ttl.
+    Such a master got the key at least one ttl before `now`, which matters because a loss shows up
+    to one ttl after its cause. The second ttl allows for the renewals that repair the key.
     """
     return now - 2 * lock.ttl * 1e6 - REPAIR_S * 1e9
 
@@ -204,7 +213,7 @@ def lacks_key(connection: socket.socket, name: str) -> bool:
 class Crowd:
     """The workers of one client, which lock and unlock until they are told to stop.
 
-    What they do is written once, as coroutines; with the sync client these never wait.
+    They are written as coroutines for both clients. With the sync client, they never suspend.
     """
 
     def __init__(
@@ -219,13 +228,13 @@ class Crowd:
         self.board = board
         self.journal = journal
         self.failed_calls: list[float] = []
-        self.ports = ports  # one for each vote
+        self.ports = ports  # one port for each master
         self.votes = len(ports)
         self.client = client
         self.kind = kind
         self.seed = seed
         self.stop = False
-        # For each ttl, when a worker last woke too late for it, as the process had stood still.
+        # For each ttl, when this process last stalled long enough to endanger such a lock.
         self.late_ns = dict.fromkeys(TTLS, 0)
 
     async def sleep(self, seconds: float) -> None:
@@ -243,7 +252,7 @@ class Crowd:
         draw = random.Random(f"{self.seed} {number}")
         while not self.stop:
             await self.sleep(draw.uniform(0, PAUSE_S[self.kind]))
-            terms: dict[Any, int] = {}  # the locks of this turn, with their first deadlines
+            terms: dict[Any, int] = {}  # this iteration's locks, with their initial deadlines
             is_keeper = number % KEEPERS == 0
             try:
                 if is_keeper:
@@ -260,7 +269,7 @@ class Crowd:
             except NoQuorum:
                 self.board.count("no quorum")
                 self.failed_calls.append(time.monotonic())
-            except Exception:  # noqa: BLE001 - a breach, as all that is written to stderr
+            except Exception:  # noqa: BLE001 - printed to stderr, which fails the run
                 traceback.print_exc()
             await self.judge(terms, is_keeper)
 
@@ -276,7 +285,8 @@ class Crowd:
                 while not (self.stop or lock.lost or time.monotonic() > end):
                     excused = self.is_excused(lock, terms[lock], now_ns(), True)
                     self.board.count(f"keepers' checks {'excused' if excused else 'judged'}")
-                    if self.kind == "threads" and self.votes > 1:  # it would block an event loop
+                    # The check would block an event loop.
+                    if self.kind == "threads" and self.votes > 1:
                         await self.check_repair(lock, terms[lock])
                     await self.sleep(LATE_S)
 
@@ -292,14 +302,14 @@ class Crowd:
             with connect(port) as connection:
                 is_missing = lacks_key(connection, lock.resource)
             if is_missing:
-                await self.sleep(2 * LATE_S)  # until all that was late has been noticed
+                await self.sleep(2 * LATE_S)  # give the monitors time to record a recent stall
                 is_due = self.board.faults_ns[i] < since_ns and not lock.lost
                 if is_due and not self.is_excused(lock, until_ns, now, True):
                     self.board.count("keys not repaired")
                     print(timed(f"master {i} lacks the key of {lock!r}"), file=sys.stderr)
 
     async def turn(self, draw: random.Random, terms: dict[Any, int], wait: float | None) -> None:
-        """Take one lock, or some, and release them. Each is entered in `terms`."""
+        """Acquire, hold and release one or more locks. Record their deadlines in `terms`."""
         name = draw.randrange(draw.choice([10, NAMES]))
         ttl = draw.choice(TTLS)
         what = draw.random()
@@ -321,7 +331,7 @@ class Crowd:
             await self.hold(locks, draw.uniform(0, 0.05))
             if draw.random() < 0.2:
                 ttl = draw.choice(TTLS)
-                shortened_ns = now_ns() + ttl * 980_000  # less the drift
+                shortened_ns = now_ns() + ttl * 980_000  # the ttl in ns, minus 2% for clock drift
                 terms.update({lock: min(until, shortened_ns) for lock, until in terms.items()})
                 await result_of(self.client.extend_many(locks.values(), ttl))
                 await self.hold(locks, draw.uniform(0, 0.05))
@@ -332,7 +342,7 @@ class Crowd:
     async def block(
         self, draw: random.Random, terms: dict[Any, int], name: int, seconds: float, **options: Any
     ) -> None:
-        """Run a with-block of any kind."""
+        """Hold a randomly chosen kind of lock in a with-block."""
         kind = draw.choice(KINDS)
         name %= SEMAPHORES if kind == "semaphore" else NAMES
         names = map(str, [*draw.sample(range(NAMES), 2), name])
@@ -369,10 +379,10 @@ class Crowd:
                 yield held
 
     async def judge(self, terms: dict[Any, int], uncontended: bool) -> None:
-        """Count the locks of a turn that has ended, and report a loss that no fault explains."""
+        """Count the locks of a finished iteration, and report any loss that no fault explains."""
         ended = now_ns()
         if any(lock.lost for lock in terms):
-            await self.sleep(2 * LATE_S)  # until all that was late has been noticed
+            await self.sleep(2 * LATE_S)  # give the monitors time to record a recent stall
         for lock, until_ns in terms.items():
             excused = self.is_excused(lock, until_ns, ended, uncontended)
             self.board.count(f"locks {'excused' if excused else 'judged'}")
@@ -387,11 +397,12 @@ class Crowd:
                 print(timed(f"{self.kind}: {lock!r}, {what}"), file=sys.stderr)
 
     def is_excused(self, lock: Any, until_ns: int, now: int, uncontended: bool) -> bool:
-        """Would faults explain the loss of a lock, if it was noticed `now`?
+        """Return whether faults would explain the loss of `lock`, if it were noticed at `now`.
 
-        Until its first deadline, `until_ns`, only a loss of data does. It may have been granted by
-        a bare quorum, so its renewal then needs all masters. Later, key repair has reached each
-        healthy one, unless another caller's key was in the way.
+        Before its initial deadline, `until_ns`, only data loss on the servers explains it. After
+        that, a fault on any master does, because a bare quorum may have granted the lock. An older
+        uncontended lock has been repaired on all healthy masters, so it must survive while a quorum
+        is healthy. On a contended lock, a rival's key can prevent that repair.
         """
         began_ns = until_ns - lock.ttl * 1e6
         if self.board.window_ns[0] > began_ns:
@@ -406,13 +417,13 @@ class Crowd:
         return healthy < needed or self.late_ns[lock.ttl] > since_ns
 
     async def hold(self, locks: dict[int, Any], seconds: float, shared: bool = False) -> None:
-        """Be inside for so long."""
+        """Stay in the critical section for `seconds`, with the locks recorded on the board."""
         self.board.count("locks held", len(locks))
         end = time.monotonic() + seconds
         try:
             while True:
                 for name, lock in locks.items():
-                    self.board.enter(name, lock, shared)  # again, as it may have been renewed
+                    self.board.enter(name, lock, shared)  # repeated, as renewal moves the deadline
                 left = end - time.monotonic()
                 if left <= 0:
                     return
@@ -425,7 +436,7 @@ class Crowd:
 def run_workers(
     kind: str, crowds: list[Crowd], works: list[Coroutine[Any, Any, None]]
 ) -> tuple[float, float]:
-    """Run the workers of these crowds until stdin is closed. Returns from when to when."""
+    """Run the workers until stdin is closed. Return the start and end times."""
     start, end = time.monotonic(), math.inf
 
     def stop_at_end_of_input() -> None:
@@ -465,23 +476,23 @@ def run_workers(
 
 
 def run_client(path: str, me: int, seed: str, urls: list[str], ports: list[int]) -> None:
-    """Lock until stdin is closed. Then write what the client has logged beside the board."""
+    """Take locks until stdin is closed, then write the client's log to the file `{path}.{me}`."""
     (journal := logs.Journal(Soak.stall_s)).attach()
     imitate_dns(os.path.dirname(path))
     kind = CLIENTS[me]
     client = (Redlock if kind == "threads" else aio.Redlock)(urls, **SETTINGS[me])
     crowd = Crowd(Board(path, me), journal, client, kind, seed, ports[: len(urls)])
-    Path(f"{path}.{me}").touch()  # see `wait_for_clients`
+    Path(f"{path}.{me}").touch()  # tells `wait_for_clients` that this process is ready
     span = run_workers(kind, [crowd], [crowd.work(i) for i in range(WORKERS[kind])])
     witness = logs.Witness(*span, journal.records, journal.stalls, crowd.failed_calls)
     Path(f"{path}.{me}").write_text(json.dumps(witness))
 
 
-# -- what starts and disturbs them -----------------------------------------------------------------
+# -- the parent process ----------------------------------------------------------------------------
 
 
 class Soak:
-    """Masters, clients, and threads that disturb and watch them."""
+    """Runs the client processes, and the threads that inject faults and monitor the masters."""
 
     processes = len(CLIENTS)
     stall_s = LATE_S / 2  # a longer stall of the machine explains a failure in the log
@@ -490,7 +501,7 @@ class Soak:
         self.topology = topology
         self.masters = masters = topology.nodes
         topology.window = self.window
-        self.slowest_s = 0.0  # until clients were back
+        self.slowest_s = 0.0  # the longest that clients took to recover from a fault
         self.new_locks: Counter[str] = Counter()
         self.seed = seed
         self.path = f"{masters.directory}/board"
@@ -500,10 +511,11 @@ class Soak:
         self.history = logs.History()
         self.breaches: list[str] = []
         self.complaints = Path(masters.directory, "complaints")
-        self.over = threading.Event()  # no new fault begins
+        self.over = threading.Event()  # once set, no new fault begins
         self.clients_ended = threading.Event()
         self.clients = [self.start(i) for i in range(self.processes)]
-        self.usage: dict[int, list[tuple[float, int]]] = {0: [], 1: []}  # of those that last
+        # Samples of (memory, descriptors) for the two clients that are never killed.
+        self.usage: dict[int, list[tuple[float, int]]] = {0: [], 1: []}
 
     def start(self, i: int) -> subprocess.Popen[bytes]:
         seed = f"{self.seed} {i} {self.faults['clients killed']}"
@@ -512,8 +524,8 @@ class Soak:
         return self.spawn(__file__, "--client", what)
 
     def spawn(self, *arguments: Any, env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
-        """Start a client process. It ends when its stdin is closed, so also with this process."""
-        # A Ctrl-C of the terminal is not theirs.
+        """Start a client process. It exits on EOF on stdin, so it cannot outlive this process."""
+        # Use a new session, so that Ctrl-C in the terminal does not reach the clients.
         with self.complaints.open("ab") as stderr:
             return subprocess.Popen(
                 [sys.executable, "-X", "faulthandler", *arguments],
@@ -524,7 +536,7 @@ class Soak:
             )
 
     def wait_for_clients(self) -> None:
-        """On a busy machine, a process can take longer to start than a phase lasts."""
+        """Wait until all clients have started. On a busy machine, that can outlast a phase."""
         for i, client in enumerate(self.clients):
             while not Path(f"{self.path}.{i}").exists() and client.poll() is None:
                 time.sleep(0.05)
@@ -535,14 +547,14 @@ class Soak:
 
     @contextlib.contextmanager
     def window(self) -> Iterator[None]:
-        """Two holders are possible meanwhile, and until the locks of that time have ended."""
+        """Tolerate two holders during the block, and for the longest ttl afterwards."""
         self.board.window_ns[0] = FOREVER
         yield
         self.board.window_ns[0] = now_ns() + int(LONGEST_S * 1e9)
 
     @contextlib.contextmanager
     def trouble(self) -> Iterator[None]:
-        """Clients may log failures meanwhile, and shortly afterwards."""
+        """Allow clients to log failures during the block, and for `SETTLE_S` afterwards."""
         start = time.monotonic()
         try:
             yield
@@ -550,7 +562,7 @@ class Soak:
             self.history.troubles.append((start, time.monotonic() + SETTLE_S))
 
     def disturb_masters(self) -> None:
-        """Take all actions in random order, again and again."""
+        """Inject the topology's faults in random order, repeatedly, until the run ends."""
         actions = list(self.topology.actions().items())
         draw = random.Random(f"{self.seed} masters")
         with Redlock(self.topology.urls) as running:
@@ -567,7 +579,7 @@ class Soak:
                                 self.probe(running, what, new)
 
     def probe(self, running: Redlock, after: str, *more: Redlock) -> None:
-        """Check that these clients soon lock on the right servers, with names of all shards."""
+        """Check that these clients can soon lock on the right servers, on every shard."""
         began = time.monotonic()
         for client in running, *more:
             for name in (f"probe {i}" for i in range(8)):
@@ -599,7 +611,8 @@ class Soak:
                 name = f"{'new' if urls else 'running'} client, {renew=}, {i}"
                 since_ns = now_ns() - REPAIR_S * 1e9
                 with contextlib.ExitStack() as stack, contextlib.suppress(NoQuorum):
-                    # A cut or a quick restart, which `watch_masters` misses, breaks these too.
+                    # Connect first. A disconnect or quick restart that `watch_masters` misses then
+                    # breaks these sockets too, so the key is not reported as missing.
                     servers = [stack.enter_context(connect(port)) for port in self.masters.ports]
                     client = stack.enter_context(Redlock(urls)) if urls else running
                     if lock := client.acquire(name, TTLS[-1], renew=renew):
@@ -607,13 +620,16 @@ class Soak:
                         lock.release()
 
     def check_everywhere(self, lock: Any, servers: list[socket.socket], since_ns: float) -> None:
-        """Each master without a fault since `since_ns` must soon have the key, if most had none."""
+        """Check that the key soon reaches each master that has been healthy since `since_ns`.
+
+        The check applies only if those masters are a majority.
+        """
         lacking, end = set(range(len(servers))), time.monotonic() + EVERYWHERE_S
         while lacking and time.monotonic() < end:
             time.sleep(0.1)
             lacking = {i for i in lacking if lacks_key(servers[i], lock.resource)}
         was_held = lock.held
-        time.sleep(2 * LATE_S)  # until all that was late has been noticed
+        time.sleep(2 * LATE_S)  # give `watch_masters` time to record a recent stall
         healthy = {i for i in range(len(servers)) if self.board.faults_ns[i] < since_ns}
         is_judged = was_held and len(healthy) > len(servers) / 2
         self.new_locks["judged" if is_judged else "excused"] += 1
@@ -621,7 +637,7 @@ class Soak:
             self.breaches.append(timed(f"masters {missed} did not get the key of {lock!r}"))
 
     def watch_masters(self) -> None:
-        """Note which of them do not reply in time, for whatever reason, or cannot be found."""
+        """Ping the masters continuously, and record a fault for any that is slow or unreachable."""
 
         def watch(i: int) -> None:
             while not self.clients_ended.wait(LATE_S / 2):
@@ -657,11 +673,11 @@ class Soak:
     def guarded(self, work: Callable[[], None]) -> None:
         try:
             work()
-        except Exception as error:  # noqa: BLE001 - told at the end
+        except Exception as error:  # noqa: BLE001 - reported in the summary
             self.breaches.append(f"{work.__name__}: {error!r}")
 
     def run(self, seconds: float) -> None:
-        """Until the time is over, something is wrong, or Ctrl-C."""
+        """Inject faults for `seconds`, or until a check fails or the user presses Ctrl-C."""
         *threads, watcher = [
             threading.Thread(target=self.guarded, args=(work,))
             for work in (
@@ -674,7 +690,7 @@ class Soak:
 
         def end_faults() -> None:
             self.over.set()
-            for thread in threads:  # the last fault takes its time, and clients go on locking
+            for thread in threads:  # let the current fault finish, while clients keep locking
                 if thread.is_alive():
                     thread.join()
 
@@ -699,7 +715,7 @@ class Soak:
                 watcher.join()
 
     def observe(self, seconds: float) -> None:
-        """Measure the clients each second, for so long or until something is wrong."""
+        """Sample the clients' resource usage each second, for `seconds` or until a check fails."""
         for _ in range(int(seconds)):
             if self.breaches or any(client.poll() is not None for client in self.clients[:2]):
                 return
@@ -720,13 +736,13 @@ class Soak:
             try:
                 client.wait(30)
             except subprocess.TimeoutExpired:
-                client.send_signal(signal.SIGABRT)  # shows where its threads are
+                client.send_signal(signal.SIGABRT)  # makes faulthandler print the threads' stacks
                 client.wait()
             if client.returncode:
                 self.breaches.append(f"client {i} ended with status {client.returncode}")
 
     def audit(self) -> None:
-        """Nobody locks any more: no key may outlast its ttl. Memory and descriptors were flat."""
+        """Check that all keys expire after the run, and that resource usage did not grow."""
         time.sleep(LONGEST_S)
         for i, master in enumerate(self.masters):
             if keys := master.keys():
@@ -737,8 +753,9 @@ class Soak:
 
     def check_growth(self, i: int, memory: Sequence[float], descriptors: Sequence[int]) -> None:
         quarter = len(memory) // 4 + 1
-        # The subscriber's descriptors close when it is idle or refused, so a median may lack them.
-        # In the first healthy phase it has a connection to each server.
+        # The baseline for descriptors is their maximum during the warm-up, when the subscriber is
+        # connected to every server. A median could miss those connections, because they close when
+        # the subscriber is idle or refused.
         for what, early, values in (
             ("MB", statistics.median(memory[quarter : 2 * quarter]), memory),
             ("descriptors", max(descriptors[:WARM_UP_S]), descriptors),
@@ -787,14 +804,14 @@ class Soak:
 
 
 def usage_of(pid: int) -> tuple[float, int]:
-    """Resident memory in MB, and descriptors."""
+    """Return a process's resident memory in MB, and its number of open descriptors."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
     return pages * mmap.PAGESIZE / 2**20, len(os.listdir(f"/proc/{pid}/fd"))
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--time", type=float, default=300, help="seconds")
+    parser.add_argument("--time", type=float, default=300, help="seconds of fault injection")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--topology", choices=TOPOLOGIES, default="servers")
     parser.add_argument("--client", help=argparse.SUPPRESS)

@@ -1,4 +1,4 @@
-"""The servers of a soak, and what faults and operators do to them.
+"""Server topologies for the soak test, with their faults and maintenance operations (actions).
 
 An action is a generator. It yields whenever the servers can grant locks, and the soak then checks
 that clients get them.
@@ -25,16 +25,20 @@ from support.tls_front import TlsFront
 from redlock_fast.testing import LocalCluster, LocalMaster, LocalMasters, LocalSentinel
 from redlock_fast.testing._replication import replicates, wait_until
 
-# What a server was told is in its file before it replies, so a killed one comes back with it.
+# Each write reaches the append-only file before its reply, so a killed server keeps its keys.
 DURABLE = ["--appendonly", "yes", "--appendfsync", "no", "--auto-aof-rewrite-min-size", "16mb"]
 SLOW_DNS_S = 2
-ROUND_TRIPS_MS = (0, 30, 0, 5, 0)  # of the independent servers
+ROUND_TRIPS_MS = (0, 30, 0, 5, 0)  # the simulated round trip to each of the five `Servers`
 
 Action = Callable[[Random], Iterator[None]]
 
 
 def imitate_dns(directory: str) -> None:
-    """Resolve every name to loopback in this process; slowly or not at all if a file says so."""
+    """Make this process resolve every host name to 127.0.0.1.
+
+    If `directory` has a file named after the host, the lookup is slow. If that file contains
+    "fails", the lookup then fails.
+    """
     resolve = socket.getaddrinfo
 
     def getaddrinfo(host: str, *args: Any, **keywords: Any) -> Any:
@@ -49,7 +53,7 @@ def imitate_dns(directory: str) -> None:
 
 
 class Topology:
-    """Running servers.
+    """The base class for a running set of servers and the faults that can be injected into it.
 
     Args:
         longest_s: the longest ttl.
@@ -58,7 +62,7 @@ class Topology:
         nodes: the data servers.
         hosts: the host names in `urls`, with the ports of their servers.
         tls_urls: the same masters behind TLS, if the topology has that.
-        window: encloses what may give two holders, by the documentation. Set by the soak.
+        window: a context manager for steps that are documented to allow two holders. Set by `Soak`.
         unreachable: the index of a node that runs, but to which clients cannot connect in time.
         outages: the host name, start and end of each time that an independent server was away.
     """
@@ -83,11 +87,11 @@ class Topology:
         raise NotImplementedError
 
     def has(self, name: str) -> bool:
-        """Is this lock where all clients have to take it?"""
+        """Return whether the lock's key is on the right servers: a quorum, or its primary."""
         raise NotImplementedError
 
     def relay_delay_s(self) -> float:
-        """How long bytes now wait between clients and servers."""
+        """Measure the delay that the proxies' event loop currently adds to a round trip."""
 
         async def round_trip() -> None:
             for _ in range(6):  # as many loop iterations as a command and its reply need
@@ -99,7 +103,7 @@ class Topology:
         return time.monotonic() - began
 
     def stay_away(self, some: list[int], seconds: float) -> None:
-        """Wait while these servers are dead or read-only, which every client has to log."""
+        """Sleep while these servers are down or read-only, and record an outage for `logs.py`."""
         start = time.monotonic()
         time.sleep(seconds)
         self.outages += [(f"host{i}", start, time.monotonic()) for i in some]
@@ -109,11 +113,13 @@ class Topology:
         return ",".join(self.hosts)
 
     def slow_dns(self, draw: Random) -> Iterator[None]:
-        """One name is slow, or fails slowly; its server's connections have to be opened again."""
+        """Make one host name resolve slowly or fail slowly, and force the clients to reconnect."""
         i = draw.randrange(len(self.hosts))
         file = Path(self.nodes.directory, self.hosts[i].partition(":")[0])
         file.write_text(draw.choice(["fails", "works"]))
-        if len(self.urls) > 1:  # a seed's name must not matter, but a master has no other
+        # An independent master has only this name, whereas a Sentinel or Cluster client must use
+        # its other seeds.
+        if len(self.urls) > 1:
             self.unreachable = i
         try:
             for node in self.nodes:
@@ -123,7 +129,7 @@ class Topology:
             yield
         finally:
             file.unlink()
-            time.sleep(0 if self.unreachable is None else SLOW_DNS_S)  # the last slow lookups
+            time.sleep(0 if self.unreachable is None else SLOW_DNS_S)  # let pending lookups finish
             self.unreachable = None
 
 
@@ -182,7 +188,10 @@ class Servers(Topology):
         yield
 
     def empty(self, draw: Random) -> Iterator[None]:
-        """They could grant what is held elsewhere, so they stay away until all that has ended."""
+        """Restart one or two servers without their data.
+
+        They stay down for the longest ttl, or they could grant locks that are still held.
+        """
         some = draw.sample(range(5), draw.choice([1, 2]))
         for i in some:
             self.nodes.kill(i)
@@ -203,7 +212,8 @@ class Sentinel(Topology):
     def start(self, stack: ExitStack) -> None:
         self.servers = stack.enter_context(LocalSentinel(args=DURABLE))
         self.unrelated = stack.enter_context(LocalMasters(1))[0]
-        # A stray Sentinel would make it a replica after 10 s, and then it runs the set's commands.
+        # Forbid REPLICAOF. A Sentinel that monitors this server would make it a replica after 10 s,
+        # and `check_unused` would then see the replicated commands.
         self.unrelated.command("ACL", "SETUSER", "default", "-replicaof", "-slaveof")
         self.nodes, self.sentinels = self.servers.nodes, self.servers.sentinels
         self.urls = [f"redis+sentinel://{self.name_hosts(self.sentinels)}/locks"]
@@ -340,7 +350,7 @@ class Cluster(Topology):
         return all(row[2][1] != old.port for rows in tables for row in rows)
 
     def rolling_restart(self, draw: Random) -> Iterator[None]:
-        """One shard: its replica, then its primary after a failover that loses no write."""
+        """Restart one shard: first its replica, then its primary after a lossless failover."""
         name = str(draw.randrange(10))
         primary = self.servers.primary_of(name)
         (replica,) = [node for node in self.nodes if node.command("ROLE")[2] == primary.port]

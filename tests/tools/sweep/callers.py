@@ -1,4 +1,4 @@
-"""One interface to threads, greenlets and tasks, and one to this library and to redis-py.
+"""Adapters that let `program.py` use threads, greenlets or tasks, with this library or redis-py.
 
 The program is written once, as coroutines. With threads and greenlets these never suspend.
 """
@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 
 class Interrupt(BaseException):
-    """What a signal handler raises, as it would `KeyboardInterrupt`."""
+    """Raised by a signal handler, to simulate `KeyboardInterrupt`."""
 
 
 class Threads:
@@ -25,7 +25,7 @@ class Threads:
 
     def on_signal(self, wanted):
         def handle(_, frame):
-            # A late signal can meet the program's own records, outside any `try`.
+            # Do not raise in program.py itself: a late signal could hit its unguarded bookkeeping.
             if wanted() and frame.f_globals["__name__"] != "__main__":
                 raise Interrupt
 
@@ -51,7 +51,7 @@ class Threads:
 
 
 class Greenlets(Threads):
-    """For a process that gevent has patched."""
+    """Runs callers as greenlets, in a process that gevent has monkey-patched."""
 
     def on_signal(self, wanted):
         import gevent
@@ -127,7 +127,7 @@ class RedisPy:
     def block(self, kind, name, ttl, wait):
         return self._client.lock(
             name,
-            timeout=60,  # it is not renewed
+            timeout=60,  # long, because this lock is not renewed
             blocking=kind != "try_lock",
             blocking_timeout=wait / 1000 if wait else None,
             lock_class=self._lock_class,

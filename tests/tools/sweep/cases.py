@@ -10,10 +10,11 @@ from typing import NamedTuple
 # These hold a lock, with or without renewal, until every server has its key.
 HOLDS = ("renewed", "unrenewed")
 FIRST_CALLS = ("enter", "try_lock", "short_wait", "wait", *HOLDS)
-# The fault meets a renewal. `loss` first deletes the lock's keys.
+# Operations in which the fault hits a background renewal. `loss` first deletes the lock's keys.
 BACKGROUND = ("renewal", "short_renewal", "loss", "late_detach")
 NATIVE_ONLY = ("short_extend", "detach", *BACKGROUND)
-SHORT = ("short_wait", "short_extend", "short_renewal", "loss")  # a short wait or a short ttl
+# Operations with a short wait or a short ttl.
+SHORT = ("short_wait", "short_extend", "short_renewal", "loss")
 ENDINGS = ("close", "exit", "os_exit")
 OPERATIONS = (*FIRST_CALLS, "turns", "extend", *NATIVE_ONLY, "release", *ENDINGS)
 CONNECTING = ("dns", "connect", "handshake", "login")
@@ -29,9 +30,10 @@ FAULTS = {
 BREAKS = ("reset", "close", "outage")
 CUTS = (*BREAKS, "silence")  # after these, each client needs a new connection
 CALLERS = ("threads", "asyncio", "gevent", "dropin")
-# The threads of a fresh process alternate often, and a cold one also imports from a slow disk.
+# The client's state before the fault. "warm": already connected. "fresh": a new process with
+# frequent thread switches. "cold": a new process with slow imports, during which other threads run.
 STATES = ("warm", "fresh", "cold")
-# The round trip to each server that runs. Faults strike the first.
+# The round-trip time to each running server of a topology. Faults hit the first server.
 ROUND_TRIPS_MS = {
     "one": (1,),
     "distant": (40,),
@@ -46,18 +48,18 @@ SERVERS = tuple(ROUND_TRIPS_MS)
 ALL_UP = ("three_near", "three_far")
 ONE_DOWN = ("three_dead", "three_hung")
 TRANSPORTS = ("tls", "tcp")
-# The callers, operations and servers of each load.
+# For each background load: the callers, operations and topologies that it is combined with.
 LOADS = {
     "alone": (CALLERS, OPERATIONS, SERVERS),
     # The client is idle for seconds before its next call.
     "seldom": (CALLERS, FIRST_CALLS, ("one",)),
-    # It has another caller, and holds another lock.
+    # The client also serves a second caller, and holds a second lock.
     "beside": (CALLERS, OPERATIONS[: -len(ENDINGS)], ("one", "three_far", "three_hung")),
     # The work under the lock blocks the event loop.
     "blocked": (("asyncio", "gevent"), ("renewal", "late_detach"), ("one", "distant")),
     # Three more clients want one name at the same instant.
     "rivals": (CALLERS[:3], ("enter",), ("one", *ONE_DOWN)),
-    # 40 threads that compute; 5,000 tasks at once; 300 clients.
+    # The heavy loads, in order: 40 CPU-bound threads, 5,000 concurrent tasks, and 300 clients.
     "busy": (("threads", "dropin"), ("enter", "renewal"), ("one",)),
     "tasks": (("asyncio",), ("enter", "renewal"), ("one",)),
     "clients": (("threads", "asyncio"), ("enter",), ("one",)),
@@ -73,7 +75,7 @@ class Case(NamedTuple):
     load: str
     servers: str
     transport: str
-    faults: tuple[tuple[str, str], ...]  # (fault, moment); each is armed by the one before
+    faults: tuple[tuple[str, str], ...]  # (fault, moment) pairs, injected in this order
 
     def __str__(self):
         return "/".join([*self[:-1], "+".join("@".join(fault) for fault in self.faults)])
@@ -98,7 +100,7 @@ class Case(NamedTuple):
 
     @property
     def reconnects(self):
-        """Must the server first close the client's idle connection, for the moment to come?"""
+        """Whether a connected client must be made to reconnect, for a fault during connecting."""
         return self.state == "warm" and self.faults[0][1] in CONNECTING
 
     @property
@@ -106,7 +108,7 @@ class Case(NamedTuple):
         return self.reconnects or any(fault in CUTS for fault, _ in self.faults)
 
     def crowds(self, fault):
-        """Does this fault meet, or cause, the handshakes of many clients?"""
+        """Return whether this fault coincides with, or causes, handshakes by many clients."""
         return self.load == "clients" and (self.reconnects or fault in CUTS)
 
 
@@ -151,7 +153,7 @@ def why_not(case):
 
 
 def singles():
-    """Return all cases with one fault, and a count of the others by reason."""
+    """Return all cases with one fault, and the number of omitted combinations for each reason."""
     faults = [(fault,) for fault in itertools.product(FAULTS, MOMENTS)]
     cases, left_out = [], Counter()
     for values in itertools.product(OPERATIONS, CALLERS, STATES, LOADS, SERVERS, TRANSPORTS):
@@ -167,7 +169,7 @@ def singles():
 
 
 def pairs(cases, seed):
-    """Give each case a second fault, drawn by the seed, which meets the recovery from the first."""
+    """Add a random second fault to each case, which hits during the recovery from the first."""
     draw = random.Random(seed)
     later = list(itertools.product([fault for fault in FAULTS if fault != "none"], MOMENTS[1:]))
     for case in cases:
@@ -183,7 +185,7 @@ def pairs(cases, seed):
 
 
 def named(cases, patterns):
-    """Return the cases that match a pattern, and the pairs that are named in full."""
+    """Return the cases that match a glob pattern, plus any two-fault cases named exactly."""
     matches = re.compile("|".join(map(fnmatch.translate, patterns))).match
     chosen = [case for case in cases if matches(str(case))]
     chosen += [Case.parse(name) for name in patterns if re.fullmatch(r"[^*]+\+[^*]+", name)]
@@ -191,7 +193,7 @@ def named(cases, patterns):
 
 
 def spread(cases, seed):
-    """Yield all cases, so that any first few of them have many different pairs of values."""
+    """Yield all cases, ordered so that even a short run covers many pairs of parameter values."""
     left = random.Random(seed).sample(cases, len(cases))
     seen = Counter()
 

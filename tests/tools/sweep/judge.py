@@ -18,25 +18,25 @@ from cases import (
     SHORT,
 )
 
-# These count at once. Any other verdict may be the machine's fault, and has to repeat.
+# These violations fail a case at once. Others may be due to a busy machine, and must be reproduced.
 CERTAIN = ("two-holders", "hang", "crash")
 
 CLOSE_LIMIT = 5
 EXIT_LIMIT = 1
-# A call must succeed if the faults leave it this much of its limit.
+# A call must succeed if this much of its time limit remains after the faults.
 ROOM = 0.7
-# What a silent connection may take of a call's limit, until it is replaced.
+# How long the client may take to replace a connection that silently drops all data.
 SILENCE = 1.2
 LONGEST_BACKOFF = 0.5
-# An uncontended lock must be on a server without faults at this age.
+# An uncontended lock's key must reach every healthy server within this time after the grant.
 REPAIR = 1
-# How late a call may end. Threads that compute make each other wait for the interpreter.
+# How far a call may overrun its limit, by load. The threads of "busy" wait long for the GIL.
 SLACK = {"tasks": 1.5, "clients": 1, "busy": 30}
 LIGHT_SLACK = 0.6
 
 
 def verdicts(trial):
-    """Return a description of the first offence of each kind."""
+    """Map each kind of rule violation in the trial to a description of its first occurrence."""
     if trial.hung:
         return {"hang": f"the program did not end\n{trial.errors[:4000]}"}
     if trial.status or trial.errors or trial.reported_at is None:
@@ -64,7 +64,10 @@ def verdicts(trial):
 
 
 def is_struck(trial):
-    """Did every fault come, and did a refusal meet a connection, and a signal a call?"""
+    """Return whether every fault was injected and took effect.
+
+    A refusal must have rejected a connection, and a signal must have interrupted a call.
+    """
     faults = [strike.fault for strike in trial.path.strikes]
     interrupted = sum(call["outcome"] == "interrupted" for call in trial.calls)
     return (
@@ -75,7 +78,7 @@ def is_struck(trial):
 
 
 def failures(trial):
-    """Return what went wrong, even if the faults excuse it: each role's first call, and keys."""
+    """Describe each role's first failed call, and leftover or missing keys, even if excusable."""
     found = {}
     for call in trial.calls:
         if not is_good(trial.case, call):
@@ -96,9 +99,12 @@ def is_good(case, call):
 
 
 def needs_reference(case, kind):
-    """Do the documents leave this open, so that it counts only if redis-py's `Lock` does better?"""
+    """Return whether this violation counts only if redis-py's `Lock` avoids it.
+
+    That applies where the documentation makes no promise.
+    """
     if case.caller == "dropin" and kind in ("failed", "late"):
-        return True  # it has redis-py's timeouts, one for each step, and redis-py's retries
+        return True  # the drop-in uses redis-py's per-step timeouts and its retries
     beyond = len(case.faults) > 1 or case.load in ("busy", "clients") or case.operation == "os_exit"
     comparable = case.operation == "renewal" or case.operation not in (*NATIVE_ONLY, *HOLDS)
     return beyond and comparable and kind in ("failed", "key-left", "rate")
@@ -119,7 +125,8 @@ def limit_of(case, call):
 def outlasted(trial, start, end, limit, patient):
     """Did the faults between `start` and `end` exceed what a call with this limit must survive?
 
-    A refused connection fails a call at once, unless it is `patient`. So does a third break.
+    A refused connection fails a call at once, unless the call keeps retrying (`patient`). A third
+    broken connection fails any call.
     """
     strikes = [strike for strike in trial.path.strikes if strike.start <= end]
     current = [strike for strike in strikes if strike.end >= start - 0.05]
@@ -135,17 +142,22 @@ def outlasted(trial, start, end, limit, patient):
 
 
 def must_survive(case):
-    """Are the faults no excuse for any call, however short its limit?"""
-    if case.servers in ALL_UP:  # the other two are a quorum, unless callers split their votes
+    """Return whether every call must succeed despite the faults, however short its time limit."""
+    if case.servers in ALL_UP:  # two healthy servers are a quorum, unless waiters split their votes
         return not case.waits
     if (case.operation, case.transport) == ("short_wait", "tcp"):
-        return False  # rule 6: without a probe, only a held lock gets an early spare
+        # Without TLS, a silent connection is replaced early only to extend a held lock (rule 6 in
+        # docs/design.md).
+        return False
     is_simple = (case.state, case.load, case.servers) == ("warm", "alone", "one")
     return is_simple and case.faults == (("silence", "idle"),)
 
 
 def repair_limit(trial, server, granted_at):
-    """Return the age at which a lock must be on a server. Repairs come when the age has doubled."""
+    """Return how long after the grant the lock's key must be on this server.
+
+    The client retries key repair each time that the lock's age has doubled.
+    """
     healthy_at = granted_at
     for strike in trial.path.strikes if server == 0 else ():
         if strike.fault != "none":
@@ -155,7 +167,7 @@ def repair_limit(trial, server, granted_at):
 
 
 def may_stay_partial(case):
-    """May the struck server lack the key, by the limits on a bare majority in limits.md?"""
+    """Return whether limits.md (on a bare majority) allows the faulty server to lack the key."""
     if case.operation == "unrenewed" and any(fault in CUTS for fault, _ in case.faults):
         return True
     return any(fault == "silence" and moment in CONNECTING for fault, moment in case.faults)
@@ -192,7 +204,10 @@ def holders(trial):
 
 
 def lost_a_renewal(trial, name):
-    """May the server still run a shorter extension? Behind this proxy, rule 7 must assume so."""
+    """Return whether a renewal was lost in transit, and so might still shorten the key's ttl.
+
+    Behind this proxy, the client has to assume that it will (rule 7 in docs/design.md).
+    """
     key = re.escape(trial.path.key.replace(b"subject", name.encode()))
     renewal = re.compile(rb"%s\r\n\$40\r\n\w+\r\n\$\d\r\n(3000|10000)\r\n" % key)
     return any(renewal.search(data) for data in trial.path.lost())
@@ -206,14 +221,14 @@ def outcomes(trial):
         if not must_survive(case) and outlasted(trial, call["start"], call["end"], limit, patient):
             continue
         good = is_good(case, call)
-        if call["role"] == "other":  # it may wait behind a key that the faults keep alive
+        if call["role"] == "other":  # this rival may be blocked by a key that a fault left behind
             continue
         if call["role"] == "rival" and call["wait"]:
             hurried.append(None if good else call)
             continue
         if call["wait"] == 500 and (case.state != "warm" or case.servers == "distant"):
-            continue  # connecting may take all of that
-        if call["role"] == "task":  # time in the queue counts against the limit
+            continue  # connecting alone may take the whole 500 ms
+        if call["role"] == "task":  # with 5,000 tasks, a call may use up its limit in the queue
             good = good or call["end"] - call["start"] >= 0.9 * limit
         if not good:
             yield "lost" if call["what"] == "hold" else "failed", describe(trial, call)
@@ -246,10 +261,11 @@ def durations(trial):
             continue
         limit = limit_of(trial.case, call)
         if call["what"] == "extend" and (trial.case.reconnects or trial.case.state != "warm"):
-            limit = max(limit, trial.case.reply_limit_s)  # its ttl does not limit connecting
+            limit = max(limit, trial.case.reply_limit_s)  # the ttl does not limit connecting
         if call["wait"]:
-            limit += 0.5  # a stall at the end of a wait is waited for
-        # A drop-in retries, after up to 1 s. Each step of a slow handshake leaves a call 1 s.
+            limit += 0.5  # a call may overrun its `wait` to outlast a brief stall
+        # Allow 1 s after the fault ends: a drop-in backs off that long before a retry, and each
+        # completed step of a slow handshake gives a call another second.
         for strike in trial.path.strikes:
             if trial.case.caller == "dropin" or trial.case.crowds(strike.fault):
                 limit = max(limit, strike.end + 1 - call["start"])
@@ -264,10 +280,10 @@ def keys(trial):
     if case.operation in ("detach", "late_detach") and any(
         call["what"] == "detach" and call["outcome"] == "interrupted" for call in trial.calls
     ):
-        left.discard("subject")  # it may have been detached
+        left.discard("subject")  # an interrupted `detach` may have succeeded, which keeps the key
     if case.operation in ENDINGS and case.servers in ALL_UP and trial.unclean_servers == 1:
         return  # a release and `close` wait only until the lock is free on a quorum
-    if case.operation in ENDINGS:  # they need only wait for a server that can be reached
+    if case.operation in ENDINGS:  # closing and exiting need not wait for an unreachable server
         limit = 0 if case.operation == "os_exit" else ROOM + 0.4
         interrupted = any(call["outcome"] == "interrupted" for call in trial.calls)
         if interrupted or outlasted(trial, trial.armed_at, trial.ended_at, limit, patient=True):
@@ -277,7 +293,8 @@ def keys(trial):
 
 
 def rate(trial):
-    slowest = 0.25 + 3 * trial.case.round_trip_s  # redis-py's waiters poll every 0.1 s
+    # The longest acceptable idle time between holders. It allows for redis-py's 0.1 s polls.
+    slowest = 0.25 + 3 * trial.case.round_trip_s
     turns = sorted(hold for hold in trial.holds if hold[0] == "subject")
     gaps = [this[1] - last[2] for last, this in itertools.pairwise(turns) if this[3] == "subject"]
     if len(gaps) >= 4 and (gap := statistics.median(gaps)) > slowest:
@@ -295,7 +312,8 @@ def connections(trial):
     case, strikes = trial.case, trial.path.strikes
     clients = 1 + {"rivals": 3, "clients": 300}.get(case.load, 0)
     opened = sum(at >= trial.armed_at for at in trial.path.opened)
-    # A round with little time cannot wait to tell a pause from a silent drop.
+    # With a short wait or ttl, the client has no time to tell a pause from a dropped connection, so
+    # any pause may make it open a new one.
     patience = 0 if case.operation in SHORT else 0.3
     brief = sum(FAULTS[strike.fault] for strike in strikes) <= patience
     harmless = brief and all(strike.fault.startswith(("none", "pause")) for strike in strikes)
@@ -308,7 +326,7 @@ def connections(trial):
             4 + 20 * FAULTS[strike.fault] ** 0.5 * (strike.fault in ("refuse", "outage"))
             for strike in strikes
         )
-        if case.waits and case.transport == "tls":  # the subscriber has probes of its own
+        if case.waits and case.transport == "tls":  # the subscriber opens TLS probes too
             allowed += sum(FAULTS[strike.fault] for strike in strikes)
         allowed *= 3 if case.servers in ("sentinel", "cluster") or case.load in HEAVY else 1
     # Like redis-py, each new call dials a server that refuses, since it may be back.
@@ -322,7 +340,7 @@ def connections(trial):
 
 
 def handshakes(trial):
-    """Many clients may cost a server one handshake for each connection that they lost."""
+    """Check that the "clients" load costs the server only one TLS handshake per lost connection."""
     cuts = trial.case.reconnects + sum(strike.fault in CUTS for strike in trial.path.strikes)
     signed = sum(at >= trial.armed_at for at in trial.path.signed)
     if trial.case.load == "clients" and signed > 301 * (cuts + 0.1):

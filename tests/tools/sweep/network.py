@@ -10,13 +10,16 @@ from support.tls_front import TlsFront
 
 # A server does nothing else while it signs a handshake, and a large RSA key takes this long.
 SIGNING_S = 0.003
-# The path stands still for so long after a signal, so that this arrives at the chosen moment.
+# How long traffic is held after a signal is sent, so that the signal arrives at the chosen moment.
 SIGNAL_S = 0.03
 
 
 def is_probe(hello):
-    """Is this ClientHello empty, or its only cipher 0x0000? A server rejects it before it signs."""
-    rest = hello[43:]  # after the headers, the version and the random bytes: the session ID
+    """Return whether a ClientHello is a liveness probe: empty, or with only the cipher 0x0000.
+
+    A server rejects such a probe without computing a signature.
+    """
+    rest = hello[43:]  # skip the headers, version and random bytes, up to the session ID
     return not rest or rest[1 + rest[0] :].startswith(b"\0\2\0\0")
 
 
@@ -32,7 +35,7 @@ class Link:
     """One connection of a client."""
 
     writer: asyncio.StreamWriter
-    sealed: object = None  # its TLS end after the handshake, or its `PlainEnd`
+    sealed: object = None  # the proxy's TLS stream after the handshake, or a `PlainEnd` without TLS
     silent: bool = False
     cut: bool = False
     asked: bool = False  # a command for the watched key awaits its reply
@@ -40,14 +43,14 @@ class Link:
 
 
 class Path:
-    """The faults that some fronts share. Its coroutines run in the thread of their `Net`."""
+    """The fault state that one or more `Front` proxies share. Runs on their `Net` thread."""
 
     def __init__(self, case, key=b"", interrupt=None):
         self.case = case
         self.key = key
         self.links = []
         self.strikes = []
-        self.opened = []  # when each connection came
+        self.opened = []  # when each connection was accepted
         self.signed = []  # when the server computed each handshake
         self.refused = []
         self.armed = []
@@ -55,7 +58,7 @@ class Path:
         self._interrupt = interrupt
 
     async def arm(self, faults, reconnect):
-        """Let the faults strike in turn. With `reconnect`, first close the open connections."""
+        """Schedule the faults, in order. With `reconnect`, first close the open connections."""
         if reconnect:
             self.cut(orderly=True)
         self.armed = list(faults)
@@ -65,14 +68,15 @@ class Path:
         return bool(self.armed) and self.armed[0][1] == moment
 
     def reach(self, moment):
-        """Strike, if the next fault is for this moment."""
+        """Inject the next fault if it is scheduled for this moment."""
         if not self.awaits(moment):
             return
         fault, _ = self.armed.pop(0)
         now = time.monotonic()
         end = now + FAULTS[fault]
-        # No probe finds a silent handshake of discovery or of a spare, which may only be slow.
-        # Without TLS there is no probe.
+        # In these cases the fault lasts until the reply timeout. No TLS probe detects a silent
+        # handshake on a discovery or spare connection, which might only be slow, and plain TCP has
+        # no probes.
         is_spare = any(strike.fault == "silence" for strike in self.strikes)
         discovers = self.case.servers in ("sentinel", "cluster")
         is_plain = self.case.transport == "tcp"
@@ -82,7 +86,7 @@ class Path:
         if fault in BREAKS:
             self.cut(orderly=fault == "close")
             first_write = "handshake" if self.case.transport == "tls" else "login"
-            if moment == first_write and self.refused:  # no client can tell it from those
+            if moment == first_write and self.refused:  # the client sees just another refusal
                 self.refused.append(now)
         if fault in ("refuse", "outage"):
             self.refusing_until = max(self.refusing_until, end)
@@ -96,7 +100,10 @@ class Path:
             self._interrupt()
 
     def sign(self):
-        """Compute a handshake. Those of many clients take seconds, which prolongs their fault."""
+        """Block for the CPU time of a TLS handshake.
+
+        The handshakes of many clients take seconds, which count as part of the fault behind them.
+        """
         time.sleep(SIGNING_S)
         self.signed.append(now := time.monotonic())
         for strike in self.strikes:
@@ -116,7 +123,7 @@ class Path:
         return None if self.refuses() else max(0, self.paused_until - time.monotonic())
 
     async def passes(self, link):
-        """Wait while the path stands still. Return whether bytes of this link get through."""
+        """Wait while the path is paused or `link` is silent. Return False if the link was cut."""
         while (left := self.paused_until - time.monotonic()) > 0:
             await asyncio.sleep(left)
         while link.silent and not link.cut:
@@ -127,7 +134,7 @@ class Path:
         for link in [link for link in self.links if not link.cut]:
             link.cut = True
             if orderly and not link.silent:
-                # After half a record, TLS's own closing message would be garbage.
+                # Skip TLS's close_notify if half a record has been sent, as it would be unreadable.
                 (link.sealed if link.sealed and not link.asked else link.writer).close()
             else:
                 _abort(link.writer)
@@ -146,11 +153,11 @@ class PlainEnd:
 
 
 class Front(TlsFront):
-    """The port of one server, which tells its `Path` what moment a connection has reached."""
+    """A proxy for one server, which reports each stage (moment) of a connection to its `Path`."""
 
     def __init__(self, net, master, certs, identity, path, round_trip_ms):
         self._path = path
-        self._links = {}  # by either writer
+        self._links = {}  # maps the client-side and the server-side writer to their `Link`
         super().__init__(net, master, certs, certs.server_context(identity))
         self.up.delay_ms = round_trip_ms
 
@@ -204,7 +211,7 @@ class Front(TlsFront):
     async def _carry(self, reader, writer, way):
         link = self._links[writer] = self._links[reader if way is self.up else writer]
         ending = await super()._carry(reader, writer, way)
-        await self._path.passes(link)  # the end of a connection is a packet too
+        await self._path.passes(link)  # pauses and silence also hold back the FIN or RST
         return ending
 
     async def _put(self, writer, data):

@@ -1,6 +1,7 @@
-"""The user's program of one case: its operation, the load beside it, and the next calls.
+"""The client program for one case: the operation under test, background load, and later calls.
 
-It runs in a process of its own, asks `trial.py` over its standard streams, and judges nothing.
+It runs in its own process, and sends requests to `trial.py` over stdout and stdin. It only records
+the results; `judge.py` checks them.
 """
 
 import _socket
@@ -21,7 +22,7 @@ TTL = 10_000
 RENEWED_TTL = 3000
 SHORT_TTL = 1000
 WAIT = 6000
-CANCEL_S = 1  # in which a lost asyncio block must be cancelled
+CANCEL_S = 1  # an asyncio block must be cancelled within this time after its lock is lost
 EXPECTED_ERRORS = {"NoQuorum", "LockLost", "RedisError"}
 
 
@@ -50,7 +51,7 @@ def read_from_cold_disk(event, args):
 
 def switch_on_logging():
     """Format every record of the library. Errors go to stderr, where any text fails the case."""
-    import logging  # after gevent's patch
+    import logging  # imported late, after gevent's monkey-patching
 
     errors = logging.StreamHandler()
     errors.setLevel(logging.ERROR)
@@ -62,14 +63,14 @@ class Program:
     def __init__(self, case, caller, connect):
         self.case, self.caller, self.connect = case, caller, connect
         self.client = connect(SETUP["urls"])
-        self.others = []  # clients
+        self.others = []  # additional clients, to be closed at the end
         self.calls, self.holds = [], []
-        self.deadlines = {}  # the last that each role has seen of its lock
+        self.deadlines = {}  # for each role, the latest observed deadline of its lock
         self.running = []
         self.stopping = False
         self.interruptible = False
 
-    # -- recorded calls. A call's role is also the name of its lock, unless it is given one.
+    # -- recorded calls. A `role` names the caller, and is also the default name of its lock.
 
     def begin(self, role, what, wait=None):
         call = {"role": role, "what": what, "wait": wait, "start": now()}
@@ -93,7 +94,7 @@ class Program:
         call = {**self.begin(role, what), "ttl": ttl}
         try:
             result = await self.caller.result(function(*args))
-        except (Exception, self.caller.interruption) as error:  # noqa: BLE001 - for the judge
+        except (Exception, self.caller.interruption) as error:  # noqa: BLE001 - recorded
             return self.end(call, error)
         self.end(call, "returned False" if result is False else "ok")
         return result
@@ -119,27 +120,30 @@ class Program:
             finally:
                 valid_until = max(valid_until, self.deadlines.pop(role, 0))
                 self.holds.append((name, call["start"], min(now(), valid_until), role))
-            if client.remaining(lock) != 0:  # otherwise an error is that of the hold
+            if client.remaining(lock) != 0:  # for a lost lock, attribute the error to the "hold"
                 call = self.begin(role, "release")
 
         call = self.begin(role, kind, wait)
         try:
             await self.caller.within(context, inside)
-        except (Exception, self.caller.interruption) as error:  # noqa: BLE001 - for the judge
+        except (Exception, self.caller.interruption) as error:  # noqa: BLE001 - recorded
             self.end(call, error)
         else:
             if call:
                 self.end(call, "ok")
 
     async def probe(self, lock, name="subject", extended_since=None):
-        """Have the key's expiry on the servers recorded beside the one that the holder believes."""
+        """Have the trial record the key's real expiry, and the deadline that the holder sees."""
         at, remaining = now(), self.client.remaining(lock)
         if remaining:
             self.deadlines[name] = at + remaining / 1000
         ask("probe", name, at, remaining, extended_since)
 
     async def expect_cancellation(self, seconds):
-        """Stay in the block of a lock that is lost within `seconds`."""
+        """Wait `seconds` for the lock's loss.
+
+        With asyncio, report it if no cancellation follows.
+        """
         await self.caller.sleep(seconds)
         if self.case.caller == "asyncio":
             await self.caller.sleep(CANCEL_S)
@@ -156,14 +160,15 @@ class Program:
             await self.work(0.02)
 
     async def until_clean(self, name):
-        """Wait for the keys that start with `name` to go, until 3 s after the faults."""
+        """Wait until no key starts with `name`, but at most until 3 s after the faults end."""
         end = now() + 3
         while not ask("clean", name) and not (now() > end and ask("over", 3)):
             await self.caller.sleep(0.05)
 
     async def arm(self, _lock=None):
         ask("arm")
-        if self.case.state == "warm":  # so that what happened to an idle connection has arrived
+        # Let a close or reset of the idle connection reach the client.
+        if self.case.state == "warm":
             await self.work(0.02)
         if self.case.load == "tasks":
             for i in range(5000):
@@ -207,7 +212,7 @@ class Program:
         await self.do_renewed(renew=False)
 
     async def do_wait(self):
-        """Wait for a lock that another client holds, whose own path to the servers is sound."""
+        """Wait for a lock that is held by another client, which the faults do not affect."""
 
         async def hold(_lock):
             await self.arm()
@@ -222,7 +227,7 @@ class Program:
         await self.block("subject", self.probe, wait=WAIT)
 
     async def do_turns(self):
-        """Take turns at one lock with three such clients."""
+        """Take turns on one lock with three other clients, which the faults do not affect."""
 
         async def take_turns(role, client):
             while now() < end:
@@ -290,7 +295,7 @@ class Program:
     async def do_detach(self, late=False):
         async def body(lock):
             await self.arm()
-            if late:  # the fault meets a renewal, and the call comes just after it
+            if late:  # wait until the fault has hit a renewal, and detach just after that
                 await self.until("struck", limit_s=4)
             if await self.call("subject", "detach", lock.detach):
                 ask("detached")
@@ -302,14 +307,14 @@ class Program:
 
     async def do_release(self):
         await self.block("subject", self.arm)
-        await self.until_clean("subject")  # no later call helps the client along
+        await self.until_clean("subject")  # the key must be deleted without any further call
 
     async def do_close(self):
         await self.block("subject", self.arm)
         await self.call("subject", "close", self.client.close)
 
     async def do_exit(self):
-        if self.case.caller == "asyncio":  # such a client must be closed
+        if self.case.caller == "asyncio":  # an asyncio client must be closed before exit
             await self.do_close()
         else:
             await self.block("subject", self.arm)
@@ -353,15 +358,15 @@ class Program:
                 await self.block("warm-up", client=client)
             kinds = ("try_lock", None), ("lock", 30), ("try_lock", None), ("write_lock", 30)
             for i, client in enumerate(clients):
-                if load == "rivals":  # all at the same instant
+                if load == "rivals":  # the rivals all call at the same instant
                     self.spawn(self.repeat("rival", "shared", client, 0.05, kinds=kinds))
                 else:
                     self.spawn(self.repeat("load", f"load{i}", client, 1, i / 300))
 
-    # -- the whole
+    # -- running the case
 
     async def operate(self, bystander=None):
-        """Do the operation and the next calls. `bystander` is a lock that is held meanwhile."""
+        """Run the operation and follow-up calls. `bystander` is another lock, held throughout."""
         await self.start_load()
         steady = self.case.load in ("beside", "clients") and self.case.state == "warm"
         if steady:
@@ -372,7 +377,7 @@ class Program:
         if self.case.load == "seldom":
             ask("disarm", False)
             await self.until("over", 2.5)
-            ask("disarm", True)  # the server's idle timeout
+            ask("disarm", True)  # close the connections, as a server's idle timeout would
             await self.work(0.02)
         else:
             await self.block("next", name="next1")
@@ -391,7 +396,7 @@ class Program:
             self.caller.on_signal(lambda: self.interruptible and not ASKING.locked())
         for _ in range(5 if self.case.state == "warm" else 0):
             await self.block("warm-up")
-            await self.caller.sleep(self.case.round_trip_s)  # a call waits only for a quorum
+            await self.caller.sleep(self.case.round_trip_s)  # let the slowest server reply too
         if self.case.state == "warm" and self.case.load not in ("alone", "seldom", "blocked"):
             await self.block("bystander", self.operate)
         else:

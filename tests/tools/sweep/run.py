@@ -1,4 +1,4 @@
-"""Strike each operation with each fault at each moment, with default settings.
+"""Inject each fault at each stage of each operation, on clients with default settings.
 
     python tests/tools/sweep/run.py                       all single faults, which takes many hours
     python tests/tools/sweep/run.py --time 60             a well spread sample of them
@@ -6,11 +6,11 @@
     python tests/tools/sweep/run.py 'release/asyncio/*/reset@*'
 
 A case is named operation/caller/state/load/servers/transport/fault@moment; `cases.py` has the
-values and `judge.py` the rules. The seed, a new one by default, fixes the order of the cases, and
-the time says how far a run gets. Each case has one outcome, and only the last gives exit status 1:
+values and `judge.py` the rules. The seed, random by default, determines the order of the cases, and
+--time limits how many run. Each case has one of these outcomes; only "failed" gives exit status 1:
 
-    passed        every fault struck, every call succeeded, and no rule was broken
-    not struck    no rule was broken, but a fault's moment never came, or it met nothing
+    passed        every fault was injected, every call succeeded, and no rule was broken
+    not struck    no rule was broken, but a fault's moment never came, or the fault had no effect
     excused       something failed, but the faults exceeded its limits, or redis-py does no better
     intermittent  a rule was broken, but not in each repetition
     undecided     a rule was broken, but the machine was too busy to confirm it, or time was up
@@ -33,9 +33,9 @@ from cases import HEAVY, named, pairs, singles, spread
 from trial import Stage, Trial, run_each
 
 OUTCOMES = ("passed", "not struck", "excused", "intermittent", "undecided", "failed")
-STALL_S = 0.1  # a trial with a longer stall confirms nothing
-HEAVY_SHARE = 0.45  # of the time
-LIGHT_CASE_S, HEAVY_CASE_S = 4, 7  # no case starts with less time left
+STALL_S = 0.1  # a rerun does not confirm a failure if the machine stalled for longer than this
+HEAVY_SHARE = 0.45  # the fraction of the time budget for cases with a heavy load
+LIGHT_CASE_S, HEAVY_CASE_S = 4, 7  # no such case starts with less of the time budget left
 
 
 class Sweep:
@@ -43,18 +43,18 @@ class Sweep:
         self.stage, self.options = stage, options
         self.counts = Counter()
         self.suspects = []
-        # Repetitions may overrun the time, but not without limit.
+        # Reruns may exceed the time budget, but none starts after this time.
         self._last_repetition = time.monotonic() + options.time + max(60, options.time / 4)
         self._lock = threading.Lock()
 
     def run(self, cases, jobs, end):
-        """Run cases until `end`, and then the suspects, one at a time."""
+        """Run cases until `end`, then rerun those that broke a rule, one at a time."""
         run_each(self.screen, cases, jobs, end)
         confirmed = Counter()
         while self.suspects:
             case, verdicts = self.suspects.pop(0)
             outcome = "undecided"
-            if any(confirmed[kind] < 3 for kind in verdicts):  # a few of each kind are enough
+            if any(confirmed[kind] < 3 for kind in verdicts):  # confirm only 3 cases of each kind
                 outcome, verdicts = self.confirm(case, verdicts)
             if outcome == "failed":
                 confirmed.update(list(verdicts))
@@ -73,7 +73,7 @@ class Sweep:
             self.record(case, "excused" if failures else "passed", failures)
 
     def confirm(self, case, verdicts):
-        """Repeat a suspect case. Return its outcome, and the verdicts that led to it."""
+        """Rerun a case that broke a rule. Return its outcome, and the violations behind that."""
         calm = 0
         for _ in range(4):
             if calm == 2 or time.monotonic() > self._last_repetition:
@@ -121,11 +121,11 @@ def main():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("cases", nargs="*", help="names of cases, with * for any text")
-    parser.add_argument("--time", type=float, default=float("inf"), help="in seconds")
+    parser.add_argument("--time", type=float, default=float("inf"), help="time budget in seconds")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6))
     parser.add_argument("--pairs", action="store_true", help="draw a second fault for each case")
-    parser.add_argument("--jobs", type=int, default=8, help="light cases that run at once")
-    parser.add_argument("--once", action="store_true", help="count verdicts without repeating them")
+    parser.add_argument("--jobs", type=int, default=8, help="concurrent cases (1 for heavy loads)")
+    parser.add_argument("--once", action="store_true", help="fail a case without rerunning it")
     parser.add_argument("--verbose", action="store_true", help="print each case")
     options = parser.parse_args()
     print(f"seed {options.seed}", flush=True)

@@ -26,7 +26,8 @@ from redlock_fast.testing import LocalCluster, LocalMasters, LocalSentinel
 
 PASSWORD = "sweep"
 LONG_TTL = 30_000
-# A program hangs if it asks nothing for so long. On a crowded machine it gets ten times that.
+# A program that sends no request for this long is hung. An overloaded machine gets ten times as
+# long.
 HANG_S, HEAVY_HANG_S = 25, 90
 
 
@@ -51,7 +52,7 @@ def run_each(function, cases, jobs, end):
 
 
 class Stage(contextlib.ExitStack):
-    """What all cases share: servers, certificates, and a watch for stalls of the machine."""
+    """Resources that all cases share: servers, certificates, and a thread that detects stalls."""
 
     def __init__(self, topologies):
         super().__init__()
@@ -59,7 +60,7 @@ class Stage(contextlib.ExitStack):
         self.certs = Certs(self.folder)
         self.plain = self.enter_context(LocalMasters(4, password=PASSWORD))
         self.plain.pause(3)
-        self.dead = self.enter_context(socket.socket())  # bound, but it does not listen
+        self.dead = self.enter_context(socket.socket())  # never listens, so it refuses connections
         self.dead.bind(("127.0.0.1", 0))
         if "sentinel" in topologies:
             self.sentinel = self.enter_context(LocalSentinel(0, 1, password=PASSWORD))
@@ -77,9 +78,9 @@ class Stage(contextlib.ExitStack):
                 self._stalls.append((start + late, late))
 
     def is_crowded(self):
-        """Does a thread that computes get less than two thirds of a core?"""
+        """Return whether the machine is overloaded: a busy thread gets under 2/3 of a core."""
         start, used = time.monotonic(), time.thread_time()
-        hashlib.pbkdf2_hmac("sha256", b"", b"", 150_000)  # without the GIL, which the fronts need
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 150_000)  # releases the GIL, which proxies need
         return time.monotonic() - start > 1.5 * (time.thread_time() - used)
 
     def stall_since(self, start):
@@ -97,9 +98,9 @@ class Trial:
             case._replace(servers="one") if reference and case.servers != "distant" else case
         )
         self.calls, self.holds, self.probes = [], [], []
-        self.probe_s = 0  # the longest that a look at a key took
-        self.left = {}  # the keys that the last look for each name found
-        self.unclean_servers = 0  # how many had keys at the last look
+        self.probe_s = 0  # the longest that reading a key's ttl has taken
+        self.left = {}  # for each name prefix, the keys that the last `on_clean` found
+        self.unclean_servers = 0  # how many servers had keys in the last `on_clean`
         self.armed_at = self.reported_at = None
         self.missing = {}  # for how long each server, by its index, lacked the key of a held lock
         self.uncancelled = False
@@ -153,7 +154,7 @@ class Trial:
             down = stage.dead.getsockname()[1] if servers == "three_dead" else stage.plain[3].port
             ports.append(down)
             direct.append(down)
-        # Only the first server's name is slow to resolve, or fails.
+        # DNS faults affect only the first server's host name.
         return {
             "urls": [url(ports[0]), *(url(port, host="other.wild.example") for port in ports[1:])],
             "direct_urls": [url(port, "redis", host="127.0.0.1") for port in direct],
@@ -163,7 +164,7 @@ class Trial:
         setup |= {"case": str(self.case), "prefix": self._prefix, "long_ttl": LONG_TTL}
         self._quorum = len(setup["urls"]) // 2 + 1
         program = pathlib.Path(__file__).with_name("program.py")
-        # As the system's only authority, ours saves each client the loading of all others.
+        # Make the test CA the only trusted one, so that no client loads the system's CA bundle.
         env = {**os.environ, "SSL_CERT_FILE": self._stage.certs.ca}
         env.pop("PYTHONDONTWRITEBYTECODE", None)
         if self._library:
@@ -182,7 +183,7 @@ class Trial:
                 self.hung = not self._answer()
                 self.ended_at = time.monotonic()
                 if self.hung:
-                    self._process.send_signal(signal.SIGUSR2)  # it prints its stacks
+                    self._process.send_signal(signal.SIGUSR2)  # makes the program print its stacks
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     self._process.wait(0.5 if self.hung else HANG_S)
             finally:
@@ -212,11 +213,15 @@ class Trial:
 
     def _interrupt(self):
         with self._reporting:
-            if self.reported_at is None:  # a process that exits has no handler any more
+            # After its report, the program exits and drops its handler.
+            if self.reported_at is None:
                 self._process.send_signal(signal.SIGUSR1)
 
     def _compete(self):
-        """Try for the subject's lock at the servers, even while the program is blocked."""
+        """Keep trying to take the tested lock directly on the servers, to detect two holders.
+
+        This runs outside the program, so it continues while the program is blocked.
+        """
         key = self.path.key
         while not self._rival_stops.wait(0.1):
             won = [server for server in self._servers if server.command("SET", key, "rival", "NX")]
@@ -225,7 +230,7 @@ class Trial:
             for server in won:
                 server.command("DEL", key)
 
-    # -- the program's questions
+    # -- handlers for the requests that program.py sends with `ask`
 
     def on_arm(self):
         self.armed_at = time.monotonic()
@@ -256,7 +261,7 @@ class Trial:
             self.probes.append((name, at, at + remaining_ms / 1000, expiry, extended_since))
 
     def on_everywhere(self, granted_at):
-        """Has each server got the subject's key, or had its time for that?"""
+        """Return whether every server either has the tested lock's key or is overdue for it."""
         age = time.monotonic() - granted_at
         has_key = [server.command("EXISTS", self.path.key) for server in self._servers]
         lacking = [i for i, has in enumerate(has_key) if not has]
