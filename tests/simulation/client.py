@@ -18,20 +18,20 @@ from simulation.clock import DRIFT_FACTOR, Clock
 from simulation.network import Link
 from simulation.subscriber import Subscriber
 
-# A client that takes more steps without any time passing is in a busy loop.
+# A client that takes more steps than this without time advancing is in a busy loop.
 MOST_STEPS = 5000
-# A reactor reads the clock for its tick this long before it reads the sockets.
+# The simulated gap between reading the clock for `Engine.tick` and reading the sockets.
 READ_NS = 20_000
 
 
 class Call:
-    """A thread or task that runs one plan.
+    """A simulated thread or task that runs one plan.
 
     Attributes:
-        step: what the plan has yielded last.
-        then: the method of the client that goes on with it; None while it waits for `step`,
-        then_ns: and when the call is scheduled for that.
-        endless: it may last for as long as others hold locks.
+        step: the round or wait that the plan yielded last.
+        then: the `Client` method that continues the call; None while the call waits for `step`.
+        then_ns: when `then` is due.
+        endless: the call has no time limit, so it may last as long as others hold locks.
     """
 
     def __init__(self, plan):
@@ -51,16 +51,16 @@ class Call:
 
 
 class Client(Driver):
-    """A process with one client of the library.
+    """A simulated process with one client of the library.
 
     Attributes:
-        zone: decides its distance to each server.
-        locks: the program's locks that any of its callers may use.
-        stopped: the process does not run.
-        away: plans do not, but the native renewer does.
-        has_loop: so does `maintain`, since only an event loop is blocked.
-        encrypted: the native renewer cannot renew its locks.
-        resumed_ns: when either of these last ended, by its own clock.
+        zone: determines its latency to each server.
+        locks: the program's locks, which any of its callers may use.
+        stopped: the whole process is paused.
+        away: callers are blocked, as by a held GIL, but the native renewer still runs.
+        has_loop: `away` blocks only an event loop, so the `maintain` plan also keeps running.
+        encrypted: it uses the TLS fallback, so the native renewer cannot renew its locks.
+        resumed_ns: when it last resumed from `stopped` or `away`, by its own clock.
         slow_ns: the most that a fault has added to the latency of one of its connections.
         connected: False after a crash, and soon after `close`.
         background: the call that runs `maintain`.
@@ -80,7 +80,7 @@ class Client(Driver):
         self.session = Session(self.engine, settings, self, self._wall_us)
         self.session.owner = owner_field(self.random.choice([False, name]))
         self.native_renewer = NativeRenewer(Reactor(self.engine))
-        self.native_renewer.running = True  # so it starts no thread
+        self.native_renewer.running = True  # prevents it from starting a real thread
         self.has_loop = self.random.random() < 0.6
         self.encrypted = self.has_loop and self.random.random() < 0.5
         self.links = {}
@@ -101,14 +101,14 @@ class Client(Driver):
         return tokens
 
     def _wall_us(self):
-        # Where fences must not depend on the time of day, it stands still.
+        # Freeze the wall clock in runs whose fencing tokens must not depend on it.
         return self.world.now // 1000 + self.skew_us if self.world.fence_from_clock else 1
 
     @property
     def running(self):
         return not self.stopped and not self.away
 
-    # -- `Driver`
+    # -- the `Driver` interface
 
     def now(self):
         self._seen_ns = self.clock.read(self.world.now)
@@ -122,7 +122,7 @@ class Client(Driver):
         self.wake_maintenance(due_ns)
 
     def is_stopping(self):
-        return self.now() // (200 * MS) % 4 == 0  # as before a fork
+        return self.now() // (200 * MS) % 4 == 0  # periodically act as if a fork were pending
 
     def catch_up(self):
         seen_ns, now = self._seen_ns, self.now()
@@ -144,7 +144,7 @@ class Client(Driver):
     # -- the reactor
 
     def turn(self):
-        """Read, let calls go on, send, and set the timers."""
+        """Run one iteration: read replies, resume the due calls, send commands, and set timers."""
         if self.stopped or (self.away and not self.has_loop):
             return
         if self.connected:
@@ -165,7 +165,7 @@ class Client(Driver):
         self._set_alarm(self.turn, due_ns, self.world.wake_ns or 1000)
 
     def wake(self):
-        """Bytes have arrived."""
+        """Process newly arrived bytes, after the world's wake-up delay."""
         if self.world.wake_ns:
             self._set_alarm(self.turn, 0, self.world.wake_ns)
         else:
@@ -210,7 +210,7 @@ class Client(Driver):
         return call
 
     def cancel(self, call):
-        """End a call as a cancelled task ends, or a thread whose signal handler raises."""
+        """Abort a call, like a cancelled task or a thread whose signal handler raises."""
         self.calls.remove(call)
         self.current = call
         if type(call.step) is Round:
@@ -218,7 +218,7 @@ class Client(Driver):
         call.plan.close()
 
     def _run_calls(self, now):
-        """Run the calls that can go on, in any order. Returns when the next one can."""
+        """Run the calls that are due, in random order. Return when the next one is due."""
         for _ in range(MOST_STEPS):
             upkeep_ns = FOREVER if self.background in self.calls else self._upkeep_ns
             if upkeep_ns <= now:
@@ -234,7 +234,7 @@ class Client(Driver):
         return self.world.fail(f"{self.name} is in a busy loop")
 
     def _schedule(self, call, then):
-        """Go on at once; or later, as a thread does that was preempted."""
+        """Run `then(call)` now, or sometimes after a delay that simulates preemption."""
         if self.random.random() < self.world.preemption:
             call.then = then
             call.then_ns = self.now() + self.random.choice([0, MS // 10, 3 * MS])
@@ -284,7 +284,7 @@ class Client(Driver):
             yield from maintain(self.session)
         self._upkeep_ns = self.session.due_ns()
 
-    # -- the end
+    # -- shutdown
 
     def close(self):
         """Close the session, and end all calls."""

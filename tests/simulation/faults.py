@@ -8,7 +8,7 @@ from redlock_fast._protocol.queue_scripts import QUEUE
 
 
 def fault(function):
-    """Make an action of `function(client, server, random)`."""
+    """Turn `function(client, server, random)` into an action on a random client and server."""
 
     @wraps(function)
     def action(world, random):
@@ -76,14 +76,14 @@ def drop_packets(client, server, random):
 
 @fault
 def break_off(client, server, random):
-    """A proxy closes the client's side, and still delivers what it has."""
+    """Close only the client's side, as a proxy may. Commands in flight still reach the server."""
     for link in _links(client, server):
         link.end_for_client()
 
 
 @fault
 def slow_down(client, server, random):
-    """One connection is slow, while the next one is as fast as ever."""
+    """Add latency to the client's open connections to the server, but not to later ones."""
     for link in _links(client, server):
         link.slow_ns = random.choice([15, 30, 100, 700]) * MS
         client.slow_ns = max(client.slow_ns, link.slow_ns)
@@ -124,7 +124,7 @@ def flush_scripts(client, server, random):
 
 @fault
 def evict_script(client, server, random):
-    """The next script is unknown, and another client loads it again right after."""
+    """Reply NOSCRIPT to the next EVALSHA only, as if another client then reloaded the script."""
 
     def once(words):
         if words[1] not in BY_SHA:
@@ -137,7 +137,7 @@ def evict_script(client, server, random):
 
 @fault
 def flush_queues(client, server, random):
-    """Locks stay, so this needs no quarantine."""
+    """Delete the wait queues. The locks' keys stay, so this is safe without a quarantine."""
     for key in [key for key in server.keys if key.endswith(QUEUE)]:
         server.world.counts["flushed queue"] += 1
         del server.keys[key]
@@ -164,7 +164,7 @@ def restart_with_loss(client, server, random):
 
 @fault
 def fail_over_and_back(client, server, random):
-    """The same process is the primary again, with the keys of a replica that lagged."""
+    """Fail over and back: the server keeps its run ID, but gets a lagging replica's keys."""
     server.roll_back(server.snapshot)
     server.replid = str(next(server.world.serials))
     server.disconnect()

@@ -1,4 +1,4 @@
-"""What must hold in every scenario: after each event, at each grant, and at the end."""
+"""The invariants of all scenarios, checked after each event, at each grant, and at the end."""
 
 from support.world import MS
 
@@ -7,7 +7,7 @@ from redlock_fast._locking.label import token_of
 from redlock_fast._protocol.queue_scripts import QUEUE
 from simulation.server import tokens_in
 
-# `maintain` may be preempted a few times before it reports a loss.
+# How late a loss may be reported, since `maintain` may be preempted a few times first.
 REPORT_NS = 10 * MS
 
 
@@ -47,7 +47,7 @@ def _check_held(world, lock):
 
 
 def check_fence(world, lock, since_ns):
-    """A fence is unique, and above all that were given out before its call began."""
+    """Check that a fencing token is unique, and above all those issued before its call began."""
     fences = world.fences.setdefault(lock.name, {0: -1})
     fence = lock.hold.fence
     if fence in fences:
@@ -58,7 +58,7 @@ def check_fence(world, lock, since_ns):
 
 
 def check_client_at_rest(world, client):
-    """With all locks released, every waiter was served and nothing is left of it."""
+    """Check that, with all locks released, the client has no waiters or pending deletes left."""
     if any(call is not client.background for call in client.calls):
         world.fail(f"{client.name} waits for a lock that is free")
     if client.engine.has_deletes():
@@ -71,13 +71,16 @@ def check_client_at_rest(world, client):
 
 
 def is_orphaned(world, server, key):
-    """Has this key no live token that a client still has to delete?"""
+    """Return whether all of the key's tokens have expired or need no deletion by any client."""
     owned = set(tokens_in(server.keys[key][0])) - set(map(token_of, world.orphans))
     return all(server.expiry_ns(key, token) <= world.now for token in owned)
 
 
 def check_server_at_rest(world, server):
-    """No queue is left; and no lock, unless a late SET could not be prevented."""
+    """Check that no queue or lock key is left on the server.
+
+    A lock's key may stay if it is orphaned, or if CLIENT KILL could not prevent a late SET.
+    """
     for key in list(server.keys):
         value = server.get(key, server.now())
         if value is None or key.startswith(b"redlock_fast:"):

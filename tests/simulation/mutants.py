@@ -1,7 +1,8 @@
-"""Plants bugs, one after the other, and has the simulator find each: `make mutants`.
+"""Plant bugs one at a time, and check that the simulator or a test finds each: `make mutants`.
 
-It changes the sources, so run it in a copy of the tree, which `make` makes. Arguments choose the
-bugs whose names contain them. One that survives shows a missing test: exit status 1.
+This edits the sources, so run it in a copy of the tree, as `make mutants` does. Arguments select
+the bugs whose names contain them. An undetected bug means that a test is missing, and gives exit
+status 1.
 """
 
 import os
@@ -17,7 +18,7 @@ sys.path.insert(0, str(ROOT / "tests"))
 from simulation.planted_bugs import MUTANTS  # noqa: E402
 
 SOURCES = ROOT / "src/redlock_fast"
-STEPS = 2_000_000  # for one bug, at most
+STEPS = 2_000_000  # the most simulator steps to spend on one bug
 
 
 def python(*args):
@@ -33,14 +34,14 @@ def build():
 
 
 def module_of(source):
-    """The source of the module that this file is, or is included in."""
+    """Return the .pyx file that includes `source`, or `source` itself if none does."""
     line = f'include "{source.name}"'
     return next((path for path in source.parent.glob("*.pyx") if line in path.read_text()), source)
 
 
 @contextmanager
 def planted(mutant):
-    """Build one module with the bug. Its files are then put back, which needs no second build."""
+    """Build one module with the bug. On exit, restore its source and binaries without a rebuild."""
     source = SOURCES / mutant.file
     pattern = str(module_of(source).relative_to(SOURCES).with_suffix(".*"))
     paths = [source, *SOURCES.glob(pattern), *(ROOT / "build").rglob(pattern)]
@@ -56,7 +57,7 @@ def planted(mutant):
 
 
 def catch(mutant):
-    """What fails with this bug, and passes without it; None if nothing fails."""
+    """Return the test or simulator run that fails only with this bug, or None if none fails."""
     is_test = "::" in mutant.finder
     with planted(mutant):
         if is_test:

@@ -4,13 +4,13 @@ from support.world import CONNECTING
 
 
 class Link:
-    """One connection, which begins to connect when it is made.
+    """One simulated connection. It starts connecting as soon as it is created.
 
     Attributes:
         connection: the engine's side of it.
         number, peer: its id and the client's address, as the server knows them.
         open: the server has not closed it.
-        ended: the client can read its end.
+        ended: EOF has reached the client.
         lossy: nothing arrives any more, and neither side is told.
         slow_ns: added to the latency.
         inbox, arrived: unread bytes at the server, and at the client.
@@ -28,7 +28,7 @@ class Link:
         self.ended = self.lossy = False
         self.slow_ns = 0
         self.inbox = self.arrived = b""
-        self._sent_ns = self._replied_ns = 0  # when the last bytes arrive
+        self._sent_ns = self._replied_ns = 0  # the latest arrival time in each direction
         world.later(world.latency_of(self), self._accept)
 
     def _accept(self):
@@ -71,13 +71,13 @@ class Link:
             self.client.wake()
 
     def close_by_client(self):
-        """If the reset is lost, the server still executes what it has not read."""
+        """Close the client's side. The reset may be lost, so the server may still run commands."""
         world = self.world
         if not self.lossy and world.random.random() < 0.8:
             world.at(max(self._sent_ns, world.now + world.latency_of(self)), self._drop)
 
     def close_by_server(self):
-        """What the server has not read is not executed."""
+        """Close the server's side, discarding the commands that it has not read."""
         self._drop()
         if not self.lossy:
             self.world.later(self.world.latency_of(self), self.end_for_client)

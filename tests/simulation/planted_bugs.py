@@ -7,7 +7,7 @@ class Mutant(NamedTuple):
     """A bug: in this file of the package, `new` replaces `old`.
 
     Attributes:
-        finder: the scenario that must find it; or a test, where random runs do not.
+        finder: the scenario that must detect the bug, or a test's ID if random runs miss it.
     """
 
     what: str
@@ -375,7 +375,7 @@ WAITING = [
         "test_a_fair_caller_that_inherits_a_queue_entry_makes_no_early_attempt",
     ),
 ]
-# Tests on the real clock allow for a stall, so only those on the simulated clock find these.
+# Timing bugs. Only tests on the simulated clock find these, as real-time tests allow for stalls.
 DURATIONS = [
     Mutant(
         "a wait that lasts 400 ms too long",

@@ -1,4 +1,4 @@
-"""The program's side of a client: its locks, and plans that acquire and release them."""
+"""The simulated application: its locks, and the plans that acquire and release them."""
 
 from support import plans
 from support.world import MS
@@ -8,16 +8,16 @@ from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._protocol.rules import FOREVER
 
-# An acquisition that is under way at its limit may still connect, and finish a few rounds.
+# How far an acquire may overrun its time limit, to finish connecting and a few rounds.
 OVERTIME_NS = 750 * MS
 
 
 def overtime_ns(client, request):
-    """How long a call may last beyond its limit.
+    """Return how far a call may overrun its time limit.
 
-    A positive `wait` is a bound, except in the drop-ins, where it cuts no round short. Otherwise
-    a call may wait for slow servers: to connect, to ask the queue or get a fence, and to try.
-    A slowed connection adds its round trips: two for the last attempt, or one for each retry.
+    A positive `wait` also limits the call's rounds, except in the drop-ins. Any other call may wait
+    for slow servers three times: to connect, to query the queue or get a fencing token, and for the
+    attempt. A slowed connection adds its round trips: two for the last attempt, or one per retry.
     """
     timeouts = client.world.timeouts
     trip_ns = min(2 * client.slow_ns, timeouts.reply_ns)
@@ -36,12 +36,12 @@ class Lock(LockView):
 
     Attributes:
         lineage: the locks that got this token from each other by adoption.
-        protected: False once the program has used the token in two places: nothing is promised.
-        token: what the program has read of it, if anything.
+        protected: whether the invariants apply; False once the program has used the token twice.
+        token: the lock's token if the program has read it, otherwise empty.
         transferable: it was detached, and its token was not used yet.
         watched: its loss must be reported.
         limit_ns: no renewal may move its deadline beyond this.
-        extending: manual extensions under way.
+        extending: the number of manual extensions in progress.
         over: the program has seen that it is not held.
         superseded: it is past its deadline, and a conflicting lock was held since.
     """
@@ -62,14 +62,17 @@ class Lock(LockView):
             self.watch(True, hold.request.max_hold_ns)
 
     def is_held(self):
-        """Ask as `Lock.held` does."""
+        """Return whether the lock is held, checked in the same way as the public `Lock.held`."""
         hold = self.hold
         held = hold.state is HELD and self.client.session.refresh_deadline(hold) < hold.deadline_ns
         self.over = self.over or not held
         return held and not self.is_lapsed()
 
     def is_lapsed(self):
-        """Is it past its deadline, but may be held again? See `Settings.servers_decide`."""
+        """Return whether the lock is past its deadline, but a renewal may still restore it.
+
+        Only drop-ins have this state; see `Settings.servers_decide`.
+        """
         return self.hold.expiry is not None and self.hold.expiry.lapsed
 
     def watch(self, renew, max_hold_ns):
@@ -89,7 +92,7 @@ def draw_max_hold_ns(random, ttl_ms):
 
 
 def draw_request(world, random, **fixed):
-    """A request with any options, but for those that are `fixed`."""
+    """Return a `Request` with random options, except for those given in `fixed`."""
     options = {
         "ttl_ms": random.choice(world.ttls_ms),
         "wait_ns": random.choice([0, BY_RETRIES, 99 * MS, 2000 * MS]),
@@ -100,7 +103,8 @@ def draw_request(world, random, **fixed):
     } | fixed
     options.setdefault("max_hold_ns", draw_max_hold_ns(random, options["ttl_ms"]))
     if options["wait_ns"] == FOREVER and not world.fence_from_clock:
-        options["fence"] = False  # there is none for good once a majority has lost its counters
+        # A fenced call would wait forever once a majority has lost its counters.
+        options["fence"] = False
     return Request(**options)
 
 
@@ -138,7 +142,7 @@ def release(lock, confirm=True):
 
 
 def work_under(lock, work_ns, confirm=True):
-    """The body and the end of a with-block."""
+    """Hold the lock for `work_ns`, then release it. Like a with-block, also release on cancel."""
     try:
         yield from sleep(lock.client, work_ns)
     except GeneratorExit:

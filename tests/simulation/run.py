@@ -1,10 +1,11 @@
-"""Runs of the simulator: `make simulate`, or one seed again.
+"""Run the simulator on many seeds (`make simulate`), or replay one seed.
 
-    python tests/simulation/run.py --steps 10000000     # all scenarios and cores, from a new seed
-    python tests/simulation/run.py --first 200          # the same, from this seed
-    python tests/simulation/run.py Mixed --seed 17      # one run, and what happens in it
+    python tests/simulation/run.py --steps 10000000     # all scenarios, from a random seed
+    python tests/simulation/run.py --first 200          # all scenarios, from this seed
+    python tests/simulation/run.py Mixed --seed 17      # replay one run, and print its events
 
-A run that fails is shrunk to the actions that matter, and printed. Exit status 1 if any fails.
+A search uses all cores. A failing run is reduced to the actions that cause the failure, and
+printed. The exit status is 1 if any run fails.
 """
 
 import argparse
@@ -32,7 +33,7 @@ SCENARIOS = scenarios.find()
 
 
 class Action(NamedTuple):
-    """What happens after a pause; `seed` decides all that is random in it."""
+    """One step of a run: wait `pause_ns`, then call `function` with a `Random(seed)`."""
 
     pause_ns: int
     function: Callable
@@ -40,7 +41,10 @@ class Action(NamedTuple):
 
 
 def script(scenario, seed):
-    """The actions of a run. Weights vary by seed, as some actions hide what others cause."""
+    """Generate the actions of a run.
+
+    Their weights vary with the seed, because some actions mask the bugs that others expose.
+    """
     random = Random(f"script {seed}")
     weights = [weight * random.choice([0.1, 1, 1, 2]) for weight in scenario.actions.values()]
     return [
@@ -65,18 +69,18 @@ def play(scenario, seed, actions=None, **settings):
 
 
 def failure(scenario, seed, actions=None, **settings):
-    """What fails in a run; "" if nothing does."""
+    """Run a scenario, and return its failure message, or "" if it passes."""
     try:
         play(scenario, seed, actions, **settings)
     except Broken as error:
         return str(error)
-    except Exception:  # noqa: BLE001 - a bug may show in any way
+    except Exception:  # noqa: BLE001 - a bug may raise any exception
         return traceback.format_exc()
     return ""
 
 
 def shrink(scenario, seed):
-    """The actions of a run, without those that its failure does not need."""
+    """Return a run's actions, reduced to those that are needed to reproduce its failure."""
     actions = script(scenario, seed)
     why = failure(scenario, seed)
     size = len(actions) // 2 if why else 0
@@ -93,23 +97,23 @@ def shrink(scenario, seed):
 
 
 def report(scenario, seed, verbose=False):
-    """What fails in a run, and the events that lead there."""
+    """Return a run's result and its event log, after shrinking the run if it fails."""
     story = []
     why = failure(scenario, seed, shrink(scenario, seed), story=story, verbose=verbose)
     return "\n".join([f"{scenario.__name__} --seed {seed}: {why or 'passed'}", *story])
 
 
 def trial(job):
-    """Returns the job, and the counts of its run, or None if it fails."""
+    """Run a (seed, scenario name) job. Return the job and its counts, which are None on failure."""
     seed, name = job
     try:
         return job, play(SCENARIOS[name], seed).counts
-    except Exception:  # noqa: BLE001 - `failure` tells which
+    except Exception:  # noqa: BLE001 - `failure` reruns the seed to report the error
         return job, None
 
 
 def search(names, first, steps, processes, most_failures):
-    """Run seeds until there were enough steps. Returns the counts, and the jobs that failed."""
+    """Run seeds until `steps` or `most_failures` is reached. Return the counts and failed jobs."""
     total, failed = Counter(), []
     jobs = ((seed, name) for seed in itertools.count(first) for name in names)
     with multiprocessing.Pool(processes, logging.disable) as pool:
@@ -133,7 +137,7 @@ def main():
     parser.add_argument("--first", type=int, default=randrange(10**9), metavar="SEED")
     parser.add_argument("--seed", type=int)
     parser.add_argument("--processes", type=int, default=os.cpu_count())
-    parser.add_argument("--failures", type=int, default=3, help="stop after so many")
+    parser.add_argument("--failures", type=int, default=3, help="stop after this many failed runs")
     parser.add_argument("--brief", action="store_true", help="print one line for each failure")
     parser.add_argument("--verbose", action="store_true", help="also print each command")
     args = parser.parse_args()

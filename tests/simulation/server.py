@@ -32,7 +32,7 @@ class Server(Master):
         self.stored = set()
         self.lost = set()
         self.snapshot = {}
-        if world.quarantine:  # it was enrolled
+        if world.quarantine:  # start in the state that `Redlock.enroll` leaves
             run = self.run_id.encode()
             self.keys[scripts.RUN_KEY] = (b"%s %s" % (run, world.quarantine[0]), FOREVER)
             self.keys[scripts.HISTORY_KEY] = (b"%s %s" % (run, run), FOREVER)
@@ -42,7 +42,7 @@ class Server(Master):
         return self.clock.read(self.world.now)
 
     def expiry_ns(self, key, token):
-        """The true time until which it holds this token; 0 if it does not."""
+        """Return the true time at which `token` expires from `key`, or 0 if it is not there."""
         value, expires = self.keys.get(key, (None, 0))
         if isinstance(value, dict) and token in value:
             value, expires = token, value[token]
@@ -51,7 +51,7 @@ class Server(Master):
     # -- commands
 
     def read(self, link):
-        """Execute what has arrived."""
+        """Execute the commands that have arrived on `link`, and send their replies."""
         if self.stopped or not link.open:
             return
         commands, link.inbox = parse(link.inbox)
@@ -104,7 +104,7 @@ class Server(Master):
                 self.world.stored.add(key)
         elif name.endswith(
             ("extend", "adopt", "renew")
-        ):  # masters without the key may get it again
+        ):  # key repair may now send another SET with this token
             self.world.repeatable.add(token)
         return reply
 
@@ -137,12 +137,12 @@ class Server(Master):
                 subscriber.update(self, channel)
 
     def restart(self):
-        """Come back at once, with the same keys."""
+        """Restart instantly. The keys survive, but connections and loaded scripts do not."""
         self.disconnect()
         self.run_id = self.replid = str(next(self.world.serials))
         self.known.clear()
 
 
 def tokens_in(value):
-    """The token that is a key's value; or the readers, or the entries of a queue."""
+    """List a value's tokens: a plain lock's one token, its readers, or a queue's entries."""
     return list(value) if isinstance(value, dict) else [value]

@@ -1,4 +1,4 @@
-"""A client's subscriptions, as `plan.Subscriptions` describes them."""
+"""A simulated pub/sub subscriber, which implements `plan.Subscriptions`."""
 
 from support.world import MS
 
@@ -6,11 +6,11 @@ RECONNECT_NS = 100 * MS
 
 
 class Subscriber:
-    """Delivers messages, of which `World.message_loss` are lost and as many are late.
+    """Delivers messages. The fraction `World.message_loss` is lost, and as many are delayed.
 
     Attributes:
-        confirmed: for each channel that is subscribed to, bits of the masters that have said so.
-        unread: messages that have arrived.
+        confirmed: for each channel, the bit mask of masters that have confirmed the subscription.
+        unread: messages that have arrived, but are not yet delivered to their listeners.
     """
 
     def __init__(self, client):
@@ -42,7 +42,7 @@ class Subscriber:
         return self.refused
 
     def update(self, server, channel):
-        """Tell a server whether the channel is wanted."""
+        """Subscribe to or unsubscribe from the channel on a server, to match `confirmed`."""
         self.world.later(self.world.latency(), self._at_server, server, channel)
 
     def _at_server(self, server, channel):

@@ -25,7 +25,7 @@ def collide(n=1, free_on=0, wait_ns=FOREVER):
     """
     world = healthy(1, n)
     (client,), first = world.clients, world.servers[0]
-    start(client, block(client, "plain", 0, 0))  # connects
+    start(client, block(client, "plain", 0, 0))  # a first call, to open the connections
     world.run(20 * MS)
     world.latency = lambda: ROUND_TRIP_NS // 2
     client.session.settings.jitter = lambda: 0.5

@@ -1,4 +1,4 @@
-"""The second client in the queue tries before it is notified, where that pays."""
+"""Early attempts: the queue's second client tries before it is notified, if that saves time."""
 
 import itertools
 import statistics
@@ -30,7 +30,7 @@ def test_early_attempts_shorten_the_idle_time_between_holders():
     times = [lock.client.clock.when(lock.hold.granted_ns) for lock in world.history[20:-10]]
     period_ns = statistics.mean(b - a for a, b in itertools.pairwise(times))
     assert len(world.history) == 180
-    assert period_ns / ROUND_TRIP_NS - 0.2 < 1.65  # 2 without them
+    assert period_ns / ROUND_TRIP_NS - 0.2 < 1.65  # 2 idle round trips without early attempts
 
 
 @pytest.mark.parametrize(
@@ -58,10 +58,14 @@ def test_early_attempts_overtake_a_slow_client_at_most_once_per_turn():
 
 
 def become_second(kinds, cancel=False):
-    """Callers of a client with a recent short hold wait behind two rivals, and the first leaves."""
+    """Queue a client behind two rivals, then remove the first, so that the client is second.
+
+    The client has just held the lock briefly, which qualifies it for early attempts.
+    """
     world = contend(clients=2, times=1, hold=1)
     world.run(200 * MS)
-    client, (server,) = world.history[-1].client, world.servers  # it has waited in the queue
+    # The later holder, which had to queue.
+    client, (server,) = world.history[-1].client, world.servers
     rivals = [b"%015d%024d1" % (number, 0) for number in (1, 2)]
     server.keys[b"a" + QUEUE] = (Queue(dict.fromkeys(rivals, FOREVER)), FOREVER)
     server.keys[b"a"] = (b"rival", FOREVER)

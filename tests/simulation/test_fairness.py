@@ -45,7 +45,7 @@ def repeat(client, *options, times=100):
 
 PAIRS = [
     pair for pair in itertools.product(KINDS, repeat=2) if pair.count("permit") in (0, 2)
-]  # a semaphore's name is its own
+]  # a semaphore has its own keys, so it competes only with other semaphores
 
 
 @pytest.mark.parametrize(("busy", "waiting"), PAIRS)
@@ -53,7 +53,7 @@ PAIRS = [
 @pytest.mark.parametrize("clients", [1, 2])
 def test_no_kind_of_lock_starves_a_waiter_of_another_kind(busy, waiting, confirm, clients):
     world = healthy(clients)
-    for _ in range(1 + (busy in ("reader", "permit"))):  # these overlap
+    for _ in range(1 + (busy in ("reader", "permit"))):  # two callers, whose holds overlap
         start(world.clients[0], repeat(world.clients[0], busy, FOREVER, 20 * MS, confirm))
         world.run(30 * MS)
     served = start(world.clients[-1], block(world.clients[-1], waiting, FOREVER, 0))
@@ -90,7 +90,7 @@ def test_a_fair_wait_that_times_out_during_another_local_callers_attempt_is_refu
 @pytest.mark.extra
 def test_clients_that_overflow_the_stored_queue_keep_their_order_with_few_rejoins():
     world = healthy(4 * MAX_ENTRIES)
-    world.check = lambda: None  # it takes time for each client
+    world.check = lambda: None  # checking invariants is too slow with this many clients
     for client in world.clients:
         start(client, repeat(client, "fair", FOREVER, 3 * MS, times=4))
         world.run(MS)
@@ -156,5 +156,6 @@ def test_a_semaphore_caller_that_loses_every_race_gives_up_soon_after_its_wait_e
     served = start(client, block(client, "permit", 100 * MS, 0))
     world.run(99 * MS)
     assert served == []
-    world.run(101 * MS)  # 50 ms for the races, and the last one's rounds; all 32 take 640 ms
+    # Allow 50 ms of lost races plus the last one's rounds. All 32 races would take 640 ms.
+    world.run(101 * MS)
     assert served == [False]

@@ -1,4 +1,4 @@
-"""Pauses on the simulated clock: failed servers do not shorten them, nor stalls lengthen them."""
+"""Pauses between retries: failed servers must not shorten them, nor stalls lengthen them."""
 
 import pytest
 from support import plans
@@ -66,7 +66,8 @@ def test_a_semaphore_waiter_tries_each_permit_once_for_each_poll_of_a_full_serve
     refuse_writes(server, b"-OOM x\r\n")
     served = start(client, acquire_permit(client.session, Request(5000, FOREVER), b"s", b"s", 50))
     world.run(1000 * MS)
-    assert 50 < world.counts["commands"] < 15 * 50 * 3  # a query, an attempt and its delete
+    # At most 15 polls of 50 permits, each with a query, an attempt and its delete.
+    assert 50 < world.counts["commands"] < 15 * 50 * 3
     server.answers.clear()
     world.run(710 * MS)  # the backoff of a failing server, and a poll
     assert len(served) == 1

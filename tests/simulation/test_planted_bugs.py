@@ -1,4 +1,4 @@
-"""`make mutants` takes long, so this tells at once when a change has outdated one of its bugs."""
+"""Check that each planted bug still applies to the source, without the slow `make mutants`."""
 
 import pytest
 

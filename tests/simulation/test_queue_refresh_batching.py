@@ -1,4 +1,4 @@
-"""A search for entries to refresh visits every name, so its rate is bounded."""
+"""Scans for queue entries to refresh are rate-limited, because each visits every awaited lock."""
 
 from support.world import MS
 
@@ -11,7 +11,7 @@ from simulation.test_fairness import healthy
 
 
 def waiting_for(names, apart_ns):
-    """A client whose callers have joined the queues of so many held names, and sleep."""
+    """Return a client with `names` sleeping callers, each queued for a different held lock."""
     world = healthy(1)
     world.latency = lambda: MS // 100
     (client,), (server,) = world.clients, world.servers
@@ -26,13 +26,13 @@ def waiting_for(names, apart_ns):
 
 
 def batch_size(client, now):
-    """How many other entries a routine refresh at this time takes along."""
+    """Return how many other queue entries would be batched with a refresh at `now`."""
     joins = next(batching.refresh_others(client.session.queues, id, now), None)
     return 0 if joins is None else joins.item_count
 
 
 def test_frequent_queue_refreshes_are_batched_and_miss_no_entry():
-    """An entry falls due between any two refreshes, so each search shows as a batch."""
+    """Entries fall due as often as refreshes occur, so the batches count the scans."""
     names, apart_ns = 40, MS // 10
     client = waiting_for(names, apart_ns)
     times = range(client.now(), client.now() + REFRESH_NS * 2 // 3, apart_ns)

@@ -1,4 +1,4 @@
-"""Orders of events that the rules for Sentinel sets and Clusters exist for."""
+"""Specific event sequences that the rules for Sentinel sets and Clusters must handle."""
 
 import socket
 from collections import defaultdict
@@ -33,7 +33,7 @@ def acquire(client, key, ttl_ms):
 
 
 class ShortQuarantine(SentinelFailovers):
-    """The quarantine does not allow for the time that a view lasts."""
+    """A quarantine that omits the 3 s for which a client may still trust an old primary."""
 
     def make_servers(self, random):
         max_ttl, lasts, count_from = self.quarantine

@@ -17,7 +17,7 @@ from simulation.scenarios.mixed import DataLoss, Mixed
 from simulation.world import OPTIONS
 
 STEPS = 3_000
-# Public methods that no action stands for.
+# The public methods that have no simulator action, each with the reason.
 NOT_SIMULATED = {
     "connect": "simulated clients always connect ahead",
     "enroll": "simulated servers begin enrolled, and it is unsafe later",
@@ -36,7 +36,10 @@ def _quiet():
 
 @functools.cache
 def first_seeds(name):
-    """Run seeds until all that a scenario is for has happened. Returns its counts and options."""
+    """Run seeds until all of a scenario's `actions` and `reaches` have occurred.
+
+    Returns the event counts, and the request options that were used.
+    """
     scenario = run.SCENARIOS[name]
     wanted = [*scenario.reaches, *(action.__name__ for action in scenario.actions)]
     counts, options = Counter(), set()
@@ -88,15 +91,15 @@ def test_the_same_seed_gives_the_same_run():
 
 
 def test_the_simulator_finds_two_holders_after_data_loss_without_quarantine():
-    """Or the simulator would not see what a quarantine is for."""
+    """This shows that the simulator can detect the failure that a quarantine prevents."""
     failures = (run.failure(DataLoss, seed, guarded=False, n=1) for seed in range(200))
     assert any(why.startswith("two callers hold") for why in failures)
 
 
 @pytest.mark.parametrize("kill", ["works", "refused", "proxy"])
 def test_a_delayed_shorter_extension_limits_the_deadline_unless_client_kill_succeeds(kill):
-    """Its connection is given up. Only a server that ends that one proves that it never comes."""
-    # The fixed limit replaces the silent connection within the short ttl.
+    """An abandoned connection's extension may still run, unless CLIENT KILL has succeeded."""
+    # Fixed timeouts make the client replace the silent connection before the short ttl ends.
     world = Mixed(0, n=1, kill=kill, slowest_ns=MS, timeouts=Timeouts.fixed(50, 200))
     client = world.clients[0]
 
@@ -112,7 +115,7 @@ def test_a_delayed_shorter_extension_limits_the_deadline_unless_client_kill_succ
     call(verbs.extend_locks([lock], 300))
     call(verbs.extend_locks([lock], 5000))
     assert (lock.hold.deadline_ns - client.now() > 300 * MS) == (kill == "works")
-    world.run(2000 * MS)  # which checks the deadline against the server
+    world.run(2000 * MS)  # the invariants compare the deadline with the key's expiry
 
 
 def test_all_callers_acquire_if_their_client_leaves_the_queue_with_a_join_in_flight():

@@ -28,7 +28,8 @@ def test_extend_with_a_new_ttl_counts_a_native_renewal_whose_reply_is_still_unre
     world.run(client.clock.when(first_ns - MS) - world.now)
     client.away = client.stopped = False
 
-    # A turn of the client would read first, which the real drivers skip after a recent run.
+    # Drive the plan by hand. `client.turn()` would read the reply first, whereas the real drivers
+    # skip that read if the reactor has run recently.
     plan = extend(client.session, [lock.hold], 2000)
     assert next(plan) is None
     round = plan.send(client.now())
@@ -44,7 +45,7 @@ def test_extend_with_a_new_ttl_counts_a_native_renewal_whose_reply_is_still_unre
 
 
 def _renewed_natively_until_just_before_the_deadline():
-    """A lock with 1 ms left by its own deadline, and a renewal that is not applied yet."""
+    """Set up a lock 1 ms before its recorded deadline, with a native renewal not yet counted."""
     world = healthy(1)
     world.latency = lambda: 5 * MS
     (client,) = world.clients

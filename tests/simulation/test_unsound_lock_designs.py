@@ -20,7 +20,7 @@ def _quiet(caplog):
 
 
 class WaitingGroups(Kinds):
-    """Groups wait with short locks, while their process or a server stops."""
+    """Groups with short ttls wait for their locks, while their process or a server pauses."""
 
     actions = {lock_all: 6, write_lock: 4} | dict.fromkeys([faults.stop, faults.hang], 2)
     ttls_ms = (300,)

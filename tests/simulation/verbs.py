@@ -15,12 +15,15 @@ from redlock_fast._protocol.rules import FOREVER
 from simulation import program
 from simulation.program import Lock, draw_request
 
-# The options of verbs that have no `renew` and no `fair`.
+# Fixed options for the methods that support neither `renew` nor `fair`.
 PLAIN = {"renew": False, "fair": False}
 
 
 def verb(function):
-    """Make an action of `function(client, random)`. A new caller runs the plan it returns."""
+    """Turn `function(client, random)` into an action on a random client.
+
+    If the function returns a plan, a new caller runs it.
+    """
 
     @wraps(function)
     def action(world, random):
@@ -35,7 +38,7 @@ def verb(function):
 
 
 def lock_verb(function):
-    """Make an action of `function(lock, random)`, for a lock that was not released or lost."""
+    """Turn `function(lock, random)` into an action on a random lock that is still held."""
 
     @wraps(function)
     def action(world, random):
@@ -76,7 +79,7 @@ def _cancel(client, call):
 def acquire(client, random):
     world = client.world
     settings = None
-    if random.random() < 0.2:  # as a drop-in's manager, which shares its client with others
+    if random.random() < 0.2:  # per-request settings, as used by drop-ins that share a client
         own = client.session.settings
         retries, delay_ns = random.choice([0, 1, 4]), random.choice([0, 20, 200]) * MS
         settings = Settings(retries, delay_ns, own.drift_factor, own.draw, own.jitter)
@@ -209,7 +212,7 @@ def locked(client, random):
 
 @verb
 def holder(client, random):
-    """A lock that is held throughout the call has a holder, and no other client is named."""
+    """Check that `holder` finds a lock held throughout the call, and names no wrong owner."""
     world = client.world
     key = random.choice(world.keys)
     locks = [
@@ -273,13 +276,13 @@ def detach(lock, random):
         try:
             if (yield from transfer.detach(lock.client.session, hold)):
                 lock.transferable = True
-        finally:  # it may be interrupted while the keys get a new token
+        finally:  # `detach` may be cancelled while it replaces the token in the keys
             if lock.transferable or hold.token not in (secret, b""):
                 lock.client.world.orphans |= {secret, hold.token}
 
 
 def _pick_token(world, random):
-    """A recent lock and its token: detached as a rule, else stale, or even held."""
+    """Pick a recent lock and its token: usually a detached one, else an ended or held one."""
     recent = [each for each in world.history[-4:] if each.client.running or each.token]
     detached = [each for each in recent if each.transferable]
     ended = [each for each in recent if each.hold.state is not HELD]
@@ -291,7 +294,11 @@ def _pick_token(world, random):
 
 
 def _use_token(lock, secret):
-    """Unless it was given away, the locks with that token may suffer. No other lock may."""
+    """Record that the program uses a lock's token to adopt or release it.
+
+    Unless the lock was detached, this voids the guarantees for locks with that token, but no
+    others.
+    """
     world = lock.client.world
     world.orphans.add(secret)
     world.counts["detached token" if lock.transferable else f"{lock.hold.state.value} token"] += 1
@@ -332,7 +339,7 @@ def acquire_as(client, random):
         request = draw_request(world, random, wait_ns=30 * MS, fence=False, **PLAIN)
         if hold := (yield from chosen_token.acquire_as(client.session, request, key, key, secret)):
             lock = Lock(client, hold, world.now)
-            world.history.remove(lock)  # a stale copy of this token is the next lock's too
+            world.history.remove(lock)  # hide it from `_pick_token`: the next lock reuses the token
             yield from program.work_under(lock, random.choice([0, 100 * MS]))
 
 

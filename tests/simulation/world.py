@@ -1,4 +1,4 @@
-"""One run: clients, servers, and their events in the order of time."""
+"""One simulation run: its clients, its servers, and its event queue."""
 
 import heapq
 import inspect
@@ -26,21 +26,23 @@ class World:
     """The base class of scenarios, which set `actions` and override what they need.
 
     Args:
-        settings: attributes that replace what `configure` has drawn.
+        settings: attributes that override the random choices of `configure`.
 
     Attributes:
-        actions: functions of the world and a `Random`, with their weights.
-        reaches: names in `counts` that the first seeds must produce, beside those of the actions.
+        actions: maps each action, a function of the world and a `Random`, to its weight.
+        reaches: events in `counts` that the scenario's first seeds must produce.
         keys: the names that clients compete for. Only their locks are checked after each event.
         now: the true time, in ns.
-        counts: how often each thing has happened.
+        counts: how often each action and named event has occurred.
         options: the fields of `Request` that locks were granted with, as (name, value).
-        locks, history: the locks on `keys` that have not ended, and all of them.
-        fences: for each name, when each fence was given out.
-        repeatable: tokens that a server may be sent more than one SET of.
+        locks: the locks on `keys` that have not ended.
+        history: all locks on `keys` so far.
+        fences: for each name, when each fencing token was issued.
+        repeatable: tokens for which a server may get more than one SET.
         orphans: tokens whose keys no client has to delete.
-        askers, stored: how many calls have asked for each key; keys that a server has set.
-        story: what has happened, if that is wanted; with each command if `verbose`.
+        askers: how many calls have tried to acquire each key.
+        stored: the keys that any server has set.
+        story: the event log, or None to keep none. With `verbose`, it includes every command.
     """
 
     actions = None
@@ -49,8 +51,8 @@ class World:
     pauses_ms = (0, 0, 1, 5, 60, 300)
     keys = (b"a", b"b")
     ttls_ms = (300, 1000, 5000, 60_000)
-    guarded = False  # clients have a quarantine
-    wake_ns = 0  # how long a client takes to notice bytes, or a timer that is due at once
+    guarded = False  # whether clients use a quarantine
+    wake_ns = 0  # a client's delay in reacting to received bytes or to an overdue timer
     story = None
     verbose = False
 
@@ -71,7 +73,7 @@ class World:
         self.counts = Counter()
         self.options = set()
         self.locks, self.history = [], []
-        self._of_drop_ins = []  # holds whose keys stay if they are lost
+        self._of_drop_ins = []  # the drop-ins' holds, whose keys are not deleted after a loss
         self.fences = {}
         self.repeatable, self.orphans = set(), set()
         self.askers, self.stored = Counter(), set()
@@ -81,15 +83,17 @@ class World:
             client.turn()
 
     def configure(self, random):
-        """Draw the settings of a run."""
+        """Choose the run's settings at random."""
         self.n = random.choice([1, 3, 3, 3, 5])
         self.processes = random.choice([2, 2, 3])
-        self.slowest_ns = random.choice([MS // 10, MS, 10 * MS])  # one way
+        self.slowest_ns = random.choice([MS // 10, MS, 10 * MS])  # the maximum one-way latency
         self.retry_delay_ns = random.choice([20, 200]) * MS
-        self.kill = random.choice(["works"] * 4 + ["refused", "proxy"])  # CLIENT KILL
+        # Whether CLIENT KILL works, is denied by the ACL, or finds no connection because of a
+        # proxy.
+        self.kill = random.choice(["works"] * 4 + ["refused", "proxy"])
         self.acl = random.choice(["all"] * 8 + ["no queue", "no channels"])
         self.message_loss = random.choice([0, 0.1, 0.5])
-        self.preemption = random.choice([0, 0.2])  # the share of steps that are taken late
+        self.preemption = random.choice([0, 0.2])  # the probability that a call's step is delayed
         self.fence_from_clock = random.random() < 0.5
         drop_in = Timeouts.adaptive(None, 1000, is_drop_in=True)
         self.timeouts = random.choice([Timeouts.fixed(50, 200), Timeouts.adaptive(), drop_in])
@@ -106,7 +110,7 @@ class World:
         )
 
     def servers_of(self, key):
-        """The server of each master that has this key now."""
+        """Return, for each master, the server that is currently responsible for this key."""
         return self.servers
 
     def connections_due(self, client, now):
@@ -123,7 +127,7 @@ class World:
         return int(self.random.uniform(MS // 20, self.slowest_ns))
 
     def latency_of(self, link):
-        """One way. Each client has another server as its furthest."""
+        """Return a random one-way latency. Which server is furthest depends on the client."""
         return self.latency() // (1 + (link.server.index + link.client.zone) % 3)
 
     def replace(self, client, random):
@@ -141,7 +145,7 @@ class World:
         self.at(self.now + delay_ns, function, *args)
 
     def run(self, ns):
-        """Let time pass. Each event is one step."""
+        """Advance the time by `ns`, checking the invariants after each event (one "step")."""
         until = self.now + ns
         while self._events and self._events[0][0] <= until:
             self.now, _, function, args = heapq.heappop(self._events)
@@ -184,13 +188,13 @@ class World:
         """Called with all bytes that a client sends, except those of its subscriber."""
 
     def refused(self, client, keys):
-        """Called where that call raises `NotAcquired`, or returns None."""
+        """Called when an acquire call raises `NotAcquired` or returns None."""
         self.counts["refusals"] += 1
         if not any(self.askers[key] > 1 or key in self.stored for key in keys):
             self.fail(f"{client.name} is refused a name that no other caller has held or tried")
 
     def no_quorum(self, client, error):
-        """Called where any call raises `NoQuorum`."""
+        """Called when any call raises `NoQuorum`."""
         self.counts["no quorum"] += 1
 
     def finish(self):
@@ -200,7 +204,8 @@ class World:
             self._await_calls(client)
         self.note("all locks are released")
         for client in self.clients:
-            for link in client.links.values():  # or it may be too slow for any reply to count
+            # On a link that stays slow, every reply may time out.
+            for link in client.links.values():
                 link.slow_ns = 0
             for lock in client.locks:
                 if lock.hold.state is HELD:
@@ -224,7 +229,7 @@ class World:
             self.run(100 * MS)
 
     def _serve_waiters(self):
-        """Run for as long as locks are granted. Keys without an owner are not waited for."""
+        """Run until no more locks are granted. Delete orphaned keys instead of awaiting expiry."""
         self.locks = [lock for lock in self.locks if lock.client.connected]
         granted = None
         while granted != (granted := self.counts["locks"]):
@@ -237,7 +242,7 @@ class World:
     def fail(self, what):
         raise Broken(what)
 
-    # -- the story
+    # -- the event log
 
     def count_action(self, name, who):
         self.counts[name] += 1

@@ -1,6 +1,7 @@
-"""Each subclass of `World` in a module of this package is a scenario. None is registered.
+"""Scenarios: the subclasses of `World` in this package, which are discovered automatically.
 
-A narrow scenario reaches in a few seeds what a mix of all actions needs thousands for.
+A narrow scenario reaches a rare state within a few seeds, where a mix of all actions would need
+thousands.
 """
 
 import importlib

@@ -13,7 +13,7 @@ from simulation import faults, program, verbs
 from simulation.world import World
 
 KEY = b"a"
-# How long the first client may take from joining to subscribing: three round trips, if preempted.
+# Time for the queue's first client to subscribe after joining: three round trips, with preemption.
 SUBSCRIBE_NS = 20 * MS
 
 
@@ -30,7 +30,7 @@ def work(client, random):
 
 
 class Crowd(World):
-    """Nothing fails, but waiters time out and are cancelled.
+    """Clients queue for one lock. There are no faults, but waiters time out and are cancelled.
 
     Attributes:
         most_idle_ns: how long the lock may be free while a client waits.
@@ -80,7 +80,8 @@ class Crowd(World):
         super().granted(lock, since_ns)
         self.idle_since.clear()
         queues = [set(server.get(KEY + QUEUE, server.now()) or ()) for server in self.servers]
-        ours = {token[-20:] for token in lock.client.tokens}  # one of them ends its id in the queue
+        # A client's ID in the queue ends with the last 20 bytes of one of its tokens.
+        ours = {token[-20:] for token in lock.client.tokens}
         others = [entry for entry in set.intersection(*queues) if entry[19:39] not in ours]
         self.passes = {entry: self.passes.get(entry, Counter()) for entry in others}
         self.seen_ns = {entry: self.seen_ns.get(entry, self.now) for entry in others}
@@ -96,7 +97,10 @@ class Crowd(World):
 
 
 class FailingCrowd(Crowd):
-    """Messages are lost, waiters die or pause, and servers are flushed: each costs one lease."""
+    """Adds lost messages, waiters that die or pause, and flushed servers.
+
+    Each fault may leave the lock idle for at most the lifetime of one queue entry.
+    """
 
     actions = Crowd.actions | {
         work: 16,
@@ -112,7 +116,7 @@ class FailingCrowd(Crowd):
     length = 30
     guarded = True
     most_idle_ns = ENTRY_MS * MS + REFRESH_NS + 100 * MS
-    most_passes = FOREVER  # the entry of a dead waiter is passed
+    most_passes = FOREVER  # clients may overtake a dead waiter's entry any number of times
 
     def configure(self, random):
         super().configure(random)
@@ -120,7 +124,8 @@ class FailingCrowd(Crowd):
 
     def count_action(self, name, who):
         super().count_action(name, who)
-        if name in ("crash", "stop", "close"):  # its lease may have been refreshed just now
+        # Restart the idle timers, because that client may just have refreshed its queue entry.
+        if name in ("crash", "stop", "close"):
             self.idle_since.clear()
 
 
@@ -136,13 +141,13 @@ def brief_work(client, random):
 
 
 class HotLock(Crowd):
-    """Short holds on one distant server, so the second client in the queue tries early."""
+    """Short holds on one distant server, so the second waiter tries before it is notified."""
 
     actions = {brief_work: 10, verbs.cancel: 2}  # noqa: RUF012
     reaches = ("second in the queue",)
     pauses_ms = (0, 1, 5, 20)
     length = 12
-    waits_ns = (FOREVER,)  # the last attempt of a limited wait may pass the queue
+    waits_ns = (FOREVER,)  # no timeouts, because a wait's last attempt may jump the queue
 
     def configure(self, random):
         super().configure(random)
@@ -154,12 +159,12 @@ class HotLock(Crowd):
         return (self.slowest_ns + super().latency()) // 2
 
     def latency_of(self, link):
-        """The same for all: a near client can pass often while a far one subscribes."""
+        """Give all clients the same latency, so that none overtakes a slower subscriber."""
         return self.latency()
 
 
 class FailingHotLock(HotLock, FailingCrowd):
-    """Early attempts meet the faults of `FailingCrowd`."""
+    """`HotLock` with the faults of `FailingCrowd`."""
 
     actions = FailingCrowd.actions | {work: 2, brief_work: 20}
     length = 24

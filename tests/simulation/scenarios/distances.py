@@ -10,12 +10,12 @@ from simulation import program, verbs
 from simulation.world import World
 
 SOON_NS = 1500 * MS
-MAX_DISTANCE_MS = 60  # one way
-NEAR_MS = 3  # such a server connects while a round waits for it
+MAX_DISTANCE_MS = 60  # one-way latency
+NEAR_MS = 3  # a server this close finishes connecting in time for the first round
 
 
 def first_locks(world, random):
-    """A new client acquires free names, or one whose idle connections were closed."""
+    """Acquire free locks with a new client, or with one whose idle connections were closed."""
     client = random.choice(world.clients)
     world.count_action("first_locks", client.name)
     if random.random() < 0.5:
@@ -102,7 +102,7 @@ class Distances(World):
 
     def __init__(self, seed, **settings):
         super().__init__(seed, **settings)
-        self.run(SOON_NS)  # the first clients connect
+        self.run(SOON_NS)  # let the initial clients connect
 
     def latency_of(self, link):
         return self.latency() + self.distances_ms[link.server.index - link.client.zone] * MS

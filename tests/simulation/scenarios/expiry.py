@@ -7,7 +7,7 @@ from simulation.world import World
 
 
 class Expiry(World):
-    """One lock is extended and renewed under changing terms, while commands arrive late."""
+    """One lock is extended and renewed with varying ttls and limits, while commands arrive late."""
 
     actions = faults.CONNECTIONS | {
         verbs.acquire: 8,

@@ -1,4 +1,4 @@
-"""Fences grow from holder to holder, though the masters' counters differ or are rolled back."""
+"""Fencing tokens increase with each holder, even if masters' counters differ or are rolled back."""
 
 from support.world import MS
 
@@ -15,7 +15,7 @@ def fenced_block(client, random):
 
 
 class Fences(World):
-    """Short blocks with fences. Data is seldom lost, so that masters vote most of the time."""
+    """Short blocks with fencing tokens. Data loss is rare, so masters are seldom in quarantine."""
 
     actions = faults.CONNECTIONS | {
         fenced_block: 50,

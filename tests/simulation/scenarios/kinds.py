@@ -37,7 +37,10 @@ def draw(client, random, **fixed):
 
 
 def enter(client, plan, request, *args):
-    """Run a kind's plan. Returns the locks that it gave, watched as those of a block are."""
+    """Run the acquire plan of a semaphore, read lock or group, and return the granted locks.
+
+    The locks are watched for loss, as in a with-block.
+    """
     world, since_ns = client.world, client.world.now
     limit_ns = client.now() + client.session.settings.longest_wait_ns(request.wait_ns)
     client.current.endless |= request.wait_ns == FOREVER
@@ -78,7 +81,8 @@ def semaphore(client, random):
 @callers
 def read_lock(client, random):
     request, key = draw(client, random, fence=False, fair=True), random.choice(NAMES[:2])
-    nested = request.wait_ns != FOREVER and random.random() < 0.2  # which must be safe at any time
+    # A nested reader skips the queue, which must be safe even if it holds no read lock.
+    nested = request.wait_ns != FOREVER and random.random() < 0.2
     for lock in (yield from enter(client, acquire_read, request, key, key, nested)):
         yield from work(lock, random)
 
@@ -154,7 +158,7 @@ class Kinds(World):
 
 
 class KindsWithDataLoss(Kinds):
-    """The same while servers lose their keys, with a quarantine."""
+    """Like `Kinds`, but servers also lose their keys, and clients use a quarantine."""
 
     actions = Kinds.actions | faults.DATA_LOSS
     reaches = ("fences", "script guarded share extend")

@@ -9,13 +9,17 @@ from simulation.world import World
 
 @verbs.verb
 def acquire_as_drop_in(client, random):
-    """The client's only way to a lock, so that one that replaces another gets the settings too."""
+    """Apply a drop-in's settings, then acquire and hold a lock.
+
+    This is the scenario's only way to acquire, so replacement clients get the settings too.
+    """
     settings = client.session.settings
     settings.local_state, settings.servers_decide = False, True
     request = program.draw_request(client.world, random, fair=False, max_hold_ns=FOREVER)
     if lock := (yield from program.acquire(client, request, b"a")):
         client.locks.append(lock)
-        client.current.endless = True  # the work may begin just before the run ends
+        # Exempt the call from the final time check, as its hold may start just before the run ends.
+        client.current.endless = True
         yield from program.work_under(lock, (2000 if request.renew else 20) * MS)
 
 

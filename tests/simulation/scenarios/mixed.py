@@ -1,11 +1,11 @@
-"""Every verb with every fault."""
+"""Scenarios that mix all library calls with all faults."""
 
 from simulation import faults, verbs
 from simulation.world import World
 
 
 class Mixed(World):
-    """Servers keep their keys."""
+    """All calls, and all faults except those that lose a server's locks."""
 
     actions = verbs.ALL | faults.PROCESSES | faults.CONNECTIONS | faults.SERVERS
     reaches = ("hand-over", "reported loss", "script release many", "script extend many")

@@ -1,4 +1,4 @@
-"""Of callers that ask for a free name at the same moment, one gets it."""
+"""When several callers try a free lock at the same moment, exactly one gets it."""
 
 from support.world import MS
 
@@ -10,7 +10,7 @@ from redlock_fast._protocol.timeouts import Timeouts
 from simulation import program
 from simulation.scenarios import kinds
 
-RACE_NS = 4000 * MS  # each caller has its result by then
+RACE_NS = 4000 * MS  # the time within which every caller in a race gets its result
 
 
 def race(world, random):

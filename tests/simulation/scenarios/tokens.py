@@ -1,11 +1,11 @@
-"""A token has power over its own lock, and over no later one."""
+"""A token can release or adopt only its own lock, never a later lock on the same name."""
 
 from simulation import faults, verbs
 from simulation.world import World
 
 
 class Tokens(World):
-    """Locks are handed over, detached and adopted in quick succession, and old tokens come back."""
+    """Locks are rapidly handed over, detached and adopted, and old tokens are reused."""
 
     actions = dict.fromkeys(faults.CONNECTIONS, 1) | {
         verbs.lock: 5,

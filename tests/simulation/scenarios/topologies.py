@@ -29,7 +29,7 @@ CALLS = {
 
 
 class Member(Server):
-    """One of the servers of a master. Its port is its place in `World.servers`, plus 1."""
+    """One server of a Cluster or Sentinel set. Its port is its index in `World.servers` plus 1."""
 
     @property
     def endpoint(self):
@@ -40,7 +40,7 @@ class Member(Server):
         return self.world.groups[self.index]
 
     def copy(self, source, key):
-        """Take over a key, with the true time at which it expires."""
+        """Copy a key from `source`, converting its expiry times to this server's clock."""
 
         def convert(shown):
             return shown if shown > FOREVER // 4 else self.clock.read(source.clock.when(shown))
@@ -58,10 +58,12 @@ def resp(value):
 
 
 class SimulatedSurvey(Survey):
-    """Servers reply after the times that `distances_s` has for their ports, and one may not.
+    """Simulates the queries of one discovery look-up.
+
+    Each server replies after the delay that `distances_s` has for its port. One may never reply.
 
     Attributes:
-        now_s: how long it has taken. All replies show the servers as they were at its start.
+        now_s: the elapsed time. All replies show the servers' state at the start of the look-up.
     """
 
     def __init__(self, world, timeout_s, distances_s, silent):
@@ -97,23 +99,23 @@ class SimulatedSurvey(Survey):
 
 
 class Discovering(World):
-    """Clients look their servers up, with the real code that chooses among the replies.
+    """The base for scenarios whose clients find their servers with the real discovery code.
 
-    Subclasses have `url(index)`, and `reply(port, command)`, which is None for an error.
+    Subclasses define `url(index)`, and `reply(port, command)`, which returns None for an error.
 
     Attributes:
         groups: the servers of each master.
-        cut_off: until when the look-ups of a client fail.
-        distances_s: for each client, how long the server at each port takes for a look-up.
+        cut_off: for each client, the time until which its look-ups fail.
+        distances_s: for each client and port, how long that server takes to answer a look-up.
     """
 
-    missed = 0, 1, 2, None, None, None  # which of three servers gives a look-up no reply
+    missed = 0, 1, 2, None, None, None  # choices for the server that ignores a look-up, if any
 
     def make_servers(self, random):
         self.cut_off = {}
         delays_s = random.choice([[0], [0, 0.15], [0, 0.15, 0.5]])
         if self.timeouts.connect_ns < 1000 * MS:
-            delays_s = [0, 0.12]  # or a majority may be too slow to count
+            delays_s = [0, 0.12]  # longer delays could make a majority miss the timeout
         self.distances_s = defaultdict(lambda: defaultdict(partial(self.random.choice, delays_s)))
         self.groups = [
             [self.member(self, i, random) for _ in range(self.size)] for i in range(self.n)
@@ -169,9 +171,10 @@ def fail_lookups(client, server, random):
 
 
 class Node(Member):
-    """A node of a Cluster, unless a `stranger` is here.
+    """A Cluster node, or a foreign server at that node's address if `stranger` is set.
 
-    That is an unrelated "server" or "cluster", or the "removed" node as a Cluster of its own.
+    `stranger` is "server" or "cluster" for an unrelated one, or "removed" for this node after it
+    has left and formed a Cluster of its own.
     """
 
     stranger = None
@@ -238,13 +241,13 @@ def migrate(client, target, random):
     moved_ns, more_ns = (random.choice([0, 5, 100, 1000]) * MS for _ in range(2))
     world.later(moved_ns, source.hand_over, target, slot[1])
     world.later(moved_ns + more_ns, finish)
-    # No command is in flight across two migrations of its slot, which could leave a key behind.
+    # Delay this slot's next migration: a command in flight across two could leave a key behind.
     world.settled_ns[slot] = world.now + moved_ns + more_ns + 1500 * MS
 
 
 @faults.fault
 def replace_node(client, old, random):
-    """A failover that loses no write; one that does can grant twice."""
+    """Fail over without losing writes. A lossy failover could grant a lock twice."""
     if not old.stranger and _promote_another(old, random):
         old.up = False
         old.world.later(random.choice([30, 3000]) * MS, setattr, old, "up", True)
@@ -278,7 +281,8 @@ class Resharding(Discovering):
     """Each master is a Cluster of three nodes.
 
     Attributes:
-        owners, targets: by (master, slot). Slots that never migrate have the owner of slot None.
+        owners: maps (master, slot) to the node that owns the slot. Slot None is the default.
+        targets: maps (master, slot) to the node that the slot is migrating to.
     """
 
     actions = CALLS | faults.PROCESSES | faults.CONNECTIONS | dict.fromkeys(faults.SERVERS, 1)
@@ -314,7 +318,7 @@ class Resharding(Discovering):
         return self.servers[port - 1].slots()
 
     def slots(self, index):
-        """A Cluster's table. All its other nodes are listed as replicas."""
+        """Return Cluster `index`'s CLUSTER SLOTS reply. Each range lists all nodes as replicas."""
         moved = [slot for i, slot in self.owners if i == index and slot is not None]
         starts = sorted({0, *moved, *(slot + 1 for slot in moved)})
         listed = {
@@ -349,7 +353,10 @@ class Monitored(Member):
         return super().answer(words, link)
 
     def expiry_ns(self, key, token):
-        """A lock may rest on a deposed primary, while the new one is in quarantine."""
+        """Return the token's latest expiry on any server of the Sentinel set.
+
+        A key on the old primary still protects its lock while the new primary is in quarantine.
+        """
         if any(token in server.lost for server in self.group):
             return FOREVER
         return max(Server.expiry_ns(server, key, token) for server in self.group)
@@ -362,7 +369,7 @@ class Monitored(Member):
 
 @faults.fault
 def fail_over(client, server, random):
-    """The replica may lack all locks, and the old primary accepts writes for a long time."""
+    """Promote the replica, which may lack locks. The old primary may accept writes for 11 s."""
     world = server.world
     old = world.primaries[server.index]
     new = world.primaries[old.index] = next(other for other in old.group if other is not old)
@@ -400,8 +407,8 @@ class Monitoring(Discovering):
 
     Attributes:
         primaries, epochs: the latest configuration of each set.
-        sentinels: what each Sentinel of each set knows of that, as (primary, epoch).
-        strays: by set, the Sentinel that names the unrelated server, its epoch, and its peers.
+        sentinels: the configuration that each Sentinel of each set reports, as (primary, epoch).
+        strays: per set, (index, epoch, peer count) of a Sentinel that names the unrelated server.
     """
 
     member, size = Monitored, 3
@@ -482,7 +489,8 @@ def switch_primary(client, server, random):
 class DisagreeingSentinels(Monitoring):
     """Clients have no quarantine, and follow the majority of the Sentinels.
 
-    A primary and its replica share their keys here, so only an unrelated server grants twice.
+    A primary and its replica share their keys here, so a lock can be granted twice only if a client
+    uses the unrelated server.
 
     Attributes:
         ignored: for each connection, the look-ups that have named another server.

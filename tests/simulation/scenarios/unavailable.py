@@ -17,18 +17,21 @@ MANY = 24
 BLOCKED = (b"a", *permits_of(b"s", b"s", MANY))
 KINDS = (*verdicts.KINDS, "many permits", "nested reader", "batch", "chosen token")
 FAILURES = ("down", "hung", "quarantine", "OOM", "READONLY", "LOADING", "closing", "lossy")
-# The commands that a caller may send to one server for each of its keys: for each poll, each
-# second for the queue and for connecting, and in a burst.
+# Limits on a caller's commands per server and key: per poll, per second (for queueing and
+# connecting), and in a single burst.
 PER_POLL, PER_SECOND, BURST = 3, 30, 60
 
 
 @verbs.verb
 def wait_in_vain(client, random):
-    """One caller waits. Its budget stays with the client, because deletes outlast a call."""
+    """Start a waiter for the unavailable lock, and raise its client's command budget.
+
+    The budget is never lowered again, because deletes continue after a call has ended.
+    """
     session, kind = client.session, random.choice(client.world.kinds)
     client.world.counts[f"waiting {kind}"] += 1
     client.world.wanted[client] += {"permit": kinds.LIMIT, "many permits": MANY}.get(kind, 1)
-    request = program.Request(5000, 1500 * MS)  # it ends while the name is still unavailable
+    request = program.Request(5000, 1500 * MS)  # the wait ends while the lock is still unavailable
     if kind == "many permits":
         return acquire_permit(session, request, b"s", b"s", MANY)
     if kind == "nested reader":
@@ -38,18 +41,18 @@ def wait_in_vain(client, random):
     if kind == "chosen token":
         (token,) = session.settings.draw(1)
         client.world.repeatable.add(token)
-        client.world.orphans.add(token)  # its deletes end with the call
+        client.world.orphans.add(token)  # a chosen token's deletes are not retried after the call
         return chosen_token.acquire_as(session, request, b"a", b"a", token)
     return verdicts.block(client, kind, random.choice([2500 * MS, FOREVER]), MS)
 
 
 class Unavailable(kinds.Kinds):
-    """Foreign keys and failed servers, in any mix, leave no quorum until the end.
+    """A mix of rivals' keys and failed servers prevents a quorum until the run ends.
 
     Attributes:
         kinds: the kinds of callers in this run.
-        failed, failure: the servers that fail until the end, and how.
-        wanted: how many keys the callers of each client have waited for, in sum.
+        failed, failure: the servers that fail until the end, and the kind of failure.
+        wanted: the total number of keys that each client's callers have waited for.
         excess: for each client and server, the commands beyond the permitted rate, as of `sent_ns`.
     """
 
@@ -107,7 +110,9 @@ class Unavailable(kinds.Kinds):
             if self.failure == "closing":
                 link.close_by_server()
         budgets = max(self.wanted[client], 1)
-        if self.failure == "closing":  # rule 4 repeats each round, and a handshake doubles its cost
+        # A round is repeated after a broken connection (rule 4), and the new handshake doubles its
+        # commands.
+        if self.failure == "closing":
             budgets *= (1 + MAX_REPEATS) * (2 if link.server in self.failed else 1)
         rate = PER_POLL / (self.retry_delay_ns / 2) + PER_SECOND / (1000 * MS)
         permitted = budgets * rate * (self.now - self.sent_ns[pair])

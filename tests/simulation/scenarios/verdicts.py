@@ -1,4 +1,4 @@
-"""What callers of every kind are told: healthy servers are no outage, and an outage no refusal."""
+"""Callers get the right error: never `NoQuorum` when healthy, nor `NotAcquired` in an outage."""
 
 from collections import Counter
 
@@ -54,7 +54,7 @@ def brief_call(client, random):
 
 
 class Healthy(kinds.Kinds):
-    """Nothing fails. So there is no `NoQuorum` and no log, and waiters are served in bounded turns.
+    """Without faults, no call raises `NoQuorum`, no failure is logged, and no waiter starves.
 
     Attributes:
         waits: for each caller that waits without a limit: its keys, how often another caller may
@@ -65,7 +65,8 @@ class Healthy(kinds.Kinds):
     reaches = ("refusals", "script join", "two readers", "full semaphore")
     length = 24
     pauses_ms = (0, 1, 5, 60)
-    # A client may not know of a waiter until its second release, and then join a moment too early.
+    # How often a caller may overtake a waiter. A client may learn of the waiter only at its second
+    # release, and may then still join the queue just ahead of it.
     most_passes = 4
 
     def configure(self, random):
@@ -81,7 +82,8 @@ class Healthy(kinds.Kinds):
         max_entries = random.choice([2, MAX_ENTRIES, MAX_ENTRIES])
         for server in servers:
             server.max_entries = max_entries
-        if max_entries < self.processes:  # a client that is not stored may miss one refresh
+        # A client that does not fit in the server's queue may be overtaken until its next refresh.
+        if max_entries < self.processes:
             self.most_passes += REFRESH_NS // (20 * MS)
         return servers
 
@@ -123,7 +125,7 @@ def refuse_writes(server, error):
 
 
 class Outage(kinds.Kinds):
-    """A quorum grants nothing until the end. No name is held, so no call raises `NotAcquired`.
+    """A majority of servers fails until the end. No lock is held, so `NotAcquired` would be wrong.
 
     The exception is a fair caller or reader with `wait=0` that finds a waiter ahead of it. It sends
     no write, so it cannot tell that servers refuse writes.
