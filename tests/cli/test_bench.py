@@ -18,13 +18,13 @@ from support.helpers import are_clean, calls_of, closed_port, eventually
 from redlock_fast.__main__ import main
 from redlock_fast.testing import LocalMasters
 
-# Its locks would end by themselves after 2 s.
+# Shorter than the 2 s ttl of the benchmark's locks, so that expiry cannot hide a leftover key.
 BEFORE_THE_TTL_S = 1
 
 
 @pytest.fixture
 def bench(monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
-    """Runs it; returns its exit status."""
+    """A function that runs `redlock-fast bench` in this process and returns its exit status."""
 
     def run(urls: list[str], *args: str) -> int:
         monkeypatch.setenv("REDLOCK_MASTERS", " ".join(urls))
@@ -73,7 +73,7 @@ def test_bench_suggests_only_a_thread_count_that_it_accepts(
 
 @pytest.mark.extra
 def test_ctrl_c_ends_bench_early_with_results_and_exit_status_0(masters: LocalMasters) -> None:
-    """On a terminal, where it shows how far it is."""
+    """Standard error is a terminal, so `bench` also shows its progress."""
     terminal, end = pty.openpty()
     command = [sys.executable, "-m", "redlock_fast", "bench", "--seconds", "60", "--threads", "4"]
     with subprocess.Popen(

@@ -8,7 +8,7 @@ from support.helpers import eventually
 
 from redlock_fast.testing import LocalCluster, LocalSentinel
 
-__all__ = ["cli"]  # a fixture
+__all__ = ["cli"]  # marks the imported fixture as used
 
 pytestmark = pytest.mark.extra
 
@@ -94,7 +94,10 @@ def test_doctor_suggests_quarantine_only_if_the_sentinel_set_meets_its_requireme
         return text
 
     def forbid(command):
-        """Sentinels talk to each other as this user too."""
+        """Deny one SENTINEL subcommand.
+
+        The others stay allowed, because the Sentinels also contact each other as this user.
+        """
         for sentinel in servers.sentinels:
             sentinel.command("ACL", "SETUSER", "default", "-sentinel", *sorted(allowed - {command}))
 

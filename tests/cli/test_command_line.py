@@ -43,11 +43,11 @@ from redlock_fast import Redlock
 from redlock_fast._platform.clock import now_ns
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
-__all__ = ["call", "cli", "environment", "start"]  # fixtures
+__all__ = ["call", "cli", "environment", "start"]  # marks the imported fixtures as used
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
 
-# -- run: what its command gets, and gives back ------------------------------------------------
+# -- run: the command's environment, signals and exit status -----------------------------------
 
 
 @pytest.mark.sampled
@@ -75,7 +75,7 @@ def test_run_passes_lock_name_fence_deadline_and_token_to_the_command(
         client.enroll()
     config = tmp_path / "locks.toml"
     config.write_text(f"quarantine = true\nmaster_timeout = {PATIENT}")
-    # The token can be read more than once.
+    # The script reads the token twice, to check that reading does not consume it.
     script = """
         echo $REDLOCK_NAME $REDLOCK_FENCE $REDLOCK_DEADLINE
         cat /dev/fd/$REDLOCK_TOKEN_FD; echo; cat <&$REDLOCK_TOKEN_FD; echo
@@ -97,7 +97,7 @@ def test_run_passes_lock_name_fence_deadline_and_token_to_the_command(
 def test_run_does_not_reuse_closed_standard_streams_for_its_own_descriptors(
     environment: dict[str, str],
 ) -> None:
-    """None of ours becomes the command's input, or the place of what it says."""
+    """Otherwise the command would use an internal descriptor of `run` as its input or output."""
     script = """
         "$0" -m redlock_fast run job -- sh -c "cat; echo lost >&2; exit 3" <&- 2>&-; echo $?
         "$0" -m redlock_fast run job -- sh -c "echo lost; exit 4" >&-; echo $?
@@ -128,7 +128,7 @@ def test_run_forwards_signals_to_the_command(start: Start) -> None:
     assert process.wait(10) == 3
 
 
-# Tells how many SIGTERMs it gets.
+# A shell script that prints how many SIGTERMs it has received.
 COUNTER = """
     n=0; trap 'n=$((n+1))' TERM; echo
     while [ $n = 0 ]; do sleep .01; done
@@ -138,7 +138,7 @@ COUNTER = """
 
 @pytest.mark.extra
 def test_a_signal_sent_to_both_processes_of_run_reaches_the_command_once(start: Start) -> None:
-    """As `pkill` sends it, by the name."""
+    """`pkill` selects processes by name, so it signals both."""
     process = start("run", "job", "--", "sh", "-c", COUNTER)
     line_of(process)
     pids = [process.pid, *descendants_of(process.pid)]
@@ -153,7 +153,7 @@ def test_a_signal_sent_to_both_processes_of_run_reaches_the_command_once(start: 
 def test_a_terminal_hangup_reaches_the_command_as_sighup(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """The kernel tells the first process of the session alone, which is ours under `tmux new`."""
+    """The kernel sends SIGHUP only to the session leader, which is `run` under `tmux new`."""
     told = tmp_path / "told"
     script = f"trap 'echo gone >{told}; exit' HUP; echo up; while :; do sleep .01; done"
     pid, terminal = os.forkpty()
@@ -171,7 +171,10 @@ def test_a_terminal_hangup_reaches_the_command_as_sighup(
 def test_run_does_not_kill_child_processes_inherited_through_exec(
     environment: dict[str, str],
 ) -> None:
-    """`exec` makes us the parent of what the shell has started, also if the command is killed."""
+    """After `exec`, the shell's background jobs are children of `run`.
+
+    They must survive even if the command dies from a signal.
+    """
     script = """
         (i=0; while [ $i -lt 8 ]; do sleep .2; echo $?; i=$((i+1)); done) &
         exec "$0" -m redlock_fast run job -- sh -c 'sleep .5; kill -TERM $$'
@@ -181,7 +184,7 @@ def test_run_does_not_kill_child_processes_inherited_through_exec(
     assert done.stdout.split() == ["0"] * 8
 
 
-# -- run: a lock that is taken, or cannot be had -----------------------------------------------
+# -- run: the lock is held elsewhere, or the servers are unavailable ---------------------------
 
 
 def test_run_on_a_held_lock_waits_or_exits_75_with_try_or_an_expired_wait(
@@ -217,7 +220,6 @@ def test_run_with_limit_shares_semaphore_permits_with_library_clients_and_nested
 def test_run_also_sets_the_key_on_a_master_that_connects_late(
     start: Start, masters: LocalMasters, make_proxy: MakeProxy
 ) -> None:
-    """Not only on those that were connected first."""
     late = make_proxy(masters[2])
     late.down.delay_ms = 20
     urls = " ".join([*masters.urls[:2], late.url])
@@ -231,7 +233,6 @@ def test_run_also_sets_the_key_on_a_master_that_connects_late(
 def test_run_exits_69_for_a_missing_password_but_waits_for_servers_that_are_down(
     call: Any, start: Start, masters: LocalMasters
 ) -> None:
-    """It does not wait for them. For servers that are down it does, and says so."""
     for master in masters:
         master.command("CONFIG", "SET", "requirepass", "secret")
     status, out, errors = call("run", "job", "--", "echo")
@@ -280,7 +281,8 @@ def test_invalid_run_options_exit_64_with_the_reason(call: Any, words: list[str]
 
 # -- run: the lock is lost ---------------------------------------------------------------------
 
-# Tells its process id and that of a process in a session of its own, heeds no SIGTERM, and says so.
+# A shell script that prints its PID and that of a child in a separate session. On SIGTERM it prints
+# "no" and keeps running.
 STUBBORN = "trap 'echo no' TERM; setsid sleep 60 & echo $$ $!; while :; do sleep .01; done"
 
 
@@ -290,7 +292,7 @@ def test_run_kills_the_command_and_exits_79_if_a_majority_stays_down(
 ) -> None:
     process = start("run", "job", "--ttl=3s", "--grace=1s", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
-    time.sleep(3.1)  # it is renewed
+    time.sleep(3.1)  # longer than the ttl, so the lock must be renewed
     assert process.poll() is None
     masters.kill(0)
     masters.kill(1)
@@ -302,7 +304,7 @@ def test_run_kills_the_command_and_exits_79_if_a_majority_stays_down(
 
 @pytest.mark.extra
 def test_run_ends_the_command_and_exits_79_if_the_key_is_deleted(call: Any) -> None:
-    """The next renewal finds out, and the command is ended."""
+    """`run` detects the missing key at its next renewal."""
     script = '"$0" -m redlock_fast release job --token-fd $REDLOCK_TOKEN_FD; sleep 60'
     status, _, errors = call("run", "job", "--ttl=2s", "--", "sh", "-c", script, sys.executable)
     assert status == 79
@@ -313,7 +315,6 @@ def test_run_ends_the_command_and_exits_79_if_the_key_is_deleted(call: Any) -> N
 def test_killing_the_lock_holding_process_of_run_kills_the_command_and_its_children(
     start: Start,
 ) -> None:
-    """So is the command, with all that it has started."""
     process = start("run", "job", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
     os.kill(descendants_of(process.pid)[0], signal.SIGKILL)
@@ -326,7 +327,6 @@ def test_killing_the_lock_holding_process_of_run_kills_the_command_and_its_child
 def test_killing_the_outer_process_of_run_ends_the_command_and_releases_the_lock(
     start: Start, masters: LocalMasters, kill: Any
 ) -> None:
-    """All that it runs ends at once, whether its process group was killed, too, or not."""
     process = start("run", "job", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
     getattr(os, kill)(process.pid, signal.SIGKILL)
@@ -338,7 +338,6 @@ def test_killing_the_outer_process_of_run_ends_the_command_and_releases_the_lock
 def test_a_suspended_job_keeps_its_lock_and_is_killed_if_the_lock_is_lost(
     start: Start, masters: LocalMasters
 ) -> None:
-    """It keeps its lock. If that is lost nevertheless, the job does not go on."""
     process = start("run", "job", "--ttl=2s", "--", "sh", "-c", STUBBORN)
     pids = line_of(process).split()
     os.killpg(process.pid, signal.SIGSTOP)
@@ -354,7 +353,7 @@ def test_a_suspended_job_keeps_its_lock_and_is_killed_if_the_lock_is_lost(
 def test_run_ends_leftover_background_processes_before_it_releases_the_lock(
     call: Any, masters: LocalMasters
 ) -> None:
-    """It has a moment to end by itself, then it is ended; only then is the lock released."""
+    """Background processes get half a second to exit before `run` sends them SIGTERM."""
     script = """
         (sleep .1; echo last) & setsid sleep 60 & echo $!
         trap '' TERM; setsid sh -c '"$0" -m redlock_fast status job' "$1" & exit 5
@@ -373,9 +372,12 @@ def test_run_ends_leftover_background_processes_before_it_releases_the_lock(
 def test_when_masters_hang_run_kills_all_processes_of_the_job_before_the_keys_expire(
     start: Start, masters: LocalMasters, tmp_path: Path
 ) -> None:
-    """Masters fall silent at random moments of 200 runs; prints the least time that was left."""
-    # None of these processes heeds SIGTERM, and three are in sessions of their own. When all have
-    # ended, the fifo is closed.
+    """Pause the masters at random moments of 200 runs.
+
+    Prints the smallest margin between the end of a job and the expiry of its keys.
+    """
+    # All these processes ignore SIGTERM, and three run outside the command's session. Each inherits
+    # the FIFO, so its reader gets EOF only when all have exited.
     script = """
         exec 9>"$1"; trap '' TERM
         setsid sleep 60 & setsid sh -c 'sleep 60 & sleep 60' & sleep 60 & echo up; wait
@@ -391,12 +393,12 @@ def test_when_masters_hang_run_kills_all_processes_of_the_job_before_the_keys_ex
         command = ("--ttl=4s", "--grace=2s", "--", "sh", "-c", script, "sh")
         processes = [start("run", name, *command, tmp_path / name) for name in names]
         assert [line_of(process) for process in processes] == ["up"] * 10
-        time.sleep(random.uniform(0, ttl_ms / 3000))  # they are renewed each third of the ttl
+        time.sleep(random.uniform(0, ttl_ms / 3000))  # locks are renewed every third of the ttl
         for master in masters:
             master.command("CLIENT", "PAUSE", 60_000, "WRITE")
         ends = {}
         for fifo, name in fifos.items():
-            # Another client could have the lock when two of three masters have it no more.
+            # Another client can acquire the lock once two of its three keys have expired.
             ends[fifo] = sorted(now_ns() / 1e6 + m.command("PTTL", name) for m in masters)[1]
         while fifos:
             for fifo in select.select(list(fifos), [], [], 30)[0]:
@@ -408,7 +410,7 @@ def test_when_masters_hang_run_kills_all_processes_of_the_job_before_the_keys_ex
             master.command("CLIENT", "UNPAUSE")
         assert [process.wait(30) for process in processes] == [79] * 10
     sys.stdout.write(f"least of {len(margins)} margins: {min(margins):.0f} ms\n")
-    assert min(margins) > ttl_ms / 100 + 2  # what the client takes off for errors of the clocks
+    assert min(margins) > ttl_ms / 100 + 2  # the client's allowance for clock drift
 
 
 # -- status, release, masters ------------------------------------------------------------------
@@ -420,7 +422,8 @@ def test_status_reports_a_lock_as_free_contended_held_or_without_quorum(
     free = ["job: free", *(f"  {address}  free" for address in masters.addresses)]
     status, out, _ = cli(masters.urls, "status", "job")
     assert (status, out.splitlines()) == (1, free)
-    for master, rival in zip(masters, ("one", "two"), strict=False):  # neither of them has the lock
+    # Each rival has one of the three keys, so neither has a majority.
+    for master, rival in zip(masters, ("one", "two"), strict=False):
         master.command("SET", "job", rival, "PX", HOUR)
     status, out, _ = cli(masters.urls, "status", "job")
     assert (status, out.splitlines()[0]) == (0, "job: contended")
@@ -445,7 +448,7 @@ def test_status_reports_a_lock_as_free_contended_held_or_without_quorum(
     assert first.startswith(f"job: held by {lock.token[:6]}, 59m")
     assert third.startswith(f"  {masters.addresses[1]}  held by {lock.token[:6]}, 59m")
     assert lock.token not in out
-    masters.kill(1)  # the others may hold it or not
+    masters.kill(1)  # one reachable master cannot show whether the lock is held
     status, found, _ = cli(masters.urls, "status", "job", "--json")
     assert (status, found["verdict"], found["token"]) == (69, "no quorum", None)
     assert [row["token"] for row in found["masters"]] == [None, None, lock.token[:6]]
@@ -522,4 +525,6 @@ def test_commands_work_with_passwords_tls_unix_sockets_and_database_numbers(
         assert {row["error"] for row in json.loads(out)["masters"]} == {""}
         status, out, errors = call("masters", **where)
         assert (status, errors) == (0, "")
-        assert "one" not in out.replace(str(sockets.directory), "")  # whose name is random
+        # The password must not be shown. Ignore the socket's directory, because its random name
+        # could contain "one".
+        assert "one" not in out.replace(str(sockets.directory), "")

@@ -1,4 +1,4 @@
-"""`redlock-fast doctor` on real servers: each planted mistake is found, and nothing else is."""
+"""`redlock-fast doctor` on real servers reports each injected misconfiguration, and no other."""
 
 from __future__ import annotations
 
@@ -25,11 +25,12 @@ from redlock_fast._cli.doctor.checks import CHECKS
 from redlock_fast._protocol import scripts
 from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 
-__all__ = ["cli"]  # a fixture
+__all__ = ["cli"]  # marks the imported fixture as used
 
 GOOD = ["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "256mb"]
 
-# Runs it with these masters and settings; returns its exit status and what it found, by check.
+# The type of the `doctor` fixture. It runs the command with the given masters and settings, and
+# returns the exit status and the findings, keyed by check name.
 Doctor = Callable[..., tuple[int, dict[str, Any]]]
 
 
@@ -52,11 +53,11 @@ def good(make_local_masters: MakeLocalMasters) -> LocalMasters:
 
 @pytest.fixture
 def diskless(make_local_masters: MakeLocalMasters) -> LocalMasters:
-    """Good but for persistence: on a busy disk, an fsync can outlast a short `master_timeout`."""
+    """Like `good`, but without persistence: a slow fsync can outlast a short `master_timeout`."""
     return make_local_masters(3, args=["--maxmemory", "256mb"])
 
 
-# -- a good set-up ---------------------------------------------------------------------------------
+# -- well-configured servers -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("keywords", [{}, {"password": "S3cr3t!"}, {"unix": True}], ids=str)
@@ -68,7 +69,7 @@ def test_well_configured_servers_give_no_findings_and_exit_0(
     assert are_clean(masters)
 
 
-# -- what is set in a server -----------------------------------------------------------------------
+# -- server configuration --------------------------------------------------------------------------
 
 
 def _set(*words: str) -> Callable[[LocalMaster], object]:
@@ -126,7 +127,8 @@ def test_a_risky_config_setting_is_reported_for_its_server(
 @pytest.mark.extra
 @pytest.mark.timing
 def test_a_slow_command_is_found(doctor: Doctor, diskless: LocalMasters) -> None:
-    # A script's clock stands still, so double its work until the server has logged 300 ms.
+    # The clock does not advance inside a Lua script, so the script cannot time itself. Double its
+    # loop until the slow log has an entry of 300 ms.
     steps = 10**7
     while all(entry[2] < 300_000 for entry in diskless[1].command("SLOWLOG", "GET")):
         diskless[1].command("EVAL", f"for i = 1, {steps} do end", 0)
@@ -141,10 +143,11 @@ def test_a_slow_command_is_found(doctor: Doctor, diskless: LocalMasters) -> None
 @pytest.mark.parametrize(
     ("check", "args"),
     [
-        # It refuses deletions too, so closing the client takes 5 s.
+        # Slow: a Cluster node without slots also refuses deletes, so closing the client takes 5 s.
         pytest.param("cluster", ["--cluster-enabled", "yes"], marks=pytest.mark.extra),
         ("renamed-commands", ["--rename-command", "PEXPIRE", "hidden"]),
-        # An address that this machine does not have, so nothing listens there.
+        # A non-loopback address triggers the finding. This machine does not have 192.0.2.1, so the
+        # server without a password still listens only on loopback.
         ("no-password", ["--protected-mode", "no", "--bind", "127.0.0.1", "-192.0.2.1"]),
     ],
 )
@@ -161,7 +164,7 @@ def test_a_risky_server_startup_option_is_reported_for_its_server(
 
 
 def _paste(master, findings):
-    """Send each line of a remedy that starts with a command."""
+    """Run the Redis commands that the findings' remedies suggest, as a user would paste them."""
     lines = [line for finding in findings for line in finding["remedy"].splitlines()]
     commands = [line.split() for line in lines if line.split()[0].isupper()]
     assert [master.command(*words) for words in commands] == [b"OK"] * len(commands)
@@ -172,7 +175,8 @@ def _paste(master, findings):
     ("settings", "left"),
     [
         ("maxmemory-policy allkeys-lru, timeout 300, no-appendfsync-on-rewrite yes", set()),
-        ("maxmemory-policy allkeys-lru, maxmemory 400mb", {"eviction"}),  # a cache in use
+        # This server is in use as a cache, so the remedies leave its eviction policy unchanged.
+        ("maxmemory-policy allkeys-lru, maxmemory 400mb", {"eviction"}),
     ],
 )
 def test_applying_all_remedies_to_a_server_with_much_data_keeps_its_keys_and_locks(
@@ -184,7 +188,8 @@ def test_applying_all_remedies_to_a_server_with_much_data_keeps_its_keys_and_loc
     for setting in settings.split(", "):
         master.command("CONFIG", "SET", *setting.split())
     held = make_client(servers).acquire("held", 60_000)
-    for _ in range(2):  # fsync is judged only once there is an append-only file
+    # Twice, because `doctor` checks the fsync policy only after AOF has been enabled.
+    for _ in range(2):
         _paste(master, doctor(servers.urls)[1].values())
     assert doctor(servers.urls)[1].keys() == left | {"one-server"}
     assert (master.command("DBSIZE"), held.release()) == (281, True)
@@ -208,13 +213,13 @@ def test_quarantine_is_advised_only_if_eviction_policy_and_acl_allow_it(
     )
 
 
-# -- who the client is -----------------------------------------------------------------------------
+# -- authentication and permissions ----------------------------------------------------------------
 
 
 def test_a_user_restricted_to_a_key_prefix_passes_only_with_that_prefix(
     doctor: Doctor, good: LocalMasters
 ) -> None:
-    """The user of docs/operations/permissions.md."""
+    """The ACL rules are those that docs/operations/permissions.md recommends."""
     for master in good:
         rules = (
             "on >S3cr3t! ~lock:* resetchannels &lock:* +set +get +del +pexpire +eval +evalsha +info"
@@ -265,7 +270,7 @@ def test_a_wrong_password_is_found_and_not_shown(doctor: Doctor, good: LocalMast
     assert (status, set(findings)) == (1, {"no-locks"})
 
 
-# -- how many, and which ---------------------------------------------------------------------------
+# -- the number and identity of the servers --------------------------------------------------------
 
 
 def test_one_server_under_two_names_is_found(doctor: Doctor, good: LocalMasters) -> None:
@@ -328,7 +333,7 @@ def test_new_quarantined_and_restarted_servers_give_a_quarantine_finding(
     assert "it is new" in findings["quarantine"]["found"]
     assert are_clean(good)
     with Redlock(good.urls, quarantine=True, master_timeout=PATIENT) as client:
-        client.connect()  # which begins it
+        client.connect()  # the first connection starts the quarantine
     _, findings = doctor(good.urls, quarantine=True)
     assert "lasts for another 6" in findings["quarantine"]["found"]
     for master in good:
@@ -351,7 +356,7 @@ def test_a_changed_replication_id_gives_a_quarantine_finding(doctor, good):
     assert "replication id" in finding["found"]
 
 
-# -- on the way ------------------------------------------------------------------------------------
+# -- server replies, latency and TLS ---------------------------------------------------------------
 
 
 def _with_version(data: bytes) -> bytes:
@@ -386,7 +391,8 @@ def test_an_old_server_version_or_a_clock_offset_is_reported(
 @pytest.mark.parametrize(
     ("old", "new", "found"),
     [
-        (b"maxmemory_policy", b"something_hidden", {}),  # CONFIG GET still shows it
+        # The policy is missing from INFO, but CONFIG GET still shows it.
+        (b"maxmemory_policy", b"something_hidden", {}),
         (b"policy", b"hidden", {"eviction-unknown": "it does not show its maxmemory-policy"}),
         (b"noeviction", b"optimistic", {"eviction": "maxmemory-policy is not noeviction"}),
     ],
@@ -504,7 +510,7 @@ def test_a_remote_server_without_tls_is_reported(
     assert (status, set(findings)) == (0, {"plain-text"})
 
 
-# -- the command -----------------------------------------------------------------------------------
+# -- output and documentation ----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("no_color", ["", "1"])

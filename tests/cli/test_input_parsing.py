@@ -1,4 +1,4 @@
-"""Settings, names and tokens as people type them give the clean result, or a clear error."""
+"""The command line accepts common spellings of its input, and explains what it rejects."""
 
 import os
 import re
@@ -14,7 +14,7 @@ from redlock_fast.__main__ import COMMANDS, main, parser
 from redlock_fast._cli.durations import milliseconds
 from redlock_fast._cli.settings import client_settings
 
-A, B = "redis://127.0.0.1:1", "redis://127.0.0.1:2"  # only parsed
+A, B = "redis://127.0.0.1:1", "redis://127.0.0.1:2"  # parsed, but never connected to
 FILE = f'masters = ["{A}", "{B}"]\nmaster_timeout = 100\nquarantine = true\nretries = 2\n'
 
 
@@ -31,7 +31,10 @@ def settings(monkeypatch, tmp_path):
 
 @pytest.fixture
 def command(monkeypatch, capfd, make_local_masters, tmp_path):
-    """Runs a command in this process, on `command.masters`; returns status, output and errors."""
+    """A function that runs `redlock-fast` in this process, against the server `command.masters`.
+
+    It returns the exit status, stdout and stderr.
+    """
 
     def run(*words):
         monkeypatch.setattr(sys, "argv", ["redlock-fast", *map(str, words)])
@@ -232,7 +235,8 @@ def test_a_misplaced_url_exits_64_without_showing_its_password(command, monkeypa
         flags = set(re.findall(r"^  (--[a-z-]+)", command(name, "--help")[1], re.MULTILINE))
         assert "--config" in flags
         uses.append([*start, url])
-        for flag in sorted(flags - {"--prefix"} | {"--url", "--t"}):  # any text is a valid prefix
+        # --prefix is left out because it accepts any text, including a URL.
+        for flag in sorted(flags - {"--prefix"} | {"--url", "--t"}):
             uses += [[*start, flag, url], [*start, f"{flag}={url}"]]
     for words in uses:
         status, out, errors = command(*words)
@@ -263,7 +267,8 @@ def test_a_refused_login_exits_69_with_the_cause(
 @pytest.mark.extra
 def test_status_explains_tls_mistakes(command, make_tls_front):
     front = make_tls_front(command.masters[0])
-    with socket.create_server(("127.0.0.1", 0)) as silent:  # as Redis is after a TLS hello
+    # This listener never replies, like a Redis server without TLS that receives a ClientHello.
+    with socket.create_server(("127.0.0.1", 0)) as silent:
         for url, cause in {
             f"rediss://127.0.0.1:{silent.getsockname()[1]}": "use redis://",
             f"redis://localhost:{front.port}": "use rediss://",
@@ -301,7 +306,8 @@ def test_release_reads_the_token_from_a_file_pipe_socket_or_terminal(command, tm
         for descriptor in {reader, writer}:
             stack.callback(os.close, descriptor)
         os.set_blocking(reader, False)
-        os.write(writer, f"\ufeff{token}\r\n".encode())  # and the writer stays open
+        # The write end stays open, so `release` must not wait for EOF.
+        os.write(writer, f"\ufeff{token}\r\n".encode())
         assert command("release", "job", "--token-fd", reader)[0] == 0
     assert not command.masters[0].command("EXISTS", "job")
 

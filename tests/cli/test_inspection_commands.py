@@ -1,4 +1,4 @@
-"""`status`, `list` and `release` with owners and prefixes, and the probes of `masters`."""
+"""The commands `status`, `list`, `release` and `masters`, with owner labels and key prefixes."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from support.helpers import HOUR, are_clean, eventually
 from redlock_fast._protocol.queue_scripts import MAX_ENTRIES
 from redlock_fast.testing import LocalCluster, LocalSentinel
 
-__all__ = ["call", "cli", "environment", "start"]  # fixtures
+__all__ = ["call", "cli", "environment", "start"]  # marks the imported fixtures as used
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
 TOKEN = "ab" * 20
@@ -92,7 +92,7 @@ def test_status_shows_the_owners_of_readers_and_permits(cli, masters, make_clien
 
 
 def test_status_shows_an_owner_only_if_a_quorum_has_the_same_label(cli, masters):
-    """After a transfer, a master that has missed it has the same token with the old label."""
+    """A master that has missed a lock's transfer to a new owner still has the old owner's label."""
     for master, value in zip(masters, (labelled("old"), TOKEN, TOKEN), strict=True):
         master.command("SET", "job", value, "PX", HOUR)
     found = cli(masters.urls, "status", "job", "--json")[1]
@@ -210,13 +210,15 @@ def test_list_avoids_raising_the_lfu_counters_of_unrelated_keys(cli, masters, ru
     server.command("SET", "job", TOKEN, "PX", HOUR)
     before = [server.command("OBJECT", "FREQ", i) for i in range(60)]
     urls, errors = restricted(server, "~*", *rules), []
-    for prefix in "job", "":  # the first search meets no other key
+    # The prefix "job" matches no unrelated key, so it gives the baseline error counts.
+    for prefix in "job", "":
         server.command("CONFIG", "RESETSTAT")
         assert names(cli(urls, "list", "--json", "--prefix", prefix)) == ["job"]
         errors.append(server.command("INFO", "errorstats"))
     assert errors[0] == errors[1]
     touched = {i for i in range(60) if server.command("OBJECT", "FREQ", i) > before[i]}
-    # Without CLIENT NO-TOUCH, strings and sorted sets that expire have to be read.
+    # `list` has to read expiring strings and sorted sets, as they could be locks. That raises their
+    # counters unless CLIENT NO-TOUCH is available.
     no_touch = rules == ["+@all"] and server.command("COMMAND", "INFO", "client|no-touch")[0]
     assert touched <= {i for i in range(1, 60, 2) if not no_touch and kinds[i % 3][0] != "HSET"}
 
@@ -354,7 +356,7 @@ def test_an_invalid_owner_or_prefix_exits_64_and_names_the_setting(cli, masters,
     assert (status, errors.startswith("redlock-fast: --owner: the text has 129")) == (64, True)
 
 
-# -- probes ------------------------------------------------------------------------------------
+# -- the test locks of `masters` and `bench` ---------------------------------------------------
 
 
 @pytest.mark.parametrize("words", [["masters"], ["bench", "--pairs=1"]])

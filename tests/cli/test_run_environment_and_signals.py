@@ -1,4 +1,4 @@
-"""`run` changes neither a command's environment nor its signals, and never waits for itself."""
+"""`run` passes the environment and signals to its command, and detects a nested `run`."""
 
 import os
 import signal
@@ -10,7 +10,7 @@ import pytest
 from support.command_line import PROGRAM, call, environment, line_of, start
 from support.helpers import eventually
 
-__all__ = ["call", "environment", "start"]  # fixtures
+__all__ = ["call", "environment", "start"]  # marks the imported fixtures as used
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
 

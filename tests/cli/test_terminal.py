@@ -15,7 +15,7 @@ import pytest
 from support.command_line import descendants_of, environment, runs
 from support.helpers import eventually
 
-__all__ = ["environment"]  # a fixture
+__all__ = ["environment"]  # marks the imported fixture as used
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
 
@@ -53,21 +53,21 @@ class Terminal:
         eventually(lambda: self.states() == {"T"})
 
     def job(self) -> list[int]:
-        """The process ids of front, holder and command."""
+        """Return the PIDs of the outer `run` process, its lock-holding child and the command."""
         return descendants_of(self._shell.pid)
 
     def states(self) -> set[str]:
-        """Those of all processes at this terminal, but for the shell."""
+        """Return the /proc state letters of this terminal's processes, except for the shell."""
         states = set()
         for stat in Path("/proc").glob("[0-9]*/stat"):
-            with suppress(OSError):  # it has ended
+            with suppress(OSError):  # the process may have exited
                 state, _, _, session, *_ = stat.read_text().rpartition(")")[2].split()
                 if int(session) == self._shell.pid != int(stat.parent.name):
                     states.add(state)
         return states
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the terminal, and wait for the shell to exit on the hangup."""
         os.close(self._fd)
         self._shell.wait(10)
 
@@ -82,7 +82,6 @@ def terminal(environment: dict[str, str]) -> Iterator[Terminal]:
 def test_a_command_under_run_reads_the_terminal_and_obeys_ctrl_z_fg_bg_and_ctrl_c(
     terminal: Terminal,
 ) -> None:
-    """It reads what is typed; Ctrl-Z stops it, fg and bg go on with it, Ctrl-C ends it."""
     terminal.type(f"{RUN} job -- sed -u 's/^/got /'\n", "\n")
     terminal.type("one\n", "got one")
     terminal.stop()
@@ -90,7 +89,8 @@ def test_a_command_under_run_reads_the_terminal_and_obeys_ctrl_z_fg_bg_and_ctrl_
     terminal.type("two\n", "got two")
     terminal.stop()
     terminal.type("bg\n", "&")
-    # It stops again, as it wants to read. `fg` does not go on with a job that stops meanwhile.
+    # The background job stops again when it reads the terminal. Wait for that, because `fg` does
+    # not resume a job that stops while `fg` is running.
     terminal.type("until jobs -s | grep -q .; do sleep .01; done\n", "$ ")
     terminal.type("fg\n", "sed -u")
     terminal.type("three\n", "got three")
@@ -105,7 +105,7 @@ def is_pending(pid, number):
 
 @pytest.mark.extra
 def test_a_delayed_sigcont_from_fg_does_not_resume_a_job_after_the_next_ctrl_z(terminal):
-    """If the SIGCONT of `fg` were relayed, it could arrive after the next Ctrl-Z."""
+    """If `run` forwarded the SIGCONT from `fg`, it could arrive after the next Ctrl-Z."""
     terminal.type(f"{RUN} job -- sh -c 'echo $((6*7))nd; exec sleep 60'\n", "42nd")
     front, holder, command = terminal.job()
     terminal.stop()
@@ -113,7 +113,9 @@ def test_a_delayed_sigcont_from_fg_does_not_resume_a_job_after_the_next_ctrl_z(t
     try:
         terminal.type("fg\n", "sleep")
         eventually(lambda: terminal.states() == {"S"} and not is_pending(front, signal.SIGCONT))
-        # Relayed in order, this shows when the holder has caught up. It ends a command that runs.
+        # SIGUSR1 is a marker: signals are forwarded in order, so its arrival shows that the holder
+        # process has handled all earlier ones. It also kills the command if that was wrongly
+        # resumed.
         os.kill(front, signal.SIGUSR1)
         eventually(lambda: not is_pending(front, signal.SIGUSR1))
         terminal.stop()
@@ -189,7 +191,6 @@ def test_a_pager_piped_after_run_can_read_the_terminal(terminal: Terminal) -> No
 def test_ctrl_c_aborts_a_shell_script_around_run_but_exit_status_130_does_not(
     terminal: Terminal,
 ) -> None:
-    """And not with a command whose exit status looks like it."""
     typed = f'{RUN} job -- sh -c "exit 130"; {RUN} job -- sed -u s/^/got./; echo next'
     terminal.type(f"bash -c '{typed}'\n", "\n")
     terminal.type("one\n", "got.one")

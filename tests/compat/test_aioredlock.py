@@ -1,6 +1,7 @@
 """The drop-in for aioredlock.
 
-(The original cannot be asked beside it: it needs aioredis 1, which Python 3.12 cannot import.)
+These tests do not compare it with the original, which needs aioredis 1. Python 3.12 cannot import
+that.
 """
 
 from __future__ import annotations
@@ -44,13 +45,13 @@ Test = Callable[..., Coroutine[Any, Any, None]]
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stalled test machine does not disturb."""
+    """Use a long timeout, so that a stall of the test machine fails no test."""
     monkeypatch.setattr(Aioredlock, "master_timeout", 1.0)
 
 
 @asynccontextmanager
 async def _manager(places: Any, retry_count: int = 1, **settings: Any) -> AsyncIterator[Aioredlock]:
-    """A manager that is connected: else a quorum may grant its first lock before the others."""
+    """Yield a connected manager, so that even its first lock reaches all masters at once."""
     manager = Aioredlock([getattr(each, "url", each) for each in places], retry_count, **settings)
     await manager._rf_client.connect()
     try:
@@ -59,7 +60,7 @@ async def _manager(places: Any, retry_count: int = 1, **settings: Any) -> AsyncI
         await manager.destroy()
 
 
-# -- the same as the original ------------------------------------------------------------------
+# -- behaviour that matches the original library -----------------------------------------------
 
 
 @pytest.mark.case("C34")
@@ -122,7 +123,7 @@ def test_a_lock_without_a_timeout_is_renewed_until_a_rival_takes_the_key(
 ) -> None:
     async def main() -> None:
         async with _manager(masters, internal_lock_timeout=0.3) as manager:
-            await manager.lock("res")  # which the program forgets
+            await manager.lock("res")  # keep no reference to the lock
             start = time.monotonic()
             while time.monotonic() < start + 0.5:
                 await asyncio.sleep(0.02)
@@ -169,7 +170,8 @@ def test_acquiring_a_held_lock_raises_after_the_configured_attempts_and_delays(
             with Stopwatch() as watch, pytest.raises(LockAcquiringError):
                 await manager.lock("res")
             assert watch.ms < SLACK_MS
-            assert await manager.is_locked("res")  # behind the last SET
+            # This query follows the SET on each connection, so the counts below include that SET.
+            assert await manager.is_locked("res")
             assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
         async with _manager(masters, 3) as manager:
             with Stopwatch() as watch, pytest.raises(LockAcquiringError):
@@ -185,7 +187,8 @@ def test_expired_unreleased_locks_are_removed_from_the_manager(
     masters: LocalMasters, run: Run
 ) -> None:
     async def main() -> None:
-        async with _manager(masters, 100) as manager:  # an attempt may outlast its ttl
+        # Allow retries: on a busy machine, an attempt may take longer than the short ttl.
+        async with _manager(masters, 100) as manager:
             await manager.lock("held")
             for i in range(63):
                 await manager.lock(f"res {i}", 0.02)
@@ -217,7 +220,7 @@ def test_another_manager_can_take_over_a_lock_only_with_the_same_identifier(
             assert sorted(pttls_of(masters, "res"))[1] > 60_000
             await taken.release()
             await soon(lambda: are_clean(masters))
-            for _ in range(3):  # the same one again
+            for _ in range(3):  # an identifier can be reused after a release
                 async with await manager.lock("res", 60, "worker 17"):
                     assert await other.is_locked("res")
 
@@ -232,9 +235,8 @@ def test_acquiring_again_with_the_same_identifier_extends_the_held_lock(
         async with _manager(masters, internal_lock_timeout=0.3) as manager:
             lock = await manager.lock("res", 60, "worker 17")
             assert await manager.lock("res", 1, "worker 17") is lock
-            assert (
-                lock._rf_held.remaining() < 1000
-            )  # the lock claims no more than the masters grant
+            # The shorter ttl on the masters must also shorten the validity that the client assumes.
+            assert lock._rf_held.remaining() < 1000
             assert await manager.lock("res", None, "worker 17") is lock
             await asyncio.sleep(0.35)
             assert lock.valid
@@ -252,7 +254,7 @@ def test_get_lock_lets_another_manager_extend_and_release_a_lock(
             assert await manager.get_lock("res", lock.id) is lock
             found = await other.get_lock("res", lock.id)
             assert found.valid
-            assert min(pttls_of(masters, "res")) > 50_000  # as it was
+            assert min(pttls_of(masters, "res")) > 50_000  # `get_lock` leaves the ttl unchanged
             await found.extend()
             await soon(lambda: max(pttls_of(masters, "res")) <= 10_000)
             await found.release()
@@ -270,7 +272,7 @@ def test_get_lock_lets_another_manager_extend_and_release_a_lock(
     run(main())
 
 
-# -- better than the original ------------------------------------------------------------------
+# -- improvements over the original library ----------------------------------------------------
 
 
 @pytest.mark.case("C30")
@@ -279,11 +281,12 @@ def test_releasing_an_expired_lock_raises_and_keeps_the_next_holders_lock(
     masters: LocalMasters, run: Run
 ) -> None:
     async def main() -> None:
-        async with _manager(masters, 100) as manager:  # an attempt may outlast its ttl
+        # Allow retries: on a busy machine, an attempt may take longer than the short ttl.
+        async with _manager(masters, 100) as manager:
             late = await manager.lock("res", 0.1)
             manager.retry_count = 1
             await asyncio.sleep(0.12)
-            assert not late.valid  # nor does an extension revive it
+            assert not late.valid
             with pytest.raises(RuntimeError, match="not valid"):
                 await late.extend()
             lock = await manager.lock("res", LONG)
@@ -362,7 +365,7 @@ def test_with_a_majority_down_all_calls_but_release_raise_lock_runtime_error(
                     await call()
                 assert isinstance(caught.value, LockError)
             assert lock.valid
-            await lock.release()  # it was ours until now
+            await lock.release()  # no error: the lock was valid until this release
 
     run(main())
 

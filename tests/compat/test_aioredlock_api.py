@@ -1,4 +1,4 @@
-"""The drop-in for aioredlock, as far as no server is needed: names, arguments, errors."""
+"""The names, arguments and errors of the drop-in for aioredlock. No server is needed."""
 
 from __future__ import annotations
 
@@ -45,7 +45,6 @@ def test_invalid_retry_settings_raise_and_valid_ones_set_retries_and_pauses() ->
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
 def test_an_invalid_lock_timeout_raises_before_anything_is_awaited() -> None:
-    """Raised before anything is awaited."""
     manager = Aioredlock(ONE)
     odd: list[Any] = [0, -1, 0.0005, 0.002, "10", True, math.nan, math.inf, 2**53, 10**30]
     for value in odd:
@@ -83,7 +82,7 @@ def test_a_connection_hook_is_ignored_with_a_warning(hook: str) -> None:
         manager = Aioredlock([{"host": "127.0.0.1", hook: object}])
     assert [warning.filename for warning in caught] == [__file__]
     assert compat.path_of(manager).fast
-    Aioredlock([{"host": "127.0.0.1", hook: None}])  # no warning
+    Aioredlock([{"host": "127.0.0.1", hook: None}])  # a hook set to None gives no warning
 
 
 def test_creating_an_aioredlock_sentinel_raises_configuration_error() -> None:
@@ -91,7 +90,7 @@ def test_creating_an_aioredlock_sentinel_raises_configuration_error() -> None:
         Sentinel(("127.0.0.1", 26379), master="name")
 
 
-# -- the original's names ----------------------------------------------------------------------
+# -- `compat.install` and the original's exception classes -------------------------------------
 
 _NAMES = """
 from redlock_fast import compat
@@ -107,7 +106,7 @@ print(Aioredlock.__module__, aioredlock.errors.AioredlockError.__module__)
 def test_install_uses_the_original_exceptions_only_if_aioredlock_is_importable(
     tmp_path: Path, state: str
 ) -> None:
-    """Python 3.12 lacks a module that the original imports."""
+    """The state "broken" simulates Python 3.12, which lacks a module that aioredlock imports."""
     if state != "absent":
         package = tmp_path / "aioredlock"
         package.mkdir()

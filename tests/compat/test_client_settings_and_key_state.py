@@ -1,4 +1,4 @@
-"""Drop-ins follow the settings of the user's client, and the server's word on their keys."""
+"""Drop-ins follow the user's client settings, and let the server decide whether a lock is held."""
 
 import gc
 import threading
@@ -45,11 +45,11 @@ def proxy(server, make_proxy):
 def cut(proxy):
     proxy.refusing = True
     proxy.reset()
-    time.sleep(0.1)  # so that the connection is idle, and is checked before it is used
+    time.sleep(0.1)  # after this idle time, the drop-in checks the connection before using it
 
 
 def healing(scene, proxy, **options):
-    """A client at whose second retry the proxy works again."""
+    """Return a client whose backoff restores the proxy just before the second retry."""
 
     class Backoff(ConstantBackoff):
         def compute(self, failures):
@@ -65,7 +65,7 @@ def outage_of(subject):
 
 
 def renewed(scene, client, monkeypatch):
-    """A held lock without a timeout, whose lease is half a second."""
+    """Acquire a lock without a timeout, which the drop-in renews with a ttl of half a second."""
     monkeypatch.setattr(BaseLock, "default_timeout", 0.5)
     subject = scene.subject(client, seconds=None)
     subject.lock.internal_lock_timeout = 0.5
@@ -134,7 +134,8 @@ def test_a_failed_release_is_completed_later_only_for_a_generated_token(
             subject.release()
         proxy.heal()
         time.sleep(0.05)
-        assert subject.locked() == is_chosen  # a pending delete goes first
+        # For a generated token, the delete is resent before this query, so the key is gone.
+        assert subject.locked() == is_chosen
         assert ("is not repeated" in caplog.text) == is_chosen
 
 
@@ -150,7 +151,7 @@ def test_the_failed_release_of_a_chosen_token_can_be_repeated(server, proxy, kin
             with pytest.raises(outage_of(subject)):
                 subject.release()
         proxy.heal()
-        time.sleep(0.05)  # the shortest time between two connects
+        time.sleep(0.05)  # wait out the minimum interval between connection attempts
         subject.release()
         signals = [b"lock-signal:res"] if kind is dropins.PythonRedisLock else []
         assert server.keys() == signals
@@ -197,7 +198,8 @@ def test_a_release_by_another_lock_object_logs_a_loss_only_if_the_key_is_gone(
         second.inherit(first)
         if not is_there:
             server.command("DEL", kind.key)
-        with nullcontext() if is_there else suppress(Exception):  # each kind has its own error
+        # Each library raises a different exception for a lost lock.
+        with nullcontext() if is_there else suppress(Exception):
             second.release()
         assert not server.command("EXISTS", kind.key)
         assert ("was lost" in caplog.text) != is_there
@@ -257,7 +259,9 @@ def test_renewal_ends_when_the_server_lacks_the_key(server, proxy, caplog, monke
         proxy.heal()
         eventually(lambda: "was lost" in caplog.text)
         assert not server.keys()
-        with suppress(Exception):  # each kind has its own error; this lets go of its client
+        # Release so that the lock stops referencing its client. Each library raises a different
+        # exception here.
+        with suppress(Exception):
             subject.release()
 
 
@@ -506,7 +510,7 @@ def test_polling_during_a_limited_wait_slows_down_to_the_sleep_interval(server, 
         lock.sleep = 1
         refresh_stats([server])
         assert not scene.call(lock.acquire, blocking_timeout=10)
-    assert calls_of(server)["set"] < 130  # about 200 at its first pace
+    assert calls_of(server)["set"] < 130  # about 200 if the polling never slowed down
 
 
 @pytest.mark.parametrize("kind", SINGLE)

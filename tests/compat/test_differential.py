@@ -1,4 +1,4 @@
-"""A few seeds of `differential/run.py`. `make peer-suites` runs many."""
+"""Run `differential/run.py` with a few seeds. `make peer-suites` runs it with many."""
 
 import subprocess
 import sys

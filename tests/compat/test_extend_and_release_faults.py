@@ -1,4 +1,4 @@
-"""Faults after which the originals still have their key, or have deleted it. So do the drop-ins."""
+"""After a fault in an extension or release, a drop-in leaves the same keys as its original."""
 
 import asyncio
 import inspect
@@ -41,7 +41,7 @@ async def result(value):
     return await value if inspect.isawaitable(value) else value
 
 
-# Each acquires a lock for a second, calls `fault`, and extends it for an hour.
+# Each `by_*` function acquires a lock for a second, calls `fault`, and extends the lock to an hour.
 
 
 async def by_redis_py(url, fault, library=redis, drop_in=redis_lock):
@@ -86,7 +86,7 @@ async def by_aioredlock(url, fault):
     lock = await manager.lock("name", 1)
     fault()
     await manager.extend(lock, LONG)
-    return manager  # its `destroy` releases the lock
+    return manager  # not destroyed here, because `destroy` would release the lock
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_an_extend_racing_a_release_does_not_shorten_the_next_lock_with_that_tok
     proxy = make_proxy(server)
 
     async def race(extend, release):
-        await extend()  # so that the server knows the script
+        await extend()  # load the script into the server's cache
         proxy.down.holding = True
         calls = asyncio.gather(extend(), release(), return_exceptions=True)
         await soon(lambda: server.command("SET", "name", "job", "NX", "PX", HOUR))

@@ -1,6 +1,6 @@
-"""The drop-ins for redis-py's `Lock` where masters move: Sentinel's fail-overs, a Cluster's slots.
+"""The drop-ins for redis-py's `Lock` during Sentinel failovers and Cluster slot migrations.
 
-On real servers: a master with a replica and a Sentinel, and three nodes of a Cluster.
+The servers are real: a master with a replica and a Sentinel, and a Cluster of three nodes.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from redlock_fast.testing import LocalCluster, LocalSentinel
 
 pytestmark = pytest.mark.extra
 
-# Until a fail-over is over, or a Cluster is ready.
+# The longest wait for a lock after a failover or slot migration.
 LIMIT_S = 30.0
 
 
@@ -40,7 +40,7 @@ LIBRARIES = {
 
 @pytest.fixture(params=LIBRARIES)
 def api(request: pytest.FixtureRequest) -> Iterator[Any]:
-    """As the common fixture, with the classes of a library's clients and of their drop-in."""
+    """Like the shared `api` fixture, plus one library's Sentinel, Cluster and drop-in classes."""
     is_sync = request.param.endswith("threads")
     with Threads() if is_sync else Tasks() as api:
         api.sentinel, api.cluster = LIBRARIES[request.param]
@@ -90,7 +90,9 @@ def test_held_locks_and_waiters_survive_a_sentinel_failover(
     before = watched.primary
     after = watched.failover("forced" if planned else "crash")
     eventually(lambda: b"role:master" in after.command("INFO", "replication"))
-    if planned:  # as Sentinel does, ten seconds later; until then both take commands
+    # Demote the old primary now. Sentinel would take ten seconds to do so, and both servers accept
+    # writes until then.
+    if planned:
         before.command("REPLICAOF", "127.0.0.1", after.port)
 
     assert api.call(make("new", timeout=10).acquire, blocking=False)
@@ -102,7 +104,8 @@ def test_held_locks_and_waiters_survive_a_sentinel_failover(
     waiter.join(LIMIT_S)
     assert waiting == [True]
     api.call(renewed.release)
-    eventually(lambda: sorted(after.keys()) == [b"lasting", b"new"])  # the queue ends later
+    # The wait queue's key is deleted a little later.
+    eventually(lambda: sorted(after.keys()) == [b"lasting", b"new"])
     for each in (client, *manager.sentinels):
         api.close(each)
 
@@ -119,14 +122,14 @@ def servers() -> Iterator[LocalCluster]:
 @pytest.fixture
 def cluster(servers: LocalCluster, api: Any) -> Iterator[Any]:
     """A client of the Cluster."""
-    # In a list, because an asyncio client would be awaited.
+    # Wrapped in a list, because `api.call` would await an asyncio client, which is awaitable.
     client = api.call(lambda: [api.cluster(host="127.0.0.1", port=servers.nodes[0].port)])[0]
     yield client
     api.close(client)
     servers.nodes.flush_all()
 
 
-# (valkey-py leaves connections open when an asyncio client of its learns of a move.)
+# valkey-py's asyncio client is left out, because it leaks connections when a slot moves.
 where_slots_move = pytest.mark.parametrize(
     "api", ["redis threads", "valkey threads", "redis asyncio"], indirect=True
 )
@@ -183,7 +186,7 @@ def test_renewal_and_waiting_continue_after_the_cluster_slot_migrates(
 def test_python_redis_lock_acquires_signals_and_resets_in_a_cluster(
     servers: LocalCluster, cluster: Any
 ) -> None:
-    """Its release is told by a key that another node may have."""
+    """A release writes a signal key, which may belong to a different node than the lock's key."""
     lock = python_redis_lock.Lock(cluster, "res", expire=60, strict=False)
     with lock:
         assert lock.get_owner_id() == lock.id
@@ -196,7 +199,6 @@ def test_python_redis_lock_acquires_signals_and_resets_in_a_cluster(
 def test_70_locks_in_a_cluster_are_all_acquired_and_released(
     servers: LocalCluster, cluster: Any, api: Any
 ) -> None:
-    """More than have a connection that stays."""
     locks = [cluster.lock(f"res {i}", timeout=60, lock_class=api.lock) for i in range(70)]
     assert all(api.call(lock.acquire) for lock in locks)
     assert sum(len(node.keys()) for node in servers.nodes) == len(locks)

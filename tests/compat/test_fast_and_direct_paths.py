@@ -1,4 +1,8 @@
-"""Which path the drop-ins take, that the server decides on both, and when connections close."""
+"""The drop-ins' fast path (our own connections) and direct path (the user's client).
+
+Tests which path is chosen, that the server decides on both whether a lock is held, and when
+connections are closed.
+"""
 
 import asyncio
 import functools
@@ -239,7 +243,8 @@ def test_an_object_assigned_to_lock_local_receives_the_token(scene, master):
     lock.local = SimpleNamespace(token=None)
     with lock:
         assert master.command("GET", "res") == lock.local.token
-        assert master.command("TTL", "res") == -1  # nothing would renew it
+        # The key has no ttl, because a lock with a replaced `local` is not renewed.
+        assert master.command("TTL", "res") == -1
     assert (master.keys(), lock.local.token) == ([], None)
 
 
@@ -287,12 +292,12 @@ def test_a_failed_minority_delays_no_call_and_keeps_no_key(scene, masters, fault
             if "extend" in verbs:
                 holder.extend()
             holder.release()
-        assert watch.ms < 2 * SLACK_MS  # their timeout is 5 s
+        assert watch.ms < 2 * SLACK_MS  # waiting for the failed server would take 5 s
     (masters.resume if fault == "pause" else masters.restart)(0)
     eventually(lambda: are_clean(masters))
 
 
-# -- through the user's clients ----------------------------------------------------------------
+# -- the direct path, through the user's clients -----------------------------------------------
 
 
 @pytest.mark.extra
@@ -332,7 +337,8 @@ def test_a_cancelled_attempt_leaves_no_key(scene, master):
 
     lock = scene.subject(scene.client(master, Stuck)).lock
     attempt = asyncio.run_coroutine_threadsafe(lock.acquire(), scene.bridge.loop)
-    eventually(stuck.is_set)  # during the send, `wait_for` of CPython 3.11 may lose a cancellation
+    # Cancel only after the SET: during the send, CPython 3.11's `wait_for` may lose a cancellation.
+    eventually(stuck.is_set)
     assert master.keys()
     attempt.cancel()
     eventually(lambda: not master.keys())
@@ -370,7 +376,7 @@ def test_a_waiter_on_a_customized_client_times_out_or_acquires_after_the_release
         assert waiter.result()
 
 
-# -- the server decides ------------------------------------------------------------------------
+# -- the server decides whether a lock is held -------------------------------------------------
 
 
 @pytest.mark.extra
@@ -396,11 +402,11 @@ def test_a_lapsed_lock_whose_key_was_extended_elsewhere_can_be_released_or_exten
 # -- connections and imports -------------------------------------------------------------------
 
 
-@only(*SINGLE, *SEVERAL[:-1])  # aioredlock's manager has `destroy`
+@only(*SINGLE, *SEVERAL[:-1])  # not aioredlock, whose connections are closed by `destroy`
 def test_closing_the_users_client_closes_the_drop_ins_connections(scene, master):
     client = scene.client(master)
     subject = scene.subject(client)
-    for held in (False, True):  # as the client, the lock works again after a close
+    for held in (False, True):  # like the client, the lock remains usable after a close
         assert subject.acquire()
         if held:
             scene.close(client)

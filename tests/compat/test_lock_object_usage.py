@@ -1,4 +1,4 @@
-"""What programs do with the originals' lock objects: drop them, share them, raise through them."""
+"""Drop-in lock objects that are garbage-collected, shared, subclassed or exited by an exception."""
 
 import asyncio
 import dataclasses
@@ -32,7 +32,7 @@ def brief(monkeypatch):
 
 
 def outlasts_its_ttl(master):
-    """Wait until the only key is renewed; then delete it, and wait for the renewal to end."""
+    """Wait until the server's only key is renewed, then delete it. Return the reply to DEL."""
     gc.collect()
     (key,) = master.keys()
     eventually(lambda: master.command("PTTL", key) < 500)
@@ -63,7 +63,9 @@ def test_a_with_block_in_a_garbage_collected_generator_leaves_no_key(kind, serve
     next(generators[0])
     with ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
         patch.setattr("sys.unraisablehook", lambda error: None)
-        pool.submit(generators.clear).result()  # another thread cannot release redis-py's lock
+        # Finalize the generator in another thread, which lacks redis-py's thread-local token and so
+        # cannot release the lock.
+        pool.submit(generators.clear).result()
     gc.collect()
     eventually(lambda: not masters[0].keys())
 
@@ -80,7 +82,7 @@ def test_an_asyncio_lock_is_still_renewed_after_its_object_is_dropped(kind, run,
                 await aioredlock.Aioredlock(masters.urls[:1], internal_lock_timeout=0.6).lock("res")
             assert await asyncio.to_thread(outlasts_its_ttl, masters[0])
             await asyncio.to_thread(eventually, lambda: "was lost" in caplog.text)
-        # The loop drops the lost lock after that message, and its connection with it.
+        # The event loop frees the lost lock, and so its connection, only after logging the loss.
         await asyncio.to_thread(eventually, lambda: not gc.collect() and not clients_of(masters[0]))
 
     run(main())

@@ -1,4 +1,4 @@
-"""`python -m redlock_fast.compat check`: what it says of code, and what it leaves alone."""
+"""What `python -m redlock_fast.compat check` reports about source code, and what it ignores."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from redlock_fast import compat
 from redlock_fast.compat._check import check
 from redlock_fast.compat._check.differences import DIFFERENCES, REPLACED
 
-# Each line that differs says what is to be found there, one `#:` for each.
+# In these samples, each `#:` marks one finding that is expected on its line.
 REDLOCK_PY = """
 import logging
 from unittest import mock
@@ -344,11 +344,11 @@ def test_a_reported_difference_shows_no_password_from_the_source() -> None:
     assert "S3cr3t" not in found.text
 
 
-# -- the command -----------------------------------------------------------------------------------
+# -- the command line ------------------------------------------------------------------------------
 
 
 def _run(*args: str | Path, cwd: Path) -> tuple[int, list[str], str]:
-    """Its exit status, what it prints, and its errors."""
+    """Run `python -m redlock_fast.compat`. Return its exit status, output lines and stderr."""
     done = subprocess.run(
         [sys.executable, "-m", "redlock_fast.compat", *args],
         capture_output=True,

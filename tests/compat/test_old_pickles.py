@@ -1,4 +1,7 @@
-"""Drop-ins that 0.7.0 has pickled still work. Run with 0.7.0, this file prints their pickles."""
+"""Drop-in locks pickled by version 0.7.0 can still be loaded and used.
+
+To generate pickles-0.7.0.json, run this file as a script with that version.
+"""
 
 import copy
 import io
@@ -103,7 +106,8 @@ def test_an_assigned_script_and_auto_renewal_are_kept(load, masters):
     with redis.from_url(masters.urls[0]) as client:
         assert "script" in path_of(load("own script", client)).reason
         lock = load("python_redis_lock", client)
-        assert lock.acquire(timeout=200)  # above `expire`, which only `auto_renewal` allows
+        # A timeout above `expire` would raise if `auto_renewal` had been lost.
+        assert lock.acquire(timeout=200)
         lock.release()
 
 

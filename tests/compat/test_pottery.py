@@ -1,6 +1,6 @@
-"""The drop-in for pottery's locks, beside the original where both can be asked.
+"""The drop-in for pottery's locks, compared with the original where possible.
 
-Each difference that is meant has a test that shows what the original does instead.
+Each intended difference has a test that shows what the original does instead.
 """
 
 from __future__ import annotations
@@ -59,25 +59,27 @@ LONG = HOUR / 1000
 
 @pytest.fixture(autouse=True)
 def _patient(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A stalled test machine does not disturb. And connections end with the test.
+    """Use a long timeout to tolerate machine stalls, and close the connections after the test.
 
-    (Else they would end with the redis-py clients, which pytest keeps a little longer.)
+    Otherwise they would stay open as long as the redis-py clients, which pytest keeps longer.
     """
-    # The original returns at a quorum. Its other threads would lock, and connect, after the test.
+    # Make pottery wait for all its threads. It normally returns at a quorum, and the remaining
+    # threads could connect and set keys after the test.
     monkeypatch.setattr(original.redlock, "BailOutExecutor", ThreadPoolExecutor)
     for kind in (Redlock, AIORedlock):
         monkeypatch.setattr(kind, "master_timeout", 1.0)
     yield
     pools._cache.clear()
-    for client in list(fast._open):  # one that has deletions to retry outlives its users
+    for client in list(fast._open):  # a client with pending deletes would otherwise stay open
         client.close()
 
 
 @pytest.fixture
 def _hasty(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
-    """For tests that kill masters, or each wait for them would take long."""
+    """Shorten the timeouts, so that tests that kill masters do not wait long for them."""
     monkeypatch.setattr(Redlock, "master_timeout", SLACK_MS / 1000)
-    monkeypatch.setattr(fast, "_open", set())  # keeps the clients, to be closed after the test
+    # Replace the WeakSet, so that the internal clients survive until the teardown closes them.
+    monkeypatch.setattr(fast, "_open", set())
     monkeypatch.setattr(pottery_base, "_ERROR_CHECK_S", 0.2)
 
 
@@ -91,13 +93,13 @@ def clients(masters: LocalMasters) -> Iterator[frozenset[Any]]:
 
 
 def _lock(clients: Any, auto_release_time: float = LONG, **settings: Any) -> Redlock:
-    """A lock whose client is connected: else a quorum may grant it before the others are there."""
+    """Return a connected lock, so that even its first acquire reaches all masters at once."""
     lock = Redlock(key="res", masters=clients, auto_release_time=auto_release_time, **settings)
     lock._rf_client.connect()
     return lock
 
 
-# -- the same as the original ------------------------------------------------------------------
+# -- behaviour that matches the original library -----------------------------------------------
 
 
 @pytest.mark.case("C34")
@@ -112,7 +114,7 @@ def test_acquire_excludes_others_release_frees_and_a_second_release_raises(
     assert all(1500 - SLACK_MS < pttl <= 1500 for pttl in pttls_of(masters, KEY))
     assert 1.5 - SLACK_MS / 1000 < lock.locked() <= 1.5 * 0.99 - 0.002
     assert other.acquire(blocking=False) is False
-    assert other.locked() == 0  # by its meaning: what this object holds
+    assert other.locked() == 0  # pottery's `locked` reports only this object's own lock
     assert lock.release() is None  # type: ignore[func-returns-value]
     eventually(lambda: are_clean(masters))
     assert lock.locked() == 0
@@ -142,7 +144,7 @@ def test_extend_resets_the_ttl_and_raises_if_unlocked_or_over_num_extensions(
     lock = _lock(clients, 5.0, num_extensions=2)
     with pytest.raises(ExtendUnlockedLock):
         lock.extend()
-    for _ in range(2):  # each grant may be extended as often
+    for _ in range(2):  # each acquire resets the count of extensions
         with lock:
             lock.auto_release_time = LONG
             lock.extend()
@@ -206,7 +208,8 @@ def test_acquire_waits_as_blocking_and_timeout_specify_and_logs_the_wait(
 
 @pytest.mark.case("C135")
 def test_acquire_with_timeout_zero_gets_a_free_lock_unlike_the_original(clients: Any) -> None:
-    assert not original.Redlock(key="res", masters=clients).acquire(timeout=0)  # without a try
+    # With timeout=0, the original returns without making an attempt.
+    assert not original.Redlock(key="res", masters=clients).acquire(timeout=0)
     assert _lock(clients).acquire(timeout=0)
 
 
@@ -219,7 +222,7 @@ def test_a_lock_acquired_in_one_thread_can_be_released_in_another(clients: Any, 
     lock.release()
 
 
-# -- better than the original ------------------------------------------------------------------
+# -- improvements over the original library ----------------------------------------------------
 
 
 @pytest.mark.case("C31")
@@ -353,7 +356,7 @@ def test_a_forked_child_does_not_hold_its_parents_lock(clients: Any) -> None:
 def test_locks_share_connections_until_the_masters_are_dropped(masters: LocalMasters) -> None:
     before = clients_of(masters[0])
     gc.collect()
-    gc.disable()  # no cycle keeps them
+    gc.disable()  # reference counting alone must close the connections
     try:
         servers = {redis.Redis.from_url(url) for url in masters.urls}
         for i in range(5):
@@ -410,7 +413,8 @@ def test_synchronize_holds_the_lock_in_a_coroutine_and_rejects_a_generator(
     clients: Any, masters: LocalMasters, run: Run
 ) -> None:
     async def locked() -> bool:
-        return values_of(masters, KEY).count(None) < 2  # the original leaves one now and then
+        # Require a majority, because the original sometimes leaves one key after a release.
+        return values_of(masters, KEY).count(None) < 2
 
     def generate() -> Iterator[int]:
         yield 1
@@ -541,7 +545,6 @@ def test_a_cancelled_acquire_leaves_no_key(masters: LocalMasters, run: Run, kind
 def test_successive_event_loops_share_a_connection_but_concurrent_loops_do_not(
     aio_clients: Any, masters: LocalMasters
 ) -> None:
-    """One after the other they share it; at the same time they do not."""
     lock = AIORedlock(key="res", masters=aio_clients)
     before = clients_of(masters[0])
 

@@ -1,4 +1,4 @@
-"""The drop-in for pottery's locks, as far as no server is needed: names, arguments, errors."""
+"""The names, arguments and errors of the drop-in for pottery's locks. No server is needed."""
 
 from __future__ import annotations
 

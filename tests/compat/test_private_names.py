@@ -1,4 +1,8 @@
-"""A subclass of a drop-in may use any ordinary private name that the original leaves free."""
+"""A drop-in's private attributes cannot collide with those of a user's subclass.
+
+Each starts with `_rf_`, unless the original has the same name. Private names without that prefix
+are called "ordinary" here.
+"""
 
 import copy
 import inspect
@@ -11,7 +15,7 @@ from support.dropins import SEVERAL, SINGLE, Prefixing, scene_of
 
 from redlock_fast.compat import pottery
 
-# The test environment cannot import these originals. These names of theirs are also the drop-ins'.
+# The private names that drop-ins share with originals that the test environment cannot import.
 NOT_INSTALLED = {
     "RedLock": {"_acquire"},
     "ReentrantRedLock": {"_acquire"},
@@ -25,7 +29,7 @@ def ordinary(names):
 
 
 def private_names(kind):
-    """Return a class's ordinary private names, and those that its methods use on `self`."""
+    """Return the `_names` without the prefix `_rf_` that a class defines or uses on `self`."""
     names = set(dir(kind))
     for base in kind.__mro__:
         for member in vars(base).values():

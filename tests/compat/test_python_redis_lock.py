@@ -1,6 +1,6 @@
-"""The drop-in for python-redis-lock, beside the original.
+"""The drop-in for python-redis-lock, compared with the original.
 
-Each difference that is meant has a test that shows what the original does instead.
+Each intended difference has a test that shows what the original does instead.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from redlock_fast.testing import LocalMaster, MakeLocalMasters
 
 pytestmark = pytest.mark.extra
 
-original: Any = import_module("redis_lock")  # mypy would take a file in bench for it
+original: Any = import_module("redis_lock")
 
 KEY, SIGNAL = "lock:res", "lock-signal:res"
 BOTH = pytest.mark.parametrize("kind", [original.Lock, Lock])
@@ -72,7 +72,7 @@ def _in_thread(work: Callable[[], Any]) -> threading.Thread:
     return thread
 
 
-# -- the same as the original ------------------------------------------------------------------
+# -- behaviour that matches the original library -----------------------------------------------
 
 
 @pytest.mark.case("C164")
@@ -184,7 +184,7 @@ def test_a_thread_whose_key_was_deleted_cannot_release_the_next_holders_lock(
 ) -> None:
     lock = kind(server, "res", expire=1)
     assert lock.acquire()
-    server.delete(KEY)  # it has expired, say
+    server.delete(KEY)  # simulate the key's expiry
     _in_thread(lock.acquire).join(20)
     if kind is Lock:
         with pytest.raises(NotAcquired):
@@ -263,7 +263,7 @@ def test_an_invalid_expire_raises_before_any_command_is_sent(
     with pytest.raises(ValueError, match="ttl"):
         Lock(server, "other", 0.0005).acquire()
     assert not {"set", "evalsha", "eval", "pexpire"} & calls_of(master).keys()
-    lock.extend(0)  # as the original: for as long as the constructor says
+    lock.extend(0)  # as in the original, 0 means the constructor's `expire`
     assert _is_lasting(master, 10_000)
     lock.release()
 
@@ -288,7 +288,7 @@ def test_invalid_acquire_timeouts_raise_the_same_errors_as_the_original(
 def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
     server: redis.Redis, master: LocalMaster, way: Any
 ) -> None:
-    """(With a timeout of 0 the original waits without a limit.)"""
+    """The original differs: it treats a timeout of 0 as unlimited."""
     occupy([master], KEY)
     lock = Lock(server, "res", 10)
     lock.locked()
@@ -296,7 +296,8 @@ def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
     with Stopwatch() as watch:
         assert lock.acquire(**way) is False
     assert watch.ms < SLACK_MS
-    assert lock.locked()  # behind the last SET
+    # This query follows the SET on each connection, so the counts below include that SET.
+    assert lock.locked()
     assert calls_of(master)["set"] == 1
     master.command("DEL", KEY)
     assert lock.acquire(**way)
@@ -313,7 +314,7 @@ def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
 def test_a_waiter_acquires_soon_after_a_release_by_the_original_or_the_drop_in(
     server: redis.Redis, master: LocalMaster, holder: Any, waiter: Any, most_ms: float
 ) -> None:
-    """(Of a release by the original ours learn when they ask the next time.)"""
+    """The original's release does not notify a drop-in, which sees it only at its next poll."""
     first, second = holder(server, "res", 60), waiter(server, "res", 60)
     got: list[float] = []
 
@@ -380,7 +381,10 @@ def test_a_release_with_signal_expire_zero_writes_no_signal_key(
 def test_a_release_on_a_hung_server_returns_at_the_timeout_and_deletes_later(
     master: LocalMaster,
 ) -> None:
-    """The lock was ours until then, so it is no error; and redis-py is not asked to wait."""
+    """The lock was valid until the release, so nothing is raised.
+
+    Signalling the original's waiters must not add a second wait for the server.
+    """
     with redis.Redis(port=master.port, socket_timeout=0.1) as client:
         lock = Lock(client, "res", 10)
         assert lock.acquire()
@@ -409,15 +413,18 @@ def test_a_with_block_that_lost_its_lock_raises_notacquired_unless_the_body_rais
             lose(KeyError("body"))
         assert "NotAcquired" in caught.value.__notes__[0]
     else:
-        with pytest.raises(NotAcquired):  # and the other is not raised
+        with pytest.raises(NotAcquired):  # the original replaces the body's KeyError
             lose(KeyError("body"))
 
 
-# -- a mixed fleet -----------------------------------------------------------------------------
+# -- concurrent users of one lock --------------------------------------------------------------
 
 
 def test_releasing_a_lost_lock_never_frees_a_lock_that_another_thread_just_acquired(master):
-    """The other thread acquires at each point of the look-up of the caller's lock, in turn."""
+    """Each iteration lets the other thread acquire at a later point inside `_mine`.
+
+    `release` calls that function to find the calling thread's lock.
+    """
     client = redis.Redis.from_url(master.url)
     with client, ThreadPoolExecutor(1) as other:
         for point in itertools.count():
@@ -446,7 +453,7 @@ def test_releasing_a_lost_lock_never_frees_a_lock_that_another_thread_just_acqui
 def test_after_a_cross_thread_release_the_first_thread_can_release_the_next_acquisition(
     master, monkeypatch
 ):
-    """Also if the next thread acquires before that release has returned."""
+    """A third thread acquires the lock before the cross-thread release has returned."""
     client = redis.Redis.from_url(master.url)
     with client, ThreadPoolExecutor(1) as releaser, ThreadPoolExecutor(1) as successor:
         lock = Lock(client, "res", expire=60)

@@ -1,4 +1,4 @@
-"""The drop-in for python-redis-lock, as far as no server is needed: names, errors, `install`."""
+"""The names, errors and `install` of the drop-in for python-redis-lock. No server is needed."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ import redis
 from redlock_fast.compat import python_redis_lock, python_redis_lock_errors
 from redlock_fast.compat.python_redis_lock import Lock
 
-original: Any = import_module("redis_lock")  # mypy would take a file in bench for it
+original: Any = import_module("redis_lock")
 
 
 @pytest.mark.case("C164")
 def test_names_signatures_and_defaults_match_the_original() -> None:
-    # Scripts, which the drop-in has no use for.
+    # Ignore the original's Lua script attributes, which the drop-in does not need.
     scripts = {name for name in dir(original.Lock) if name.endswith(("_script", "_scripts"))}
     names = {name for name in dir(original.Lock) if not name.startswith("_")} - scripts
     assert names - {"blocking"} <= set(dir(Lock))

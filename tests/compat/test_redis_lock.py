@@ -1,6 +1,6 @@
-"""The drop-ins for redis-py's `Lock`, beside the originals.
+"""The drop-ins for redis-py's `Lock`, compared with the originals.
 
-Each difference that is meant has a test that shows what the original does instead.
+Each intended difference has a test that shows what the original does instead.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def master(make_local_masters: MakeLocalMasters) -> LocalMaster:
 
 @contextmanager
 def _client(port: int, **keywords: Any) -> Iterator[redis.Redis]:
-    """A client of redis-py."""
+    """Yield a redis-py client, and close its connections afterwards."""
     with redis.Redis(port=port, **keywords) as client:
         yield client
     client.connection_pool.disconnect()  # close() of redis-py 5.0.0 leaves the pool open
@@ -86,7 +86,7 @@ def _is_lasting(master: LocalMaster, ms: float, key: str = "res") -> bool:
     return bool(ms - SLACK_MS < master.command("PTTL", key) <= ms)
 
 
-# -- the same as the original ------------------------------------------------------------------
+# -- behaviour that matches the original library -----------------------------------------------
 
 
 @pytest.mark.case("C165")
@@ -141,7 +141,7 @@ def test_asyncio_acquire_extend_reacquire_and_release_update_the_key_and_its_ttl
         assert await lock.release() is None
         assert master.keys() == []
         for verb in (lock.extend, lock.reacquire):
-            with pytest.raises(LockError):  # by the call, as from the original
+            with pytest.raises(LockError):  # raised without an await, as in the original
                 verb(*[1] * (verb == lock.extend))
         async with client.lock("res", lock_class=AioLock) as lock:
             assert not await client.lock("res", lock_class=AioLock).acquire(False)
@@ -222,7 +222,7 @@ def test_the_original_and_the_drop_in_exclude_each_other_and_can_share_a_token(
         assert other.locked()
         assert not other.owned()
         assert not other.acquire(blocking=False)
-        # By its token, as another process would.
+        # Take over the lock by copying its token, as another process would.
         other.local.token = one.local.token
         assert other.owned()
         assert other.extend(10)
@@ -258,7 +258,7 @@ def test_a_lock_on_a_valkey_client_raises_valkey_exceptions(master: LocalMaster)
             lock.release()
 
 
-# -- one object, used twice --------------------------------------------------------------------
+# -- a lock object that is shared or acquired twice --------------------------------------------
 
 
 @pytest.mark.case("C30")
@@ -267,7 +267,7 @@ def test_a_thread_whose_lock_expired_cannot_release_the_next_holders_lock(
 ) -> None:
     lock = Lock(server, "res", 0.1)
     assert lock.acquire()
-    lock.timeout = 60  # of the second one
+    lock.timeout = 60  # applies to the second acquire
     tokens: list[bytes | None] = []
 
     def second() -> None:
@@ -287,13 +287,13 @@ def test_a_task_whose_lock_expired_cannot_release_the_next_holders_lock(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
     async def share(client: Any, kind: Any) -> bool:
-        """Whether the first task's release has left the second one's lock alone."""
+        """Return whether the second task's lock survives the first task's late release."""
         lock = kind(client, "res", 0.1, sleep=0.01)
         turn = asyncio.Event()
 
         async def first() -> None:
             assert await lock.acquire()
-            lock.timeout = 60  # of the second one
+            lock.timeout = 60  # applies to the second acquire
             await turn.wait()
             await lock.release()
 
@@ -320,7 +320,7 @@ def test_a_task_whose_lock_expired_cannot_release_the_next_holders_lock(
 def test_a_lock_can_be_acquired_in_one_task_and_released_in_its_parent_or_child(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
-    """As `asyncio.wait_for` does, before CPython 3.12."""
+    """Before CPython 3.12, `asyncio.wait_for` runs its coroutine in such a child task."""
 
     async def main(client: Any, master: LocalMaster) -> None:
         lock = AioLock(client, "res", 10)
@@ -343,7 +343,7 @@ def test_a_second_acquire_on_the_holding_object_fails_or_waits_until_the_key_is_
     assert lock.acquire()
     assert not lock.acquire(blocking=False)
     assert lock.owned()
-    # As the original, it waits: other code may delete the key.
+    # Like the original, a blocking acquire waits for its own lock: other code may delete the key.
     monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 10)
     timer = threading.Timer(0.1, server.delete, ["res"])
     timer.start()
@@ -422,7 +422,7 @@ def test_an_invalid_timeout_raises_before_any_command_is_sent(
         with pytest.raises((TypeError, ValueError)):
             lock.extend(odd, replace_ttl=True)
     assert not {"set", "evalsha", "eval", "pexpire"} & calls_of(master).keys()
-    # As the original since 8.2: a ttl that is over changes nothing.
+    # As in redis-py since 8.2, an extension to a zero or negative ttl changes nothing.
     for seconds, replace in ((0, True), (-1, True), (-20, False)):
         assert lock.extend(seconds, replace)
         assert _is_lasting(master, 10_000)
@@ -443,7 +443,8 @@ def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
         with Stopwatch() as watch:
             assert lock.acquire(**arguments) is False
         assert watch.ms < SLACK_MS
-        assert lock.locked()  # behind the last SET
+        # This query follows the SET on each connection, so the counts below include that SET.
+        assert lock.locked()
         assert calls_of(master)["set"] == 1
     master.command("DEL", "res")
     for lock, arguments in locks:
@@ -467,7 +468,7 @@ def test_blocking_timeout_is_waited_in_full(server: redis.Redis, master: LocalMa
 
 
 def _latency_ms(server: redis.Redis, master: LocalMaster, kind: Any) -> float:
-    """How long after its release a lock goes to a thread that has waited for it."""
+    """Return the ms between a lock's release and its acquisition by a waiting thread."""
     first, second = kind(server, "res", 10), kind(server, "res", 10, sleep=0.3)
     got: list[float] = []
 
@@ -557,7 +558,7 @@ def test_a_with_block_reports_a_lost_lock_without_replacing_the_bodys_exception(
         with pytest.raises(LockNotOwnedError):
             lose(Lock)
         with pytest.raises(LockNotOwnedError):
-            lose(Original, KeyError("body"))  # which nobody hears of
+            lose(Original, KeyError("body"))  # the original replaces this KeyError
     else:
         lose(Lock)
         assert "no longer owned" in caplog.text
@@ -591,7 +592,7 @@ def test_a_refused_connection_raises_connection_error_with_the_port(run: Runner)
             for verb in (lambda: lock.acquire(blocking=False), lock.locked):
                 with pytest.raises(redis.exceptions.ConnectionError, match=str(port)):
                     verb()
-            # A caller that may wait gives the server a moment.
+            # A blocking acquire first waits briefly for the server, and then raises too.
             with pytest.raises(redis.exceptions.ConnectionError, match=str(port)):
                 lock.acquire(blocking_timeout=0.1)
 
@@ -656,7 +657,7 @@ def test_an_acquire_is_retried_with_the_retry_count_and_backoff_of_the_users_cli
 def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
     make_fake: MakeFake,
 ) -> None:
-    """The original asks again, is told that the lock is taken, and leaves its own key."""
+    """The original resends the SET, is refused because of its own key, and leaves that key."""
 
     def answer(command: list[bytes], talk: Talk) -> Answer:
         if command[0] != b"SET":
@@ -668,7 +669,8 @@ def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
         return b"$-1\r\n" if taken else b"+OK\r\n"
 
     fake = make_fake(answer)
-    retries = {"retry_on_error": [redis.ConnectionError]}  # the default from redis-py 6 on
+    # redis-py 6 and later retry on ConnectionError by default; older versions need this option.
+    retries = {"retry_on_error": [redis.ConnectionError]}
     with _client(fake.port, protocol=2, **retries) as server:
         assert not Original(server, "res", 10).acquire(blocking=False)
         assert fake.data
@@ -686,7 +688,7 @@ def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
 def test_a_server_that_dies_early_in_an_unlimited_wait_raises_connection_error(
     master: LocalMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It learns so within `FIRST_WAIT_MS`; later it waits on, with a warning in the log."""
+    """Only an outage within `FIRST_WAIT_MS` raises. A later one is logged, and waiting goes on."""
     monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", SLACK_MS)
     occupy([master], "res")
     refresh_stats([master])
@@ -700,14 +702,18 @@ def test_a_server_that_dies_early_in_an_unlimited_wait_raises_connection_error(
         killer.start()
         with pytest.raises(redis.exceptions.ConnectionError):
             Lock(server, "res", 10).acquire()
-        Lock(server, "res")._rf_route().close()  # it would retry its deletions
+        # Close the internal client, which would keep retrying its deletes on the dead server.
+        Lock(server, "res")._rf_route().close()
     killer.join()
 
 
 def test_an_unanswered_release_raises_timeout_error_only_for_an_assigned_token(
     master: LocalMaster,
 ) -> None:
-    """The lock was ours until then, so it is no error; the key is deleted later."""
+    """A lock that this object acquired was valid until the release, so a timeout is no error.
+
+    Its key is deleted later.
+    """
     with _client(master.port, socket_timeout=0.1) as server:
         lock = Lock(server, "res", 10)
         assert lock.acquire()
@@ -717,7 +723,7 @@ def test_an_unanswered_release_raises_timeout_error_only_for_an_assigned_token(
         master.resume()
         eventually(lambda: not master.keys())
 
-        # Of a lock that was not taken here only the server can say whose it is.
+        # For an assigned token, only the server knows whether the lock was held.
         lock.local.token = b"elsewhere"
         master.command("SET", "res", "elsewhere", "PX", HOUR)
         master.pause()
@@ -732,7 +738,7 @@ def test_an_unanswered_release_raises_timeout_error_only_for_an_assigned_token(
 
 
 class Clock:
-    """A clock that only sleeping moves."""
+    """A fake `time` module whose clock advances only in `sleep`."""
 
     now = 0.0
 
@@ -813,7 +819,7 @@ def test_locks_of_one_client_share_a_connection(server: redis.Redis, master: Loc
 def test_a_forked_child_can_extend_and_release_its_parents_lock(
     server: redis.Redis, master: LocalMaster
 ) -> None:
-    """As with the original: the token says whose lock it is, not the process."""
+    """As in the original, any process that has the token owns the lock."""
     lock = Lock(server, "res", 10)
     assert lock.acquire()
 

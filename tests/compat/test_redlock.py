@@ -1,7 +1,7 @@
 """The drop-in for glasslion's redlock.
 
-(The original cannot be asked beside it: redlock-py, which other tests use, is a `redlock`, too. Its
-own tests run with the drop-in: `make peer-suites`.)
+The original is not installed, because redlock-py, which other tests use, has the same module name.
+`make peer-suites` runs the original's own tests on the drop-in.
 """
 
 from __future__ import annotations
@@ -44,19 +44,19 @@ pytestmark = pytest.mark.extra
 
 @pytest.fixture(autouse=True)
 def _patient(masters: Any, net: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A stalled test machine does not disturb. And connections end with the test.
+    """Use a long timeout to tolerate machine stalls, and close the connections after the test.
 
-    (Else they would end with the redis-py clients, which pytest keeps a little longer.)
+    Otherwise they would stay open as long as the redis-py clients, which pytest keeps longer.
     """
     monkeypatch.setattr(RedLock, "master_timeout", PATIENT)
     yield
     pools._cache.clear()
-    for client in list(fast._open):  # one that has deletions to retry outlives its users
+    for client in list(fast._open):  # a client with pending deletes would otherwise stay open
         client.close()
 
 
 def _factory(places: Any) -> RedLockFactory:
-    """A factory whose locks with `retry_times=0` are connected, see `make_client`."""
+    """Return a connected factory, so that even its first lock reaches all masters at once."""
     factory = RedLockFactory([{"url": getattr(place, "url", place)} for place in places])
     factory.create_lock("res", retry_times=0)._rf_route().connect()
     return factory
@@ -78,7 +78,7 @@ def _reentrant(factory: RedLockFactory, ttl: int = HOUR) -> ReentrantRedLock:
     return ReentrantRedLock("res", factory.redis_nodes, retry_times=0, ttl=ttl)
 
 
-# -- the same as the original ------------------------------------------------------------------
+# -- behaviour that matches the original library -----------------------------------------------
 
 
 @pytest.mark.case("C34")
@@ -136,7 +136,7 @@ def test_locked_is_true_only_while_anyone_holds_a_majority_of_the_keys(
     with lock:
         assert lock.locked() is other.locked() is True
     assert other.locked() is False
-    occupy([masters[0]], "res")  # which keeps no client from acquiring it
+    occupy([masters[0]], "res")  # a key on one of three masters does not make the lock held
     assert other.locked() is False
 
 
@@ -149,7 +149,8 @@ def test_masters_are_accepted_as_url_dicts_keyword_dicts_and_clients(masters: Lo
         client,
     ]
     before = [dict(details[0]), dict(details[1])]
-    for _ in range(2):  # the original takes the URL out of the dict: the second is for localhost
+    # Twice, because the original removes "url" from the dict, so its second lock uses localhost.
+    for _ in range(2):
         lock = RedLock("res", details, ttl=HOUR)
         assert lock.quorum == 2
         ports = [node.connection_pool.connection_kwargs["port"] for node in lock.redis_nodes]
@@ -184,7 +185,7 @@ def test_a_failed_acquire_pauses_even_without_retries(
 def test_retry_times_zero_makes_one_attempt_and_a_higher_value_retries(
     factory: RedLockFactory, masters: LocalMasters
 ) -> None:
-    """As in the repository: 0 is one try. (Release 1.2.0 makes none.)"""
+    """The drop-in follows the original's repository. Release 1.2.0 makes no attempt for 0."""
     lock = factory.create_lock("res", retry_times=0, retry_delay=0)
     lock._rf_route().connect()
     occupy(masters, "res")
@@ -192,7 +193,8 @@ def test_retry_times_zero_makes_one_attempt_and_a_higher_value_retries(
     with Stopwatch() as watch:
         assert lock.acquire() is False
     assert watch.ms < SLACK_MS
-    assert lock.locked()  # behind the last SET
+    # This query follows the SET on each connection, so the counts below include that SET.
+    assert lock.locked()
     assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
     vacate(masters, "res")
     assert lock.acquire() is True
@@ -206,7 +208,7 @@ def test_retry_times_zero_makes_one_attempt_and_a_higher_value_retries(
     timer.join()
 
 
-# -- better than the original ------------------------------------------------------------------
+# -- improvements over the original library ----------------------------------------------------
 
 
 @pytest.mark.case("C31")
@@ -226,7 +228,7 @@ def test_a_thread_whose_lock_expired_cannot_release_the_next_holders_lock(
     factory: RedLockFactory, make: Any
 ) -> None:
     lock = make(factory, 100)
-    eventually(lock.acquire)  # an attempt may outlast its ttl
+    eventually(lock.acquire)  # on a busy machine, an attempt may take longer than the ttl
     time.sleep(0.12)
     lock.ttl = HOUR
     with ThreadPoolExecutor(1) as pool:
@@ -251,11 +253,11 @@ def test_a_reentrant_lock_nests_in_one_thread_and_is_freed_by_the_last_release(
     lock = _reentrant(factory)
     assert lock.release() is False
     assert lock.acquire() is True
-    with lock as validity:  # whose end the original forgets to count, as its begin
+    with lock as validity:  # the original does not count a with-block as a nested acquire
         assert 0 < validity < HOUR
         assert lock.acquire_with_validity()[0]
         assert lock.release() is True
-        with ThreadPoolExecutor(1) as pool:  # in the original it is everyone's
+        with ThreadPoolExecutor(1) as pool:  # the original lets any thread re-enter
             assert pool.submit(lock.acquire).result() is False
             assert pool.submit(lock.release).result() is False
     assert lock.locked()
@@ -270,7 +272,7 @@ def test_a_reentrant_lock_that_was_lost_is_not_entered_again(
     factory: RedLockFactory, masters: LocalMasters
 ) -> None:
     lock = _reentrant(factory, 50)
-    eventually(lock.acquire)  # an attempt may outlast its ttl
+    eventually(lock.acquire)  # on a busy machine, an attempt may take longer than the ttl
     time.sleep(0.06)
     occupy(masters, "res")
     assert lock.acquire() is False
@@ -313,14 +315,15 @@ def test_an_acquire_whose_reply_is_lost_returns_false_and_leaves_no_key(
 def test_with_a_majority_down_acquire_returns_false_and_locked_raises(
     masters: LocalMasters, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(fast, "_open", set())  # keeps the clients, to be closed after the test
+    # Replace the WeakSet, so that the internal clients survive until the teardown closes them.
+    monkeypatch.setattr(fast, "_open", set())
     monkeypatch.setattr(RedLock, "master_timeout", SLACK_MS)
     factory = _factory(masters)
     lock, held = _lock(factory), factory.create_lock("held", retry_times=0)
     assert held.acquire()
     masters.kill(0)
     masters.kill(1)
-    held.release()  # it was ours until now
+    held.release()  # no error: the lock was valid until this release
     assert lock.acquire() is False
     assert "no quorum" in caplog.text
     with pytest.raises(RedLockError), lock:

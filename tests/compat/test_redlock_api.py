@@ -1,4 +1,4 @@
-"""The drop-in for glasslion's redlock, as far as no server is needed: names, arguments, errors."""
+"""The names, arguments and errors of the drop-in for glasslion's redlock. No server is needed."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def test_a_subclass_constructor_can_set_the_resource_name() -> None:
 @pytest.mark.case("C123")
 @pytest.mark.case("C125")
 def test_an_invalid_ttl_makes_acquire_raise() -> None:
-    """Nothing listens there, so what is sent comes to `False`."""
+    """No server listens at the address, so an accepted ttl would make `acquire` return False."""
     lock = RedLock("name", ONE, retry_times=0)
-    # (2: not above its own drift; the original never gets such a lock.)
+    # A ttl of 2 ms is used up by the clock drift allowance, so the original never grants it either.
     odd: list[Any] = ["1000", 1000.5, None, True, 0, -1, 2, math.nan, 2**53, 2**63, 10**30]
     for lock.ttl in odd:
         with pytest.raises((TypeError, ValueError)):
@@ -87,7 +87,7 @@ def test_invalid_masters_raise_configuration_error_without_the_password(details:
         assert SECRET not in f"{caught.value!r} {shown}"
 
 
-# -- the original's names ----------------------------------------------------------------------
+# -- `compat.install` and the original's exception classes -------------------------------------
 
 _INSTALL = """
 from redlock_fast import compat

@@ -1,6 +1,6 @@
-"""The drop-in for redlock-py, beside the original where both can be asked.
+"""The drop-in for redlock-py, compared with the original where possible.
 
-Each difference that is meant has a test that shows what the original does instead.
+Each intended difference has a test that shows what the original does instead.
 """
 
 from __future__ import annotations
@@ -51,18 +51,18 @@ from redlock_fast.testing import LocalMasters
 
 pytestmark = pytest.mark.extra
 
-MakeDlm = Callable[..., Redlock]  # the fixture `make_dlm`
+MakeDlm = Callable[..., Redlock]  # the type of the fixture `make_dlm`
 
 
 class Patient(Redlock):
-    """One that a stalled test machine does not disturb."""
+    """A manager with a long timeout, so that a stall of the test machine fails no test."""
 
     master_timeout = PATIENT
 
 
 @pytest.fixture
 def make_dlm(masters: LocalMasters, net: Any) -> Iterator[MakeDlm]:
-    """A function that makes a connected `Patient` (or another kind), closed after the test."""
+    """A factory of connected lock managers, which are closed after the test."""
     with ExitStack() as stack:
 
         def make(places: Any, *args: Any, kind: type[Redlock] = Patient, **kwargs: Any) -> Redlock:
@@ -82,7 +82,7 @@ def dlm(masters: LocalMasters, make_dlm: MakeDlm) -> Redlock:
 
 @pytest.fixture
 def original(masters: LocalMasters) -> Iterator[redlock.Redlock]:
-    """redlock-py on the same three masters, by URL: so redis-py does not retry by itself."""
+    """redlock-py's own manager for the same masters. It gets URLs, so redis-py adds no retries."""
     client = redlock.Redlock(masters.urls, 1, 0.001)
     yield client
     for server in client.servers:
@@ -96,7 +96,7 @@ def _locked(dlm: Redlock, masters: Any, name: Any = "res", ttl: int = HOUR) -> L
     return lock
 
 
-# -- the same as the original ------------------------------------------------------------------
+# -- behaviour that matches the original library -----------------------------------------------
 
 
 @pytest.mark.case("C164")
@@ -131,7 +131,7 @@ def test_short_ttls_are_milliseconds_as_in_the_original(
     extended = dlm.extend(lock, 900)
     assert extended
     assert extended.validity < 900
-    foreign = Lock(0, lock.resource, lock.key)  # as another process has it
+    foreign = Lock(0, lock.resource, lock.key)  # rebuilt, as in another process
     assert dlm.extend(foreign, 900)
 
 
@@ -151,7 +151,7 @@ def test_an_invalid_ttl_raises_value_error_before_any_command_is_sent(
     assert lock
     eventually(lambda: values_of(masters, "res") == [lock.key] * 3)
     before = [calls_of(master).get("set", 0) for master in masters]
-    # (2: not above its own drift; the original never gets such a lock.)
+    # A ttl of 2 ms is used up by the clock drift allowance, so the original never grants it either.
     for odd in ("1000", 1000.0, None, True, 0, -1, 2, 2**63):
         for name in ("other", "res"):
             with pytest.raises(ValueError, match="ttl"):
@@ -181,7 +181,7 @@ def test_masters_are_accepted_as_urls_dicts_and_clients(
         dlm.unlock(lock)
         eventually(lambda: are_clean(masters))
         dlm.close()
-    assert client.client_id() == connection  # the caller's own was not closed
+    assert client.client_id() == connection  # closing the manager left the user's client open
     client.close()
 
 
@@ -241,13 +241,13 @@ def test_another_process_can_unlock_a_pickled_lock(dlm: Redlock, masters: LocalM
 def test_a_forked_child_can_unlock_and_extend_its_parents_locks(
     dlm: Redlock, masters: LocalMasters
 ) -> None:
-    """As with the original: the tuple says whose lock it is, not the process."""
+    """As in the original, any process that has the `Lock` tuple owns the lock."""
     one, two = _locked(dlm, masters, "one"), _locked(dlm, masters, "two", 10_000)
 
     def child() -> None:
         dlm.unlock(one)
         assert dlm.extend(two, HOUR)
-        dlm.close()  # what the slowest master is owed
+        dlm.close()  # send the slowest master's pending delete before exiting
         os._exit(0)
 
     process = multiprocessing.get_context("fork").Process(target=child)
@@ -255,7 +255,7 @@ def test_a_forked_child_can_unlock_and_extend_its_parents_locks(
     process.join(20)
     assert process.exitcode == 0
     eventually(lambda: not any(values_of(masters, "one")))
-    # On a quorum: the child is decided before it is connected to the slowest master.
+    # Check only a quorum: the child's `extend` may return before the slowest master is connected.
     assert sorted(pttls_of(masters, "two"))[1] > 10_000
     dlm.unlock(one)
     dlm.unlock(two)
@@ -286,7 +286,10 @@ def test_threads_can_lock_and_unlock_concurrently_through_one_manager(
 def test_a_dropped_manager_closes_its_connections_without_the_garbage_collector(
     masters: LocalMasters,
 ) -> None:
-    """(The leak guard looks.) No cycle keeps it: the collector is off."""
+    """The collector is off, so a reference cycle would keep the connections open.
+
+    The suite's leak check also fails the test if a thread or descriptor remains.
+    """
     gc.collect()
     gc.disable()
     try:
@@ -309,10 +312,10 @@ dlm.unlock(Lock(1, "res", b"key"))
 
 
 def test_an_unlock_just_before_process_exit_reaches_every_master(make_fake: MakeFake) -> None:
-    """Though the process ends without a close, as all programs of the original's users do."""
+    """The process does not call `close`, because programs written for redlock-py never do."""
 
     def answer(command: list[bytes], talk: Talk) -> Answer:
-        return (0.3, PASS) if command[0] == b"CLIENT" else PASS  # it is not ready at once
+        return (0.3, PASS) if command[0] == b"CLIENT" else PASS  # delay this server's handshake
 
     fakes = [make_fake(), make_fake(), make_fake(answer)]
     for fake in fakes:
@@ -343,7 +346,7 @@ def test_a_daemon_thread_in_a_call_prints_nothing_at_exit(masters: LocalMasters)
     assert done.stderr == ""
 
 
-# -- pauses and tries --------------------------------------------------------------------------
+# -- retries and their delays ------------------------------------------------------------------
 
 
 @pytest.mark.case("C126")
@@ -357,10 +360,11 @@ def test_a_refused_lock_without_retries_makes_one_attempt_and_one_pause(
     refresh_stats(masters)
     with mock.patch.object(redlock_py, "time", wraps=time) as spy, Stopwatch() as watch:
         assert dlm.lock("res", HOUR) is False
-    spy.sleep.assert_called_once()  # the slack of the time limit would hide further pauses
+    spy.sleep.assert_called_once()  # the loose time bound below would miss extra pauses
     assert delay <= spy.sleep.call_args.args[0] <= delay * 1.25
     assert delay * 1000 <= watch.ms < delay * 1250 + SLACK_MS
-    assert dlm._rf_route().locked("res")  # behind the last SET
+    # This query follows the SET on each connection, so the counts below include that SET.
+    assert dlm._rf_route().locked("res")
     assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
     vacate(masters, "res")
     assert dlm.lock("res", HOUR)
@@ -376,7 +380,7 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
         assert dlm.lock("res", HOUR) is False
     assert 400 <= watch.ms < 4 * 125 + SLACK_MS
     assert dlm._rf_route().locked("res")
-    # One more once masters tell of releases.
+    # Four attempts, and possibly a fifth when the subscription to releases is confirmed.
     assert {calls_of(master)["set"] for master in masters} <= {4, 5}
 
 
@@ -425,7 +429,8 @@ def test_a_waiter_keeps_its_short_retry_delay_when_queued_behind_a_slower_waiter
         slow = Redlock(clients, 2, 30)
         waiting = pool.submit(slow.lock, "res", 100)
         eventually(lambda: "set" in calls_of(masters[0]))
-        threading.Timer(0.5, vacate, (masters, "res")).start()  # which notifies no waiter
+        # Deleting the keys notifies no waiter, so only polling finds the lock free.
+        threading.Timer(0.5, vacate, (masters, "res")).start()
         with Stopwatch() as watch:
             assert Redlock(clients, 1000, 0.01).lock("res", 100)
         assert watch.ms < 700 + SLACK_MS
@@ -447,7 +452,7 @@ def test_retries_do_not_change_the_state_of_the_random_module(
     assert random.getstate() == before
 
 
-# -- better than the original: masters that fail -----------------------------------------------
+# -- improvements over the original library: failing masters -----------------------------------
 
 
 def test_lock_succeeds_with_one_of_three_masters_down_unlike_the_original(
@@ -457,7 +462,7 @@ def test_lock_succeeds_with_one_of_three_masters_down_unlike_the_original(
     live = [masters[1], masters[2]]
     with pytest.raises(redlock.MultipleRedlockException):
         original.lock("theirs", HOUR)
-    assert all(values_of(live, "theirs"))  # until its ttl, for nobody
+    assert all(values_of(live, "theirs"))  # the original leaves its keys until they expire
 
     lock = dlm.lock("res", HOUR)
     assert lock
@@ -475,7 +480,8 @@ def test_a_dead_master_accumulates_no_pending_deletes_for_locks_it_was_not_sent(
         lock = dlm.lock(f"res {i}", HOUR)
         assert lock
         dlm.unlock(lock)
-    assert state_of(dlm._rf_route(), 0)["pending_deletes"] <= 2  # of the tries that found out
+    # Only the first attempts, which discovered that the master is dead, have sent it a SET.
+    assert state_of(dlm._rf_route(), 0)["pending_deletes"] <= 2
 
 
 def test_lock_without_a_quorum_raises_with_the_error_of_each_failed_master(
@@ -501,7 +507,7 @@ def test_lock_without_a_quorum_raises_with_the_error_of_each_failed_master(
 
     masters.kill(0)
     masters.kill(1)
-    assert original.lock("res", HOUR) is False  # no word of why
+    assert original.lock("res", HOUR) is False  # the original does not report the outage
 
 
 def test_lock_without_a_quorum_returns_false_in_strict_mode(
@@ -582,14 +588,14 @@ def test_unlock_with_a_majority_down_logs_and_does_not_raise(
     dlm.unlock(lock)
 
 
-# -- extend, which the original has not --------------------------------------------------------
+# -- extend, which the original lacks ----------------------------------------------------------
 
 
 def test_extend_sets_the_new_ttl_and_returns_a_lock_with_the_same_token(
     dlm: Redlock, masters: LocalMasters
 ) -> None:
     lock = _locked(dlm, masters, ttl=10_000)
-    for held in (lock, Lock(*lock)):  # known by this client, or just by its key
+    for held in (lock, Lock(*lock)):  # the tuple that `lock` returned, and a rebuilt copy
         longer = dlm.extend(held, HOUR)
         assert longer
         assert type(longer) is Lock
@@ -621,7 +627,7 @@ def test_extend_without_a_quorum_raises_multiple_redlock_exception(
     lock = _locked(dlm, masters)
     foreign = Lock(*_locked(dlm, masters, "other"))
     masters.kill(0)
-    # One says ours, one missing, one nothing: that is neither.
+    # One master has the key, one lacks it and one is down, so neither result has a majority.
     vacate([masters[1]], "res")
     vacate([masters[1]], "other")
     for held in (lock, foreign):
@@ -648,7 +654,7 @@ def test_an_overridden_get_unique_id_supplies_the_token_of_each_attempt(
         dlm = make_dlm(masters, 3, 0, kind=Named)
         occupy(masters, "res")
         assert dlm.lock("res", HOUR) is False
-        assert len(made) == 3  # a fresh one for each try
+        assert len(made) == 3  # a new token for each attempt
         vacate(masters, "res")
         lock = dlm.lock("res", HOUR)
         assert lock
@@ -666,7 +672,7 @@ def test_an_integer_token_raises_type_error(dlm: Redlock) -> None:
 
 
 class Hooked(Patient):
-    """Asks servers by itself, and remembers."""
+    """Overrides the per-server hooks, which disables the fast path, and records their calls."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -712,7 +718,7 @@ def test_with_overridden_hooks_lock_survives_one_dead_master_and_raises_with_two
     masters.kill(0)
     lock = dlm.lock("res", HOUR)
     assert lock
-    dlm.unlock(lock)  # the one that fails is logged
+    dlm.unlock(lock)  # the dead master's error is logged, not raised
     assert are_clean(masters)
     masters.kill(1)
     with pytest.raises(MultipleRedlockException) as caught:
@@ -752,7 +758,7 @@ def test_a_slow_or_interrupted_lock_instance_override_leaves_no_key(
 def test_errors_of_an_unlock_instance_override_are_raised_together_by_unlock(
     make_dlm: MakeDlm, masters: LocalMasters
 ) -> None:
-    """As in the original: what an overridden `unlock_instance` lets out is collected."""
+    """The original collects these errors in the same way."""
 
     class Loud(Patient):
         def unlock_instance(self, server: Any, resource: Any, val: Any) -> None:

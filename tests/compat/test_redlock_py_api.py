@@ -1,4 +1,4 @@
-"""The drop-ins, as far as no server is needed: names, arguments, errors, `compat.install`."""
+"""The drop-ins' names, arguments and errors, and `compat.install`. No server is needed."""
 
 from __future__ import annotations
 
@@ -78,7 +78,6 @@ DROP_INS = ["redlock_py", "pottery", "redis_lock", "redis_lock_asyncio"]
 def test_drop_ins_can_be_installed_twice_in_any_order_and_each_is_logged_once(
     names: list[str],
 ) -> None:
-    """In any order, twice, and each is told once."""
     code = f"""
 import logging, sys
 log = logging.getLogger("redlock_fast")
@@ -153,7 +152,7 @@ print({replaced}.__module__)
     assert _run(code).splitlines() == [refused, refused, f"redlock_fast.compat.{name}"]
 
 
-# -- redlock_py: the same names ----------------------------------------------------------------
+# -- redlock_py: the original's names ----------------------------------------------------------
 
 
 @pytest.mark.case("C164")
@@ -192,7 +191,7 @@ def test_generated_tokens_use_all_letters_and_digits_uniformly() -> None:
     text = b"".join(dlm.get_unique_id() for _ in range(2000))
     counts = {letter: text.count(letter) for letter in set(text)}
     assert len(counts) == 62
-    expected = len(text) / 62  # 710; a deviation of 6.6 standard deviations fails
+    expected = len(text) / 62  # about 710; the tolerance of 175 is 6.6 standard deviations
     assert all(abs(count - expected) < 175 for count in counts.values())
 
 
@@ -204,7 +203,7 @@ def test_multiple_redlock_exception_joins_its_messages_and_can_be_pickled() -> N
     assert twin.args == ("more",)
 
 
-# -- redlock_py: what it is made of ------------------------------------------------------------
+# -- redlock_py: constructor arguments ---------------------------------------------------------
 
 
 def test_url_dict_and_client_masters_all_appear_as_clients_in_servers() -> None:
@@ -320,7 +319,7 @@ def test_valid_retry_count_and_delay_are_applied_and_invalid_ones_raise() -> Non
 
 
 def test_pauses_are_random_and_not_shorter_than_asked() -> None:
-    """Two clients that took a part of the masters each must not meet again for ever."""
+    """With equal pauses, two clients that have split the masters could collide on every retry."""
     settings = Redlock(ONE, retry_delay=1)._rf_call_settings()
     pauses = [settings.retry_delay_ns * settings.jitter() / 1e9 for _ in range(1000)]
     assert 1 <= min(pauses) < 1.01

@@ -1,6 +1,6 @@
-"""Drop-ins retry what the user's client retries, and no more. That depends on its version.
+"""Drop-ins retry exactly the errors that the user's client would, which vary by redis-py version.
 
-`make test-lowest` runs this with redis-py 5, 6 and 7 too.
+`make test-lowest` also runs this file with redis-py 5, 6 and 7.
 """
 
 import time
@@ -24,7 +24,8 @@ pytestmark = pytest.mark.extra
 @pytest.fixture(autouse=True)
 def _defaults(make_local_masters, monkeypatch):
     monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
-    # Keep the clients until they are closed below: a dropped one retries a dead server's delete.
+    # Keep the internal clients alive until they are closed below. A garbage-collected one would
+    # keep retrying its delete on the dead server.
     monkeypatch.setattr(fast, "_open", set())
     yield
     pools._cache.clear()
@@ -58,7 +59,7 @@ def test_a_refused_connection_is_retried_only_if_the_users_client_would_retry(
         subject = scene.subject(client)
         assert subject.acquire()
         servers.kill(0)
-        time.sleep(0.1)  # so that the connection is idle, and is checked before it is used
+        time.sleep(0.1)  # after this idle time, the drop-in checks the connection before using it
         with pytest.raises(package.ConnectionError):
             scene.call(client.ping)
         theirs = pauses.copy()
@@ -88,7 +89,7 @@ def test_an_acquire_raises_connection_error_after_as_many_retries_as_the_origina
 @pytest.mark.parametrize(
     ("kind", "verb"),
     [(kind, "release") for kind in SINGLE + SEVERAL]
-    # aioredlock follows a client's retries only to release.
+    # The aioredlock drop-in applies the client's retry policy only to releases.
     + [(kind, "acquire") for kind in SINGLE + SEVERAL if kind is not dropins.Aioredlock],
 )
 def test_a_command_that_a_restart_cuts_off_is_retried(make_local_masters, kind, verb):
@@ -105,7 +106,7 @@ def test_a_command_that_a_restart_cuts_off_is_retried(make_local_masters, kind, 
         time.sleep(0.25)
         server.kill()
 
-    # Every valkey-py retries as redis-py did before 7.2.
+    # Use valkey-py, because all its versions retry as redis-py did before 7.2.
     library = valkey.asyncio if kind.library is redis.asyncio else valkey
     with scene_of(kind) as scene, ThreadPoolExecutor() as pool:
         retry, errors = library.retry.Retry(Backoff(), 50), [valkey.ConnectionError]

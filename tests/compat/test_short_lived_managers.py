@@ -1,4 +1,4 @@
-"""Managers and processes that exist for one release, beside a distant, hung or dead server."""
+"""Short-lived managers and processes release their locks while a server is slow, hung or dead."""
 
 import gc
 import os
@@ -47,7 +47,7 @@ def urls(servers, far):
 
 
 def held(servers, name="res"):
-    """A lock of another process."""
+    """Set a lock's keys as another process would, and return its `Lock` tuple."""
     occupy(servers, name)
     return Lock(HOUR, name, b"rival")
 
@@ -120,7 +120,7 @@ def test_dropped_managers_leave_no_thread_for_a_failed_server(servers, fault):
     for lock in locks:
         manager = Redlock(servers.urls)
         manager.unlock(lock)
-        time.sleep(0.05)  # its thread has begun
+        time.sleep(0.05)  # let the background thread start retrying the delete
     del manager
     gc.collect()
     eventually(lambda: thread_count() <= threads and len(descriptors()) <= files)
@@ -155,12 +155,13 @@ def test_a_dropped_manager_goes_on_deleting_until_a_quorum_has_replied(servers, 
     far.refusing = True
     far.reset()
     manager.unlock(lock)
-    time.sleep(0.05)  # its thread has begun
+    time.sleep(0.05)  # let the background thread start retrying the delete
     del manager
     gc.collect()
     far.heal()
     eventually(lambda: not servers[2].command("EXISTS", "own"))
-    eventually(lambda: thread_count() <= threads)  # the reply has passed the proxy
+    # The background thread exits once the delete's reply has come through the proxy.
+    eventually(lambda: thread_count() <= threads)
 
 
 def test_a_long_lived_manager_deletes_the_key_on_a_server_that_recovers(servers, far, urls):
@@ -185,7 +186,7 @@ def test_a_long_lived_manager_waits_for_a_slow_server_only_on_its_first_unlock(
     with Stopwatch() as watch:
         for lock in locks:
             manager.unlock(lock)
-            Redlock(clients).close()  # one for each request, on the same clients
+            Redlock(clients).close()  # like a web app that creates a manager per request
     assert watch.ms < SLACK_MS
     far.heal()
     eventually(lambda: are_clean(servers))

@@ -1,4 +1,4 @@
-"""A drop-in with time left gets a free lock after its own process has stalled."""
+"""A blocking acquire gets a free lock even if its own process stalls for longer than the ttl."""
 
 import ctypes
 import threading

@@ -28,7 +28,7 @@ ATTRIBUTES = [
 
 
 def limits_ms(name, client):
-    """After how long a server is slow, and how long a quorum is waited for."""
+    """Return the ms after which a drop-in considers a server slow, and its timeout for a quorum."""
     timeouts = NATIVE_CLIENTS[name](client)._driver.io.engine.timeouts
     return timeouts.slow_ns / 1e6, timeouts.reply_ns / 1e6
 

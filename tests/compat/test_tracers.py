@@ -1,4 +1,4 @@
-"""Which path the drop-ins take under the real Sentry, OpenTelemetry and ddtrace."""
+"""Whether drop-ins bypass a client that the real Sentry, OpenTelemetry or ddtrace has patched."""
 
 import os
 import socket

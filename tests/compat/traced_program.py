@@ -1,6 +1,6 @@
-"""Uses every drop-in under real tracers: traced_program.py SCENARIO URL ARGUMENT...
+"""Use every drop-in under real tracers: traced_program.py SCENARIO URL ARGUMENT...
 
-Tracers cannot all be removed again, so each scenario needs a process. Their spans stay in it.
+Some tracers cannot be uninstalled, so each scenario needs its own process. No span is exported.
 """
 
 import functools
@@ -30,9 +30,9 @@ def sentry():
     from sentry_sdk.integrations.redis import RedisIntegration
 
     sentry_sdk.init(
-        dsn="",  # so it has no transport
+        dsn="",  # without a DSN, Sentry sends nothing
         integrations=[RedisIntegration()],
-        auto_enabling_integrations=False,  # which would import every installed framework
+        auto_enabling_integrations=False,  # True would import every installed framework
         before_breadcrumb=lambda crumb, _: seen.append(crumb["message"]),
     )
 
@@ -54,20 +54,22 @@ def opentelemetry(client=None):
 
 
 def ddtrace():
-    assert os.environ["DD_TRACE_AGENT_URL"].startswith("http://127.0.0.1:")  # the test's listener
+    # ddtrace must contact only the dummy agent that the test has started.
+    assert os.environ["DD_TRACE_AGENT_URL"].startswith("http://127.0.0.1:")
     import ddtrace
     from ddtrace.trace import TraceFilter, tracer
 
     class Recorder(TraceFilter):
         def process_trace(self, trace):
-            seen.extend(span.resource for span in trace)  # and returns None, which drops the trace
+            # Record the spans. Returning None then drops the trace, so it is not exported.
+            seen.extend(span.resource for span in trace)
 
     tracer.configure(trace_processors=[Recorder()])
     ddtrace.patch(redis=True)
 
 
 def disguised():
-    """A patch of the application that has the name and module of what it wraps."""
+    """Patch redis-py as an application might, keeping the wrapped method's name and module."""
 
     def wrap(inner):
         return functools.wraps(inner)(lambda *args, **options: inner(*args, **options))
@@ -77,13 +79,13 @@ def disguised():
 
 
 def wrapped():
-    """A patch of the application, made as OpenTelemetry and ddtrace make theirs."""
+    """Patch redis-py as an application might, using wrapt like OpenTelemetry and ddtrace."""
     for kind in CLASSES:
         wrapt.wrap_function_wrapper(kind, "execute_command", lambda call, _, a, k: call(*a, **k))
 
 
 def check(scene, client, fast):
-    """The lock excludes, and the tracer sees its commands unless it takes the fast path."""
+    """Check mutual exclusion, and that the tracer sees the SETs unless the fast path is taken."""
     first, second = scene.subject(client), scene.subject(client)
     seen.clear()
     assert compat.path_of(first.lock).fast == fast, (scene.kind, compat.path_of(first.lock))

@@ -30,14 +30,17 @@ NAMES = map(b"lock %d".__mod__, count())
 
 @pytest.fixture(scope="module", autouse=True)
 def _freeze_again():
-    """`interrupt` undoes what `support.guards` does to keep later collections short."""
+    """Restore the `gc.freeze()` of `support.guards`, which keeps later collections short.
+
+    `interrupt` undoes it.
+    """
     yield
     gc.collect()
     gc.freeze()
 
 
 def interrupt(section, visit):
-    """Call `section`, and `visit` at each point in it where Python code runs or could run."""
+    """Call `section`, and call `visit` at each Python call or garbage collection inside it."""
     me, inside, kept = threading.get_ident(), False, []
 
     def on_point():
@@ -49,7 +52,8 @@ def interrupt(section, visit):
             inside = True
 
     def arm():
-        # Recycled containers start no collection, so use them up. That also passes the threshold.
+        # Make the next container allocation start a collection: exhaust CPython's free lists, since
+        # reused objects start none, and exceed the collector's threshold.
         for size, number in (1, 30), (2, 30), (3, 30), (4, 30):
             kept.extend([(kept,) * size for _ in range(number)])
         kept.extend([([], {}) for _ in range(100)])
@@ -64,8 +68,9 @@ def interrupt(section, visit):
 
     threshold, profiler = gc.get_threshold(), sys.getprofile()
     gc.freeze()
-    gc.collect()  # of nothing, but it empties the free lists
-    callbacks, gc.callbacks[:] = gc.callbacks[:], [on_collection]  # Hypothesis adds one
+    gc.collect()  # all objects are frozen, so this only empties the free lists
+    # Replace all GC callbacks, because Hypothesis installs one of its own.
+    callbacks, gc.callbacks[:] = gc.callbacks[:], [on_collection]
     gc.disable()
     try:
         gc.set_threshold(1, 10**9, 10**9)
@@ -86,7 +91,10 @@ def interrupt(section, visit):
 
 
 class Case:
-    """A new lock of a real client. Each public method prepares a section, and returns its call."""
+    """A new lock of a real client.
+
+    Each public method prepares one atomic section, and returns a callable that runs it.
+    """
 
     def __init__(self, client):
         self.session, self.driver = client._session, client._driver
@@ -131,7 +139,7 @@ class Case:
         }
 
     def _release(self):
-        """What another thread would do. Returns whether it has a deletion to send."""
+        """Release the lock as another thread would. Return whether a delete must be sent."""
         return self.session.release(self.hold) is not None
 
     def _close(self):
@@ -168,7 +176,8 @@ class Case:
     def hand_over(self):
         hold = self._held()
         plan = contend(self.session, Request(HOUR, HOUR * 10**6), self.key, self.key, None)
-        waiter = threading.Thread(target=self._first_step(plan))  # not the holder's thread
+        # The waiter must be in a different thread than the lock's holder.
+        waiter = threading.Thread(target=self._first_step(plan))
         waiter.start()
         waiter.join()
         assert self.session.queues.successor(hold) is not None
@@ -203,10 +212,12 @@ SECTIONS = {name: make for name, make in vars(Case).items() if not name.startswi
 
 
 def run(client, prepare, release_at):
-    """Run a section, with a release "before" it, "after" it, at one of its points, or None.
+    """Run an atomic section, and release its lock at `release_at`.
+
+    `release_at` is "before", "after", the number of an interruption point, or None for no release.
 
     Returns:
-        The lock's states before the section, at each point and after it; and the outcome.
+        The lock's states (before the section, at each point and after it), and the outcome.
     """
     case = Case(client)
     section = prepare(case)
@@ -230,7 +241,7 @@ def run(client, prepare, release_at):
 
 
 def check(client, prepare):
-    run(client, prepare, None)  # the first call may start a thread
+    run(client, prepare, None)  # warm up, because the first call may start a thread
     (before, *during, after), _ = run(client, prepare, None)
     for state in during:
         assert state in (before, after), "Python code ran in the middle of a change"
@@ -249,7 +260,7 @@ def test_the_checker_detects_a_python_frame_inside_an_atomic_section(client):
     def prepare(case):
         section = case.release()
         wait = Wait(FOREVER)
-        wait.wake = lambda: None  # the drivers' are compiled
+        wait.wake = lambda: None  # adds a Python frame; the real `wake` callbacks are compiled
         case.session.add_watcher(case.hold, wait)
         return section
 

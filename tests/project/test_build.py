@@ -1,4 +1,4 @@
-"""How setup.py fits the machine that it runs on."""
+"""How setup.py handles the machine's CPU limits and missing headers."""
 
 import os
 import runpy
@@ -49,6 +49,6 @@ def test_missing_headers_are_reported_in_one_sentence(tmp_path):
 
 
 def test_the_requirements_of_the_tests_include_those_of_the_build():
-    """The tests above run setup.py, also where pip has built the package in isolation."""
+    """The tests above run setup.py, so they need the build tools even after an isolated build."""
     build, test = ((ROOT / "requirements" / name).read_text() for name in ("build.txt", "test.txt"))
     assert set(build.splitlines()) <= set(test.splitlines())

@@ -1,4 +1,4 @@
-"""The catalogue of reported failures and the tests agree: each case has a test, or says why not."""
+"""Each reported failure in tests/cases.md has a test, or a stated reason for having none."""
 
 from __future__ import annotations
 

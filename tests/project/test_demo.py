@@ -1,4 +1,4 @@
-"""`make demo` shows what it promises, on one screen."""
+"""`make demo` succeeds, and its output fits on one screen."""
 
 from __future__ import annotations
 

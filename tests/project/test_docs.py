@@ -1,14 +1,14 @@
 """The examples of README.md and docs/ run as written, with local servers in place of theirs.
 
-A page is one session: its Python blocks run in one process, one after the other, so a block may use
-what an earlier one made. Each must print just what the `text` block behind it says (`...` stands
-for anything), or nothing; no warning, nothing on stderr; and no key may be left. An HTML comment
-right before a block, which nobody sees on the page, says what else is meant:
+A page's Python blocks run in order in one process, so a block may use names from an earlier one.
+Each must print exactly the `text` block that follows it (`...` matches anything), or nothing if
+there is none. A page must not warn, write to stderr or leave a key. An HTML comment directly before
+a block gives it another role:
 
-    <!-- commands -->     for a server: each line is sent to each master before the session
-    <!-- server -->       a server's configuration: a server starts with it
-    <!-- file: NAME -->   goes to a file of that name, for the next shell block
-    <!-- shell -->        a shell block that runs; others are for the reader
+    <!-- commands -->     Redis commands, sent to each master before the Python blocks run
+    <!-- server -->       a Redis configuration, with which a server must be able to start
+    <!-- file: NAME -->   written to the file NAME, for the next shell block
+    <!-- shell -->        a shell block to run; unmarked shell blocks are not run
 """
 
 from __future__ import annotations
@@ -37,11 +37,12 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-PAGES.remove(ROOT / "docs" / "guides/recipes.md")  # has packages, and tests, of its own
+# test_recipes.py tests this page, which needs extra packages.
+PAGES.remove(ROOT / "docs" / "guides/recipes.md")
 NOTE = re.compile(r"|commands|server|shell|file: \S+")
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-# Masters are 10.0.0.1 to 10.0.0.5; or 127.0.0.1 with these ports; or redis-1.example.org and so on,
-# with TLS on port 6380.
+# The examples name their masters as 10.0.0.1 to 10.0.0.5, as 127.0.0.1 with these ports, or as
+# redis-1.example.org and so on (with TLS on port 6380).
 PORTS = ("6379", "6380", "6381")
 ELSEWHERE = re.compile(
     r"""(?:10\.0\.0\.([1-5])|127\.0\.0\.1)(?!\d)((?:["'], ["']?port["']?(?:: |=)|:)?)(\d{4})?"""
@@ -49,7 +50,8 @@ ELSEWHERE = re.compile(
 
 URL_ADDRESS = re.compile(r"(?:redis|valkey)[\w+]*://(?:\S*@)?([\w.:-]+)")
 
-# Runs a page: on stdin [file, names, [[line, code, output], ...]]; names: {"host:port": port here}.
+# A program that runs one page's Python blocks. It reads JSON from stdin: [file, names, [[line,
+# code, expected output], ...]], where `names` maps "host:port" to a local port.
 SESSION = """
 import contextlib, doctest, io, json, logging, socket, sys, warnings
 
@@ -79,7 +81,7 @@ for line, code, expected in blocks:
 class Block:
     """One fenced block of a page."""
 
-    line: int  # of its first line, from 0
+    line: int  # the zero-based number of the block's first line in the page
     note: str
     language: str
     text: str
@@ -100,7 +102,7 @@ def _blocks(page: Path) -> Iterator[Block]:
 
 
 def _placed(text: str, masters: LocalMasters) -> str:
-    """The same, with the addresses of these masters."""
+    """Return `text` with the example addresses replaced by those of `masters`."""
 
     def place(match: re.Match[str]) -> str:
         if match[1]:
@@ -112,7 +114,7 @@ def _placed(text: str, masters: LocalMasters) -> str:
     return ELSEWHERE.sub(place, text)
 
 
-# README in every run, the others in CI: each is a process of its own, and takes seconds.
+# Each page needs a process and takes seconds, so only the README is a quick test. CI runs the rest.
 @pytest.fixture(
     params=[
         pytest.param(page, marks=[] if page.name == "README.md" else pytest.mark.extra)
@@ -128,7 +130,7 @@ def page(request: pytest.FixtureRequest) -> Path:
 
 @pytest.fixture
 def files(page: Path, request: pytest.FixtureRequest) -> dict[str, str]:
-    """Files that the page names, by what stands for them here."""
+    """Map the certificate paths in the page's examples to the test certificates."""
     if "example.org" not in page.read_text():
         return {}
     certs: Certs = request.getfixturevalue("certs")
@@ -146,7 +148,7 @@ def masters(make_local_masters: MakeLocalMasters) -> LocalMasters:
 
 @pytest.fixture
 def names(page: Path, masters: LocalMasters, request: pytest.FixtureRequest) -> dict[str, int]:
-    """Where the names of the page are here; the third one's TLS asks for a certificate."""
+    """Map the page's "host:port" names to local ports. redis-3 requires a client certificate."""
     found = {}
     if "example.org" in page.read_text():
         certs: Certs = request.getfixturevalue("certs")
@@ -167,7 +169,8 @@ def test_the_examples_of_each_page_run_as_written(
     tmp_path: Path,
 ) -> None:
     session = []
-    for block in list(_blocks(page)):  # a block gets its output from the next one
+    # Parse all blocks first, because a block's expected output is set when the next one is parsed.
+    for block in list(_blocks(page)):
         where = f"{page}:{block.line}"
         code = _placed(block.text, masters)
         for theirs, ours in files.items():
@@ -186,7 +189,7 @@ def test_the_examples_of_each_page_run_as_written(
         elif block.note.startswith("file: "):
             (tmp_path / block.note.removeprefix("file: ")).write_text(code)
         elif block.note == "shell":
-            # Plugins of ours would take most of the time.
+            # If the block runs pytest, loading the installed plugins would take most of its time.
             alone = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
             _run("sh", "-ec", code, where=where, cwd=tmp_path, env=alone)
         elif block.language == "python":
@@ -198,7 +201,7 @@ def test_the_examples_of_each_page_run_as_written(
         *(sys.executable, "-W", "error", "-c", SESSION),
         where=str(page),
         given=json.dumps([str(page), names, session]),
-        # The system's authorities, as far as a page can know.
+        # Make the test CA the system's trust store, for examples that name no CA file.
         env={"SSL_CERT_FILE": files["/etc/locks/ca.pem"]} if files else {},
     )
     assert done.stderr == ""
@@ -226,7 +229,7 @@ def test_the_local_links_of_the_readme_point_to_existing_files_and_headings() ->
 def test_the_run_once_recipe_runs_a_job_once_among_ten_workers(
     make_client: MakeClient, masters: LocalMasters
 ) -> None:
-    """Of ten workers that follow the recipe, one does the job, and a late one does not."""
+    """Only one of ten concurrent workers runs the job, and a later worker does not repeat it."""
     recipe = next(
         b for b in _blocks(ROOT / "docs" / "guides/recipes.md") if "def run_once" in b.text
     )

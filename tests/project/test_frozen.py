@@ -1,4 +1,4 @@
-"""Programs frozen by PyInstaller, which looks for imports in sources, not in compiled modules."""
+"""The package works under PyInstaller, which cannot detect the imports of compiled modules."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ asyncio.run(main())
 def test_a_program_frozen_by_pyinstaller_can_acquire_locks(
     masters: LocalMasters, tmp_path: Path
 ) -> None:
-    """Frozen without any option that concerns this library."""
+    """PyInstaller must need no extra option, such as --hidden-import, for this library."""
     (tmp_path / "program.py").write_text(_PROGRAM)
     freeze = [sys.executable, "-m", "PyInstaller", "--log-level=WARN", "program.py"]
     made = subprocess.run(

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.case("C112")]
 JOBS = 40
 PATIENCE_S = 90
 
-# Each job increments two counters without atomicity, under the native lock and under a drop-in.
+# Each job increments two counters non-atomically: one under `Redlock`, one under a drop-in's lock.
 APPLICATION = """
 import os, time, celery, redis
 from redlock_fast import Redlock
@@ -53,7 +53,7 @@ def web(environ, start_response):
 
 @pytest.fixture
 def start(masters, tmp_path):
-    """Starts Python with these arguments beside the application; it is killed after the test."""
+    """A function that starts Python in the application's folder. The teardown kills the process."""
     (tmp_path / "application.py").write_text(APPLICATION)
     env = {**os.environ, "URLS": " ".join(masters.urls), "C_FORCE_ROOT": "1", "HOME": tmp_path}
     processes = []

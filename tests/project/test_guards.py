@@ -1,4 +1,4 @@
-"""The suite's own guards, each tried on a small suite in another process, and its server pool."""
+"""The test suite's own hang and leak checks, run on a small sample suite, and its server pool."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""The layers of docs/design.md: each has a row, and imports only from the rows below."""
+"""Each layer has a row in the table of docs/design.md, and imports only from the rows below it."""
 
 import re
 from graphlib import TopologicalSorter

@@ -1,4 +1,4 @@
-"""docs/pypi.py points the package's page on PyPI at the repository that it is given."""
+"""docs/pypi.py turns the README's relative links into repository URLs, for the page on PyPI."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ UNCHANGED = "[a](https://example.com) [b](#speed) `c[0](d)`\n```python\ne[0](f)\
 def test_each_link_on_pypi_is_absolute_and_names_a_file_of_the_repository(tmp_path):
     readme = (ROOT / "README.md").read_text("utf-8")
     (tmp_path / "README.md").write_text(readme + UNCHANGED, "utf-8")
-    # In a released sdist, the file has its URLs already.
+    # In a released sdist, pyproject.toml already has [project.urls], so remove that table.
     settings = (ROOT / "pyproject.toml").read_text("utf-8").partition("[project.urls]")[0]
     (tmp_path / "pyproject.toml").write_text(settings, "utf-8")
     subprocess.check_call([sys.executable, ROOT / "docs/pypi.py", REPOSITORY, "c0de"], cwd=tmp_path)

@@ -1,8 +1,8 @@
-"""What docs/guides/recipes.md shows runs as it stands there, with the packages that it is about.
+"""Run the recipes of docs/guides/recipes.md with the real frameworks.
 
-Files and commands are those of the page, but for the server's URL and the reader's work, the lines
-that start with `...`. Most work here tells a second server, the desk, that it has begun, and ends
-when the test says so there. So tests wait for what happens, never for a time.
+Files and commands come from the page. Only the server's URL and the `...` placeholders for the
+user's work are replaced. Most of that work reports its start to a second Redis server, the *desk*,
+and blocks there until the test lets it finish. So the tests wait for events, not for fixed times.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ FILES = dict(
 COMMANDS = re.findall(r"^```sh\n(.*)\n```$", PAGE, re.MULTILINE)
 COMMANDS += [f"python {name}" for name in FILES]
 URL = "redis://127.0.0.1:6379"
-PATIENCE_S = 60  # for what takes a second or two on an idle machine
+PATIENCE_S = 60  # the timeout for steps that take a second or two on an idle machine
 
 DESK = """
 import asyncio, os, redis
@@ -55,7 +55,7 @@ async def work_async():
 
 
 class Program:
-    """A program in a process group of its own; what it says goes to a file."""
+    """A subprocess in its own process group, with its output redirected to a log file."""
 
     def __init__(
         self, command: list[str], folder: Path, env: dict[str, str], fds: Iterable[int]
@@ -78,7 +78,7 @@ class Program:
         return self._log.read_text()
 
     def wait(self) -> int:
-        """Its exit status."""
+        """Wait for the program to exit, and return its exit status."""
         return self._process.wait(PATIENCE_S)
 
     def end(self) -> None:
@@ -88,11 +88,14 @@ class Program:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
-        sys.stdout.write(self.said())  # pytest shows it if the test fails
+        sys.stdout.write(self.said())  # pytest shows this output if the test fails
 
 
 class Recipe:
-    """Files and commands of the page, with two servers: one has the locks, one is the desk."""
+    """Writes the page's files and runs its commands.
+
+    The server `locks` stores the locks, and `desk` synchronizes the programs with the test.
+    """
 
     def __init__(self, folder: Path, locks: LocalMaster, desk: LocalMaster) -> None:
         self.folder = folder
@@ -109,7 +112,7 @@ class Recipe:
         (folder / "locks.py").write_text(FILES["locks.py"].replace(URL, locks.url))
 
     def write(self, name: str, work: str) -> None:
-        """Write this file of the page, with this work in it."""
+        """Write the page's file `name`, with the code `work` in place of each `...` placeholder."""
         code, count = re.subn(r"\.\.\.  # .*", f"import desk; {work}", FILES[name])
         assert count
         path = self.folder / name
@@ -123,10 +126,9 @@ class Recipe:
         fds: Iterable[int] = (),
         places: Mapping[str, str] | None = None,
     ) -> Program:
-        """Start the command of the page that begins like this, with more arguments.
+        """Start the page's command that starts with `beginning`, with `args` appended.
 
-        Args:
-            places: some of its arguments, and what is in place of each.
+        `places` maps arguments of that command to their replacements.
         """
         command = next(line for line in COMMANDS if line.startswith(beginning))
         words = [(places or {}).get(word, word) for word in shlex.split(command)]
@@ -135,11 +137,11 @@ class Recipe:
         return program
 
     def wait_until_work_begins(self) -> int:
-        """The id of the process that works."""
+        """Wait until a process calls `desk.work()`, and return its PID."""
         return int(eventually(lambda: self.desk.command("LPOP", "began"), PATIENCE_S))
 
     def let_work_end(self, how: str = "well") -> None:
-        """Unless it ends well, the work raises."""
+        """Let one `desk.work()` call finish. It raises unless `how` is "well"."""
         self.desk.command("RPUSH", "end", how)
 
 
@@ -153,13 +155,13 @@ def recipe(make_local_masters: MakeLocalMasters, tmp_path: Path) -> Iterator[Rec
 
 @pytest.fixture
 def listener() -> Iterator[socket.socket]:
-    """A web server gets it ready, so requests wait until the server accepts them."""
+    """A listening socket for a web server to inherit, so that requests queue while it starts."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield listener
 
 
 def _post(listener: socket.socket, path: str) -> int:
-    """The status of the answer."""
+    """Send a POST request, and return the response's status code."""
     url = f"http://127.0.0.1:{listener.getsockname()[1]}{path}"
     try:
         with urllib.request.urlopen(url, b"", timeout=PATIENCE_S) as answer:
@@ -204,7 +206,7 @@ def test_report(web, local_masters, year):
 
 
 def test_a_module_level_client_works_across_several_fastapi_tests(recipe):
-    """With the fixture of docs/guides/testing.md."""
+    """The tests use the conftest.py that docs/guides/testing.md shows."""
     recipe.write("main.py", "pass")
     page = (DOCS / "guides/testing.md").read_text()
     (fixture,) = re.findall(
@@ -229,7 +231,7 @@ def test_the_flask_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
     with ThreadPoolExecutor() as pool:
         first = pool.submit(_post, listener, "/reports/2026")
         one = recipe.wait_until_work_begins()
-        # That worker is busy, so the other one answers.
+        # The worker that holds the lock is busy, so the other worker handles this request.
         assert _post(listener, "/reports/2026") == 409
         second = pool.submit(_post, listener, "/reports/2027")
         assert recipe.wait_until_work_begins() != one
@@ -267,7 +269,8 @@ def test_the_celery_recipe_skips_duplicate_tasks(recipe: Recipe) -> None:
     recipe.let_work_end("badly")
     eventually(lambda: "AssertionError" in worker.said(), PATIENCE_S)
 
-    # Three machines schedule it, and one clock is slow by more than the work takes.
+    # Three machines schedule the task: two at once, and one with a slow clock after it has
+    # finished.
     send("send_newsletter.delay(); send_newsletter.delay()")
     recipe.wait_until_work_begins()
     eventually(lambda: results()[2:] == ["skipped"], PATIENCE_S)
@@ -275,7 +278,8 @@ def test_the_celery_recipe_skips_duplicate_tasks(recipe: Recipe) -> None:
     eventually(lambda: results()[2:] == ["skipped", "done"], PATIENCE_S)
     send("send_newsletter.delay()")
     eventually(lambda: results()[2:] == ["skipped", "done", "skipped"], PATIENCE_S)
-    assert 0 < recipe.locks.command("PTTL", "lock:newsletter") <= 12 * 3600_000  # it runs tomorrow
+    # The lock expires in time for tomorrow's run.
+    assert 0 < recipe.locks.command("PTTL", "lock:newsletter") <= 12 * 3600_000
 
 
 FAILING_TASKS = """
@@ -405,7 +409,7 @@ def test_cron_runs_a_short_job_on_one_machine(recipe):
     (recipe.folder / "works").touch()
     first = start()
     eventually((recipe.folder / "runs").exists, PATIENCE_S)
-    assert start().wait() == 75  # the job itself has ended
+    assert start().wait() == 75  # the job has finished, but the script still holds the lock
     (recipe.folder / "minute-over").touch()
     assert first.wait() == 0
     assert (recipe.folder / "runs").read_text() == "ran\n"
@@ -421,13 +425,15 @@ def candidates(recipe, count, work, ttl):
 
 
 def test_a_leader_steps_down_on_sigterm(recipe):
-    programs = candidates(recipe, 3, "desk.work()", ttl=3_600_000)  # only a release ends it
+    # With a ttl of an hour, only a release can let another candidate take over.
+    programs = candidates(recipe, 3, "desk.work()", ttl=3_600_000)
     leader = programs.pop(recipe.wait_until_work_begins())
     standby, successor = programs.values()
     os.kill(leader.pid, signal.SIGTERM)
     os.kill(standby.pid, signal.SIGTERM)
     assert standby.wait() == 0
-    assert not recipe.desk.command("EXISTS", "began")  # the leader's step is not over
+    # No successor may start while the leader is still finishing its current work.
+    assert not recipe.desk.command("EXISTS", "began")
     recipe.let_work_end()
     assert leader.wait() == 0
     assert recipe.wait_until_work_begins() == successor.pid
@@ -482,7 +488,7 @@ def test_the_aws_iam_recipe_authenticates_with_a_signed_token(recipe: Recipe, ma
     assert server.named("SET")
 
 
-# In place of Azure's SDK: tokens that last 2 s, and that the server then accepts.
+# Replaces Azure's credential class with one that issues 2 s tokens, and adds each to the Redis ACL.
 ENTRA = """
 import time, types, azure.identity, jwt, redis
 

@@ -1,4 +1,4 @@
-"""The rules by which the soak judges logs, and by which two builds are compared."""
+"""How the soak test judges client logs, and how `make regressions` compares two builds."""
 
 import random
 

@@ -10,7 +10,7 @@ README, PAGE = ROOT / "README.md", ROOT / "docs/reference/benchmarks.md"
 
 
 def rows(page, heading):
-    """The cells of the table under a heading, without its head."""
+    """Return the cells of the table under `heading`, without the header row."""
     section = page.read_text("utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     lines = re.findall(r"^\|(.*)\|$", section, re.MULTILINE)[2:]
     return [[cell.strip() for cell in line.split("|")] for line in lines]

@@ -1,4 +1,4 @@
-"""The fault sweep and the comparison of releases report planted bugs."""
+"""The tools behind `make sweep` and `make regressions` detect deliberately injected bugs."""
 
 import os
 import subprocess
@@ -14,7 +14,8 @@ pytestmark = [pytest.mark.extra, pytest.mark.linux("the sweep's signals")]
 TOOLS = Path(__file__).parents[1] / "tools"
 ENTER = "enter/threads/warm/alone/one/tcp/"
 
-# Python imports this at its start. The bug is only in the program that the sweep runs for a case.
+# Python imports sitecustomize at startup. This one injects `bug` only into program.py, the client
+# that the sweep runs for each case.
 SITECUSTOMIZE = """
 import os, resource, signal, sys
 

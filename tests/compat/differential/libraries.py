@@ -1,16 +1,18 @@
-"""The calls that are made on each library. An object of these classes stands for one lock object.
+"""Adapters that give the compared libraries one interface. Each instance wraps one lock object.
 
-A call is a method's name and its arguments. Its other methods are those of the lock.
+A call is a tuple of a method name and its arguments. Methods that an adapter does not define are
+forwarded to its lock.
 """
 
 _BASIC = [("acquire",)] * 5 + [("release",)] * 4
 
 
 class Library:
-    """`variant` switches on what else a constructor can vary.
+    """The base class of the adapters.
 
-    `refusals` are calls for a held lock, each after the number of times that it is measured.
-    `long_waits` are calls that wait for one for a minute.
+    The constructors' `variant` flag toggles one library-specific option, such as `thread_local`.
+    `refusals` lists calls to measure while a rival holds the lock, as (repetitions, method, *args).
+    `long_waits` lists calls that wait a minute for such a lock.
     """
 
     servers, prefix, is_async = 3, "", False
@@ -163,7 +165,9 @@ class Glasslion(Library):
         return self.lock.acquire()
 
     def tries(self, count):
-        counts_retries = hasattr(self.lock, "acquire_with_validity")  # unlike release 1.2.0
+        # `retry_times` counts all attempts in release 1.2.0, but only the retries in later code and
+        # in the drop-in, which have `acquire_with_validity`.
+        counts_retries = hasattr(self.lock, "acquire_with_validity")
         self.lock.retry_times, self.lock.retry_delay = count - counts_retries, 30
         return self.acquire()
 

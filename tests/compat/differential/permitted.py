@@ -1,4 +1,7 @@
-"""The differences that a drop-in may have. Each is named by its words in the Migrating guide."""
+"""The ways in which a drop-in may differ from its original.
+
+Each key of `PERMITTED` is a quotation from docs/guides/migrating.md that documents the difference.
+"""
 
 ERRORS = (
     "ConnectionError",
@@ -16,7 +19,7 @@ def _is_held(row):
 
 
 class Case:
-    """The last of these steps, which differs."""
+    """Facts about the last of `steps`, in which the drop-in and its original have differed."""
 
     def __init__(self, name, setup, steps):
         *self.history, self.step = steps
@@ -28,7 +31,7 @@ class Case:
         self.by_object = name.startswith(("pottery", "glasslion"))
         self.leased = self.fast and step.before[0][0][1] == -1
         self.failing = step.fault in ("outage", "empty restart", "refusal")
-        # The client's retries do not outlast the fault.
+        # Whether the servers are still failing when the client has used up its retries.
         self.unreachable = step.fault == "refusal" or (self.failing and not setup.retries)
         self.minority = self.failing and self.several and step.servers == 1
         theirs, ours = ({i for i, (owner, _) in enumerate(row) if owner} for row in step.after)
@@ -43,7 +46,8 @@ class Case:
         owners = [owner for owner, _ in step.before[1]]
         self.held_before = 2 * (owners.count(step.who) + owners.count("chosen")) > len(owners)
         self.on_majority = all(_is_held(row) for row in step.after)
-        self.is_short = (setup.objects[step.process][step.which][0] or 1) < 1  # a fault outlasts it
+        # Whether the lock's timeout is short enough for it to expire during a fault.
+        self.is_short = (setup.objects[step.process][step.which][0] or 1) < 1
         own = [each for each in self.history if each.who == step.who]
         ends = [
             each.verb
@@ -174,7 +178,7 @@ PERMITTED = {
 
 
 def permission(name, setup, steps):
-    """The entry that permits the difference of the last step, or None."""
+    """Return the key of `PERMITTED` that allows the last step's difference, or None."""
     case = Case(name, setup, steps)
     if case.ours in ("HANG", "AssertionError", "AttributeError"):
         return None

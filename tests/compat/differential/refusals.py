@@ -1,4 +1,7 @@
-"""Measures calls for a lock that a rival holds. Programs' loops depend on their pace."""
+"""Measure the duration and the number of attempts of calls for a lock that a rival holds.
+
+A drop-in must match its original here, because applications' retry loops depend on this timing.
+"""
 
 import time
 from contextlib import ExitStack, closing
@@ -12,18 +15,20 @@ from support.helpers import calls_of, occupy, refresh_stats
 from redlock_fast.testing import LocalMasters
 
 _SETUP = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=False)
-POLL_S = 0.025  # a waiter may always poll this often, also if its original is only notified
-SETTLED_S, COUNTED_S = 10, 5  # of a long wait
+# A waiting drop-in may always poll at this interval, even if its original waits for a notification.
+POLL_S = 0.025
+# In a long wait, skip the first SETTLED_S seconds, then count commands for COUNTED_S seconds.
+SETTLED_S, COUNTED_S = 10, 5
 
 
 class Refusal(NamedTuple):
     results: set
     seconds: float
-    attempts: int  # on one server
+    attempts: int  # the number of SETs that one server received
 
 
 def measure(library, side, admins, times, verb, *args):
-    """Make a call so many times, on open connections."""
+    """Measure `times` calls for a held lock, after a warm-up call has opened the connections."""
     key = PREFIX * side.direct + (library.prefix + side.name).encode()
     for admin in admins:
         admin.set(key, "rival")
@@ -34,7 +39,7 @@ def measure(library, side, admins, times, verb, *args):
             return process.result()
 
         call("acquire")
-        time.sleep(0.05)  # a call returns at a quorum
+        time.sleep(0.05)  # the call returns at a quorum, so let the other servers catch up
         admins[0].config_resetstat()
         began = time.monotonic()
         results = {call(verb, *args) for _ in range(times)}
@@ -47,7 +52,7 @@ def measure(library, side, admins, times, verb, *args):
 
 
 def late_commands(library, modules, call):
-    """The commands a second that one server gets late in a long wait, for each module."""
+    """Return, for each module, the commands per second that one server gets late in a long wait."""
     with ExitStack() as stack:
         counted = []
         for module in modules:
@@ -67,12 +72,15 @@ def late_commands(library, modules, call):
 
 
 def is_alike(theirs, ours, times, verb, *args):
-    """The margins allow for random pauses, but not for a missing or doubled one."""
+    """Return whether two `Refusal`s have equal results, and similar attempts and durations.
+
+    The tolerances allow for random retry delays, but not for a missing or doubled delay.
+    """
     if verb == "wait":
         least, most = theirs.attempts / 2, max(2 * theirs.attempts, ours.seconds / POLL_S)
-    else:  # a call that retries may make one more attempt, when it has subscribed to releases
+    else:  # a drop-in that retries may add one attempt after it subscribes to releases
         least, most = theirs.attempts, theirs.attempts + times * (theirs.attempts > times)
-    # A non-blocking acquire has no pause to miss: the original's time is only its CPU time.
+    # A non-blocking acquire never sleeps, so the drop-in may be any amount faster.
     least_s = 0 if verb == "acquire" else 0.6 * theirs.seconds - 0.03
     return (
         ours.results == theirs.results

@@ -10,8 +10,8 @@ _CALLS = (("acquire",), ("release",), ("reacquire",), ("extend",), ("locked",))
 
 
 def cases(library):
-    """Lists of calls, of which the last is cut off. The others open the connections."""
-    if library.drop_in == "aioredlock":  # whose original has no client with a `Retry`
+    """Yield lists of calls. A restart interrupts the last call; the earlier ones prepare for it."""
+    if library.drop_in == "aioredlock":  # aioredlock itself does not support redis-py's `Retry`
         return
     warm_up = [("acquire",), ("release",)]
     for call in _CALLS:
@@ -28,6 +28,10 @@ def steps_of(library, calls):
 
 
 def is_alike(step):
-    """Keys count by their majority, since a drop-in returns when a quorum is back."""
+    """Return whether both libraries agree on the result and on whether the lock is held.
+
+    Only the majority of the keys is compared, because a drop-in returns once a quorum has
+    restarted.
+    """
     held = [2 * sum(owner is not None for owner, _ in row) > len(row) for row in step.after]
     return step.fault == CUT_OFF and step.results[0] == step.results[1] and held[0] == held[1]

@@ -1,15 +1,17 @@
 """Compare drop-ins with their originals: results, exception types, and each key's owner and ttl.
 
-Also how long a refused call takes, and how many attempts it makes. `--long` instead counts the
-commands of long waits, and restarts the servers with a command in flight.
+Also compares the duration and the number of attempts of calls for a held lock. `--long` instead
+counts the commands of long waits, and restarts the servers with a command in flight.
 
     python run.py                                # all libraries, with 25 new seeds
-    python run.py --seeds 50                     # the same, from this seed
-    python run.py redis_py --seeds 7:8 --trace   # every step of one sequence
-    python run.py glasslion --fetch              # download it: it has redlock-py's module name
+    python run.py --seeds 50                     # all libraries, with seeds 50 to 74
+    python run.py redis_py --seeds 7:8 --trace   # print every step of one sequence
+    python run.py glasslion --fetch              # download the original first
 
-Without its original, a drop-in is compared with its own direct path. A difference that is not in
-`permitted.py` fails, if three runs of its seed have it: real time is part of every sequence.
+glasslion's package is not installed, because it has redlock-py's module name. If an original is
+missing, the drop-in is compared with its own direct path, which uses the redis-py client. Sequences
+depend on real time, so a seed fails only if three runs show a difference that `permitted.py` does
+not list.
 """
 
 # ruff: noqa: T201
@@ -47,7 +49,7 @@ from redlock_fast.testing import LocalMasters
 
 
 class Comparison:
-    """One library and its drop-in, with servers that end with `stack`."""
+    """Compares one library with its drop-in, on servers that are stopped when `stack` is closed."""
 
     def __init__(self, name, certs, stack):
         self.name, self.library = name, LIBRARIES[name]
@@ -70,14 +72,18 @@ class Comparison:
         self.runs = 0
 
     def play(self, setup, steps):
-        """The setup, the steps taken, and the permission for each difference, or None."""
+        """Run `steps` on both libraries.
+
+        Returns the setup used, the steps taken, and for each difference its key in `PERMITTED`, or
+        None if it is not permitted.
+        """
         self.runs += 1
         urls = self.tls_urls if setup.tls else self.servers.urls
         ours = Side(self.ours, urls, f"ours{self.runs}", setup.direct)
         theirs = Side(
             self.theirs, urls, f"theirs{self.runs}", setup.direct or self.theirs is self.ours
         )
-        if self.name == "aioredlock":  # whose original takes no client of redis-py
+        if self.name == "aioredlock":  # aioredlock itself accepts no redis-py client
             setup = setup._replace(retries=0)
             if self.theirs is not self.ours:
                 theirs = theirs._replace(urls=self.servers.urls, direct=False)
@@ -89,11 +95,11 @@ class Comparison:
                 if step.differs:
                     found.append(permission(self.name, setup, taken))
                     if step.keys_differ or step.fault or None in found:
-                        break  # the sides may be in different states
+                        break  # the two libraries' states may have diverged
         return setup, taken, found
 
     def check(self, seeds, trace):
-        """Print what differs. Returns whether all of it is permitted."""
+        """Run each seed's sequence and print the differences. Return whether all are permitted."""
         counts, kinds = Counter(failed=0), Counter()
         for seed in seeds:
             for _ in range(3):
@@ -111,8 +117,12 @@ class Comparison:
         return counts["held"] > 0 and not counts["failed"]
 
     def check_refusals(self, trace):
-        """Print the refused calls whose pace differs in three runs. Returns whether none does."""
-        # aioredlock's own attempts are scripts, which cannot be counted.
+        """Return whether both libraries spend similar time and attempts on a held lock.
+
+        A call fails, and is printed, only if it differs in three runs.
+        """
+        # aioredlock acquires with a script, so its attempts cannot be counted as SETs. Use the
+        # drop-in's direct path as the reference instead.
         module = self.ours if self.name == "aioredlock" else self.theirs
         original = Side(module, self.servers.urls, "held", module is self.ours)
         passed = True
@@ -129,7 +139,10 @@ class Comparison:
         return passed
 
     def check_restarts(self, trace):
-        """Print the cut-off calls whose result differs in three runs. Returns whether none does."""
+        """Return whether both libraries agree on calls that a server restart interrupts.
+
+        A call fails, and is printed, only if it differs in three runs.
+        """
         passed = True
         for calls in restarts.cases(self.library):
             for _ in range(3):
@@ -142,11 +155,12 @@ class Comparison:
         return passed
 
     def check_long_waits(self, trace):
-        """Print the long waits that send too many or too few commands. Returns whether none."""
+        """Return whether both libraries poll at similar rates in long waits; print mismatches."""
         passed = True
         for call in self.library.long_waits:
             theirs, ours = late_commands(self.library, (self.theirs, self.ours), call)
-            # Its entry in the servers' queue costs a waiter a script and its SET every 0.6 s.
+            # The extra 5 commands per second allow for the drop-in's entry in the wait queue:
+            # refreshing it runs a script and a SET every 0.6 s.
             alike = 0 < theirs / 2 <= ours <= 1.5 * theirs + 5
             passed &= alike
             if trace or not alike:
@@ -165,7 +179,8 @@ def main():
     parser.add_argument("--fetch", action="store_true")
     parser.add_argument("--long", action="store_true")
     args = parser.parse_args()
-    os.environ["SSL_CERT_FILE"] = os.devnull  # or redis-py loads all CAs for each connection
+    # Otherwise redis-py loads all the system's CA certificates for each connection.
+    os.environ["SSL_CERT_FILE"] = os.devnull
     logging.disable(logging.CRITICAL)
     warnings.simplefilter("ignore")
     BaseLock.default_timeout, redis_lock_steps.FIRST_WAIT_MS = LEASE_S, 50

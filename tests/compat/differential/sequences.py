@@ -1,7 +1,7 @@
-"""Draws a sequence of calls and faults, and plays it on two sides in step.
+"""Generate a random sequence of calls and faults, and run it on two libraries in lockstep.
 
-Both sides use the same servers, under different names. Each has two processes, and each of those
-two lock objects and two threads or tasks.
+The two *sides*, an original and its drop-in, use the same servers with different lock names. Each
+side has two processes, and each process has two lock objects and two threads or tasks.
 """
 
 import os
@@ -15,8 +15,8 @@ from compat.differential.workers import Process, call_locks
 from support.dropins import PREFIX
 
 STEPS = 25
-LEASE_S = 0.6  # stands for the 10 s of a lock without a timeout
-SHORT_S = 0.5  # a timeout that passes
+LEASE_S = 0.6  # replaces the renewed 10 s ttl that drop-ins give a lock without a timeout
+SHORT_S = 0.5  # a lock timeout that is short enough to expire during a sequence
 OUTSIDE = {
     "delete": ("DEL",),
     "expire": ("PEXPIREAT", 1),
@@ -25,13 +25,14 @@ OUTSIDE = {
     "shorten": ("EXPIRE", 40),
 }
 EVENTS = ("sleep", "sleep", "exit", "fork", "freeze", "kill connections", "flush scripts")
-FAULTS = ("pause", "outage", "empty restart", "refusal", "reset")  # during a call, or just before
-CUT_OFF = "restart in flight"  # see `restarts.py`
+# These faults are injected during a call, or just before it.
+FAULTS = ("pause", "outage", "empty restart", "refusal", "reset")
+CUT_OFF = "restart in flight"  # servers restart before they reply; see `restarts.py`
 _LOOK = "return {redis.call('get', KEYS[1]), redis.call('pttl', KEYS[1])}"
 
 
 class Setup(NamedTuple):
-    objects: list  # by process and object: (timeout, variant)
+    objects: list  # objects[process][lock object] is (timeout, variant)
     retries: int
     decode: bool
     tls: bool
@@ -47,19 +48,19 @@ class Side(NamedTuple):
 
 @dataclass
 class Step:
-    """One call or event, and what came of it. Pairs have the original first."""
+    """One call or event, and its outcome. Pairs are ordered (original, drop-in)."""
 
     process: int
-    which: int  # of its lock objects
+    which: int  # the index of the lock object in its process
     caller: int
     verb: str
     args: list
     fault: str | None
-    servers: int  # how many the fault or the event hits
+    servers: int  # the number of servers that the fault or event affects
     results: tuple = (None, None)
     before: list = field(default_factory=list, repr=False)
-    after: list = field(default_factory=list)  # by side and server: (owner, PTTL)
-    keys_differ: str = ""  # in their "owner" or "ttl"
+    after: list = field(default_factory=list)  # after[side][server] is the key's (owner, PTTL)
+    keys_differ: str = ""  # how the two sides' keys differ: "owner", "ttl" or ""
 
     @property
     def who(self):
@@ -71,9 +72,13 @@ class Step:
 
 
 def draw_sequence(library, seed):
-    """Of four seeds in a row, one has TLS and one the direct path. Every fifth has no faults."""
+    """Return the random setup and steps for `seed`.
+
+    One seed in four uses TLS, another the drop-in's direct path. One in five has no faults.
+    """
     draw, rough = random.Random(f"{library.__name__} {seed}"), seed % 5 != 4
-    tls = seed % 4 == 1  # on a busy machine, an original's handshakes outlast a short lock
+    # TLS runs get no short lock timeout: on a busy machine, the original's handshakes outlast it.
+    tls = seed % 4 == 1
     timeouts = [*library.timeouts, *[SHORT_S] * (rough and not tls)]
     objects = [[(draw.choice(timeouts), draw.random() < 0.5) for _ in "ab"] for _ in "ab"]
     setup = Setup(objects, draw.choice([0, 20]), draw.random() < 0.5, tls, seed % 4 == 2)
@@ -117,7 +122,8 @@ class Play:
         """Take a step on both sides, and fill in its outcome."""
         step.before = self._look(step)
         near_ms = 1100 if step.fault or step.verb in EVENTS else 200
-        if any(0 <= ms < near_ms for _, ms in step.before[0]):  # no race with an expiry
+        # If a key is about to expire, wait until it has, so that both sides see the same state.
+        if any(0 <= ms < near_ms for _, ms in step.before[0]):
             time.sleep(max(ms for row in step.before for _, ms in row if ms < 1100) / 1000 + 0.05)
             step.before = self._look(step)
         is_endless = step.before[0][0][1] == -1
@@ -130,7 +136,9 @@ class Play:
             self._event(step, LEASE_S + 0.1 if is_endless else LEASE_S / 2 * (step.verb == "sleep"))
         else:
             self._call(step)
-        if is_endless and self._look(step)[0][0][1] > 0:  # a renewal may still follow
+        # The step has given a ttl to a key without one. Wait for a possible renewal by the drop-in,
+        # which could change that ttl.
+        if is_endless and self._look(step)[0][0][1] > 0:
             time.sleep(LEASE_S / 2)
         for pause in (0, 0.03, 0.3, 0.4):  # commands may still be on their way
             time.sleep(pause)
@@ -182,15 +190,17 @@ class Play:
             self._end_fault(i, fault)
         step.results = tuple(each.result() for each in pair)
         if fault in ("outage", "empty restart", "refusal"):
-            time.sleep(0.5)  # the longest backoff
+            time.sleep(0.5)  # wait out the drop-in's longest reconnect backoff
         elif len(self.admins) > 1:
-            time.sleep(0.004)  # calls return at a quorum
+            time.sleep(0.004)  # calls return at a quorum, so let the other servers catch up
 
     def _restart(self, count):
         for i in range(count):
             self.servers.kill(i)
-        time.sleep(0.4)  # longer than the native client's own repeats
-        for i in reversed(range(count)):  # an original that asks in turn waits for the first
+        time.sleep(0.4)  # outlast redlock_fast's built-in retries, so that `Retry` is needed
+        # Restart server 0 last. An original that contacts the servers in order waits for that one,
+        # and then finds the others running.
+        for i in reversed(range(count)):
             self.servers.restart(i, keep_data=True)
 
     def _begin_fault(self, i, fault):
@@ -216,7 +226,10 @@ class Play:
 
 
 def _compare(theirs, ours):
-    """A lease counts as a key without a ttl: only its effects are differences."""
+    """Return how the two sides' keys differ: "owner", "ttl", or "" if they match.
+
+    Where the original's key has no ttl, the drop-in's may have a renewed ttl of up to `LEASE_S`.
+    """
     if [owner for owner, _ in theirs] != [owner for owner, _ in ours]:
         return "owner"
     for (_, a), (_, b) in zip(theirs, ours, strict=True):

@@ -1,4 +1,4 @@
-"""The processes of a comparison: those that call the locks, and the one that ends TLS."""
+"""The child processes of a comparison: workers that use the locks, and a TLS terminator."""
 
 import asyncio
 import contextlib
@@ -35,9 +35,9 @@ class Process:
             try:
                 self.pipe.close()
                 gc.freeze()
-                random.seed()  # redlock-py draws its tokens from it
+                random.seed()  # redlock-py's tokens come from `random`, and must differ by process
                 main(theirs, *args)
-            except Exception:  # noqa: BLE001 - the parent fails at the closed pipe
+            except Exception:  # noqa: BLE001 - the parent fails when the pipe closes
                 traceback.print_exc()
             finally:
                 os._exit(0)
@@ -54,14 +54,18 @@ class Process:
 
 
 def end_tls(pipe, servers, certs):
-    """Send the URLs of TLS fronts. In the parent, each fork would keep their connections open."""
+    """Run a TLS-terminating proxy for each server, and send their URLs through `pipe`.
+
+    This needs its own process: in the parent, forked workers would inherit the proxies' sockets and
+    keep them open.
+    """
     net = Net()
     pipe.send([TlsFront(net, server, certs, certs.server_context()).url for server in servers])
     pipe.recv()
 
 
 def call_locks(pipe, library, side, setup, index):
-    """Make each call that arrives in one of two threads or tasks, and send its outcome."""
+    """Run each call from `pipe` in the thread or task that it names, and send back the outcome."""
     signal.alarm(LIFE_S)
     package = redis.asyncio if library.is_async else redis
     kind = type("Mine", (Prefixing, package.Redis), {}) if side.direct else package.Redis
@@ -93,7 +97,7 @@ def _in_threads(pipe, start):
     other = ThreadPoolExecutor(1)
     while True:
         caller, *call = pipe.recv()
-        if call[1] == "fork":  # as a daemon does: the child goes on
+        if call[1] == "fork":  # daemonize: the parent exits, and the child continues
             if os.fork():
                 return
             signal.alarm(LIFE_S)
@@ -102,7 +106,7 @@ def _in_threads(pipe, start):
             continue
         try:
             pipe.send(repr(other.submit(start, *call).result() if caller else start(*call)))
-        except Exception as error:  # noqa: BLE001 - it is compared
+        except Exception as error:  # noqa: BLE001 - the exception's type is the result
             pipe.send(type(error).__name__)
 
 
@@ -112,7 +116,7 @@ async def _in_tasks(pipe, start):
             try:
                 result = start(*call)
                 pipe.send(repr(await result if inspect.isawaitable(result) else result))
-            except Exception as error:  # noqa: BLE001 - it is compared
+            except Exception as error:  # noqa: BLE001 - the exception's type is the result
                 pipe.send(type(error).__name__)
 
     queues = [asyncio.Queue(), asyncio.Queue()]

@@ -2,9 +2,9 @@
 
     python applications.py [NAME...]
 
-The tests come from each package's source distribution, the package itself from the `peers` group.
-Exit status 0 only if every test has the same result both times, and every lock takes the path that
-its client calls for. The server is started as in run.py.
+The tests come from each package's source distribution, and the package itself from the dependency
+group `peers`. The exit status is 0 only if every test has the same result with both locks, and the
+drop-in takes the fast path exactly where expected. The server is started as in run.py.
 """
 
 import argparse
@@ -29,10 +29,12 @@ class Application:
     package: str
     version: str
     sha256: str
-    folder: str  # of the tests, in the source distribution
-    arguments: tuple[str, ...]  # for pytest: they select the tests of locks
+    folder: str  # the tests' folder in the source distribution
+    arguments: tuple[str, ...]  # pytest arguments that select the lock tests
     passed: int
-    paths: tuple[str, ...] = (FAST,)  # a part of each reason that must occur; no other may
+    # The expected ways in which locks reach the server: FAST, or a substring of the reason that
+    # `compat.path_of` gives for using the application's client. Each must occur, and no other may.
+    paths: tuple[str, ...] = (FAST,)
 
 
 APPLICATIONS = [
@@ -41,7 +43,7 @@ APPLICATIONS = [
         "7.0.0",
         "e48491c862f4350b0747ceb1016700686fb93c4f4e0fb9c490fe6c6658ffd933",
         "tests",
-        # Django reads its settings once, so the other parameters would repeat these tests.
+        # Select one settings variant: Django loads settings once, so the others would repeat it.
         ("tests/test_backend.py", "-k", "test_lock and [sqlite]"),
         passed=3,
     ),
@@ -102,7 +104,7 @@ class Outcomes:
 
 
 def install_and_count(paths):
-    """Install the drop-in, and count its calls of `acquire` by path."""
+    """Install the drop-in, and count `acquire` calls in `paths`, by FAST or by fallback reason."""
     kind = compat.install("redis_lock").Lock
     acquire = kind.acquire
 
@@ -128,9 +130,10 @@ def run_tests(application, folder, side):
 
 
 def compare(application):
-    """Run both sides, and print the result. Returns what is wrong."""
+    """Run the tests with the original and the drop-in, print a summary, and return the problems."""
     results = []
-    with tempfile.TemporaryDirectory(prefix="peers-") as folder:  # -k also matches this name
+    # The folder's name must not contain "lock", because pytest's -k also matches it.
+    with tempfile.TemporaryDirectory(prefix="peers-") as folder:
         fetch(application, Path(folder), application.folder)
         for side in ("original", "drop-in"):
             if run_apart([__file__, application.package, "--inside", folder, side]):

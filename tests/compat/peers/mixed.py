@@ -1,8 +1,8 @@
-"""Old and new in one fleet: a lock package in one process, its drop-in in another, same masters.
+"""An original library and its drop-in compete for the same locks, from two processes.
 
-Both sides want the same names. Who holds one says so in shared memory, which no master knows of
-(`Board`, of the soak test). There must never be two holders of a name, no side may lose a lock
-before its time, and both must have their turns. Run by `make peer-suites`.
+Each holder records itself in shared memory (the soak test's `Board`), independently of the servers.
+A lock must never have two holders or be lost before its ttl ends, and both processes must get it
+regularly. Run by `make peer-suites`.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from redlock_fast import LockLost, compat
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 TTL_S = 0.3
-WORKERS = 4  # of each process: threads, or tasks
-TURNS = 50  # of each process, at least
+WORKERS = 4  # threads or tasks per process
+TURNS = 50  # the minimum number of acquisitions per process
 LIMIT_S = 60
 
-# By pair: the drop-in, and how many masters there are.
+# For each original library: the name of its drop-in, and the number of masters.
 PAIRS = {
     "redlock-py": ("redlock_py", 3),
     "pottery": ("pottery", 3),
@@ -67,7 +67,7 @@ def test_originals_and_drop_ins_exclude_each_other(
 def _process(
     pair: str, path: str, me: int, masters: LocalMasters
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Lock in another process until the block ends: 0 with the original, 1 with the drop-in."""
+    """Run a worker process during the block. `me` is 0 for the original, 1 for the drop-in."""
     command = [sys.executable, __file__, json.dumps([pair, path, me, masters.urls])]
     paths = filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")])
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
@@ -80,12 +80,12 @@ def _process(
             process.kill()
 
 
-# -- such a process --------------------------------------------------------------------------------
+# -- the worker process ----------------------------------------------------------------------------
 
 
 @dataclass(eq=False)
 class Claim:
-    """How long a lock is good for, whose last command was sent after `start`."""
+    """The validity of a held lock. `start` is a time just before its last acquire or extension."""
 
     start: int
 
@@ -94,7 +94,7 @@ class Claim:
 
 
 class RedlockPyLock:
-    """The verbs of the others for redlock-py, whose locks are tuples."""
+    """Adds the other libraries' lock methods to redlock-py, whose own locks are plain tuples."""
 
     def __init__(self, manager: Any, name: str) -> None:
         self.manager = manager
@@ -115,7 +115,7 @@ class RedlockPyLock:
 
 
 def _locks(pair: str, urls: list[str]) -> tuple[Callable[[str], Any], list[Any], list[Any]]:
-    """What makes a lock, some arguments for its `acquire`, and those for its `extend`."""
+    """Return a lock factory, alternative keywords for `acquire`, and the arguments for `extend`."""
     import pottery
     import redis
     import redis.asyncio
@@ -138,21 +138,22 @@ def _locks(pair: str, urls: list[str]) -> tuple[Callable[[str], Any], list[Any],
 
 
 def _run(pair: str, path: str, me: int, urls: list[str]) -> None:
-    """Lock until stdin is closed or a worker fails. Prints a line once there were enough turns."""
+    """Take locks until stdin is closed or a worker fails. Print a line after `TURNS` locks."""
     if me == 1:
         compat.install(PAIRS[pair][0])
     import pottery
     import redis
     import redlock
 
-    # A stalled machine is no defect. (The originals wait as long as it takes.)
+    # Use long timeouts, so that a stalled machine fails no drop-in. The originals wait
+    # indefinitely.
     units: Any = {redlock.Redlock: 1000, pottery.Redlock: 1, pottery.AIORedlock: 1}
     for kind, second in units.items():
         kind.master_timeout = LIMIT_S * second
     board = Board(path, me)
     make, waits, extension = _locks(pair, urls)
     can_extend = pair != "redlock-py" or hasattr(redlock.Redlock, "extend")
-    can_expire = pair != "python-redis-lock"  # it takes only whole seconds
+    can_expire = pair != "python-redis-lock"  # its ttl is in whole seconds, too long to wait for
     turns = itertools.count(1)
     stop = threading.Event()
 
@@ -164,7 +165,8 @@ def _run(pair: str, path: str, me: int, urls: list[str]) -> None:
             if not await result_of(lock.acquire(**draw.choice(waits))):
                 return
         except redis.TimeoutError as error:
-            # After a stall as long as the ttl, the drop-in refuses a lock that has expired.
+            # If a stall has used up the ttl, the drop-in rightly raises instead of returning a
+            # lock.
             if claim.remaining() > 0 or "granted too late" not in str(error):
                 raise
             return
@@ -179,7 +181,7 @@ def _run(pair: str, path: str, me: int, urls: list[str]) -> None:
                 claim.start = start
                 board.enter(number, claim, shared=False)
             if draw.random() < 0.05 and can_expire:
-                return  # the claim stands until the lock has expired
+                return  # abandon the lock: it counts as held until it expires
             board.leave(number, claim, shared=False)
             await result_of(lock.release())
         except (pottery.PrimitiveError, redis.exceptions.LockError, LockLost):
@@ -200,7 +202,7 @@ def _run(pair: str, path: str, me: int, urls: list[str]) -> None:
             works = [pool.submit(asyncio.run, all_tasks())]
         else:
             works = [pool.submit(asyncio.run, work(seed)) for seed in range(WORKERS)]
-        # A worker ends early only by an exception.
+        # Wait until stdin is closed, or until a worker ends, which means that it has raised.
         while not any(each.done() for each in works):
             if select.select([sys.stdin], [], [], 0.1)[0]:
                 break

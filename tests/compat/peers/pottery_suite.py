@@ -1,7 +1,7 @@
-"""What pottery's tests of its locks need to run: see run.py. A plugin of pytest, too.
+"""The pytest plugin with which run.py runs pottery's lock tests.
 
-The source distribution has them without their conftest: fixtures for clients, and an event loop for
-the tests that are coroutines.
+pottery's source distribution lacks its conftest.py, so this supplies the client fixtures and an
+event loop for the async tests.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ LEFT_OUT = {
 @pytest.fixture
 def redis() -> Iterator[Any]:
     """A client of an empty database."""
-    # (Not at the top: `run` replaces modules of redis-py for other suites before it is imported.)
+    # Imported here, because run.py must install other suites' drop-ins before redis-py is loaded.
     from redis import ConnectionPool, Redis
 
-    # A test compares the client's text with that of older ones, which said nothing more.
+    # One test expects the repr of an older redis-py client, which shows only host, port and db.
     pool = ConnectionPool(host="localhost", port=6379, db=9, protocol=2)
     del pool.connection_kwargs["protocol"]
     client = Redis(connection_pool=pool)
@@ -48,7 +48,7 @@ def redis() -> Iterator[Any]:
 
 @pytest.fixture
 def aioredis(redis: Any) -> Any:
-    """The same for asyncio."""
+    """An asyncio client of the same empty database as the `redis` fixture."""
     from redis.asyncio import Redis as AIORedis
 
     return AIORedis.from_url("redis://localhost:6379/9")

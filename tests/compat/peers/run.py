@@ -1,12 +1,12 @@
 """Run another package's own test suite with its module swapped for our drop-in.
 
     python run.py redlock_py               # against redlock_fast.compat.redlock_py
-    python run.py redlock_py --original    # against the package: is this harness right?
+    python run.py redlock_py --original    # against the original, to validate this harness
 
-The suite comes from the package's source distribution: of one version, its hash checked, into a
-folder that goes away again. Such suites want a server at localhost:6379. It is started here, where
-the system allows it in a network namespace (so it meets nothing else that is there), else on the
-machine's own port, if that is free. Exit status 0 only if exactly the expected tests passed.
+The suite is unpacked into a temporary folder from a source distribution with a pinned version and
+hash. The suites expect a server at localhost:6379, so this script starts one. It uses a new network
+namespace where possible, to avoid any existing server; otherwise the port must be free. The exit
+status is 0 only if exactly the expected tests pass.
 """
 
 from __future__ import annotations
@@ -40,31 +40,31 @@ LIMIT_S = 300
 
 @dataclass(frozen=True)
 class Suite:
-    """Where a drop-in's acceptance tests come from."""
+    """Where to get an original package's test suite, and which tests the drop-in must pass."""
 
     package: str
     version: str
     sha256: str
-    """Of the source distribution."""
+    """The hash of the source distribution."""
     module: str
-    """What the suite imports."""
+    """The module that the suite imports, and that the drop-in replaces."""
     passed: int
-    """How many tests there are, without those in `left_out`; all have to pass."""
+    """The number of tests that must pass: all except those in `left_out`."""
     lock: str = "Redlock"
     """The class in `module` that is tested."""
     tests: tuple[str, ...] = ("tests",)
-    """Its files or folders."""
+    """The test files or folders to run."""
     left_out: Mapping[str, str] = field(default_factory=dict)
-    """Tests by name or id that the drop-in is not to pass, and why. The package passes them."""
+    """Tests that only the original passes: the reason for skipping each, by name or node ID."""
     plugin: object = None
-    """For pytest: what the suite needs besides, where that is not in the source distribution."""
+    """A pytest plugin with the fixtures and hooks that the source distribution lacks."""
 
 
-# A key without an expiry is never written: it would stay for ever if its holder died.
+# The drop-in gives each key an expiry, or the key would stay forever if its holder died.
 _NO_EXPIRY = "expects a key without an expiry"
-# Tokens are 40 hex digits, 160 random bits.
+# The drop-in's tokens are 40 hex digits (160 random bits).
 _NO_UUID = {"test_default_token_is_random_uuid4": "expects a UUID"}
-# Callers that wait are woken by the release.
+# The drop-in's waiters are woken by the release, so they do not sleep as the original's do.
 _POLLS = "counts the pauses between polls"
 _NO_EXPIRY_TESTS = [
     "test_lock",
@@ -90,7 +90,8 @@ SUITES = {
         module="redlock",
         passed=6,
     ),
-    "redlock": Suite(  # (--original needs the package in the place of redlock-py.)
+    # For --original, install this package instead of redlock-py: both provide the module `redlock`.
+    "redlock": Suite(
         package="redlock",
         version="1.2.0",
         sha256="b718646239d300745475a76e81d350ec523e7146cf84d696b3c4a7dfdd5dd4d4",
@@ -139,7 +140,7 @@ SUITES = {
 
 
 def fetch(suite: Any, folder: Path, tests: str = "tests") -> None:
-    """Download the source distribution, and unpack its tests only: nothing of it is imported."""
+    """Download and verify the source distribution, and unpack only its folder `tests`."""
     wanted = folder / "wanted"
     wanted.write_text(f"{suite.package}=={suite.version} --hash=sha256:{suite.sha256}\n")
     pip = [sys.executable, "-m", "pip", "download", "-qq", "--disable-pip-version-check"]
@@ -158,7 +159,7 @@ def fetch(suite: Any, folder: Path, tests: str = "tests") -> None:
 
 
 def apart() -> list[str]:
-    """What to put before a command to run it in a network namespace; [] if that cannot be done."""
+    """Return the command prefix that creates a network namespace, or [] if that is unavailable."""
     prefix = ["unshare", "--map-root-user", "--net"]
     if shutil.which(prefix[0]):
         probe = subprocess.run([*prefix, "true"], capture_output=True, check=False, timeout=10)
@@ -168,7 +169,10 @@ def apart() -> list[str]:
 
 
 def run_apart(arguments: list[str]) -> int:
-    """Run Python where PORT is free. A last argument, yes or no, says if that is a namespace."""
+    """Run Python with `arguments`, in a network namespace if possible, so that PORT is free.
+
+    Appends the argument "yes" or "no" to tell the child whether it is in a new namespace.
+    """
     prefix = apart()
     if not prefix:
         with socket.socket() as sock:
@@ -183,7 +187,7 @@ def run_apart(arguments: list[str]) -> int:
 
 
 def server() -> LocalMasters:
-    """A server at PORT. Its unix socket is for LocalMasters, to see when it is ready."""
+    """Return a server on PORT. `LocalMasters` uses the Unix socket to check that it is ready."""
     return LocalMasters(1, unix=True, args=["--port", str(PORT), "--bind", "127.0.0.1"])
 
 
@@ -197,11 +201,10 @@ def raise_loopback() -> None:
 
 
 class Counts:
-    """A pytest plugin that leaves tests out, and counts how the others ended.
+    """A pytest plugin that deselects tests, and counts the results of the rest.
 
-    Args:
-        left_out: which, and why.
-        original: run these, too.
+    `left_out` maps the tests to deselect to their reasons. If `original` is true, the original
+    package is being tested, so they run too.
     """
 
     def __init__(self, left_out: Mapping[str, str], original: bool) -> None:
@@ -212,7 +215,7 @@ class Counts:
         self.more = 0
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[Any]) -> None:
-        """Leave out what is to be; a name that no test has is an error."""
+        """Deselect the tests in `left_out`. An entry that matches no test is an error."""
         out = [item for item in items if {item.originalname, item.nodeid} & self.left_out.keys()]
         named = {name for item in out for name in (item.originalname, item.nodeid)}
         if missing := self.left_out.keys() - named:
@@ -226,7 +229,7 @@ class Counts:
         config.hook.pytest_deselected(items=out)
 
     def pytest_runtest_logreport(self, report: Any) -> None:
-        """Count; set-up and tear-down count when they fail."""
+        """Count a test's result. Setup and teardown are counted only if they do not pass."""
         if report.when == "call" and report.passed:
             self.passed += 1
         elif not report.passed:
@@ -237,14 +240,15 @@ def run(name: str, suite: Suite, folder: Path, *, original: bool) -> int:
     """Run the suite in this process, with a server at PORT."""
     if not original:
         compat.install(name)
-    if not hasattr(unittest.TestCase, "assertEquals"):  # gone in 3.12, used by older suites
+    if not hasattr(unittest.TestCase, "assertEquals"):  # removed in 3.12, but used by old suites
         setattr(unittest.TestCase, "assertEquals", unittest.TestCase.assertEqual)  # noqa: B010
-    sys.modules.setdefault("mock", unittest.mock)  # a package of its own once
+    sys.modules.setdefault("mock", unittest.mock)  # older suites import the separate package `mock`
     counts = Counts(suite.left_out, original)
     with server():
         os.chdir(folder)
         options = ["-v", "-p", "no:cacheprovider", "-c", "/dev/null", "--rootdir", "."]
-        options += ["-p", "no:ddtrace"]  # which `make recipes` may have installed
+        # Disable ddtrace's pytest plugin, which `make recipes` may have installed.
+        options += ["-p", "no:ddtrace"]
         options += ["-o", "asyncio_mode=auto"]
         options += ["-o", "asyncio_default_fixture_loop_scope=function"]
         plugins = [counts] if suite.plugin is None else [counts, suite.plugin]
@@ -260,10 +264,10 @@ def run(name: str, suite: Suite, folder: Path, *, original: bool) -> int:
 
 
 def main() -> int:
-    """The exit status."""
+    """Download and run the chosen suite, and return the exit status."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("name", choices=SUITES, help="the drop-in")
-    parser.add_argument("--original", action="store_true", help="test the package itself")
+    parser.add_argument("name", choices=SUITES, help="the drop-in to test")
+    parser.add_argument("--original", action="store_true", help="test the original package instead")
     parser.add_argument("--inside", nargs=2, metavar=("FOLDER", "APART"), help=argparse.SUPPRESS)
     args = parser.parse_args()
     suite = SUITES[args.name]

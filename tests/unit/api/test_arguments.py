@@ -1,4 +1,4 @@
-"""What callers pass: accepted, or refused before anything is sent."""
+"""Validation and conversion of arguments, which happen before anything is sent."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Thousand(IntEnum):
 
 
 class Index:
-    """As numpy's integers are: no int, but an index."""
+    """Like a NumPy integer: not an `int`, but convertible through `__index__`."""
 
     def __init__(self, value: int) -> None:
         self.value = value
@@ -59,7 +59,7 @@ class Bytes(bytes):
     __slots__ = ()
 
 
-# -- resources ------------------------------------------------------------------------------------
+# -- lock names -----------------------------------------------------------------------------------
 
 
 @pytest.mark.case("C118")
@@ -220,7 +220,7 @@ def test_an_exception_from_the_index_method_of_a_ttl_propagates() -> None:
 @pytest.mark.extra
 @pytest.mark.case("C123")
 def test_numpy_integers_are_accepted_and_other_numpy_values_raise_type_error() -> None:
-    # Apart, since numpy brings threads, which tests that fork would be warned of.
+    # Use a subprocess: NumPy starts threads, which would cause warnings in later tests that fork.
     code = """
 import numpy
 from redlock_fast import ShortTTLWarning

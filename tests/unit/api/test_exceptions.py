@@ -47,6 +47,7 @@ def test_a_mocked_acquire_can_raise_an_exception_class_without_arguments(facade,
     client = facade.Redlock("redis://127.0.0.1:1")
     patch = mock.patch.object(facade.Redlock, "acquire", side_effect=type(error))
     with patch, pytest.raises(type(error)) as caught:
-        client.acquire("job", 10_000).send(None)  # only asyncio's mock gets as far as `send`
+        # The sync mock raises when called. The async mock raises when `send` runs its coroutine.
+        client.acquire("job", 10_000).send(None)
     assert caught.value.resource is None
     assert not isinstance(facade.Redlock.acquire, mock.Mock)

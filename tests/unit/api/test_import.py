@@ -1,4 +1,4 @@
-"""What `import redlock_fast` does by itself."""
+"""The side effects of `import redlock_fast`, and its failure in a subinterpreter."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 
 def _import_after(code: str) -> str:
-    """What an interpreter writes to stderr when it runs `code`, then imports the package twice."""
+    """Run `code` in a new interpreter, import the sync and asyncio APIs, and return its stderr."""
     code += "\nimport redlock_fast.asyncio, redlock_fast"
     done = subprocess.run(
         [sys.executable, "-W", "always", "-c", code],

@@ -1,4 +1,4 @@
-"""What `inspect`, `help` and `unittest.mock` see of the public classes, which are compiled."""
+"""The compiled public classes expose their signatures to `inspect`, `help` and `unittest.mock`."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ COMPILED = PUBLIC[:4]
 
 
 def methods(cls: type) -> list[str]:
-    """The public methods of a class, without those of plain tuples."""
+    """Return the names of a class's public methods, except those that `tuple` also has."""
     names = [name for name in dir(cls) if not name.startswith("_") and not hasattr(tuple, name)]
     return [name for name in names if callable(getattr(cls, name))]
 
 
 def written(cls: type, name: str) -> inspect.Signature:
-    """The signature of a method as the sources have it, which are also the stubs."""
+    """Return a method's signature from its `.py` source, which type checkers also read."""
     for base in cls.__mro__:
         path = SOURCES / (base.__module__.partition(".")[2].replace(".", "/") + ".py")
         for node in ast.parse(path.read_text()).body:

@@ -1,4 +1,4 @@
-"""Settings from URLs, dicts and redis-py clients, and that no secret leaves by another door."""
+"""Parsing of masters from URLs, dicts and redis-py clients, without ever exposing a credential."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from redlock_fast.errors import ConfigurationError, RedlockError
 redis, redis_asyncio, valkey, _ = LIBRARIES
 
 case = pytest.mark.case
-PASSWORD = "p@ss:w/rd#?%25$ é"  # C91's
+PASSWORD = "p@ss:w/rd#?%25$ é"  # from case C91 in tests/cases.md
 
 
 def place(options: MasterOptions) -> tuple[socket.AddressFamily, Any]:
-    """The only place of a master that needs no look-up."""
+    """Return the single (family, socket address) of a master that needs no DNS lookup."""
     assert (options.host, options.port) == (None, 0)
     (only,) = options.places
     return only
@@ -51,7 +51,7 @@ def revealed(options: MasterOptions) -> bytes | None:
     return None if options.password is None else options.password.reveal()
 
 
-# ---- the sequence ----------------------------------------------------------------------------
+# ---- the list of masters ---------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_a_configuration_error_is_a_value_error_and_a_redlock_error() -> None:
         parse_masters([])
 
 
-# ---- twice the same --------------------------------------------------------------------------
+# ---- duplicate masters -----------------------------------------------------------------------
 
 
 @case("C28")
@@ -211,7 +211,7 @@ def test_each_url_form_gives_the_same_address_and_db_as_in_redis_py(
 ) -> None:
     options = one(url)
     assert (options.address, options.db) == (address, db)
-    parsed = redis.connection.parse_url(url)  # redis-py sees the same
+    parsed = redis.connection.parse_url(url)  # redis-py must parse the URL in the same way
     family, sockaddr = options.places[0]
     if family == socket.AF_UNIX:
         assert address == f"unix:{parsed['path']}"
@@ -359,10 +359,11 @@ def test_any_accepted_url_gives_the_same_settings_as_in_redis_py(scheme: str, re
         return
     try:
         parsed = redis.connection.parse_url(urls_module.trim_url(scheme + rest))
-    except ValueError:  # of urllib: a bracket in a password
+    except ValueError:  # urllib rejects a bracket in a password
         assert "[" in rest or "]" in rest
         return
-    # Not the same on purpose: it replaces bytes that are no UTF-8, and before 8.1 decodes twice.
+    # Intended differences: redis-py replaces bytes that are not valid UTF-8, and before 8.1 it
+    # percent-decodes query values twice.
     if "\ufffd" in str(parsed) or "%" in rest.partition("?")[2]:
         return
     assert options.db == int(parsed.get("db", 0))
@@ -403,9 +404,10 @@ def test_special_characters_in_credentials_are_preserved() -> None:
     ):
         assert revealed(one(master)) == want
     assert one(f"redis://u%3As%2F@r:{escaped}@127.0.0.1").username == "u:s/@r"
-    # Not escaped where it need not be, and raw beyond ASCII (also what NFKC makes a ':' or '/').
+    # Unambiguous characters need no escaping. Nor do non-ASCII ones, even those that NFKC
+    # normalization turns into ':' or '/'.
     assert revealed(one("redis://:a:b@c é$!&;=+：／@127.0.0.1")) == "a:b@c é$!&;=+：／".encode()
-    # Bytes that are no UTF-8 stay what they are.
+    # Bytes that are not valid UTF-8 are preserved.
     assert revealed(one("redis://:%ff%00%0d%0a@127.0.0.1")) == b"\xff\0\r\n"
     assert revealed(one("redis://127.0.0.1?password=%ff%2520")) == b"\xff%20"
 
@@ -502,7 +504,7 @@ def test_a_client_name_is_accepted_only_if_printable_ascii_without_spaces() -> N
 
 
 class Provider:
-    """One of ours, which needs no base class."""
+    """A credential provider that does not inherit from redis-py's base class, which is optional."""
 
     def get_credentials(self) -> tuple[str, str]:
         return "u5er", "S3cr3t!"
@@ -571,7 +573,7 @@ def test_a_credential_provider_together_with_a_username_or_password_is_rejected(
             assert message.endswith("cannot be given together with username or password")
 
 
-# ---- no secret gets out ----------------------------------------------------------------------
+# ---- credentials are never shown -------------------------------------------------------------
 
 LEAKY = "S3cr3t!"
 KWARGS = {"password": LEAKY, "username": "u5er"}
@@ -606,7 +608,7 @@ KWARGS = {"password": LEAKY, "username": "u5er"}
             f"{scheme}u5er:{LEAKY}@127.0.0.1"
             for scheme in ("", "http://", "redis:", "redis:/", "unix://", "redis ://")
         ),
-        # Not escaped: what comes before and behind ends in other parts of the URL.
+        # An unescaped delimiter makes parts of the password parse as port, path, query or fragment.
         *(
             f"{scheme}{user}:{LEAKY}{mark}{LEAKY}@{rest}"
             for scheme, rest in (("redis://", "127.0.0.1:6379/0"), ("unix://", "/tmp/x"))
@@ -663,9 +665,10 @@ def test_the_error_for_a_duplicate_master_shows_no_credentials() -> None:
 def test_the_error_for_an_invalid_url_never_shows_an_unescaped_password(
     secret: str, scheme: str
 ) -> None:
-    secret = f"\u2620{secret}"  # so that it is not by chance part of a message
+    secret = f"\u2620{secret}"  # so that no error message contains the secret by chance
     for url in (f"{scheme}://:{secret}@nowhere:x/y", f"{scheme}://{secret}:0/y", secret):
-        if scheme == "unix" and "@/" in secret:  # may be a valid URL, since a path may have "@"
+        # This may be a valid URL, because a socket path may contain "@".
+        if scheme == "unix" and "@/" in secret:
             with contextlib.suppress(ConfigurationError):
                 assert secret not in one(url).address
                 continue
@@ -679,7 +682,8 @@ def test_a_configuration_error_has_only_the_callers_exception_as_context() -> No
             raise KeyError("before")
         except KeyError:
             parse_masters(["x"])
-    assert isinstance(info.value.__context__, KeyError)  # the caller's own, none of ours
+    # No internal exception may be chained, because it could contain a password.
+    assert isinstance(info.value.__context__, KeyError)
     assert info.value.__context__.__context__ is None
 
 
@@ -688,7 +692,7 @@ def test_parsed_options_hide_credentials_in_repr_and_cannot_be_pickled() -> None
     options = one(f"redis://u5er:{LEAKY}@127.0.0.1:6379/2?client_name=w1")
     for text in (repr(options), str(options), f"{options}", f"{[options]!r:>9}", options.address):
         assert LEAKY not in text
-        assert "u5er" not in text  # may be a password in the wrong place
+        assert "u5er" not in text  # a username may be a misplaced password
         assert "127.0.0.1:6379" in text
     assert "w1" in repr(options)
     with pytest.raises(TypeError, match="cannot be pickled"):
@@ -824,7 +828,7 @@ def test_a_url_given_as_host_or_port_is_rejected_with_an_explanation(master: Any
     assert message.startswith("masters[1]: ")
     assert why in message
     if "a port goes" not in why:
-        assert re.search(r"redis://[0-9.]+:6379", message)  # the form that works
+        assert re.search(r"redis://[0-9.]+:6379", message)  # the message shows a valid example
 
 
 @pytest.mark.parametrize("db", ["x", "", "-1", -1, 2**31, 1.0, False, [0], b"1"])
@@ -844,7 +848,7 @@ def test_an_invalid_db_is_rejected_with_the_valid_range(db: Any) -> None:
         ({"valkey_connect_func": print}, "valkey_connect_func is not supported"),
         ({"connection_pool": redis.ConnectionPool()}, "pass redis.Redis(connection_pool=...)"),
         ({"url": "redis://127.0.0.1"}, "unknown option 'url'"),
-        ({"path": "/tmp/x"}, "unknown option 'path'"),  # not a keyword of redis.Redis either
+        ({"path": "/tmp/x"}, "unknown option 'path'"),  # `redis.Redis` rejects "path" too
         ({"Host": "127.0.0.1"}, "unknown option 'Host'"),
         ({5: 1}, "unknown option 5"),
         ({"unix_socket_path": ""}, "needs a path"),
@@ -865,7 +869,7 @@ def test_irrelevant_redis_py_options_are_accepted_and_ignored() -> None:
 
 @pytest.mark.parametrize("library", ["redis", "valkey"])
 def test_every_keyword_of_redis_py_and_valkey_py_is_a_known_option(library: str) -> None:
-    """Each keyword of the libraries that are installed has a place in one of them."""
+    """Each keyword of the installed library belongs to exactly one of the four option lists."""
     lists = [
         keywords_module.HONOURED,
         keywords_module.UNSUPPORTED.keys(),
@@ -942,7 +946,7 @@ def test_an_invalid_ipv6_scope_is_rejected(host: str) -> None:
 @case("C90")
 @pytest.mark.parametrize("host", ["::1:6379", "1::2::3", "[::1", "::1]", "[[::1]]", ":", "::g"])
 def test_a_malformed_ipv6_address_is_rejected(host: str) -> None:
-    """A port in the address would be one more group of it: '::1:6379' is an address, alas."""
+    """The exception is '::1:6379': it looks like host and port, but is a valid IPv6 address."""
     if host == "::1:6379":
         assert place(one({"host": host}))[1] == ("::1:6379", 6379, 0, 0)
     else:
@@ -1051,7 +1055,7 @@ def test_an_invalid_host_name_is_rejected_without_being_shown(host: str) -> None
     "host", ["127.1", "0", "2130706433", "0x7f.1", "0x7f000001", "10.0.0.256", "127.0.0.01", "1.2."]
 )
 def test_a_numeric_host_that_is_not_a_standard_ipv4_address_is_rejected(host: str) -> None:
-    """As getaddrinfo reads it: 127.1 is 127.0.0.1, and 010.0.0.1 is 8.0.0.1."""
+    """getaddrinfo would read these surprisingly: 127.1 as 127.0.0.1, and 010.0.0.1 as 8.0.0.1."""
     assert "host ends in a number, but is no IPv4 address" in refused([{"host": host}])
 
 
@@ -1123,7 +1127,7 @@ def test_a_relative_unix_socket_path_is_made_absolute(
         assert place(options)[1] == os.fsencode(os.path.abspath(path))
         assert options.address == f"unix:{os.path.abspath(path)}"
     assert one("unix://?path=r.sock").address == f"unix:{tmp_path}/r.sock"
-    # '..' behind a symbolic link is the kernel's business: not resolved by text.
+    # '..' is left for the kernel to resolve, because it may follow a symbolic link.
     assert one({"unix_socket_path": "link/../r"}).address == f"unix:{tmp_path}/link/../r"
 
 
@@ -1164,7 +1168,7 @@ def test_a_relative_socket_path_is_rejected_if_the_working_directory_is_deleted(
 def test_a_socket_can_connect_to_a_parsed_unix_or_tcp_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(tmp_path)  # the absolute path would be too long for some tmp_path
+    monkeypatch.chdir(tmp_path)  # the master below has a relative socket path
     path = tmp_path / "ü"
     if len(os.fsencode(path)) > 107:
         pytest.skip("tmp_path is too long for a unix socket")
@@ -1199,7 +1203,7 @@ def test_a_client_object_as_master_gives_its_address_credentials_db_and_tls(
     assert one(make()).address == "localhost:6379"
     assert one(make(decode_responses=True, encoding="latin-1")) == one({})
     assert one(make(host="Redis.example")).host == "redis.example"
-    # With a unix socket, these libraries have no TLS, whatever they are told.
+    # redis-py and valkey-py ignore ssl=True for a Unix socket.
     assert one(make(unix_socket_path="/tmp/x", db=1, ssl=True)).address == "unix:/tmp/x"
     assert one(make.from_url("unix://:p@/tmp/x?db=3")).db == 3
     assert one(make.from_url("redis://10.0.0.7/4")).db == 4
@@ -1227,7 +1231,7 @@ def test_a_client_subclass_is_accepted_but_a_custom_connection_class_is_rejected
 
 
 def test_an_unknown_option_is_accepted_only_if_the_redis_py_connection_declares_it() -> None:
-    """A parameter of redis-py's own connection class is known, whatever its name."""
+    """Simulates a future redis-py whose connection class has a new parameter."""
     client = redis.Redis(host="10.0.0.7")
     base = type("Base", (redis.connection.Connection,), {"__module__": "redis.connection"})
     base.__init__ = lambda self, *, some_new_thing=None, **kwargs: None  # type: ignore[misc]

@@ -1,4 +1,4 @@
-"""A shared TLS context follows its files, and survives the moments when they are unusable."""
+"""A shared TLS context is reloaded when its files change, and kept while they are unusable."""
 
 import os
 import shutil

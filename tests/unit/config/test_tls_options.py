@@ -1,4 +1,4 @@
-"""TLS settings: what redis-py's keywords make of a context, tried by a handshake in memory."""
+"""The SSL contexts built from redis-py's TLS options, tested with in-memory handshakes."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ LEAKY = "S3cr3t!"
 
 @pytest.fixture(autouse=True)
 def _few_authorities(monkeypatch: pytest.MonkeyPatch, certs: Certs) -> None:
-    """Those of the system take long to read, and may be any."""
-    monkeypatch.setenv("SSL_CERT_FILE", certs.client.cert)  # which signs nothing
+    """Replace the system's CA certificates, which are slow to load and differ between machines."""
+    monkeypatch.setenv("SSL_CERT_FILE", certs.client.cert)  # a certificate that has signed no other
     monkeypatch.setenv("SSL_CERT_DIR", os.path.dirname(certs.ca))
 
 
 @pytest.fixture(autouse=True)
 def _empty_cache() -> Iterator[None]:
-    """Some tests replace the functions that build a context."""
+    """Clear the context cache, because some tests mock the functions that build a context."""
     _cached.cache_clear()
     yield
     _cached.cache_clear()
@@ -50,7 +50,7 @@ def context_of(**keywords: Any) -> ssl.SSLContext:
 
 
 def shake(options: MasterOptions, server: ssl.SSLContext) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """A whole handshake in memory: the client's end and the server's."""
+    """Perform a TLS handshake in memory. Return the client's and the server's `SSLObject`."""
     tls = tls_of(options)
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
@@ -62,7 +62,8 @@ def shake(options: MasterOptions, server: ssl.SSLContext) -> tuple[ssl.SSLObject
             with contextlib.suppress(ssl.SSLWantReadError):
                 end.do_handshake()
     with contextlib.suppress(ssl.SSLWantReadError):
-        ends[0].read(1)  # in TLS 1.3, what the server says to the client's certificate
+        # In TLS 1.3, only a read reveals that the client's certificate was rejected.
+        ends[0].read(1)
     return ends
 
 
@@ -74,7 +75,7 @@ def accepted(options: MasterOptions, server: ssl.SSLContext) -> bool:
     return True
 
 
-# ---- what is checked -------------------------------------------------------------------------
+# ---- verification of the server --------------------------------------------------------------
 
 
 @pytest.mark.sampled
@@ -243,12 +244,12 @@ def test_the_verification_settings_of_a_client_object_are_followed(
 def test_a_clients_check_hostname_false_is_ignored_if_it_is_the_library_default(
     module: Any, name: str, certs: Certs
 ) -> None:
-    """False may be what the library says by itself: only where it does not is it followed."""
+    """If False is the library's default, the user may never have chosen to skip the check."""
     client = getattr(module, name)(
         host="localhost", ssl=True, ssl_ca_certs=certs.ca, ssl_check_hostname=False
     )
     kind = client.connection_pool.connection_class
-    # Of redis-py since 6.0.
+    # The default is True since redis-py 6.0.
     checks_by_default = inspect.signature(kind).parameters["ssl_check_hostname"].default
     options = one(client)
     assert tls_of(options).context.check_hostname is not checks_by_default
@@ -259,7 +260,6 @@ def test_a_clients_check_hostname_false_is_ignored_if_it_is_the_library_default(
 def test_an_unknown_tls_option_of_a_client_object_is_rejected_unless_none(
     module: Any, name: str
 ) -> None:
-    """One that is not known is refused, unless it is as if it were not there."""
     client = getattr(module, name)(ssl=True)
     kind = client.connection_pool.connection_class
     newer = type("SSLConnection", (kind,), {"__module__": kind.__module__})
@@ -271,7 +271,7 @@ def test_an_unknown_tls_option_of_a_client_object_is_rejected_unless_none(
     assert "unknown option 'ssl_pins'" in refused([client], LEAKY)
 
 
-# ---- whose certificates count ----------------------------------------------------------------
+# ---- trusted certificate authorities ---------------------------------------------------------
 
 
 def test_a_ca_given_as_file_directory_or_data_is_trusted(certs: Certs) -> None:
@@ -398,7 +398,7 @@ def test_invalid_tls_files_and_options_are_rejected_with_the_reason_and_no_secre
 
 
 def test_an_encrypted_key_without_a_password_causes_no_openssl_prompt(certs: Certs) -> None:
-    """Without one, OpenSSL would wait for somebody to type it."""
+    """OpenSSL prompts on the terminal if it gets no password, so it must get an empty one."""
     for password in (None, "", b""):
         keywords = keypair(certs.client, ssl_keyfile=certs.locked_key, ssl_password=password)
         _cached.cache_clear()
@@ -553,7 +553,10 @@ def test_a_tls_url_with_ssl_false_is_rejected(scheme: str) -> None:
 def test_a_plain_url_with_tls_options_is_rejected_unless_ssl_is_false(
     place: str, certs: Certs
 ) -> None:
-    """It would be silently plain; redis-py fails when it connects."""
+    """Accepting the URL would silently leave the connection unencrypted.
+
+    redis-py also rejects it, but only when it connects.
+    """
     for name, value in (
         ("ssl_ca_certs", quote(certs.ca)),
         ("ssl_check_hostname", "true"),
@@ -581,7 +584,7 @@ def test_tls_is_rejected_if_python_lacks_the_ssl_module(monkeypatch: pytest.Monk
     assert one({}).tls is None
 
 
-# ---- one context for all ---------------------------------------------------------------------
+# ---- sharing of contexts ---------------------------------------------------------------------
 
 
 def test_equal_settings_share_a_context(certs: Certs) -> None:
@@ -616,7 +619,7 @@ def test_different_tls_settings_get_different_contexts(certs: Certs) -> None:
     masters = [{"ssl": True, "port": 1 + i, **change} for i, change in enumerate(changes)]
     found = parse_masters(masters)
     assert len({id(tls_of(options).context) for options in found}) == len(changes)
-    # A key that opened with the right password does not open with a wrong one.
+    # A wrong key password must fail even if a context with the right password is cached.
     wrong = {"ssl": True, **locked, "ssl_password": LEAKY}
     assert "masters[15]: ssl_password is wrong" in refused([*masters, wrong], LEAKY)
 

@@ -1,4 +1,4 @@
-"""Spaces and quotes, as `.env` files, secret files and web pages leave them around a setting."""
+"""Settings are trimmed of the spaces and quotes that `.env` files, secrets and web pages add."""
 
 import shutil
 

@@ -1,4 +1,4 @@
-"""After a connection breaks, only the locks and tokens whose commands it lost are in doubt."""
+"""A server may still run the commands of a broken connection. Only their own locks are affected."""
 
 import pytest
 from support.world import MS, World

@@ -30,14 +30,14 @@ def after(world, ms, action):
 
 
 def stall(world, ms):
-    """Stop all servers for this long."""
+    """Stop all servers now, and resume them after `ms` milliseconds."""
     for master in world.masters:
         master.stopped = True
         after(world, ms, lambda master=master: setattr(master, "stopped", False))
 
 
 def timed(world, call):
-    """The result or error of a call, and how many ms it took."""
+    """Return the call's result or `NoQuorum` error, and its duration in simulated ms."""
     start = world.now
     try:
         result = call()
@@ -304,7 +304,7 @@ def test_an_acquire_that_begins_during_a_stall_waits_and_succeeds():
         (TTL, 0, 2000, 2000, "check the server and the network"),
         (TTL, None, 2000, 2000, "check the server and the network"),
         (1500, 0, 2000, 2000, "waited 2000 ms; check the server"),
-        (1500, None, 2000, 2200, "silent"),  # retries share the 2 s
+        (1500, None, 2000, 2200, "silent"),  # all retries share one time limit of 2 s
         (30, 0, 2000, 2000, "waited 2000 ms; check the server"),
         (TTL, 300, 300, 350, "wait is over"),
         (TTL, 5000, 4999, 5050, "wait is over"),
@@ -402,7 +402,7 @@ def test_a_split_vote_is_refused_in_bounded_time_if_the_third_server_hangs(trip_
         None,
         limit_ms,
     )
-    assert ms <= 5 * limit_ms  # two attempts, two queries and a pause
+    assert ms <= 5 * limit_ms  # the time for two attempts, two queries and a pause
 
 
 def test_a_release_on_a_stalled_server_returns_once_the_reply_is_overdue():
@@ -457,7 +457,7 @@ def test_the_overdue_threshold_follows_latency_but_barely_rises_after_one_stall(
 
 
 def locks(plan, *rest):
-    """Make a call of a kind, from its plan and further arguments. It returns whether it locked."""
+    """Return a function that runs the acquire plan `plan`, and returns whether it got the lock."""
 
     def call(world, wait_ns):
         request = Request(TTL, BY_RETRIES if wait_ns is None else wait_ns, fair=plan is acquire)
@@ -561,7 +561,7 @@ def test_a_split_vote_is_not_retried_after_the_time_limit_of_the_call():
     world.plant(0)
     world.masters[2].stopped = True
     world.masters[0].delay_ns = world.masters[1].delay_ns = 100 * MS
-    for ms in range(50, 3000, 100):  # a rival that keeps trying
+    for ms in range(50, 3000, 100):  # simulate a rival that keeps retrying with new tokens
         after(world, ms, lambda ms=ms: world.plant(0, value=b"%040x" % ms))
     locked, ms = timed(world, lambda: bool(world.acquire(ttl_ms=TTL)))
     assert locked is False
@@ -598,7 +598,7 @@ def test_a_stall_at_the_end_of_a_wait_for_a_held_lock_counts_as_contention(kind)
 
 @KINDS
 def test_server_silence_for_most_of_a_wait_raises_noquorum(kind):
-    """The keys expire meanwhile, so "held" would be wrong."""
+    """The rival's keys expire during the stall, so reporting the lock as held would be wrong."""
     world = default()
     for key in b"k", b"k:permit:0", b"k:permit:1":
         world.plant(0, key, ms=600)

@@ -55,7 +55,7 @@ def test_acquire_succeeds_with_a_majority_and_otherwise_leaves_no_key(n: int) ->
 @pytest.mark.parametrize(
     ("n", "down", "held", "expected"),
     [
-        (5, [3, 4], [2], None),  # no grant is possible, and three of five did answer
+        (5, [3, 4], [2], None),  # only two grant, but three reply: contention, not an outage
         (5, [2, 3, 4], [], NoQuorum),
         (2, [1], [], NoQuorum),
         (4, [2, 3], [], NoQuorum),
@@ -173,7 +173,7 @@ def test_one_hung_master_adds_no_delay_but_three_raise_noquorum_at_the_timeout()
         began = world.now
         hold = world.acquire(b"%d" % j)
         assert hold
-        assert world.now == began  # nobody waits for it
+        assert world.now == began  # the hung master is not waited for
         assert world.release(hold)
     for master in world.masters:
         master.stopped = True
@@ -200,7 +200,7 @@ def test_one_hung_master_adds_no_delay_but_three_raise_noquorum_at_the_timeout()
 def test_the_key_is_also_deleted_on_a_master_whose_reply_was_lost(granted: bool) -> None:
     world = World(3) if granted else taken(3, 2)
     lossy = world.masters[0]
-    lossy.mute = True  # it executes, nobody hears
+    lossy.mute = True  # this master runs commands, but its replies do not arrive
     hold = world.acquire()
     if granted:
         assert hold
@@ -259,7 +259,7 @@ def test_acquire_succeeds_with_1_ms_of_validity_left_and_raises_noquorum_with_no
 ) -> None:
     world = World(3, patience_ms=1000)
     for master in world.masters:
-        master.delay_ns = (300 - 5 - left_ms) * MS  # drift of 300 ms: 5 ms
+        master.delay_ns = (300 - 5 - left_ms) * MS  # a ttl of 300 ms has 5 ms of drift allowance
     if left_ms > 0:
         hold = world.acquire(ttl_ms=300)
         assert hold.validity_ns == MS
@@ -282,7 +282,7 @@ def test_grants_that_arrive_after_the_ttl_raise_noquorum_and_are_deleted() -> No
     assert outcomes(info.value)[0] == "granted"
     assert counted(world) == {"too_late": 1}
     assert [master.count("script") for master in world.masters] == [1, 1, 1]
-    assert len(world.rounds) == 1  # no retry beyond the limit
+    assert len(world.rounds) == 1  # with a wait of 0, there is no retry
     world.settle(1000)
     assert world.clean()
 
@@ -306,7 +306,8 @@ def test_latency_stats_measure_each_call_from_its_start_including_retries() -> N
         return [times["sum"] for times in world.engine.counters.times().values()]
 
     slow_tries(world, 400 * MS, 0, 10 * MS, 10 * MS, 5000 * MS)
-    assert world.acquire(ttl_ms=300, wait_ns=2000 * MS)  # the second try, after 900 ms
+    # The second attempt succeeds, 900 ms after the call began.
+    assert world.acquire(ttl_ms=300, wait_ns=2000 * MS)
     assert sums() == [900, 900, 295, 0]
     assert world.acquire() is None
     assert sums() == [910, 900, 295, 0]
@@ -315,7 +316,7 @@ def test_latency_stats_measure_each_call_from_its_start_including_retries() -> N
     assert sums() == [930, 900, 295 + 9888, 0]
     assert world.extend(hold, 10_000)
     assert sums() == [930, 900, 295 + 9888, 9878]
-    with pytest.raises(NoQuorum):  # after 1000 ms
+    with pytest.raises(NoQuorum):  # the call times out after 1000 ms
         world.acquire(b"b")
     assert sums() == [1930, 900, 295 + 9888, 9878]
 

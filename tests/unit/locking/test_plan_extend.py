@@ -30,7 +30,7 @@ def test_a_successful_extend_updates_the_deadline_of_the_lock() -> None:
         world.sleep(500 * MS)
         assert world.extend(hold, 1000) is True
         assert hold.deadline_ns == world.now + 988 * MS
-        assert hold.validity_ns == 988 * MS  # at the grant
+        assert hold.validity_ns == 988 * MS  # still the validity from when the lock was acquired
         assert {master.pttl(b"k", world.now) for master in world.masters} == {1000 * MS}
     assert world.release(hold) is True
     assert counted(world) == {"acquired": 1, "extended": 3, "released": 1}
@@ -44,8 +44,8 @@ def test_an_extension_confirmed_after_the_deadline_loses_the_lock() -> None:
     assert (hold.state, hold.reason) == (LOST, "expired")
     slow(world, 0)
     world.settle()
-    assert world.clean()  # its late refresh does not stand in anybody's way
-    assert world.extend(hold, 300) is False  # never revived
+    assert world.clean()  # the keys that were extended too late are deleted
+    assert world.extend(hold, 300) is False  # a lost lock stays lost
 
 
 @pytest.mark.case("C06")
@@ -86,7 +86,7 @@ def test_extend_succeeds_only_if_it_starts_before_the_deadline(left_ms: int) -> 
     world.sleep(hold.deadline_ns - left_ms * MS - world.now)
     assert world.extend(hold, 400) is (left_ms > 0)
     asked = [master.count("script") for master in world.masters]
-    assert asked == [1, 1, 1]  # the extend, or the clean-up of what has expired here
+    assert asked == [1, 1, 1]  # either the extension, or the delete of the expired lock
     world.settle(0)
     if left_ms <= 0:
         assert hold.reason == "expired"
@@ -160,7 +160,7 @@ def test_extend_with_keys_on_only_a_minority_fails_and_deletes_those_keys() -> N
         world.masters[i].keys.clear()
     assert world.extend(hold, 5000) is False
     world.settle()
-    assert world.values() == [None] * 5  # what was left over is cleaned up
+    assert world.values() == [None] * 5  # the two remaining keys are deleted
     rival = World(world.masters, now=world.now)
     assert rival.acquire()
     assert world.extend(hold, 5000) is False
@@ -177,7 +177,7 @@ def test_the_delete_after_a_failed_extension_is_retried_beyond_the_old_ttl() -> 
     round = steps.send(world.now)
     world.run_round(round)
     world.settle(0)
-    away(world, 0)  # it has extended the key to 600 s
+    away(world, 0)  # master 0 goes down after extending its key to 600 s
     with pytest.raises(StopIteration) as stop:
         steps.send(world.now)
     assert stop.value.value == [False]
@@ -194,7 +194,9 @@ def test_extend_restores_the_key_on_masters_that_restart_empty_in_turn() -> None
         world.masters[i].keys.clear()
         assert world.extend(hold, 5000) is True
         world.sleep(MS)
-        assert world.extend(hold, 5000) is True  # a late answer of the first one counts here
+        # If the restarted master's reply came after the first quorum, this extension restores its
+        # key.
+        assert world.extend(hold, 5000) is True
         world.settle()
         assert world.values() == [hold.token] * 3
         assert world.masters[i].pttl(b"k", world.now) <= 5000 * MS
@@ -213,7 +215,7 @@ def test_key_repair_does_not_overwrite_the_key_of_another_client() -> None:
 
 
 def test_a_release_during_key_repair_leaves_no_key() -> None:
-    """Another thread releases it just before the key is set again."""
+    """Another thread releases the lock just before the missing key is restored."""
     world, hold = acquired(3, ttl_ms=5000)
     world.masters[2].keys.clear()
     steps = extend(world.session, [hold], 5000)
@@ -221,7 +223,7 @@ def test_a_release_during_key_repair_leaves_no_key() -> None:
     round = steps.send(world.now)
     assert isinstance(round, Round)
     world.run_round(round)
-    world.sleep(MS)  # the late answer
+    world.sleep(MS)  # let master 2 reply that it lacks the key
     healing = steps.send(world.now)
     assert isinstance(healing, Round)
     assert healing.command == ACQUIRE
@@ -252,19 +254,22 @@ def test_extend_fails_after_a_rival_has_acquired_a_quorum() -> None:
 
 @pytest.mark.case("C28")
 def test_one_server_under_two_names_has_one_vote_in_an_extension() -> None:
-    """Masters 0 and 1 are one server; 2 loses the key. One server is no quorum of three."""
+    """Masters 0 and 1 are the same server. After master 2 loses the key, they are no quorum."""
     world = World(3)
     world.masters[1].keys = world.masters[0].keys
     hold = world.acquire(ttl_ms=60_000)
     world.settle()
-    assert hold  # granted by 0 and 2, refused by 1
+    assert hold  # masters 0 and 2 granted the lock, and master 1 refused
     world.masters[2].keys.clear()
     assert world.extend(hold, 60_000) is not True
 
 
 @pytest.mark.case("C28")
 def test_one_server_under_two_names_has_one_vote_in_a_batch_extension() -> None:
-    """Masters 0 and 1 are one server: 0 granted `a`, 1 granted `b`. 2 loses both."""
+    """Masters 0 and 1 are the same server, which grants `a` as master 0 and `b` as master 1.
+
+    Master 2 then loses both keys.
+    """
     world = World(3, patience_ms=50)
     world.masters[1].keys = world.masters[0].keys
     first = world.acquire(b"a", ttl_ms=60_000)
@@ -320,7 +325,7 @@ def test_a_lock_that_was_released_during_its_extension_is_not_held_again() -> No
     round = steps.send(world.now)
     world.begin(round)
     world.flush()
-    assert world.release(hold) is True  # by another thread
+    assert world.release(hold) is True  # as if by another thread
     while not round.ended:
         world.step(round)
     with pytest.raises(StopIteration) as stop:
@@ -333,7 +338,7 @@ def test_a_batch_extension_extends_held_locks_and_returns_false_for_the_others()
     world = World(3)
     holds = world.acquire_many([b"0", b"1", b"2", b"4"], ttl_ms=1000)
     holds.insert(3, world.acquire(b"3", ttl_ms=12))
-    world.settle(10)  # which is past that one's deadline, though its keys are still there
+    world.settle(10)  # lock "3" is now past its deadline, but its keys have not expired
     world.masters[0].keys.pop(b"1")
     for master in world.masters[:2]:
         master.keys.pop(b"2")

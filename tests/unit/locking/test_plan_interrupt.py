@@ -1,4 +1,4 @@
-"""Plans that are closed at any point leave nothing behind."""
+"""Interrupting an operation at any point, by closing its generator, leaves no stray key."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ POINTS = ["before the round", "queued", "sent", "one answer", "two answers", "de
 
 
 def drive_to(world: World, steps: Any, stop_at: int, point: str) -> bool:
-    """Drive a plan up to a point of its round (or pause) number `stop_at`, and close it there.
+    """Run the plan `steps` up to `point` of its round or pause number `stop_at`, and close it.
 
-    False when the plan ends before that.
+    Returns False if the plan does not reach that point.
     """
     try:
         step = next(steps)
@@ -121,11 +121,11 @@ def test_an_acquire_interrupted_at_any_point_leaves_no_key(name: str) -> None:
         heal(world)
         assert world.clean(), (stop_at, point, world.values())
         for master in world.masters:
-            master.keys.pop(b"k", None)  # of the rival
-        assert world.acquire() is not None  # nothing is left misaligned
+            master.keys.pop(b"k", None)  # remove the rival's key, if there is one
+        assert world.acquire() is not None  # replies are still matched to the right commands
         world.settle()
         assert [master.in_flight for master in world.engine.topology.nodes] == [0, 0, 0]
-    assert reached >= 6  # every point of one round, at least
+    assert reached >= 6  # at least the six points of one round were tested
 
 
 @pytest.mark.case("C104")
@@ -143,7 +143,7 @@ def test_acquire_many_interrupted_at_any_point_leaves_no_key(name: str) -> None:
 
 @pytest.mark.case("C104")
 def test_an_acquire_interrupted_while_connecting_never_sends_its_set() -> None:
-    """`finish` is the driver's courtesy; what closing achieves stands in plan's contract."""
+    """Closing the plan must be enough, even if the driver does not call `Engine.finish`."""
     world = World(3, ready=False)
     for master in world.masters:
         master.connect_ns = 20 * MS

@@ -76,7 +76,7 @@ def test_an_unconfirmed_release_returns_true_warns_and_deletes_the_keys_later(
     assert hold.state == RELEASED
     assert hold.release_round.pending()
     words = {report.outcome for report in reports_of(world.engine, hold.release_round)}
-    words.discard("unanswered")  # two were enough to know
+    words.discard("unanswered")  # the round may end after two failures, before the third reply
     assert words == {{"errors": "MISCONF", "silence": "timeout", "away": "refused"}[how]}
     warnings = [record.getMessage() for record in caplog.records if "released" in record.message]
     assert len(warnings) == 1
@@ -85,7 +85,7 @@ def test_an_unconfirmed_release_returns_true_warns_and_deletes_the_keys_later(
         master.answers.clear()
         master.stopped, master.up = False, True
     world.settle(600)
-    assert world.clean()  # the masters got it, once they could
+    assert world.clean()  # the deletes ran after the masters had recovered
     assert not hold.release_round.pending()
 
 

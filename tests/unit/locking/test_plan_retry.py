@@ -1,4 +1,4 @@
-"""Several attempts: pauses, limits and tokens."""
+"""Retries of an acquire: their delays, time limits and tokens."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_acquire_with_zero_wait_or_zero_retries_makes_one_attempt_without_a_paus
 def test_three_retries_make_four_attempts_with_random_pauses() -> None:
     world = taken(3, retries=3, retry_delay_ms=200, jitter=iter([0.5, 0.0, 0.999, 0.1]))
     assert world.acquire(wait_ns=None) is None
-    assert world.pauses == [100 * MS, int(199.8 * MS)]  # the second draw is none
+    assert world.pauses == [100 * MS, int(199.8 * MS)]  # the second jitter value, 0, gives no pause
     assert len(world.rounds) == 4
     assert counted(world) == {"contended": 1}
 
@@ -118,9 +118,9 @@ def test_the_last_attempt_is_made_just_before_the_wait_ends(
     limit = T0 + wait_ns
     begun = [round.started_at for round in world.rounds]
     assert begun[-1] < limit
-    assert world.now >= limit - MS  # it did not give up early
+    assert world.now >= limit - MS  # the call did not give up early
     assert world.now <= limit + delay_ns
-    assert len(world.pauses) <= len(world.rounds) - 1  # no sleep after the last try
+    assert len(world.pauses) <= len(world.rounds) - 1  # no pause after the last attempt
     for pause in world.pauses[:-1]:
         assert pause >= 5 * MS
     assert all(pause <= max(retry_delay_ms, 5) * MS for pause in world.pauses)
@@ -145,7 +145,7 @@ def test_an_attempt_that_outlasts_the_wait_is_not_retried() -> None:
 
 
 def test_time_queued_before_the_first_attempt_counts_against_the_wait() -> None:
-    """A driver that lets a try wait for its turn says since when: the limit runs from then."""
+    """The wait counts from `note_request`, which a driver calls when it delays an attempt."""
     world = taken(3)
     steps = acquire(world.session, Request(1000, 30 * MS), b"k")
     round = next(steps)
@@ -159,7 +159,7 @@ def test_time_queued_before_the_first_attempt_counts_against_the_wait() -> None:
 
 @pytest.mark.case("C37")
 def test_the_last_attempt_decides_between_returning_none_and_raising_noquorum() -> None:
-    """Down at first, held by a rival at the end: contention; and the reverse: no quorum."""
+    """An outage followed by a held lock returns None. The reverse order raises `NoQuorum`."""
     world = taken(3, retries=1, retry_delay_ms=100, jitter=0.5)
     for master in world.masters:
         master.up = False
@@ -289,9 +289,9 @@ def test_every_attempt_has_a_fresh_token() -> None:
     tokens = [round.tokens[0] for round in world.rounds if round.command == ACQUIRE]
     assert len(set(tokens)) == 10
     sent = [words[2] for words in world.masters[0].seen if words[0] == b"SET"]
-    assert sent == tokens  # each SET once
+    assert sent == tokens  # each token was sent in exactly one SET
     released = [words[4] for words in world.masters[0].seen if words[0] in (b"EVAL", b"EVALSHA")]
-    assert list(filter(None, released)) == tokens  # and each try cleaned up
+    assert list(filter(None, released)) == tokens  # each failed attempt's token was deleted
     assert world.clean()
 
 
@@ -301,7 +301,7 @@ def test_a_lost_reply_to_the_first_attempt_does_not_block_the_second() -> None:
     world.plant(2, ms=100)
     world.masters[1].mute = True
     steps = acquire(world.session, Request(10_000, 500 * MS), b"k")
-    world.run_round(next(steps))  # A grants, B's reply is lost, C is held
+    world.run_round(next(steps))  # master 0 grants, 1's reply is lost, and 2 refuses
     place = steps.send(world.now)
     world.masters[1].mute = False
     world.pause(place)
@@ -330,7 +330,8 @@ def test_a_retry_after_connections_break_leaves_no_key_of_the_first_attempt() ->
         master.mute = False
     while not round.ended:
         world.step(round)
-    assert round.verdict() not in (YES, NO)  # its own key is neither a grant nor contention
+    # The SETs ran, but without replies they count neither as grants nor as refusals.
+    assert round.verdict() not in (YES, NO)
     world.run_round(world.next_round(steps))
     with pytest.raises(StopIteration) as stop:
         steps.send(world.now)
@@ -349,7 +350,7 @@ def test_a_retry_after_connections_break_leaves_no_key_of_the_first_attempt() ->
 def test_concurrent_attempts_in_any_order_grant_the_lock_to_at_most_one_client(
     orders: list[list[int]],
 ) -> None:
-    """Tries of as many clients, whose SETs arrive in any order: at most one is granted."""
+    """`orders` has, for each client, the order in which its SETs reach the three masters."""
     first = World(3)
     worlds = [first] + [World(first.masters, now=first.now) for _ in orders[1:]]
     plans = [acquire(w.session, Request(1000, 0), b"k") for w in worlds]
@@ -368,7 +369,7 @@ def test_concurrent_attempts_in_any_order_grant_the_lock_to_at_most_one_client(
             steps.send(world.now)
         except StopIteration as stop:
             holds.append(stop.value)
-        steps.close()  # it would retry a split vote
+        steps.close()  # stop the plan, which would otherwise retry after a split vote
         world.flush()
     granted = [hold for hold in holds if hold is not None]
     assert len(granted) <= 1

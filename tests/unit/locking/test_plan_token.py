@@ -94,7 +94,7 @@ def test_a_chosen_token_acquires_a_free_lock_or_one_held_with_the_same_token() -
 
 
 def test_a_chosen_token_acquires_even_if_its_previous_key_expires_during_the_call() -> None:
-    """Perhaps after we saw it, and before we could extend it: then the lock is free."""
+    """The key may expire after the call has found it, but before the call can extend it."""
     missed = 0
     for left_ns in range(0, 10 * MS, MS // 10):
         world = World(3, retries=2, retry_delay_ms=10)
@@ -108,7 +108,7 @@ def test_a_chosen_token_acquires_even_if_its_previous_key_expires_during_the_cal
 
 @pytest.mark.parametrize("how", ["refused", "broken"])
 def test_a_chosen_token_is_not_sent_to_a_master_with_an_unconfirmed_delete_of_it(how: str) -> None:
-    """Where it may still be carried out, the next lock with this token does not count on a key."""
+    """The old delete may still run on that master, and would remove the new lock's key."""
     world = World(3)
 
     def release_late(hold: Any, i: int) -> None:

@@ -1,4 +1,4 @@
-"""When renewed locks are due, with whom, and for how long; with a clock of the test's own."""
+"""The timing, batching and ttls of automatic renewals, on a simulated clock."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from redlock_fast._protocol.rules import FOREVER, YES
 
 
 class Block(LockView):
-    """The program's side of a lock. `mine`: the current call is inside this block."""
+    """A fake with-block that records the loss of its lock. If `mine`, the caller is inside it."""
 
     def __init__(self, keeper, lock, mine):
         self.keeper = keeper
@@ -36,7 +36,7 @@ class Block(LockView):
 
 
 class MaintenanceThread:
-    """What the facades' drivers do: runs `maintain` when it is due."""
+    """Simulates a client's maintenance thread, which runs the plan `maintain` when it is due."""
 
     def __init__(self, world):
         self.world = world
@@ -44,7 +44,7 @@ class MaintenanceThread:
         self.blocks = []
         self.told = []
         self.maintenance = self.step = None
-        self.busy_ns = 0  # how long each wait takes to get the GIL back
+        self.busy_ns = 0  # the simulated time to reacquire the GIL after each wait
 
     @property
     def rounds(self):
@@ -57,7 +57,7 @@ class MaintenanceThread:
         self.session.watch(lock, self.blocks[-1], renew, max_hold_ns)
 
     def work(self, ms):
-        """Let so much time pass. Rounds may stay open for the next call."""
+        """Run the maintenance for `ms` simulated ms. The next call continues unfinished rounds."""
         world = self.world
         end = world.now + ms * MS
         while world.now < end:
@@ -142,7 +142,7 @@ def test_renewals_dial_a_down_server_about_ten_times_a_second():
     world.cut(0)
     keeper.work(1300)
     assert master.refusals <= 12
-    keeper.work(140)  # the last ones dial more often
+    keeper.work(140)  # close to the lock's deadline, renewals reconnect more often
     master.up = True
     keeper.work(1000)
     assert lock.state is HELD
@@ -183,7 +183,7 @@ def test_many_locks_are_renewed_in_batches_of_bounded_size(
     keeper.work(10_000)
     assert all(lock.state == HELD for lock in locks)
     assert max(count for _, _, count in keeper.rounds) <= MAX_BATCH
-    # Some 11 extensions of 2000 locks.
+    # Each of the 2000 locks is renewed about 11 times. A batch must average over 40 locks.
     assert len(keeper.rounds) < 11 * 2000 / 40
 
 
@@ -414,7 +414,7 @@ def test_a_backlog_of_renewals_is_sent_one_batch_at_a_time():
 def test_a_renewal_that_is_due_when_another_lock_expires_succeeds(
     keeper: MaintenanceThread,
 ) -> None:
-    """One that is due at that very deadline is extended, and its replies are waited for."""
+    """The renewal is due exactly at the other lock's deadline, and must still await replies."""
     world = keeper.world
     lock, ends = world.acquire(b"a", 4000), world.acquire(b"b", 3000)
     keeper.add(ends, renew=False)
@@ -465,7 +465,7 @@ def test_a_manual_extension_sets_the_time_and_ttl_of_later_renewals(
 
 
 def test_renewal_started_late_in_the_ttl_keeps_the_lock(keeper):
-    """More than two thirds of it are over."""
+    """Renewal starts after more than two thirds of the ttl have passed."""
     (lock,) = _taken(keeper.world, ttl_ms=600)
     keeper.world.sleep(450 * MS)
     keeper.add(lock)
@@ -476,7 +476,7 @@ def test_renewal_started_late_in_the_ttl_keeps_the_lock(keeper):
 
 
 def test_after_an_unconfirmed_shorter_extension_renewal_precedes_the_new_deadline():
-    """Some may have set it, so the deadline is near, and the next renewal comes before it."""
+    """Some masters may have applied the shorter ttl, so the client must assume that they have."""
     world = World(3, patience_ms=50)
     keeper = MaintenanceThread(world)
     (lock,) = _taken(world, ttl_ms=3_600_000)
@@ -487,7 +487,8 @@ def test_after_an_unconfirmed_shorter_extension_renewal_precedes_the_new_deadlin
     for master in world.masters:
         master.stopped = True
     assert world.extend(lock, 600) is None
-    assert min(calls) < lock.deadline_ns < world.now + 600 * MS  # the driver is woken in time
+    # The maintenance thread is scheduled to wake before the new deadline.
+    assert min(calls) < lock.deadline_ns < world.now + 600 * MS
     for master in world.masters:
         master.stopped = False
     keeper.work(800)
@@ -516,7 +517,7 @@ def test_an_unlimited_wait_raises_runtime_error_only_for_the_callers_own_renewed
 
 
 def _bare_quorum(keeper, rival_ms):
-    """A renewed lock that the third master has refused."""
+    """Return a renewed lock on two of three masters. A rival has the third key for `rival_ms`."""
     keeper.world.settle()
     keeper.world.plant(2, ms=rival_ms)
     lock = keeper.world.acquire(b"k", 30_000)
@@ -549,7 +550,7 @@ def test_early_renewals_back_off_and_stop_if_a_rival_keeps_the_key_on_one_master
 def test_early_renewals_end_once_all_masters_have_confirmed(keeper):
     _bare_quorum(keeper, 5)
     keeper.work(9000)
-    assert len(keeper.rounds) == 2  # before the repair, and to confirm it
+    assert len(keeper.rounds) == 2  # one finds the key missing, the next confirms its repair
 
 
 def test_short_holds_and_locks_on_all_masters_are_not_renewed_early(keeper):

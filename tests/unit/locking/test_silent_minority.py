@@ -1,4 +1,4 @@
-"""On the simulated clock: when a split vote waits for a master that has not replied (rule 4)."""
+"""When an attempt with a split vote waits for a silent master (rule 4 in docs/design.md)."""
 
 import pytest
 from support.world import MS, World
@@ -15,7 +15,7 @@ TTL = 30_000
 
 
 def split_world(n=3, ready=True, timeouts=None):
-    """The first server has a rival's key."""
+    """Return a world in which a rival has the key on the first server, so that votes are split."""
     world = World(n, timeouts=timeouts or Timeouts.adaptive(), ready=ready)
     world.plant(0)
     return world
@@ -33,7 +33,10 @@ def resume_last(world, after_ms):
 
 
 def attempt(world, keys=(b"k",)):
-    """The verdict on the first key, the ms that it took, and the last master's outcome."""
+    """Run one attempt to acquire `keys`.
+
+    Returns the first key's verdict, the duration in ms, and the last master's outcome.
+    """
     start = world.now
     world.run_round(round := Round(ACQUIRE, world.n, list(keys), world._draw(len(keys)), TTL))
     world.engine.clean_up(round)
@@ -104,7 +107,7 @@ def test_a_distant_server_that_is_still_connecting_is_waited_for(was_down):
     world.masters[2].up = not was_down
     if was_down:
         world.settle(0)
-        world.now += 20 * MS  # past the backoff
+        world.now += 20 * MS  # skip the reconnect backoff
     world.masters[2].up, world.masters[2].connect_ns = True, 200 * MS
     world.settle(100)
     assert world.acquire(ttl_ms=TTL)
@@ -120,7 +123,7 @@ def test_a_distant_server_does_not_lengthen_the_pause_before_a_retry():
 
 
 def test_a_group_acquire_retries_and_succeeds_after_a_split_vote_on_a_later_name():
-    """Its key has made the rival that had the first name give up meanwhile."""
+    """Simulates a rival that holds "a", but gives up because our attempt has a key of "b"."""
     world = World(3, timeouts=Timeouts.adaptive())
     world.masters[2].stopped = True
     for i, key in (0, b"a"), (1, b"a"), (0, b"b"):

@@ -1,4 +1,4 @@
-"""Parts of waiting that need an exact order of events, or no time at all."""
+"""Tests of waiting for a lock that need an exact order of events, or need no clock."""
 
 import tracemalloc
 
@@ -30,7 +30,7 @@ def test_a_late_join_reply_does_not_requeue_a_waiter_that_left_the_queue():
 
 
 def test_a_semaphore_acquire_with_zero_wait_retries_while_a_permit_is_free():
-    """Rivals take the permit that it has seen free, and release the other one, five times."""
+    """Five times, rivals take the permit that the caller is trying for, and release the other."""
     world = World(1)
     (master,) = world.masters
 

@@ -1,4 +1,4 @@
-"""Several addresses of one master: their order, their shares of one limit, late answers."""
+"""Connecting to a master with several addresses: their order, timeouts and slow DNS lookups."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def found(*places: Any, outcome: str = "", cause: str = "") -> LookupResult:
 
 
 def dial(engine: Engine, now: int, *places: Any) -> Any:
-    """Begin a dial whose look-up has found these; returns where to connect to first."""
+    """Begin to connect, with `places` as the DNS result. Return the first address to try."""
     begin_dial(engine, 0, now)
     assert must_ask(engine, 0)
     was_asked(engine, 0, found(*places), now)
@@ -63,7 +63,7 @@ def dial(engine: Engine, now: int, *places: Any) -> Any:
 
 
 def go_on(engine: Engine, now: int) -> Any:
-    """The driver's part, when the dial is due again."""
+    """Continue the connection attempt as the reactor would. Return the next address to try."""
     assert due(engine, now) == 1
     begin_dial(engine, 0, now)
     assert not must_ask(engine, 0)
@@ -71,13 +71,13 @@ def go_on(engine: Engine, now: int) -> Any:
 
 
 def tries_next(engine: Engine) -> bool:
-    """Is another address of the same dial to be tried?"""
+    """Return whether the current connection attempt will continue with another address."""
     connection = connection_of(engine, 0)
     return connection is not None and connection.try_next
 
 
 def tried(engine: Engine, now: int, *places: Any) -> Iterator[Any]:
-    """Where one whole dial connects to, each being refused."""
+    """Yield each address that one connection attempt tries, and refuse the connection to it."""
     place = dial(engine, now, *places)
     while True:
         yield place
@@ -88,7 +88,7 @@ def tried(engine: Engine, now: int, *places: Any) -> Iterator[Any]:
 
 
 def serve(engine: Engine, now: int) -> None:
-    """The connection becomes READY."""
+    """Reply to the handshake, so that the connection becomes READY."""
     opened(engine, 0, now)
     receive(engine, 0, b":7\r\n", now)
     receive(engine, 0, b"-ERR unknown command\r\n", now)
@@ -106,7 +106,7 @@ def test_a_dial_fails_only_after_all_addresses_were_tried(engine: Engine) -> Non
         {"refused": 1},
     )
     assert round.ended
-    assert master.stats()["reconnects"] == 0  # one dial
+    assert master.stats()["reconnects"] == 0  # all three addresses count as one connection attempt
 
 
 def test_a_round_waits_for_the_next_address_if_the_first_refuses(engine: Engine) -> None:
@@ -129,7 +129,7 @@ def test_the_last_working_address_is_dialled_first(engine: Engine) -> None:
     serve(engine, T0)
     lose(engine, 0, "closed", "connection closed by the server", T0)
     assert list(tried(engine, T0, A, B, C)) == [B, A, C]
-    # ... if it still is one of them.
+    # The last working address is not tried if DNS no longer returns it.
     assert list(tried(engine, T0, C, A)) == [C, A]
 
 
@@ -137,7 +137,8 @@ def test_an_address_that_accepts_and_then_closes_is_dialled_last_next_time(engin
     dial(engine, T0, A, B)
     opened(engine, 0, T0)
     lose(engine, 0, "closed", "connection closed by the server", T0)
-    assert next_address(engine, 0, T0) == A  # once more: it may be a proxy that knows no CLIENT
+    # The same address is tried once more: it may be a proxy that disconnects on CLIENT commands.
+    assert next_address(engine, 0, T0) == A
     opened(engine, 0, T0)
     lose(engine, 0, "closed", "connection closed by the server", T0)
     assert engine.topology.nodes[0].state == DOWN
@@ -146,7 +147,7 @@ def test_an_address_that_accepts_and_then_closes_is_dialled_last_next_time(engin
 
 
 def silent(engine: Engine, now: int, *places: Any) -> list[int]:
-    """How many ms each address is waited for, if none answers."""
+    """Return how many ms the engine waits for each address when none of them answers."""
     times = []
     dial(engine, now, *places)
     start = now
@@ -183,7 +184,7 @@ def test_a_slow_dns_lookup_times_out_and_the_next_dial_uses_its_result(engine: E
     assert (master.state, master.health.outcome) == (DOWN, "timeout")
     assert master.health.cause == "the look-up took longer than 1000 ms"
 
-    # The next dial waits for the same answer.
+    # The next connection attempt waits for the pending lookup instead of starting another.
     begin_dial(engine, 0, T0 + 1500 * MS)
     assert not must_ask(engine, 0)
     assert next_address(engine, 0, T0 + 1500 * MS) is None
@@ -210,7 +211,7 @@ def test_after_an_abandoned_dial_the_next_starts_afresh_at_the_first_address(
     engine: Engine,
 ) -> None:
     dial(engine, T0, A, B)
-    # The loop was closed, say, and the next one comes a minute later.
+    # The event loop is closed while connecting, and a new loop uses the client a minute later.
     lose(engine, 0, "closed", "its event loop was closed", T0 + 1 * MS)
     assert not tries_next(engine)
     assert dial(engine, T0 + 60_000 * MS, A, B) == A
@@ -218,7 +219,6 @@ def test_after_an_abandoned_dial_the_next_starts_afresh_at_the_first_address(
 
 
 def test_after_readonly_the_host_is_resolved_again_and_the_new_server_gets_the_delete() -> None:
-    """It is asked for again, and gets the deletes that the former one has refused."""
     engine = make_engine(masters=["redis://name.example"])
     assert dial(engine, T0, A) == A
     serve(engine, T0)
@@ -232,12 +232,13 @@ def test_after_readonly_the_host_is_resolved_again_and_the_new_server_gets_the_d
 
 
 def test_credentials_from_a_provider_are_dropped_after_the_handshake() -> None:
-    """Neither when the connection is ready nor when it has failed."""
+    """No reference to the password may remain, whether the handshake succeeds or fails."""
     provider = type("Provider", (), {"get_credentials": lambda self: None})()
     engine = make_engine(
         masters=[{"host": "127.0.0.1", "port": 7001, "credential_provider": provider}]
     )
-    password = b"".join([b"S3cr3t! "] * 4)  # a constant is immortal in free-threaded builds
+    # Built at run time, because a constant's reference count is fixed in free-threaded builds.
+    password = b"".join([b"S3cr3t! "] * 4)
     references = sys.getrefcount(password)
     for ready in (True, False):
         answer = found(A)

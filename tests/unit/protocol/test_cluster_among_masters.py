@@ -1,4 +1,4 @@
-"""How long rounds wait for a Cluster that is one of several masters (rule 6)."""
+"""How long rounds wait for a Cluster that is one of several masters (rule 6 in docs/design.md)."""
 
 import socket
 
@@ -29,7 +29,7 @@ TABLE = b"*2\r\n" + b"".join(
     b"*3\r\n:%d\r\n:%d\r\n*3\r\n$9\r\n127.0.0.1\r\n:%d\r\n$4\r\n%d\r\n" % (first, last, port, port)
     for first, last, (_, port) in SLOTS
 )
-# Nodes 0 and 1 are the single servers. These keys belong to the shards, nodes 2 and 3.
+# Keys that hash to the Cluster's two shards, nodes 2 and 3. Nodes 0 and 1 are standalone servers.
 ON_2, ON_3 = b"b", b"a"
 
 
@@ -71,7 +71,7 @@ def grant(engine, round, now):
 
 
 def test_a_hung_shard_delays_only_the_first_acquire_of_a_key_on_that_shard():
-    """Although the Cluster is ready in between, for the locks of another shard."""
+    """Successful acquires on the healthy shard must not make later ones wait for the hung shard."""
     engine = engine_without_node_3()
     first = set_round(3, ON_3)
     engine.start(first, T0)

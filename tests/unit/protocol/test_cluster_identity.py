@@ -24,7 +24,10 @@ def ask(question, ids=(b"a", b"b", b"c")):
 
 
 def shake_hands(*pieces, ask=ask):
-    """The connection to a node of the Cluster a, b, c, after these replies to CLUSTER SLOTS."""
+    """Connect to a Cluster with the node IDs a, b and c, and return the connection.
+
+    The server's reply to CLUSTER SLOTS arrives as the chunks `pieces`.
+    """
     engine = make_engine(masters=["redis+cluster://127.0.0.1:7001"])
     engine.topology.resolve, engine.warming = ask, True
     for _ in range(2):

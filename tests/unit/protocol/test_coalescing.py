@@ -1,4 +1,4 @@
-"""Releases and extensions that leave in one write become one command, unnoticed by rounds."""
+"""Releases or extensions in one socket write are combined into one command with equal results."""
 
 import random
 
@@ -23,7 +23,7 @@ from redlock_fast._protocol.round import Round
 
 
 def make_world(mode="standalone"):
-    """One master, to which the scripts for single keys have been sent."""
+    """Return a world with one master, which has already received the single-key scripts."""
     master = Master()
     master.answers["INFO"] = info("run", redis_mode=mode)
     world = World([master])
@@ -59,7 +59,7 @@ def test_queued_releases_or_extensions_are_combined_unless_a_command_between_con
 ):
     world = make_world()
     kinds = {"R": RELEASE, "S": ACQUIRE, "E": EXTEND, "J": JOIN}
-    for _ in range(2):  # nothing joins what has left
+    for _ in range(2):  # the second pass must not be combined with commands already sent
         for kind, key in queued.split():
             world.begin(Round(kinds[kind], 1, [key.encode()], [b"t"], 1000))
         assert verbs(take(world.engine, 0)) == sent

@@ -1,4 +1,4 @@
-"""Commands, byte by byte, and the kinds of errors."""
+"""The exact RESP encoding of commands, and the classification of server errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from redlock_fast._protocol import scripts, wire
 TOKEN = b"0123456789abcdef0123456789abcdef01234567"
 SCRIPTS = [scripts.RELEASE, scripts.EXTEND, scripts.LOOK]
 
-# C119, and a few more.
+# Lock names that could break the encoding: those of case C119 in tests/cases.md, and a few more.
 HOSTILE = [
     b"a\r\nSET pwn 1\r\n",
     b"a\0b",
@@ -195,7 +195,7 @@ def test_only_known_phrases_of_a_server_error_are_shown(text: str, told: str) ->
 
 @pytest.mark.case("C49")
 def test_readonly_wrapped_in_a_script_error_is_classified_as_readonly() -> None:
-    text = (  # redis 6, from `redis.call('del', ...)` on a replica
+    text = (  # the reply of a Redis 6 replica to `redis.call('del', ...)`
         "ERR Error running script (call to f_cd4d41cc936df6deb6be1aaa7979150b317b0b9e): "
         "@user_script:2: @user_script: 2: -READONLY You can't write against a read only replica."
     )

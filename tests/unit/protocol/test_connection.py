@@ -1,4 +1,4 @@
-"""One connection, by hand: its tables, greeting, replies, their order, NOSCRIPT."""
+"""One connection, without sockets: its states, handshake, reply parsing and NOSCRIPT handling."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ CLIENT_ID = resp("CLIENT", "ID")
 NOSCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 
 
-# -- greeting -------------------------------------------------------------------------------------
+# -- handshake ------------------------------------------------------------------------------------
 
 
 def test_the_default_handshake_sends_client_id_and_then_info() -> None:
@@ -146,7 +146,7 @@ NAMES_OF_STEPS = ["AUTH", "SELECT", "SETNAME", "ID"]
 
 
 def refuse(step: str, reply: bytes) -> tuple[Engine, Round]:
-    """Answer the greeting up to `step` well, and that step with `reply`."""
+    """Reply OK to the handshake commands before `step`, and with `reply` to that step."""
     engine = greet(**SETTINGS)
     round = set_round(1)
     engine.start(round, T0)
@@ -202,8 +202,8 @@ def test_a_refused_handshake_step_marks_the_master_down_with_the_cause(
     master = engine.topology.nodes[0]
     assert master.state == DOWN
     assert take(engine, 0) == b""
-    assert master.health.retry_ns == T0 + 11 * MS  # jitter 0: 10 ms
-    # The round that hoped for it knows why it was in vain, and that it was.
+    assert master.health.retry_ns == T0 + 11 * MS  # the failure at 1 ms, plus a 10 ms backoff
+    # The round that was waiting for this connection ends, and reports the cause.
     assert round.ended
     assert outcome(round) == word
     assert master.stats()["cause"].startswith(word)
@@ -259,7 +259,7 @@ def test_a_max_clients_or_protected_mode_error_on_connect_marks_the_master_down(
     assert outcome(round) == word
     assert cause(round) == told(banner)
     assert round.votes() == (0, 0, 1)
-    assert not due(engine, T0)  # not hammered
+    assert not due(engine, T0)  # no reconnect before the backoff ends
     assert due(engine, T0 + 10 * MS)
 
 
@@ -325,7 +325,7 @@ def test_failed_handshakes_back_off_exponentially(reply: bytes) -> None:
         opened(engine, 0, now)
         assert take(engine, 0) == resp("AUTH", PASSWORD)
     assert pauses == [10, 20, 40, 80, 160, 320, 500, 500, 500]
-    assert len(engine.events) == 1  # C161: one line, not nine
+    assert len(engine.events) == 1  # nine failures are logged once (C161 in tests/cases.md)
 
 
 @pytest.mark.case("C161")
@@ -351,7 +351,7 @@ def test_a_password_echoed_in_a_server_error_is_not_shown() -> None:
     engine = greet(password=PASSWORD)
     round = set_round(1)
     engine.start(round, T0)
-    # Redis with `rename-command AUTH ""`, and other servers
+    # Servers without AUTH, such as Redis with `rename-command AUTH ""`, echo its arguments.
     receive(
         engine,
         0,
@@ -414,14 +414,14 @@ def test_a_connection_without_a_handshake_reply_times_out_and_gets_no_set() -> N
     assert "handshake" in cause(round)
 
 
-# -- the tables -----------------------------------------------------------------------------------
+# -- the tables of state transitions and handshake steps ------------------------------------------
 
-# An answer of each type that the table names: OK, INTEGER, TEXT.
+# A valid reply for each reply type of the handshake's `STEPS`: OK, INTEGER and TEXT.
 ANSWER = {1: OK, 4: b":7\r\n", 100: info("0123ab")}
 
 
 def in_state(state: int) -> tuple[Engine, Any]:
-    """A connection in this state."""
+    """Return an engine and its connection, which is in `state`."""
     engine = make_engine()
     if state == READY:
         connect(engine)
@@ -456,14 +456,14 @@ def test_connection_state_transitions_match_the_transition_table(state: int) -> 
     assert seen - {state} == set(FOLLOWS[state])
 
 
-# The others are not sent to a standalone server; integration/topologies has them.
+# The handshake steps for a standalone server. tests/integration/topologies covers the other steps.
 USUAL = [
     step for step in STEPS.values() if step.words and step.name not in ("PING", "CLUSTER SLOTS")
 ]
 
 
 def greet_until(part: int) -> Engine:
-    """Answer the greeting well up to this part, whose commands were sent then."""
+    """Return an engine that has sent the handshake commands of `part`, and awaits their replies."""
     engine = greet((b"60000", b"66000", b""), **SETTINGS)
     for before in range(part + 1):
         steps = [step for step in USUAL if step.part == before]
@@ -483,7 +483,8 @@ def test_a_bad_handshake_reply_closes_the_connection_except_a_refused_optional_s
     others = [other for other in USUAL if other.part == step.part]
     before = b"".join(ANSWER[other.answer] for other in others[: others.index(step)])
     after = b"".join(ANSWER[other.answer] for other in others[others.index(step) + 1 :])
-    optional = step.optional and step.name != "INFO"  # a quarantine needs the server's run
+    # With quarantine enabled, INFO is required, because it gives the server's run ID.
+    optional = step.optional and step.name != "INFO"
 
     for refusal, ends in (
         (ANSWER[step.answer], ""),
@@ -504,11 +505,11 @@ def test_a_bad_handshake_reply_closes_the_connection_except_a_refused_optional_s
             assert (take(engine, 0) == b"") == last
 
 
-# -- replies: cut anywhere ------------------------------------------------------------------------
+# -- replies split at any byte --------------------------------------------------------------------
 
 
 def view(engine: Engine, rounds: list[Round]) -> Any:
-    """All that is to be the same however the bytes were cut."""
+    """Return the state that must not depend on how the replies were split into chunks."""
     master = engine.topology.nodes[0]
     return (
         master.state,
@@ -529,7 +530,7 @@ def view(engine: Engine, rounds: list[Round]) -> Any:
 
 
 def feed(kinds: list[int], parts: list[bytes]) -> Any:
-    """Begin a round of each kind, feed the parts, and look."""
+    """Start a round of each kind, receive the chunks `parts`, and return the resulting `view`."""
     engine = ready_engine()
     rounds = [one_round(kind) for kind in kinds]
     for round in rounds:
@@ -652,7 +653,7 @@ def test_each_valid_reply_gives_the_matching_outcome_and_verdict(
     assert engine.topology.nodes[0].state == READY
 
 
-# -- replies: only the expected one counts --------------------------------------------------------
+# -- unexpected replies ---------------------------------------------------------------------------
 
 BAD_INTEGERS = [
     b":",
@@ -711,7 +712,7 @@ WRONG_FOR_SET = [
     b"=6\r\ntxt:OK",
     b"~1\r\n+OK",
 ]
-# C74, C75
+# Huge or malformed lengths, from cases C74 and C75 in tests/cases.md.
 HUGE = [
     b"*4294967295",
     b"*9223372036854775807",
@@ -731,7 +732,10 @@ HUGE = [
 
 
 def must_break(kind: int, data: bytes) -> None:
-    """Whole and byte by byte: no vote, connection gone, and no promise kept from it."""
+    """Check that the reply `data` closes the connection and fails all commands in flight.
+
+    It is delivered both whole and in pieces.
+    """
     for parts in (
         [data],
         [bytes([byte]) for byte in data] if len(data) < 100 else [data[:50], data[50:]],
@@ -750,7 +754,7 @@ def must_break(kind: int, data: bytes) -> None:
         assert cause(round)
         assert master.stats()["errors"] == {"PROTO": 1}
         assert take(engine, 0) == b""
-        receive(engine, 0, OK + OURS, T0)  # too late: a connection is not reused
+        receive(engine, 0, OK + OURS, T0)  # replies after the protocol error are ignored
         assert round.votes() == (0, 0, 1)
         assert master.in_flight == 0
 
@@ -872,7 +876,7 @@ def test_more_replies_than_commands_close_the_connection_and_grant_nothing() -> 
     first, second = set_round(1), set_round(1)
     engine.start(first, T0)
     engine.start(second, T0)
-    receive(engine, 0, OK * 3, T0)  # whatever shifted the order, none can be trusted
+    receive(engine, 0, OK * 3, T0)  # with three replies to two commands, none can be trusted
     assert engine.topology.nodes[0].state == DOWN
     assert first.votes() == second.votes() == (0, 0, 1)
 
@@ -885,7 +889,7 @@ def test_a_partial_unsolicited_reply_does_not_grant_the_next_set(before: bytes) 
     receive(engine, 0, before + b"+O", T0)
     round = set_round(1)
     engine.start(round, T0 + MS)
-    receive(engine, 0, b"K\r\n", T0 + 2 * MS)  # not an answer to that SET
+    receive(engine, 0, b"K\r\n", T0 + 2 * MS)  # this reply began before the SET was sent
     assert round.votes()[0] == 0
     assert engine.topology.nodes[0].state == DOWN
 
@@ -902,7 +906,7 @@ def test_a_partial_unsolicited_reply_does_not_grant_the_next_set(before: bytes) 
     ],
 )
 def test_bytes_left_by_a_broken_connection_do_not_count_for_another_master(first: bytes) -> None:
-    """The parser is shared by all masters: the rest of one's chunk is never another's answer."""
+    """All masters share one parser, so it must discard a broken connection's unparsed bytes."""
     engine = ready_engine(3)
     one, two = Round(RELEASE, 3, [b"a"], [b"t"]), Round(RELEASE, 3, [b"b"], [b"t"])
     engine.start(one, T0)
@@ -949,7 +953,7 @@ LINES = st.lists(
 def test_corrupted_replies_never_vote_twice_or_for_another_command(
     data: bytes, kinds: list[int]
 ) -> None:
-    """Whatever comes: at most one vote per command, and a YES only for its own line."""
+    """Each command gets at most one vote, and a yes only from its own line of the replies."""
     engine = ready_engine()
     rounds = [one_round(kind) for kind in kinds]
     for round in rounds:
@@ -962,7 +966,7 @@ def test_corrupted_replies_never_vote_twice_or_for_another_command(
             assert lines[place] == (b"+OK\r" if round.command == ACQUIRE else b":1\r")
 
 
-# -- order ----------------------------------------------------------------------------------------
+# -- the order of replies -------------------------------------------------------------------------
 
 
 def test_late_replies_to_an_ended_round_do_not_count_for_the_next_round() -> None:
@@ -976,9 +980,9 @@ def test_late_replies_to_an_ended_round_do_not_count_for_the_next_round() -> Non
     round = Round(RELEASE, 1, [b"k"], [b"t"])
     engine.start(round, T0 + 60 * MS)
     assert engine.topology.nodes[0].in_flight == 3
-    receive(engine, 0, OK, T0 + 61 * MS)  # of the late try
+    receive(engine, 0, OK, T0 + 61 * MS)  # the reply to the timed-out SET
     assert not round.ended
-    receive(engine, 0, OURS, T0 + 61 * MS)  # of its clean-up
+    receive(engine, 0, OURS, T0 + 61 * MS)  # the reply to that attempt's delete
     assert not round.ended
     assert late.verdict() != YES
     receive(engine, 0, FOREIGN, T0 + 61 * MS)
@@ -992,7 +996,7 @@ def test_replies_are_matched_to_pipelined_rounds_in_order(count: int) -> None:
     engine = ready_engine()
     rounds: list[Round] = []
     done = 0
-    for j in range(count):  # the ring wraps around and grows while it is in use
+    for j in range(count):  # the ring buffer of commands in flight wraps around and grows
         round = set_round(1, b"%d" % j)
         engine.start(round, T0)
         rounds.append(round)
@@ -1024,7 +1028,7 @@ def test_a_round_is_no_longer_referenced_after_its_reply_or_a_disconnect() -> No
 
 
 def warm(engine: Engine) -> Engine:
-    """Every script was used once on every connection, so its hash is enough from here on."""
+    """Run the release, extend and query scripts on each connection, so later calls use EVALSHA."""
     for kind in (RELEASE, EXTEND, OWNED):
         round = Round(kind, engine.n, [b"w"], [b"w"], 1 if kind == EXTEND else -1)
         engine.start(round, T0 - MS)
@@ -1042,7 +1046,7 @@ NAMES = [(RELEASE, "release"), (EXTEND, "extend"), (OWNED, "look"), (LOCKED, "lo
 def test_a_script_text_is_sent_once_per_connection_and_then_only_its_hash(
     kind: int, name: str
 ) -> None:
-    """Whether by NOSCRIPT or ahead of it, by then the text was sent, and the hash is enough."""
+    """The text may be sent up front or after NOSCRIPT. `forms` marks such a call with "!"."""
     engine = ready_engine()
     seen = []
     for known in (False, True, True):
@@ -1111,7 +1115,7 @@ def test_noscript_within_a_batch_resends_only_the_refused_releases() -> None:
     round = many(RELEASE, 1, 500)
     engine.start(round, T0)
     assert forms(take(engine, 0)) == ["release"] * 500
-    # SCRIPT FLUSH strikes after 100 of them.
+    # Simulate a SCRIPT FLUSH after the first 100 releases.
     receive(engine, 0, OURS * 100 + NOSCRIPT * 400, T0)
     again = take(engine, 0)
     assert forms(again) == ["release!"] + ["release"] * 399
@@ -1142,7 +1146,7 @@ def test_the_script_text_is_sent_again_on_a_new_connection() -> None:
     engine.start(one_round(RELEASE), T0)
     take(engine, 0)
     lose(engine, 0, "closed", "reset", T0)
-    connect(engine, 0, T0)  # another server may be there now
+    connect(engine, 0, T0)  # this may be a new server, with an empty script cache
     sent = forms(take(engine, 0))
     if "release!" not in sent:
         receive(engine, 0, NOSCRIPT, T0)

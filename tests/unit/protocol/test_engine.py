@@ -1,4 +1,4 @@
-"""Who is asked, and who is waited for: health, hopes, bounds, chunks, deadlines, clean-ups."""
+"""Which masters the engine sends to and waits for: backoff, limits, batches, timeouts, deletes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ from support.world import (
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.round import Round
 
-LIMIT = T0 + 50 * MS  # of a round that starts at T0
+LIMIT = T0 + 50 * MS  # when a round that starts at T0 times out
 LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
 
 
@@ -62,12 +62,12 @@ def words(round: Round) -> list[str | None]:
 
 
 def sent(engine: Engine) -> list[list[str]]:
-    """What each master is sent now."""
+    """Remove the commands queued for each master, and return their names."""
     return [verbs(take(engine, i)) for i in range(engine.n)]
 
 
 def make_suspect(engine: Engine, i: int, now: int = T0) -> Round:
-    """Let a master owe an answer and be silent until it is suspect, 50 ms later."""
+    """Make master `i` suspect at `now` by leaving a SET unanswered for 50 ms. Return its round."""
     round = set_round(engine.n, b"old", b"old")
     engine.start(round, now - 50 * MS)
     for other in range(engine.n):
@@ -81,7 +81,7 @@ def make_suspect(engine: Engine, i: int, now: int = T0) -> Round:
     return round
 
 
-# -- who is asked ---------------------------------------------------------------------------------
+# -- which masters are sent a command -------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", [ACQUIRE, EXTEND, RELEASE, OWNED, LOCKED])
@@ -96,7 +96,7 @@ def test_a_master_that_connects_during_a_round_is_sent_the_command_and_votes(kin
     name = sent(engine)[0]
     receive(engine, 0, OK if kind == ACQUIRE else OURS, T0)
     receive(engine, 1, b"-OOM no\r\n", T0)
-    assert round.verdict() == UNDECIDED  # it hangs on the third
+    assert round.verdict() == UNDECIDED  # the result depends on the third master
     connect(engine, 2, T0 + 20 * MS)
     assert round.unready_mask == 0
     assert verbs(take(engine, 2)) == name
@@ -138,7 +138,6 @@ def test_a_master_that_connects_after_the_quorum_has_granted_gets_no_set() -> No
 
 
 def test_a_master_whose_backoff_ends_as_the_round_is_decided_gets_no_set() -> None:
-    """Although the third master's back-off ends at that very moment."""
     engine = ready_engine(3)
     first = set_round(3, b"first")
     engine.start(first, T0)
@@ -147,7 +146,7 @@ def test_a_master_whose_backoff_ends_as_the_round_is_decided_gets_no_set() -> No
     round = set_round(3)
     engine.start(round, T0 + 5 * MS)
     for i in range(2):
-        receive(engine, i, OK, T0 + 5 * MS)  # of the first round
+        receive(engine, i, OK, T0 + 5 * MS)  # the reply to the first round's SET
     take(engine, 2)
     receive(engine, 0, OK, T0 + 5 * MS)
     receive(engine, 1, OK, T0 + 10 * MS)
@@ -163,7 +162,7 @@ def test_a_round_fails_at_once_if_a_majority_has_just_failed_to_connect() -> Non
     connect(engine, 0)
     for i, word in ((1, "refused"), (2, "timeout")):
         now = T0
-        for _ in range(8):  # until its back-off is longer than a round
+        for _ in range(8):  # fail until the backoff is longer than a round's timeout
             begin_dial(engine, i, now)
             lose(engine, i, word, f"{word}!", now)
     round = set_round(3)
@@ -177,7 +176,7 @@ def test_a_round_fails_at_once_if_a_majority_has_just_failed_to_connect() -> Non
 
 
 def back_off(engine: Engine, i: int, word: str, times: int = 8) -> int:
-    """Let dialling fail so often in a row; when the last failure was."""
+    """Fail `times` connection attempts to master `i`. Return the time of the last failure."""
     now = T0
     for _ in range(times):
         now = max(now, engine.topology.nodes[i].health.retry_ns)
@@ -259,7 +258,8 @@ def test_a_master_whose_backoff_ends_during_a_round_is_redialled_and_sent_the_se
     engine = ready_engine(3)
     lose(engine, 2, "closed", "reset", T0)
     connect(engine, 2, T0)
-    lose(engine, 2, "closed", "reset", T0)  # twice, and never served: back-off of 10 ms
+    # A second disconnect, with no command answered in between, starts a backoff of 10 ms.
+    lose(engine, 2, "closed", "reset", T0)
     round = set_round(3)
     engine.start(round, T0)
     assert round.unready_mask == 0b100
@@ -299,10 +299,10 @@ def test_a_suspect_master_is_sent_deletes_but_no_set() -> None:
     assert round.unready_mask == 0b100
     receive(engine, 0, OK, T0)
     receive(engine, 1, OK, T0)
-    assert round.verdict() == YES  # nobody waits for a suspect
+    assert round.verdict() == YES  # the round does not wait for the suspect master
     engine.finish(round)
     assert round.reached() == 0b011
-    engine.clean_up(old)  # it was sent the SET of the older try
+    engine.clean_up(old)  # the suspect master got this attempt's SET, so it needs the delete
     assert sent(engine) == [["release"], ["release"], ["release"]]
     release = release_round(3)
     engine.start(release, T0)
@@ -310,7 +310,7 @@ def test_a_suspect_master_is_sent_deletes_but_no_set() -> None:
 
 
 def test_the_delete_of_an_attempt_is_sent_before_the_next_attempt() -> None:
-    """Or the keys of the last try refuse this one."""
+    """Otherwise the previous attempt's keys would make the masters refuse the next one."""
     engine = ready_engine(3)
     last = set_round(3)
     engine.start(last, T0)
@@ -368,7 +368,7 @@ def test_a_master_stays_suspect_until_it_sends_a_complete_reply() -> None:
     assert take(engine, 0) == b""
     receive(engine, 0, b"K\r\n", T0 + 2 * MS)
     assert not engine.topology.nodes[0].suspect
-    assert verbs(take(engine, 0)) == ["SET"]  # of the round that hoped for it
+    assert verbs(take(engine, 0)) == ["SET"]  # the waiting round's SET is now sent
     assert stats_of(engine)["masters"][0]["state"] == "ready"
 
 
@@ -380,7 +380,7 @@ def test_a_master_that_answers_slowly_but_steadily_is_not_suspect() -> None:
         engine.tick(T0 + (j * 40 - 1) * MS)
         assert not engine.topology.nodes[0].suspect
         receive(engine, 0, OK, T0 + j * 40 * MS)
-    engine.tick(T0 + 10**12)  # it owes nothing: idle is not silent
+    engine.tick(T0 + 10**12)  # with no command in flight, silence is not suspicious
     assert not engine.topology.nodes[0].suspect
 
 
@@ -407,7 +407,7 @@ def test_a_master_in_backoff_is_sent_the_set_only_when_the_backoff_ends() -> Non
     round = set_round(3)
     engine.start(round, T0 + MS)
     assert sent(engine) == [["SET"], ["SET"], []]
-    assert round.unready_mask == 0b100  # 10 ms only: it may be asked yet
+    assert round.unready_mask == 0b100  # master 2's backoff of 10 ms ends before the round does
     receive(engine, 0, OK, T0 + MS)
     receive(engine, 1, NIL, T0 + MS)
     assert not round.ended
@@ -425,7 +425,7 @@ def test_a_round_fails_at_once_if_its_only_masters_backoff_outlasts_the_timeout(
         engine.start(set_round(1), now)
         receive(engine, 0, LOADING, now)
         now = engine.topology.nodes[0].health.retry_ns
-    now = T0 + 70 * MS  # 10 + 20 + 40, then 80
+    now = T0 + 70 * MS  # after backoffs of 10, 20 and 40 ms, one of 80 ms begins
     round = set_round(1)
     engine.start(round, now)
     assert round.ended
@@ -449,7 +449,7 @@ def test_jitter_shortens_the_reconnect_backoff_by_up_to_half(jitter: float) -> N
         now += pause
 
 
-# -- who did not answer, and why ------------------------------------------------------------------
+# -- reports about masters that did not reply -----------------------------------------------------
 
 
 def test_a_timed_out_round_reports_why_each_master_did_not_reply() -> None:
@@ -466,7 +466,7 @@ def test_a_timed_out_round_reports_why_each_master_did_not_reply() -> None:
     round = set_round(7)
     engine.start(round, T0)
     receive(engine, 0, OK * 3, T0)
-    receive(engine, 1, OK * 2, T0 + 30 * MS)  # busy with older rounds
+    receive(engine, 1, OK * 2, T0 + 30 * MS)  # master 1 answers only the two older rounds
     lose(engine, 5, "closed", "reset", T0 + MS)
     assert round.verdict() == UNDECIDED
     engine.tick(LIMIT)
@@ -477,14 +477,14 @@ def test_a_timed_out_round_reports_why_each_master_did_not_reply() -> None:
         "connecting",
         "connecting",
         "closed",
-        "timeout",  # silent too, but only since this round began
+        "timeout",  # master 6 is silent like master 2, but only since this round began
     ]
     assert round.verdict() == NO_QUORUM
     assert all(cause for word, cause, _ in round.outcomes() if word != "granted")
 
 
 def make_suspect_of_two(engine: Engine) -> None:
-    """Master 2 owes from before, and is silent."""
+    """Make master 2 suspect at T0, by leaving an earlier command unanswered."""
     round = Round(RELEASE, 7, [b"x"], [b"x"], -1, 0b100)
     engine.start(round, T0 - 50 * MS)
     engine.tick(T0)
@@ -501,7 +501,7 @@ def test_a_timed_out_round_reports_the_last_error_of_a_master_in_backoff() -> No
     engine.start(round, T0)
     assert round.unready_mask == 0b11
     said = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
-    receive(engine, 0, said, LIMIT - 5 * MS)  # to the older round
+    receive(engine, 0, said, LIMIT - 5 * MS)  # the reply to the SET from `make_suspect`
     engine.tick(LIMIT)
     assert round.outcomes() == [
         ("OOM", "OOM command not allowed when used memory > 'maxmemory'", None),
@@ -514,7 +514,7 @@ def test_a_master_that_was_never_dialled_is_reported_as_connecting() -> None:
     round = set_round(1)
     engine.start(round, T0)
     assert due(engine, T0) == 1
-    engine.tick(T0 + 1000 * MS)  # connections are waited for so long
+    engine.tick(T0 + 1000 * MS)  # the connect timeout
     assert words(round) == ["connecting"]
     assert round.votes() == (0, 0, 0)
     assert round.verdict() == NO_QUORUM
@@ -522,7 +522,7 @@ def test_a_master_that_was_never_dialled_is_reported_as_connecting() -> None:
 
 @pytest.mark.parametrize("third", ["comes", "fails", "is silent"])
 def test_the_first_round_waits_up_to_50_ms_for_the_last_master_to_connect(third: str) -> None:
-    """For 50 ms: a lock is to stand on all masters."""
+    """The wait lets the lock get its key on all masters, not only on a quorum."""
     engine = make_engine(3)
     round = set_round(3)
     engine.start(round, T0)
@@ -592,7 +592,7 @@ def test_a_connect_outlasts_timed_out_rounds_and_ends_at_its_own_timeout() -> No
     )
 
 
-# -- bounds ---------------------------------------------------------------------------------------
+# -- limits on commands in flight and on unsent data ----------------------------------------------
 
 
 def test_no_set_is_sent_to_a_master_with_4096_commands_in_flight() -> None:
@@ -606,7 +606,7 @@ def test_no_set_is_sent_to_a_master_with_4096_commands_in_flight() -> None:
     assert take(engine, 0) == b""
     assert verbs(take(engine, 1)) == ["SET"]
     receive(engine, 1, OK, T0)
-    receive(engine, 0, MISSING, T0 + MS)  # room for one
+    receive(engine, 0, MISSING, T0 + MS)  # this reply makes room for one more command
     assert verbs(take(engine, 0)) == ["SET"]
     assert engine.topology.nodes[0].in_flight == 4096
 
@@ -617,7 +617,7 @@ def test_a_master_with_too_many_commands_in_flight_is_reported_as_busy() -> None
         engine.start(release_round(1), T0)
     round = set_round(1)
     engine.start(round, T0)
-    receive(engine, 0, OURS, T0 + 49 * MS)  # not silent, only slow
+    receive(engine, 0, OURS, T0 + 49 * MS)  # one reply keeps the master from becoming suspect
     assert engine.topology.nodes[0].in_flight == 4096
     engine.tick(LIMIT)
     assert round.outcomes() == [("busy", "too many commands are in flight", None)]
@@ -641,7 +641,7 @@ def test_deletes_may_exceed_the_in_flight_limit_and_twice_the_limit_disconnects(
     engine.tick(T0)
     assert master.state == DOWN
     assert master.stats()["cause"] == "busy: too many commands are in flight"
-    assert master.stats()["pending_deletes"] >= 4096  # kept
+    assert master.stats()["pending_deletes"] >= 4096  # the deletes survive the disconnect
     connect(engine, 0, T0 + 10 * MS)
     keys = [w[3] for w in commands(take(engine, 0))]
     while engine.topology.nodes[0].in_flight:
@@ -660,7 +660,7 @@ def test_no_set_is_sent_to_a_master_with_a_mebibyte_of_unsent_data(
     round = set_round(1)
     engine.start(round, T0)
     assert (engine.topology.nodes[0].in_flight == 1) == asked
-    engine.start(release_round(1), T0)  # clean-ups still go
+    engine.start(release_round(1), T0)  # deletes are exempt from this limit
     assert verbs(take(engine, 0))[-1] == "release"
     engine.tick(T0)
     assert engine.topology.nodes[0].state == READY
@@ -757,7 +757,7 @@ def test_each_complete_reply_restarts_the_timeout_of_a_batch() -> None:
     assert round.next_check_at == LIMIT
     receive(engine, 0, OK, T0 + 40 * MS)
     assert round.next_check_at == T0 + 90 * MS
-    receive(engine, 0, b"+O", T0 + 80 * MS)  # no complete reply
+    receive(engine, 0, b"+O", T0 + 80 * MS)  # a partial reply does not restart the timeout
     assert round.next_check_at == T0 + 90 * MS
     single = set_round(1)
     engine.start(single, T0 + 80 * MS)
@@ -776,7 +776,7 @@ def test_a_reply_does_not_extend_the_timeout_of_a_single_lock_round() -> None:
 
 @pytest.mark.parametrize("again", [False, True], ids=["stays away", "comes again"])
 def test_a_disconnect_during_a_batch_fails_only_that_masters_unanswered_votes(again: bool) -> None:
-    """Master 0 answers 300 of 600 and breaks: exact results, and nothing is voted twice."""
+    """Master 0 answers 300 of 600 SETs, and then disconnects. No vote may be counted twice."""
     engine = ready_engine(3)
     k = 600
     round = many(ACQUIRE, 3, k, 1000)
@@ -869,7 +869,7 @@ def test_a_disconnect_during_a_batch_release_resends_the_unconfirmed_deletes() -
 
 
 def pay_all(engine: Engine, i: int, now: int) -> list[bytes]:
-    """Answer releases until nothing is owed either way; the keys that were released."""
+    """Confirm master `i`'s releases until none is queued or in flight. Return their keys."""
     names: list[bytes] = []
     while True:
         found = commands(take(engine, i))
@@ -919,10 +919,10 @@ def test_a_batch_release_reaches_a_master_that_was_at_its_in_flight_limit() -> N
 def test_the_unsent_rest_of_a_finished_batch_release_is_sent_after_a_reconnect(
     sent_already: int,
 ) -> None:
-    """The round is decided and over before anybody had more of it queued there."""
+    """The round ends before the rest of the batch has been queued for master 2."""
     engine = ready_engine(3)
     if not sent_already:
-        for _ in range(4096):  # it owes too much for any of a batch
+        for _ in range(4096):  # reach the in-flight limit, so master 2 gets none of the batch
             engine.start(release_round(3, 0b100), T0)
         take(engine, 2)
     round = many(RELEASE, 3, 1500)
@@ -932,7 +932,7 @@ def test_the_unsent_rest_of_a_finished_batch_release_is_sent_after_a_reconnect(
         for i in (0, 1):
             receive(engine, i, OURS * len(commands(take(engine, i))), T0)
         engine.refill(round, T0)
-    receive(engine, 2, OURS * (sent_already or 4096), T0)  # all that it owes
+    receive(engine, 2, OURS * (sent_already or 4096), T0)  # answer all its commands in flight
     lose(engine, 2, "closed", "connection closed by the server", T0)
     engine.finish(round)
     connect(engine, 2, T0 + 10 * MS)
@@ -940,7 +940,7 @@ def test_the_unsent_rest_of_a_finished_batch_release_is_sent_after_a_reconnect(
 
 
 def test_a_busy_reply_in_a_batch_release_resends_only_that_delete() -> None:
-    """A batch of releases; master 0 is BUSY for the first and fine for the second."""
+    """Master 0 replies BUSY to the first of two releases, and confirms the second."""
     engine = ready_engine(3)
     round = many(RELEASE, 3, 2)
     engine.start(round, T0)
@@ -952,7 +952,7 @@ def test_a_busy_reply_in_a_batch_release_resends_only_that_delete() -> None:
     again = commands(take(engine, 0))
     receive(engine, 0, OURS * len(again), T0 + 11 * MS)
     assert [round.votes(j) for j in (0, 1)] == [(1, 0, 0), (1, 0, 0)]
-    assert round.verdicts() == bytes([UNDECIDED] * 2)  # one master is no quorum
+    assert round.verdicts() == bytes([UNDECIDED] * 2)  # one master of three is not a quorum
     assert [w[3] for w in again] == [b"k0"]
 
 
@@ -964,7 +964,7 @@ def test_a_master_that_connects_during_a_large_release_votes_once_per_lock() -> 
     round = many(RELEASE, 3, k)
     begin_dial(engine, 0, T0)
     engine.start(round, T0)
-    connect(engine, 0, T0)  # takes its debts, as many as it may owe
+    connect(engine, 0, T0)  # master 0 is sent its pending deletes, up to the in-flight limit
     seen = 0
     for _ in range(100):
         engine.refill(round, T0)
@@ -978,7 +978,7 @@ def test_a_master_that_connects_during_a_large_release_votes_once_per_lock() -> 
     assert {round.votes(j) for j in range(k)} == {(1, 0, 0)}
 
 
-# -- clean-ups ------------------------------------------------------------------------------------
+# -- deletes after failed attempts and releases ---------------------------------------------------
 
 
 def test_a_delete_goes_to_exactly_the_masters_that_were_sent_the_set() -> None:
@@ -990,8 +990,8 @@ def test_a_delete_goes_to_exactly_the_masters_that_were_sent_the_set() -> None:
     round = set_round(5)
     engine.start(round, T0)
     receive(engine, 0, OK, T0)
-    receive(engine, 1, NIL, T0)  # whatever it answered
-    lose(engine, 2, "closed", "reset", T0)  # or did not
+    receive(engine, 1, NIL, T0)  # a master that refused the SET also gets the delete
+    lose(engine, 2, "closed", "reset", T0)  # a master that never replied gets the delete too
     sent(engine)
     assert round.reached() == 0b00111
     engine.clean_up(round)
@@ -1006,7 +1006,7 @@ def test_a_delete_goes_to_exactly_the_masters_that_were_sent_the_set() -> None:
     assert engine.has_deletes()
     connect(engine, 3, T0)
     connect(engine, 4, T0)
-    assert sent(engine) == [[]] * 5  # nor is the abandoned SET sent now
+    assert sent(engine) == [[]] * 5  # masters that connect later get neither SET nor delete
     connect(engine, 2, T0 + 10 * MS)
     assert sent(engine) == [[], [], ["release"], [], []]
     for i, said in enumerate((OURS, MISSING, OURS)):
@@ -1018,7 +1018,7 @@ def test_an_attempt_abandoned_before_any_master_connects_is_never_sent() -> None
     engine = make_engine(3)
     round = set_round(3)
     engine.start(round, T0)
-    engine.clean_up(round)  # the caller was interrupted
+    engine.clean_up(round)  # as when the caller is interrupted
     for i in range(3):
         connect(engine, i, T0)
     assert sent(engine) == [[], [], []]
@@ -1053,7 +1053,7 @@ def test_replies_to_cleanup_deletes_leave_masters_ready_and_nothing_pending() ->
 
 
 def test_the_delete_of_a_timed_out_set_follows_it_on_the_same_connection() -> None:
-    """The late SET of an abandoned try cannot win: its clean-up is behind it."""
+    """This order ensures that the key is deleted even if the server runs the SET late."""
     engine = ready_engine(1)
     round = set_round(1, b"k", b"mine")
     engine.start(round, T0)
@@ -1106,7 +1106,7 @@ def test_a_release_is_sent_to_a_down_master_when_it_reconnects() -> None:
     connect(engine, 2, now)
     assert sent(engine) == [[], [], ["release"]]
     receive(engine, 2, OURS, now)
-    assert round.votes() == (2, 0, 1)  # too late for a vote
+    assert round.votes() == (2, 0, 1)  # master 2's late reply does not change the votes
 
 
 # -- timers and counters --------------------------------------------------------------------------
@@ -1115,7 +1115,7 @@ def test_a_release_is_sent_to_a_down_master_when_it_reconnects() -> None:
 def test_next_ns_returns_the_time_of_the_earliest_timeout_or_needed_redial() -> None:
     never = 2**63 - 1
     engine = make_engine(2)
-    assert engine.next_ns() == never  # nobody needs anything
+    assert engine.next_ns() == never  # an idle engine has no timer
     assert due(engine, T0) == 0b11
     begin_dial(engine, 0, T0)
     assert engine.next_ns() == T0 + 1000 * MS
@@ -1130,9 +1130,9 @@ def test_next_ns_returns_the_time_of_the_earliest_timeout_or_needed_redial() -> 
     assert engine.next_ns() == never
     round = set_round(2)
     engine.start(round, T0)
-    assert engine.next_ns() == T0 + 10 * MS  # somebody hopes for it
+    assert engine.next_ns() == T0 + 10 * MS  # the round needs master 1, whose backoff ends then
     engine.finish(round)
-    assert engine.next_ns() == LIMIT  # its SET is unanswered
+    assert engine.next_ns() == LIMIT  # the SET to master 0 becomes overdue then
     receive(engine, 0, OK, T0)
     assert engine.next_ns() == never
 
@@ -1173,7 +1173,7 @@ def test_latency_histogram_buckets_are_cumulative_and_include_their_upper_bound(
 
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="there, finalizers run between bytecodes")
 def test_if_a_finalizer_starts_a_round_during_another_start_both_are_sent() -> None:
-    """The garbage collector may run wherever an object is made."""
+    """Before CPython 3.12, allocating a container may start the GC, which runs finalizers."""
     within: list[bool] = []
 
     class Dropped:
@@ -1194,7 +1194,8 @@ def test_if_a_finalizer_starts_a_round_during_another_start_both_are_sent() -> N
         beginning = False
         gc.collect()
         gc.disable()
-        kept = [(more, i, i) for i in range(2100)]  # so that no tuple is there to be used again
+        # Exhaust the free list of tuples, because reused tuples start no garbage collection.
+        kept = [(more, i, i) for i in range(2100)]
         Dropped()
         counts = gc.get_count()
         gc.set_threshold(counts[0] + more)
@@ -1214,11 +1215,11 @@ def test_if_a_finalizer_starts_a_round_during_another_start_both_are_sent() -> N
     assert any(within)
 
 
-# -- what outlasts a connection -------------------------------------------------------------------
+# -- state that survives a reconnect --------------------------------------------------------------
 
 
 def _greet(engine: Engine, i: int, now: int, run_id: bytes = b"") -> None:
-    """Open a connection up to READY, to a server that tells this run id, or none."""
+    """Connect master `i` and answer its handshake. Without a `run_id`, INFO is refused."""
     begin_dial(engine, i, now)
     opened(engine, i, now)
     take(engine, i)
@@ -1263,12 +1264,12 @@ def test_a_release_by_token_is_still_sent_after_a_30_second_outage(how: str) -> 
 
 
 def test_one_server_under_two_names_has_one_vote_in_a_round() -> None:
-    """Its first connection ends after the vote, and the second name is reached in the round."""
+    """The server votes as master 0, disconnects, and reconnects as master 1 in the same round."""
     engine = make_engine(3)
     _greet(engine, 0, T0, b"S")
     _greet(engine, 1, T0, b"S")
     lose(engine, 2, "refused", "x", T0)
-    round = Round(EXTEND, 3, [b"k"], [b"t"], 10_000)  # an adoption
+    round = Round(EXTEND, 3, [b"k"], [b"t"], 10_000)  # addressed to all masters, as by `adopt`
     engine.start(round, T0 + MS)
     take(engine, 0)
     receive(engine, 0, OURS, T0 + 2 * MS)

@@ -1,4 +1,4 @@
-"""Any bytes as the answers of servers, anything at all as masters; `make fuzz` looks further."""
+"""Random server replies and random master settings. `make fuzz` searches more thoroughly."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_random_server_bytes_do_not_crash_the_engine(greeting: bytes, data: byte
 
 
 def test_a_partial_reply_received_before_a_resend_does_not_confirm_the_resent_script() -> None:
-    """A script is sent again after NOSCRIPT: what had come before cannot be its answer."""
+    """Bytes that arrived before a script was resent after NOSCRIPT cannot be part of its reply."""
     engine = ready_engine()
     round = one_round(EXTEND)
     engine.start(round, T0)

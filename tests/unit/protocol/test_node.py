@@ -1,4 +1,4 @@
-"""One master across its connections, by hand: errors, back-off, pending deletes."""
+"""One server across reconnects, without sockets: error replies, backoff and pending deletes."""
 
 from __future__ import annotations
 
@@ -81,7 +81,8 @@ def test_a_fatal_error_reply_closes_the_connection_and_fails_all_commands_in_fli
     assert cause(round) == told(reply)
     assert outcome(behind) == word
     assert master.stats()["cause"] == f"{word}: {told(reply)}"
-    assert master.health.retry_ns == T0 + 10 * MS  # it never served
+    # The reconnect is delayed, because no lock command has succeeded on this connection.
+    assert master.health.retry_ns == T0 + 10 * MS
 
 
 @pytest.mark.case("C49")
@@ -133,7 +134,7 @@ def test_a_transient_error_reply_keeps_the_connection_and_starts_a_backoff(word:
     assert engine.events[-1][1] == "recovered"
     engine.start(set_round(1), now)
     receive(engine, 0, f"-{word} again\r\n".encode(), now)
-    assert (master.health.retry_ns - now) // MS == 10  # it had recovered
+    assert (master.health.retry_ns - now) // MS == 10  # the recovery has reset the backoff
 
 
 def test_backoff_delays_sets_but_not_extensions_releases_or_queries() -> None:
@@ -182,7 +183,7 @@ def test_a_moved_reply_from_a_standalone_master_is_reported_as_a_configuration_e
     assert "cluster" in cause(round)
 
 
-# -- broken connections and debts -----------------------------------------------------------------
+# -- broken connections and pending deletes -------------------------------------------------------
 
 
 @pytest.mark.case("C45")
@@ -235,7 +236,7 @@ def test_pending_deletes_are_sent_before_new_sets_after_a_reconnect() -> None:
     engine.do_deferred()
     assert engine.topology.nodes[0].stats()["pending_deletes"] == 3
     waiting = set_round(1, b"new", b"new")
-    engine.start(waiting, T0)  # a round that hopes for the next connection
+    engine.start(waiting, T0)  # this round waits for the next connection
     begin_dial(engine, 0, T0)
     opened(engine, 0, T0)
     assert take(engine, 0) == CLIENT_ID
@@ -259,7 +260,8 @@ def test_a_delete_in_flight_at_a_disconnect_is_resent() -> None:
     round = set_round(1)
     engine.start(round, T0)
     engine.clean_up(round)
-    assert verbs(take(engine, 0)) == ["SET", "release"]  # behind the SET, on the same connection
+    # The delete follows the SET on the same connection.
+    assert verbs(take(engine, 0)) == ["SET", "release"]
     receive(engine, 0, OK, T0)
     lose(engine, 0, "closed", "reset", T0)
     assert engine.topology.nodes[0].stats()["pending_deletes"] == 1
@@ -267,7 +269,7 @@ def test_a_delete_in_flight_at_a_disconnect_is_resent() -> None:
     assert verbs(take(engine, 0)) == ["release"]
     receive(engine, 0, OURS, T0)
     lose(engine, 0, "closed", "reset", T0)
-    assert not engine.has_deletes()  # paid
+    assert not engine.has_deletes()  # a confirmed delete is not resent
 
 
 def test_bytes_that_were_never_sent_are_dropped_with_the_connection() -> None:
@@ -416,7 +418,7 @@ def test_node_stats_report_the_connection_state_counters_and_latency() -> None:
         "errors": {},
         "cause": "",
         "ms": None,
-        "round_trip_ms": engine.counters.times()["acquire_ms"],  # which is empty, too
+        "round_trip_ms": engine.counters.times()["acquire_ms"],  # any empty histogram would do
         "late": 0,
     }
     receive(engine, 0, OK, T0 + 2 * MS)
@@ -432,7 +434,7 @@ def test_node_stats_report_the_connection_state_counters_and_latency() -> None:
     assert words == ["down", "connecting", "greeting"]
 
 
-# -- what failures leave behind -------------------------------------------------------------------
+# -- memory leaks after failures ------------------------------------------------------------------
 
 
 def _errors(engine: Engine, now: int) -> None:
@@ -441,7 +443,7 @@ def _errors(engine: Engine, now: int) -> None:
         engine.start(round, now)
         assert take(engine, 0)
         receive(engine, 0, reply, now)
-        while engine.topology.nodes[0].in_flight:  # after NOSCRIPT
+        while engine.topology.nodes[0].in_flight:  # NOSCRIPT makes the engine resend the script
             assert take(engine, 0)
             receive(engine, 0, NOSCRIPT, now)
         assert round.ended
@@ -479,7 +481,7 @@ def _refusals(engine: Engine, now: int) -> None:
 def test_repeated_failures_leak_no_memory(
     fail: Callable[[Engine, int], None], collector: bool, count: int
 ) -> None:
-    """Also no cycle, which only the collector would find. (`_errors` are four replies each.)"""
+    """With the garbage collector disabled, reference cycles count as leaks too."""
     engine = ready_engine()
 
     def times(count: int, now: int) -> int:
@@ -503,5 +505,5 @@ def test_repeated_failures_leak_no_memory(
         more = len(gc.get_objects()) - objects
     finally:
         gc.enable()
-    assert grown < 500  # one for each failure would be 3000, or more
+    assert grown < 500  # leaking one block per failure would give at least 3000
     assert more < 100

@@ -1,4 +1,4 @@
-"""Which renewals without a reply are logged as their server's failure."""
+"""When the timeout of a renewal is logged as a failure of the server."""
 
 import pytest
 from support.world import MS, World

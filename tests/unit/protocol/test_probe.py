@@ -1,4 +1,4 @@
-"""A TLS server reads a probe's name, and rejects it without a handshake."""
+"""The liveness probe, a ClientHello without a usable cipher, carries SNI and gets only an alert."""
 
 import ssl
 

@@ -194,9 +194,8 @@ def test_any_reply_after_a_quarantine_marks_the_fencing_counter_for_restoring(ki
     world.run_round(early := one_round(kind))
     assert (outcome(early), engine.quarantine.ends_ns()) == ("QUARANTINED", T0 + 1101 * MS)
     world.settle(1101)
-    assert (
-        engine.quarantine.uncounted(world.now) == 0
-    )  # our clock proves nothing about the server's
+    # Time on the client's clock does not prove that the server's quarantine has ended.
+    assert engine.quarantine.uncounted(world.now) == 0
     world.run_round(one_round(kind))
     assert (engine.quarantine.uncounted(world.now), engine.quarantine.ends_ns()) == (1, FOREVER)
     world.run_round(Round(SEED, 1, [COUNT_KEY], [b""], 41))
@@ -263,7 +262,10 @@ def test_a_flapping_server_is_logged_as_recovered_after_ten_seconds_without_erro
 
 
 def receive_ahead_of_the_tick(engine, i, data):
-    """As in a reactor, which reads the clock for its tick before it reads the sockets."""
+    """Deliver `data` with a later timestamp than the following tick.
+
+    This happens in the reactor, which reads the clock for its tick before it reads the sockets.
+    """
     engine.feed(connection_of(engine, i), data, len(data), T0 + 20_000)
     engine.parse_fed()
     engine.tick(T0)
@@ -308,7 +310,7 @@ def exchange(engine, kind, reply, now=T0):
         ("READONLY", OURS, True),
         ("MISCONF", OURS, True),
         ("NOREPLICAS", OURS, True),
-        ("READONLY", b":-1\r\n", False),  # the script has written nothing
+        ("READONLY", b":-1\r\n", False),  # the key was missing, so the script tried no write
         ("OOM", OURS, False),
     ],
 )

@@ -1,4 +1,4 @@
-"""One round: votes, and the earliest answer that settles it, for every order of answers."""
+"""A round counts votes and ends at the first decisive reply, whatever the order of the replies."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ SECOND = 1000 * MS
 
 
 def verdict_of(kind: int, answers: list[bytes], n: int) -> int:
-    """What `rules` says once these have answered and the others have not."""
+    """Return the verdict of `rules` when only `answers` have arrived from `n` masters."""
     good = {ACQUIRE: [OK], LOCKED: [OURS, FOREIGN]}.get(kind, [OURS])
     bad = {ACQUIRE: [NIL], LOCKED: [MISSING]}.get(kind, [FOREIGN, MISSING])
     yes = sum(answer in good for answer in answers)
@@ -57,7 +57,7 @@ def verdict_of(kind: int, answers: list[bytes], n: int) -> int:
 
 
 class Rounds:
-    """One round after another on one engine, each a second after the last."""
+    """Runs successive rounds on one engine, a simulated second apart."""
 
     def __init__(self, n: int) -> None:
         self.n = n
@@ -65,8 +65,8 @@ class Rounds:
         self.now = T0
 
     def play(self, kind: int, order: tuple[int, ...], answers: tuple[bytes, ...]) -> None:
-        """Masters answer in this order: the round ends at the first answer that settles it."""
-        self.now += SECOND  # past every back-off
+        """Deliver `answers` in `order`, and check that the first decisive one ends the round."""
+        self.now += SECOND  # longer than any backoff from the previous round
         ttl_ms = 1000 if kind in (ACQUIRE, EXTEND) else -1
         round = Round(kind, self.n, [b"k"], [b"t"], ttl_ms)
         self.engine.start(round, self.now)
@@ -77,7 +77,7 @@ class Rounds:
             assert round.verdict() == expected
             heard.append(answers[i])
             receive(self.engine, i, answers[i], self.now)
-            if expected == UNDECIDED:  # once it is decided, nothing changes it
+            if expected == UNDECIDED:  # later replies must not change a verdict
                 expected = verdict_of(kind, heard, self.n)
         assert round.ended
         assert round.verdict() == expected != UNDECIDED
@@ -96,8 +96,8 @@ def test_an_attempt_ends_at_the_first_decisive_reply_in_every_reply_order(n: int
 @pytest.mark.case("C02")
 def test_an_attempt_on_five_masters_ends_at_the_first_decisive_reply() -> None:
     rounds = Rounds(5)
-    for answers in product([OK, NIL, ERROR], repeat=5):  # every sequence of answers there is,
-        for order in [(0, 1, 2, 3, 4), (4, 2, 0, 3, 1)]:  # and from different masters
+    for answers in product([OK, NIL, ERROR], repeat=5):
+        for order in [(0, 1, 2, 3, 4), (4, 2, 0, 3, 1)]:  # a sample of the 120 possible orders
             rounds.play(ACQUIRE, order, answers)
 
 
@@ -194,7 +194,6 @@ def test_each_item_of_a_batch_has_its_own_verdict(data: st.DataObject) -> None:
 def test_an_expected_reply_counts_as_a_vote_and_any_other_closes_the_connection(
     kind: int, answer: Any, reply: bytes
 ) -> None:
-    """What each answer means; one that the command cannot have ends the connection."""
     engine = ready_engine()
     round = Round(kind, 1, [b"k"], [b"t"], 1000 if kind in (ACQUIRE, EXTEND) else -1)
     engine.start(round, T0)
@@ -222,7 +221,7 @@ def test_grants_after_a_round_has_timed_out_do_not_change_its_verdict() -> None:
     assert round.verdict() == NO_QUORUM
 
 
-# -- what a round is made of ----------------------------------------------------------------------
+# -- the masters and attributes of a round --------------------------------------------------------
 
 
 def bits(*masters: int) -> int:

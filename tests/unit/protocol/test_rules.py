@@ -1,4 +1,4 @@
-"""The arithmetic of the lock, over the compiled module and over its source."""
+"""The quorum, drift and backoff arithmetic of `rules.py`, both compiled and as plain Python."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ def test_the_quorum_is_the_smallest_majority(rules: Any) -> None:
     for n in range(1, 33):
         q = rules.quorum(n)
         assert type(q) is int
-        assert 2 * q > n  # two quorums share a master
-        assert 2 * (q - 1) <= n  # and it is the least such number
+        assert 2 * q > n  # any two quorums share a master
+        assert 2 * (q - 1) <= n  # no smaller number is a majority
 
 
 @cache
@@ -75,17 +75,23 @@ def splits(total: int, parts: int) -> list[tuple[int, ...]]:
 
 
 def acquire_class(yes: int, no: int, n: int) -> int:
-    """Rule 4 of docs/design.md, when every answer is in: granted, contention, no quorum."""
+    """Return an acquire's expected verdict once no reply is pending (rule 4 in docs/design.md).
+
+    YES means granted, and NO means that another client has keys.
+    """
     if yes > n / 2:
         return YES
     return NO if yes + no > n / 2 else NO_QUORUM
 
 
 def holder_class(yes: int, no: int, n: int) -> int:
-    """Rule 7 of docs/design.md, when every answer is in: ours, lost, no quorum."""
+    """Return the expected verdict on a held lock once no reply is pending (docs/design.md, rule 7).
+
+    YES means still held, and NO means lost.
+    """
     if yes > n / 2:
         return YES
-    # Those that did not say "not ours" would be no quorum, even if they all held the key.
+    # The lock is lost only if the masters that did not vote no are too few for a quorum.
     return NO if not (n - no) > n / 2 else NO_QUORUM
 
 
@@ -95,7 +101,6 @@ def holder_class(yes: int, no: int, n: int) -> int:
 def test_a_verdict_is_reached_exactly_when_the_remaining_replies_cannot_change_it(
     rules: Any, name: str, n: int
 ) -> None:
-    """Decided if, and only if, every way to answer that is left leads to the same class."""
     verdict = getattr(rules, f"{name}_verdict")
     final = acquire_class if name == "acquire" else holder_class
     for yes, no, still_open, _failed in splits(n, 4):
@@ -131,9 +136,9 @@ def test_the_quorum_counts_configured_masters_not_reachable_ones(
 @pytest.mark.case("C37")
 @both
 def test_refusals_give_the_verdict_no_and_too_few_replies_give_no_quorum(rules: Any) -> None:
-    assert rules.acquire_verdict(1, 0, 0, 3) == NO_QUORUM  # two are down
+    assert rules.acquire_verdict(1, 0, 0, 3) == NO_QUORUM  # one master grants, and two are down
     assert rules.acquire_verdict(0, 3, 0, 3) == NO
-    assert rules.acquire_verdict(1, 1, 0, 3) == NO  # one is down, one is held, one grants
+    assert rules.acquire_verdict(1, 1, 0, 3) == NO  # one master grants, one refuses, one is down
 
 
 @given(st.data())
@@ -146,7 +151,7 @@ def test_compiled_and_source_verdicts_agree_for_10_to_32_masters(data: st.DataOb
     for name in ("acquire_verdict", "holder_verdict"):
         found = getattr(compiled, name)(yes, no, still_open, n)
         assert found == getattr(source, name)(yes, no, still_open, n)
-        if found:  # for good, whatever comes
+        if found:  # further replies must not change a verdict
             for more, what in product(range(still_open + 1), (0, 1, 2)):
                 args = [yes + more * (what == 0), no + more * (what == 1), still_open - more, n]
                 assert getattr(compiled, name)(*args) == found
@@ -168,7 +173,7 @@ def test_drift_is_the_ttl_times_the_factor_plus_2_ms(rules: Any) -> None:
 def test_drift_is_rounded_up(ttl_ns: int, factor: float) -> None:
     share = compiled.drift_ns(ttl_ns, factor) - 2 * MS
     exact = Fraction(ttl_ns) * Fraction(factor)
-    slip = exact / 2**52  # one rounding of a double
+    slip = exact / 2**52  # the maximum error of one floating-point rounding
     assert exact - slip <= share < exact + slip + 1
     assert source.drift_ns(ttl_ns, factor) - 2 * MS == share
 
@@ -207,7 +212,7 @@ def test_is_quorum_is_true_only_for_a_bit_mask_with_a_majority(rules: Any) -> No
 @both
 def test_long_ttls_do_not_overflow(rules: Any, ttl_ms: int) -> None:
     ttl = ttl_ms * MS
-    start = 100 * 365 * DAY_MS * MS  # a machine that is up for a century
+    start = 100 * 365 * DAY_MS * MS  # the monotonic clock after a century of uptime
     drift = rules.drift_ns(ttl, 0.01)
     validity = ttl - drift
     assert abs(validity - (ttl * 99 // 100 - 2 * MS)) < 1000 * MS

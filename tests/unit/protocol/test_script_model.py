@@ -26,7 +26,7 @@ HOUR_MS = 3_600_000
 
 
 class Twins:
-    """A real server and a model, given the same commands."""
+    """Runs the same commands on a real server and on the simulated one, and compares them."""
 
     def __init__(self, real, listener):
         self.real, self.listener, self.model, self.now = real, listener, Master(), T0
@@ -90,7 +90,7 @@ def twins(make_local_masters):
         both = Twins(real, pubsub)
         both.subscribe(b"end")
         yield both
-    real.connection_pool.disconnect()  # which close() of redis-py 5.0.0 does not
+    real.connection_pool.disconnect()  # close() of redis-py 5.0.0 leaves the pool open
 
 
 def entry(number, client, exclusive=True):
@@ -218,7 +218,10 @@ def test_an_error_reply_to_a_queue_script_leaves_the_master_ready_for_locks(kind
 
 
 def run_on(real, stand_in, name, *args):
-    """Run a readers' script with `redis.call` replaced by Lua that may use the real `call`."""
+    """Run a read-lock script with the Lua code `stand_in` as the body of `redis.call`.
+
+    That code can reach the real function as `call`.
+    """
     prefix = f"""local call, redis = redis.call, setmetatable({{}}, {{__index = redis}})
         redis.call = function(command, ...) {stand_in} end
     """
@@ -239,7 +242,10 @@ def test_reader_scripts_work_if_the_server_passes_scores_to_lua_as_numbers(twins
 def test_a_read_locks_key_expiry_matches_its_last_reader_if_time_passes_in_a_script(
     twins, name, tick
 ):
-    """As before Redis 7.2: the clock moves from 1000 to 1001 ms at the command number `tick`."""
+    """Before Redis 7.2, time advances during a script.
+
+    Here the clock moves from 1000 to 1001 ms at the script's command number `tick`.
+    """
     stand_in = f"""local ms = call('incr', 'commands') < {tick} and 1000 or 1001
         if command == 'time' then return {{'1', tostring(ms % 1000 * 1000)}} end
         if command == 'pttl' then return call('get', 'expiry') - ms end

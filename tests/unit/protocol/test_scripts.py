@@ -10,7 +10,8 @@ from support.world import SCRIPTS as ALL
 
 from redlock_fast._protocol import queue_scripts, scripts
 
-PLAIN = {name: ALL[name] for name in ("release", "extend", "look")}  # of clients without quarantine
+# The basic scripts of a client that does not use quarantine.
+PLAIN = {name: ALL[name] for name in ("release", "extend", "look")}
 each = pytest.mark.parametrize("script", ALL.values(), ids=ALL)
 each_plain = pytest.mark.parametrize("script", PLAIN.values(), ids=PLAIN)
 
@@ -25,7 +26,7 @@ def test_the_hash_is_the_sha1_of_the_text(script: scripts.Script) -> None:
 
 @pytest.mark.case("C157")
 def test_script_hashes_match_their_pinned_values() -> None:
-    """Pinned, so that a change is meant: every text stays in the masters' caches for ever."""
+    """Guards against accidental edits: each version of a script stays in the servers' caches."""
     assert {name: script.sha.decode() for name, script in ALL.items()} == {
         "release": "aad28a30ccb478a1df0cde236b27c050657ab765",
         "extend": "143cd81e39fabd68a795a4226eb768363e7c85b5",
@@ -72,7 +73,7 @@ def test_plain_lock_scripts_access_only_their_first_key(script: scripts.Script) 
     calls = re.findall(r"redis\.p?call\((.*?)\)", text)
     assert calls
     for call in calls:
-        # (A channel is no key.)
+        # PUBLISH and PUBSUB take a channel, which is not a key.
         assert call.split(", ")[1] == "KEYS[1]" or call.startswith(("'publish', ", "'pubsub', "))
     assert set(re.findall(r"KEYS\[.\]", text)) == {"KEYS[1]"}
 
@@ -90,14 +91,14 @@ def test_plain_lock_scripts_compare_the_token_on_the_server(script: scripts.Scri
         "0",
         "1",
         "reply + 4 * (refused + blind)",
-        "held",  # an error, checked to be a table
+        "held",  # the error from GET, returned only if `held` is a Lua table
         "redis.call('pexpire', KEYS[1], ARGV[2])",
     }
 
 
 @each_plain
 def test_plain_lock_scripts_require_only_get_del_and_pexpire(script: scripts.Script) -> None:
-    """Rule 10: +get +del +pexpire. All else is optional, so it is called by `pcall`."""
+    """Any other command must be optional, so it is run by `pcall` (docs/design.md, rule 10)."""
     commands = set(re.findall(r"redis\.p?call\('(\w+)'", script.text.decode()))
     assert commands - {"publish", "pubsub"} <= {"get", "del", "pexpire"}
     assert "redis.call('pub" not in script.text.decode()

@@ -1,4 +1,4 @@
-"""Which server is this: INFO, run ids, aliases, connections to be killed, second connections."""
+"""Identifying servers by run ID, killing orphaned connections, and opening spare connections."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def info(run_id: str = "a" * 40) -> bytes:
 
 
 def greeted(engine: Engine, i: int = 0, now: int = T0, client_id: int = 7) -> Any:
-    """Open a connection up to the answer to INFO."""
+    """Connect master `i`, and answer its handshake until INFO is sent. Return its node."""
     begin_dial(engine, i, now)
     opened(engine, i, now)
     master: Any = engine.topology.nodes[i]
@@ -172,7 +172,7 @@ def test_an_endless_info_reply_closes_the_connection(start: bytes) -> None:
     assert master.state == DOWN
 
 
-# -- aliases --------------------------------------------------------------------------------------
+# -- one server under two addresses ---------------------------------------------------------------
 
 
 @pytest.mark.case("C28")
@@ -255,12 +255,12 @@ def test_two_databases_of_one_server_are_both_usable_with_one_warning() -> None:
 
 
 def test_servers_without_a_run_id_are_not_treated_as_duplicates() -> None:
-    engine = ready_engine(3)  # INFO is refused
+    engine = ready_engine(3)  # these servers refuse INFO, so they give no run ID
     assert [connection_of(engine, i).handshake.run_id for i in range(3)] == ["", "", ""]
     assert [master.state for master in engine.topology.nodes] == [READY] * 3
 
 
-# -- what a broken connection leaves --------------------------------------------------------------
+# -- CLIENT KILL for connections that broke with commands in flight -------------------------------
 
 
 def kill(client_id: int = 7) -> bytes:
@@ -286,7 +286,7 @@ def test_a_reconnect_first_sends_client_kill_for_an_orphan_with_an_unanswered_se
     assert master.in_flight == 0
     lose(engine, 0, "closed", "reset", T0 + 20 * MS)
     connected(engine, now=T0 + 30 * MS)
-    assert take(engine, 0) == b""  # killed once
+    assert take(engine, 0) == b""  # a confirmed CLIENT KILL is not repeated
 
 
 @pytest.mark.parametrize("reply", [b":0\r\n", b"-ERR No such client\r\n", b"-NOPERM no\r\n"])
@@ -358,7 +358,7 @@ def test_an_unanswered_client_kill_is_resent_on_the_next_connection() -> None:
     lose(engine, 0, "closed", "reset", T0)
     connected(engine, now=T0 + 10 * MS, client_id=8)
     assert take(engine, 0) == kill()
-    lose(engine, 0, "closed", "reset", T0 + 11 * MS)  # before the server read it
+    lose(engine, 0, "closed", "reset", T0 + 11 * MS)  # before the server has read the CLIENT KILL
     connected(engine, now=T0 + 30 * MS, client_id=9)
     assert kill() in take(engine, 0)
 
@@ -377,11 +377,11 @@ def test_a_reconnect_sends_client_kill_for_each_of_two_orphans() -> None:
     assert kill(8) in sent
 
 
-# -- second connections ---------------------------------------------------------------------------
+# -- spare connections, opened while the first is silent ------------------------------------------
 
 
 def silent(engine: Engine) -> None:
-    """Master 0 owes an answer, and is suspect at T0."""
+    """Make master 0 suspect at T0, by leaving a SET unanswered for 50 ms."""
     engine.start(set_round(engine.n), T0 - 50 * MS)
     for i in range(engine.n):
         take(engine, i)
@@ -405,7 +405,7 @@ def test_a_spare_replaces_a_silent_connection_after_its_handshake() -> None:
     receive(engine, 0, b":5\r\n", T0, spare=True)
     assert take(engine, 0, spare=True) == INFO
     receive(engine, 0, info(), T0, spare=True)
-    assert connection_of(engine, 0) is second  # it carries on
+    assert connection_of(engine, 0) is second  # the spare is now the main connection
     assert second.state == READY
     assert first.state == DOWN
     assert connection_of(engine, 0, spare=True) is None
@@ -423,9 +423,8 @@ def test_a_failed_spare_backs_off_without_a_failed_vote_or_log_entry() -> None:
     for _ in range(4):
         begin_dial(engine, 0, now, spare=True)
         lose(engine, 0, "refused", "no", now, spare=True)
-        assert round.unready_mask == (
-            0b001 if now < round.next_check_at else 0
-        )  # the first one may answer yet
+        # The round keeps waiting for master 0, because its first connection may still reply.
+        assert round.unready_mask == (0b001 if now < round.next_check_at else 0)
         retry_ns = engine.topology.nodes[0].due_ns(True)
         pauses.append((retry_ns - now) // MS)
         now = retry_ns
@@ -445,7 +444,7 @@ def test_after_a_spare_times_out_the_next_spare_is_delayed():
 
 
 def spare_after_ms(engine, now, round=None):
-    """Send a command at `now` that gets no reply. Returns when a spare connection is due."""
+    """Send a command at `now` that gets no reply. Return the ms until a spare connection is due."""
     engine.start(round or set_round(1, ttl_ms=10_000), now)
     take(engine, 0)
     at = now

@@ -1,4 +1,4 @@
-"""TLS of a connection: real handshakes, by hand, with a server that is an `SSLObject`."""
+"""TLS connections without sockets: real handshakes with an in-memory `SSLObject` as the server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ VERSIONS = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]
 
 
 class Server:
-    """The other end of one connection: records in, records out."""
+    """The server side of a TLS connection, which exchanges records through memory buffers."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self.incoming = ssl.MemoryBIO()
@@ -45,7 +45,7 @@ class Server:
         self.open = False
 
     def hear(self, records: bytes) -> bytes:
-        """What they say; in the handshake that is nothing."""
+        """Process the client's TLS records. Return their plaintext (none during the handshake)."""
         self.incoming.write(records)
         said = b""
         try:
@@ -59,7 +59,7 @@ class Server:
         return said
 
     def say(self, *texts: bytes) -> bytes:
-        """Records to send, one for each text, behind what is still to be sent."""
+        """Return the pending TLS output, followed by one encrypted record for each of `texts`."""
         for text in texts:
             self.tls.write(text)
         return self.outgoing.read()
@@ -67,7 +67,7 @@ class Server:
 
 @pytest.fixture
 def engine_of(certs: Certs) -> Callable[..., Engine]:
-    """Makes an engine of one TLS master; keywords are redis-py's."""
+    """A factory of engines with one TLS master. It accepts redis-py's connection keywords."""
 
     def make(host: str = "127.0.0.1", **keywords: Any) -> Engine:
         keywords.setdefault("ssl_ca_certs", certs.ca)
@@ -87,7 +87,7 @@ def bytewise(data: bytes) -> list[bytes]:
 def meet(
     engine: Engine, server: Server, cut: Callable[[bytes], list[bytes]] = whole, now: int = T0
 ) -> bytes:
-    """Shake hands; returns the first thing that the client says then."""
+    """Perform the TLS handshake. Return the client's first plaintext, or b"" if it disconnects."""
     begin_dial(engine, 0, now)
     opened(engine, 0, now)
     said = b""
@@ -104,7 +104,7 @@ def meet(
 
 
 def greet(engine: Engine, server: Server, cut: Callable[[bytes], list[bytes]] = whole) -> None:
-    """Up to READY."""
+    """Perform the TLS and Redis handshakes, so that the connection becomes READY."""
     assert meet(engine, server, cut) == resp("CLIENT", "ID")
     for answer in (b":7\r\n", NO_INFO):
         for part in cut(server.say(answer)):
@@ -167,8 +167,8 @@ def test_replies_are_parsed_when_they_share_a_tls_record_or_span_several(
 def test_a_reply_that_follows_tls_session_tickets_is_parsed(engine_of: Any, certs: Certs) -> None:
     context = certs.server_context(version=ssl.TLSVersion.TLSv1_3, tickets=2)
     engine, server = engine_of(), Server(context)
-    # The tickets are written when the server has the client's last word; they go out only with
-    # what it says first.
+    # The server writes its session tickets after the client's last handshake message. `meet` does
+    # not deliver them, so they arrive together with the first reply.
     assert meet(engine, server) == resp("CLIENT", "ID")
     records = server.say(b":7\r\n")
     assert len(records) > 400
@@ -223,7 +223,7 @@ def test_a_missing_client_certificate_is_reported_as_a_configuration_error(
     engine, server = engine_of(), Server(context)
     with pytest.raises(ssl.SSLError):
         meet(engine, server)
-    # The client was done before the server was; it hears of it when it reads.
+    # In TLS 1.3 the client finishes its handshake first, and sees the rejection on its next read.
     receive(engine, 0, server.outgoing.read(), T0)
     assert engine.topology.nodes[0].health.outcome == "CONFIG"
     assert "certificate required" in engine.topology.nodes[0].health.cause
@@ -313,7 +313,7 @@ def test_a_reconnect_makes_a_new_tls_handshake_and_sends_the_pending_delete(
     engine.clean_up(round)
     server = Server(context)
     greet(engine, server)
-    # The deletion of what was unanswered goes first; nothing of the old connection is left.
+    # Only the delete for the unanswered SET is in flight; the old connection's commands are gone.
     assert engine.topology.nodes[0].in_flight == 1
 
 
