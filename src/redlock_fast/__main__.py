@@ -12,7 +12,7 @@ from importlib import import_module
 from typing import Any, NoReturn
 
 from redlock_fast import NoQuorum, __version__
-from redlock_fast._cli import statuses
+from redlock_fast._cli import exit_codes
 from redlock_fast._cli.exits import SIGPIPE, die_of, drop_unwritable_output, prepare_streams
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.settings import add_servers
@@ -41,7 +41,7 @@ class Parser(argparse.ArgumentParser):
         if re.match("argument COMMAND:|[a-z ]+ required: COMMAND", message):
             message = f"write a command first, and its options after it: {', '.join(COMMANDS)}"
         self.print_usage(sys.stderr)
-        self.exit(statuses.WRONG_USE, f"{self.prog}: {_ECHO.sub('', message)}\n")
+        self.exit(exit_codes.WRONG_USE, f"{self.prog}: {_ECHO.sub('', message)}\n")
 
 
 def parser() -> Parser:
@@ -74,14 +74,14 @@ def main() -> int:
         sys.stdout.flush()
     except NoQuorum as error:
         say(error)
-        return statuses.NO_QUORUM
+        return exit_codes.NO_QUORUM
     except KeyboardInterrupt:
         return die_of(signal.SIGINT)
     except BrokenPipeError:
         return die_of(SIGPIPE)
     except (ValueError, TypeError, OSError, RuntimeError) as error:
         say(error)
-        return statuses.WRONG_USE
+        return exit_codes.WRONG_USE
     finally:
         drop_unwritable_output()
     return status

@@ -19,8 +19,8 @@ from typing import Any
 
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast._cli import latencies
+from redlock_fast._cli.exit_codes import DONE
 from redlock_fast._cli.settings import client_settings, probe_prefix, reading
-from redlock_fast._cli.statuses import DONE
 from redlock_fast._cli.text import name_prefix
 
 # Short, so that the locks expire soon if this process is killed.

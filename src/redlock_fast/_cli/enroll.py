@@ -10,8 +10,8 @@ import argparse
 import sys
 
 from redlock_fast import Redlock
+from redlock_fast._cli.exit_codes import DONE
 from redlock_fast._cli.settings import client_settings
-from redlock_fast._cli.statuses import DONE
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:

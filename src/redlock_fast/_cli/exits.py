@@ -8,7 +8,7 @@ import signal
 import sys
 from contextlib import suppress
 
-from redlock_fast._cli.statuses import SIGNALLED
+from redlock_fast._cli.exit_codes import SIGNALLED
 
 SIGPIPE = getattr(signal, "SIGPIPE", 13)  # Windows has no SIGPIPE, but gets the same exit status
 

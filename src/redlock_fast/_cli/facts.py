@@ -18,7 +18,7 @@ from typing import Any
 import redis
 
 from redlock_fast import NoQuorum, Redlock
-from redlock_fast._cli.asking import (
+from redlock_fast._cli.queries import (
     Server,
     ask,
     cause_of,

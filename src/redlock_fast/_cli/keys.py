@@ -46,7 +46,7 @@ def is_refused(reply: Any) -> bool:
 
 
 def one_by_one(client: Redis) -> Send:
-    """Return a `Send` without pipelining. It raises redirects, which `asking.ask` follows."""
+    """Return a `Send` without pipelining. It raises redirects, which `queries.ask` follows."""
     execute: Any = client.execute_command
 
     def send(command: Command) -> Any:

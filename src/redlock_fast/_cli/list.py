@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any
 
 from redlock_fast._cli.durations import duration
+from redlock_fast._cli.exit_codes import DONE, NO_QUORUM
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.settings import client_settings
-from redlock_fast._cli.statuses import DONE, NO_QUORUM
 from redlock_fast._cli.text import count_up_to, json_names, name_prefix, shown_name
 from redlock_fast._cli.verdicts import in_words, judge
 from redlock_fast._protocol.rules import quorum

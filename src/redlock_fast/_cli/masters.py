@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from redlock_fast._cli.exit_codes import DONE, NO_QUORUM
 from redlock_fast._cli.settings import client_settings, probe_prefix
-from redlock_fast._cli.statuses import DONE, NO_QUORUM
 from redlock_fast._cli.text import name_prefix
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._protocol.rules import quorum
@@ -37,22 +37,22 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> int:
     """Try a lock on each server, and print its state, latency and version."""
-    from redlock_fast._cli import asking, facts  # slow: they import redis-py
+    from redlock_fast._cli import facts, queries  # slow: they import redis-py
 
     settings = client_settings(options)
     prefix = probe_prefix(settings, options.prefix, "redlock-fast-masters:")
 
     def refusal(spec: Any, master: Any) -> Any:
         try:
-            servers = asking.primaries(master, majority=settings.get("quarantine", False))
+            servers = queries.primaries(master, majority=settings.get("quarantine", False))
         except LookupFailed as failure:
             return failure
         names = [server.unused_name(prefix) for server in servers]
         return facts.refusal({**settings, "masters": [spec]}, *names)
 
-    refusals = asking.each(settings["masters"], refusal)
+    refusals = queries.each(settings["masters"], refusal)
     rows = []
-    for refused, answer in zip(refusals, asking.ask(settings, _facts), strict=True):
+    for refused, answer in zip(refusals, queries.ask(settings, _facts), strict=True):
         row = {
             "address": answer.address,
             "outcome": refused.outcome if refused else "ready",

@@ -11,9 +11,9 @@ import time
 from contextlib import suppress
 
 from redlock_fast import Redlock
+from redlock_fast._cli.exit_codes import DONE, NO
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.settings import add_prefix, client_settings, reading
-from redlock_fast._cli.statuses import DONE, NO
 from redlock_fast._cli.text import decode, name_bytes, shown_name, stored_name, unquote
 
 _MAX_BYTES = 4096

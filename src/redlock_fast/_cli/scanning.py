@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import redis
 
-from redlock_fast._cli.asking import Server, cause_of, disconnecting, each, keywords_of, primaries
 from redlock_fast._cli.keys import (
     Send,
     is_redirect,
@@ -24,6 +23,7 @@ from redlock_fast._cli.keys import (
     read_locks,
     read_values,
 )
+from redlock_fast._cli.queries import Server, cause_of, disconnecting, each, keywords_of, primaries
 from redlock_fast._cli.verdicts import TOKEN, Key
 from redlock_fast._config.masters import MasterOptions, MasterSpec
 from redlock_fast._io.endpoints import LookupFailed

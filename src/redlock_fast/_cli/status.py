@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from redlock_fast._cli.exit_codes import DONE, NO, NO_QUORUM
 from redlock_fast._cli.settings import add_prefix, client_settings
-from redlock_fast._cli.statuses import DONE, NO, NO_QUORUM
 from redlock_fast._cli.text import count_up_to, json_names, name_bytes, shown_name, stored_name
 from redlock_fast._cli.verdicts import Key, describe, in_words, judge, waiting_in_words
 from redlock_fast._locking.kinds.semaphore import MAX_LIMIT, permits_of
@@ -75,7 +75,7 @@ def _semaphore(name: str, key: str, permits: list[dict[str, Any]]) -> dict[str, 
 
 def _lock(settings: dict[str, Any], name: str) -> dict[str, Any]:
     """Ask each master for a lock's key."""
-    from redlock_fast._cli import asking, keys  # slow: they import redis-py
+    from redlock_fast._cli import keys, queries  # slow: they import redis-py
 
     key = settings.get("prefix", "") + name
 
@@ -85,7 +85,7 @@ def _lock(settings: dict[str, Any], name: str) -> dict[str, Any]:
             raise found
         return found
 
-    answers = asking.ask(settings, read, key)
+    answers = queries.ask(settings, read, key)
     rows = [
         {"address": each.address, "error": each.error, **describe(each.value)} for each in answers
     ]
@@ -98,10 +98,10 @@ def _lock(settings: dict[str, Any], name: str) -> dict[str, Any]:
 
 def _waiting(settings: dict[str, Any], key: str) -> dict[str, Any]:
     """Count the clients in the longest of the masters' queues for a key."""
-    from redlock_fast._cli import asking, keys, waiters
+    from redlock_fast._cli import keys, queries, waiters
 
     queue = key + QUEUE.decode()
-    answers = asking.ask(
+    answers = queries.ask(
         settings,
         lambda client: waiters.count_waiters(keys.one_by_one(client), name_bytes(queue)),
         queue,

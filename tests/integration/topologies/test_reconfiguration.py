@@ -9,7 +9,7 @@ import redis
 from support.helpers import HOUR, eventually, pair
 
 from redlock_fast import NoQuorum
-from redlock_fast._cli.asking import ask
+from redlock_fast._cli.queries import ask
 from redlock_fast.testing import LocalCluster
 
 both_facades = pytest.mark.parametrize(

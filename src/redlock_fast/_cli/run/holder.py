@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from redlock_fast._api.lock import BaseLock
-from redlock_fast._cli import statuses
+from redlock_fast._cli import exit_codes
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.run.processes import (
     adopt_orphans,
@@ -181,7 +181,7 @@ class CommandGuard:
 
 def _exec_when_granted(name: str, command: list[str], grant: int, mask: Iterable[int]) -> NoReturn:
     """Wait for the lock, then exec the command in the caller's process group and terminal."""
-    status = statuses.NOT_EXECUTABLE
+    status = exit_codes.NOT_EXECUTABLE
     try:
         set_parent_death_signal(signal.SIGKILL)
         # Undo Python's signal setup. Signals that the caller ignores stay ignored, for `nohup`.
@@ -196,7 +196,7 @@ def _exec_when_granted(name: str, command: list[str], grant: int, mask: Iterable
                 _execute(command, _environment(name, token, deadline, fence))
     except FileNotFoundError as error:
         say(f"{printable(masked(command[0]))}: {error.strerror}")
-        status = statuses.NOT_FOUND
+        status = exit_codes.NOT_FOUND
     except OSError as error:
         say(f"{printable(masked(command[0]))}: {error.strerror}")
     finally:

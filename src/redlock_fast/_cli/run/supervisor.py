@@ -18,7 +18,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from redlock_fast import Lock, LockLost, NoQuorum, NotAcquired, Redlock
-from redlock_fast._cli import statuses
+from redlock_fast._cli import exit_codes
 from redlock_fast._cli.exits import die_of
 from redlock_fast._cli.messages import say
 from redlock_fast._cli.run import nesting
@@ -46,7 +46,7 @@ def supervise(options: argparse.Namespace, settings: dict[str, Any], grace: time
             f"lock {shown(options.name)} is held by an enclosing `redlock-fast run` (process "
             f"{outer}) until this command ends: remove one of the two, or use another name"
         )
-        return statuses.TAKEN
+        return exit_codes.TAKEN
     others = descendants()  # inherited if a shell ran `exec redlock-fast`; not ours to stop
     front = os.getpid()
     if settings.get("owner") is True:
@@ -86,13 +86,13 @@ def _hold(options: argparse.Namespace, settings: dict[str, Any], guard: CommandG
     except NotAcquired as error:
         if options.wait is not None:
             say(error)
-        return statuses.TAKEN
+        return exit_codes.TAKEN
     except LockLost as error:
         say(error)
-        return statuses.LOST
+        return exit_codes.LOST
     if not kept:
         say(f"the command was ended, as lock {shown(options.name)} could not be kept")
-        return statuses.LOST
+        return exit_codes.LOST
     code = guard.code or 0
     return die_of(-code) if code < 0 else code
 
