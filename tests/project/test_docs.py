@@ -55,7 +55,7 @@ URL_ADDRESS = re.compile(r"(?:redis|valkey)[\w+]*://(?:\S*@)?([\w.:-]+)")
 SESSION = """
 import contextlib, doctest, io, json, logging, socket, sys, warnings
 
-# From CPython 3.12 on; the client is made for it.
+# CPython 3.12 and later warn about a fork with threads, which the client supports.
 warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 # Pages that kill masters get warnings.
 logging.getLogger("redlock_fast").addHandler(logging.NullHandler())

@@ -2,7 +2,7 @@
 
 To store the description of a release, run this file with that release installed:
 
-    python tests/support/surface.py > tests/project/published/VERSION.json
+    python tests/support/surface.py > tests/project/published/VERSION-COMMIT.json
 
 It uses only public names, so it runs with every version.
 """
