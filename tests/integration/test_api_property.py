@@ -41,16 +41,16 @@ def one_of(*values):
     return st.sampled_from(values)
 
 
-# A choice among the locks so far: (among those held only, position from the newest).
+# Selects an earlier lock, as (whether only held locks count, index from the newest).
 PICK = st.tuples(one_of(True, True, False), one_of(0, 0, 0, 1, 1, 2, 3, 5))
-# A new name (0), or a recent one. With a fixed set, nearly all requests would be refused.
+# 0 selects a new name, and n the nth most recent. Fixed names would nearly always be held already.
 NAME = one_of(0, 0, 0, 1, 1, 2)
 CLIENT = one_of(0, 1)
 CALLERS = st.lists(CLIENT, min_size=1, max_size=3)
 FORM = one_of("block", "block", "decorator")
 SERVER = st.integers(0, SERVERS - 1)
 
-# By parameter name, for all verbs and the constructor.
+# The strategy for each parameter of the public methods and the constructor, by name.
 VALUES = {
     "resource": NAME,
     "resources": st.lists(NAME, unique=True),
@@ -61,7 +61,7 @@ VALUES = {
     "wait": one_of(0, None, 40, math.inf),
     "timeout": one_of(0, 20),
     "renew": one_of(True, True, False),
-    "max_hold": one_of(ms(0), ms(50), None, ms(0), ms(400), None),  # beyond the ttl
+    "max_hold": one_of(ms(0), ms(50), None, ms(0), ms(400), None),  # added to the ttl
     "on_lost": st.booleans(),
     "cancel": st.booleans(),
     "fence": one_of(False, False, True),
@@ -77,7 +77,7 @@ VALUES = {
     "connect_timeout": one_of(None, 5000),
     "confirm_release": st.booleans(),
     "quarantine": st.booleans(),
-    "max_ttl": one_of(600_000, 900_000),  # a quarantine outlasts the example
+    "max_ttl": one_of(600_000, 900_000),  # so long that no quarantine ends during an example
     "fence_from_clock": st.booleans(),
     "keep_gil": st.booleans(),
     "owner": one_of(False, True, "zoë 1"),
@@ -91,7 +91,7 @@ GENERATED = {f"Lock.{name}" for name in (*ATTRIBUTES, "remaining")}
 
 
 def public_api():
-    """The parameter names of each public member, over both facades."""
+    """Return the parameter names of each public member, in the sync and asyncio APIs together."""
     found = defaultdict(set)
     for module in Threads.module, Tasks.module:
         found["Redlock"].update(inspect.signature(module.Redlock).parameters)
@@ -113,15 +113,15 @@ def options_of(*members):
 
 
 def verb(*members, **more):
-    """A rule that uses these members. Its `options` have a value for each of their parameters."""
+    """Make a Hypothesis rule whose `options` has a value for each parameter of `members`."""
     return rule(options=options_of(*members), **more)
 
 
 class Kind:
-    """The exclusive lock. Other kinds override who may coexist, and what the servers store."""
+    """A model of an exclusive lock. Subclasses override the sharing rule and stored format."""
 
     def allows(self, others):
-        """May a lock of this kind be held beside locks of these kinds with the same name?"""
+        """Return whether this kind may be held while the kinds in `others` hold the same name."""
         return not others
 
     def stored(self, server, name):
@@ -145,7 +145,7 @@ class Shared(Kind):
         return {token[:40]: min(end - now, pttl) for token, end in readers if end >= now}
 
 
-# A permit is an exclusive lock with a name of its own.
+# A semaphore's permit counts as EXCLUSIVE, because each permit has its own key.
 EXCLUSIVE, SHARED = Kind(), Shared()
 
 
@@ -154,9 +154,9 @@ class Grant:
     """A lock and all locks that were adopted from its token."""
 
     kind: Kind
-    # The token was used without detach(), which takes the lock from its holder unnoticed.
+    # Whether the token was adopted or released without `detach()`, which the holder cannot know.
     taken_away: bool = False
-    # Servers that were emptied since. Their quarantine protects the lock in place of the key.
+    # Servers that have lost their data since the grant. Their quarantine protects the lock instead.
     emptied: set = field(default_factory=set)
 
 
@@ -166,7 +166,7 @@ class Holder:
     lock: object
     grant: Grant
     block: object = None
-    token: str | None = None  # unread until a rule reads it, as that prevents a local hand-over
+    token: str | None = None  # read only on demand, since reading it prevents a local hand-over
     released: bool = False
     detached: bool = False
     ended: bool = False
@@ -176,10 +176,11 @@ class Holder:
 class Request:
     client: object
     kind: Kind
-    granted: object  # futures
+    granted: object  # `granted` and `ended` are futures
     ended: object
     block: object
-    fences: dict | None  # the largest of each name before the call; None: it wants no fence
+    # Each name's largest fencing token before the call; None without `fence=True`.
+    fences: dict | None
     emptied: set = field(default_factory=set)
 
 
@@ -203,7 +204,8 @@ class Machine(RuleBasedStateMachine):
     @initialize(first=options_of("Redlock"), second=options_of("Redlock"))
     def set_up(self, first, second):
         for server in self.servers:
-            server.client_kill_filter(_type="normal")  # with what the last example left unread
+            # Discard commands still in flight from the previous example.
+            server.client_kill_filter(_type="normal")
             server.flushall()
         self.common = {name: first[name] for name in COMMON}
         self.clients = [self.new_client(first), self.new_client(second)]
@@ -218,7 +220,7 @@ class Machine(RuleBasedStateMachine):
                 eventually(lambda client=client: not self.stats(client)["waiting"], HANG_S)
 
     def serve_waiters(self):
-        """Free all names, also those of detached locks. True: every call has returned."""
+        """Free all names, also those of detached locks. Return whether all calls have finished."""
         self.collect()
         while self.holders:
             holder = self.holders.pop()
@@ -253,13 +255,13 @@ class Machine(RuleBasedStateMachine):
             pass
 
     def call(self, client, function, *errors, **options):
-        """The result, or None after one of the errors that the verb documents."""
+        """Call `function`. Return None if it raises one of `errors`, or the client is closed."""
         with self.allowing(client, *errors):
             return self.api.call(function, **options)
         return None
 
     def pick(self, choice):
-        """A list of one holder, or of none before the first grant."""
+        """Return a list with the holder that a `PICK` value selects, or [] if there is none."""
         held_only, position = choice
         among = [h for h in self.holders if not (held_only and h.ended)] or self.holders
         return [among[-1 - position % len(among)]] if among else []
@@ -340,7 +342,10 @@ class Machine(RuleBasedStateMachine):
                 holder.block.leave()
 
     def errors_of_stale(self, holder):
-        """What a verb may raise that needs a held lock: ValueError only after it has ended."""
+        """Return the errors allowed from a method that needs a held lock.
+
+        ValueError is allowed only if the lock has ended, or its block may have ended it.
+        """
         return (LockLost, ValueError) if holder.ended or holder.block else (LockLost,)
 
     def batch(self, choices):
@@ -349,7 +354,7 @@ class Machine(RuleBasedStateMachine):
         return client, [holder for holder in holders if holder.client is client]
 
     def use_token(self, source):
-        """The arguments that name a lock by its token."""
+        """Return `resource` and `token` arguments for a lock, and update its `taken_away`."""
         for holder in self.holders:
             if holder.grant is source.grant and not holder.detached:
                 pending = self.api.get(holder.lock, "release_pending")
@@ -384,7 +389,7 @@ class Machine(RuleBasedStateMachine):
 
     @verb("Redlock.lock", who=CLIENT, ttls=st.lists(VALUES["ttl"], min_size=1, max_size=2))
     def work_in_block(self, who, ttls, options):
-        """Several steps on one new lock, which single rules seldom reach before it expires."""
+        """Enter a block and extend its lock. Separate rules rarely do so before it expires."""
         self.lock(who, "block", options | {"resource": 0})
         self.collect()
         for ttl in ttls:
@@ -453,7 +458,7 @@ class Machine(RuleBasedStateMachine):
     @rule(position=st.integers(0, 2))
     def cancel_waiter(self, position):
         if self.requests:
-            self.requests[position % len(self.requests)].ended.cancel()  # threads ignore it
+            self.requests[position % len(self.requests)].ended.cancel()  # has no effect on a thread
 
     # -- holding ---------------------------------------------------------------------------------
 
@@ -496,7 +501,7 @@ class Machine(RuleBasedStateMachine):
 
     @verb("Redlock.holder", who=CLIENT, which=PICK)
     def ask_holder(self, who, which, options):
-        """A lock that is held throughout the call has a holder, and no other owner is named."""
+        """`holder()` finds a lock that is held throughout the call, and names no wrong owner."""
         client = self.clients[who]
         self.call(client, client.holder, NoQuorum, **self.named(options))
         for holder in self.pick(which):
@@ -550,7 +555,7 @@ class Machine(RuleBasedStateMachine):
             arguments = self.arguments(options | self.use_token(source))
             lock = self.call(client, client.adopt, NoQuorum, **arguments)
             if lock is None:
-                source.grant.taken_away = True  # the extension may still arrive
+                source.grant.taken_away = True  # a failed adopt may still change the key's ttl
             else:
                 fences = self.fences if arguments.get("fence") else None
                 self.add(Holder(client, lock, source.grant), fences)
@@ -572,7 +577,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(who=CLIENT)
     def reopen_client(self, who):
-        """It works again, while its earlier locks can only run out, or end with their blocks."""
+        """A reopened client works again, but cannot extend the locks from before it was closed."""
         client = self.clients[who]
         self.closed.append(client)
         self.api.close(client)
@@ -596,9 +601,10 @@ class Machine(RuleBasedStateMachine):
         elif fault in ("normal", "pubsub"):
             self.servers[i].client_kill_filter(_type=fault)
         elif not self.common["quarantine"]:
-            self.restart(i, keep_data=True)  # to lose keys is safe only with a quarantine
+            self.restart(i, keep_data=True)  # losing keys is safe only with a quarantine
         else:
-            self.restart(0, keep_data=fault == "restart")  # the others must remain a quorum
+            # Always restart server 0, so that a quorum stays out of quarantine.
+            self.restart(0, keep_data=fault == "restart")
 
     def restart(self, i, keep_data):
         self.servers[i].connection_pool.disconnect()
@@ -648,7 +654,7 @@ class Machine(RuleBasedStateMachine):
     @invariant()
     def locks_are_safe(self):
         self.collect()
-        # All were granted before this look, so any two that say `held` have overlapped.
+        # All locks were granted before this check, so any two that report `held` overlap.
         before = self.api.call(self.observe)
         for holder in before:
             others = [h for h in before if h != holder and h.lock.resource == holder.lock.resource]

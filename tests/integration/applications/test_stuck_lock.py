@@ -74,7 +74,7 @@ def shell(server, tmp_path):
 
 
 def shape(output):
-    """The output without what differs between runs."""
+    """Return `output` with tokens, times, owners and addresses masked, as they vary by run."""
     return re.sub(
         r"(?<=by )\w{6}|[\w.]+(?= left)|(?<=age )[\w.]+|(?<=owner ).*|[\d.]+:\d+(?=  )", "_", output
     )
@@ -92,7 +92,8 @@ def test_the_documented_commands_find_and_kill_a_hung_holder(hang, shell, server
         host, pid = re.search(r"owner (.*):(\d+)\n", status).groups()
         assert (host, int(pid)) == (socket.gethostname(), worker.pid)
         assert not waiter.done()
-        shell(KILL[1].removeprefix("$ ").replace("4711", pid))  # the command after py-spy
+        # The page shows `kill` on the line after `py-spy`.
+        shell(KILL[1].removeprefix("$ ").replace("4711", pid))
         assert waiter.result()
     assert worker.wait(10) < 0
 

@@ -1,4 +1,4 @@
-"""A task is cancelled wherever it waits: no key is left, and no reply goes to the wrong caller."""
+"""Cancelling a task at any await leaves no key, and sends no reply to the wrong caller."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from redlock_fast.testing import LocalMasters
 
 
 def slow_fakes(make_fake: MakeFake, pause: float) -> list[FakeMaster]:
-    """Masters that answer everything, the greeting too, a little later."""
+    """Return three fake masters that delay each reply, also in the handshake, by `pause` s."""
     return [make_fake(lambda _command, _talk: [pause, PASS]) for _ in range(3)]
 
 
 async def cancelled_after(ms: float, coroutine: Any) -> Any:
-    """Cancel it after so long, unless it has ended: its result, or the CancelledError."""
+    """Run `coroutine` and cancel it after `ms`. Return its result or its exception."""
     task = asyncio.ensure_future(coroutine)
     await (asyncio.wait([task], timeout=ms / 1000) if ms else asyncio.sleep(0))
     task.cancel()
@@ -45,15 +45,13 @@ async def cancelled_after(ms: float, coroutine: Any) -> Any:
 def test_an_acquire_cancelled_at_any_time_leaves_no_key_and_a_usable_client(
     run: Run, make_fake: MakeFake, verb: str
 ) -> None:
-    """While it connects, greets, asks, pauses before a retry; and then all is as if it never was.
-
-    Each step takes 10 ms here: connecting is over after two, a try after one, a pause is any.
-    """
+    """Each reply takes 10 ms, so cancellations hit the handshake, the attempt and the pauses."""
     fakes = slow_fakes(make_fake, 0.01)
 
     async def main() -> None:
         ends = set()
-        for ms in [*range(0, 84, 6), 84 if verb == "wait" else 5000]:  # the last one may end
+        # The last delay lets the call finish, unless it is waiting for a rival's lock.
+        for ms in [*range(0, 84, 6), 84 if verb == "wait" else 5000]:
             async with ready(fakes, warm=False, retry_delay=20) as client:
                 call: Any = client.acquire("res", HOUR)
                 if verb == "acquire_many":
@@ -116,7 +114,7 @@ def test_an_acquire_cancelled_at_any_loop_iteration_leaves_no_key(
 def test_a_release_cancelled_after_it_has_started_still_deletes_the_key(
     run: Run, masters: LocalMasters, turns: int
 ) -> None:
-    """Before it has begun nothing has happened; afterwards it is not stopped any more."""
+    """A task that is cancelled before its first step (`turns` is 0) leaves the lock held."""
 
     async def main() -> None:
         async with ready(masters) as client:
@@ -133,7 +131,7 @@ def test_a_release_cancelled_after_it_has_started_still_deletes_the_key(
             else:
                 assert not lock.held
                 await soon(lambda: are_clean(masters))
-                # It knows its token still; the masters do not.
+                # The key is already deleted, so a second release returns False.
                 assert await lock.release() is False
             assert result is True or isinstance(result, asyncio.CancelledError)
         assert are_clean(masters)
@@ -168,7 +166,7 @@ def test_a_cancelled_extend_does_not_raise_the_deadline(
 def test_cancelling_500_acquires_leaves_no_running_round_and_a_usable_client(
     run: Run, masters: LocalMasters
 ) -> None:
-    """Five hundred tasks, a cold client, everything cancelled within 30 ms."""
+    """The client is not connected at the start, and all tasks are cancelled within 30 ms."""
     chance = random.Random(107)
 
     async def main() -> None:
@@ -184,7 +182,7 @@ def test_cancelling_500_acquires_leaves_no_running_round_and_a_usable_client(
             results = await asyncio.gather(*tasks, return_exceptions=True)
             assert {type(result) for result in results} <= {type(None), asyncio.CancelledError}
             for master in masters:
-                master.command("FLUSHALL")  # what was granted in time
+                master.command("FLUSHALL")  # remove the locks granted before cancellation
             locks = await asyncio.gather(*[client.acquire(f"new {i}", HOUR) for i in range(10)])
             assert all(locks)
             assert all(await client.release_many([lock for lock in locks if lock]))
@@ -198,7 +196,7 @@ def test_cancelling_500_acquires_leaves_no_running_round_and_a_usable_client(
 def test_a_key_on_a_hung_master_is_deleted_in_the_background_when_the_master_resumes(
     run: Run, masters: LocalMasters
 ) -> None:
-    """In the background: no call comes along, and there is no thread for it."""
+    """The event loop completes the delete, without a further call or a helper thread."""
 
     async def main() -> None:
         async with ready(masters, master_timeout=SHORT_TIMEOUT_MS) as client:
@@ -220,11 +218,10 @@ def test_a_key_on_a_hung_master_is_deleted_in_the_background_when_the_master_res
 def test_a_lock_handed_to_a_cancelled_task_goes_to_the_next_waiter_or_is_released(
     run: Run, masters: LocalMasters
 ) -> None:
-    """It goes to the next one in line; if there is none, it is released."""
 
     async def handed_on(client: aio.Redlock, others: int) -> list[asyncio.Future[Any]]:
-        """Waiting tasks, of which the first was given the lock, and has not gone on yet."""
-        for _ in range(50):  # as it is handed on only while it is fresh
+        """Return waiting tasks. The first has been handed the lock, but has not yet resumed."""
+        for _ in range(50):  # retry, because only a recently acquired lock is handed over
             lock = await client.acquire("res", HOUR, wait=HOUR)
             assert lock
             waiters: list[asyncio.Future[Any]] = [

@@ -1,4 +1,4 @@
-"""A client and its event loop: one at a time, another after that was closed, never a parent's."""
+"""A client uses one event loop at a time, and can move to a new one after a close or a fork."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ from redlock_fast.testing import LocalMasters
 
 
 async def until_all_are_asked(client: aio.Redlock) -> None:
-    """Wait for a round that paused masters leave unanswered."""
+    """Wait until every master has a command in flight. The masters must be paused."""
     await soon(lambda: all(row["in_flight"] for row in client.stats()["masters"]))
 
 
 async def until_a_caller_pauses(client: aio.Redlock) -> None:
-    """Wait until a task that was just made waits for a lock, with no round under way."""
+    """Wait until a newly created task is waiting for a lock, and no round is running."""
     await asyncio.sleep(0)
     await soon(lambda: client.stats()["waiting"] and not client._driver.io.running_rounds)
 
@@ -61,7 +61,7 @@ def test_a_client_works_in_successive_loops_without_leaking_descriptors(
         loop = new_loop(kind)
         loop.run_until_complete(use(clients[0]))
         loop.close()
-        assert len(descriptors()) <= before + 6  # 3 connections; epoll, an event, a timer
+        assert len(descriptors()) <= before + 6  # 3 sockets, epoll, eventfd and a timer
     eventually(lambda: are_clean(masters))
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -106,7 +106,7 @@ def test_a_call_from_a_second_running_loop_raises_runtime_error(masters: LocalMa
             await asyncio.to_thread(thread.join, 20)
             assert set(client._session.queues.holds) == {
                 b"res"
-            }  # or callers would wait for the other loop
+            }  # an entry for "second" would make later callers wait for the other loop
             assert await lock.release()
 
     asyncio.run(main())
@@ -138,7 +138,7 @@ def test_a_waiter_left_in_a_closed_loop_does_not_block_waiters_in_the_next_loop(
     loop.run_until_complete(leave())
     loop.close()
     asyncio.run(go_on())
-    held[1]._log_destroy_pending = False  # nothing can end this task any more
+    held[1]._log_destroy_pending = False  # its loop is closed, so the task stays pending
 
 
 @pytest.mark.case("C108")
@@ -177,7 +177,7 @@ def test_the_next_loop_deletes_the_keys_of_an_acquire_that_a_closed_loop_abandon
 def test_an_unconfirmed_release_in_a_new_loop_reconnects_and_deletes_the_key(
     masters: LocalMasters,
 ) -> None:
-    """The next loop sees to the connections, though no call waits for an answer."""
+    """The new loop must reconnect although no call is waiting for a reply."""
     client = aio.Redlock(masters.urls)
 
     async def take() -> aio.Lock | None:
@@ -201,7 +201,6 @@ def test_an_unconfirmed_release_in_a_new_loop_reconnects_and_deletes_the_key(
 def test_a_task_pending_in_a_closed_loop_is_collected_without_a_warning_or_a_key_left(
     masters: LocalMasters,
 ) -> None:
-    """The loop is closed with a task inside; it is thrown away without a sound."""
     client = aio.Redlock(masters.urls)
     loop = asyncio.new_event_loop()
 
@@ -284,7 +283,7 @@ def test_an_asyncio_program_exits_without_warnings_or_error_output(
 def test_closing_pending_acquires_after_their_loop_raises_nothing_and_leaves_no_key(
     masters: LocalMasters, kind: str
 ) -> None:
-    """Some had begun, others waited for their turn: nothing is raised, nothing stays."""
+    """Some of the 3,000 calls have sent their commands, and the others are still queued."""
     client = aio.Redlock(masters.urls, master_timeout=10_000)
     loop = new_loop(kind)
 
@@ -315,7 +314,6 @@ def test_closing_pending_acquires_after_their_loop_raises_nothing_and_leaves_no_
 def test_a_client_dropped_in_a_running_loop_warns_once_and_closes_its_connections(
     run: Run, masters: LocalMasters
 ) -> None:
-    """One warning, as asyncio's own; and its connections are closed."""
 
     async def main() -> None:
         client = aio.Redlock(masters.urls)
@@ -360,7 +358,6 @@ def test_aclose_makes_a_pending_connect_raise_closed_error(run: Run, make_fake: 
 def test_a_forked_child_holds_no_lock_of_its_parent_and_can_acquire_its_own(
     masters: LocalMasters,
 ) -> None:
-    """It has nothing of the parent's, touches nothing of it, and can take locks of its own."""
 
     def child(client: aio.Redlock, lock: aio.Lock, suspended: Any) -> None:
         async def use() -> None:
@@ -372,7 +369,7 @@ def test_a_forked_child_holds_no_lock_of_its_parent_and_can_acquire_its_own(
             assert await mine.release()
             await client.aclose()
 
-        suspended.close()  # a try of the parent's is thrown away here, and goes on there
+        suspended.close()  # closing the child's copy must not abort the parent's acquire
         asyncio.run(use())
 
     async def main() -> None:
@@ -412,7 +409,7 @@ def test_a_forked_child_holds_no_lock_of_its_parent_and_can_acquire_its_own(
 def test_a_client_closed_inside_a_block_does_not_busy_loop_afterwards(
     run: Run, masters: LocalMasters
 ) -> None:
-    """Its lock ends later, and is renewed no more."""
+    """The lock outlives the client, and expires because it is no longer renewed."""
 
     async def main() -> None:
         client = aio.Redlock(masters.urls)
@@ -435,7 +432,7 @@ def test_the_thread_that_watches_a_closed_clients_lock_ends_with_that_lock(maste
         async with client:
             lock = await client.acquire("res", HOUR, renew=True)
         async with client:
-            await asyncio.sleep(0.1)  # the thread goes to sleep
+            await asyncio.sleep(0.1)  # let the maintenance thread go to sleep
             return lock
 
     def threads():

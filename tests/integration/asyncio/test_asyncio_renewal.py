@@ -1,4 +1,4 @@
-"""Renewal under an event loop: a loss cancels the block, and nothing else is mistaken for it."""
+"""Renewal with asyncio: a lost lock cancels its block, and other cancellations still work."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_loss_cancels_the_block(run: Any, masters: LocalMasters) -> None:
             task = asyncio.current_task()
             assert task
             assert task.cancelling() == 0
-            await asyncio.sleep(0.01)  # nothing is left to cancel
+            await asyncio.sleep(0.01)  # would raise if a cancellation were still pending
             assert losses == [(lock, "foreign")]
 
     run(main())
@@ -75,7 +75,6 @@ def test_a_loss_cancels_the_block(run: Any, masters: LocalMasters) -> None:
 def test_a_loss_cancels_a_block_whose_renewal_was_started_inside_the_block(
     run: Any, masters: LocalMasters
 ) -> None:
-    """The loss cancels it all the same."""
     losses: list[Any] = []
 
     async def main() -> None:
@@ -185,7 +184,7 @@ async def _in_anyio() -> None:
 def test_a_loss_inside_or_around_a_timeout_scope_raises_lock_lost(
     run: Any, masters: LocalMasters, outside: Any, inside: Any
 ) -> None:
-    """A loss is a loss, and no scope's timeout; the scopes go on working."""
+    """No scope mistakes the loss for its own timeout, and later timeouts still work."""
 
     async def main() -> None:
         async with await _client(masters) as client:
@@ -209,7 +208,6 @@ def test_a_loss_inside_or_around_a_timeout_scope_raises_lock_lost(
 def test_an_external_cancellation_that_coincides_with_a_loss_still_cancels_the_task(
     run: Any, masters: LocalMasters
 ) -> None:
-    """The cancellation from outside is not swallowed."""
 
     async def main() -> None:
         async with await _client(masters) as client:
@@ -255,7 +253,6 @@ def test_losing_two_nested_locks_at_once_raises_lock_lost_for_the_outer_lock(
 def test_a_loss_while_the_loop_is_blocked_raises_lock_lost_at_the_next_await(
     run: Any, masters: LocalMasters
 ) -> None:
-    """If the keys go meanwhile, that is told at the first chance, and leaving takes no time."""
 
     async def main() -> None:
         async with await _client(masters) as client:
@@ -343,7 +340,7 @@ def test_a_loss_after_the_loop_has_closed_is_logged_and_on_lost_is_not_called(
     loop.close()
     occupy(masters, "res")  # the next renewal finds the loss
     eventually(lambda: "lock 'res' was lost, and on_lost is not called" in caplog.text)
-    coroutine.close()  # raises nothing
+    coroutine.close()  # must not raise, although the lock was lost
     assert not losses
     del task
 
@@ -351,7 +348,7 @@ def test_a_loss_after_the_loop_has_closed_is_logged_and_on_lost_is_not_called(
 def test_a_lost_block_exited_by_another_cancelled_task_keeps_the_cancelled_error(
     run: Any, masters: LocalMasters
 ) -> None:
-    """As fixtures and dependencies do. Its cancellation is not mistaken for the loss."""
+    """Async fixtures and framework dependencies may enter and exit a block in different tasks."""
 
     async def main() -> None:
         async with await _client(masters) as client:
@@ -379,7 +376,6 @@ def test_a_lost_block_exited_by_another_cancelled_task_keeps_the_cancelled_error
 def test_a_batch_acquired_in_a_closed_loop_can_be_released_in_the_next_loop(
     masters: LocalMasters,
 ) -> None:
-    """What was granted is held, though the loop is closed."""
     client = Redlock(masters.urls, master_timeout=2000)
 
     async def take() -> Any:

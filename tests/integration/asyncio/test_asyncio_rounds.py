@@ -1,4 +1,4 @@
-"""How a task waits for its round: woken with others, in its own context, by a future."""
+"""How tasks await their rounds: batched wake-ups, context variables, and `RoundFuture`."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from redlock_fast import asyncio as aio
 from redlock_fast._io.asyncio_runner import RoundFuture
 from redlock_fast.testing import LocalMasters
 
-TASKS = 600  # more than are woken in a row
+TASKS = 600  # more tasks than the client wakes in one batch
 
 
 def task_of_python(loop: asyncio.AbstractEventLoop, coroutine: Any, **keywords: Any) -> Any:
-    """The task that asyncio has in Python, where there is no C."""
+    """Create a task of asyncio's pure-Python class instead of the C class."""
     return asyncio.tasks._PyTask(coroutine, loop=loop, **keywords)  # type: ignore[attr-defined]
 
 
@@ -35,8 +35,8 @@ FACTORIES = [None, task_of_python]
 if sys.version_info >= (3, 12):
 
     def eager_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **keywords: Any) -> Any:
-        """The task that runs at once, as far as it gets."""
-        keywords.pop("eager_start", None)  # uvloop's, which 3.13.0 does not know
+        """Create a task that runs immediately, up to its first suspension."""
+        keywords.pop("eager_start", None)  # uvloop passes this, but Python 3.13.0 rejects it
         return asyncio.eager_task_factory(loop, coroutine, **keywords)
 
     FACTORIES.append(eager_task)
@@ -48,7 +48,6 @@ if sys.version_info >= (3, 12):
 def test_tasks_woken_together_each_keep_their_own_context_and_current_task(
     run: Run, masters: LocalMasters, factory: Any, debug: bool
 ) -> None:
-    """Many are woken in a row, each in its own context, as the task that is running."""
     mine: ContextVar[int] = ContextVar("mine")
 
     async def main() -> None:
@@ -80,7 +79,7 @@ def test_tasks_woken_together_each_keep_their_own_context_and_current_task(
 def test_tasks_cancelled_after_their_grants_arrived_leave_no_keys(
     run: Run, masters: LocalMasters
 ) -> None:
-    """Their rounds have ended as well, in the same read: what they were granted is deleted."""
+    """One read completes many rounds, and the first task to resume cancels all the others."""
 
     async def main() -> None:
         async with ready(masters) as client:
@@ -96,7 +95,7 @@ def test_tasks_cancelled_after_their_grants_arrived_leave_no_keys(
             for _ in range(5):
                 tasks[:] = [asyncio.ensure_future(work(i)) for i in range(50)]
                 done = await asyncio.gather(*tasks, return_exceptions=True)
-                # (Who was cancelled may cancel nobody, and somebody was first.)
+                # The first task to resume returns a bool, and has cancelled the others.
                 assert {type(each) for each in done} <= {bool, asyncio.CancelledError}
                 assert asyncio.CancelledError in map(type, done)
             assert client._driver.io.running_rounds == 0
@@ -119,7 +118,7 @@ def test_acquire_works_with_wait_for_shield_timeout_and_task_groups(
                 master.pause()
             with pytest.raises(asyncio.TimeoutError):
                 await asyncio.wait_for(client.acquire("c", HOUR), 0.02)
-            # Who shields it may be cancelled; the call goes on.
+            # The timeout cancels only the shield, so the acquire continues.
             call = asyncio.ensure_future(client.acquire("d", HOUR))
             with pytest.raises(asyncio.TimeoutError):
                 await asyncio.wait_for(asyncio.shield(call), 0.02)
@@ -151,7 +150,6 @@ def test_acquire_works_with_wait_for_shield_timeout_and_task_groups(
 def test_system_exit_in_one_woken_task_does_not_keep_the_others_from_finishing(
     masters: LocalMasters, kind: str
 ) -> None:
-    """A task raises SystemExit, in the middle of a row of tasks that are woken."""
     loop = new_loop(kind)
     client = aio.Redlock([master.url for master in masters], master_timeout=5000)
     ends = []
@@ -186,7 +184,7 @@ def test_system_exit_in_one_woken_task_does_not_keep_the_others_from_finishing(
 
 
 async def until_it_waits(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Step it by hand, as a task would: the future that it waits for."""
+    """Advance `coroutine` by one step, as a task would, and return the future that it awaits."""
     future = coroutine.send(None)
     assert asyncio.isfuture(future)
     assert future._asyncio_future_blocking is True
@@ -198,7 +196,6 @@ async def until_it_waits(coroutine: Coroutine[Any, Any, Any]) -> Any:
 def test_done_callbacks_of_a_round_future_run_in_order_and_in_their_contexts(
     masters: LocalMasters,
 ) -> None:
-    """Whatever waits for the future of a round, and however many."""
     problems: list[dict[str, Any]] = []
     heard: list[Any] = []
     where: ContextVar[str] = ContextVar("where")
@@ -246,7 +243,7 @@ def test_cancelling_a_round_future_runs_its_callbacks_and_leaves_no_key(
 ) -> None:
     async def main() -> None:
         async with ready(masters) as client:
-            for master in masters:  # or quick replies would end the rounds
+            for master in masters:  # keep the rounds pending until they are cancelled
                 master.pause()
             coroutine = client.acquire("res", HOUR)
             future = await until_it_waits(coroutine)
@@ -263,7 +260,7 @@ def test_cancelling_a_round_future_runs_its_callbacks_and_leaves_no_key(
             coroutine = client.acquire("other", HOUR)
             future = await until_it_waits(coroutine)
             with pytest.raises(RuntimeError, match="await wasn't used with future"):
-                coroutine.send(None)  # it is not over
+                coroutine.send(None)  # resumed while its future is still pending
             coroutine = client.acquire("third", HOUR)
             await until_it_waits(coroutine)
             with pytest.raises(asyncio.CancelledError) as thrown:
@@ -278,7 +275,6 @@ def test_cancelling_a_round_future_runs_its_callbacks_and_leaves_no_key(
 
 
 def test_futures_and_tasks_are_freed_when_their_rounds_end(run: Run, masters: LocalMasters) -> None:
-    """Nor does a task that waited for it, or was cancelled."""
 
     def futures() -> int:
         gc.collect()
@@ -302,7 +298,8 @@ def test_futures_and_tasks_are_freed_when_their_rounds_end(run: Run, masters: Lo
                 assert all(each is True for i, each in enumerate(done) if i % 3)
                 left = list(map(weakref.ref, tasks))
                 del tasks, done, task
-                await asyncio.sleep(0)  # who called us had them
+                # The callback that woke this task still refers to the finished tasks.
+                await asyncio.sleep(0)
                 assert futures() == before
                 assert not any(it() for it in left)
                 assert client._driver.io.running_rounds == 0
@@ -312,7 +309,7 @@ def test_futures_and_tasks_are_freed_when_their_rounds_end(run: Run, masters: Lo
 
 
 async def stepped(coroutine: Coroutine[Any, Any, Any], wait: Callable[[Any], Any]) -> Any:
-    """Run it by hand, within a task that waits for each of its futures."""
+    """Drive `coroutine` manually, awaiting `wait(future)` for each future that it yields."""
     try:
         while True:
             future = coroutine.send(None)
@@ -332,7 +329,7 @@ async def as_it_is(future: asyncio.Future[None]) -> None:
 def test_a_task_that_awaits_the_round_future_directly_gets_its_result(
     run: Run, masters: LocalMasters, wait: Callable[[Any], Any]
 ) -> None:
-    """It has to find it resolved, and nobody else may be given it."""
+    """The future must be done when the task resumes, and must not be reused for another round."""
 
     async def main() -> None:
         async with ready(masters) as client:
@@ -385,7 +382,7 @@ def test_the_cancel_message_of_a_cancelled_task_is_freed(run: Run, masters: Loca
 def test_a_task_that_cannot_be_woken_in_a_nested_loop_does_not_break_other_tasks(
     masters: LocalMasters,
 ) -> None:
-    """Some run a loop inside one of its tasks, where asyncio lets no other task run."""
+    """Some programs run the loop from inside a task. asyncio then refuses to run other tasks."""
     problems: list[str] = []
     loop: Any = asyncio.new_event_loop()
     loop.set_exception_handler(lambda _, what: problems.append(str(what["exception"])))
@@ -403,7 +400,7 @@ def test_a_task_that_cannot_be_woken_in_a_nested_loop_does_not_break_other_tasks
             lock = await other
             assert lock
             assert await lock.release()
-            # (It is lost with futures that are resolved by asyncio, too.)
+            # `lost` can never resume. The same would happen with asyncio's own futures.
             lost._log_destroy_pending = False
             lost.get_coro().close()
             assert client._driver.io.running_rounds == 0
@@ -456,7 +453,6 @@ asyncio.run(main())
 def test_the_client_works_with_the_pure_python_future_and_task_classes(
     masters: LocalMasters,
 ) -> None:
-    """As where there are none in C."""
     command = [sys.executable, "-c", OF_PYTHON, *[master.url for master in masters]]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
@@ -469,10 +465,10 @@ def test_an_acquire_succeeds_when_another_call_has_read_its_replies(
     async def main() -> None:
         async with ready(masters, master_timeout=50) as client:
             call = asyncio.ensure_future(client.acquire("res", HOUR))
-            for _ in range(2):  # it begins, and is sent
+            for _ in range(2):  # let the task start and send its commands
                 await asyncio.sleep(0)
             eventually(lambda: all(values_of(masters, "res")))
-            time.sleep(0.1)  # past its time limit
+            time.sleep(0.1)  # block the loop for longer than `master_timeout`
             await client.connect()
             lock = await asyncio.wait_for(call, 1)
             assert lock
@@ -484,7 +480,7 @@ def test_an_acquire_succeeds_when_another_call_has_read_its_replies(
 def test_a_restarted_master_is_reconnected_while_the_loop_is_busy(
     run: Run, masters: LocalMasters
 ) -> None:
-    """Whenever it may be connected again, the answers of the round that wants it are there, too."""
+    """The loop blocks in each round, so a reconnect is due only once the other replies are in."""
 
     async def main() -> None:
         async with aio.Redlock(masters.urls) as client:
@@ -510,7 +506,7 @@ def test_a_restarted_master_is_reconnected_while_the_loop_is_busy(
 def test_a_batch_larger_than_the_socket_buffers_succeeds_while_the_loop_is_busy(
     run: Run, masters: LocalMasters
 ) -> None:
-    """More than sockets take at once; and when they take more, all answers have come."""
+    """When the busy loop can write again, all commands sent so far already have their replies."""
 
     async def keep_busy() -> None:
         while True:
@@ -531,7 +527,6 @@ def test_a_batch_larger_than_the_socket_buffers_succeeds_while_the_loop_is_busy(
 
 
 def test_a_closed_client_is_freed_without_the_garbage_collector(masters: LocalMasters) -> None:
-    """No cycle keeps it: the collector is off."""
 
     async def main() -> weakref.ref[Any]:
         async with ready(masters) as client:
@@ -548,7 +543,6 @@ def test_a_closed_client_is_freed_without_the_garbage_collector(masters: LocalMa
 def test_a_fork_during_an_acquire_raises_in_the_child_and_grants_in_the_parent(
     masters: LocalMasters,
 ) -> None:
-    """The child owns nothing of what its parent is about to get."""
 
     async def main() -> None:
         async with ready(masters) as client:
@@ -577,12 +571,13 @@ def test_a_fork_during_an_acquire_raises_in_the_child_and_grants_in_the_parent(
 def test_a_loop_dropped_with_pending_calls_leaks_no_memory(
     masters: LocalMasters, kind: str
 ) -> None:
-    """Tasks and rounds refer to each other: the garbage collector must see through that."""
+    """Tasks and rounds form reference cycles, which the garbage collector must be able to free."""
 
     def drop(calls: int) -> None:
         threads = thread_count()
         loop = new_loop(kind)
-        loop.set_exception_handler(lambda *_: None)  # "Task was destroyed but it is pending!"
+        # Silence "Task was destroyed but it is pending!".
+        loop.set_exception_handler(lambda *_: None)
         client = aio.Redlock([master.url for master in masters], master_timeout=600_000)
         loop.run_until_complete(client.connect())
         for master in masters:
@@ -592,7 +587,8 @@ def test_a_loop_dropped_with_pending_calls_leaks_no_memory(
             loop.run_until_complete(asyncio.sleep(0.01))
             left.extend(map(weakref.ref, [client, *tasks]))
             loop.close()
-            eventually(lambda: thread_count() <= threads)  # the portable backend's watcher
+            # Wait for the portable backend's polling thread to exit.
+            eventually(lambda: thread_count() <= threads)
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", ResourceWarning)
                 del client, tasks, loop
@@ -610,14 +606,14 @@ def test_a_loop_dropped_with_pending_calls_leaks_no_memory(
         left.clear()
         drop(100)
         assert [it() for it in left if it() is not None] == []
-    assert sys.getallocatedblocks() - before < 300  # one for each call would be 500
+    assert sys.getallocatedblocks() - before < 300  # leaking one block per call would add 500
 
 
 @pytest.mark.parametrize("verb", ["acquire", "acquire_many"])
 def test_an_unreferenced_task_is_not_collected_while_it_waits_for_replies(
     run: Run, masters: LocalMasters, verb: str
 ) -> None:
-    """asyncio itself holds tasks weakly; whoever has them wait has to keep them alive."""
+    """asyncio refers to tasks only weakly, so the client must keep a waiting task alive."""
 
     async def main() -> None:
         got: list[Any] = []

@@ -1,4 +1,4 @@
-"""Many tasks, a loop that is never blocked, and what a body under `async with` may do."""
+"""Many concurrent tasks, the event loop's responsiveness, and exits from `async with` blocks."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ WALL_GAP_MS = GAP_MS + 60
 
 
 def own_time() -> float:
-    """A clock that stops while this thread waits for a CPU, where the system tells that."""
+    """Return monotonic seconds, minus this thread's time in the run queue if Linux reports it."""
     with contextlib.suppress(OSError), open("/proc/thread-self/schedstat") as file:
         return time.monotonic() - int(file.read().split()[1]) / 1e9
     return time.monotonic()
@@ -49,9 +49,7 @@ def own_time() -> float:
 
 @asynccontextmanager
 async def watched() -> AsyncIterator[list[tuple[float, float]]]:
-    """Ticks every 5 ms meanwhile: how long each took to come, and how much of it the thread has
-    computed, in ms.
-    """
+    """Run a task that ticks every 5 ms. Yield a list of each tick's (wall ms, CPU ms)."""
     late: list[tuple[float, float]] = []
 
     async def tick() -> None:
@@ -67,7 +65,7 @@ async def watched() -> AsyncIterator[list[tuple[float, float]]]:
 
 
 async def contend(client: aio.Redlock, tasks: int, seconds: float) -> None:
-    """So many tasks acquire and release, whatever comes of it."""
+    """Acquire and release locks in `tasks` tasks for `seconds`, ignoring failures."""
     until = asyncio.get_running_loop().time() + seconds
 
     async def one(i: int) -> None:
@@ -89,10 +87,7 @@ async def contend(client: aio.Redlock, tasks: int, seconds: float) -> None:
 def test_the_loop_is_never_blocked_by_hung_or_dead_masters(
     run: Run, make_local_masters: MakeLocalMasters, make_fake: MakeFake, fault: str
 ) -> None:
-    """Two hundred tasks while masters hang, are gone, take no connection, or say nothing.
-
-    The best of three runs is compared: what blocks would be in each, what the machine does in one.
-    """
+    """The best of three runs counts: a blocking call delays every run, but system noise is rare."""
     masters = make_local_masters(3)
     holding = contextlib.ExitStack()
     places: list[Any] = [master.url for master in masters]
@@ -140,7 +135,7 @@ def test_cancelling_half_of_2000_queued_acquires_lets_the_rest_succeed(
     async def main() -> None:
         async with ready(masters, master_timeout=5000) as client:
             for master in masters:
-                master.pause()  # or the first tasks may be done before they are cancelled
+                master.pause()  # otherwise the first tasks may finish before they are cancelled
             tasks = [asyncio.ensure_future(client.acquire(f"r{i}", HOUR)) for i in range(2000)]
             await asyncio.sleep(0)
             for task in tasks[1::2]:
@@ -162,7 +157,7 @@ def test_cancelling_half_of_2000_queued_acquires_lets_the_rest_succeed(
 def test_queued_tasks_raise_no_quorum_within_their_own_time_limits_in_an_outage(
     run, make_local_masters, connected
 ):
-    """Each 1,024 tasks would otherwise wait for those before them, 2 s at a time."""
+    """Only 1,024 rounds run at once. Queued tasks must not wait 2 s for each earlier group."""
     masters = make_local_masters(1)
     failed = []
 
@@ -216,13 +211,12 @@ def test_rounds_queued_beyond_the_concurrency_limit_record_their_request_time(
 def test_ten_thousand_tasks_all_finish_and_their_memory_is_freed(
     run: Run, masters: LocalMasters, distinct: bool
 ) -> None:
-    """For one lock or for distinct ones: all finish, and memory returns."""
 
     async def main() -> None:
         async with ready(masters, master_timeout=10_000, retry_delay=500) as client:
 
             async def one(i: int) -> bool:
-                # For one lock, all but some find it taken in the end; nobody is refused otherwise.
+                # With a shared name most tasks time out. With distinct names all succeed.
                 name = f"res {i}" if distinct else "res"
                 lock = await client.acquire(name, HOUR, wait=math.inf if distinct else 2000)
                 return lock is not None and await lock.release()
@@ -243,7 +237,8 @@ def test_ten_thousand_tasks_all_finish_and_their_memory_is_freed(
             # asyncio's table of all tasks has a size that depends on the earlier tests.
             ours = snapshot.filter_traces([tracemalloc.Filter(False, "*/_weakrefset.py")])
             size = sum(trace.size for trace in ours.traces)
-            assert size < 2_000_000, ours.statistics("lineno")[:5]  # a round of each would be 10 MB
+            # Leaking one round per task would add 10 MB.
+            assert size < 2_000_000, ours.statistics("lineno")[:5]
             assert client._driver.io.running_rounds == 0
 
     run(main())
@@ -252,7 +247,6 @@ def test_ten_thousand_tasks_all_finish_and_their_memory_is_freed(
 def test_concurrent_extends_of_one_lock_all_succeed_and_the_last_ttl_applies(
     run: Run, masters: LocalMasters
 ) -> None:
-    """The last one that was asked for is what counts."""
 
     async def main() -> None:
         async with ready(masters) as client:
@@ -268,7 +262,7 @@ def test_concurrent_extends_of_one_lock_all_succeed_and_the_last_ttl_applies(
 
 @pytest.mark.extra
 def test_a_stalled_loop_causes_no_timeout_and_no_reconnect(run: Run, masters: LocalMasters) -> None:
-    """Something else keeps the loop for longer than a round may take, at every point of one."""
+    """The loop is blocked for longer than `master_timeout`, at each step of an acquire in turn."""
 
     async def main() -> None:
         async with ready(masters, master_timeout=SHORT_TIMEOUT_MS) as client:
@@ -286,7 +280,7 @@ def test_a_stalled_loop_causes_no_timeout_and_no_reconnect(run: Run, masters: Lo
     run(main())
 
 
-# -- bodies --------------------------------------------------------------------------------------
+# -- leaving an `async with` block ---------------------------------------------------------------
 
 
 @pytest.mark.case("C109")
@@ -319,10 +313,10 @@ def test_a_block_releases_its_lock_when_cancelled_or_when_its_coroutine_is_close
             await generator.aclose()  # type: ignore[attr-defined]
             await soon(lambda: are_clean(masters))
 
-            # GeneratorExit, where nothing may be awaited any more.
+            # Closing a coroutine raises GeneratorExit, so the block must release without awaiting.
             entered.clear()
             coroutine = work()
-            while not entered.is_set():  # stepped by hand, as a task would
+            while not entered.is_set():  # drive the coroutine manually, as a task would
                 future = coroutine.send(None)
                 future._asyncio_future_blocking = False
                 if not entered.is_set():

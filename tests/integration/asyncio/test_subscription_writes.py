@@ -1,4 +1,4 @@
-"""The subscription changes of one loop iteration share a write, and none is lost with its loop."""
+"""Subscription changes of one loop iteration share a write, and survive if the loop closes."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

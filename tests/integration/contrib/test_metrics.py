@@ -1,4 +1,4 @@
-"""What clients count and time, and how Prometheus, OpenTelemetry and logs have it."""
+"""The client's counters and timings, in `stats()`, Prometheus, OpenTelemetry and the log."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ DOCS = Path(__file__).resolve().parents[3] / "docs"
 
 
 def check(times: dict[str, Any], count: int, least_ms: float, most_ms: float) -> None:
-    """There are so many times, in buckets for what took at least, and at most, so long."""
+    """Assert that the histogram `times` has `count` samples between `least_ms` and `most_ms`."""
     assert times["count"] == count
     assert count * least_ms <= times["sum"] <= count * most_ms
     if count:
@@ -78,14 +78,15 @@ def test_stats_has_histograms_of_acquire_time_validity_and_round_trips(
     check(stats["waited_ms"], 0, 0, 0)
     for row in stats["masters"]:
         times = row["round_trip_ms"]
-        assert times["count"] + row["late"] == 5  # the second try is deleted, besides
+        # Four calls, plus the delete that follows the refused acquire.
+        assert times["count"] + row["late"] == 5
         check(times, times["count"], 20, watch.ms)
-    # Two answers decide each round.
+    # Each of the four calls needs replies from at least two masters.
     assert sum(row["round_trip_ms"]["count"] for row in stats["masters"]) >= 8
 
 
 def test_stats_records_the_wait_time_of_each_contended_acquire(client: Redlock) -> None:
-    for pause_s in (0.05, 0):  # the second time the lock may be handed on
+    for pause_s in (0.05, 0):  # without a pause, the lock may be handed over locally
         lock = client.acquire("res", HOUR)
         assert lock
         with ThreadPoolExecutor(1) as pool:
@@ -105,7 +106,6 @@ def test_stats_records_the_wait_time_of_each_contended_acquire(client: Redlock) 
 def test_stats_records_an_acquire_time_for_each_lock_of_a_batch(
     client: Redlock, masters: LocalMasters
 ) -> None:
-    """Each lock counts, as in the other figures."""
     occupy(masters, "taken")
     assert not all(client.acquire_many(["a", "b", "taken"], HOUR))
     stats = client.stats()
@@ -134,7 +134,7 @@ def test_a_cancelled_release_is_counted_as_released(masters: LocalMasters) -> No
 
 
 def scrape(port: int) -> dict[tuple[str, ...], float]:
-    """What prometheus-client serves there: the name and labels of each sample, and its value."""
+    """Fetch the metrics on `port`, as a dict from (sample name, *label values) to value."""
     with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=10) as answer:
         families = text_string_to_metric_families(answer.read().decode())
         return {
@@ -145,7 +145,7 @@ def scrape(port: int) -> dict[tuple[str, ...], float]:
 
 
 def serve(clients: Any) -> Any:
-    """Has these clients' metrics served: (server, its thread)."""
+    """Serve the metrics of `clients` over HTTP. Return the server and its thread."""
     registry = prometheus_client.CollectorRegistry(auto_describe=True)
     registry.register(Collector(clients))
     return prometheus_client.start_http_server(0, "127.0.0.1", registry)
@@ -153,7 +153,7 @@ def serve(clients: Any) -> Any:
 
 @pytest.fixture
 def served(masters: LocalMasters) -> Iterator[tuple[Any, dict[str, Any]]]:
-    """A port with the metrics of the clients in a dict."""
+    """Yield a metrics server's port and a dict, to which a test adds the clients to export."""
     clients: dict[str, Any] = {}
     server, thread = serve(clients)
     yield server.server_port, clients
@@ -167,7 +167,8 @@ def test_a_prometheus_scrape_has_the_stats_of_each_client(
 ) -> None:
     port, clients = served
     clients["orders"] = client = make_client(masters)
-    clients["mail"] = redlock_fast.asyncio.Redlock(masters.urls[0])  # not used yet
+    # A client that has never connected.
+    clients["mail"] = redlock_fast.asyncio.Redlock(masters.urls[0])
     for _ in range(3):
         pair(client)
     eventually(lambda: all(row["in_flight"] == 0 for row in client.stats()["masters"]))
@@ -222,7 +223,7 @@ def test_databases_of_one_server_have_separate_series(masters):
 def test_the_documented_prometheus_setup_exports_metrics_from_forked_workers(
     masters: LocalMasters,
 ) -> None:
-    """That of metrics.md: an application, and two workers that it forks."""
+    """Run the example of docs/operations/metrics.md in a parent and two forked workers."""
     page = (DOCS / "operations/metrics.md").read_text()
     files = re.findall(r"<!-- file: \S+ -->\n```python\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
     code = "\n".join(files)
@@ -271,7 +272,7 @@ def test_the_documented_dashboard_and_alerts_use_only_exported_metrics(served, c
 
 
 class Telemetry:
-    """What the SDK has received."""
+    """An in-memory OpenTelemetry SDK that collects spans and metrics."""
 
     def __init__(self) -> None:
         self.spans = InMemorySpanExporter()
@@ -293,7 +294,7 @@ class Telemetry:
         return {metric.name: metric for metric in scope.metrics}
 
     def names(self) -> list[tuple[str, Any]]:
-        """The spans that have ended since the last time: their names and outcomes."""
+        """Return (name, outcome) of each span that has ended since the previous call."""
         spans = self.spans.get_finished_spans()
         self.spans.clear()
         return [(span.name, (span.attributes or {}).get("redlock.outcome")) for span in spans]
@@ -409,7 +410,7 @@ def test_asyncio_locks_emit_acquire_and_hold_spans(
                 async with client.lock("res") as lock:
                     vacate(masters, "res")
                     assert not await lock.extend()
-                    await asyncio.sleep(60)  # until it is cancelled
+                    await asyncio.sleep(60)  # the loss cancels this sleep
             assert await client.acquire("res", HOUR)
             assert await client.acquire("res", HOUR, wait=0) is None
 
@@ -528,5 +529,5 @@ def test_log_records_have_master_outcome_and_resource_attributes(
     assert failure.redlock_master == masters.addresses[0]
     assert failure.redlock_outcome in {"closed", "refused"}
     caplog.clear()
-    assert client.acquire("res", HOUR, renew=True)  # dropped, which is logged
+    assert client.acquire("res", HOUR, renew=True)  # discarding a renewed lock is logged
     assert {record.__dict__["redlock_resource"] for record in caplog.records} == {"res"}

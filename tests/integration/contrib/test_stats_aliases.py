@@ -26,7 +26,7 @@ def test_a_grant_to_a_waiter_is_counted_under_the_stats_key_and_its_alias(
             assert waiter.result().release()
         return client.stats()[key]
 
-    # A release that comes too late for a hand-over, or before the subscription, counts as neither.
+    # Retry, because a release may be too late for a hand-over, or precede the subscription.
     eventually(pass_a_lock, 30)
 
     stats = client.stats()

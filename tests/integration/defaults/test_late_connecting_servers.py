@@ -22,7 +22,7 @@ from redlock_fast import Redlock
 
 @pytest.fixture
 def late(masters, make_tls_front, make_proxy):
-    """A proxy before the third server that holds its TLS handshakes until `heal`."""
+    """A proxy in front of the third server that stalls TLS handshakes until `heal()`."""
     proxy = make_proxy(make_tls_front(masters[2]))
     proxy.down.holding = True
     return proxy

@@ -35,7 +35,7 @@ async def result_of(value):
 
 
 class Program(AsyncExitStack):
-    """What a job needs to call either sync or asyncio code, and to clean up."""
+    """A job's environment: calls sync or asyncio code after a network stall, and closes clients."""
 
     def __init__(self, name, relays, stall_ms):
         super().__init__()
@@ -150,7 +150,7 @@ async def renewed(facade, program):
     client = program.closing(facade.Redlock(program.urls))
     context = client.lock(program.name)
     lock = await program.enter(context)
-    for _ in range(11):  # past the default ttl
+    for _ in range(11):  # hold the lock for longer than the default ttl of 10 s
         await program.call(asyncio.sleep, 1)
     assert await program.call(client.owned, lock)
     await program.exit(context)
@@ -170,7 +170,10 @@ NATIVE = for_both_facades(
 
 
 def subclass(kind):
-    """The originals store scripts on their class, which would keep a client for later tests."""
+    """Return a throwaway subclass of the lock class `kind`.
+
+    The original libraries cache scripts on the class, which would leak a client into later tests.
+    """
     return type(kind.__name__, (kind,), {"__slots__": ()})
 
 
@@ -246,7 +249,7 @@ DROP_INS = (
 
 
 class Custom:
-    """Makes a client that a drop-in must not bypass."""
+    """A mixin that overrides `execute_command`, so drop-ins must send through the user's client."""
 
     def execute_command(self, *args, **options):
         return super().execute_command(*args, **options)
@@ -267,7 +270,7 @@ DIRECT = {
 
 
 def wait_for_spare_cpu(net):
-    """Wait until the relays' thread is prompt, or for 2 s.
+    """Wait up to 2 s until the thread that runs the relays responds without delay.
 
     All relays share that thread, and the GIL with the jobs. If jobs start faster than it completes
     their TLS handshakes, it adds stalls of seconds, which are outages and not this test's subject.

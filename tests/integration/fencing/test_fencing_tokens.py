@@ -1,4 +1,4 @@
-"""`fence=True`: a number for each holder of a lock, larger than those of all before."""
+"""`fence=True` gives each holder of a lock a larger fencing token than all earlier holders."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def masters(make_local_masters: MakeLocalMasters) -> LocalMasters:
 
 @pytest.fixture
 def make(masters: LocalMasters, make_client: MakeClient) -> Any:
-    """Makes clients of masters that vote and count."""
+    """Enroll the masters, so that they skip the quarantine, and return a client factory."""
     make_client(masters, quarantine=True, max_ttl=TTL).enroll()
     return lambda **more: make_client(masters, quarantine=True, max_ttl=TTL, **more)
 
@@ -61,7 +61,6 @@ def test_each_holder_gets_a_larger_fencing_token_than_the_last(make: Any) -> Non
 def test_when_counters_differ_the_largest_is_written_back_to_a_quorum(
     make: Any, masters: LocalMasters
 ) -> None:
-    """The largest count is written back, so that no quorum is without it."""
     far = 2**52
     count_to(masters, far, 5, 7)
     occupy([masters[2]], "a")
@@ -70,7 +69,8 @@ def test_when_counters_differ_the_largest_is_written_back_to_a_quorum(
 
     count_to(masters, far, 5, 7)
     occupy([masters[0]], "b")
-    assert make().acquire("b", TTL, fence=True).fence < far  # its quorum has not heard of it
+    # The only master with the large counter is not in this lock's quorum.
+    assert make().acquire("b", TTL, fence=True).fence < far
 
 
 HOLDER = """
@@ -93,7 +93,7 @@ with sqlite3.connect(file) as db:
 def test_the_late_write_of_a_paused_holder_is_refused_only_if_its_fence_is_checked(
     make: Any, masters: LocalMasters, tmp_path: Path, condition: str, written: str, last: str
 ) -> None:
-    """It writes after its lock has ended. Without a look at the fence that destroys newer data."""
+    """The holder writes after its lock has expired, which could overwrite newer data."""
     file = tmp_path / "db"
     db = sqlite3.connect(file)
     db.execute("CREATE TABLE account (writer, fence)")
@@ -116,7 +116,7 @@ def test_the_late_write_of_a_paused_holder_is_refused_only_if_its_fence_is_check
 
 
 def test_waiters_of_one_client_get_strictly_increasing_fencing_tokens(make: Any) -> None:
-    """A lock with a fence does not go from caller to caller without the masters."""
+    """A fenced lock is never handed over locally, since only the masters can issue a new token."""
     client = make()
     found = []
 
@@ -178,7 +178,7 @@ def test_a_fenced_acquire_returns_none_while_the_lock_is_held(
 def test_fence_from_clock_keeps_tokens_increasing_across_a_restart_of_the_only_master(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
-    """It has no others to learn from."""
+    """With one master, no other server can restore the counter that the restart loses."""
     masters = make_local_masters(1)
 
     def acquire() -> Any:
@@ -212,7 +212,7 @@ def test_each_lock_of_a_batch_gets_a_distinct_larger_fencing_token(
 def test_adopt_gives_a_larger_fencing_token_than_the_previous_holder_had(
     make: Any, masters: LocalMasters
 ) -> None:
-    occupy([masters[2]], "res")  # so that every quorum has the server with the largest count
+    occupy([masters[2]], "res")  # force master 0, which gets the largest counter, into the quorum
     lock = make().acquire("res", TTL, fence=True)
     first = lock.fence
     token = lock.detach()
@@ -228,8 +228,8 @@ def test_adopt_gives_a_larger_fencing_token_than_the_previous_holder_had(
 def test_two_concurrent_adopts_get_different_fencing_tokens(
     make: Any, masters: LocalMasters
 ) -> None:
-    """Each master numbers them, and perhaps not in the same order."""
-    count_to(masters, *[2**52] * 3)  # so that no clock tells the clients apart
+    """The masters may run the two adopts, and increment their counters, in different orders."""
+    count_to(masters, *[2**52] * 3)  # exceed the clock's value, so that only counters decide
     client, *others = make(), make(), make()
     for i in range(300):
         token = client.acquire(f"{i}", TTL, fence=True).detach()
@@ -240,7 +240,7 @@ def test_two_concurrent_adopts_get_different_fencing_tokens(
 
 
 def test_a_fenced_adopt_whose_validity_runs_out_repeats_its_round(make: Any) -> None:
-    """It is extended anew, and numbered anew."""
+    """The second round extends the key again, and gets a new fencing token."""
     client = make()
     token = client.acquire("res", TTL).detach().encode()
     steps = client._plan_adopt("res", token, TTL, True)
@@ -257,7 +257,7 @@ def test_a_fenced_adopt_whose_validity_runs_out_repeats_its_round(make: Any) -> 
 def test_short_lived_clients_restore_the_counters_during_a_rolling_restart(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
-    """Each takes one lock. Masters get their counts back all the same, in time for the next one."""
+    """Each client acquires only one lock, yet every counter is restored before the next restart."""
     masters = make_local_masters(3)
 
     def make() -> Any:
@@ -284,7 +284,7 @@ def test_short_lived_clients_restore_the_counters_during_a_rolling_restart(
 def test_100_000_fencing_tokens_increase_in_the_order_of_their_holders(
     make: Any, masters: LocalMasters
 ) -> None:
-    """16 clients want 64 names, while now and then a count jumps ahead, or a lock expires."""
+    """16 clients compete for 64 names, while counters jump ahead and keys vanish at random."""
     found: list[list[int]] = [[] for _ in range(64)]
     least = 100_000
 
@@ -300,7 +300,8 @@ def test_100_000_fencing_tokens_increase_in_the_order_of_their_holders(
             if random.random() < 0.001:
                 masters[random.randrange(3)].command("INCRBY", COUNT_KEY, 1_000_000)
             if random.random() < 0.001:
-                masters[random.randrange(3)].command("DEL", f"{name}")  # as if it had expired there
+                # Simulate early expiry on one master.
+                masters[random.randrange(3)].command("DEL", f"{name}")
             lock.release()
 
     with ThreadPoolExecutor(16) as pool:

@@ -1,4 +1,4 @@
-"""`quarantine=True`: masters that may have lost their keys have no vote until all would be over."""
+"""`quarantine=True`: a master that may have lost keys has no vote until they would have expired."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ def masters(make_local_masters: MakeLocalMasters) -> LocalMasters:
 
 @pytest.fixture
 def make(masters: LocalMasters, make_client: MakeClient) -> Any:
-    """Makes a client with a quarantine."""
+    """Return a factory of clients with `quarantine=True`."""
     return lambda **more: make_client(masters, quarantine=True, max_ttl=TTL, **more)
 
 
 @pytest.fixture
 def client(make: Any) -> Any:
-    """The same; its masters vote."""
+    """A client with `quarantine=True`, whose masters are enrolled and so can vote at once."""
     client = make()
     client.enroll()
     return client
@@ -53,7 +53,7 @@ def test_masters_vote_without_a_quarantine_delay_after_enroll(client: Any, make:
     assert lock.extend()
     assert make().acquire("res", TTL, wait=0) is None
     assert lock.release()
-    client.enroll()  # again: nothing to do
+    client.enroll()  # enrolling a second time is harmless
 
 
 def forget(masters: LocalMasters, how: str) -> None:
@@ -91,7 +91,7 @@ def test_a_master_that_lost_its_keys_allows_two_holders_only_without_quarantine(
 
 
 def test_a_promoted_replica_is_quarantined(client: Any, masters: LocalMasters) -> None:
-    """It knows none of the locks that were granted at its address."""
+    """The replica's own lock keys were discarded when it synchronized with its primary."""
     masters[0].command("CONFIG", "SET", "repl-diskless-sync-delay", 0)
     replica = masters[1]
     replica.command("REPLICAOF", "127.0.0.1", masters[0].port)
@@ -150,7 +150,6 @@ def test_random_restarts_cause_overlapping_holders_only_without_quarantine(
 def test_a_quarantined_master_does_not_vote_for_an_extension_or_get_the_key_back(
     client: Any, masters: LocalMasters
 ) -> None:
-    """Its vote would prove nothing, and it does not get the key again."""
     lock = client.acquire("res", TTL)
     masters.restart(1)
     assert lock.extend()
@@ -181,7 +180,7 @@ def test_a_ttl_above_max_ttl_or_a_different_max_ttl_is_refused(
 
 
 def test_acquire_and_release_work_after_script_flush(client: Any, masters: LocalMasters) -> None:
-    """It is sent again, but never behind its own deletion."""
+    """A script is resent after NOSCRIPT, but an acquire must never be resent after its delete."""
     for _ in range(3):
         lock = client.acquire("res", TTL)
         assert lock.release()
@@ -207,7 +206,7 @@ def test_enroll_without_quarantine_raises_value_error(
 def test_quarantine_works_with_the_documented_minimal_acl(
     make_client: MakeClient, masters: LocalMasters
 ) -> None:
-    """As docs/operations/permissions.md has it."""
+    """The rules are those of docs/operations/permissions.md."""
     rules = ["~res", "~redlock_fast:*", "+set", "+get", "+del", "+pexpire", "+eval", "+evalsha"]
     rules += ["+mget", "+pttl", "+info"]
     for master in masters:

@@ -15,7 +15,7 @@ from support.helpers import HOUR, are_clean, eventually, in_child, keys_of, ms, 
 
 from redlock_fast import ClosedError, LockLost, NoQuorum, NotAcquired
 
-# How to make a context for "res", and the key whose holder keeps it waiting.
+# For each kind: a factory of its context manager, and a key that a rival can hold to block it.
 KINDS = {
     "group": (lambda client, **options: client.lock_all(["z", "res", "a"], **options), "res"),
     "permit": (lambda client, **options: client.semaphore("res", 1, **options), "res:permit:0"),
@@ -146,7 +146,7 @@ def test_an_interrupt_during_the_wait_leaves_no_key_or_client_state(masters, cli
         signal.setitimer(signal.ITIMER_REAL, 0.01)
 
     def wait():
-        gc.disable()  # a finalizer would swallow the one exception, and the wait has no limit
+        gc.disable()  # a finalizer could swallow the only interrupt, and the wait would never end
         signal.signal(signal.SIGALRM, interrupt)
         signal.setitimer(signal.ITIMER_REAL, 0.02)
         with pytest.raises(KeyboardInterrupt), make(client, ttl=HOUR, wait=math.inf):

@@ -1,4 +1,4 @@
-"""`lock_all()`: all names or none."""
+"""`lock_all()` acquires either all of its names or none of them."""
 
 import asyncio
 import itertools

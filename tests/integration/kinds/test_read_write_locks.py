@@ -99,7 +99,9 @@ def test_an_endless_wait_for_a_plain_lock_inside_its_read_lock_logs_a_deadlock_w
 def test_a_read_lock_stays_held_when_the_server_clock_jumps_ahead(masters, make_client):
     client = make_client([masters[0]])
     with client.read_lock("res", HOUR) as lock:
-        masters[0].command("ZINCRBY", "res", -2 * HOUR, lock.token)  # MIGRATE keeps only the ttl
+        # Simulate MIGRATE to a server whose clock is ahead: the key keeps its ttl, but the reader's
+        # expiry time is in the past.
+        masters[0].command("ZINCRBY", "res", -2 * HOUR, lock.token)
         with client.read_lock("res"):
             pass
         assert client.acquire("res", HOUR) is None

@@ -74,7 +74,7 @@ def test_reentry_is_refused_for_a_non_reentrant_block_or_in_a_forked_child(clien
 def test_a_new_thread_cannot_reenter_the_lock_of_a_thread_that_has_ended(client):
     context = reentrant(client)
     for step in context.__enter__, *[lambda: is_refused(reentrant(client))] * 5:
-        with ThreadPoolExecutor(1) as pool:  # such threads mostly get the same number
+        with ThreadPoolExecutor(1) as pool:  # successive threads usually reuse one thread ID
             pool.submit(step).result()
     context.__exit__(None, None, None)
     assert not client.locked("res")

@@ -1,4 +1,4 @@
-"""`semaphore()`: at most so many holders."""
+"""`semaphore()` limits the number of concurrent holders."""
 
 import math
 import threading
@@ -114,7 +114,7 @@ def test_a_waiter_changes_its_subscriptions_to_all_permits_in_one_write(api, mas
     holder, waiter = api.client(masters), api.client(masters)
     for permit in range(1, 40):
         occupy(masters, f"s:permit:{permit}")
-    wait_for_a_permit()  # connects
+    wait_for_a_permit()  # warm-up, which opens the connections
     assert wait_for_a_permit() < 20 * len(masters)
 
 
@@ -126,4 +126,4 @@ def test_a_wait_with_a_limit_polls_less_and_less_often(api, make_local_masters):
     refresh_stats(servers)
     with pytest.raises(NotAcquired):
         api.call(api.within, client.semaphore("s", 1, wait=2000), pytest.fail)
-    assert 0 < calls_of(servers[0])["set"] < 100  # up to 400 at its first pace
+    assert 0 < calls_of(servers[0])["set"] < 100  # the initial polling rate would give up to 400

@@ -1,4 +1,4 @@
-"""Connections that are never made, end half way, or are refused: on real sockets."""
+"""Connections that time out, close midway or are refused, on real sockets."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from support.helpers import (
 from redlock_fast import NoQuorum, Redlock
 from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 
-# -- never made --------------------------------------------------------------------------------
+# -- connections that time out -----------------------------------------------------------------
 
 
 @pytest.mark.case("C41")
@@ -61,7 +61,7 @@ def _use_beside(
         for turn in range(50):
             pair(client, f"res:{turn}", wait=5000)
     assert watch.ms < 50 * SHORT_TIMEOUT_MS / 4 + SLACK_MS
-    # Noticed by whoever calls.
+    # The client notices the connect timeout only during a call.
     eventually(lambda: fails_with(client, 2, "timeout"))
 
     fake = make_fake()
@@ -74,14 +74,13 @@ def _used(client: Redlock, fake: Any) -> bool:
     return bool(fake.named("SET"))
 
 
-# -- end half way --------------------------------------------------------------------------------
+# -- connections that close midway ---------------------------------------------------------------
 
 
 @pytest.mark.case("C44")
 def test_a_half_closed_connection_fails_the_call_at_once_without_a_busy_loop(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
-    """At once, and without turning in circles while the other half stays open."""
     fakes = [make_fake(lambda c, _: HALF if c[0] == b"SET" else PASS) for _ in range(3)]
     client = make_client(fakes, master_timeout=5000, retry_delay=100)
 
@@ -97,7 +96,7 @@ def test_a_half_closed_connection_fails_the_call_at_once_without_a_busy_loop(
     assert time.process_time() - cpu < 0.5
 
 
-# -- refused -------------------------------------------------------------------------------------
+# -- refused connections -------------------------------------------------------------------------
 
 
 NO_ROOM = b"-ERR max number of clients reached\r\n"
@@ -105,7 +104,7 @@ NO_ROOM = b"-ERR max number of clients reached\r\n"
 
 @contextlib.contextmanager
 def _full(master: LocalMaster) -> Iterator[Callable[[str], int]]:
-    """There is room for no other client; gives a function that reads a number from INFO."""
+    """Fill the server up to `maxclients`. Yield a function that reads a numeric INFO field."""
     master.command("CONFIG", "SET", "maxclients", "2")
     with contextlib.ExitStack() as stack:
         for _ in range(2):
@@ -153,7 +152,7 @@ def test_a_master_at_maxclients_fails_no_call_and_is_reconnected_later(
 def test_a_thousand_refused_connections_leak_no_descriptors(
     make_local_masters: MakeLocalMasters, make_fake: MakeFake, make_client: MakeClient, real: bool
 ) -> None:
-    """A thousand connections that come to nothing: 20 of each of 50 clients, which take turns."""
+    """50 clients take turns, until the third master has refused each of them 20 times."""
     masters = make_local_masters(3)
     with contextlib.ExitStack() as stack:
         if real:
@@ -167,7 +166,8 @@ def test_a_thousand_refused_connections_leak_no_descriptors(
         while any(sum(state_of(c, 2)["errors"].values()) < 20 for c in clients):
             for i, client in enumerate(clients):
                 pair(client, f"res:{i}", wait=5000)
-            # Each has a poller and its wake-up descriptor, two masters, and perhaps an attempt.
+            # Per client: a poller, its wake-up descriptor, two connections, and perhaps a third
+            # that is about to be refused.
             assert len(descriptors()) <= before + 50 * 5
             assert time.monotonic() < end
             time.sleep(0.005)
@@ -194,14 +194,13 @@ def test_a_thousand_refused_connections_leak_no_descriptors(
     eventually(lambda: are_clean(masters))
 
 
-# -- both directions full --------------------------------------------------------------------------
+# -- socket buffers that are full in both directions -----------------------------------------------
 
 
 class _Stubborn:
-    """Answers scripts with 200 bytes each, and reads no more while its answers cannot leave.
+    """A fake server that sends 200-byte replies to scripts, and stops reading while it cannot send.
 
-    Attributes:
-        counts: how many commands of each name came; the stream was exact if all are there.
+    `counts` has the number of commands received by name, which shows whether any were lost.
     """
 
     def __init__(self) -> None:
@@ -246,7 +245,7 @@ class _Stubborn:
 def test_a_batch_that_fills_the_socket_buffers_in_both_directions_does_not_deadlock(
     make_client: MakeClient, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    """A batch of releases whose answers, longer than the commands, fill the way back."""
+    """The replies are longer than the release commands, so they fill the receive buffers too."""
     fakes = [_Stubborn() for _ in range(3)]
     client = make_client([fake.url for fake in fakes], master_timeout=5000)
     names = [f"res:{i}" for i in range(count)]
@@ -259,16 +258,16 @@ def test_a_batch_that_fills_the_socket_buffers_in_both_directions_does_not_deadl
     for fake in fakes:
         fake.thread.join(20)
         assert not fake.thread.is_alive()
-    # Two decided; the third gets all the same what the others got.
+    # At least a quorum has received every release. The third master may lag.
     whole = [fake for fake in fakes if len(fake.keys) == count]
     assert len(whole) >= 2
     for fake in whole:
         assert fake.keys == {name.encode() for name in names}
-    # (One that lagged when the others had granted all was not sent the last SETs.)
+    # A master that was lagging when the quorum had granted all locks is not sent the last SETs.
     assert sum(fake.counts[b"SET"] == count for fake in fakes) >= 2
 
 
-# -- what is left behind ---------------------------------------------------------------------------
+# -- the server's script cache ---------------------------------------------------------------------
 
 
 @pytest.mark.case("C157")

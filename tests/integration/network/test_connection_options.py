@@ -1,4 +1,4 @@
-"""Other ways to a master: unix sockets, IPv6, users and databases."""
+"""Connecting through Unix sockets and IPv6, as an ACL user, and to other databases."""
 
 from __future__ import annotations
 
@@ -172,11 +172,11 @@ def test_locks_stay_in_the_configured_database_across_a_reconnect(
     lock = client.acquire("res", HOUR)
 
     assert lock
-    assert are_clean(masters)  # database 0
+    assert are_clean(masters)  # database 0 has no keys
     eventually(lambda: all(b"db3:keys=1" in m.command("INFO", "keyspace") for m in masters))
-    assert plain.acquire("res", HOUR)  # another key
+    assert plain.acquire("res", HOUR)  # the same name in database 0 is a different lock
     assert client.extend(lock)
-    # And after a reconnection, too.
+    # New connections must select database 3 again.
     for master in masters:
         master.command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
     assert eventually(lambda: _is_extended(client, lock))
@@ -205,7 +205,7 @@ def test_a_database_that_does_not_exist_gives_a_config_error(
 def test_three_databases_of_one_server_form_a_quorum(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """They are different masters by their address; that it is unwise is another matter."""
+    """Each database counts as a master, although this setup tolerates no server failure."""
     client = make_client([f"redis://127.0.0.1:{masters.ports[0]}/{db}" for db in range(3)])
     lock = client.acquire("res", HOUR)
     assert lock

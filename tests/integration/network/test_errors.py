@@ -1,4 +1,4 @@
-"""Masters that cannot be used: what is said about it, what is not, and that nothing leaks."""
+"""Unusable masters: errors name the cause, reveal no secret, and leak no descriptor."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def test_the_token_appears_in_no_repr_error_stats_or_log(
     assert "\r" not in text
 
 
-# -- what is no master -------------------------------------------------------------------------
+# -- servers that violate the protocol ---------------------------------------------------------
 
 
 @pytest.mark.case("C62")
@@ -165,23 +165,23 @@ def test_a_master_that_replies_with_http_gets_a_protocol_error_and_is_outvoted(
     row = state_of(client, 2)
     assert row["errors"].keys() == {"PROTO"}
     assert "HTTP" in row["cause"]
-    # (What comes after the last call is looked at by the next one.)
+    # Keep calling, because the client may read the last bad reply only during its next call.
     eventually(lambda: client.locked("res") or fake.open == 0)
 
 
 def test_unsolicited_bytes_are_not_taken_as_the_reply_to_the_next_command(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
-    """The link is closed before anything is booked wrongly."""
+    """The client closes the connection before it can match those bytes to a command."""
     fakes = [make_fake() for _ in range(3)]
     client = make_client(fakes)
     lock = client.acquire("res", HOUR)
     assert lock
     assert client.extend(lock)
     for fake in fakes:
-        fake.data.clear()  # nobody has the lock any more
+        fake.data.clear()  # the correct reply to `owned` is now 0
         fake.say(b":1\r\n")
-    time.sleep(0.02)  # looked for after 5 ms of idleness
+    time.sleep(0.02)  # a connection that has been idle for 5 ms is checked before use
 
     assert eventually(lambda: client.owned(lock) is False)
     assert client.release(lock) is False
@@ -198,13 +198,14 @@ def test_a_hung_handshake_is_replaced_by_a_new_connection_after_connect_timeout(
             client.acquire("res", HOUR)
         assert watch.ms <= SHORT_TIMEOUT_MS + SLACK_MS
         words |= set(outcomes(caught.value))
-    assert outcomes(caught.value) == ["timeout"]  # not "connecting", once the cause is known
+    # The earlier calls may report "connecting", but by now the connection has timed out.
+    assert outcomes(caught.value) == ["timeout"]
     assert words <= {"connecting", "timeout"}
     eventually(lambda: len(fake.talks) >= 2)
     eventually(lambda: fake.open <= 2)
 
 
-# -- nothing leaks -----------------------------------------------------------------------------
+# -- descriptor leaks --------------------------------------------------------------------------
 
 
 def _bad_places(kind: str, make_fake: MakeFake, make_local_masters: MakeLocalMasters) -> list[Any]:
@@ -256,7 +257,7 @@ def _sockets(found: dict[str, str]) -> list[str]:
     return [name for name in found if name.startswith("socket")]
 
 
-# -- causes ------------------------------------------------------------------------------------
+# -- causes in error reports -------------------------------------------------------------------
 
 
 @pytest.mark.case("C163")

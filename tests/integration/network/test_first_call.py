@@ -1,4 +1,4 @@
-"""The first call of a service waits for its connections (C182), and sends nothing before."""
+"""A client's first call waits until a quorum is connected before it sends any lock command."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TIMEOUT = 380
 
 
 def delay_handshakes(proxy: Proxy) -> None:
-    """Connecting takes longer than a round may. Rounds are not delayed."""
+    """Make each handshake take longer than `master_timeout`, without delaying other commands."""
 
     def pace(data: bytes) -> bytes:
         proxy.up.delay_ms = TIMEOUT + 20 if b"INFO" in data else 0
@@ -59,7 +59,7 @@ def test_the_first_acquire_succeeds_when_connecting_takes_longer_than_master_tim
 def test_the_first_lock_reaches_a_master_that_connects_more_slowly(
     masters: LocalMasters, make_proxy: Any, make_client: MakeClient
 ) -> None:
-    """Also if one takes half as long again to connect to; else one restart gives the lock away."""
+    """If the lock skipped the slow master, one restart could let a second client acquire it."""
     proxies = [make_proxy(master) for master in masters]
     for proxy, ms in zip(proxies, (300, 300, 450), strict=True):
         proxy.up.delay_ms = ms
@@ -87,7 +87,7 @@ def test_acquire_waits_for_slow_reconnects_after_a_fork_or_an_idle_disconnect(
     in_child(work)
     for proxy in proxies:
         proxy.reset()
-    time.sleep(0.02)  # looked for after 5 ms of idleness
+    time.sleep(0.02)  # a connection that has been idle for 5 ms is checked before use
     lock = client.acquire("res", HOUR, wait=0)
     assert lock
     assert client.release(lock)
@@ -97,7 +97,7 @@ def test_acquire_waits_for_slow_reconnects_after_a_fork_or_an_idle_disconnect(
 def test_nothing_is_sent_before_a_quorum_is_connected(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Or two new services would each lock the first server they reach."""
+    """Otherwise two new clients could split the vote, each locking the first server it reaches."""
     masters.pause(1)
     masters.pause(2)
     client = make_client(masters, warm=False, master_timeout=50, connect_timeout=400)
@@ -107,7 +107,7 @@ def test_nothing_is_sent_before_a_quorum_is_connected(
         assert monitor.commands("SET") == []
     assert 380 < watch.ms < 900
     assert set(outcomes(caught.value)[1:]) <= {"connecting", "timeout"}
-    # A wait bounds it.
+    # `wait` also limits the time spent connecting.
     client = make_client(masters, warm=False, master_timeout=50, connect_timeout=5000)
     with Stopwatch() as watch, pytest.raises(NoQuorum):
         client.acquire("res", HOUR, wait=200)
@@ -119,7 +119,7 @@ def test_nothing_is_sent_before_a_quorum_is_connected(
 def test_the_first_acquire_connects_without_waiting_for_the_periodic_wake_up(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """What opens the first connections is due at once, and not when signals are looked for."""
+    """The periodic wake-up for signals is disabled, so a call that relied on it would hang."""
     client = make_client(masters, warm=False)
     client._driver.io.tick_ns = 10**12
     lock = client.acquire("res", HOUR)

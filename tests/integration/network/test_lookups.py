@@ -1,4 +1,4 @@
-"""Host names and credential providers: what is asked for before a connection, and may take long."""
+"""Host name lookups and credential providers, which run before connecting and may be slow."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Names]:
     names.over.set()
 
 
-# -- names -------------------------------------------------------------------------------------
+# -- host names --------------------------------------------------------------------------------
 
 
 def test_host_names_are_resolved_once_at_the_first_call(
@@ -87,7 +87,7 @@ def test_host_names_are_resolved_once_at_the_first_call(
     client = make_client(
         [f"redis://m{i}.test:{master.port}" for i, master in enumerate(masters)], warm=False
     )
-    assert resolver.asked == []  # not in the constructor
+    assert resolver.asked == []  # the constructor resolves nothing
     pair(client)
     eventually(lambda: {f"m{i}.test" for i in range(len(masters))} == set(resolver.asked))
     assert state_of(client, 0)["address"] == f"m0.test:{masters[0].port}"
@@ -115,7 +115,7 @@ def test_an_unknown_host_name_is_reported_as_unresolved_and_retried(
     with Stopwatch() as watch:
         pair(client)
     assert watch.ms < 2 * SHORT_TIMEOUT_MS + SLACK_MS
-    client.connect()  # or nothing looks at an answer that came after the last call
+    client.connect()  # process the lookup's result, which may have arrived after the last call
     assert state_of(client, 2)["errors"]["unresolved"]
     cause = state_of(client, 2)["cause"]
     assert cause.startswith("unresolved: host name gone.test cannot be looked up: ")
@@ -132,7 +132,7 @@ def test_an_unknown_host_name_is_reported_as_unresolved_and_retried(
 
 
 class _Forbidden(BaseException):
-    """What is raised by libraries that keep tests off the network, say."""
+    """An exception like those of libraries that block network access in tests."""
 
 
 @pytest.mark.case("C66")
@@ -148,7 +148,7 @@ def test_any_exception_from_a_lookup_raises_no_quorum_and_the_client_recovers(
         patch.setattr(socket, "getaddrinfo", forbid)
         with pytest.raises(NoQuorum, match="cannot be looked up: _Forbidden"):
             client.acquire("res", HOUR, wait=1500)
-        # More often than there may be threads.
+        # Fail repeatedly, to check that failed lookups do not use up the resolver's threads.
         eventually(lambda: state_of(client, 0)["errors"]["unresolved"] > 8 or _fails(client))
     pair(client, wait=5000)
 
@@ -181,11 +181,12 @@ def test_the_next_address_is_tried_when_the_first_drops_connection_attempts(
         resolver.places["m.test"] = [v6(hole.getsockname()[1]), v4(closed), v4(masters[0].port)]
         client = make_client(["redis://m.test:1"], warm=False, master_timeout=300)
         with Stopwatch() as watch:
-            pair(client, wait=0)  # one try: connected within its time
+            pair(client, wait=0)  # a single attempt is enough to reach the third address
         assert watch.ms < 300 + SLACK_MS
-        assert state_of(client, 0)["errors"] == {}  # none of this is a failure of the master's
+        # The two bad addresses do not count as errors of the master.
+        assert state_of(client, 0)["errors"] == {}
 
-        # Next time the one that worked comes first.
+        # A reconnect first tries the address that worked.
         masters[0].command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         with Stopwatch() as watch:
             pair(client, wait=5000)
@@ -228,7 +229,7 @@ def test_a_hung_lookup_of_one_master_delays_no_call(
     assert watch.ms < 3 * SHORT_TIMEOUT_MS + SLACK_MS
     eventually(lambda: fails_with(client, 2, "timeout"))
     assert "look-up" in state_of(client, 2)["cause"]
-    assert len(resolver.asked) == 1  # however often it is dialled
+    assert len(resolver.asked) == 1  # all attempts to connect share the pending lookup
     resolver.places["m.test"] = [v4(masters[2].port)]
     resolver.over.set()
     eventually(lambda: ready(client, 2))
@@ -269,7 +270,8 @@ def test_one_hung_host_name_does_not_fail_a_series_of_short_lived_clients(
     eventually(lambda: thread_count() <= threads + 16)
     resolver.over.set()
     eventually(lambda: thread_count() <= threads)
-    assert resolver.asked.count("hung.test") <= 16  # none is made for a client that has ended
+    # The queued lookups of closed clients are dropped.
+    assert resolver.asked.count("hung.test") <= 16
     assert resolver.asked.count("m0.test") >= 36
 
 
@@ -358,7 +360,7 @@ def test_a_forked_child_resolves_names_although_a_lookup_hangs_in_its_parent(
 
 
 class Provider:
-    """As redis-py's: what it gives is for one connection."""
+    """A credential provider with redis-py's interface, which records its calls and threads."""
 
     def __init__(self, give: Callable[[], Any]) -> None:
         self.give = give
@@ -388,9 +390,10 @@ def test_the_credential_provider_is_called_for_each_new_connection(
     assert provider.calls == 0
     eventually(lambda: all(ready(client, i) for i in range(3)))
     assert provider.calls == 3
-    assert threading.get_ident() not in provider.threads  # it may take its time
+    # A provider may be slow, so it must not run in the caller's thread.
+    assert threading.get_ident() not in provider.threads
 
-    password = "second"  # first: an asyncio client connects again at once
+    password = "second"  # change it before the kill, as an asyncio client reconnects at once
     for master in masters:
         master._ask(
             ("CONFIG", "SET", "requirepass", "second"),

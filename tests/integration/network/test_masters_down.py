@@ -1,4 +1,4 @@
-"""Masters that are down, hung, or come back: who decides, how long it takes, what is reported."""
+"""Results, durations and error reports of calls while masters are down, hung or restarting."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ pytestmark = pytest.mark.both_facades
 
 
 def _acquire_soon(client: Redlock, name: str = "res") -> Lock:
-    """Acquire, as soon as there is a quorum."""
+    """Acquire `name`, waiting up to 5 s for a quorum to be available."""
     lock = client.acquire(name, HOUR, wait=5000)
     assert lock is not None
     return lock
 
 
-# -- down --------------------------------------------------------------------------------------
+# -- masters that are down ---------------------------------------------------------------------
 
 
 @pytest.mark.case("C36")
@@ -72,7 +72,7 @@ def test_acquire_raises_no_quorum_with_two_of_three_masters_down(
     with Stopwatch() as watch, pytest.raises(NoQuorum) as caught:
         client.acquire("res", HOUR)
 
-    assert watch.ms < SLACK_MS  # nobody is waited for
+    assert watch.ms < SLACK_MS  # refused connections fail the call without a timeout
     error = caught.value
     assert [report.address for report in error.reports] == masters.addresses
     assert outcomes(error)[1:] == ["refused", "refused"]
@@ -89,7 +89,7 @@ def test_after_all_masters_restart_the_old_lock_is_lost_and_acquire_works(
     for i in range(3):
         masters.restart(i)
 
-    # Empty ones: nobody holds the lock any more.
+    # The masters have restarted without their keys.
     assert client.release(lock) is False
     lock = _acquire_soon(client)
     assert client.release(lock)
@@ -98,7 +98,6 @@ def test_after_all_masters_restart_the_old_lock_is_lost_and_acquire_works(
 def test_a_call_succeeds_after_all_idle_connections_were_killed(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """All connections are cut while nothing is under way: the next call just works."""
     client = make_client(masters)
     assert client.release(_acquire_soon(client))
     eventually(lambda: are_clean(masters))
@@ -127,7 +126,7 @@ def test_a_killed_connection_that_was_never_used_logs_no_warning(
     assert caplog.messages == []
 
 
-# -- hung --------------------------------------------------------------------------------------
+# -- hung masters ------------------------------------------------------------------------------
 
 
 @pytest.mark.case("C38")
@@ -146,9 +145,10 @@ def test_one_hung_master_delays_no_call(masters: LocalMasters, make_client: Make
             assert client.release(lock)
         times.append(watch.ms)
     assert max(times) <= SHORT_TIMEOUT_MS + SLACK_MS
-    assert sorted(times)[len(times) // 2] < SHORT_TIMEOUT_MS / 2  # nobody waits for it
+    # The median call does not wait for the hung master.
+    assert sorted(times)[len(times) // 2] < SHORT_TIMEOUT_MS / 2
     masters.resume(2)
-    # What it was sent is carried out, in order.
+    # The resumed master runs its backlog in order, so each SET is followed by its delete.
     eventually(lambda: are_clean(masters))
 
 
@@ -206,7 +206,7 @@ def test_with_writes_paused_calls_end_in_time_and_leave_no_key_or_renewal(
         assert monitor.commands("EVAL", "EVALSHA", "SET") == []
 
 
-# -- every outcome -----------------------------------------------------------------------------
+# -- outcomes reported by NoQuorum -------------------------------------------------------------
 
 
 def _refusal(text: bytes) -> Answer:
@@ -255,7 +255,7 @@ def test_no_quorum_names_the_outcome_for_each_kind_of_bad_reply(
         client.acquire("res", HOUR)
 
     assert watch.ms < SHORT_TIMEOUT_MS + SLACK_MS
-    # Two failures settle it; who had not answered by then is "unanswered".
+    # Two failures end the round, so the healthy master may still be "unanswered".
     expected = LATE if word == "late" else {word}
     words = outcomes(caught.value)
     assert words[0] in ("granted", "unanswered")

@@ -1,4 +1,4 @@
-"""A user who may use the lock's keys and the six commands, and nothing else (rule 10)."""
+"""Locks work for an ACL user with only the lock keys and six commands (docs/design.md, rule 10)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ RULES = ["~lock:*", "+set", "+get", "+del", "+pexpire", "+eval", "+evalsha"]
 
 
 def _let_in(masters: LocalMasters, *rules: str) -> list[str]:
-    """Make the user, and say how to log in as that user."""
+    """Create an ACL user with `rules` on each master, and return URLs that log in as that user."""
     for master in masters:
         master.command("ACL", "SETUSER", "app", "reset", "on", ">secret", *rules)
     return [f"redis://app:secret@127.0.0.1:{port}/0" for port in masters.ports]
@@ -36,13 +36,13 @@ def _let_in(masters: LocalMasters, *rules: str) -> list[str]:
 
 @pytest.fixture
 def fresh(make_local_masters: MakeLocalMasters) -> LocalMasters:
-    """Three masters that have never seen a script."""
+    """Three masters with empty script caches."""
     return make_local_masters(3)
 
 
 @pytest.fixture
 def modest(fresh: LocalMasters, make_client: MakeClient) -> Redlock:
-    """A client of that user."""
+    """A client that has only the permissions in `RULES`."""
     return make_client(_let_in(fresh, *RULES), retries=3, retry_delay=5)
 
 
@@ -72,7 +72,8 @@ def test_all_lock_operations_work_with_the_minimal_acl(
     eventually(lambda: not modest.locked("lock:b") and are_clean(fresh))
     with modest.lock("lock:a", HOUR) as lock:
         assert lock.held
-    # What it may not do degrades silently. The lock that was adopted from its holder is lost.
+    # Denied optional commands log nothing. The one message is about `lock`, whose key was released
+    # through `adopted`.
     assert set(caplog.messages) == {"lock 'lock:a' was lost: its key was deleted or overwritten"}
     assert all(row["errors"] == {} for row in modest.stats()["masters"])
 
@@ -123,7 +124,7 @@ def test_only_the_locks_own_keys_are_touched(fresh: LocalMasters, make_client: M
         with ThreadPoolExecutor(1) as pool:
             waiter = pool.submit(client.acquire, "lock:a", HOUR, wait=5000)
             eventually(lambda: any(b"lock:a:redlock-queue" in words for words in monitor.inner()))
-            occupy(fresh, "lock:a", 1)  # it expires: a DEL would be among the recorded commands
+            occupy(fresh, "lock:a", 1)  # let the key expire, as a DEL would show up in the monitor
             lock = waiter.result()
         assert lock
         assert client.extend(lock)
@@ -141,7 +142,7 @@ def test_only_the_locks_own_keys_are_touched(fresh: LocalMasters, make_client: M
         assert scripts
         assert {(command[2], command[3]) for command in scripts} == {(b"1", key) for key in keys}
         assert {command[1] for command in monitor.commands("SET")} == {b"lock:a"}
-        # Of the others, none has a key.
+        # All remaining commands take no key.
         names = {command[0] for command in monitor.commands()}
         assert names - {b"SET", b"EVAL", b"EVALSHA", b"ECHO", b"ACL"} <= {
             b"AUTH",
@@ -160,7 +161,7 @@ def test_a_key_outside_the_acl_raises_no_quorum_with_noperm(
     assert set(outcomes(caught.value)) <= {"NOPERM", "unanswered"}
     assert outcomes(caught.value).count("NOPERM") >= 2
     assert are_clean(fresh)
-    # It is no reason to give the masters up.
+    # The masters remain usable after NOPERM.
     lock = modest.acquire("lock:a", HOUR, wait=2000)
     assert lock
     assert modest.release(lock)
@@ -170,7 +171,6 @@ def test_a_key_outside_the_acl_raises_no_quorum_with_noperm(
 def test_a_denied_command_raises_no_quorum_and_is_named_in_the_cause(
     fresh: LocalMasters, make_client: MakeClient, missing: str
 ) -> None:
-    """It is said which, per master; nothing hangs."""
     rules = [rule for rule in RULES if rule != missing]
     client = make_client(_let_in(fresh, *rules))
     if missing == "+set":
@@ -191,7 +191,6 @@ def test_a_denied_command_raises_no_quorum_and_is_named_in_the_cause(
 def test_a_command_denied_inside_a_script_is_taken_for_neither_a_loss_nor_a_confirmation(
     fresh: LocalMasters, make_client: MakeClient, missing: str
 ) -> None:
-    """It is never taken for a loss, nor for success."""
     rules = [rule for rule in RULES if rule != missing]
     client = make_client(_let_in(fresh, *rules))
     lock = client.acquire("lock:a", HOUR, wait=5000)
@@ -213,7 +212,6 @@ def test_a_command_denied_inside_a_script_is_taken_for_neither_a_loss_nor_a_conf
 def test_with_scripts_denied_locks_expire_and_releases_are_not_retried(
     fresh: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Locks are granted, and end with their ttl; no call asks twice for what is forbidden."""
     rules = [rule for rule in RULES if "eval" not in rule]
     client = make_client([*_let_in(fresh, *rules)])
     locks = []
@@ -226,7 +224,7 @@ def test_with_scripts_denied_locks_expire_and_releases_are_not_retried(
             assert lock.release_pending
         assert monitor.commands("DEL") == []
         assert len(monitor.commands("SET")) == 100
-    # A refusal is counted as an error of its own, and asked for once a call.
+    # At most one NOPERM per release shows that no release was retried.
     refused = [row["errors"]["NOPERM"] for row in client.stats()["masters"]]
     assert max(refused) <= 100
     last = client.acquire("lock:last", 3000, wait=5000)
@@ -240,7 +238,6 @@ def test_with_scripts_denied_locks_expire_and_releases_are_not_retried(
 def test_locks_work_when_optional_commands_are_disabled(
     make_local_masters: MakeLocalMasters, make_client: MakeClient, renamed: str
 ) -> None:
-    """What is optional degrades silently."""
     masters = make_local_masters(3, args=["--rename-command", renamed, ""])
     client = make_client(masters)
     for _ in range(3):

@@ -1,7 +1,7 @@
-"""Clients that the network cuts off from some of five masters: packets vanish, nobody is told.
+"""Network partitions that silently drop packets between clients and some of five masters.
 
-They are in another network namespace than the masters. Both namespaces are nameless, so the system
-removes them with all that is in them, however the test ends.
+Clients and masters are in separate network namespaces. Both are anonymous, so the kernel removes
+them and their devices however the test ends.
 """
 
 from __future__ import annotations
@@ -65,13 +65,13 @@ def _ip(*lines: str) -> None:
 
 
 class Network:
-    """Five masters, and a way to each: a subnet of its own on one pair of veth devices.
+    """Five masters, each reached through its own subnet on one pair of veth devices.
 
-    One more subnet is never cut. Rivals use it.
+    Rival clients use a sixth subnet, which is never partitioned.
     """
 
     def __init__(self, there: ThreadPoolExecutor) -> None:
-        """Args: there: its only thread is in the masters' namespace, this one in the clients'."""
+        """Call this in the clients' namespace. The thread of `there` must be in the masters'."""
         self._there = there
         other = there.submit(threading.get_native_id).result()
         _ip(f"link add veth address {CLIENTS} type veth peer veth address {MASTERS} netns {other}")
@@ -80,7 +80,7 @@ class Network:
         self.there(_ip, *up, *[f"addr add 10.0.{i}.1/24 dev veth" for i in range(N + 1)])
         for i in range(N + 1):
             self.cut(i, HEALED)
-        # Nobody else can reach them.
+        # Binding to all addresses is safe, because the namespace is isolated.
         args = ["--bind", "0.0.0.0", "--protected-mode", "no"]
         self.masters = LocalMasters(N, args=args)
         self.there(self.masters.start)
@@ -88,13 +88,13 @@ class Network:
         self.rivals_urls = [f"redis://10.0.{N}.1:{port}" for port in self.masters.ports]
 
     def there(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Call it where the masters are."""
+        """Call `function` in the masters' network namespace."""
         return self._there.submit(function, *args).result()
 
     def cut(self, i: int, ways: tuple[bool, bool]) -> None:
-        """Let what is sent to master `i`, and what it sends, vanish or pass.
+        """Set whether packets are dropped, with `ways` as (to master `i`, from master `i`).
 
-        What vanishes goes to a hardware address that nobody has.
+        Packets are dropped by sending them to an unused MAC address.
         """
         there, back = ways
         neighbour = "neigh replace 10.0.{}.{} lladdr {} dev veth"
@@ -106,7 +106,7 @@ class Network:
         return bool(self.there(are_clean, self.masters))
 
 
-# Before all fixtures that start threads: these threads have to be in the clients' namespace.
+# `autouse` runs this before fixtures that start threads, so they inherit the clients' namespace.
 @pytest.fixture(autouse=True)
 def network() -> Iterator[Network]:
     with ExitStack() as stack:
@@ -187,7 +187,7 @@ def _works(client: Any) -> bool:
 def test_random_partitions_never_give_a_lock_two_holders(
     network: Network, make_client: MakeClient
 ) -> None:
-    """REDLOCK_SEED says what happens."""
+    """The environment variable REDLOCK_SEED seeds the partitions and the hold times."""
     seed = int(os.environ.get("REDLOCK_SEED", "1"))
     places = [network.urls, network.urls, network.rivals_urls]
     clients = [make_client(urls, master_timeout=SHORT_TIMEOUT_MS) for urls in places]

@@ -1,4 +1,4 @@
-"""Whatever a lost reply or a broken connection leaves on a master is removed, and soon (rule 5)."""
+"""Keys left by a lost reply or a broken connection are soon deleted (docs/design.md, rule 5)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_a_failed_acquire_deletes_its_key_on_a_master_that_did_not_reply(
     eventually(lambda: are_clean([masters[2]]), in_time(SHORT_TIMEOUT_MS + 100))
     assert values_of([masters[0], masters[1]], "res") == [b"rival"] * 2
     proxy.heal()
-    proxy.reset()  # or closing waits for the lost replies
+    proxy.reset()  # otherwise `close` would wait for the dropped replies
 
 
 @pytest.mark.case("C12")
@@ -60,7 +60,6 @@ def test_a_delete_succeeds_on_a_slow_master_without_the_cached_script(
     make_client: MakeClient,
     verb: str,
 ) -> None:
-    """The first deletion that a fresh master gets is as good as any other."""
     masters = make_local_masters(3)
     proxy = make_proxy(masters[2])
     client = make_client([masters[0], masters[1], proxy])
@@ -99,7 +98,8 @@ def test_a_key_is_deleted_when_the_connection_resets_after_its_set(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, how_many: int
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
-    client = make_client(proxies, master_timeout=PATIENT)  # the default would repeat the round
+    # With the default timeout, the client would retry after the reset.
+    client = make_client(proxies, master_timeout=PATIENT)
     broken: list[Proxy] = []
     for proxy in proxies[:how_many]:
         _break_after_the_set(proxy, broken)
@@ -132,14 +132,13 @@ def _lose_deletes(proxy: Proxy) -> threading.Event:
     return lost
 
 
-# -- who pays, and when ------------------------------------------------------------------------
+# -- when pending deletes are sent -------------------------------------------------------------
 
 
 @pytest.mark.sync_only
 def test_a_pending_delete_is_sent_in_the_background_when_the_master_returns(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
-    """Without any further call."""
     proxy = make_proxy(masters[2])
     client = make_client([masters[0], masters[1], proxy])
     lock = client.acquire("res", HOUR)
@@ -153,7 +152,7 @@ def test_a_pending_delete_is_sent_in_the_background_when_the_master_returns(
 
     eventually(lambda: keys_of(masters) == [[], [], [b"res"]])
     refused = proxy.accepted
-    eventually(lambda: proxy.accepted > refused)  # the janitor has tried
+    eventually(lambda: proxy.accepted > refused)  # the maintenance thread has tried to reconnect
     assert keys_of(masters) == [[], [], [b"res"]]
     assert thread_count() == before + 1
     assert state_of(client, 2)["pending_deletes"] == 1
@@ -168,7 +167,6 @@ def test_a_pending_delete_is_sent_in_the_background_when_the_master_returns(
 def test_a_delete_lost_with_its_connection_is_resent_in_the_background(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, verb: str
 ) -> None:
-    """It was sent, and then the connection broke: without any further call, as above."""
     proxy = make_proxy(masters[2])
     client = make_client([masters[0], masters[1], proxy])
     lock = None
@@ -187,7 +185,7 @@ def test_a_delete_lost_with_its_connection_is_resent_in_the_background(
     eventually(lambda: keys_of(masters)[2] == [b"res"])
     assert lost.wait(5)
 
-    proxy.heal()  # first: the next connection may come at once, and must lose nothing
+    proxy.heal()  # heal before the reset, because the client may reconnect immediately
     proxy.reset()
 
     eventually(lambda: keys_of(masters)[2] == [], in_time(1000))
@@ -196,7 +194,7 @@ def test_a_delete_lost_with_its_connection_is_resent_in_the_background(
 def test_close_reconnects_to_send_pending_deletes(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
-    """The old one broke; the master can be reached again within `master_timeout`."""
+    """The connection breaks, and the master becomes reachable again within `master_timeout`."""
     proxy = make_proxy(masters[2])
     client = make_client([masters[0], masters[1], proxy], master_timeout=PATIENT)
     lock = client.acquire("res", HOUR)
@@ -240,7 +238,7 @@ def test_all_pending_deletes_for_a_dead_master_share_one_thread(
     for lock in locks:
         assert lock
         assert client.release(lock)
-    eventually(lambda: thread_count() == before + 1)  # which may still be starting
+    eventually(lambda: thread_count() == before + 1)  # the thread may still be starting
     assert state_of(client, 2)["pending_deletes"] == 20
     masters.restart(2)
     eventually(lambda: thread_count() == before)
@@ -262,7 +260,7 @@ def test_a_lost_set_reply_does_not_delete_the_key_of_a_held_lock(
     assert client.extend(lock)
 
     def has_paid() -> bool:
-        """A debt would be the first command on the new connection."""
+        """Return whether master 2 is reconnected and idle, so any pending delete has run."""
         client.connect()
         row = state_of(client, 2)
         return bool(row["reconnects"] and row["state"] == "ready" and not row["in_flight"])

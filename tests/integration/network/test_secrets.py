@@ -1,4 +1,4 @@
-"""A peer that sends back what it got: no text of ours repeats a secret or a token, or a part."""
+"""No part of a password or token appears in errors, stats or logs, even if a server echoes it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.both_facades, pytest.mark.case("C178")]
 
 USER = "the-user-nämed-S3cr3t"
 PASSWORD = "pässword '\"%s {x} \\ \r\n long enough to be cut"
-PART = 8  # so many bytes of a secret are too many
+PART = 8  # this many consecutive bytes of a secret count as a leak
 
 
 def _sent(words: list[bytes]) -> bytes:
@@ -51,7 +51,7 @@ ECHOES: dict[str, Callable[[list[bytes]], bytes]] = {
 
 
 def _echoes(make_fake: MakeFake, names: str) -> list[FakeMaster]:
-    """A master for each way to send back these commands."""
+    """Return one fake master per format in `ECHOES`, which echoes the commands in `names`."""
     wanted = names.encode().split()
 
     def make(change: Callable[[list[bytes]], bytes]) -> FakeMaster:
@@ -65,7 +65,7 @@ def _told(error: BaseException) -> str:
 
 
 def _assert_silent(texts: list[str], fakes: list[FakeMaster]) -> None:
-    """None has a part of a secret or token that these masters were sent, in any writing."""
+    """Assert that no text has part of a credential or token sent to `fakes`, even escaped."""
     secrets = [USER.encode(), PASSWORD.encode()]
     for fake in fakes:
         secrets += [words[2] for words in fake.named("SET")]
@@ -118,7 +118,7 @@ def test_secrets_echoed_by_a_server_appear_in_no_error_stats_or_log(
     assert all(row["errors"] for row in client.stats()["masters"])
     _assert_silent(texts, fakes)
     for fake in fakes:
-        fake.answer = None  # else closing the client waits for clean-ups
+        fake.answer = None  # reply normally again, or `close` would wait for pending deletes
 
 
 @pytest.mark.sampled

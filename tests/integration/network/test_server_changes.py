@@ -9,7 +9,7 @@ from support.helpers import Monitor, calls_of, eventually
 from redlock_fast import NoQuorum
 from redlock_fast._protocol.scripts import COUNT_KEY, HISTORY_KEY, QUARANTINE_KEY, RUN_KEY
 
-# The ACLs that users were told to set up.
+# The ACL rules that the documentation has recommended.
 MINIMAL = "~lock:* +set +get +del +pexpire +eval +evalsha"
 OPTIONAL = f"{MINIMAL} +info +client|id +client|kill &lock:* +publish +subscribe +unsubscribe"
 QUARANTINE = f"{MINIMAL} ~redlock_fast:* +mget +pttl +info"
@@ -37,7 +37,8 @@ def test_a_server_demoted_and_promoted_again_is_quarantined(make_local_masters, 
     server, other = make_local_masters(2)
     urls = as_user(server, QUARANTINE)
     make_client(urls, quarantine=True).enroll()
-    other.pause()  # so that the server keeps its markers, as if it had got them back
+    # Prevent a sync, so the server keeps its quarantine keys as if they had been replicated back.
+    other.pause()
     server.command("REPLICAOF", "127.0.0.1", other.port)
     server.command("REPLICAOF", "NO", "ONE")
     with pytest.raises(NoQuorum, match="may have lost keys"):

@@ -1,4 +1,4 @@
-"""One master of three is silent, and the other two disagree about a name."""
+"""One master of three does not reply, while a second grants the lock and the third refuses it."""
 
 import statistics
 import time
@@ -11,7 +11,7 @@ from redlock_fast.testing import LocalSentinel
 
 pytestmark = pytest.mark.extra
 
-SLOW_MS = 50  # a refusal takes four rounds, and each that waits for the silent master this long
+SLOW_MS = 50  # how long a round would wait for the silent master; a refusal takes four rounds
 
 
 def try_job(api, client):
@@ -100,7 +100,7 @@ def test_a_refused_acquire_stops_waiting_for_silent_sentinels_once_their_view_ha
 ):
     client = api.client([masters[0], masters[1], sentinel_set], quarantine=True, max_ttl=5000)
     occupy([masters[0]], "job")
-    assert api.call(client.acquire, "other", 5000, wait=20_000)  # outlasts the quarantine
+    assert api.call(client.acquire, "other", 5000, wait=20_000)  # wait until the quarantine ends
     eventually(lambda: try_job(api, client), 20)
     for sentinel in sentinel_set.sentinels:
         sentinel.pause()

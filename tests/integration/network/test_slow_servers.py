@@ -21,7 +21,7 @@ def master(make_local_masters):
 
 
 def drop_packets(proxy, way):
-    """Have the open connections lose all that goes this way. New connections work."""
+    """Drop all data of the open connections in the direction `way`. New connections work."""
     old = proxy.accepted
     way.change = lambda data: data if proxy.accepted > old else b""
 
@@ -47,7 +47,10 @@ def test_one_attempt_survives_a_connection_that_drops_packets(api, master, make_
     "probe", ["rejected", pytest.param("dropped", marks=pytest.mark.extra), "answered"]
 )
 def test_a_silent_tls_connection_is_replaced(api, master, make_tls_front, make_proxy, certs, probe):
-    """Whatever becomes of the probe, no command follows it in the clear."""
+    """No command is sent unencrypted, whatever happens to the probe.
+
+    The probe is a ClientHello without a usable cipher, which tests whether the server is running.
+    """
     front = make_tls_front(master)
     proxy, sent = make_proxy(front), []
     client = api.client([certs.url(proxy.port)], **DEFAULTS)
@@ -84,7 +87,7 @@ def test_a_paused_tls_server_is_sent_only_one_full_handshake(
     client = api.client([certs.url(proxy.port)], connect=connected, **DEFAULTS)
     proxy.up.holding = True
     call = api.start(client.acquire, "job", HOUR, wait=30_000)
-    eventually(lambda: proxy.accepted >= (3 if connected else 5))  # the latter takes over 2 s
+    eventually(lambda: proxy.accepted >= (3 if connected else 5))  # five connections take over 2 s
     proxy.heal()
     assert call.result(10)
     hellos = [each for each in sent if each.startswith(b"\x16\x03\x01")]
@@ -107,7 +110,7 @@ def test_a_late_handshake_with_a_former_primary_does_not_put_the_lock_there(
     paused.up.holding = True
     with pytest.raises(NoQuorum):
         api.call(client.acquire, "job", HOUR, wait=0)
-    time.sleep(0.2)  # so that the step has certainly outlasted its 2 s
+    time.sleep(0.2)  # make sure that the stalled handshake step exceeds its limit of 2 s
     named = promoted
     paused.heal()
     assert api.call(client.acquire, "job", HOUR, wait=0)
@@ -127,7 +130,7 @@ def test_one_attempt_survives_an_idle_connection_that_a_firewall_resets(api, mas
     ["extend", *(pytest.param(each, marks=pytest.mark.extra) for each in ("acquire", "detach"))],
 )
 def test_a_call_outlasts_a_write_pause_with_at_most_one_reconnect(api, master, verb):
-    """Handshakes succeed meanwhile, as during a planned failover."""
+    """New connections succeed during a write pause, as they do in a planned failover."""
     client = api.client([master], **DEFAULTS)
     lock = api.call(client.acquire, "job", HOUR)
     assert api.call(lock.extend)

@@ -1,4 +1,4 @@
-"""Second connections beside silent ones, what is killed on a server, aliases of one server."""
+"""Replacing silent connections, killing broken ones, and detecting aliases of one server."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ RUN_ID = b"0123456789abcdef0123456789abcdef01234567"
 
 
 def informed(answer: Callable[[list[bytes], Talk], object] | None = None, run_id: bytes = RUN_ID):
-    """What a fake answers that knows INFO."""
+    """Wrap a fake master's `answer` function to support INFO, CLIENT ID and CLIENT KILL."""
 
     def answers(command: list[bytes], talk: Talk):
         if command[0] == b"INFO":
@@ -43,11 +43,11 @@ def informed(answer: Callable[[list[bytes], Talk], object] | None = None, run_id
     return answers
 
 
-# -- second connections ----------------------------------------------------------------------------
+# -- spare connections, which replace silent ones --------------------------------------------------
 
 
 def silence(proxy: Proxy) -> None:
-    """The open connections are dead for good, and say nothing; new ones are carried."""
+    """Silently drop all further data on the proxy's open connections. New connections work."""
     dead = list(proxy._pairs)
     assert dead
     for near, far in dead:
@@ -55,8 +55,8 @@ def silence(proxy: Proxy) -> None:
 
 
 def is_settled(client: Redlock) -> bool:
-    """Has each master answered everything? Then no connection is about to be replaced."""
-    client.connect()  # reads what has come
+    """Return whether no reply is outstanding, so that no connection is about to be replaced."""
+    client.connect()  # reads the replies that have arrived
     rows = client.stats()["masters"]
     return all(row["state"] == "ready" and not row["in_flight"] for row in rows)
 
@@ -115,16 +115,16 @@ def test_pending_deletes_of_a_silent_connection_are_sent_on_its_spare(
     assert lock
     eventually(lambda: keys_of(masters) == [[b"res"]] * 3)
     eventually(lambda: is_settled(client))
-    proxy.refusing = True  # or the key may be gone before it is looked at
+    proxy.refusing = True  # otherwise the key may be deleted before the assertion below
     silence(proxy)
     assert lock.release()
     assert masters[2].keys() == [b"res"]
     proxy.refusing = False
-    # The janitor sees to the rest: suspicion, a second connection, the deletion.
+    # In the background, the client notices the silence, reconnects and resends the delete.
     eventually(lambda: not masters[2].keys(), in_time(SHORT_TIMEOUT_MS + 2000))
 
 
-# -- killing what a broken connection has left -----------------------------------------------------
+# -- CLIENT KILL for broken connections ------------------------------------------------------------
 
 
 @pytest.mark.parametrize("verb", [b"SET", b"EVAL"])
@@ -152,7 +152,7 @@ def test_a_new_connection_kills_the_orphan_right_after_its_handshake(
     ]
 
 
-# -- aliases ---------------------------------------------------------------------------------------
+# -- one server under two addresses ----------------------------------------------------------------
 
 
 @pytest.mark.case("C28")
@@ -170,12 +170,14 @@ def test_one_server_under_two_addresses_is_never_two_votes(
     with pytest.raises(NoQuorum) as caught:
         client.acquire("res", HOUR)
     words = [report.outcome for report in caught.value.reports]
-    assert words.count("granted") + words.count("unanswered") == 1  # a round ends early
+    # The round may fail before the one valid master has replied.
+    assert words.count("granted") + words.count("unanswered") == 1
     assert "CONFIG" in words
     assert "same server" in str(caught.value)
     eventually(lambda: not masters[0].keys())
     assert "same server" in caplog.text
-    # The alias answers each time it is dialled, which pays no debt of the dead one's.
+    # The alias keeps accepting connections. That must not prolong the wait of `close` for the dead
+    # master's pending deletes.
     with Stopwatch() as watch:
         client.close()
     assert watch.ms < PATIENT + 2 * SLACK_MS

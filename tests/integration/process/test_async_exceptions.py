@@ -1,4 +1,4 @@
-"""Exceptions that another thread sets for one that waits (C169): time limits, debuggers."""
+"""Exceptions injected into a waiting thread by another thread, as task queues and debuggers do."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class TimeLimit(BaseException):
 
 
 def _stopped(work: Callable[[], Any]) -> float:
-    """Do this in a thread, and stop that one; how long it took to end, in seconds."""
+    """Run `work` in a thread and inject `TimeLimit`. Return the seconds until the thread ends."""
     caught: list[BaseException] = []
 
     def run() -> None:
@@ -83,7 +83,7 @@ def test_an_exception_from_another_thread_promptly_ends_close(
     for i in range(3):
         masters.pause(i)
     threading.Thread(target=client.release, args=[lock]).start()
-    eventually(lambda: not lock.held)  # or `close` has no release to wait for
+    eventually(lambda: not lock.held)  # the release has started, so `close` must wait for it
     assert _stopped(client.close) < 0.2
     for i in range(3):
         masters.resume(i)

@@ -1,4 +1,4 @@
-"""Clocks that jump, and clients that are stopped: no lock whose validity ran out meanwhile."""
+"""After a clock jump or a stopped process, a lock that has expired is never reported as held."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ pytestmark = pytest.mark.linux("LD_PRELOAD and /proc")
 SECOND = 1_000_000_000
 HOUR_NS = 3600 * SECOND
 
-# Executes the lines it is given, one at a time, and says what each expression was, or raised.
+# A program that evaluates each line of stdin, and prints its value or exception and its duration.
 _CLIENT = """
 import json, sys, time
 from redlock_fast import Redlock
@@ -60,7 +60,7 @@ class Puppet:
     def __init__(self, shim: Path, clocks: Path, urls: list[str], settings: dict[str, Any]) -> None:
         self._clocks = clocks
         self.jump()
-        # A sanitizer's library wants to be the first.
+        # A sanitizer's runtime must come first in LD_PRELOAD.
         preload = [*filter(None, [os.environ.get("LD_PRELOAD")]), str(shim)]
         self._process = subprocess.Popen(
             [sys.executable, "-c", _CLIENT, json.dumps(urls), json.dumps(settings)],
@@ -75,7 +75,7 @@ class Puppet:
         assert self._from.readline() == "ready\n"
 
     def jump(self, wall_ns: int = 0, boot_ns: int = 0) -> None:
-        """From now on its wall clock, and its clock that runs through a suspend, are so far on."""
+        """Set the offsets of the child's wall clock and boot clock, which counts suspended time."""
         with self._clocks.open("r+b" if self._clocks.exists() else "wb") as file:
             file.write(struct.pack("qq", wall_ns, boot_ns))
 
@@ -84,7 +84,7 @@ class Puppet:
         self._to.flush()
 
     def end(self) -> tuple[Any, float]:
-        """What the line that was begun came to, and how many ms it took."""
+        """Wait for the line sent by `begin`. Return its result and its duration in ms."""
         value, ms = json.loads(self._from.readline())
         return value, ms
 
@@ -129,7 +129,7 @@ def proxies(masters: LocalMasters, make_proxy: MakeProxy) -> list[Proxy]:
 
 @pytest.fixture
 def puppet(proxies: list[Proxy], shim: Path, tmp_path: Path) -> Iterator[Puppet]:
-    """Its masters are behind the proxies; a try may take a minute."""
+    """A client process that connects through the proxies, with a one-minute `master_timeout`."""
     settings = {"retries": 0, "master_timeout": 60_000}
     puppet = Puppet(shim, tmp_path / "clocks", [proxy.url for proxy in proxies], settings)
     yield puppet
@@ -139,7 +139,7 @@ def puppet(proxies: list[Proxy], shim: Path, tmp_path: Path) -> Iterator[Puppet]
 def _stopped_while(
     puppet: Puppet, proxies: list[Proxy], line: str, effect: Callable[[], Any]
 ) -> None:
-    """Begin a line; stop its process when it took effect, and all answers are in its sockets."""
+    """Start `line`, stop the process once `effect()` is true, and only then deliver the replies."""
     for proxy in proxies:
         proxy.down.holding = True
     puppet.begin(line)
@@ -150,7 +150,7 @@ def _stopped_while(
     time.sleep(0.1)
 
 
-# -- suspended -----------------------------------------------------------------------------------
+# -- stopped or suspended clients ----------------------------------------------------------------
 
 
 @pytest.mark.extra
@@ -169,7 +169,7 @@ def test_an_acquire_stopped_for_longer_than_its_ttl_raises_no_quorum(
     value, _ = puppet.end()
     assert value.startswith("NoQuorum: cannot acquire lock 'res': a quorum granted too late"), value
     assert puppet.do("client.stats()['too_late']") == 1
-    # The same stop, but shorter, costs validity only.
+    # A stop that is shorter than the ttl only reduces the lock's validity.
     _stopped_while(
         puppet,
         proxies,
@@ -186,7 +186,7 @@ def test_an_acquire_stopped_for_longer_than_its_ttl_raises_no_quorum(
 def test_a_suspend_past_the_ttl_during_an_acquire_raises_no_quorum(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
-    """The masters' clocks went on as the machine's own monotonic clock did not."""
+    """During a suspend, CLOCK_MONOTONIC stands still while the masters' clocks advance."""
     _stopped_while(
         puppet,
         proxies,
@@ -222,7 +222,7 @@ def test_time_in_suspend_counts_against_the_validity_of_a_held_lock(
 def test_a_suspend_past_the_deadline_during_an_extend_loses_the_lock(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
-    """Every master has extended it, but the old deadline has passed when that is read."""
+    """Every master extends the key, but the client reads the replies after the old deadline."""
     puppet.do("lock = client.acquire('res', 20_000)")
     all_have(masters, "res", puppet.do("lock.token"))
     _stopped_while(
@@ -249,7 +249,7 @@ def test_a_wall_clock_jump_changes_no_validity_or_wait(
 ) -> None:
     wall = puppet.do("time.time()")
 
-    # In the middle of a try.
+    # Jump during an acquire.
     for proxy in proxies:
         proxy.down.holding = True
     puppet.begin("lock = client.acquire('res', 10_000)")
@@ -259,10 +259,10 @@ def test_a_wall_clock_jump_changes_no_validity_or_wait(
         proxy.heal()
     puppet.end()
     assert 9898 - SLACK_MS < puppet.do("lock.validity") <= 9898
-    # (The shim works.)
+    # Check that the shim has really moved the clock.
     assert abs(puppet.do("time.time()") - wall - jump_ns / SECOND) < 60
 
-    # Between extensions, and before the release.
+    # Jump before an extension, and again before the release.
     puppet.jump(wall_ns=-jump_ns)
     assert puppet.do("lock.extend(5_000)") is True
     assert 4948 - SLACK_MS < puppet.do("lock.remaining()") <= 4948
@@ -270,7 +270,7 @@ def test_a_wall_clock_jump_changes_no_validity_or_wait(
     assert puppet.do("lock.held") is True
     assert puppet.do("lock.release()") is True
 
-    # In the middle of a wait.
+    # Jump while the client waits for a held lock.
     occupy(masters, "res")
     puppet.begin("client.acquire('res', 10_000, wait=1000)")
     time.sleep(0.3)

@@ -84,9 +84,9 @@ print("done")
 def test_calls_raise_no_quorum_without_free_descriptors_and_recover_later(
     masters: LocalMasters, free: int, master_timeout: int
 ) -> None:
-    """None at all; two, that are needed to wait with; one more, for one of three masters.
+    """Leave no descriptor free, two for the poller, or a third for one of the three masters.
 
-    With time enough an acquire waits for the end of the back-off, so most of them try to connect.
+    With the longer `master_timeout`, an acquire outlasts the backoff, so most calls try to connect.
     """
     script = f"""
 client = Redlock(
@@ -133,7 +133,7 @@ print("done")
 
 
 def test_a_forked_child_without_free_descriptors_raises_no_quorum(masters: LocalMasters) -> None:
-    """It has none to wait with, which is not the same as a fork in the middle of the call."""
+    """The child cannot create a poller. That must not be reported as a fork during the call."""
     script = """
 client.connect()
 life("res")

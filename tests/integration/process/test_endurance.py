@@ -1,4 +1,4 @@
-"""A million pairs, 50,000 reconnections, 200,000 errors, huge batches: all stays flat."""
+"""Memory and descriptors do not grow over many locks, reconnections, errors and large batches."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 pytestmark = pytest.mark.linux("/proc and malloc statistics")
 
 BOTH_FACADES = pytest.mark.parametrize("facade", ["threads", "asyncio"], indirect=True)
-# Enough lost commands to fill the bounded tables of doubts of three masters, 8,192 each.
+# The client remembers up to 8,192 lost writes ("doubts") per master. This many fill all three
+# tables, so that they stop growing.
 DOUBTS = 27_000
 MB = 1 << 20
 PAGE = os.sysconf("SC_PAGE_SIZE")
@@ -43,7 +44,7 @@ def _rss() -> int:
 
 
 def _trim() -> None:
-    """Let the C library give back what is free, so that what is left is in use."""
+    """Return free memory to the system, so that resident memory reflects what is in use."""
     gc.collect()
     LIBC.malloc_trim(0)
 
@@ -83,10 +84,10 @@ def _usage() -> _Usage:
 
 @contextmanager
 def _flat(what: str, mb: float = 2.0) -> Iterator[None]:
-    """The body leaves memory and descriptors as they were before it.
+    """Assert that the block leaks neither memory nor descriptors.
 
-    What is in use may grow by 1 MB, and resident memory, where the C library also keeps some of
-    what is free, by `mb`.
+    Allocated memory may grow by 1 MB. Resident memory may grow by `mb`, because it includes free
+    memory that malloc keeps.
     """
     before = _usage()
     began = time.monotonic()
@@ -94,14 +95,14 @@ def _flat(what: str, mb: float = 2.0) -> Iterator[None]:
     seconds = time.monotonic() - began
     after = _usage()
     grown = _Usage(*[new - old for new, old in zip(after, before, strict=True)])
-    print(  # noqa: T201 - the figures are what this is for; shown with -rP
+    print(  # noqa: T201 - `pytest -rP` shows these measurements
         f"{what}: {seconds:.1f} s, resident memory {grown.rss / MB:+.2f} MB, malloc "
         f"{grown.malloced / 1024:+.1f} KB, {grown.blocks:+d} blocks, "
         f"{grown.descriptors:+d} descriptors"
     )
     assert grown.rss < mb * MB
     assert grown.malloced < MB
-    # Free lists fill up as they happen to: some hold a thousand of their kind.
+    # Allow for free lists, some of which cache up to a thousand objects.
     assert grown.blocks < 6000
     assert grown.descriptors == 0
 
@@ -120,14 +121,14 @@ def _batches(client: Redlock, name: str, count: int, size: int) -> None:
 
 
 def _in_threads(count: int, work: Callable[[int], None]) -> None:
-    """Do it in so many threads, which have ended then: so have their own caches of free memory."""
+    """Run `work(i)` in `count` threads and join them, which frees their malloc caches."""
     with ThreadPoolExecutor(count) as pool:
         for _ in pool.map(work, range(count)):
             pass
 
 
 def _settled(client: Any, masters: Iterable[LocalMaster] = ()) -> bool:
-    """Nothing is in flight, nor to be cleaned up."""
+    """Return whether no command is in flight, no delete is pending, and `masters` have no keys."""
     rows = client.stats()["masters"]
     busy = any(row["in_flight"] or row["pending_deletes"] for row in rows)
     return are_clean(masters) and not busy
@@ -146,7 +147,7 @@ def test_a_million_locks_in_64_threads_leak_no_memory(
 
     pairs("warm", 1000)
     before = client.stats()
-    with _flat("1,000,000 pairs of 64 threads", mb=6):  # which use many arenas
+    with _flat("1,000,000 pairs of 64 threads", mb=6):  # many threads use many malloc arenas
         pairs("t", 1_000_000 // 64)
     after = client.stats()
     for what in ("acquired", "released"):
@@ -195,7 +196,7 @@ def test_a_million_locks_in_1000_tasks_leak_no_memory(masters: LocalMasters) -> 
         async with ready(masters, master_timeout=10_000) as client:
             await thousand(client, "warm", 30)
             before = client.stats()
-            # (Python takes memory from the system in pieces of 1 MB.)
+            # The limit is higher because Python allocates its arenas in steps of 1 MB.
             with _flat("1,000,000 pairs of 1000 tasks", mb=4.0):
                 await thousand(client, "t", 1000)
             after = client.stats()
@@ -231,7 +232,8 @@ def test_50_000_renewals_leak_no_memory(masters: LocalMasters, make_client: Make
 def test_50_000_reconnections_leak_no_memory(
     masters: LocalMasters, make_client: MakeClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.CRITICAL, "redlock_fast")  # its records would be what grows
+    # Captured log records would look like a leak.
+    caplog.set_level(logging.CRITICAL, "redlock_fast")
     client = make_client(masters, retries=20, retry_delay=5)
 
     with _hands(masters) as kill:
@@ -244,13 +246,14 @@ def test_50_000_reconnections_leak_no_memory(
                 lock = client.acquire(f"res:{turn}", HOUR)
                 assert lock
                 kill()
-                # Whether a quorum confirms it or not, it is deleted over the next connections.
+                # Even if the release fails, the key is deleted after the reconnect.
                 with suppress(NoQuorum):
                     lock.release()
             client.connect()
             eventually(lambda: _all_ready(client))
 
-        reconnect(2 * DOUBTS)  # at least every other one loses a command
+        # Fill the tables of lost writes; at least half of the reconnections lose one.
+        reconnect(2 * DOUBTS)
         with _flat("50,000 reconnections"):
             reconnect(50_000)
     eventually(lambda: {clients_of(master) for master in masters} == {1})
@@ -259,7 +262,7 @@ def test_50_000_reconnections_leak_no_memory(
 
 @contextmanager
 def _hands(masters: LocalMasters) -> Iterator[Callable[[], None]]:
-    """A function that ends all other connections to the masters."""
+    """Yield a function that kills all connections to the masters except its own."""
     with ExitStack() as stack:
         hands = []
         for master in masters:
@@ -299,9 +302,9 @@ def test_10_000_clients_leak_no_memory(masters: LocalMasters, facade: Any) -> No
     eventually(lambda: are_clean(masters))
 
 
-# -- what failures leave behind --------------------------------------------------------------------
+# -- memory after failed calls ---------------------------------------------------------------------
 
-# Three fakes in a process of their own, so that nothing that they leave is counted.
+# Three fake masters run in a separate process, so that their memory is not measured.
 _FAKES = """
 import sys
 sys.path.insert(0, sys.argv[1])
@@ -333,7 +336,7 @@ sys.stdin.read()
 
 
 def _errors(client: Redlock, count: int) -> None:
-    """A release is answered -NOSCRIPT and -ERR by each of three masters.
+    """Provoke `count` error replies: each master answers each release with -NOSCRIPT, then -ERR.
 
     After a transient error such as -OOM, the client would keep the delete until the key expires.
     """
@@ -343,7 +346,7 @@ def _errors(client: Redlock, count: int) -> None:
         locks = [lock for lock in client.acquire_many(names, HOUR, wait=5000) if lock]
         assert len(locks) == 100
         for lock in locks:
-            assert lock.release()  # an unconfirmed release is no loss
+            assert lock.release()  # True even if no master confirms the release
     eventually(lambda: sum(_errors_of(client, "ERR")) - before >= count // 2)
 
 
@@ -383,7 +386,7 @@ def test_repeated_failed_calls_leak_no_objects(
     count: int,
     collector: bool,
 ) -> None:
-    """Also no cycle, which only the collector would find."""
+    """With the garbage collector disabled, this also detects reference cycles."""
     caplog.set_level(logging.CRITICAL, "redlock_fast")
     tests = str(Path(__file__).parents[2])
     process = subprocess.Popen(
@@ -410,7 +413,8 @@ def test_repeated_failed_calls_leak_no_objects(
             gc.disable()
         try:
             times(count // 20)
-            # Only now: a collection untracks the doubts' tuples, so their successors would count.
+            # Fill the tables of lost writes only after the collection above. A collection untracks
+            # their tuples, so the tuples that replace them would look like growth.
             while what == "halves" and min(_errors_of(client, "closed")) < DOUBTS // 3:
                 fail(client, 1000)
             before = times(count // 20)
@@ -431,7 +435,7 @@ def test_repeated_failed_calls_leak_no_objects(
 def test_a_batch_of_200_000_locks_uses_bounded_memory_and_frees_it(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
-    """Memory is that of the locks themselves: commands and replies pass through in chunks."""
+    """Only the lock objects need much memory, as commands and replies are processed in chunks."""
     masters = with_scripts_loaded(make_local_masters(3))
     client = make_client(masters)
     count = 200_000
@@ -470,6 +474,6 @@ def test_a_batch_of_200_000_locks_uses_bounded_memory_and_frees_it(
         f"released {(last - base) / MB:.0f} MB, peak {(highest - base) / MB:.0f} MB, "
         f"afterwards {(_rss() - base) / MB:.0f} MB"
     )
-    # A lock is an object, its key and its token: some hundred bytes.
+    # Each lock needs a few hundred bytes for its object, key and token.
     assert highest - base < count * 700
     assert _rss() - base < 16 * MB

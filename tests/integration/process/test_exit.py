@@ -1,7 +1,7 @@
-"""The end of the interpreter, at any moment: no hang, no crash, no word on stderr.
+"""The interpreter can exit at any moment without a hang, a crash or output on stderr.
 
-Scripts end in processes of their own. What masters that fail have to do with it is said by the
-log, which these scripts switch off: without a handler Python prints warnings on stderr.
+Each script runs in its own process. The scripts disable logging, because Python would otherwise
+print the warnings about failed masters to stderr.
 """
 
 from __future__ import annotations
@@ -70,9 +70,9 @@ def refused(i):
 
 
 def _ends(body: str, *urls: str, code: int = 0, within_s: float = 5.0) -> str:
-    """Run a script to its end, which must be in good order; returns what it printed.
+    """Run a script and return its stdout.
 
-    `within_s` bounds its own end: from when it prints "the end" on.
+    Assert that it exits with `code` and an empty stderr, within `within_s` seconds of its start.
     """
     start = time.monotonic()
     done = run_script(_PRELUDE + body, *urls)
@@ -92,7 +92,7 @@ def _ends(body: str, *urls: str, code: int = 0, within_s: float = 5.0) -> str:
         ("os._exit(3)", 3),
         ("t = threading.Thread(target=sys.exit, args=(3,)); t.start(); t.join()", 0),
         ("os.kill(os.getpid(), signal.SIGTERM)", -15),
-        ("client.me = client", 0),  # a cycle
+        ("client.me = client", 0),  # the client is in a reference cycle
     ],
 )
 def test_exit_is_clean_while_a_lock_is_held(masters: LocalMasters, how: str, code: int) -> None:
@@ -103,7 +103,7 @@ assert lock
 {how}
 """
     _ends(body, *masters.urls, code=code)
-    # Its ttl ends it.
+    # The lock was not released, so its key expires.
     eventually(lambda: are_clean(masters))
 
 
@@ -127,7 +127,7 @@ print(lock.release(), lock.release_pending)
 def test_an_unconfirmed_release_is_delivered_before_exit(
     masters: LocalMasters, make_proxy: MakeProxy
 ) -> None:
-    """Also where it is still on its way when the program has nothing more to do."""
+    """The proxies delay the release, so it is still in flight when the script ends."""
     proxies = [make_proxy(master) for master in masters]
     for proxy in proxies:
         proxy.up.delay_ms = proxy.down.delay_ms = 20
@@ -180,7 +180,7 @@ def test_exit_is_clean_while_daemon_threads_are_inside_calls(
         masters.pause(0)
         masters.pause(1)
     if close:
-        # Who waits gets a ClosedError, which its thread would print.
+        # Waiting threads get ClosedError, which would be printed to stderr.
         body = "threading.excepthook = lambda args: None\n" + body
     try:
         _ends(body, *masters.urls)
@@ -230,7 +230,7 @@ threading.excepthook = lambda args: None
 """
     occupy(masters, "rival")
     assert _ends(body, *masters.urls) == "True True\n" * 2
-    # Daemon threads die holding what they hold, for their ttl.
+    # Locks that daemon threads held at exit remain until they expire.
     eventually(lambda: keys_of(masters) == [[b"rival"]] * 3)
 
 
@@ -242,7 +242,7 @@ threading.excepthook = lambda args: None
 def test_a_finalizer_can_release_during_interpreter_shutdown(
     masters: LocalMasters, daemon: str, debts: bool
 ) -> None:
-    """When the interpreter is half gone, and no thread can be started any more."""
+    """The finalizer runs so late in the shutdown that no thread can be started."""
     body = f"""
 class Holder:
     def __init__(self):
@@ -268,7 +268,7 @@ sys.modules["extra"].holder = Holder()
 def test_a_finalizer_sends_its_tls_releases_although_daemon_threads_died_in_calls(
     masters, make_tls_front
 ):
-    """The daemon threads die in their wait. No tick or timeout can send a write that is left."""
+    """Periodic wake-ups and timeouts are disabled, so the finalizer itself must send the writes."""
     body = f"""
 client = Redlock(urls, master_timeout=600_000)
 client._driver.io.tick_ns = 10**12
@@ -305,7 +305,7 @@ threading.Thread(target=lambda _: time.sleep(60), args=[sys.modules[__name__]], 
 
 @pytest.mark.case("C113")
 def test_a_dropped_client_closes_its_connections(masters: LocalMasters) -> None:
-    """Without close(), and with a lock of it dropped: nothing stays but the key, for its ttl."""
+    """The client and its lock are garbage collected without `close()`. The key then expires."""
     body = """
 import gc, warnings
 warnings.simplefilter("error")

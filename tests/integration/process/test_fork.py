@@ -1,7 +1,7 @@
-"""Forks at any moment: a child owns nothing of its parent's, works at once, and harms nobody.
+"""After a fork at any moment, the child holds none of the parent's locks, and both keep working.
 
-A child runs a function and tells how it went through a pipe; it ends by `os._exit`, unless the
-test is about its end.
+Each child runs a function and reports the result through a pipe. It ends with `os._exit`, unless
+the test is about how it exits.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 
 def _works(client: Redlock, name: str, masters: LocalMasters | None = None) -> None:
-    """The whole life of a lock, with a name of its own."""
+    """Assert that the lock `name` can be acquired, extended and released."""
     lock = client.acquire(name, HOUR, wait=5000)
     assert lock
     assert lock.extend()
@@ -60,7 +60,7 @@ def _works(client: Redlock, name: str, masters: LocalMasters | None = None) -> N
 
 
 def _owns_nothing(client: Redlock, lock: Lock) -> None:
-    """In a child: what the parent's lock says, and does."""
+    """Assert, in a child, that the parent's lock is not held and cannot be used."""
     assert not lock
     assert not lock.held
     assert lock.remaining() == 0.0
@@ -76,7 +76,7 @@ def _owns_nothing(client: Redlock, lock: Lock) -> None:
 
 
 def _unharmed(client: Redlock, masters: LocalMasters) -> None:
-    """In the parent: the same connections as ever, and they work."""
+    """Assert, in the parent, that locks still work and that no connection was replaced."""
     _works(client, "parent:after", masters)
     rows = client.stats()["masters"]
     assert [row["reconnects"] for row in rows] == [0] * len(masters)
@@ -84,7 +84,7 @@ def _unharmed(client: Redlock, masters: LocalMasters) -> None:
 
 
 def _descriptors_to(masters: LocalMasters) -> set[str]:
-    """This process's connections to these masters, and all that clients wait with."""
+    """Return this process's sockets to `masters`, and its epoll and eventfd descriptors."""
     ends = [f" to ('127.0.0.1', {port})" for port in masters.ports]
     return {
         name
@@ -102,7 +102,7 @@ def test_a_child_inherits_no_lock_or_socket_and_opens_its_own_connections(
     assert lock
     all_have(masters, "res", lock.token)
     before = _descriptors_to(masters)
-    assert len(before) == (5 if SELECTABLE else 3)  # with epoll and its eventfd
+    assert len(before) == (5 if SELECTABLE else 3)  # three sockets, plus epoll and eventfd
     calls = [calls_of(master) for master in masters]
 
     def work() -> None:
@@ -116,7 +116,7 @@ def test_a_child_inherits_no_lock_or_socket_and_opens_its_own_connections(
             assert {k: now.get(k, 0) - then.get(k, 0) for k in ("set", "evalsha", "eval")} == {
                 "set": 0, "evalsha": 0, "eval": 0,
             }  # fmt: skip
-        client.connect()  # or the first lock may rest on a bare quorum
+        client.connect()  # otherwise the first lock may reach only two masters
         assert client.acquire("res", HOUR) is None
         mine = client.acquire("child", HOUR)
         assert mine
@@ -135,7 +135,7 @@ def test_a_child_inherits_no_lock_or_socket_and_opens_its_own_connections(
 
 
 def test_tokens_of_parent_and_child_differ(client: Redlock, masters: LocalMasters) -> None:
-    """Nothing is drawn ahead that both would have."""
+    """The client buffers no random bytes, which a fork would duplicate."""
 
     def work() -> None:
         client.connect()
@@ -208,7 +208,7 @@ def test_a_child_that_exits_a_with_block_does_not_release_the_lock_of_its_parent
     masters: LocalMasters, how: str, code: int
 ) -> None:
     done = run_script(_PARENT, how, *masters.urls)
-    # (The child that passes has connections and counters of its own.)
+    # With "pass", the child also reaches the last line and prints its own reconnect count.
     told = ["0"] * (how == "pass") + [f"{code} True True", "0"]
     assert (done.returncode, done.stdout.splitlines()) == (0, told), done.stderr
     assert "RedlockError" not in done.stderr
@@ -245,12 +245,12 @@ def test_a_grandchild_holds_no_inherited_lock_and_can_acquire_its_own(
 # -- while the client is busy ------------------------------------------------------------------
 
 
-WAIT_MS = 300  # a stall of the servers that outlasts a wait ends it with NoQuorum
+WAIT_MS = 300  # long enough to outlast a brief server stall, which would raise NoQuorum
 
 
 @contextlib.contextmanager
 def _busy(client: Redlock, count: int) -> Iterator[list[int]]:
-    """Threads in the middle of everything: rounds, batches, sleeps, extensions."""
+    """Run threads that keep acquiring, waiting and extending. Yield their iteration counts."""
     done = [0] * count
     errors: list[BaseException] = []
     stop = threading.Event()
@@ -268,7 +268,7 @@ def _busy(client: Redlock, count: int) -> Iterator[list[int]]:
                 else:
                     _works(client, f"busy:{i}")
                 done[i] += 1
-        except BaseException as error:  # noqa: BLE001 - told by the test
+        except BaseException as error:  # noqa: BLE001 - checked after the join
             errors.append(error)
 
     threads = [threading.Thread(target=work, args=(i,)) for i in range(count)]
@@ -303,7 +303,7 @@ def test_a_fork_beside_busy_threads_leaves_parent_and_child_working(
         _owns_nothing(client, lock)
         for turn in range(3):
             _works(client, f"child:{i}:{turn}")
-        # Sleeps, and is woken by nobody.
+        # The rival never releases, so this wait must end by its own timeout.
         assert client.acquire("rival", HOUR, wait=WAIT_MS) is None
         if i % 2:
             client.close()
@@ -350,7 +350,7 @@ def test_parent_and_children_never_hold_the_same_lock_at_once(
 def test_a_fork_while_threads_wait_for_replies_leaves_parent_and_child_working(
     masters: LocalMasters, make_client: Any
 ) -> None:
-    """And another one waits for it to have read."""
+    """At the fork, one thread is polling the sockets and the others are waiting for it."""
     client = make_client(masters, master_timeout=10_000)
     masters.pause(0)
     masters.pause(1)
@@ -385,7 +385,7 @@ def test_a_fork_while_threads_wait_for_replies_leaves_parent_and_child_working(
 def test_a_fork_while_a_thread_connects_leaves_parent_and_child_working(
     make_fake: MakeFake,
 ) -> None:
-    """They are open, and not ready yet; the child opens its own."""
+    """At the fork, the parent's connections are open but their handshakes are unfinished."""
     fakes = [make_fake(lambda _, talk: PASS if talk.index else SILENCE) for _ in range(3)]
     with Redlock([fake.url for fake in fakes], connect_timeout=2000) as client:
         dialer = threading.Thread(target=client.connect)
@@ -405,7 +405,7 @@ def test_a_child_inherits_no_pending_deletes(
     all_have(masters, "res", lock.token)
     masters.kill(2)
     assert client.release(lock)
-    # Once the connection's end is read:
+    # The delete becomes pending once the client notices the closed connection.
     eventually(lambda: state_of(client, 2)["pending_deletes"] == 1)
 
     def work() -> None:
@@ -413,7 +413,7 @@ def test_a_child_inherits_no_pending_deletes(
         mine = client.acquire("child", HOUR)
         assert mine
         assert client.release(mine)
-        # Its own janitor would by now have paid the debt, were it there.
+        # Stay alive until the master is back, so that an inherited delete would be sent.
         masters_went_on.wait(10)
         _works(client, "child")
 
@@ -432,7 +432,10 @@ def test_a_child_inherits_no_pending_deletes(
 
 @contextlib.contextmanager
 def _forking_handler(work: Callable[[], Any]) -> Iterator[list[Child]]:
-    """A signal handler that forks; its child returns from it and goes on where that leads."""
+    """Install a SIGUSR1 handler that forks, and yield the list of its children.
+
+    Each child resumes the interrupted code, calls `work` at the end of the block, and exits.
+    """
     family: list[Child] = []
     me = os.getpid()
 
@@ -459,7 +462,7 @@ def _forking_handler(work: Callable[[], Any]) -> Iterator[list[Child]]:
         if os.getpid() != me:
             try:
                 work()
-            except BaseException:  # noqa: BLE001 - told to the parent
+            except BaseException:  # noqa: BLE001 - reported to the parent
                 told = traceback.format_exc().encode()
             os.write(pipes[0], told)
             os._exit(0)
@@ -484,7 +487,8 @@ def test_a_fork_in_a_signal_handler_during_an_acquire_grants_only_to_the_parent(
             eventually(lambda: masters[2].command("PUBSUB", "NUMSUB", "res:released")[1])
         else:
             eventually(lambda: masters[2].command("EXISTS", "res"))
-        # One that another thread takes is seen by the caller's next look, when it has its answers.
+        # For "grant", signal this thread instead of the caller. The caller then runs the handler
+        # only when its replies wake it.
         caller = None if where == "grant" else threading.main_thread().ident
         signal.pthread_kill(caller or threading.get_ident(), signal.SIGUSR1)
         if where == "round":
@@ -496,7 +500,7 @@ def test_a_fork_in_a_signal_handler_during_an_acquire_grants_only_to_the_parent(
             masters.resume(1)
 
     def work() -> None:
-        # The parent's lock stays: not even a clean-up of what it had sent goes out from here.
+        # The child must not delete the keys of the attempt that it shared with the parent.
         _works(client, "child")
         client.close()
 
@@ -517,7 +521,7 @@ def test_a_fork_in_a_signal_handler_during_an_acquire_grants_only_to_the_parent(
     assert lock
     assert lock.held
     time.sleep(0.1)
-    # (While the rival left, master after master, two were enough.)
+    # With "sleep", the rival's keys are deleted one by one, so the lock may be on only two masters.
     assert values_of(masters, "res").count(lock.token.encode()) >= (2 if where == "sleep" else 3)
     assert client.release(lock) is True
 
@@ -526,7 +530,7 @@ def test_a_fork_in_a_signal_handler_during_an_acquire_grants_only_to_the_parent(
 
 
 def _use(urls: list[str], client: Redlock | None) -> None:
-    """What a process of multiprocessing does: with an inherited client, and with one of its own."""
+    """In a worker process, lock with the inherited client, if any, and with a new one."""
     if client is not None:
         _works(client, f"inherited:{os.getpid()}")
     with Redlock(urls) as own:
@@ -544,7 +548,7 @@ def test_multiprocessing_children_can_lock_with_each_start_method(
     assert lock
     inherited = client if method == "fork" else None
     if inherited is None:
-        # What would have to be pickled is refused, and says what to do.
+        # Pickling a client or a lock raises an error that names the alternative.
         with pytest.raises(TypeError, match="make one in each process"):
             context.Process(target=_use, args=(masters.urls, client)).start()
         with pytest.raises(TypeError, match="adopt"):

@@ -1,7 +1,7 @@
-"""Forks that Python's own hooks do not see (C168): by C code, as uWSGI makes them.
+"""Forks by C code, as in uWSGI, which do not run Python's fork hooks.
 
-The child is to find what it finds after `os.fork`: it owns nothing of its parent's, shares no
-connection, and works. Only its descriptors stay open until it first calls the client.
+As after `os.fork`, the child holds none of the parent's locks, shares no connection, and can use
+the client. However, inherited descriptors stay open until its first call.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ pytestmark = [pytest.mark.case("C168"), pytest.mark.linux("/proc")]
 
 Fork = Callable[[], int]
 
-# PyDLL keeps the GIL: a fork without it hangs CPython itself.
+# PyDLL keeps the GIL during calls. Forking without the GIL would hang CPython in the child.
 _c = ctypes.PyDLL(None)
 _CLONE = {"x86_64": 56, "aarch64": 220}[platform.machine()]
 
 
 def _clone() -> int:
-    """A fork that runs no handler of the C library's either."""
+    """Fork through the raw system call, which also bypasses `pthread_atfork` handlers."""
     pid: int = _c.syscall(_CLONE, int(signal.SIGCHLD), 0, 0, 0, 0)
     return pid
 
@@ -77,7 +77,7 @@ def _owns_nothing(client: Redlock, lock: Lock) -> None:
 
 
 def _sleeps(thread: threading.Thread) -> bool:
-    """Has the system not run this thread for a while?"""
+    """Return whether `thread` goes 50 ms without a context switch."""
 
     def runs() -> list[str]:
         status = Path(f"/proc/self/task/{thread.native_id}/status").read_text()
@@ -102,7 +102,8 @@ def test_a_child_holds_no_lock_and_shares_no_connection_of_its_parent(
         assert client.acquire("res", HOUR) is None
         assert [clients_of(master) for master in masters] == [2] * 3
         _lives(client, "child")
-        # A child hangs if another thread is asking for the GIL, or is inside an unprotected malloc.
+        # Wait for other threads to exit. The grandchild would hang if one of them were requesting
+        # the GIL or holding a malloc lock at the fork.
         eventually(lambda: len(os.listdir("/proc/self/task")) == 1)
         in_child(partial(_lives, client, "grandchild"), fork)
 
@@ -144,9 +145,9 @@ def test_any_first_call_in_a_child_detects_the_fork(
 def test_a_fork_while_other_threads_wait_leaves_parent_and_child_working(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """One waits for answers, one sleeps between two tries, and deletions are pending.
+    """At the fork, one thread awaits replies, one sleeps before a retry, and deletes are pending.
 
-    Both sleep soundly: a thread of Python's that wants the GIL at a fork in C hangs the child.
+    Neither thread may wake up: a thread that requests the GIL during a fork in C hangs the child.
     """
     client = make_client(masters, master_timeout=60_000, retry_delay=60_000)
     client._driver.io.tick_ns = 10**12

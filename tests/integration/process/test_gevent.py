@@ -198,7 +198,7 @@ def test_acquires_inherited_by_a_forked_child_raise_runtime_error(masters):
 
 @pytest.mark.extra
 def test_a_call_in_the_hub_blocks_instead_of_failing(masters):
-    """Signal handlers and finalizers may run there."""
+    """Signal handlers and finalizers may run in gevent's hub, which cannot switch to wait."""
     body = """
     done = gevent.event.AsyncResult()
     callers = [gevent.spawn(pairs, i) for i in range(3)]

@@ -1,4 +1,4 @@
-"""A caller beside a computing thread. The speed of both is measured in bench/scenarios/busy.py."""
+"""Calls while another thread is CPU-bound. bench/scenarios/busy.py measures the speed of both."""
 
 import threading
 

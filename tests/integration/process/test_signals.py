@@ -1,7 +1,7 @@
-"""Signals that hit a call anywhere: no key stays, nobody else is held up, handlers may use it too.
+"""A signal during any call leaves no key and blocks no thread, and its handler can use the client.
 
-The handlers here run in the main thread, as pytest runs tests there. What a handler raises is
-raised once, and only while the test wants it (`Alarm`).
+Handlers run in the main thread, as do the tests. `Alarm` raises at most once, and only while a test
+has armed it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from support.helpers import (
 from redlock_fast import ClosedError, Lock, NoQuorum, Redlock
 from redlock_fast.testing import LocalMasters
 
-# An alarm may ring in a finalizer of Python's own, which swallows what its handler raises.
+# The handler may run inside a weakref callback, where Python ignores its exception.
 pytestmark = pytest.mark.filterwarnings(
     "ignore:Exception ignored in. <function Weak:pytest.PytestUnraisableExceptionWarning"
 )
@@ -54,7 +54,7 @@ T = TypeVar("T")
 # CPython 3.14 does not call `__exit__` if a handler raises just as `__enter__` returns (gh-148874).
 WITH_MAY_LEAK = sys.version_info[:2] == (3, 14)
 
-# A waiting thread looks so often for a signal that was delivered elsewhere, in ms.
+# How often a waiting thread checks for signals that were delivered to another thread, in ms.
 TICK_MS = 100
 
 
@@ -63,12 +63,10 @@ class Rung(Exception):
 
 
 class Alarm:
-    """A timer whose signal's handler raises `Rung`, or does something else.
+    """A timer whose signal handler raises `Rung`, or calls `action` if that is set.
 
-    Attributes:
-        rung: what ended the last call, if anything did.
-        armed: does the handler do anything?
-        action: what the handler does; it raises when this is None.
+    The handler does nothing unless `armed` is true. `rung` is the exception that interrupted the
+    last call of `after`, or None.
     """
 
     def __init__(self) -> None:
@@ -85,7 +83,7 @@ class Alarm:
             raise Rung
 
     def after(self, seconds: float, call: Callable[[], T], every: float = 0.0) -> T | None:
-        """Let it ring so long after the start of this call (and then every so often)."""
+        """Run `call` with a signal after `seconds`, repeated at the interval `every` if set."""
         self.rung = None
         try:
             self.armed = True
@@ -115,13 +113,13 @@ _OTHER = signal.SIGUSR1
 
 
 def _came_from_the_client(rung: Rung) -> bool:
-    """Was it raised inside of a call? Else it hit between the return and the assignment."""
+    """Return whether `rung` was raised inside the library, rather than in the calling code."""
     return any("redlock_fast" in row.filename for row in traceback.extract_tb(rung.__traceback__))
 
 
 @contextlib.contextmanager
 def _busy(client: Redlock, count: int = 3) -> Iterator[list[int]]:
-    """Threads that lock and unlock names of their own meanwhile, and have to get them."""
+    """Run threads that each acquire and release their own name, and assert that none fails."""
     done = [0] * count
     errors: list[BaseException] = []
     stop = threading.Event()
@@ -133,7 +131,7 @@ def _busy(client: Redlock, count: int = 3) -> Iterator[list[int]]:
                 assert lock
                 assert client.release(lock)
                 done[i] += 1
-        except BaseException as error:  # noqa: BLE001 - told by the test
+        except BaseException as error:  # noqa: BLE001 - checked after the join
             errors.append(error)
 
     threads = [threading.Thread(target=work, args=(i,)) for i in range(count)]
@@ -150,7 +148,7 @@ def _busy(client: Redlock, count: int = 3) -> Iterator[list[int]]:
 
 
 def _seconds_of(call: Callable[[str], Any]) -> float:
-    """How long a call takes, undisturbed."""
+    """Return the mean duration of `call` without interrupts, in seconds."""
     start = time.monotonic()
     for i in range(20):
         call(f"warm:{i}")
@@ -163,7 +161,7 @@ def _owes_nothing(client: Redlock, i: int) -> bool:
 
 # -- an exception at any point -----------------------------------------------------------------
 
-# Given a client and a name, a call that leaves no key when it ends well.
+# An operation on a client and a lock name, which leaves no key unless it is interrupted.
 Verb = Callable[[Redlock, str], Any]
 
 
@@ -201,9 +199,10 @@ VERBS = {
 def _storm(
     client: Redlock, masters: LocalMasters, alarm: Alarm, verb: Verb, times: int
 ) -> tuple[int, int]:
-    """Interrupt so many calls. Returns how many there were, and how many left a key behind.
+    """Interrupt `times` calls. Return the numbers of interrupts and of calls that left a key.
 
-    Those are some of the exceptions that hit outside of the client, in the documented instant.
+    A key may remain only if the exception was raised outside the library, for example between the
+    return of `acquire` and the assignment of its result.
     """
     span_s = 1.1 * _seconds_of(lambda name: verb(client, name))
     draw = random.Random(times)
@@ -223,7 +222,7 @@ def _storm(
         names = {key.decode() for keys in keys_of(masters) for key in keys}
         return {name.rsplit(":", name.count(":") - 1)[0] for name in names if name[:4] == "res:"}
 
-    time.sleep(0.2)  # what proxies delay arrives: SETs, too, and deletions behind them
+    time.sleep(0.2)  # let the SETs and deletes that the proxies delay arrive
     eventually(lambda: left() <= allowed, 10)
     gaps = len(left())
     return rung, gaps
@@ -251,7 +250,8 @@ def test_an_interrupt_at_any_point_of_a_call_breaks_no_connection_or_other_threa
 
     for i in range(3):
         eventually(partial(_owes_nothing, client, i))
-        assert state_of(client, i)["reconnects"] == 0  # so every reply met its command
+        # A mismatched reply would have caused a reconnect.
+        assert state_of(client, i)["reconnects"] == 0
     assert values_of(masters, "rival") == [b"rival"] * 3
 
 
@@ -285,7 +285,7 @@ def test_50_000_interrupted_calls_almost_never_leave_a_key(
         assert gaps <= rung // 200
     elif WITH_MAY_LEAK:
         assert gaps <= rung // 20
-    else:  # what `__enter__` returns is the block's already
+    else:  # once `__enter__` has returned, Python guarantees that `__exit__` runs
         assert gaps == 0
 
 
@@ -306,7 +306,7 @@ def test_a_batch_is_deleted_if_a_signal_comes_while_its_lock_objects_are_made(
 def test_an_interrupt_while_logging_after_the_last_vote_deletes_the_granted_keys(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """News for the log are told after the last vote, in Python code: a handler may run there."""
+    """Logging runs Python code after the last vote, so a signal handler can raise there."""
     with closed_port() as port:
         client = make_client([*masters, f"redis://127.0.0.1:{port}"], warm=False)
         heard: list[list[list[bytes]]] = []
@@ -328,7 +328,7 @@ def test_an_interrupt_while_logging_after_the_last_vote_deletes_the_granted_keys
 def test_close_in_a_handler_during_a_refused_attempt_deletes_the_minority_key(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
-    """Answers come during the close, one for us and two against; ours is deleted before the end."""
+    """One grant and two refusals arrive while the handler runs."""
     client = make_client(masters, retries=3, master_timeout=2000)
     occupy([masters[0], masters[1]], "res")
 
@@ -408,7 +408,7 @@ def test_a_waiting_thread_wakes_for_signals(
     where: Callable[[LocalMasters], None],
     to_another: bool,
 ) -> None:
-    """Also when the system had another thread take the signal: no call is interrupted then."""
+    """A signal delivered to another thread does not interrupt the waiting thread's system call."""
     client = make_client(masters, master_timeout=20_000, retry_delay=20_000)
     where(masters)
     sent: list[float] = []
@@ -438,7 +438,7 @@ def test_a_waiting_thread_wakes_for_signals(
 def test_another_thread_takes_over_reading_when_the_leader_is_interrupted(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
-    """The main thread reads for a second one when it is interrupted."""
+    """The main thread is the leader: it reads the sockets for the second thread too."""
     client = make_client(masters, master_timeout=20_000)
     _in_a_round(masters)
     got: list[Lock | None] = []
@@ -473,7 +473,7 @@ def test_another_thread_takes_over_reading_when_the_leader_is_interrupted(
 def test_a_handler_can_acquire_and_release_at_any_point_of_another_call(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
-    """In the middle of rounds and of sleeps, and sleeping itself."""
+    """The handler interrupts both rounds and retry pauses, and itself waits for a lock."""
     client = make_client(masters, retry_delay=2)
     occupy(masters, "rival")
     turns: list[int] = []
@@ -502,8 +502,8 @@ def test_a_handler_can_acquire_and_release_at_any_point_of_another_call(
 def test_a_handler_can_wait_for_a_lock_while_its_thread_is_already_waiting(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
-    """Nothing that a sleep holds can be waited for by another one, at any of many moments."""
-    client = make_client(masters, retry_delay=0)  # which pauses 5 ms all the same
+    """A waiting call must hold no internal lock that the handler's nested wait needs."""
+    client = make_client(masters, retry_delay=0)  # retries still pause for 5 ms
     occupy(masters, "rival")
     turns: list[None] = []
 
@@ -524,7 +524,7 @@ def _heal(masters: LocalMasters) -> None:
 
 
 def _ring_in_a_round(alarm: Alarm, masters: LocalMasters, call: Callable[[], Any]) -> Any:
-    """Have the handler run while `call` waits for masters, which go on a little later."""
+    """Run the signal handler while `call` waits for paused masters, which resume 0.3 s later."""
     _in_a_round(masters)
     healer = threading.Timer(0.5, _heal, (masters,))
     healer.start()
@@ -570,7 +570,7 @@ def test_release_in_a_handler_makes_the_interrupted_extend_return_false(
 def test_close_in_a_handler_during_a_round_raises_closed_error_and_leaves_no_key(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
-    """The call ends, and what it had sent is cleaned up on the same connections."""
+    """The deletes follow the interrupted call's SETs on the same connections."""
     client = make_client(masters, master_timeout=300)
     alarm.action = client.close
     occupy([masters[0]], "res")
@@ -613,7 +613,7 @@ def test_close_in_a_handler_between_retries_raises_closed_error_promptly(
 def test_locks_can_be_extended_again_after_an_interrupted_extend_many(
     client: Redlock, masters: LocalMasters, alarm: Alarm
 ) -> None:
-    """It was interrupted while it waited for another thread's extension of one of them."""
+    """The interrupt comes while `extend_many` waits for another thread's `extend` of one lock."""
     locks = [lock for lock in client.acquire_many(["a", "b"], HOUR) if lock]
     locks.sort(key=id)
     _in_a_round(masters)
@@ -631,7 +631,7 @@ def test_locks_can_be_extended_again_after_an_interrupted_extend_many(
     done: list[list[bool]] = []
     third = threading.Thread(
         target=lambda: done.append(client.extend_many(locks)), daemon=True
-    )  # one that hangs must not hang pytest
+    )  # a daemon, so that a deadlock does not keep pytest from exiting
     third.start()
     third.join(10)
     assert done == [[True, True]]
@@ -651,7 +651,7 @@ def test_an_interrupted_release_still_deletes_the_key_and_a_repeat_returns_false
     assert not lock.held
     masters.resume(0)
     masters.resume(1)
-    # The first one was sent, and does its work by itself.
+    # The interrupted release was already sent, so the resumed masters run it.
     eventually(lambda: are_clean(masters))
     assert client.release(lock) is False
 
@@ -659,7 +659,11 @@ def test_an_interrupted_release_still_deletes_the_key_and_a_repeat_returns_false
 def test_attempts_that_fail_at_once_let_handlers_and_other_threads_run(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """In a backoff no attempt waits. Handlers and other threads run only where Python code does."""
+    """During a backoff, attempts fail without blocking.
+
+    The compiled retry loop must still call Python code, because only there can signal handlers and
+    other threads run.
+    """
     url = f"redis://unknown:wrong@127.0.0.1:{masters[0].port}"
     client = make_client([url], warm=False, retries=4000, retry_delay=0, master_timeout=50)
     events: list[str] = []

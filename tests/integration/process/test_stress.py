@@ -1,6 +1,6 @@
-"""Many threads on one client while masters hang, die, come back and forget their scripts.
+"""Many threads share a client while masters hang, die, restart and lose their cached scripts.
 
-Plain ones, some behind TLS, and some with a name.
+Some masters use plain TCP, some use TLS, and some are reached by a host name.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ THREADS = 8
 
 
 def _look_up(host: str, port: int, *args: object, **keywords: object) -> list[Any]:
-    """For names that nobody knows elsewhere."""
+    """Resolve any host name to two loopback addresses, of which only the second has a server."""
     places = [("127.0.0.9", port), ("127.0.0.1", port)]
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", place) for place in places]
 
 
 class _Alarm(Exception):
-    """What the handler of a signal raises, now and then."""
+    """The exception that the signal handler raises."""
 
 
 class Crowd:
-    """Threads that lock and unlock, and a record outside the masters of who holds what.
+    """Workers that acquire and release locks, and detect overlapping holders without Redis.
 
-    Their client is closed under them, and another one takes its place.
+    Their shared client can be closed and replaced while they use it.
     """
 
     def __init__(self, make: Callable[[], Redlock]) -> None:
@@ -56,7 +56,7 @@ class Crowd:
         self._guard = threading.Lock()
 
     def renew(self) -> None:
-        """Close the client, whatever goes on, after the next one has taken its place."""
+        """Replace the client, and close the old one even if calls are in progress."""
         old, self.client = self.client, self._make()
         old.close()
 
@@ -73,11 +73,11 @@ class Crowd:
                     pass
                 except ClosedError:
                     self.closed += 1
-        except BaseException as exc:  # noqa: BLE001 - told by the test
+        except BaseException as exc:  # noqa: BLE001 - the test checks `failures`
             self.failures.append(exc)
 
     def interrupted(self, draw: random.Random) -> None:
-        """In the main thread: one turn, in which a signal's handler may raise."""
+        """Acquire and release once in the main thread, with a signal at a random moment."""
 
         armed = True
 
@@ -92,7 +92,7 @@ class Crowd:
                 with contextlib.suppress(NoQuorum):
                     self.single(-1, draw)
             finally:
-                armed = False  # it rings once, here at the latest
+                armed = False  # the handler cannot raise after this line
         except _Alarm:
             self.alarms += 1
         finally:
@@ -112,8 +112,8 @@ class Crowd:
         lock = self.client.acquire(name, 2000, wait=draw.choice([None, None, 0, 50]))
         if lock is None:
             return
-        # Main holds no guard: a handler that raises while it takes one would leave it taken. (These
-        # steps are atomic by themselves, as long as nobody else is in here with the same name.)
+        # The main thread (number -1) skips the mutex, which an interrupt could leave locked. The
+        # steps below are safe without it, unless two threads hold the same name.
         guard = self._guard if number >= 0 else contextlib.nullcontext()
         with guard:
             before = self._held.get(name)
@@ -129,7 +129,7 @@ class Crowd:
 
 
 def _strike(masters: LocalMasters, crowd: Crowd, draw: random.Random) -> None:
-    """One fault, and its end."""
+    """Inject one random fault, recover from it, and then interrupt a few calls."""
     some = draw.sample(range(len(masters)), draw.choice([1, 1, 3]))
     what = draw.choice(["pause", "pause", "kill", "cut", "forget", "close"])
     if what == "pause":
@@ -141,7 +141,7 @@ def _strike(masters: LocalMasters, crowd: Crowd, draw: random.Random) -> None:
     elif what == "kill":
         masters.kill(some[0])
         time.sleep(draw.uniform(0.01, 0.3))
-        # With its keys: one that forgets them can grant a lock that is held, as Redlock has it.
+        # Keep the data: in Redlock, a master that loses its keys can grant a held lock again.
         masters.restart(some[0], keep_data=True)
     elif what == "cut":
         masters[some[0]].command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
@@ -172,19 +172,19 @@ def test_threads_never_share_a_lock_or_leave_a_key_while_masters_fail_at_random(
     certs: Certs,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """REDLOCK_STRESS_SECONDS sets how long the long one takes, REDLOCK_SEED what happens.
+    """REDLOCK_STRESS_SECONDS sets the duration of the long case, and REDLOCK_SEED the seed.
 
-    Two masters are reached over TLS, one of them and another by a name with two addresses, of which
-    the first takes no connections.
+    Masters 1 and 2 use TLS. Masters 1 and 3 have a host name with two addresses, the first of which
+    refuses connections.
     """
     if seconds > 5:
         seconds = float(os.environ.get("REDLOCK_STRESS_SECONDS", seconds))
-        # Instead of pytest's own limit.
+        # Replace the suite's time limit, which a long run would exceed.
         faulthandler.dump_traceback_later(seconds + 200, exit=True)
     seed = int(os.environ.get("REDLOCK_SEED", "1"))
     draw = random.Random(seed)
-    # With their keys on disk: one that forgets them can grant a lock that is held (case C24).
-    # (Rewritten often, or a master takes longer and longer to read its file.)
+    # Persist every write, because a master that loses its keys can grant a held lock again. Rewrite
+    # the AOF often, so that restarts stay quick.
     args = ["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-min-size", "1mb"]
     masters = make_local_masters(5, args=args)
     fronts = [make_tls_front(masters[i], identity=certs.names) for i in (1, 2)]

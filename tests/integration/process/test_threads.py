@@ -30,7 +30,7 @@ THREADS = 16
 
 
 class Room:
-    """Knows who is inside, without Redis, and notes when somebody was not alone."""
+    """A critical section that counts overlapping visitors, without relying on Redis."""
 
     def __init__(self) -> None:
         self._inside: list[int] = []
@@ -40,9 +40,9 @@ class Room:
     def visit(self, lock: Lock) -> None:
         self._inside.append(threading.get_ident())
         alone = self._inside == [threading.get_ident()]
-        time.sleep(0.0002)  # lets others in, if they can
+        time.sleep(0.0002)  # give other threads a chance to enter
         alone = alone and self._inside == [threading.get_ident()]
-        # Who is past the validity does not count as a holder.
+        # An overlap is allowed if this thread's lock has already expired.
         if not alone and lock.held:
             self.overlaps += 1
         self._inside.remove(threading.get_ident())
@@ -50,7 +50,7 @@ class Room:
 
 
 def _in_threads(count: int, work: Callable[[int], Any], seconds: float = 60.0) -> None:
-    """Run `work(i)` in `count` threads at once; what one of them raises is raised."""
+    """Run `work(i)` in `count` concurrent threads, and re-raise the first exception."""
     errors: list[BaseException] = []
     barrier = threading.Barrier(count)
 
@@ -169,9 +169,9 @@ def test_threads_that_connect_at_once_open_one_connection(
 def test_no_wake_up_is_lost_while_connections_open(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    # Who is decided, or has its commands sent, by another thread's look hears of it, and a reader
-    # polls a connection again once it was looked at. Without its regular tick, which would heal a
-    # lost wake-up after 100 ms, a thread would wait for its whole timeout.
+    # A thread must be woken when another thread sends its commands or completes its round, and the
+    # reading thread must resume polling a connection that another has checked. The 100 ms tick
+    # would hide a lost wake-up, so it is disabled, and such a thread would wait for its timeout.
     for life in range(12):
         client = make_client(masters, retries=0, master_timeout=5000)
         client._driver.io.tick_ns = 10**12
@@ -211,7 +211,6 @@ def test_200_threads_share_one_connection(masters: LocalMasters, make_client: Ma
 def test_64_threads_with_overlapping_single_and_batch_acquires_never_share_a_lock(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Three names, in singles and in batches: never two holders of one."""
     client = make_client(masters, retry_delay=5)
     rooms = [Room() for _ in range(3)]
 
@@ -241,7 +240,7 @@ def test_64_threads_with_overlapping_single_and_batch_acquires_never_share_a_loc
 def test_waiters_are_all_served_while_short_lived_threads_use_the_client(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Each reads for the others for a moment, and is gone: none of those who stay is forgotten."""
+    """A short-lived thread may be reading the sockets for all, and must pass that role on."""
     client = make_client(masters, retry_delay=5)
     occupy(masters, "res")
     got: list[Any] = []
@@ -278,7 +277,7 @@ def test_waiters_are_all_served_while_short_lived_threads_use_the_client(
 
 
 def _turns(masters: LocalMasters, clients: list[Redlock], seconds: float) -> list[int]:
-    """How often each of as many threads had a lock of its own within a time."""
+    """Run one thread per entry of `clients`, each on its own name. Return their lock counts."""
     turns = [0] * len(clients)
     end = time.monotonic() + seconds
 
@@ -296,7 +295,7 @@ def _turns(masters: LocalMasters, clients: list[Redlock], seconds: float) -> lis
 
 @pytest.mark.extra
 def test_no_thread_starves(masters: LocalMasters, make_client: MakeClient) -> None:
-    """Who reads for the others, or sends, does not do so for long."""
+    """No thread is kept so busy with I/O for the others that its own calls fall behind."""
     client = make_client(masters)
     turns = _turns(masters, [client] * 8, 2)
     print(turns)  # noqa: T201 - shown when it fails, and with -rP
@@ -312,7 +311,7 @@ def test_no_thread_starves(masters: LocalMasters, make_client: MakeClient) -> No
 def test_no_waiter_starves(
     masters: LocalMasters, make_client: MakeClient, shared: bool, seconds: float
 ) -> None:
-    """Ten that hold it for 5 ms, and want it again at once."""
+    """Ten threads each hold one shared lock for 5 ms, and then request it again at once."""
     settings = {"retry_delay": 20, "master_timeout": 1000}
     clients = [make_client(masters, **settings) for _ in range(1 if shared else 10)]
     turns = [0] * 10
@@ -344,7 +343,7 @@ def test_20_simultaneous_clients_resolve_split_votes_to_one_holder_quickly(
     make_client: MakeClient,
     rounds: int,
 ) -> None:
-    """20 that start at once, each with its own order of the five masters."""
+    """Random delays make each client reach the five masters in a different order."""
     masters = with_scripts_loaded(make_local_masters(5))
     draw = random.Random(1)
     clients = []
@@ -362,7 +361,7 @@ def test_20_simultaneous_clients_resolve_split_votes_to_one_holder_quickly(
 
 
 def _one_winner(clients: list[Redlock], name: str) -> tuple[float, Lock]:
-    """All want a lock at once: who got it, and after how many seconds."""
+    """Let all clients race for `name`. Return the winner's time in seconds, and its lock."""
     winners: list[tuple[float, Lock]] = []
     barrier = threading.Barrier(len(clients))
 
@@ -379,12 +378,12 @@ def _one_winner(clients: list[Redlock], name: str) -> tuple[float, Lock]:
 
 
 def _only_holder(masters: LocalMasters, name: str, token: bytes) -> bool:
-    """What the losers had is gone, soon: only the winner's is there."""
+    """Wait until the losers' keys are deleted, so that no master has a value other than `token`."""
     return eventually(lambda: {m.command("GET", name) for m in masters} <= {token, None}, 2)
 
 
 def test_of_two_concurrent_releases_of_one_lock_exactly_one_returns_true(client: Redlock) -> None:
-    """One of them did, and no client has lost it."""
+    """The release that returns False must not mark the lock as lost."""
     for i in range(100):
         lock = client.acquire(f"res:{i}", HOUR)
         assert lock
@@ -399,7 +398,7 @@ def test_of_two_concurrent_releases_of_one_lock_exactly_one_returns_true(client:
             start.wait()
             results.extend(client.release_many([lock]))
 
-        time.sleep(0.006)  # idle connections are looked at before a round
+        time.sleep(0.006)  # after 5 idle ms, each release first checks the connections
         threads = [threading.Thread(target=one), threading.Thread(target=many)]
         for thread in threads:
             thread.start()

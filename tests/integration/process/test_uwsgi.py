@@ -69,7 +69,8 @@ def _uwsgi(masters: LocalMasters, folder: Path, *options: str) -> Iterator[str]:
             env={
                 **os.environ,
                 "MASTERS": " ".join(masters.urls),
-                # A label needs the host name, whose lookup lets a new worker's other threads run.
+                # An owner label needs the host name. Looking that up releases the GIL, so a new
+                # worker's threads can race.
                 "LABELS": "yes" if "--threads" in options else "",
                 "INSIDE": str(folder / "inside"),
                 "PYTHONPATH": os.pathsep.join(sys.path),
@@ -104,7 +105,7 @@ def test_uwsgi_workers_neither_hold_nor_release_a_lock_acquired_before_their_for
         for each in told:
             assert each["held"] == (each["pid"] == each["loader"])
             assert not each.get("released")
-            # The lock of the process that loaded the application stands.
+            # The process that loaded the application still has its lock.
             name = f"loaded by {each['loader']}"
             assert values_of(masters, name).count(each["token"].encode()) >= 2
     for loader in {each["loader"] for each in told}:

@@ -20,7 +20,7 @@ from redlock_fast.testing import LocalCluster, LocalSentinel
 pytestmark = pytest.mark.extra
 
 TTL = 1500
-# A failover, until the Sentinels or nodes agree, has to fit into half of it.
+# A failover, including the agreement of the Sentinels or nodes, must fit into half of this ttl.
 FAILOVER_TTL = 8000
 
 START = """
@@ -100,7 +100,7 @@ def front(server, make_tls_front):
 
 
 def outlasts_its_expiry(server):
-    """Wait until the key "job" has lived longer than it was to."""
+    """Assert that the key "job" is renewed, by waiting until its current ttl has passed."""
     left_s = server.command("PTTL", "job") / 1000
     assert left_s > 0
     end = time.monotonic() + left_s + 0.05
@@ -129,7 +129,7 @@ def test_a_blocked_loop_keeps_its_lock_during_and_after_a_slot_migration(blocked
     with LocalCluster(2) as cluster, blocked(cluster.url):
         with cluster.migrating("job") as target:
             source = next(node for node in cluster.primaries if node is not target)
-            for _ in range(3):  # the third renewal is after the first ttl
+            for _ in range(3):  # three redirected renewals take longer than the original ttl
                 asks = source.command("INFO", "errorstats")
                 eventually(lambda: source.command("INFO", "errorstats") != asks)  # noqa: B023
         outlasts_its_expiry(target)
@@ -198,7 +198,6 @@ def test_a_blocked_loop_keeps_its_lock_after_a_fork(blocked, server, front):
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["await client.aclose()", "interrupt()"])
 def test_close_and_exit_do_not_hang_while_a_renewal_is_unanswered(blocked, server, front, end):
-    """Neither `close` nor an exit by a signal hangs, or prints anything."""
     body = f"""
     import ctypes
     def interrupt():
@@ -253,7 +252,7 @@ def test_a_renewal_that_waits_for_a_connection_does_not_undo_an_extension(run, s
             await asyncio.sleep(0)
             front.silent_after = None
             assert await extension
-            assert await client.owned(lock)  # behind all earlier commands
+            assert await client.owned(lock)  # its reply shows that all earlier commands have run
             assert server.command("PTTL", "job") > lock.remaining() > 3000
 
     run(main())

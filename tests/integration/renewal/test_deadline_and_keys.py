@@ -85,7 +85,7 @@ def test_a_delayed_last_renewal_does_not_shorten_the_lock(
     all_have(masters, "job", lock.token)
     for way in ways:
         way.holding = True
-    # Both the scheduled renewal and the native one are on their way by then.
+    # With under 900 ms left, the maintenance thread and the native renewer have both sent renewals.
     eventually(lambda: api.call(lock.remaining) < 900)
     if then == "extend":
         extension = api.start(lock.extend, 2500)
@@ -112,7 +112,7 @@ def test_a_repaired_key_counts_for_the_quorum_of_native_renewals(api, masters, c
         vacate([masters[0]], "job")
     else:
         masters.restart(0)
-    all_have(masters, "job", lock.token)  # by renewal alone, which has to reconnect
+    all_have(masters, "job", lock.token)  # renewal alone must reconnect and restore the key
     masters.kill(1)
     renewals = api.call(client.stats)["extended"]
     eventually(lambda: api.call(client.stats)["extended"] >= renewals + 2)
@@ -141,7 +141,7 @@ def test_fences_grow_across_a_rolling_restart(api, masters, keep_data, traffic):
     api.call(first.enroll)
     before = api.call(first.acquire, "nightly", 1000, fence=True).fence
     api.close(first)
-    client = api.client(masters, **settings)  # it has never seen a fence
+    client = api.client(masters, **settings)  # a new client, which knows no earlier fencing token
     renewed = api.call(client.acquire, "renewed", 1000, renew=traffic == "renewal")
 
     def has_counter(master):
@@ -151,7 +151,8 @@ def test_fences_grow_across_a_rolling_restart(api, masters, keep_data, traffic):
             locks = api.call(client.acquire_many, ["a", "b"], 1000, wait=5000)
             api.call(client.release_many, [lock for lock in locks if lock is not None])
         time.sleep(0.05)
-        # A client of this server alone gets a fence only if it votes and has its counter.
+        # With this master alone, a fenced acquire succeeds only once its quarantine has ended and
+        # its counter is restored.
         probe = api.client([master], **settings)
         try:
             return api.call(probe.acquire, "probe", 1000, wait=0, fence=True) is not None

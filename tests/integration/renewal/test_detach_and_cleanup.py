@@ -1,4 +1,4 @@
-"""What is left of a lock's extensions and background work once it has ended."""
+"""Extensions and background work after a lock has been detached or has ended."""
 
 import pytest
 from support.helpers import HOUR, all_have, are_clean, eventually, pttls_of

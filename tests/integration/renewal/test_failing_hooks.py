@@ -34,8 +34,9 @@ def test_losses_are_reported_and_other_locks_renewed_although_user_callbacks_rai
         raise error
 
     monkeypatch.setattr(LOGGER, hook, [handler_of(fail) if hook == "handlers" else fail])
-    told = {f"job:{i}": Future() for i in range(10)}  # more than there are threads for on_lost
-    if isinstance(api, Tasks):  # the loop reports what its callbacks raise
+    # More locks than there are threads for `on_lost`.
+    told = {f"job:{i}": Future() for i in range(10)}
+    if isinstance(api, Tasks):  # keep the loop from reporting the callbacks' exceptions
         api.call(asyncio.get_running_loop).set_exception_handler(lambda *_: None)
     client = api.client(masters[:1])
     kept = api.block(client.lock("kept", TTL_MS))

@@ -10,7 +10,7 @@ from support.helpers import all_have, eventually, occupy, vacate
 def test_a_lock_that_loses_its_quorum_does_not_stop_the_renewal_of_another(
     masters, make_client, make_tls_front
 ):
-    """Over TLS, where the native renewer cannot step in."""
+    """With the TLS fallback, the native renewer cannot hide a stalled maintenance thread."""
     client = make_client([make_tls_front(master) for master in masters], master_timeout=2000)
     occupy([masters[2]], "bare")
     bare, good = (client.acquire(name, 2000, renew=True) for name in ("bare", "good"))

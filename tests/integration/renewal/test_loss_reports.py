@@ -42,7 +42,7 @@ def test_any_loss_reaches_on_lost_wait_lost_the_log_and_the_block_exit(
     observe("closed", closed)
     observe("closed, not renewed", closed, renew=False)
     api.close(closed)
-    observe("no replies", cut_off)  # its master_timeout is far beyond the deadline
+    observe("no replies", cut_off)  # the lock expires before its renewal times out
     for proxy in proxies:
         proxy.down.holding = True
     eventually(lambda: all(told.done() for _, told, _ in cases.values()), in_time(1000))
@@ -52,7 +52,7 @@ def test_any_loss_reaches_on_lost_wait_lost_the_log_and_the_block_exit(
         assert told.result() == ("foreign" if name == "deleted" else "expired")
         assert [watcher.result(HANG_S) for watcher in watchers] == [True] * 3
         if isinstance(api, Tasks):
-            block.ended.exception(HANG_S)  # the body is cancelled
+            block.ended.exception(HANG_S)  # wait until the loss has cancelled the block
         with pytest.raises(LockLost) as caught:
             block.leave()
         assert caught.value.reason == told.result()
@@ -88,7 +88,7 @@ def test_all_concurrent_calls_of_wait_lost_return_when_the_lock_ends(api, master
     lock = api.call(api.client(masters).acquire, "job", HOUR)
     all_have(masters, "job", lock.token)
     watchers = [api.start(lock.wait_lost, 2 * HANG_S * 1000) for _ in range(3)]
-    assert not api.call(lock.wait_lost, 20)  # one that gives up leaves the others in place
+    assert not api.call(lock.wait_lost, 20)  # a call that times out must not affect the other three
     if end == "lost":
         vacate(masters, "job")
         api.call(lock.extend)
@@ -175,7 +175,7 @@ def test_a_loss_cancels_an_inner_task_group_and_raises_lock_lost(run, masters, c
 
 
 def test_a_loss_after_an_inner_task_group_has_failed_raises_lock_lost(run, masters):
-    # Before Python 3.13 such a group leaves its parent's count of cancellations raised.
+    # Before Python 3.13, a failed TaskGroup leaves its parent task's `cancelling()` count too high.
     async def fail():
         raise KeyError
 

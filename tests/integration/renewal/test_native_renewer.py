@@ -1,4 +1,4 @@
-"""Locks that are renewed while Python cannot: a call keeps the GIL, a coroutine the event loop."""
+"""The native renewer, a thread without the GIL, renews locks while Python code cannot run."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _c = ctypes.PyDLL(None)  # its calls keep the GIL
 TTL_MS = 300
 TIMES = [2, pytest.param(50, marks=pytest.mark.slow)]
 
-# Another process that wants the lock all the time, and says so when it gets it.
+# A program that keeps trying to acquire the lock, and prints a line whenever it succeeds.
 _RIVAL = """
 import sys, time
 from redlock_fast import NoQuorum, Redlock
@@ -60,7 +60,7 @@ with Redlock(sys.argv[1:], master_timeout=1000) as client:
 
 @contextmanager
 def _rival(urls: list[str]) -> Iterator[Callable[[], list[str]]]:
-    """Gives a function that ends it, and returns what it said before."""
+    """Start the rival process. Yield a function that stops it and returns its output lines."""
     rival = subprocess.Popen(
         [sys.executable, "-c", _RIVAL, *urls], stdout=subprocess.PIPE, text=True
     )
@@ -81,7 +81,7 @@ def _rival(urls: list[str]) -> Iterator[Callable[[], list[str]]]:
 
 
 def _native_only(urls, **options):
-    """An asyncio client without a maintenance thread, as if that could never get the GIL."""
+    """Return an asyncio client whose maintenance thread is halted, as if starved of the GIL."""
     client = aio.Redlock(urls, **options)
     client._driver.maintenance.halt()
     return client
@@ -98,7 +98,7 @@ def _in_flight(client: aio.Redlock) -> int:
 def test_a_lock_stays_held_while_a_c_call_keeps_the_gil_for_three_ttls(
     make_local_masters: Any, make_client: MakeClient, dead: int, times: int
 ) -> None:
-    """For three ttls, from any moment of the lock's life on."""
+    """Each iteration starts the C call at a different point of the renewal cycle."""
     masters = make_local_masters(5)
     for i in range(dead):
         masters.kill(i)
@@ -116,7 +116,7 @@ def test_a_lock_stays_held_while_a_c_call_keeps_the_gil_for_three_ttls(
 def test_2000_locks_stay_held_while_a_c_call_keeps_the_gil(
     make_local_masters: Any, make_client: MakeClient, unix: bool
 ) -> None:
-    """More than a socket takes, on unix ones."""
+    """With Unix sockets, the renewals do not all fit into the send buffer."""
     masters = make_local_masters(3, unix=unix)
     client = make_client(masters)
     locks = [lock for lock in client.acquire_many(map(str, range(2000)), 1000) if lock]
@@ -135,7 +135,6 @@ def test_2000_locks_stay_held_while_a_c_call_keeps_the_gil(
 def test_deleted_keys_lose_a_natively_renewed_lock_only_if_a_majority_is_gone(
     run: Run, masters: LocalMasters, lost: int
 ) -> None:
-    """The lock is lost with the quorum, and the first look is final."""
 
     async def main() -> None:
         async with _native_only(masters.urls, master_timeout=1000) as client:
@@ -156,7 +155,6 @@ def test_deleted_keys_lose_a_natively_renewed_lock_only_if_a_majority_is_gone(
 def test_replies_that_arrive_after_a_check_past_the_deadline_do_not_revive_the_lock(
     run: Run, masters: LocalMasters, make_proxy: MakeProxy
 ) -> None:
-    """Answers that come after it save nothing."""
     proxies = [make_proxy(master) for master in masters]
 
     async def main() -> None:
@@ -183,7 +181,7 @@ def test_replies_that_arrive_after_a_check_past_the_deadline_do_not_revive_the_l
 def test_renewals_by_a_master_that_granted_late_do_not_count(
     run: Run, make_fake: MakeFake, late: bool
 ) -> None:
-    """Another client may have held the lock before that SET was carried out."""
+    """Another client may have held the lock before the late master ran the SET."""
     stalled = False
 
     def answer(i: int) -> Callable[[list[bytes], Talk], Any]:
@@ -204,7 +202,8 @@ def test_renewals_by_a_master_that_granted_late_do_not_count(
             await client.connect()
             lock = await client.acquire("res", ms(TTL_MS), wait=0)
             assert lock
-            await soon(lambda: _in_flight(client) <= late)  # who grants in time has done so
+            # Wait for all grants except the late one.
+            await soon(lambda: _in_flight(client) <= late)
             client.start_renewal(lock)
             stalled = True
             time.sleep(3 * TTL_MS / 1000)
@@ -231,7 +230,7 @@ def test_the_last_native_renewal_is_shortened_to_end_at_max_hold(client: Redlock
 
 
 def test_the_renewer_thread_ends_with_the_last_lock(client: Redlock) -> None:
-    """However long the ttl is."""
+    """The thread must not sleep on until the next renewal, which is many minutes away."""
     with client.lock("res", HOUR):
         assert client._driver.io.native_renewer.running
     eventually(lambda: not client._driver.io.native_renewer.running)
@@ -248,7 +247,6 @@ def test_an_idle_renewer_does_not_busy_loop(client: Redlock) -> None:
 
 @pytest.mark.timing
 def test_native_renewal_uses_the_ttl_of_the_last_extend(client: Redlock) -> None:
-    """The last extension says how long it is renewed for."""
     with client.lock("res", HOUR) as lock:
         assert lock.extend(ms(TTL_MS))
         _c.usleep(3 * TTL_MS * 1000)
@@ -262,7 +260,6 @@ def test_native_renewal_uses_the_ttl_of_the_last_extend(client: Redlock) -> None
 def test_keys_outlast_the_deadline_after_a_failed_extend_to_another_ttl(
     run: Run, masters: LocalMasters, ttl: int, other: int
 ) -> None:
-    """Also after an extension to another one that no quorum has answered."""
 
     async def main() -> None:
         async with _native_only(masters.urls, master_timeout=50) as client:
@@ -281,7 +278,7 @@ def test_keys_outlast_the_deadline_after_a_failed_extend_to_another_ttl(
             for _ in range(3):
                 await asyncio.sleep(0)
             time.sleep(1)
-            with suppress(NoQuorum):  # two masters were silent just now
+            with suppress(NoQuorum):  # two masters have only just resumed
                 await renewal
             assert sorted(pttls_of(masters, "res"))[1] >= lock.remaining()
 
@@ -291,7 +288,7 @@ def test_keys_outlast_the_deadline_after_a_failed_extend_to_another_ttl(
 def test_keys_outlast_the_deadline_when_renewal_starts_during_an_extend(
     run: Run, masters: LocalMasters
 ) -> None:
-    """The renewer knows the old ttl, and its command comes last."""
+    """A native renewal runs after the extension, so with the old ttl it would shorten the keys."""
     refresh_stats(masters)
 
     async def main() -> None:
@@ -300,7 +297,7 @@ def test_keys_outlast_the_deadline_when_renewal_starts_during_an_extend(
             lock = await client.acquire("res", ms(900), wait=5000)
             assert lock
             for master in masters:
-                master.pause()  # or the extension may be over before the renewal begins
+                master.pause()  # otherwise the extension may finish before renewal starts
             extension = asyncio.ensure_future(lock.extend(10_000))
             for _ in range(3):
                 await asyncio.sleep(0)
@@ -320,7 +317,7 @@ def test_keys_outlast_the_deadline_when_renewal_starts_during_an_extend(
 def test_the_first_call_after_a_stall_counts_the_native_renewals_and_succeeds(
     run: Run, masters: LocalMasters, verb: str
 ) -> None:
-    """Whatever it is: what has arrived is read before, though another task has a round to send."""
+    """The call first reads the renewals' replies, even if another task has commands to send."""
 
     async def main() -> None:
         async with _native_only(masters.urls, master_timeout=1000) as client:
@@ -346,7 +343,7 @@ def test_the_first_call_after_a_stall_counts_the_native_renewals_and_succeeds(
 
 @pytest.mark.timing
 def test_native_renewal_keeps_the_lock_after_script_flush(run: Run, masters: LocalMasters) -> None:
-    """Python is not there to hear of it."""
+    """The loop is blocked, so no Python code could handle a NOSCRIPT reply."""
 
     async def main() -> None:
         async with _native_only(masters.urls, master_timeout=1000) as client:
@@ -366,7 +363,7 @@ def test_native_renewal_keeps_the_lock_after_script_flush(run: Run, masters: Loc
 def test_detach_waits_for_a_native_renewal_in_flight(
     run: Run, masters: LocalMasters, make_proxy: MakeProxy, net: Net, before: str, held_up: bool
 ) -> None:
-    """It could cut short the ttl that the next owner sets."""
+    """A renewal that arrives after `detach` could shorten the ttl that the next holder sets."""
     proxies = [make_proxy(master) for master in masters]
 
     async def main() -> None:
@@ -382,20 +379,21 @@ def test_detach_waits_for_a_native_renewal_in_flight(
             client.start_renewal(lock)
             # This blocks the loop, until the proxies have the native renewal, or its replies.
             eventually(lambda: all(way.passed > passed[way] for way in ways))
-            net.call(asyncio.sleep(0.001))  # they pass on what they do not hold
+            # Let the proxies forward any data that they are not holding back.
+            net.call(asyncio.sleep(0.001))
             if before == "stop":
                 client.stop_renewal(lock)
             elif before == "start":
                 client.start_renewal(lock)
             masters.pause(2)
-            _ = lock.token  # so that no change of the token makes `detach` wait
+            _ = lock.token  # once the token has been read, `detach` needs no round to replace it
             detaching = asyncio.ensure_future(lock.detach())
             if held_up:
                 assert not (await asyncio.wait([detaching], timeout=0.05))[0]
                 for proxy in proxies:
                     proxy.heal()
             assert await detaching
-            masters.resume(2)  # or the client would wait for it when it closes
+            masters.resume(2)  # otherwise closing the client would wait for this master
 
     run(main())
 
@@ -403,7 +401,7 @@ def test_detach_waits_for_a_native_renewal_in_flight(
 def test_the_renewer_thread_ends_when_its_client_is_garbage_collected(
     masters: LocalMasters,
 ) -> None:
-    """Also if the garbage collector finds it, with its lock held."""
+    """The client is in a reference cycle, and its lock is never released."""
     before = thread_count()
     for _ in range(20):
         client = Redlock(masters.urls)
@@ -424,7 +422,7 @@ def test_changing_or_stopping_renewal_keeps_the_deadline_gained_by_native_renewa
             await client.connect()
             lock = await client.acquire("res", 3000, renew=True)
             deadline_ns = lock._hold.deadline_ns
-            # These block the loop, until the native renewer has renewed and has been replied to.
+            # Block the loop until the masters have run a native renewal and replied to it.
             eventually(lambda: lock.remaining() < 1500)
             eventually(lambda: min(pttls_of(masters, "res")) > 2000)
             assert all(master.command("PING") for master in masters)
@@ -434,7 +432,7 @@ def test_changing_or_stopping_renewal_keeps_the_deadline_gained_by_native_renewa
                 client.start_renewal(lock, max_hold=HOUR)
             else:
                 extension = lock.extend(HOUR)
-                extension.send(None)  # up to its wait for the replies
+                extension.send(None)  # run the coroutine until it awaits the replies
                 extension.close()
             assert lock._hold.deadline_ns > deadline_ns + 1_000_000_000
             assert min(pttls_of(masters, "res")) > lock.remaining()

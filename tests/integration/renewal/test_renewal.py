@@ -1,4 +1,4 @@
-"""A lock that lasts as long as the work: the background thread, losses, forks, the end."""
+"""Automatic renewal with the sync client: the maintenance thread, lost locks, forks and exit."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from redlock_fast.testing import LocalMasters
 
 
 def _losses() -> tuple[list[tuple[str, float]], Callable[[Any, str], None]]:
-    """What `on_lost` was told, and how long after the deadline, in ms."""
+    """Return a list, and an `on_lost` callback that appends (reason, ms past the deadline)."""
     losses: list[tuple[str, float]] = []
 
     def on_lost(lock: Any, reason: str) -> None:
@@ -66,7 +66,7 @@ def test_a_block_longer_than_its_ttl_excludes_rivals_until_its_end(
     rival = make_client(masters)
     got = []
     with client.lock("res", ms(300), wait=5000) as lock:
-        end = time.monotonic() + 1.2  # four ttls, in one call after the other
+        end = time.monotonic() + 1.2  # the rival keeps trying for four ttls
         while time.monotonic() < end:
             got.append(rival.acquire("res", 1000, wait=0))
         assert lock.held
@@ -99,7 +99,7 @@ def test_a_deleted_or_overwritten_key_calls_on_lost_and_raises_lock_lost(
     with pytest.raises(LockLost) as caught, client.lock("res", ms(900), on_lost=on_lost) as lock:
         all_have(masters, "res", lock.token)
         lose = occupy if how == "taken" else vacate
-        # Again if a renewal came in between: that gives a master its key back.
+        # Retry, because a renewal between the two deletions would restore the first key.
         eventually(lambda: lose([*masters][:2], "res") or lock.wait_lost(600) is True)
         assert lock.lost
         assert not lock.held
@@ -152,7 +152,7 @@ def test_renewal_continues_after_a_pause_or_disconnect_of_all_masters(
                 else:
                     master.command("CLIENT", "KILL", "TYPE", "normal")
             if how == "hung":
-                time.sleep(0.6)  # longer than from one renewal to the next
+                time.sleep(0.6)  # longer than the renewal interval
                 for i in range(3):
                     masters.resume(i)
             _await_renewals(client, 1)
@@ -165,7 +165,6 @@ def test_renewal_continues_after_a_pause_or_disconnect_of_all_masters(
 def test_a_process_stopped_past_its_ttl_sees_the_loss_and_leaves_the_new_key_intact(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """The old holder knows at its first look, and leaves the new one alone."""
     code = """
 import signal, sys
 from redlock_fast import Redlock
@@ -258,7 +257,8 @@ def test_max_hold_expires_the_lock_of_a_stuck_holder(
 def test_many_locks_stay_renewed_while_one_master_hangs(
     masters: LocalMasters, make_client: MakeClient, count: int
 ) -> None:
-    client = make_client(masters, master_timeout=None)  # slow after 50 ms, but not down
+    # By default, a master counts as slow after 50 ms, but not as down.
+    client = make_client(masters, master_timeout=None)
     before = thread_count()
     lost: list[Any] = []
     locks = [lock for lock in client.acquire_many(map(str, range(count)), 3000) if lock]
@@ -279,7 +279,7 @@ def test_many_locks_stay_renewed_while_one_master_hangs(
 @pytest.mark.case("C149")
 @pytest.mark.timing
 def test_no_renewal_follows_a_release(client: Redlock, masters: LocalMasters) -> None:
-    """Released at any moment of a renewal, from another thread."""
+    """The random sleeps make each release race with the lock's first renewal."""
     draw = random.Random(7)
     with Monitor(masters[0]) as monitor:
         for i in range(60):
@@ -293,13 +293,13 @@ def test_no_renewal_follows_a_release(client: Redlock, masters: LocalMasters) ->
     for words in seen:
         last[words[3]] = len(words)
     assert len(last) == 60
-    assert set(last.values()) == {5}  # a release has no ttl
+    # Each key's last script call is a release, which has five words; a renewal adds the ttl.
+    assert set(last.values()) == {5}
 
 
 @pytest.mark.case("C150")
 @pytest.mark.timing
 def test_after_a_fork_parent_and_child_each_renew_their_own_locks(client: Redlock) -> None:
-    """Both renew their own."""
     lock = client.acquire("parent", ms(300), wait=5000, renew=True)
     assert lock
     time.sleep(0.2)
@@ -345,7 +345,6 @@ def test_renewal_threads_are_stopped_for_a_fork_and_restarted_after_it(
 @pytest.mark.extra
 @pytest.mark.timing
 def test_concurrent_forks_are_quick_and_the_lock_stays_renewed(client: Redlock) -> None:
-    """None of them waits for long, and the lock is renewed in between."""
     lock = client.acquire("res", ms(500), wait=5000, renew=True)
     assert lock
     took = []
@@ -371,7 +370,6 @@ def test_concurrent_forks_are_quick_and_the_lock_stays_renewed(client: Redlock) 
 
 
 def test_dropped_clients_leave_no_renewal_threads(masters: LocalMasters) -> None:
-    """It takes its thread along when the program drops it."""
     before = thread_count()
     for i in range(20):
         with Redlock(masters.urls).lock(f"res:{i}", HOUR):
@@ -411,7 +409,7 @@ def test_a_program_with_renewed_locks_exits_promptly_and_cleanly(
 
 
 def test_a_reused_thread_id_is_not_mistaken_for_a_self_deadlock(client: Redlock) -> None:
-    """It may wait for the lock that the other one has left."""
+    """A new thread may wait for a lock that a finished thread with the same ID acquired."""
     first: list[Any] = []
     numbers: list[int] = []
     got: list[Any] = []
@@ -425,7 +423,7 @@ def test_a_reused_thread_id_is_not_mistaken_for_a_self_deadlock(client: Redlock)
         if numbers[-1] == numbers[0]:
             got.append(client.acquire("res", 1000, wait=math.inf))
 
-    with client.lock("other"):  # the background thread has its number
+    with client.lock("other"):  # start the maintenance thread now, so that it cannot reuse the ID
         thread = threading.Thread(target=take)
         thread.start()
         thread.join()
@@ -500,7 +498,6 @@ def test_a_lock_detached_in_its_block_is_not_lost_and_can_be_adopted(
 def test_a_delayed_renewal_does_not_shorten_the_ttl_of_the_adopter(
     masters: LocalMasters, make_proxy: Any, make_client: MakeClient
 ) -> None:
-    """It would cut short what another client has extended."""
     proxies = [make_proxy(master) for master in masters]
     client = make_client(proxies, master_timeout=100)
     lock = client.acquire("res", 1500, wait=5000, renew=True)
@@ -514,7 +511,8 @@ def test_a_delayed_renewal_does_not_shorten_the_ttl_of_the_adopter(
         lock.detach()
     for proxy in proxies:
         proxy.heal()
-    # A quorum is enough to extend, but a master that is still suspect would not get the new token.
+    # Wait until all masters are ready, because one with overdue replies would not get the new
+    # token.
     eventually(
         lambda: lock.extend() and {state_of(client, i)["state"] for i in range(3)} == {"ready"}
     )
@@ -531,7 +529,6 @@ def test_a_delayed_renewal_does_not_shorten_the_ttl_of_the_adopter(
 def test_a_renewal_queued_behind_a_longer_extend_keeps_the_longer_ttl(
     client: Redlock, masters: LocalMasters
 ) -> None:
-    """It does not undo what the user was promised."""
     lock = client.acquire("res", ms(900), wait=5000, renew=True)
     assert lock
     for i in range(3):
@@ -556,7 +553,6 @@ def test_a_renewal_queued_behind_a_longer_extend_keeps_the_longer_ttl(
 def test_a_slow_or_raising_on_lost_does_not_stop_the_renewal_of_other_locks(
     client: Redlock, masters: LocalMasters, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Other locks are renewed all the same."""
 
     def slow(*_: object) -> None:
         time.sleep(0.8)
@@ -589,7 +585,6 @@ print(lock.lost, lock.release())
 
 
 def test_a_loss_is_logged_when_no_thread_can_be_started_for_on_lost(masters: LocalMasters) -> None:
-    """The loss is final all the same, and the log tells of it."""
     done = run_script(_NO_THREADS, *masters.urls)
     assert done.stdout == "True False\n"
     loss, callback = done.stderr.splitlines()

@@ -1,4 +1,4 @@
-"""Renewal goes on while the interpreter shuts down, and on a plain quorum beside a TLS server."""
+"""Renewal continues during interpreter shutdown, and when only a minority of masters uses TLS."""
 
 import ctypes
 
@@ -7,8 +7,8 @@ from support.helpers import all_have, are_clean, run_script
 
 pytestmark = pytest.mark.extra
 
-# The first lock of `late` needs new threads, for its look-up and its renewal. TLS keeps the native
-# renewer from doing the work.
+# The first lock of `late` needs new threads, for its lookup and its renewal. With the TLS fallback,
+# the native renewer cannot renew it instead.
 AT_EXIT = """
 import _thread, atexit, sys, threading, time
 
@@ -45,10 +45,11 @@ def test_a_quorum_without_tls_is_renewed_while_the_gil_is_held(
     masters, make_tls_front, make_client
 ):
     client = make_client([masters[0], make_tls_front(masters[1]), masters[2]])
-    client.connect()  # or the maintenance thread may be inside the TLS handshake, with the mutex
+    # Otherwise the maintenance thread may hold the client's lock for a TLS handshake.
+    client.connect()
     with client.lock("job", 1000) as lock:
         all_have(masters, "job", lock.token)
-        assert client.owned(lock)  # reads the grant that came after the quorum
+        assert client.owned(lock)  # reads the last master's grant, if it came late
         ctypes.PyDLL(None).usleep(1_500_000)
         assert lock.held
         assert client.owned(lock)

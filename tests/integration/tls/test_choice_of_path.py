@@ -1,4 +1,4 @@
-"""A connection whose records need Python gets the TLS fallback, and works."""
+"""Connections whose TLS records need Python code fall back from native TLS to the `ssl` module."""
 
 import ssl
 
@@ -19,7 +19,7 @@ def front(masters, make_tls_front):
 
 @pytest.fixture
 def options(certs):
-    """The `TlsOptions` of the front's URL, with a context that no other test gets."""
+    """Yield the `TlsOptions` of the TLS proxy's URL, with an SSL context for this test only."""
     tls_context._cached.cache_clear()
     yield tls_options({"ssl_ca_certs": certs.ca}, "127.0.0.1")
     tls_context._cached.cache_clear()
@@ -66,7 +66,7 @@ def test_an_overridden_sslobject_read_or_write_gets_the_fallback(
 def test_a_subclass_that_only_checks_the_handshake_keeps_native_tls(
     front, make_client, options, tls_path
 ):
-    """As truststore's does."""
+    """The truststore package uses such a subclass of `SSLObject`."""
     peers = []
 
     class Checking(ssl.SSLObject):
@@ -184,7 +184,7 @@ def test_a_python_without_access_to_a_tested_openssl_falls_back_silently(front, 
 @pytest.mark.sampled
 @pytest.mark.parametrize("version", ["4.0.1 9 Jun 2026", "1.1.1w  11 Sep 2023"])
 def test_the_other_tested_versions_get_native_tls(front, version):
-    """Only the name is imitated here. `make platforms` loads the real libraries."""
+    """Only the version string is faked here. `make platforms` loads the real libraries."""
     assert not writes_through_ssl(front, f"_ssl.OPENSSL_VERSION = 'OpenSSL {version}'")
 
 

@@ -1,7 +1,7 @@
-"""What comes in between while a thread is inside OpenSSL: others, signal handlers, forks.
+"""Other threads, signal handlers and forks that run while a thread is inside an `ssl` call.
 
-Python's `ssl` runs signal handlers there, and gives the GIL up. `within` lets a test in just
-before the client's `SSLObject` does something, where a handler would run.
+`ssl` releases the GIL and can run signal handlers. The fixture `within` imitates a handler by
+running a test's code just before the client's `SSLObject` reads or writes.
 """
 
 from __future__ import annotations
@@ -39,12 +39,10 @@ pytestmark = pytest.mark.tls_path("fallback")
 
 
 class Within:
-    """What happens inside the next call of an `SSLObject` of a client's.
+    """A hook in the `read` and `write` methods of the client's `SSLObject`.
 
-    Attributes:
-        thread, verb: only in this one.
-        action: called once.
-        writes: counts those of all threads.
+    It calls `action` once, when `thread` next calls the method named `verb`. `writes` counts the
+    writes of all threads.
     """
 
     def __init__(self) -> None:
@@ -53,7 +51,7 @@ class Within:
         self.action: Callable[[], Any] | None = None
 
     def do(self, action: Callable[[], Any], verb: str = "write") -> None:
-        """In the next call of this thread's."""
+        """Run `action` when the current thread next calls the `SSLObject` method `verb`."""
         self.thread = threading.get_ident()
         self.verb = verb
         self.action = action
@@ -94,7 +92,7 @@ def fronts(make_tls_front: MakeTlsFront, masters: LocalMasters) -> list[TlsFront
 
 
 class Call(threading.Thread):
-    """A lock that another thread acquires; its replies are held until `answer`."""
+    """A thread that acquires a lock. The proxies hold back its replies until `answer()`."""
 
     def __init__(self, client: Redlock, fronts: list[TlsFront]) -> None:
         super().__init__(daemon=True)
@@ -111,7 +109,7 @@ class Call(threading.Thread):
     def run(self) -> None:
         try:
             self._client.acquire("other", HOUR, wait=0)
-        except Exception as error:  # noqa: BLE001 - told by the test
+        except Exception as error:  # noqa: BLE001 - the test checks `error`
             self.error = error
 
     def answer(self) -> None:
@@ -123,7 +121,7 @@ class Call(threading.Thread):
 def test_rounds_started_while_a_thread_is_inside_ssl_are_sent_in_one_write(
     fronts, make_client, within
 ):
-    """Beside computing threads, each call of `ssl` takes as long as this one is made to."""
+    """The sleep imitates an `ssl` call that waits for the GIL behind CPU-bound threads."""
     client = make_client(fronts[:1])
     calls = []
 
@@ -142,7 +140,7 @@ def test_rounds_started_while_a_thread_is_inside_ssl_are_sent_in_one_write(
 def test_a_signal_handler_inside_ssl_can_join_another_caller_without_a_deadlock(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
-    """As one does that ends a program: it tells all threads to end, and joins them."""
+    """A typical shutdown handler tells all threads to stop, and then joins them."""
     client = make_client(fronts, master_timeout=SHORT_TIMEOUT_MS)
     call = Call(client, fronts)
     ended = False
@@ -209,7 +207,7 @@ def test_acquire_in_a_signal_handler_inside_ssl_raises_runtime_error(
 def test_a_fork_waits_until_no_thread_is_inside_ssl(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
-    """Or the child has OpenSSL's locks for ever as another thread has left them."""
+    """Otherwise the child could inherit internal locks of OpenSSL that are never released."""
     client = make_client(fronts, master_timeout=5000)
     inside, outside = threading.Event(), threading.Event()
 
@@ -252,7 +250,7 @@ def test_a_fork_in_a_signal_handler_inside_ssl_grants_only_to_the_parent(
     within: Within,
     verb: str,
 ) -> None:
-    # (The child opens connections that lead somewhere, or waits for them in vain.)
+    # With these long timeouts, the child's acquire succeeds only if its first connections work.
     client = make_client(fronts, master_timeout=5000, connect_timeout=20_000)
     pid = -1
     took: list[float] = []
@@ -317,7 +315,7 @@ def test_an_interrupt_inside_ssl_closes_only_that_connection(
 def test_an_interrupt_inside_ssl_goes_to_the_event_loop_and_the_acquire_succeeds(
     fronts: list[TlsFront], masters: LocalMasters, run: Runner, within: Within, verb: str
 ) -> None:
-    """What the handler raises is the loop's; the round goes on with the other masters."""
+    """The interrupt closes one connection, and the other two masters still form a quorum."""
 
     async def main() -> None:
         async with ready(fronts, master_timeout=5000) as client:
@@ -339,7 +337,7 @@ def test_an_interrupt_inside_ssl_goes_to_the_event_loop_and_the_acquire_succeeds
 def test_a_delete_queued_while_another_thread_is_inside_ssl_is_sent(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:
-    """It is noted while that thread is inside OpenSSL, and leaves with what it encrypts."""
+    """The thread that is inside `ssl` sends the queued delete along with its own command."""
     client = make_client(fronts, master_timeout=2000)
     occupy([masters[0], masters[1]], "res")
     ready, inside, done = threading.Event(), threading.Event(), threading.Event()
@@ -363,4 +361,5 @@ def test_a_delete_queued_while_another_thread_is_inside_ssl_is_sent(
     done.set()
     client._driver.io.flush()
     thread.join(20)
-    eventually(lambda: keys_of(masters)[2] == [], 1.0)  # long before anything falls due
+    # Too soon for a timer to have sent the delete.
+    eventually(lambda: keys_of(masters)[2] == [], 1.0)

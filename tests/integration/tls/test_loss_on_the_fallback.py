@@ -1,4 +1,4 @@
-"""A loss names the TLS fallback if renewal was late on it, and for no other cause."""
+"""A lost lock's message blames the TLS fallback only if the fallback has delayed the renewal."""
 
 import ctypes
 import ssl
@@ -23,7 +23,7 @@ def keep_the_gil(ms=1.2 * TTL_MS):
 @pytest.fixture
 def servers(make_local_masters):
     servers = make_local_masters(1)
-    servers[0].command("PING")  # the first one imports redis-py, which could delay a renewal
+    servers[0].command("PING")  # import redis-py now, as a later import could delay a renewal
     return servers
 
 
@@ -34,7 +34,7 @@ def client(servers, make_tls_front, make_client):
 
 @pytest.fixture
 def loss_of(caplog):
-    """Wait for a lock to expire. Returns the message, which the error and the log must share."""
+    """Return a function that awaits a lock's expiry, and returns its raised and logged message."""
 
     def wait(lock):
         eventually(lambda: lock.lost)
@@ -120,7 +120,7 @@ def test_a_distant_server_is_not_blamed_on_the_fallback(
 ):
     client = make_client([Relay(net, certs, servers[0], 0.25 * TTL_MS)])
     lock = client.acquire("res", TTL_MS, renew=True)
-    servers.pause(0)  # for less than the four round trips after which a reply is overdue
+    servers.pause(0)  # the lock expires before a reply counts as overdue, at four round trips
     assert loss_of(lock) == PLAIN
 
 

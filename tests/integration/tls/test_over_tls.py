@@ -1,6 +1,6 @@
-"""Masters over TLS: real handshakes and records, cut, held and refused, under all that may happen.
+"""Locks over real TLS: certificates, split records, broken connections, signals and forks.
 
-`make_tls_front` puts a TLS server before a real master or a fake one.
+`make_tls_front` puts a TLS-terminating proxy in front of a real or fake master.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def make_fronts(make_tls_front: MakeTlsFront, masters: LocalMasters) -> Callable
     return make
 
 
-# -- lives -------------------------------------------------------------------------------------
+# -- ordinary lock operations ------------------------------------------------------------------
 
 
 @VERSIONS
@@ -121,7 +121,7 @@ def test_replies_are_read_however_tls_records_are_split_or_joined(
             thread.join(20)
     assert len(locks) == 10
     assert all(locks)
-    # Two rounds of a connection at most, and nothing waits until somebody looks by chance.
+    # The calls need at most two round trips. No reply may stay buffered until a later wake-up.
     assert watch.ms < SLACK_MS
     assert client.release_many(locks) == [True] * 10
     eventually(lambda: are_clean(masters))
@@ -132,7 +132,7 @@ def test_replies_are_read_however_tls_records_are_split_or_joined(
 def test_a_reply_split_over_two_records_wakes_its_caller(
     make_tls_front: MakeTlsFront, make_fake: MakeFake, first: int
 ) -> None:
-    """However little it is, who waits is woken; not by the regular tick, which is off here."""
+    """The periodic wake-up is disabled, so even a one-byte record must wake the caller."""
 
     def answer(command: list[bytes], talk: Talk) -> Any:
         said = fake.behave(command)
@@ -172,7 +172,6 @@ def test_a_40_kb_error_reply_fails_the_call_and_keeps_the_connection(
 def test_a_client_certificate_works_from_a_url_a_dict_or_a_client_object(
     make_fronts: Any, make_client: MakeClient, certs: Certs, form: str
 ) -> None:
-    """With a certificate of the client's, which the server wants to see."""
     fronts = make_fronts(client_certs=True)
     keywords = {"ssl_certfile": certs.client.cert, "ssl_keyfile": certs.client.key}
     places: list[Any] = [certs.url(front.port, **keywords) for front in fronts]
@@ -188,7 +187,7 @@ def test_a_client_certificate_works_from_a_url_a_dict_or_a_client_object(
     eventually(lambda: all(ready(client, i) for i in range(len(fronts))))
 
 
-# -- who is who --------------------------------------------------------------------------------
+# -- certificate verification ------------------------------------------------------------------
 
 
 @pytest.mark.case("C64")
@@ -234,7 +233,7 @@ def test_a_server_that_requires_a_client_certificate_grants_only_with_one(
     pair(make_client([url], warm=False), wait=5000)
 
 
-# -- ports that do not speak it ----------------------------------------------------------------
+# -- servers that do not speak TLS -------------------------------------------------------------
 
 
 @pytest.mark.case("C63")
@@ -291,7 +290,7 @@ def test_200_failed_handshakes_leak_no_descriptors(
     eventually(lambda: front.open == 0)
 
 
-# -- broken, hung, back again ------------------------------------------------------------------
+# -- broken and hung connections ---------------------------------------------------------------
 
 
 def test_the_client_recovers_from_a_reset_at_any_point_of_the_handshake(
@@ -329,13 +328,13 @@ def test_the_client_recovers_from_a_reset_at_any_point_of_the_handshake(
 def test_a_slow_handshake_completes_across_occasional_short_calls(
     masters: LocalMasters, make_fake: MakeFake, make_tls_front: MakeTlsFront, tls: bool
 ) -> None:
-    """Each is over before that master has answered once; and nobody looks in between."""
+    """Each call ends before the slow master replies, and the client does no I/O between calls."""
     fake = make_fake(lambda command, talk: [0.02, PASS])
     places = [*masters.urls[:2], make_tls_front(fake).url if tls else fake.url]
     with Redlock(places, connect_timeout=100, master_timeout=PATIENT, retries=0) as client:
 
         def call() -> bool:
-            # Without a release: with one, there is the janitor for a second.
+            # Do not release: that would run the maintenance thread, which also does I/O.
             client.acquire(f"res {time.monotonic()}", 1000)
             time.sleep(0.2)
             return bool(state_of(client, 2)["state"] == "ready")
@@ -355,7 +354,7 @@ def test_close_sends_pending_deletes_over_tls(
     eventually(lambda: [front.open for front in fronts] == [0] * len(fronts))
 
 
-# -- threads, signals, forks, the end ----------------------------------------------------------
+# -- threads, signals, forks and exit ----------------------------------------------------------
 
 
 class _Rung(Exception):
@@ -366,7 +365,7 @@ class _Rung(Exception):
 def test_interrupted_calls_leave_no_key(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """`ssl` runs signal handlers in the middle of its work."""
+    """Signal handlers can also run, and raise, inside calls of `ssl`."""
     client = make_client(make_fronts(), master_timeout=5000)
     dice = random.Random(1)
     rung = 0
@@ -404,7 +403,7 @@ def test_interrupted_calls_leave_no_key(
 def test_forked_children_make_their_own_handshakes_and_keep_the_parent_connected(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """The parent's TLS goes on where it was, and hears no goodbye."""
+    """A child must not write to the parent's TLS sessions, not even a `close_notify` alert."""
     fronts = make_fronts()
     client = make_client(fronts)
     pair(client)
@@ -491,4 +490,5 @@ def test_an_https_server_raises_no_quorum_with_http_as_the_cause(
         with pytest.raises(NoQuorum) as caught:
             client.acquire("res", HOUR)
         assert "HTTP" in caught.value.reports[0].cause
-    assert type(None).__basicsize__ == size  # nothing was written behind it
+    # Compiled code that used None as a typed object would overwrite the memory after it.
+    assert type(None).__basicsize__ == size

@@ -1,6 +1,6 @@
-"""TLS beside what happens to a process: a held GIL, forks, garbage collection and its exit.
+"""TLS connections during a held GIL, forks, garbage collection and process exit.
 
-The clients run in child processes, because the TLS fronts need this one's GIL.
+The clients run in child processes, because the TLS proxies need the test process's GIL.
 """
 
 import pytest
@@ -139,7 +139,7 @@ with client.lock("res", 1000):
 def test_a_lock_outlasts_gil_stalls_while_threads_use_a_minority_on_the_fallback(
     masters, make_tls_front
 ):
-    """Each stall may begin while a thread has won the client's lock and waits for the GIL."""
+    """A stall may begin while a thread holds the client's internal lock and waits for the GIL."""
     script = """
 client, stop = Redlock(urls), threading.Event()
 client.connect()
@@ -250,7 +250,7 @@ while any(type(each) is ssl.SSLObject for each in gc.get_objects()):
     check(script, masters[0], [make_tls_front(masters[0])])
 
 
-# OpenSSL then calls a C function for each record of the client's connection.
+# Defines `on_each_record`, which makes OpenSSL call a C function for each of the client's records.
 ON_EACH_RECORD = """
 import _ssl, ssl
 libc = ctypes.CDLL(None)

@@ -51,7 +51,7 @@ def test_a_relay_sees_only_encrypted_records(
     assert not [word for word in (b"secret name", token, b"CLIENT", b"redis.call") if word in seen]
     at = 0
     while at < len(seen):
-        assert seen[at] in (20, 22, 23)  # a change of cipher, the handshake, or encrypted data
+        assert seen[at] in (20, 22, 23)  # ChangeCipherSpec, handshake or application data
         at += 5 + int.from_bytes(seen[at + 3 : at + 5])
     assert at == len(seen)
 
@@ -150,7 +150,7 @@ def test_half_a_record_behind_the_handshake_is_completed_later(
     api, net, master, make_tls_front, monkeypatch
 ):
     front = make_tls_front(master, version=TLS12)
-    front.hold_tickets = True  # and so the handshake's last message
+    front.hold_tickets = True  # this also holds back the handshake's last message
     receive = front._receive
 
     async def receive_and_send_half_a_record(reader, writer):

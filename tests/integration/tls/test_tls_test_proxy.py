@@ -1,4 +1,4 @@
-"""What the other TLS tests rely on: that the front does as it says, seen by Python's own client."""
+"""The TLS proxy that the other tests rely on, checked with a plain `ssl` client."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PING = b"*1\r\n$4\r\nPING\r\n"
 
 
 class Client:
-    """A TLS client that counts the pieces in which bytes come to it."""
+    """A TLS client that records each chunk that it receives from its socket."""
 
     def __init__(self, front: TlsFront | Proxy, context: ssl.SSLContext, **options: Any) -> None:
         self.sock = socket.create_connection(("127.0.0.1", front.port), 20)
@@ -39,7 +39,7 @@ class Client:
         self.sock.close()
 
     def run(self, action: Any, *args: Any) -> Any:
-        """An operation of the SSLObject, to its end."""
+        """Call a method of the `SSLObject`, sending and receiving data until it completes."""
         while True:
             try:
                 return action(*args)
@@ -74,7 +74,7 @@ def trusting(certs: Certs, version: ssl.TLSVersion | None = None) -> ssl.SSLCont
 
 
 def shaken_hands(front: TlsFront) -> None:
-    """Wait for the front's side of the handshake."""
+    """Wait until the TLS proxy has completed its side of the handshake."""
     eventually(lambda: front.handshakes == 1)
 
 

@@ -13,7 +13,7 @@ from support.helpers import HOUR, eventually, keys_of, pair, pttls_of, state_of
 from redlock_fast import Redlock
 
 NO_TICK_NS = 10**12
-MANY = 24  # with more than eight rounds, a thread may leave its write to another
+MANY = 24  # with over eight concurrent rounds, a thread may let another one send its commands
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ MANY = 24  # with more than eight rounds, a thread may leave its write to anothe
 def test_every_thread_is_woken_by_its_replies_without_a_timer(
     make_tls_front, masters, make_client, encrypted, hung, threads
 ):
-    """With the tick and the timeouts out of reach, only replies can end a wait."""
+    """The periodic wake-up and the timeouts are disabled, so only replies can end a wait."""
     fronts = [make_tls_front(masters[i]) for i in range(encrypted)]
     client = make_client([*fronts, *list(masters)[encrypted:]], master_timeout=600_000)
     client._driver.io.tick_ns = NO_TICK_NS
@@ -48,7 +48,7 @@ def test_every_thread_is_woken_by_its_replies_without_a_timer(
 def test_no_wake_up_is_lost_while_one_server_keeps_reconnecting(
     make_tls_front, masters, make_client, monkeypatch, tls_path, changes_path
 ):
-    """During each slow step of a handshake, callers leave their rounds to the thread inside it."""
+    """While one thread is in a slow handshake step, other callers queue their rounds for it."""
 
     class Slow(ssl.SSLObject):
         def do_handshake(self):
@@ -85,7 +85,7 @@ def test_no_wake_up_is_lost_while_one_server_keeps_reconnecting(
 
 
 def test_all_commands_of_many_threads_reach_the_server(make_tls_front, masters, make_client):
-    """The threads stop together, so no later call sends what the last ones have left."""
+    """The threads finish together, so no later call would flush a command that was left unsent."""
     server = [masters[0]]
     client = make_client([make_tls_front(masters[0])])
     names = [f"res {i}" for i in range(MANY)]
@@ -140,7 +140,7 @@ def signal_before_the_reply(front, sent):
 def test_a_signal_handler_during_a_wait_runs_outside_ssl_and_can_use_the_client(
     make_tls_front, masters, make_client
 ):
-    """Inside `ssl` the handler would keep the client's lock from all threads, and from renewal."""
+    """Inside `ssl`, the handler would run under the client's lock, blocking calls and renewal."""
     front = make_tls_front(masters[0])
     client = make_client([front], master_timeout=20_000)
     client._driver.io.tick_ns = NO_TICK_NS
@@ -163,7 +163,8 @@ def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
     front = make_tls_front(masters[0])
     client = make_client([front], master_timeout=600_000)
     client._driver.io.tick_ns = NO_TICK_NS
-    # With spare waiters, the next call's cannot have the address of the interrupted one.
+    # Fill the pool of waiter structs first. If the next call reused the interrupted call's struct,
+    # a stale pointer to it would go unnoticed.
     front.down.holding = True
     with ThreadPoolExecutor(6) as pool:
         calls = pool.map(client.locked, "abcdef")
@@ -173,7 +174,7 @@ def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
     previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
     try:
         with ThreadPoolExecutor(1) as pool:
-            # A pause of 5 ms makes the next call decrypt by itself, so one try may prove nothing.
+            # Repeat, because a call after 5 idle ms decrypts for itself, which would hide the bug.
             for _ in range(5):
                 pair(client)
                 front.down.holding = True
@@ -190,7 +191,7 @@ def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
 def test_renewal_works_after_the_start_of_a_background_thread_was_interrupted(
     make_tls_front, masters, monkeypatch, connected
 ):
-    """That of the lookups, or of the renewals. Under gevent a signal handler can raise there."""
+    """Under gevent, a signal handler can raise while a lookup or renewal thread is starting."""
 
     def interrupt(*_):
         raise KeyboardInterrupt

@@ -122,7 +122,7 @@ def test_all_kinds_of_lock_work_during_a_migration(cluster, client, make_client,
 
 
 def test_a_primary_without_slots_is_reached_by_a_redirect(cluster, make_client, monkeypatch):
-    """The table lists no node that is importing its first slot."""
+    """CLUSTER SLOTS omits a node that is still importing its first slot."""
 
     def without_target(*args, **keywords):
         table = find_slots(*args, **keywords)
@@ -138,7 +138,7 @@ def test_a_primary_without_slots_is_reached_by_a_redirect(cluster, make_client, 
 
 
 def test_an_ask_redirect_is_not_remembered(cluster, client, make_client):
-    """The target of a migration would grant a name that the source still holds."""
+    """Otherwise the migration's target would grant a lock whose key is still on the source."""
     held = make_client([cluster]).acquire("{res}held", HOUR)
     source = cluster.primary_of("res")
     target = next(node for node in cluster.nodes if node is not source)
@@ -166,7 +166,7 @@ def test_a_failed_node_affects_only_the_locks_in_its_slots(cluster, make_client,
         client.acquire("res", HOUR)
     others = [f"{{{name}}}" for name, well in zip(NAMES, healthy, strict=True) if well]
     assert all(make_client([cluster], warm=False).acquire_many(others, 3000))
-    time.sleep(2)  # the ttl
+    time.sleep(2)  # wait one ttl, so that locks without renewal expire
     assert [lock.held for lock in locks] == healthy
     assert client.release_many(locks) == healthy
     cluster.heal()

@@ -18,7 +18,7 @@ from redlock_fast._io.discovery.sentinel import find_primary
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._io.survey import Survey
 
-# A test that has to wait for a timeout of this length hangs.
+# A survey with a one-hour timeout, so that a test hangs if discovery waits for the timeout.
 FOREVER = partial(Survey, 3600)
 
 
@@ -31,7 +31,10 @@ def resp(value):
 
 
 def sentinel(port, epoch, others=2, then=None):
-    """Names this port. Its epoch changes to `then` in the middle of the questions."""
+    """Return the reply function of a fake Sentinel whose primary is on `port`.
+
+    If `then` is set, it replaces `epoch` after the first command of a connection.
+    """
 
     def answer(command, talk):
         if command[1] == b"MASTER":
@@ -44,7 +47,7 @@ def sentinel(port, epoch, others=2, then=None):
 
 
 def node(port, *ids):
-    """A Cluster whose only primary has this port, and whose nodes have these IDs."""
+    """Return a CLUSTER SLOTS reply with one shard, whose nodes have `ids` and listen on `port`."""
     return resp([[0, 16383, *(["127.0.0.1", port, each] for each in ids)]])
 
 
@@ -59,7 +62,10 @@ def serve(make_fake):
 
 @pytest.fixture
 def group(serve):
-    """Makes the options of a Sentinel set or Cluster. A text among the answers is a host name."""
+    """Return a factory of Sentinel or Cluster options.
+
+    Each of its `answers` is the reply of a new fake server or, if it is a `str`, a host name.
+    """
 
     def make(kind, *answers):
         hosts = ",".join(a if isinstance(a, str) else f"127.0.0.1:{serve(a)}" for a in answers)

@@ -1,4 +1,4 @@
-"""What real failovers do to exclusivity, under contention."""
+"""Mutual exclusion between competing clients during real Sentinel failovers."""
 
 import threading
 import time
@@ -21,7 +21,7 @@ KINDS = "forced", "crash", "pause"
 
 
 class Hold(NamedTuple):
-    """From when to when a client was entitled to believe that it held the lock."""
+    """An interval during which a client was entitled to believe that it held the lock."""
 
     start: float
     end: float
@@ -65,7 +65,7 @@ def redis_py(servers):
 
 
 def contend(contender, failovers):
-    """The holds of four workers, in order. Two keep their client, and two reconnect all the time.
+    """Return the sorted holds of four workers, two of which keep replacing their client.
 
     The worker that has the lock when a failover begins keeps it for as long as it can.
     """
@@ -94,7 +94,7 @@ def contend(contender, failovers):
                 keep_if_before = time.monotonic() + 0.3
                 old = servers.primary
                 servers.failover(KINDS[i % 3])
-                old.resume()  # it still takes itself for the primary
+                old.resume()  # the old primary does not yet know of the failover
                 settled = time.monotonic() + TTL_S
                 with suppress(AssertionError):  # a lock may survive a failover
                     eventually(lambda: holds[-1].start > settled, 10)  # noqa: B023

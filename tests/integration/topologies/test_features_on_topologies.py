@@ -24,7 +24,7 @@ pytestmark = pytest.mark.extra
 
 
 class Topology:
-    """Running servers of one sort. `nodes` are the data servers."""
+    """A running plain server, Sentinel set or Cluster. `nodes` are its data servers."""
 
     def __init__(self, name, stack):
         self.name = name
@@ -127,7 +127,8 @@ def test_the_cli_commands_work_on_each_topology(
 
 
 @pytest.mark.parametrize("kind", SINGLE + SEVERAL)
-@pytest.mark.filterwarnings("ignore::ResourceWarning")  # redis-py's clients of the Sentinels
+# redis-py leaves its connections to the Sentinels open.
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_each_drop_in_excludes_a_rival_until_release_on_each_topology(topology, kind):
     with scene_of(kind) as scene:
         scene.clients.append(scene.call(lambda: [topology.client_of(kind.library)])[0])

@@ -1,4 +1,4 @@
-"""What hosted services do, imitated in front of real servers."""
+"""The behavior of hosted Redis services, imitated by proxies in front of real servers."""
 
 import json
 import socket
@@ -113,7 +113,7 @@ def test_batches_and_the_list_command_work_through_an_envoy_like_cluster_proxy(
 ):
     def route(words, _):
         name = words[0]
-        if name == b"SCAN":  # the shards' replies are joined as they arrive
+        if name == b"SCAN":  # concatenate the shards' replies, in varying order
             shards.reverse()
             return encoded([part for node in shards for part in node.command(*words[:-1], 5)])
         if name in (b"CLIENT", b"HELLO"):
@@ -156,7 +156,7 @@ def test_a_certificate_error_shows_the_verification_message_and_a_remedy(
     masters, make_client, monkeypatch, scheme, code, remedy
 ):
     def refuse(link, *_):
-        """As truststore does: an error that is made in Python has no `reason`."""
+        """Raise an error without a `reason` attribute, as the truststore package does."""
         error = ssl.SSLCertVerificationError("the verdict")
         error.verify_message, error.verify_code = "the verdict", code
         raise error
@@ -176,7 +176,8 @@ def test_a_plain_url_of_a_one_shard_cluster_works_except_for_quarantine_and_sele
         assert all(client.release_many(client.acquire_many(list("abcdef"), HOUR)))
         with pytest.raises(NoQuorum, match="quarantine.*cluster mode"):
             make_client([node], quarantine=True).acquire("res", 1000)
-        with pytest.raises(NoQuorum, match="SELECT|DB index"):  # Redis; Valkey 9
+        # Redis's error mentions SELECT, and Valkey 9's the DB index.
+        with pytest.raises(NoQuorum, match="SELECT|DB index"):
             make_client([f"redis://{node.address}/1"]).acquire("res", 1000)
 
 

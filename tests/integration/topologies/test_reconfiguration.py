@@ -21,7 +21,7 @@ def monitor(sentinel, server, epoch=0):
     with suppress(redis.ResponseError):
         sentinel.command("SENTINEL", "REMOVE", "locks")
     sentinel.command("SENTINEL", "MONITOR", "locks", "127.0.0.1", server.port, 2)
-    if epoch:  # as another Sentinel announces it after a failover
+    if epoch:  # imitate another Sentinel that announces this epoch after a failover
         hello = f"127.0.0.1,{server.port},{'f' * 40},{epoch},locks,127.0.0.1,{server.port},{epoch}"
         sentinel.command("PUBLISH", "__sentinel__:hello", hello)
 
@@ -101,7 +101,7 @@ def clusters():
 
 @pytest.fixture
 def announcing(make_proxy):
-    """Makes a proxy before a node, which rewrites the node's slot table to name another port."""
+    """Return a factory of proxies that replace a node's port in its slot table with `port()`."""
 
     def make(node, port, more=lambda data: data):
         proxy = make_proxy(node)
@@ -164,7 +164,7 @@ def test_a_node_certificate_must_match_the_url_host_or_the_announced_host_name(
     clusters, service, announcing, make_client, make_tls_front, certs, identity, hostname, works
 ):
     def add_hostname(data):
-        """The node's entry is the last in the table, and has its metadata at the end."""
+        """Append `hostname` to a CLUSTER SLOTS reply, which ends with the node's metadata."""
         if hostname and data.startswith(b"*"):
             data = data.removesuffix(b"*0\r\n").replace(b"*3\r\n$", b"*4\r\n$")
             data += f"*2\r\n$8\r\nhostname\r\n${len(hostname)}\r\n{hostname}\r\n".encode()

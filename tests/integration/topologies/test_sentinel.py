@@ -135,7 +135,7 @@ def test_with_quarantine_and_no_sentinel_majority_only_release_succeeds(
     lock = client.acquire("res", 60_000, fence=True)
     for proxy in proxies[1:]:
         proxy.refusing = True
-    time.sleep(3)  # a view lasts this long
+    time.sleep(3)  # the Sentinels' confirmation of the primary expires after 3 s
     for call in lock.extend, lambda: client.acquire("other", 1000):
         with pytest.raises(NoQuorum, match="majority"):
             call()
@@ -147,7 +147,7 @@ def test_with_quarantine_and_no_sentinel_majority_only_release_succeeds(
 def test_an_idle_client_waits_for_a_new_view_so_that_its_lock_reaches_the_primary(
     servers, make_client, make_local_masters, make_proxy
 ):
-    """Two plain masters are a quorum, and the Sentinels reply later than any connection would."""
+    """The client must wait for the slow Sentinels, although the plain masters form a quorum."""
     proxies = [make_proxy(sentinel) for sentinel in servers.sentinels]
     url = url_of(*[f"127.0.0.1:{proxy.port}" for proxy in proxies])
     client = make_client([*make_local_masters(2), url], **QUARANTINE)
@@ -155,10 +155,12 @@ def test_an_idle_client_waits_for_a_new_view_so_that_its_lock_reaches_the_primar
     client.connect()
     for proxy in proxies:
         proxy.down.delay_ms = 80
-    time.sleep(3.2)  # a view lasts 3 s
-    assert client.acquire("hurried", 60_000, wait=50).release()  # it must not end the others' wait
+    time.sleep(3.2)  # the Sentinels' confirmation of the primary (the view) expires after 3 s
+    # This call gives up on the Sentinels, but the next one must still wait for them.
+    assert client.acquire("hurried", 60_000, wait=50).release()
     before = calls_of(servers.primary)["set"]
-    assert client.acquire("res", 60_000).release()  # at once, so that no repair can set the key
+    # Release at once, so that the SET cannot come from a later key repair.
+    assert client.acquire("res", 60_000).release()
     eventually(lambda: calls_of(servers.primary)["set"] > before)
 
 
@@ -212,4 +214,4 @@ def test_one_hung_sentinel_of_two_does_not_delay_a_reconnect(servers):
         pair(client)
         hung.pause()
         servers.primary.command("CLIENT", "KILL", "TYPE", "normal")
-        pair(client, wait=1300)  # a first call waits 1.5 s for the hung one
+        pair(client, wait=1300)  # less than the 1.5 s that a first call waits for a hung Sentinel

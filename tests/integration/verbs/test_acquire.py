@@ -155,7 +155,8 @@ def test_a_grant_that_arrives_after_its_ttl_raises_no_quorum_and_is_deleted(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
-    client = make_client(proxies, master_timeout=PATIENT)  # the default waits less than a ttl
+    # With the default timeout, the round would end before the ttl.
+    client = make_client(proxies, master_timeout=PATIENT)
     for proxy in proxies:
         proxy.down.delay_ms = 400
 
@@ -226,7 +227,7 @@ def test_a_rejected_argument_sends_nothing(masters: LocalMasters, make_client: M
 def test_a_memory_error_after_the_grant_deletes_the_keys(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """What could not be returned is deleted at once, not with the next call."""
+    """The keys are deleted at once, without a further call."""
 
     class Unmade(Lock):
         def __new__(cls) -> Self:

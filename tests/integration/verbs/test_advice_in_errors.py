@@ -106,7 +106,7 @@ def test_the_advice_for_a_connection_pool_locks_in_the_database_of_the_pool(api,
 def test_with_time_denied_in_scripts_a_fair_acquire_names_the_cause_and_a_plain_one_works(
     api, make_local_masters
 ):
-    # Scripts may not call SAVE, so under this name it gives the server's own error for that.
+    # Scripts may not call SAVE. Renaming it to TIME makes the server deny TIME in scripts.
     renamed = ["--rename-command", "TIME", "CLOCK", "--rename-command", "SAVE", "TIME"]
     client = api.client(make_local_masters(1, args=renamed))
     with pytest.raises(NoQuorum, match="not allowed from scripts, such as TIME"):

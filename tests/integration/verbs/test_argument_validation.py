@@ -1,6 +1,6 @@
-"""Arguments: what is accepted means what it says, what is refused is refused before any byte.
+"""Valid arguments take effect, and invalid ones raise before anything is sent.
 
-Each verb gets one bad value of each kind here. `unit/api/test_arguments.py` has all values.
+Each method gets one bad value of each kind here. `unit/api/test_arguments.py` has all values.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ pytestmark = pytest.mark.both_facades
 
 @pytest.fixture(scope="module")
 def trio() -> Iterator[LocalMasters]:
-    """Three masters for all tests of this module: there are many, and none harms a server."""
+    """Three masters that this module's many tests share, since none of them stops a server."""
     with LocalMasters(3) as masters:
         yield with_scripts_loaded(masters)
 
 
 @pytest.fixture
 def masters(trio: LocalMasters) -> LocalMasters:
-    """These three, empty and with their counts at zero."""
+    """The shared masters, with their keys flushed and their command statistics reset."""
     trio.flush_all()
     refresh_stats(trio)
     return trio
@@ -59,7 +59,7 @@ class Data(bytes):
 
 
 class Index:
-    """Stands for numpy integers and the like."""
+    """An integer-like object with `__index__`, such as a NumPy integer."""
 
     def __init__(self, value: int) -> None:
         self.value = value
@@ -200,7 +200,7 @@ def test_a_name_of_64_kib_works_and_a_longer_name_raises_value_error(
         assert len(str(caught.value)) < 200
         with pytest.raises(ValueError, match="too long"):
             client.acquire_many([name], HOUR)
-    assert client.acquire("x", HOUR)  # the connections are as they were
+    assert client.acquire("x", HOUR)  # the rejected names have not broken the connections
     assert [row["reconnects"] for row in client.stats()["masters"]] == [0] * 3
 
 
@@ -235,7 +235,7 @@ def test_acquire_many_accepts_any_iterable_of_names(client: Redlock, kind: Any) 
 
 _BAD_TTLS: list[tuple[Any, type[Exception]]] = [
     (0, ValueError),
-    (timedelta(milliseconds=2), ValueError),  # nothing left after the drift
+    (timedelta(milliseconds=2), ValueError),  # the allowance for clock drift leaves no validity
     (1000.0, TypeError),
     (True, TypeError),
     (2**42 + 1, ValueError),
@@ -259,7 +259,7 @@ def test_an_invalid_ttl_raises_before_anything_is_sent(
         lambda: client.lock("res", ttl),
         lambda: client.adopt("res", "0" * 40, ttl),
     ]
-    if ttl is not None:  # None: the ttl that the lock has
+    if ttl is not None:  # `extend` accepts None, which means the lock's current ttl
         calls += [
             lambda: client.extend(lock, ttl),
             lambda: lock.extend(ttl),
@@ -330,7 +330,7 @@ def test_a_timedelta_ttl_under_a_second_does_not_warn(client: Redlock) -> None:
     assert lock
     assert lock.ttl == 999
     assert client.extend(lock, timedelta(milliseconds=990))
-    assert lock.extend()  # the ttl that it has
+    assert lock.extend()  # reusing the short ttl does not warn either
     assert lock.ttl == 990
 
 
@@ -344,7 +344,7 @@ def test_integer_timeouts_and_waits_under_a_second_do_not_warn(
 
 def test_a_ttl_of_3_ms_is_a_valid_argument(client: Redlock) -> None:
     assert client.acquire("res", ms(100), wait=5000)
-    with contextlib.suppress(NoQuorum):  # 0.97 ms: accepted, whatever comes of it
+    with contextlib.suppress(NoQuorum):  # the grant may come too late for a validity of 0.97 ms
         client.acquire("other", ms(3))
 
 

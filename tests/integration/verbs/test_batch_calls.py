@@ -185,9 +185,9 @@ def test_a_batch_succeeds_when_one_connection_breaks_midway(
     assert client.extend_many(locks, HOUR) == [True] * count
     assert client.release_many(locks) == [True] * count
     eventually(lambda: are_clean([masters[0], masters[1]]))
-    # Of a batch, a master that lags may have been given no more than a window of 1024 commands.
+    # A lagging master may have been sent only the first 1,024 commands of the batch.
     assert len(masters[2].keys()) >= min(count // 2, 1024)
-    # What is left on the third is a debt, paid when the master can be reached again.
+    # The third master's keys are deleted once it is reachable again.
     proxy.heal()
     eventually(lambda: are_clean(masters), 10)
 
@@ -209,7 +209,7 @@ def test_a_batch_raises_no_quorum_and_leaves_no_key_when_a_majority_breaks_midwa
     assert set(outcomes(caught.value)[1:]) == {"closed"}
     for proxy in proxies:
         proxy.heal()
-    # What was granted has been released, and what may stand on the broken ones is removed.
+    # All keys are deleted, including those on the masters whose connections broke.
     eventually(lambda: are_clean(masters), 10)
     assert client.stats()["acquired"] == 0
     assert all(client.acquire_many(_names(count), HOUR, wait=5000))

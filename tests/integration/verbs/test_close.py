@@ -1,4 +1,4 @@
-"""`close` from another thread, at any moment of any verb: all callers end, and nothing is left."""
+"""`close` from another thread, at any moment of any call, ends all callers and leaks nothing."""
 
 from __future__ import annotations
 
@@ -31,17 +31,15 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 # `master_timeout` of the clients here.
 LIMIT = 100
-# Once closed, a call that waits ends within a look for signals; what masters owe is waited for.
+# After `close`, a call may take `master_timeout` for outstanding replies, plus one 100 ms wake-up.
 ENDS_WITHIN_S = (LIMIT + 100 + 2 * SLACK_MS) / 1000
 
 
 class Callers:
-    """Threads that call verbs of one client until it is closed, and know what they were granted.
+    """Threads that keep calling methods of one client until it is closed.
 
-    Attributes:
-        granted: tokens of the locks that came back to a caller.
-        odd: what was raised other than ClosedError and NoQuorum.
-        calls: how many calls came back.
+    `granted` has the tokens of the locks that they acquired, `odd` any exceptions other than
+    ClosedError and NoQuorum, and `calls` the number of completed calls.
     """
 
     def __init__(self, client: Redlock, draw: random.Random, count: int) -> None:
@@ -83,7 +81,7 @@ class Callers:
                 self.calls += 1
         except ClosedError:
             pass
-        except BaseException as error:  # noqa: BLE001 - told by the test
+        except BaseException as error:  # noqa: BLE001 - the test checks `odd`
             self.odd.append(error)
 
     def _note(self, lock: Any) -> Any:
@@ -154,7 +152,7 @@ def _tokens_on(masters: LocalMasters) -> set[bytes | None]:
 
 
 def _close_at_any_moment(masters: LocalMasters, draw: random.Random, fault: str) -> None:
-    """One life of a client: callers begin, a fault, close; then everything is as before."""
+    """Start callers on a new client, inject `fault`, close the client, and check for leaks."""
     before = set(descriptors())
     client = Redlock(
         [master.url for master in masters],
@@ -191,7 +189,7 @@ def _close_at_any_moment(masters: LocalMasters, draw: random.Random, fault: str)
     assert watch.ms < 5000 + SLACK_MS if not struck else watch.ms < LIMIT * 3 + 2 * SLACK_MS
     eventually(lambda: set(descriptors()) <= before)
     if not struck:
-        # Nobody has what is not a caller's: all other tries were cleaned up before the end.
+        # Only locks that were returned to a caller may remain. `close` deletes all other keys.
         eventually(lambda: _tokens_on(masters) <= callers.granted, 1)
     masters.flush_all()
 
@@ -199,7 +197,7 @@ def _close_at_any_moment(masters: LocalMasters, draw: random.Random, fault: str)
 def test_close_during_connect_raises_closed_error_and_leaks_no_descriptor(
     make_fake: MakeFake,
 ) -> None:
-    """The last thread to leave takes what it waited on along."""
+    """The last thread that stops waiting must close the poller's descriptors."""
     before = set(descriptors())
     fakes = [make_fake(lambda command, talk: SILENCE) for _ in range(3)]
     client = Redlock([fake.url for fake in fakes], connect_timeout=60_000)
@@ -229,12 +227,12 @@ def test_close_during_connect_raises_closed_error_and_leaks_no_descriptor(
 def test_close_deletes_the_keys_already_granted_to_a_waiting_batch(
     api: Any, masters: LocalMasters
 ) -> None:
-    """It pauses, as one name is taken; all that it was granted has been answered."""
+    """At the close, the batch holds "res" and waits for "taken", with no command in flight."""
     occupy(masters, "taken")
     client = api.client(masters, retry_delay=HOUR // 10)
     caller = api.start(client.acquire_many, ["res", "taken"], HOUR, wait=math.inf)
     eventually(lambda: keys_of(masters) == [[b"res", b"taken"]] * 3)
-    api.call(client.connect)  # reads what is left
+    api.call(client.connect)  # reads any outstanding replies
     api.close(client)
     assert isinstance(caller.exception(in_time(0)), ClosedError)
     assert keys_of(masters) == [[b"taken"]] * 3
@@ -289,7 +287,7 @@ class _Alarm(Exception):
 
 
 def test_an_interrupted_close_still_closes_all_connections(masters: LocalMasters) -> None:
-    """It does not wait for the clean-ups any more, but leaves no connection behind."""
+    """The interrupt comes while `close` is waiting for the paused masters."""
     before = set(descriptors())
     client = Redlock(masters.urls, master_timeout=3000)
     client.connect()

@@ -1,4 +1,4 @@
-"""`with client.lock(...)`, the decorator, and `with lock`: who is told what, and when."""
+"""Results and exceptions of `with client.lock(...)`, the decorator, and `with lock`."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_entering_a_context_that_is_in_use_raises_runtime_error(client: Redlock)
 def test_entering_a_context_on_which_another_thread_waits_raises_runtime_error(
     client: Redlock, masters: LocalMasters
 ) -> None:
-    """It would leave with the lock of the one that came later."""
+    """Otherwise the first thread's exit could release the second thread's lock."""
     occupy(masters, "res")
     context = client.lock("res", HOUR, wait=20_000)
     tokens: list[str] = []
@@ -98,11 +98,11 @@ def test_entering_a_context_on_which_another_thread_waits_raises_runtime_error(
     vacate(masters, "res")
     waiter.join(20)
     assert len(tokens) == 1
-    with context as lock:  # free again
+    with context as lock:  # the context can be reused after the other thread has left it
         assert lock.held
     occupy(masters, "res")
     context = client.lock("res", HOUR, wait=0)
-    for _ in range(2):  # also after it was not entered
+    for _ in range(2):  # the context can also be reused after a failed entry
         with pytest.raises(NotAcquired), context:
             pytest.fail("the body ran")
 
@@ -290,7 +290,7 @@ def test_a_lost_lock_raises_lock_lost_on_a_normal_exit(
 def test_a_decorated_function_returns_its_result_although_its_release_has_no_quorum(
     masters: LocalMasters, make_client: MakeClient, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A caller that is told "no quorum" would do the work again."""
+    """Raising NoQuorum here could make the caller repeat work that is already done."""
     client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     charges = []
 
@@ -330,7 +330,7 @@ def test_a_loss_found_by_extend_is_raised_on_exit(client: Redlock, masters: Loca
 def test_a_body_that_outlasts_the_validity_raises_lock_lost_on_exit(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    client = make_client(masters, clock_drift_factor=0.999)  # a minute, held for 58 ms
+    client = make_client(masters, clock_drift_factor=0.999)  # a 60 s ttl is then valid for 58 ms
     with (
         pytest.raises(LockLost) as caught,
         client.lock("res", 60_000, wait=5000, renew=False) as lock,

@@ -59,7 +59,7 @@ class Generating:
 
 
 def passes_on(function: Callable[..., Any]) -> Callable[..., Any]:
-    """A decorator as many are: it knows nothing of coroutines and generators."""
+    """A typical sync decorator, which hides whether it wraps a coroutine or generator function."""
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -165,7 +165,7 @@ def test_an_asyncio_decorator_awaits_the_returned_coroutine_under_the_lock(
 ) -> None:
     async def main() -> None:
         async with ready(masters) as client, client.lock("res", HOUR) as lock:
-            # (Taken: so a body that ran without waiting for the lock would be seen.)
+            # The test holds the lock, so the decorated body must not run yet.
             call = asyncio.ensure_future(client.lock("res", HOUR, wait=10_000)(function)())
             await soon(lambda: ran or client.stats()["waiting"])
             assert not ran
@@ -197,7 +197,7 @@ def test_a_coroutine_that_returns_a_coroutine_or_generator_raises_type_error(
 def test_a_decorated_coroutine_function_is_still_a_coroutine_function(
     run: Run, masters: LocalMasters
 ) -> None:
-    """What their types promise; `make lint` checks these, with tests/tools/smoke/usage.py."""
+    """The type annotations promise this. `make lint` checks them in tests/tools/smoke/usage.py."""
 
     async def main() -> None:
         async with ready(masters) as client:
@@ -224,11 +224,11 @@ def pay(order: Order, amount: int = 1, /, *lines: str, urgent: bool = False, **m
 
 class Shop:
     def pay(self, order: Order, amount: int = 1) -> None:
-        """A method."""
+        """An instance method to decorate, whose first argument is `self`."""
 
     @staticmethod
     def refund(order: Order) -> None:
-        """Not a method."""
+        """A static method to decorate, which has no `self` argument."""
 
 
 ONE = Order(1)
@@ -334,7 +334,7 @@ def test_an_unusable_name_function_raises_type_error_when_decorating(kind: type[
     client = kind(["redis://127.0.0.1:1"])
 
     async def work(order: int) -> None:
-        """One argument."""
+        """A function to decorate, which takes `order` but not `invoice`."""
 
     function = work if kind is aio.Redlock else lambda order: None
     with pytest.raises(TypeError, match=r"\(order.*made from 'invoice', which it does not take"):

@@ -1,4 +1,4 @@
-"""A lock that has ended has no power over the next holder."""
+"""A lock that has ended cannot extend, release or otherwise affect the next holder's lock."""
 
 import math
 
@@ -52,7 +52,7 @@ def test_a_lock_handed_over_locally_cannot_affect_the_next_holder(api, masters, 
         new = pass_on(api, client, old, end)
         if api.call(client.stats)["handovers"]:
             return old, new
-        api.call(new.release)  # only young locks are handed over, and this one was too slow
+        api.call(new.release)  # the lock was already too old for a hand-over, so try again
         return None
 
     old, new = eventually(hand_over, HANG_S)

@@ -40,10 +40,10 @@ def test_extend_updates_the_ttl_and_deadline_of_the_same_lock_object(
 
     assert lock.held
     assert lock.ttl == 60_000
-    assert lock.validity == validity  # at the grant
+    assert lock.validity == validity  # `validity` keeps its value from the acquire
     assert 60_000 - 602 - SLACK_MS < lock.remaining() <= 60_000 - 602
     eventually(lambda: min(pttls_of(masters, "res")) > 5000)
-    assert lock.extend()  # its ttl, which is the new one
+    assert lock.extend()  # defaults to the ttl of the previous `extend`
     assert lock.remaining() > 50_000
     assert lock.release()
 
@@ -129,7 +129,7 @@ def test_all_lock_operations_work_after_script_flush(
         for master in masters:
             master.command("SCRIPT", "FLUSH")
         assert client.release(lock)
-        # Another call takes care of what is still under way.
+        # The extra call reads late NOSCRIPT replies, so that those deletes are resent.
         eventually(lambda: not client.locked("other") and are_clean(masters))
 
 
@@ -139,7 +139,8 @@ def test_a_missing_script_costs_one_more_round_trip(
 ) -> None:
     masters = with_scripts_loaded(make_local_masters(1))
     client = make_client(masters)
-    with client.lock("res", HOUR) as first:  # the first use on a connection is another matter
+    # Warm up, as a connection's first use of a script sends different commands.
+    with client.lock("res", HOUR) as first:
         assert client.extend(first)
     with Monitor(masters[0]) as monitor:
         lock = client.acquire("res", HOUR)
@@ -159,7 +160,7 @@ def test_a_missing_script_costs_one_more_round_trip(
 def test_an_extend_without_a_quorum_is_still_sent_to_the_live_master(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Two masters are in back-off, so its round ends as it begins."""
+    """Two masters are in reconnect backoff, so the extension fails without awaiting any reply."""
     client = make_client(masters, master_timeout=50)
     lock = client.acquire("res", HOUR, wait=5000)
     assert lock
@@ -169,5 +170,5 @@ def test_an_extend_without_a_quorum_is_still_sent_to_the_live_master(
         with pytest.raises(NoQuorum):
             client.extend(lock, HOUR + i * 1_000_000)
         if i < 5:
-            continue  # connections are awaited, until it is known that they fail
+            continue  # the first calls still wait for the dead masters to reconnect
         eventually(lambda i=i: pttls_of([masters[0]], "res")[0] > HOUR + (i - 1) * 1_000_000)  # type: ignore[misc]

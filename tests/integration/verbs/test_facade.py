@@ -1,4 +1,4 @@
-"""The two classes that users have in hand: what they show, refuse, count and hand over."""
+"""`Redlock` and `Lock`: repr, misuse, closing, statistics, queries and transfers of locks."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _held(client: Redlock, masters: LocalMasters, name: str = "res") -> redlock_
     return lock
 
 
-# -- what they show ----------------------------------------------------------------------------
+# -- repr and attributes -----------------------------------------------------------------------
 
 
 def test_repr_shows_the_addresses_or_the_lock_state_and_no_token(
@@ -115,7 +115,7 @@ def test_a_lock_past_its_deadline_is_false_and_reports_expired(client: Redlock) 
     assert caught.value.reason == "expired"
 
 
-# -- what they refuse --------------------------------------------------------------------------
+# -- unsupported operations --------------------------------------------------------------------
 
 
 @pytest.mark.case("C99")
@@ -160,7 +160,7 @@ def test_setting_a_new_attribute_on_a_lock_raises_attribute_error(client: Redloc
 
 
 def test_locks_can_be_referred_to_weakly_and_collected(masters: LocalMasters) -> None:
-    """They are recycled, but nothing of one is left in another; a client may keep its own."""
+    """A recycled lock object keeps no old state, and a cycle of client and lock is collected."""
     client = Redlock([master.url for master in masters])
     locks = client.acquire_many([f"res {i}" for i in range(2000)], HOUR)
     left = [weakref.ref(lock) for lock in locks if lock]
@@ -242,7 +242,7 @@ def test_release_raises_closed_error_after_close_inside_the_block(
 def test_close_makes_waiting_callers_raise_closed_error_promptly(
     masters: LocalMasters, make_client: MakeClient, verb: str
 ) -> None:
-    """One in the middle of a round with hung masters, or between two tries, also of dead ones."""
+    """Callers are waiting for hung masters, or to retry after a refusal or during an outage."""
     limit = {"round": 60_000, "pause": None, "outage": SHORT_TIMEOUT_MS}[verb]
     client = make_client(masters, master_timeout=limit, retry_delay=60_000)
     for i in range(3):
@@ -265,7 +265,7 @@ def test_close_makes_waiting_callers_raise_closed_error_promptly(
         caller.start()
 
     def all_wait() -> bool:
-        client.connect()  # reads what has come
+        client.connect()  # reads the replies that have arrived
         stats = client.stats()
         asking = [row["in_flight"] for row in stats["masters"]]
         if verb == "round":
@@ -283,7 +283,7 @@ def test_close_makes_waiting_callers_raise_closed_error_promptly(
     assert [type(end) for end in ends] == [ClosedError] * 4
     for i in range(3):
         masters.resume(i)
-    closer.join(30)  # it goes on settling what it can
+    closer.join(30)  # `close` may still be completing its deletes
     assert not closer.is_alive()
     # Only the rival's keys are there.
     eventually(lambda: keys_of(masters) == [[b"res"] if verb == "pause" else []] * 3)
@@ -304,7 +304,8 @@ def test_closing_is_bounded_when_masters_hang(
     assert watch.ms < SHORT_TIMEOUT_MS + SLACK_MS
     for i in range(3):
         masters.resume(i)
-    eventually(lambda: keys_of(masters) == [[b"res"]] * 3)  # clean-ups were sent
+    # The delete of "other" was sent before the close.
+    eventually(lambda: keys_of(masters) == [[b"res"]] * 3)
 
 
 def test_closing_closes_every_descriptor(masters: LocalMasters, make_client: MakeClient) -> None:
@@ -314,7 +315,7 @@ def test_closing_closes_every_descriptor(masters: LocalMasters, make_client: Mak
 
     client.close()
 
-    assert repr(client)  # still there
+    assert repr(client)  # the client is still alive, so no finalizer has closed the descriptors
     assert descriptors().keys() <= before.keys()
 
 
@@ -399,7 +400,7 @@ def test_stats_returns_a_copy_with_the_expected_keys_for_client_and_masters(
         assert row["reconnects"] == row["pending_deletes"] == 0
         assert 0 < row["ms"] < 10_000
         assert row["replies"] >= 2
-    stats["acquired"] = stats["masters"][0]["replies"] = 99  # a copy
+    stats["acquired"] = stats["masters"][0]["replies"] = 99  # must not change the client's counters
     assert client.stats()["acquired"] == 1
 
 
@@ -450,14 +451,14 @@ def test_stats_has_a_plausible_latency_after_the_deletes_of_a_refused_acquire(
     eventually(lambda: all(fake.named("EVALSHA", "EVAL") for fake in fakes))
 
     def all_read() -> bool:
-        client.connect()  # moves what has come
+        client.connect()  # reads the replies that have arrived
         return not any(row["in_flight"] for row in client.stats()["masters"])
 
     eventually(all_read)
     assert all(0 < row["ms"] < 60_000 for row in client.stats()["masters"])
 
 
-# -- asking ------------------------------------------------------------------------------------
+# -- locked and owned --------------------------------------------------------------------------
 
 
 def test_locked_is_true_only_while_a_majority_has_the_key(
@@ -522,10 +523,10 @@ def test_locked_owned_adopt_and_release_token_raise_no_quorum_in_an_outage(
             call()
         assert watch.ms < SHORT_TIMEOUT_MS + SLACK_MS
         assert len(outcomes(caught.value)) == 3
-    assert lock.held  # by our own clock
+    assert lock.held  # `held` depends only on the client's clock
 
 
-# -- handing over ------------------------------------------------------------------------------
+# -- passing a lock to another client ----------------------------------------------------------
 
 
 def test_adopt_lets_another_client_extend_and_release_the_lock(
@@ -573,7 +574,7 @@ def test_release_token_deletes_only_a_key_with_that_token(
     assert one.extend(lock) is False
 
 
-# -- lives of objects --------------------------------------------------------------------------
+# -- object lifetimes --------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -587,7 +588,7 @@ def frozen_heap():
 @pytest.mark.case("C113")
 @pytest.mark.usefixtures("frozen_heap")
 def test_a_dropped_lock_ends_with_its_ttl(client: Redlock, masters: LocalMasters) -> None:
-    """Also one in a cycle, or in a thread that is gone; dropping it sends nothing."""
+    """Dropping a lock sends no command, even from a reference cycle or a finished thread."""
     refresh_stats(masters)
     lock = client.acquire("one", ms(400))
     cycle: list[Any] = [client.acquire("two", ms(400))]

@@ -1,4 +1,4 @@
-"""`owner`, `holder` and `prefix`."""
+"""The `owner` label, the `holder()` query and the key `prefix`."""
 
 import math
 import os
@@ -101,7 +101,7 @@ def test_after_adopt_holder_shows_only_the_owner_of_the_adopter(api, server, how
     if how == "extend and detach":
         api.call(lock.extend)
     token = lock.token if how == "token" else api.call(lock.detach)
-    if how != "token":  # so clients of earlier releases can adopt it
+    if how != "token":  # `detach` removes the owner label, so that older clients can adopt the lock
         assert server[0].command("GET", "job") == token.encode()
     adopted = api.call(worker.adopt, "job", token, HOUR)
     assert adopted.token == token

@@ -1,4 +1,4 @@
-"""Habits from other lock libraries: each one locks, raises or warns. Warnings are errors here."""
+"""Idioms of other lock libraries must lock, raise or warn. Warnings are errors here."""
 
 import dataclasses
 import warnings
@@ -23,7 +23,7 @@ every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
 
 
 def warnings_of(api, source, **names):
-    """Run statements as the facade's users write them, and return the warnings that name them."""
+    """Run `source` as sync or async user code, and return the text of its warnings."""
     if isinstance(api, Threads):
         source = source.replace("async ", "").replace("await ", "")
     header = "def main():" if isinstance(api, Threads) else "async def main():"
@@ -78,7 +78,7 @@ def test_clients_and_contexts_expose_only_their_own_sync_or_async_protocol(api, 
     client, sync = api.client(masters), isinstance(api, Threads)
     for target in make(client), client:
         assert [name for name in dir(target) if not hasattr(target, name)] == []
-        # Frameworks choose how to enter by these.
+        # Frameworks check these attributes to choose between `with` and `async with`.
         assert hasattr(target, "__aenter__") != sync == hasattr(target, "__enter__")
         assert isinstance(target, AbstractContextManager) == sync
         assert isinstance(target, AbstractAsyncContextManager) != sync

@@ -1,4 +1,4 @@
-"""Release: to every master, by compare-and-delete, and what is said about a lock that was lost."""
+"""Release sends a compare-and-delete to every master, and reports a lock that was lost."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_released_lock_is_gone_everywhere(client: Redlock, masters: LocalMaste
     assert not lock
     assert not lock.held
     assert lock.remaining() == 0.0
-    lock.raise_if_lost()  # released is not lost
+    lock.raise_if_lost()  # does not raise for a released lock
     eventually(lambda: are_clean(masters))
     assert client.stats()["released"] == 1
 
@@ -88,7 +88,7 @@ def test_a_foreign_value_is_never_deleted(client: Redlock, masters: LocalMasters
     masters[2].command("SET", "res", lock.token + "0")
 
     assert client.release(lock) is False
-    assert client.locked("res")  # behind it
+    assert client.locked("res")  # a round trip, so that the release has run before the checks
     assert values_of([masters[0]], "res") == [b"rival"]
     assert masters[1].command("TYPE", "res") == b"list"
     assert values_of([masters[2]], "res") == [lock.token.encode() + b"0"]
@@ -112,7 +112,7 @@ def test_a_release_that_times_out_returns_true_and_finishes_in_the_background(
     assert watch.ms < 1000 * in_time(SHORT_TIMEOUT_MS)
     assert not lock.held
     assert lock.release_pending
-    assert client.release(lock) is False  # released before
+    assert client.release(lock) is False  # already released
     assert client.extend(lock) is False
     lock.raise_if_lost()
     (warning,) = [r.getMessage() for r in caplog.records if "not confirmed" in r.getMessage()]
@@ -174,7 +174,8 @@ def test_release_with_confirm_false_returns_false_only_past_the_deadline(
     assert lock
     all_have(masters, "res", lock.token)
     vacate(masters, "res")
-    assert lock.release(confirm=False) is True  # no master was asked
+    # The call does not wait to learn that the key is gone.
+    assert lock.release(confirm=False) is True
     lock = client.acquire("res", ms(200), wait=5000)
     assert lock is not None
     eventually(lambda: not lock.held)
@@ -187,7 +188,7 @@ def test_release_with_confirm_false_returns_false_only_past_the_deadline(
 def test_an_unconfirmed_release_after_idle_time_makes_no_master_suspect(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Nothing was sent for longer than `master_timeout`: that is not held against the masters."""
+    """Idle time longer than `master_timeout` must not count as time spent awaiting a reply."""
     client = make_client(masters, master_timeout=SHORT_TIMEOUT_MS)
     for _ in range(3):
         lock = client.acquire("res", HOUR, wait=5000)
@@ -216,7 +217,7 @@ def test_closing_waits_for_unconfirmed_releases(
     assert are_clean(masters)
 
 
-# -- who was it --------------------------------------------------------------------------------
+# -- the reason for a loss ---------------------------------------------------------------------
 
 
 @pytest.mark.case("C176")
@@ -224,8 +225,8 @@ def test_closing_waits_for_unconfirmed_releases(
 def test_release_or_extend_past_the_deadline_returns_false_with_reason_expired(
     masters: LocalMasters, make_client: MakeClient, key: str
 ) -> None:
-    """Whatever the masters say of the key: a server's clock may be slow."""
-    client = make_client(masters, clock_drift_factor=0.999)  # a minute, held for 58 ms
+    """The client's deadline decides even if the key remains, as a server's clock may be slow."""
+    client = make_client(masters, clock_drift_factor=0.999)  # a 60 s ttl is then valid for 58 ms
     for verb in (client.release, client.extend):
         lock = client.acquire("res", 60_000, wait=5000)
         assert lock is not None
@@ -252,7 +253,6 @@ def test_release_or_extend_past_the_deadline_returns_false_with_reason_expired(
 def test_deletes_that_overflow_the_socket_buffer_are_sent_without_a_further_call(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """More than fits into the sockets' buffers, while one master stands still."""
     client = make_client(masters)
     names = [f"{i:03}".ljust(60_000, "x") for i in range(200)]
     locks = [lock for lock in client.acquire_many(names, HOUR) if lock]

@@ -28,14 +28,14 @@ def enters(api, context):
 
 
 def commands_of(monitor):
-    """How many attempts and queries a server has got."""
+    """Return the numbers of SETs and of split-vote queries that the monitored server received."""
     queries = [words for words in monitor.commands("EVAL", "EVALSHA") if words[1] in QUERY]
     return len(monitor.commands("SET")), len(queries)
 
 
 @pytest.fixture
 def zones(masters, make_proxy):
-    """The servers as a client beside the last one sees them."""
+    """Proxies that delay the first two masters' replies, as if only the third were nearby."""
     proxies = [make_proxy(master) for master in masters]
     for proxy in proxies[:2]:
         proxy.down.delay_ms = 30
@@ -79,7 +79,7 @@ def test_a_lock_on_all_live_servers_is_refused_in_one_round(api, masters, block,
 def test_a_lock_held_on_only_some_servers_is_refused_after_few_commands(
     api, masters, zones, is_one_down, commands
 ):
-    """Its keys are on a bare quorum, or on a minority once one of its servers is down."""
+    """The rival's key is on two of three masters, one of which may be down."""
     occupy([masters[0], masters[1]], "job")
     if is_one_down:
         masters.kill(0)
@@ -93,7 +93,7 @@ def test_a_lock_held_on_only_some_servers_is_refused_after_few_commands(
 
 
 def test_retries_of_a_split_vote_stop_when_no_server_grants(api, masters, zones):
-    """A rival was first on every server, so it is that one's turn to go on."""
+    """Rivals have taken every server by the second attempt, so retrying is left to them."""
     for i in 0, 1:
         masters[i].command("SET", "job", f"{i}" * 40)
 

@@ -9,7 +9,7 @@ from redlock_fast import LockLost
 
 
 def renewed_everywhere(api, client, masters):
-    """A lock whose token `detach` has to change."""
+    """Return a renewed lock that is on all masters. `detach` must replace such a lock's token."""
     api.call(client.connect)
     lock = api.call(client.acquire, "job", HOUR, renew=True)
     eventually(lambda: all(values_of(masters, "job")))
@@ -42,13 +42,15 @@ def test_detach_succeeds_if_only_a_minority_lacks_the_key(api, masters):
 
 def test_a_transfer_leaves_no_key_on_a_slow_master_whose_scripts_were_flushed(api, masters):
     client = api.client(masters)
-    first = api.call(renewed_everywhere(api, client, masters).detach)  # sends the script's text
+    # After this first use, the client could assume that the detach script is cached.
+    first = api.call(renewed_everywhere(api, client, masters).detach)
     assert api.call(client.release_token, "job", first)
     eventually(lambda: are_clean(masters))
     lock = renewed_everywhere(api, client, masters)
     masters[2].command("SCRIPT", "FLUSH")
     assert api.call(api.call(client.acquire, "other", HOUR).release)
-    eventually(lambda: masters[2].keys() == [b"job"])  # so it knows the release script again
+    # Master 2 has now cached the release script again.
+    eventually(lambda: masters[2].keys() == [b"job"])
     masters.pause(2)
     token = api.call(lock.detach)
     assert api.call(api.call(client.adopt, "job", token, HOUR).release)

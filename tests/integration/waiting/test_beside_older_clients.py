@@ -1,4 +1,4 @@
-"""Clients of 0.2.0 store every entry of the queue. They share it with clients that do not."""
+"""Current clients share a wait queue with 0.2.0 clients, which do not limit its stored length."""
 
 import math
 import os
@@ -24,7 +24,7 @@ OLD_NUMBER, OLD_JOIN, OLD_LEAVE = re.split(r"(?m)^-- [A-Z]+\n", SCRIPTS)[1:]
 
 @contextmanager
 def old_fair_lock(server):
-    """The commands of 0.2.0 for `lock("job", fair=True)`, where it polls for its turn."""
+    """Imitate `lock("job", fair=True)` of version 0.2.0, polling until it is first in the queue."""
     token = os.urandom(20).hex()
     entry = f"{server.eval(OLD_NUMBER, 1, QUEUE, ''):015}{token[:24]}1"
     while not server.eval(OLD_JOIN, 1, QUEUE, entry, 2000) or not server.set(
@@ -83,7 +83,7 @@ def test_a_waiter_beyond_the_stored_queue_length_keeps_its_position(
     assert entries == sorted(entries)
     for i, entry in enumerate(entries):
         assert queue_entries(master.command("GET", QUEUE))[0] == entry
-        for near in entries[i + 10 : i + 11]:  # its refresh
+        for near in entries[i + 10 : i + 11]:  # a waiter resends its entry as its turn approaches
             master.command("EVAL", joins[near], 1, QUEUE, near, HOUR)
         master.command("EVAL", OLD_LEAVE, 1, QUEUE, entry)
     assert master.keys() == []

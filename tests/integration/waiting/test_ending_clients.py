@@ -97,13 +97,14 @@ def test_a_client_that_ends_right_after_its_grant_removes_its_queue_entry(
         return queue_entries(ask(server, "GET", key + QUEUE))
 
     occupy(servers, key)
-    ask(server, "SCRIPT", "FLUSH")  # the client will not be there to read a NOSCRIPT
+    # The client exits too soon to handle NOSCRIPT, so it must not rely on cached scripts.
+    ask(server, "SCRIPT", "FLUSH")
     with ThreadPoolExecutor() as pool:
         program = pool.submit(run_script, _PROGRAM, server.url, ending, *CLIENTS[kind])
         eventually(lambda: program.done() or entries(), 20)
         vacate(servers, key)
     assert (program.result().returncode, program.result().stderr) == (0, "")
-    eventually(lambda: not entries(), 0.5)  # an entry would last at least 1.4 s from the grant
+    eventually(lambda: not entries(), 0.5)  # expiry alone would take at least 1.4 s
 
 
 _END_BESIDE_A_PAUSED_SERVER = """

@@ -1,4 +1,4 @@
-"""Clients that wait for a lock queue on the servers, and are served in order."""
+"""Waiting clients form a queue on the servers, and get the lock in that order."""
 
 import contextlib
 import math
@@ -18,7 +18,7 @@ from redlock_fast import ClosedError, NoQuorum, NotAcquired
 
 NAME = "lock:job"
 QUEUE = f"{NAME}:redlock-queue"
-# The longest that waiters which have gone may delay the others.
+# The longest time for which dead or paused waiters may delay the rest of the queue.
 LEASE_MS = 3000
 # Permissions that were documented before there was a queue.
 LEAST = "~lock:* +set +get +del +pexpire +eval +evalsha"
@@ -28,7 +28,7 @@ FAIR = pytest.mark.parametrize("fair", [False, True])
 
 
 def entries(master):
-    """The queue is a header line, and a line for each entry."""
+    """Return the entries of the master's queue, which are the lines after its header."""
     return (master.command("GET", QUEUE) or b"").splitlines()[1:]
 
 
@@ -108,7 +108,7 @@ def test_the_order_survives_the_failure_of_a_server_or_of_the_holder(api, master
         getattr(masters, fault)(0)
         api.call(held.release)
     assert waiters.order() == [0, 1, 2, 3]
-    masters.restart(0)  # or each client would wait for it when it closes
+    masters.restart(0)  # otherwise each client's `close` would wait for the dead master
 
 
 @pytest.mark.slow
@@ -158,7 +158,7 @@ def test_a_client_has_one_entry_for_all_its_callers(api, masters):
 def test_only_the_first_client_in_the_queue_sends_attempts(api, make_local_masters):
     masters = make_local_masters(1)
     held, blocks = hold(api, masters), []
-    for i in range(4):  # the ttl tells whose SET it is
+    for i in range(4):  # each client has its own ttl, which identifies its SETs
         client = api.client(masters, retry_delay=10)
         blocks.append(api.block(client.lock(NAME, HOUR + i, wait=math.inf)))
         await_entries(masters, i + 1)
@@ -241,7 +241,8 @@ def test_paused_or_dead_waiters_delay_the_queue_by_one_entry_expiry_in_total(api
         process.send_signal(signal.Signals[fate])
         halted = psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE
         eventually(lambda: psutil.Process(process.pid).status() in halted)
-        assert all(master.command("PING") for master in masters)  # behind a SET that is on its way
+        # A round trip, so that any last SET of the halted process has run.
+        assert all(master.command("PING") for master in masters)
         api.call(held.release)
         assert waiters.order(in_time(LEASE_MS)) == [0, 1]
         if fate == "SIGSTOP":
@@ -330,7 +331,8 @@ def test_a_client_that_does_not_queue_neither_overlaps_with_queued_clients_nor_s
             else:
                 api.call(api.within, client.lock(NAME, wait=math.inf), lambda: work(i))
             if client is outsider:
-                time.sleep(0.001)  # it notifies nobody, so only a poll finds the lock free
+                # The outsider's release notifies nobody, so give the others time to poll.
+                time.sleep(0.001)
 
     with redis.Redis.from_url(masters[0].url) as outsider:
         if rival != "redis-py":

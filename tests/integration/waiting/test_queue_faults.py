@@ -1,4 +1,4 @@
-"""The servers' queue while its first client, or a server, has trouble."""
+"""The servers' wait queue when its first client or a server fails."""
 
 import math
 import signal
@@ -97,11 +97,12 @@ def test_a_waiter_stops_subscribing_where_a_proxy_closes_the_connection(api, mak
 def test_a_waiter_on_a_demoted_primary_reconnects_and_acquires_on_the_new_one(
     api, make_local_masters, make_proxy, method
 ):
-    """Behind a forwarder, only new connections go to the new primary."""
+    """The proxy sends new connections to the new primary, but open ones stay on the old one."""
     old, new = make_local_masters(2)
     endpoint = make_proxy(old)
     occupy([old], "a")
-    ahead = f"{1:015}{0:024}1"  # behind this entry, a waiter sends only the queue's commands
+    # With this entry ahead of it, the waiter sends only queue commands and no SET.
+    ahead = f"{1:015}{0:024}1"
     old.command("EVAL", JOIN.text, 1, "a:redlock-queue", ahead, HOUR)
     block = api.block(getattr(api.client([endpoint]), method)("a", HOUR, wait=math.inf))
     eventually(lambda: queued(old) == 2)
@@ -136,11 +137,12 @@ def test_a_caller_that_acquires_out_of_turn_keeps_the_queue_entry_of_its_client(
             pool.submit(client.acquire, "a", HOUR, wait=math.inf, fair=True)
             eventually(lambda count=count: queued(master) == count)
         entry = queue_entries(master.command("GET", "a:redlock-queue"))[1]
-        # The first client may notice the free key before; then the caller is simply refused.
+        # If `first` takes the free key before `ours` does, the acquire below just returns None.
         master.command("DEL", "a")
         if lock := ours.acquire("a", HOUR, wait=5):
             lock.release()
-        assert ours.locked("b") is False  # so all that it has sent was run
+        # A round trip, so that the client's earlier commands have run.
+        assert ours.locked("b") is False
         eventually(lambda: first.stats()["acquired"])
         assert queue_entries(master.command("GET", "a:redlock-queue"))[-2] == entry
 

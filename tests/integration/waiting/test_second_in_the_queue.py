@@ -1,4 +1,4 @@
-"""The queue's script tells the second client when to begin its early attempts."""
+"""The queue's script notifies the second client, so that it can try before the lock is released."""
 
 import pytest
 import redis
@@ -22,13 +22,14 @@ def test_the_second_client_is_notified_once_if_it_opts_in_and_a_writer_is_first(
         for entry in (holder, first, second, third):
             server.eval(JOIN.text, 1, "q", entry, 60_000)
         server.eval(LEAVE.text, 1, "q", holder)
-        server.eval(JOIN.text, 1, "q", first, 60_000)  # a refresh
-        server.eval(LEAVE.text, 1, "q", second)  # as after passing the first: no other one may
+        server.eval(JOIN.text, 1, "q", first, 60_000)  # refreshing an entry must not notify again
+        # `second` leaves as if it had overtaken `first`. `third` must not be invited to do so too.
+        server.eval(LEAVE.text, 1, "q", second)
         server.publish("end", "")
         messages = []
         while (message := pubsub.get_message(timeout=30))["channel"] != b"end":
             messages.append((message["channel"], message["data"]))
         server.delete("q")
-    server.connection_pool.disconnect()  # which close() of redis-py 5.0.0 does not
+    server.connection_pool.disconnect()  # `close()` does not disconnect in redis-py 5.0.0
     expected = [(first, first), (second, SECOND + second)][: 1 + is_notified]
     assert messages == [(b"q:%s:released" % entry[15:39], data) for entry, data in expected]

@@ -1,4 +1,4 @@
-"""The caller that acquired a lock need not be the one that releases it."""
+"""Self-deadlock and dropped-lock detection, given that another caller may release a lock."""
 
 import asyncio
 import contextlib
@@ -155,7 +155,7 @@ def test_the_block_of_a_failed_task_is_not_renewed(run, masters):
 
     async def main():
         async with ready(masters) as client:
-            # Their tracebacks keep the generators alive.
+            # The failed tasks' tracebacks keep the generators, and so their blocks, alive.
             tasks = [
                 asyncio.create_task(respond(client.lock(name, ms(450), cancel=cancel), error))
                 for error in (ConnectionResetError, asyncio.CancelledError)

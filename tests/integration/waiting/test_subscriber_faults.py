@@ -1,4 +1,4 @@
-"""Waiters do not count on notifications that cannot come."""
+"""Waiters do not rely on release notifications while their Pub/Sub connection fails."""
 
 import math
 import time

@@ -1,6 +1,7 @@
-"""Callers that wait for a lock: how it goes from one to the next, within a client and between them.
+"""How a lock passes from one waiter to the next, within a client and between clients.
 
-Retry delays are a minute here where nothing but a message, or the line, may be what helps.
+Many tests set `retry_delay` to a minute, so that only a release notification or the client's local
+queue can wake a waiter in time.
 """
 
 from __future__ import annotations
@@ -51,14 +52,14 @@ class Caller(threading.Thread):
         self.got_at = time.monotonic()
 
     def end(self) -> Any:
-        """Its lock."""
+        """Join the thread, and return the result of its acquire."""
         self.join(30)
         assert not self.is_alive()
         return self.lock
 
 
 def listeners(masters: Iterable[LocalMaster], name: str = "res") -> list[int]:
-    """How many clients each master tells of this lock's release."""
+    """Return each master's number of subscribers to the lock's release channel."""
     return [master.command("PUBSUB", "NUMSUB", f"{name}:released")[1] for master in masters]
 
 
@@ -89,12 +90,12 @@ def test_a_release_notifies_a_waiter_in_another_client_promptly(
 def test_a_waiter_acquires_a_lock_released_before_its_subscription_began(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """The lock is asked for again when masters begin to tell."""
+    """The waiter tries again as soon as its subscription is confirmed."""
     holder, client = make_client(masters), make_client(masters, retry_delay=MINUTE)
     for _ in range(20):
         held = holder.acquire("res", HOUR)
         assert held
-        waiter = Caller(client)  # which is refused, and then subscribes
+        waiter = Caller(client)  # subscribes only after its first attempt is refused
         assert holder.release(held)
         lock = waiter.end()
         assert lock
@@ -105,7 +106,7 @@ def test_a_waiter_acquires_a_lock_released_before_its_subscription_began(
 def test_a_waiter_acquires_although_its_subscriber_connections_were_killed(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """They are made anew. The lock may have been released meanwhile, so it is asked for again."""
+    """The client resubscribes and then tries again, because it may have missed the release."""
     holder, client = make_client(masters), make_client(masters, retry_delay=MINUTE)
     held = holder.acquire("res", HOUR)
     assert held
@@ -156,7 +157,7 @@ def test_a_waiter_is_notified_with_one_of_three_masters_down(
 def test_a_waiter_acquires_an_expired_lock_by_polling(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Other libraries tell nobody, and so do keys that expire."""
+    """An expiry publishes no notification, and neither does a release by another library."""
     client = make_client(masters, retry_delay=50)
     with Stopwatch() as watch:
         occupy(masters, "res", 300)
@@ -167,10 +168,11 @@ def test_a_waiter_acquires_an_expired_lock_by_polling(
 def test_a_releasing_client_lets_a_more_distant_waiter_acquire_first(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
-    """For two of its round trips, so that one which is farther away gets the lock, too."""
+    """The previous holder asks again at once, and must not win just because it is nearer."""
     near, far = ([make_proxy(master) for master in masters] for _ in range(2))
     holder = make_client(near, master_timeout=PATIENT)
-    client = make_client(far, master_timeout=PATIENT, retry_delay=MINUTE)  # so it asks when told
+    # With this `retry_delay`, the waiter retries only when it is notified.
+    client = make_client(far, master_timeout=PATIENT, retry_delay=MINUTE)
     held = holder.acquire("res", HOUR)
     assert held
     waiter = Caller(client)
@@ -216,7 +218,7 @@ def test_a_hand_over_to_a_local_waiter_sends_no_set(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, retry_delay=MINUTE)
-    for _ in range(50):  # as it is handed on only while it is fresh, and this machine may be busy
+    for _ in range(50):  # retry on a busy machine, as only a recently acquired lock is handed over
         held = client.acquire("res", HOUR)
         assert held
         waiter = Caller(client)
@@ -248,7 +250,6 @@ def test_a_hand_over_to_a_local_waiter_sends_no_set(
 def test_a_lock_that_is_ineligible_for_a_hand_over_is_released_and_acquired_anew(
     masters: LocalMasters, make_client: MakeClient, why: str
 ) -> None:
-    """It is released on the masters, and the next caller gets one of its own."""
     client = make_client(masters, retry_delay=MINUTE)
     held = client.acquire("res", HOUR)
     assert held
@@ -275,7 +276,7 @@ def test_waiters_that_time_out_leave_the_local_queue(
     hasty = [Caller(client, wait=200) for _ in range(3)]
     patient = Caller(client)
     assert [waiter.end() for waiter in hasty] == [None] * 3
-    eventually(lambda: client.stats()["waiting"])  # the patient one may only just have started
+    eventually(lambda: client.stats()["waiting"])  # `patient` may not be waiting yet
     assert client.stats()["waiting"] == 1
     assert values_of(masters, "res") == [held.token.encode()] * 3
     assert client.release(held)
@@ -298,14 +299,15 @@ def test_local_waiters_are_served_after_a_dropped_lock_expires(
 def test_waiters_poll_rarely_for_a_lock_that_their_own_client_holds(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """The line hears of its release in any case."""
+    """Frequent polls are unnecessary, because a local release wakes the local waiters directly."""
     client = make_client(masters, retry_delay=10)
     held = client.acquire("res", HOUR)
     assert held
     waiters = [Caller(client) for _ in range(5)]
     refresh_stats(masters)
     time.sleep(1)
-    assert calls_of(masters[0]).get("set", 0) < 80  # twice as many would fit in
+    # Polling at the normal rate would send over twice as many.
+    assert calls_of(masters[0]).get("set", 0) < 80
     for _ in waiters:
         client.release(held)
         eventually(lambda: any(waiter.lock for waiter in waiters))
@@ -317,14 +319,15 @@ def test_waiters_poll_rarely_for_a_lock_that_their_own_client_holds(
 def test_dropped_locks_do_not_accumulate_in_the_client(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Or a program that takes one for each user and day would need ever more memory."""
+    """Otherwise a program that lets locks with ever new names expire would leak memory."""
     client = make_client(masters, retry_delay=MINUTE)
     held = client.acquire("res", HOUR)
     assert held
     waiter = Caller(client)
     for i in range(200):
         assert client.acquire(f"user:{i}", HOUR)
-    assert len(client._session.queues.holds) <= 2  # the bridge may still have the last one
+    # The tests' blocking wrapper of the asyncio client may still refer to the last lock.
+    assert len(client._session.queues.holds) <= 2
     assert client.release(held)
     assert waiter.end()
 

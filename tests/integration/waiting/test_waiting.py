@@ -40,7 +40,7 @@ def _tries(masters: LocalMasters) -> list[int]:
     return [calls_of(master).get("set", 0) for master in masters]
 
 
-# -- one try -----------------------------------------------------------------------------------
+# -- a single attempt --------------------------------------------------------------------------
 
 
 @pytest.mark.case("C126")
@@ -62,7 +62,7 @@ def test_zero_retries_or_zero_wait_makes_exactly_one_attempt(
         occupy(masters, "res")
         with Stopwatch() as watch:
             assert client.acquire("res", HOUR, wait=wait) is None
-        assert client.locked("res")  # behind the last SET
+        assert client.locked("res")  # a round trip, so that the SET has run before the checks
         for monitor in (one, two, three):
             ours = [c for c in monitor.commands("SET") if c[2] != b"rival"]
             assert len(ours) == 1
@@ -73,7 +73,7 @@ def test_zero_retries_or_zero_wait_makes_exactly_one_attempt(
     assert lock is not None
 
 
-# -- several -----------------------------------------------------------------------------------
+# -- retries -----------------------------------------------------------------------------------
 
 
 def test_retries_counts_the_attempts_after_the_first(
@@ -85,7 +85,7 @@ def test_retries_counts_the_attempts_after_the_first(
 
     assert client.acquire("res", HOUR) is None
     assert client.locked("res")
-    assert set(_tries(masters)) <= {4, 5}  # one more once masters tell of releases
+    assert set(_tries(masters)) <= {4, 5}  # a confirmed subscription adds one attempt
     assert client.stats()["contended"] == 1
 
 
@@ -114,7 +114,7 @@ def test_retries_do_not_change_the_state_of_the_random_module(
     client = make_client(masters, retries=3, retry_delay=1)
     occupy(masters, "res")
     assert client.acquire("res", HOUR) is None
-    masters[0].kill()  # whose back-off is drawn too
+    masters[0].kill()  # the reconnect backoff also uses random numbers
     assert client.acquire("res", HOUR) is None
     assert client.stats()["masters"][0]["errors"]
     assert random.getstate() == before
@@ -131,7 +131,7 @@ def test_retry_pauses_differ_between_processes_with_the_same_random_seed(
         os.write(to, repr([client._settings.jitter() for _ in range(4)]).encode())
 
     pauses = []
-    for _ in range(2):  # two children of one process, and of one state
+    for _ in range(2):  # both children inherit the same state
         reader, writer = os.pipe()
         in_child(partial(draw, writer))
         os.close(writer)
@@ -140,7 +140,7 @@ def test_retry_pauses_differ_between_processes_with_the_same_random_seed(
     assert pauses[0] != pauses[1]
 
 
-# -- a limit -----------------------------------------------------------------------------------
+# -- waiting with a time limit -----------------------------------------------------------------
 
 
 @pytest.mark.case("C128")
@@ -157,7 +157,7 @@ def test_the_wait_argument_overrides_the_retries_setting(
         assert 190 <= watch.ms <= 200 + SLACK_MS
 
 
-# -- for ever ----------------------------------------------------------------------------------
+# -- waiting without a time limit --------------------------------------------------------------
 
 
 @pytest.mark.case("C138")

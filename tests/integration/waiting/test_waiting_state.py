@@ -1,4 +1,4 @@
-"""What a client keeps for callers that wait ends with the lock, however the lock ends."""
+"""A client frees its bookkeeping for a lock's waiters, however the lock ends."""
 
 import gc
 import math
@@ -80,7 +80,7 @@ def test_a_local_waiter_notices_a_release_by_another_client(api, masters, droppe
 @pytest.mark.slow
 @pytest.mark.parametrize("how", [*ENDS, "dropped", "timeout"])
 def test_memory_does_not_grow_with_the_number_of_lock_names(api, make_local_masters, caplog, how):
-    caplog.set_level("ERROR", "redlock_fast")  # pytest keeps the records
+    caplog.set_level("ERROR", "redlock_fast")  # captured log records would look like a leak
     masters = make_local_masters(1)
     client, count = api.client(masters), 50
 
