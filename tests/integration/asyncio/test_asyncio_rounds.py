@@ -413,7 +413,7 @@ def test_a_task_that_cannot_be_woken_in_a_nested_loop_does_not_break_other_tasks
 
 OF_PYTHON = """
 import sys
-sys.modules["_asyncio"] = None  # where asyncio's tasks in C would come from
+sys.modules["_asyncio"] = None  # make asyncio use its pure-Python tasks and futures
 import asyncio
 from redlock_fast.asyncio import Redlock
 

@@ -122,7 +122,7 @@ while True:
         break
     except NoQuorum:
         assert time.monotonic() < end
-while len(used()) != len(before) + 5:   # two to wait with, three connections
+while len(used()) != len(before) + 5:  # two for the poller, and three connections
     client.acquire("res", 60_000).release()
     assert time.monotonic() < end, used()
 client.close()

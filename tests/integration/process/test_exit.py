@@ -53,11 +53,11 @@ def pairs(i):
         lock and lock.release()
 
 def forever(i):
-    "In sleeps and short rounds."
+    "Wait forever for a held lock, alternating between attempts and pauses."
     client.acquire("rival", 2000, wait=float("inf"))
 
 def long_round(i):
-    "All in one round, one of them reading."
+    "Wait for paused masters. One such thread polls the sockets for all."
     slow.acquire(f"daemon:{i}", timedelta(milliseconds=500))
 
 def refused(i):
@@ -252,7 +252,7 @@ class Holder:
     def __del__(self, print=print, done=sys.is_finalizing):
         print(done(), self.lock.release())
 
-# In a module of its own: this one's names are kept by the daemon threads' frames.
+# Use a separate module, because the daemon threads' frames keep this module's globals alive.
 sys.modules["extra"] = type(sys)("extra")
 sys.modules["extra"].holder = Holder()
 {daemon}

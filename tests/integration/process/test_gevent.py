@@ -153,7 +153,7 @@ def test_close_makes_waiting_greenlets_raise_closed_error(masters):
         client.close()
         assert {type(waiter.get()) for waiter in waiters} == {ClosedError}
     for server in servers:
-        server.flushall()  # the queue entry of a closed client only expires
+        server.flushall()  # a closed client's queue entry may remain until it expires
     """
     check(masters, body)
 
@@ -168,7 +168,7 @@ def test_a_loss_is_reported_in_the_main_thread(masters):
     lock = (block := client.lock("job", 1000, wait=10_000, on_lost=tell)).__enter__()
     for server in servers:
         server.delete("job")
-    assert lost.get() == threading.get_native_id()  # which must not raise `LoopExit`
+    assert lost.get() == threading.get_native_id()  # `get` must not raise `LoopExit`
     assert lock.lost
     """
     check(masters, body)

@@ -319,7 +319,7 @@ def test_after_a_fork_parent_and_child_each_renew_their_own_locks(client: Redloc
 
 _FORKING = """
 import os, sys, time
-# What is registered first is called last.
+# `before` hooks run in reverse order, so this one runs after the library's.
 os.register_at_fork(before=lambda: print(len(os.listdir("/proc/self/task"))))
 from redlock_fast import Redlock
 client = Redlock(sys.argv[1:])
@@ -381,7 +381,7 @@ _ENDING = """
 import contextlib, logging, random, sys, time
 from datetime import timedelta
 from redlock_fast import LockLost, Redlock
-# A short stall loses these locks.
+# The ttl is so short that a brief stall loses these locks, so hide those warnings.
 logging.lastResort.addFilter(lambda record: "' was lost: " not in record.getMessage())
 client = Redlock(sys.argv[2:])
 names = [f"{sys.argv[1]}:{i}" for i in range(50)]

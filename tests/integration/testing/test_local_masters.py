@@ -901,7 +901,7 @@ masters = LocalMasters(2).start()
 tell(masters)
 child = os.fork()
 if child == 0:
-    # Nothing of what is the parent's, and all that is only talk.
+    # The child cannot control the parent's servers, but can still send them commands.
     for verb in (masters.kill, masters.pause, masters.resume, masters.restart,
                  masters.flush):
         try:

@@ -25,7 +25,7 @@ def usage():
 def assert_no_growth(before):
     memory, descriptors = usage()
     assert descriptors <= before[1]
-    if "libasan" not in os.environ.get("LD_PRELOAD", ""):  # which keeps freed memory
+    if "libasan" not in os.environ.get("LD_PRELOAD", ""):  # ASan keeps freed memory
         assert memory - before[0] < 2_000_000, memory - before[0]
 """
 
@@ -89,7 +89,7 @@ def cut_a_connection():
 
 def in_thread():
     client = Redlock(urls)
-    client.connect()  # or the lock might depend on the connection that is cut
+    client.connect()  # otherwise the lock's quorum might include the connection that is cut
     with client.lock("res", 1000):
         cut_a_connection()
         while not kept:
@@ -125,7 +125,7 @@ def do_handshake(tls):
     original(tls)
 
 client = Redlock(urls)
-client.connect()  # or the lock might depend on the connection that is cut
+client.connect()  # otherwise the lock's quorum might include the connection that is cut
 with client.lock("res", 1000):
     ssl.SSLObject.do_handshake = do_handshake
     redis.Redis.from_url({masters[2].url!r}).client_kill_filter(_type="normal", skipme=True)
@@ -212,7 +212,8 @@ logging.disable()
 clients, pool = [Redlock(urls) for _ in range(10)], ThreadPoolExecutor(10)
 
 def pair(client):
-    client.locked("res")  # a read finds the break, because the client remembers 8,192 lost writes
+    # Reconnect on a read: the client records lost writes, which would look like a leak.
+    client.locked("res")
     return client.acquire(str(id(client)), 60_000, wait=20_000).release()
 
 def reconnect(count):
@@ -325,7 +326,7 @@ ctypes.PyDLL(None).exit(0)
 @pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"], ids=["Python", "C"])
 def test_a_fork_waits_for_a_thread_inside_openssl(masters, make_tls_front, fork):
     script = f"""
-on_each_record(libc.sleep)  # its first argument is 1 for a write
+on_each_record(libc.sleep)  # sleeps 1 s per write, as OpenSSL passes 1 as the first argument
 threading.excepthook = id  # the delayed call may time out
 began = time.monotonic()
 threading.Thread(target=client.locked, args=["res"], daemon=True).start()
