@@ -53,7 +53,8 @@ def test_a_call_that_keeps_the_gil_names_the_fallback_and_the_remedy(client, los
     lock = client.acquire("res", TTL_MS, renew=True)
     keep_the_gil()
     message = loss_of(lock)
-    assert message.startswith(f"{PLAIN}; its renewal was late, and the TLS fallback")
+    assert message.startswith(f"{PLAIN}; its renewal was late")
+    assert "the TLS fallback cannot renew" in message
     assert "use a longer ttl, or run `redlock-fast doctor`" in message
 
 
