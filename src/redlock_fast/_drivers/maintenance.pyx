@@ -24,6 +24,7 @@ from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, sema
 from redlock_fast._protocol.engine cimport is_stalled
 
 from redlock_fast._platform import log
+from redlock_fast._platform.forks import count_starting
 from redlock_fast.errors import ClosedError
 
 # How long the thread sleeps after an unexpected error.
@@ -72,8 +73,9 @@ cdef class MaintenanceThread:
         if self.running or self.halting or sys.is_finalizing() or not may_start(self):
             return
         self.running = True
+        count_starting(1)
         try:
-            self.daemon.start(self._run, True, self._mark_stopped)
+            self.daemon.start(self._run, True, self._undo_start)
         except RuntimeError as exc:     # the system cannot start another thread
             log.warning("no background thread, so locks are not renewed, and deletions wait "
                         "for the next call: %s", exc)
@@ -181,9 +183,14 @@ cdef class MaintenanceThread:
         self.running = False
         has_ended(self)
 
+    def _undo_start(self):
+        count_starting(-1)
+        self._mark_stopped()
+
     def _run(self):
         with nogil:
             block_forks()
+        count_starting(-1)
         try:
             self._work()
         finally:

@@ -211,7 +211,7 @@ def _after_fork_in_parent():
     global _forks
     _forks -= 1
     # CPython 3.12 and 3.13.0 count threads after this hook, and would warn about restarted ones. So
-    # the main thread restarts them in a pending call, which runs right after `os.fork` returns.
+    # the main thread restarts them in a pending call, which runs with its next bytecode.
     if _thread.get_ident() != main_thread().ident or Py_AddPendingCall(_start_later, NULL) != 0:
         _start_later(NULL)
 

@@ -53,6 +53,7 @@ cdef extern from "system.h" nogil:
 
 # The longest that a fork waits for one lock.
 cdef int64_t MAX_WAIT_NS = 1_000_000_000
+cdef int64_t POLL_NS = 20_000
 
 cdef list _hooks = []
 # Weak references to the objects to close in a forked child. A WeakSet runs Python code, where a
@@ -157,7 +158,8 @@ class ForkGuard:
 # a mutex is held, because a trace function needs the GIL.
 
 cdef rl_rwlock _awake               # read-locked by working threads, write-locked by a fork
-cdef bint _asleep = False           # the fork in progress holds the write lock on `_awake`
+cdef unsigned long _awake_writer = 0    # the forking thread that has write-locked `_awake`
+cdef int _starting = 0              # see `count_starting`
 rl_rwlock_init(&_awake)
 cdef unsigned long _python_forker = 0   # the thread in `os.fork`, which resets the child's GIL
 
@@ -173,6 +175,12 @@ def _after_fork():
 
 
 register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork)
+
+
+def count_starting(int change):
+    """Count a new thread from its start until `block_forks`: it waits for the GIL meanwhile."""
+    global _starting
+    _starting += change
 
 
 @cython.linetrace(False)
@@ -192,7 +200,7 @@ cdef void allow_forks() noexcept nogil:
 # another thread's long C call would stop all renewal.
 
 cdef rl_rwlock _stepping            # read-locked during a step, write-locked by a fork
-cdef bint _stopped = False          # the fork in progress holds the write lock on `_stepping`
+cdef unsigned long _stepping_writer = 0
 rl_rwlock_init(&_stepping)
 
 
@@ -210,50 +218,57 @@ cdef void end_native_step() noexcept nogil:
 
 @cython.linetrace(False)
 cdef void _prepare() noexcept nogil:
-    global _stopped
-    _wait_until_all_sleep()
-    _stopped = _lock_for_fork(&_stepping)
+    if _python_forker != PyThread_get_thread_ident():
+        _wait_until_all_sleep()
+    _lock_for_fork(&_stepping, &_stepping_writer, clock_ns() + MAX_WAIT_NS)
     openssl.before_fork()       # last, because background threads may need OpenSSL to finish
 
 
 @cython.linetrace(False)
 cdef void _wait_until_all_sleep() noexcept nogil:
-    global _asleep
+    cdef int64_t until = clock_ns() + MAX_WAIT_NS
     cdef void* state = NULL
-    _asleep = rl_rwlock_try_write(&_awake)
-    if _asleep or _python_forker == PyThread_get_thread_ident():
+    if _starting <= 0 and _lock_for_fork(&_awake, &_awake_writer, 0):
         return
     # Release the GIL: a background thread may need it, and uWSGI's master never releases it.
     if holds_gil():
         state = PyEval_SaveThread()
-    _asleep = _lock_for_fork(&_awake)
+    while _starting > 0 and clock_ns() < until:
+        nap(POLL_NS)
+    _lock_for_fork(&_awake, &_awake_writer, until)
     if state != NULL:
         PyEval_RestoreThread(state)
 
 
 @cython.linetrace(False)
-cdef bint _lock_for_fork(rl_rwlock* lock) noexcept nogil:
-    """Acquire the write lock. False: timed out."""
-    cdef int64_t until = clock_ns() + MAX_WAIT_NS
+cdef bint _lock_for_fork(rl_rwlock* lock, unsigned long* writer, int64_t until) noexcept nogil:
+    """Acquire the write lock, and record this thread as its `writer`. False: timed out."""
     while not rl_rwlock_try_write(lock):
         if clock_ns() >= until:
             return False
-        nap(20_000)
+        nap(POLL_NS)
+    writer[0] = PyThread_get_thread_ident()
     return True
+
+
+@cython.linetrace(False)
+cdef void _unlock_after_fork(rl_rwlock* lock, unsigned long* writer) noexcept nogil:
+    if writer[0] == PyThread_get_thread_ident():
+        writer[0] = 0
+        rl_rwlock_end_write(lock)
 
 
 @cython.linetrace(False)
 cdef void _in_parent() noexcept nogil:
     openssl.after_fork(False)
-    if _stopped:
-        rl_rwlock_end_write(&_stepping)
-    if _asleep:
-        rl_rwlock_end_write(&_awake)
+    _unlock_after_fork(&_stepping, &_stepping_writer)
+    _unlock_after_fork(&_awake, &_awake_writer)
 
 
 @cython.linetrace(False)
 cdef void _in_child() noexcept nogil:
-    mark[0] = mark[1] = 0
+    global _awake_writer, _stepping_writer, _starting
+    mark[0] = mark[1] = _awake_writer = _stepping_writer = _starting = 0
     openssl.after_fork(True)
     rl_rwlock_init(&_stepping)
     rl_rwlock_init(&_awake)

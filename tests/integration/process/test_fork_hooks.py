@@ -159,6 +159,21 @@ with client.lock("res", 1000):
     check(script, first)
 
 
+def test_a_fork_by_c_code_waits_for_a_background_thread_that_is_starting(check):
+    """A child hangs if it inherits another thread's request for the GIL."""
+    check("""
+import functools, operator
+client = Redlock(url)
+lock = client.acquire("res", 60_000)
+await_threads()
+# No bytecode runs between these calls, so the new thread does not get the GIL.
+calls = [functools.partial(client.start_renewal, lock), functools.partial(libc.usleep, 50_000)]
+calls += [libc.fork, functools.partial(signal.alarm, 10)]
+assert in_child(lambda: list(map(operator.call, calls))[2], lambda: pair(client, "child")) == 0
+assert lock.release()
+""")
+
+
 def test_a_program_with_one_thread_forks_without_a_thread_of_ours(check):
     """CPython 3.12 and later warn about a fork if the process has a second thread."""
     first = """
