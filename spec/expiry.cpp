@@ -123,7 +123,8 @@ struct Expiry : Search<State> {
       m.replied = 0;
     }
     if (replies < QUORUM) return;
-    // A lost extension cannot have a shorter ttl than the shortest one ever sent for this lock.
+    // `doubted` is 0 if the client does not know a lost extension's ttl. That ttl is still at
+    // least the shortest one sent for this lock, so raise `least` to that.
     least = std::max<int>(least, *std::min_element(x.ttl, x.ttl + x.extensions));
     int given = trusted >= QUORUM ? ttl : least;
     x.valid = std::max<int>(x.valid, given - x.age);

@@ -1,4 +1,7 @@
-"""Clients whose `pair` is one attempt on a name that is held, and is True if that was refused."""
+"""Clients for measuring refused acquires.
+
+Their method `pair()` tries once to acquire a held lock, and returns True if it is refused.
+"""
 
 from __future__ import annotations
 

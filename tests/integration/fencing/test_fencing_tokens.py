@@ -229,7 +229,9 @@ def test_two_concurrent_adopts_get_different_fencing_tokens(
     make: Any, masters: LocalMasters
 ) -> None:
     """The masters may run the two adopts, and increment their counters, in different orders."""
-    count_to(masters, *[2**52] * 3)  # exceed the clock's value, so that only counters decide
+    # A token is at least the time of day in microseconds. Start the counters above that, so
+    # that the tokens come from the counters alone.
+    count_to(masters, *[2**52] * 3)
     client, *others = make(), make(), make()
     for i in range(300):
         token = client.acquire(f"{i}", TTL, fence=True).detach()

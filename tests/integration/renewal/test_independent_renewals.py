@@ -10,7 +10,7 @@ from support.helpers import all_have, eventually, occupy, vacate
 def test_a_lock_that_loses_its_quorum_does_not_stop_the_renewal_of_another(
     masters, make_client, make_tls_front
 ):
-    """With the TLS fallback, the native renewer cannot hide a stalled maintenance thread."""
+    """Uses TLS, so that one case has the fallback, where only the maintenance thread renews."""
     client = make_client([make_tls_front(master) for master in masters], master_timeout=2000)
     occupy([masters[2]], "bare")
     bare, good = (client.acquire(name, 2000, renew=True) for name in ("bare", "good"))

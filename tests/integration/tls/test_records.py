@@ -119,7 +119,8 @@ def test_megabytes_of_commands_arrive_whole(api, master, make_tls_front):
 def test_a_connection_outlasts_changes_of_its_keys(api, net, master, make_tls_front, version):
     front = make_tls_front(master, version=version)
     client = api.client([front])
-    # After a pause the client reads first, so that its write has to wait for the renegotiation.
+    # The client reads an idle connection before it writes. So after a pause it first sees the
+    # request for new keys, and its write must wait for the renegotiation.
     for pause_s in (0, 0.02, 0, 0.02):
         request_new_keys(net, front)
         time.sleep(pause_s)

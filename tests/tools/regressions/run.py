@@ -99,7 +99,11 @@ def problems(stage, case, library):
 
 
 def unexcused(stage, case, kinds):
-    """Return the kinds of problems, among `kinds`, that the sweep would report as failures."""
+    """Return the `kinds` of problems that would fail `make sweep`.
+
+    It accepts those in EXCUSABLE. If none of the rest breaks a documented promise, it also accepts
+    those that redis-py's `Lock` shows in the same case.
+    """
     verdicts = set(kinds) - set(EXCUSABLE)
     if verdicts and all(judge.needs_reference(case, kind) for kind in verdicts):
         return verdicts - set(judge.verdicts(Trial(stage, case, reference=True)))
