@@ -19,9 +19,10 @@ enum Phase { IDLE, TRYING, WRITING, DONE, OVER };
 struct Try {
   uint8_t phase, before, token;  // before: the largest token obtained before this attempt began
   uint8_t answer[N];             // the counter that each master returned; 0: no reply
-  uint8_t read, written;         // bit masks: masters whose reply was used; that ran the write-back
-  // Mask of masters that ran the SET twice; 1 if begun before a crash.
-  uint8_t twice, old;
+  uint8_t read;                  // bit mask of the masters whose reply was used
+  uint8_t written;               // bit mask of the masters that ran the write-back
+  uint8_t twice;                 // bit mask of the masters that ran the SET twice
+  uint8_t old;                   // 1 if a master crashed during this attempt
 };
 
 struct State {

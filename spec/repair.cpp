@@ -18,9 +18,9 @@ enum Repair : uint8_t { NOT_BEGUN, CHECKING, PREPARED, OVER };
 
 struct State {
   uint8_t left[N], queue[N][DEPTH];  // ticks until a key expires; commands in flight
-  // Ticks until the deadline, 1 after the release, and the bit mask of masters that get the
-  // release.
-  uint8_t valid, released, reached;
+  uint8_t valid;                     // ticks until the holder's deadline
+  uint8_t released;                  // 1 once the holder has released the lock
+  uint8_t reached;                   // bit mask of the masters that the release is sent to
   uint8_t repair, checked, set_ttl, begun_after;
   uint8_t extend_ttl, extend_left, confirmed;
   uint8_t deleted;  // bits of the masters that have run another client's release

@@ -34,7 +34,11 @@ def versions() -> dict[str, str]:
 
 
 def command(what: str, client: str, detail: str, urls: Sequence[str]) -> list[str]:
-    """The command line for clients.js, where `what` is "pairs" or "turns"."""
+    """The command line for clients.js.
+
+    `what` is "pairs" to time acquire and release of free locks, or "turns" to take turns on one
+    lock with another process.
+    """
     return ["node", str(PROGRAM), what, client, *detail.split(), *map(floor_address, urls)]
 
 

@@ -11,7 +11,9 @@ from redlock_fast.testing import LocalSentinel
 
 pytestmark = pytest.mark.extra
 
-SLOW_MS = 50  # how long a round would wait for the silent master; a refusal takes four rounds
+# How long one round of commands would wait for the silent master. A refused acquire would wait
+# four times: it makes two attempts, and after each it asks who holds the key.
+SLOW_MS = 50
 
 
 def try_job(api, client):

@@ -49,7 +49,9 @@ def test_a_quorum_without_tls_is_renewed_while_the_gil_is_held(
     client.connect()
     with client.lock("job", 1000) as lock:
         all_have(masters, "job", lock.token)
-        assert client.owned(lock)  # reads the last master's grant, if it came late
+        # This call also reads any late reply to the acquire. A master's renewals during the sleep
+        # count only if the client has seen its grant in time.
+        assert client.owned(lock)
         ctypes.PyDLL(None).usleep(1_500_000)
         assert lock.held
         assert client.owned(lock)

@@ -344,7 +344,8 @@ def test_integer_timeouts_and_waits_under_a_second_do_not_warn(
 
 def test_a_ttl_of_3_ms_is_a_valid_argument(client: Redlock) -> None:
     assert client.acquire("res", ms(100), wait=5000)
-    with contextlib.suppress(NoQuorum):  # the grant may come too late for a validity of 0.97 ms
+    # The clock drift allowance (1% + 2 ms) leaves 0.97 ms, and the replies may take longer.
+    with contextlib.suppress(NoQuorum):
         client.acquire("other", ms(3))
 
 

@@ -1,4 +1,4 @@
-"""`detach` keeps the rules of a release: it reports a loss, and leaves no key behind."""
+"""`detach` reports a lost lock, and no key remains once the next holder has released the lock."""
 
 import threading
 

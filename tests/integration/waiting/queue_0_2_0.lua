@@ -1,4 +1,5 @@
 -- The wait queue's three scripts as version 0.2.0 sends them. Never edit them.
+-- test_beside_older_clients.py splits this file at the scripts' names: NUMBER, JOIN and LEAVE.
 -- NUMBER
 local key, me = KEYS[1], ARGV[1]
 local value = redis.pcall('get', key)

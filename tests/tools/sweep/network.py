@@ -102,7 +102,8 @@ class Path:
     def sign(self):
         """Block for the CPU time of a TLS handshake.
 
-        The handshakes of many clients take seconds, which count as part of the fault behind them.
+        If many clients connect during or after a fault, their handshakes take seconds. Move the
+        fault's end past this handshake, so that the delay is not blamed on the client.
         """
         time.sleep(SIGNING_S)
         self.signed.append(now := time.monotonic())

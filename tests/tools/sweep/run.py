@@ -11,7 +11,8 @@ values and `judge.py` the rules. The seed, random by default, determines the ord
 
     passed        every fault was injected, every call succeeded, and no rule was broken
     not struck    no rule was broken, but a fault's moment never came, or the fault had no effect
-    excused       something failed, but the faults exceeded its limits, or redis-py does no better
+    excused       something failed, but the faults were worse than the client promises to survive,
+                  or redis-py does no better
     intermittent  a rule was broken, but not in each repetition
     undecided     a rule was broken, but the machine was too busy to confirm it, or time was up
     failed        two holders, a hang or a crash, even once; or a rule was broken twice more when
