@@ -4,10 +4,13 @@ import ctypes
 import threading
 
 import pytest
+import redis
 from support import dropins
 from support.dropins import scene_of
+from support.helpers import Stopwatch
 
 from redlock_fast.compat._shared import redis_lock_steps
+from redlock_fast.compat.redis_lock import Lock
 
 pytestmark = [pytest.mark.timing, pytest.mark.linux("usleep")]
 
@@ -42,3 +45,18 @@ def test_a_blocking_acquire_outlasts_a_call_that_keeps_the_gil(
         finally:
             stall.join()
         assert masters[0].command("EXISTS", kind.key)
+
+
+@pytest.mark.extra
+def test_a_hung_server_is_not_taken_for_a_stall(masters, monkeypatch):
+    """With a long `socket_timeout`, the first wait ends late without any stall."""
+    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 400)
+    with redis.Redis.from_url(masters[0].url, socket_timeout=1.5) as client:
+        lock = Lock(client, "res", 60)
+        with lock:
+            pass
+        masters.pause(0)
+        with Stopwatch() as watch, pytest.raises(redis.TimeoutError):
+            lock.acquire(blocking_timeout=20)
+        masters.resume(0)
+    assert watch.ms < 2 * 1500

@@ -70,12 +70,11 @@ def recover(
 ) -> Steps[Any]:
     """Continue an acquire whose first wait, begun at `began_ns`, has raised `error`.
 
-    A timeout during a stall of this process says nothing about the server, so a caller with time
-    left repeats that wait. Without a visible stall, a late grant is excused only once: the ttl may
-    be too short for the round trip.
+    A stall of this process can make a grant too late, so a caller with time left repeats that wait.
+    Without a visible stall it does so only once: the ttl may be too short for the round trip.
     """
-    is_excused = _is_late_grant(error)
-    while isinstance(lock._rf_failure(error), lock._rf_errors.TimeoutError):
+    is_excused = True
+    while _is_late_grant(error):
         spent_ms = (now_ns() - began_ns) // NS_PER_MS
         has_stalled = spent_ms > FIRST_WAIT_MS + _STALL_MS
         if wait_ms <= max(spent_ms, FIRST_WAIT_MS) or not (has_stalled or is_excused):
