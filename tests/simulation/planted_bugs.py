@@ -319,8 +319,8 @@ WAITING = [
     Mutant(
         "a client that moves to the back without a pause",
         "_locking/waiting/position.py",
-        "round.started_at + _GIVE_WAY_NS",
-        "round.started_at",
+        "        self.failures = failures\n",
+        "        self.failures = failures % _MAX_FAILURES\n",
         "Unavailable",
     ),
     Mutant(

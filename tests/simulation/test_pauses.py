@@ -11,7 +11,7 @@ from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.timeouts import Timeouts
 from simulation.scenarios.kinds import PERMITS, Kinds
 from simulation.scenarios.verdicts import KINDS, block, refuse_writes
-from simulation.test_fairness import start
+from simulation.test_fairness import repeat, start
 
 RIVAL, OTHER_RIVAL = (b"a" * 40, FOREVER), (b"b" * 40, FOREVER)
 
@@ -58,6 +58,10 @@ def test_a_first_client_that_cannot_get_a_free_lock_gives_way_to_the_next():
     served = start(second, block(second, "fair", FOREVER, 0))
     world.run(500 * MS)
     assert served == [True]
+    world.run(20_000 * MS)  # the first client's polls slow down to one a second
+    finished = start(second, repeat(second, "fair", FOREVER, 5 * MS, times=100))
+    world.run(3000 * MS)
+    assert finished
 
 
 def test_a_semaphore_waiter_tries_each_permit_once_for_each_poll_of_a_full_server():

@@ -34,7 +34,7 @@ cdef class Position:
     cdef readonly object state
     cdef readonly Round round
     cdef uint32_t reached, first, subscribed
-    cdef int64_t joined_ns, notified_ns, refresh_ns, pause_ns, distance, distance_ns, give_way_ns
+    cdef int64_t joined_ns, notified_ns, refresh_ns, pause_ns, distance, distance_ns, failures
     cdef int64_t early_attempts, early_ns
 
     cpdef bint is_denied(self) except -1
