@@ -61,7 +61,7 @@ class Client(Driver):
         has_loop: `away` blocks only an event loop, so the `maintain` plan also keeps running.
         encrypted: it uses the TLS fallback, so the native renewer cannot renew its locks.
         resumed_ns: when it last resumed from `stopped` or `away`, by its own clock.
-        slow_ns: the most that a fault has added to the latency of one of its connections.
+        delays: for each latency that a fault has added to a connection, until when it delayed data.
         connected: False after a crash, and soon after `close`.
         background: the call that runs `maintain`.
     """
@@ -90,7 +90,8 @@ class Client(Driver):
         self.current = self.background = None
         self.stopped = self.away = False
         self.connected = True
-        self.resumed_ns = self.slow_ns = 0
+        self.resumed_ns = 0
+        self.delays = {}
         self._upkeep_ns = FOREVER
         self._alarms = {}
         self._seen_ns = self._tick_ns = 0

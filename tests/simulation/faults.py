@@ -86,7 +86,6 @@ def slow_down(client, server, random):
     """Add latency to the client's open connections to the server, but not to later ones."""
     for link in _links(client, server):
         link.slow_ns = random.choice([15, 30, 100, 700]) * MS
-        client.slow_ns = max(client.slow_ns, link.slow_ns)
 
 
 # -- servers

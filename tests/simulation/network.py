@@ -47,6 +47,7 @@ class Link:
         client.turn()
 
     def _arrival_ns(self, last_ns):
+        self.client.delays[self.slow_ns] = self.world.now + self.slow_ns
         return max(last_ns, self.world.now + self.world.latency_of(self) + self.slow_ns)
 
     def send(self, data):

@@ -12,15 +12,16 @@ from redlock_fast._protocol.rules import FOREVER
 OVERTIME_NS = 750 * MS
 
 
-def overtime_ns(client, request):
-    """Return how far a call may overrun its time limit.
+def overtime_ns(client, request, since_ns):
+    """Return how far a call that began at `since_ns` may overrun its time limit.
 
     A positive `wait` also limits the call's rounds, except in the drop-ins. Any other call may wait
     for slow servers three times: to connect, to query the queue or get a fencing token, and for the
     attempt. A slowed connection adds its round trips: two for the last attempt, or one per retry.
     """
     timeouts = client.world.timeouts
-    trip_ns = min(2 * client.slow_ns, timeouts.reply_ns)
+    slow_ns = max((ns for ns, until in client.delays.items() if until >= since_ns), default=0)
+    trip_ns = min(2 * slow_ns, timeouts.reply_ns)
     if request.wait_ns > 0 and not timeouts.is_drop_in:
         return OVERTIME_NS + 2 * trip_ns
     retries = client.session.settings_of(request).retries if request.wait_ns == BY_RETRIES else 0
@@ -123,7 +124,7 @@ def acquire(client, request, key):
     hold = yield from plans.acquire(client.session, request, key)
     if hold is None:
         world.refused(client, [key])
-    if client.now() > max(limit_ns, client.resumed_ns) + overtime_ns(client, request):
+    if client.now() > max(limit_ns, client.resumed_ns) + overtime_ns(client, request, since_ns):
         world.fail(f"{client.name} waits past its limit")
     return hold and Lock(client, hold, since_ns)
 

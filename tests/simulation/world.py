@@ -222,7 +222,8 @@ class World:
 
     def _await_calls(self, client):
         """Calls with a limit must have ended, unless their process has only just resumed."""
-        limit_ns = client.resumed_ns + program.overtime_ns(client, Request(1000, BY_RETRIES))
+        overtime_ns = program.overtime_ns(client, Request(1000, BY_RETRIES), self.now)
+        limit_ns = client.resumed_ns + overtime_ns
         while any(not call.endless and call is not client.background for call in client.calls):
             if client.now() > limit_ns:
                 self.fail(f"a call of {client.name} does not end")

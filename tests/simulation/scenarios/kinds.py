@@ -52,7 +52,8 @@ def enter(client, plan, request, *args):
     except NotAcquired:
         world.counts["refused group"] += 1
         result = None
-    if client.now() > max(limit_ns, client.resumed_ns) + program.overtime_ns(client, request):
+    overtime_ns = program.overtime_ns(client, request, since_ns)
+    if client.now() > max(limit_ns, client.resumed_ns) + overtime_ns:
         world.fail(f"{client.name} waits past its limit")
     if request.wait_ns == FOREVER and client.now() > limit_ns - FOREVER + world.most_wait_ns:
         world.fail(f"{client.name} is starved in {plan.__name__}")

@@ -6,6 +6,7 @@ from support.world import MS, parse
 
 from redlock_fast._locking import batch, chosen_token
 from redlock_fast._locking.call import MAX_REPEATS
+from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit, permits_of
 from redlock_fast._protocol.rules import FOREVER, quorum
@@ -22,6 +23,14 @@ FAILURES = ("down", "hung", "quarantine", "OOM", "READONLY", "LOADING", "closing
 PER_POLL, PER_SECOND, BURST = 3, 30, 60
 
 
+def then_release(session, plan):
+    """Run an acquire, and release its lock: a drop-in's last rounds may outlast the failure."""
+    result = yield from plan
+    (hold,) = result if isinstance(result, list) else [result]
+    if hold is not None and hold.state is HELD:
+        yield from batch.release_many(session, [hold], True)
+
+
 @verbs.verb
 def wait_in_vain(client, random):
     """Start a waiter for the unavailable lock, and raise its client's command budget.
@@ -33,16 +42,16 @@ def wait_in_vain(client, random):
     client.world.wanted[client] += {"permit": kinds.LIMIT, "many permits": MANY}.get(kind, 1)
     request = program.Request(5000, 1500 * MS)  # the wait ends while the lock is still unavailable
     if kind == "many permits":
-        return acquire_permit(session, request, b"s", b"s", MANY)
+        return then_release(session, acquire_permit(session, request, b"s", b"s", MANY))
     if kind == "nested reader":
-        return acquire_read(session, request, b"a", b"a", True)
+        return then_release(session, acquire_read(session, request, b"a", b"a", True))
     if kind == "batch":
-        return batch.acquire_many(session, request, [b"a"], [b"a"])
+        return then_release(session, batch.acquire_many(session, request, [b"a"], [b"a"]))
     if kind == "chosen token":
         (token,) = session.settings.draw(1)
         client.world.repeatable.add(token)
         client.world.orphans.add(token)  # a chosen token's deletes are not retried after the call
-        return chosen_token.acquire_as(session, request, b"a", b"a", token)
+        return then_release(session, chosen_token.acquire_as(session, request, b"a", b"a", token))
     return verdicts.block(client, kind, random.choice([2500 * MS, FOREVER]), MS)
 
 
@@ -114,6 +123,8 @@ class Unavailable(kinds.Kinds):
         # commands.
         if self.failure == "closing":
             budgets *= (1 + MAX_REPEATS) * (2 if link.server in self.failed else 1)
+        elif self.failure == "READONLY" and link.server in self.failed:
+            budgets *= 2  # the client reconnects after this error, to find the new primary
         rate = PER_POLL / (self.retry_delay_ns / 2) + PER_SECOND / (1000 * MS)
         permitted = budgets * rate * (self.now - self.sent_ns[pair])
         self.excess[pair] = max(self.excess[pair] - permitted, 0) + len(parse(data)[0])

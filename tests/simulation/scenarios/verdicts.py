@@ -8,7 +8,7 @@ from redlock_fast._locking import batch
 from redlock_fast._locking.kinds.group import acquire_all
 from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit
-from redlock_fast._locking.request import BY_RETRIES
+from redlock_fast._locking.request import BY_RETRIES, READER
 from redlock_fast._locking.waiting.position import REFRESH_NS
 from redlock_fast._protocol.queue_scripts import MAX_ENTRIES, QUEUE
 from redlock_fast._protocol.rules import FOREVER
@@ -23,7 +23,7 @@ def block(client, kind, wait_ns, work_ns, confirm=True):
     """One with-block on the name "a", or on the semaphore. Returns whether its body ran."""
     request = program.Request(5000, wait_ns, renew=True, fair=kind in ("fair", "reader"))
     if kind == "reader":
-        locks = yield from kinds.enter(client, acquire_read, request, b"a", b"a")
+        locks = yield from kinds.enter(client, acquire_read, request.of_kind(READER), b"a", b"a")
     elif kind == "permit":
         locks = yield from kinds.enter(client, acquire_permit, request, b"s", b"s", kinds.LIMIT)
     elif kind == "group":
@@ -132,7 +132,7 @@ class Outage(kinds.Kinds):
 
     Attributes:
         requests: the latest request of each caller, and its time.
-        queued_ns: when a server last had an entry in the queue.
+        queued_ns, writer_queued_ns: when a server's queue last had any entry, and a writer's.
     """
 
     actions = {worker: 1, brief_call: 6}  # noqa: RUF012
@@ -145,7 +145,7 @@ class Outage(kinds.Kinds):
         self.outage = random.choice(["down", "hung", "quarantine", "OOM", "READONLY"])
         self.guarded = self.outage == "quarantine"
         self.requests = {}
-        self.queued_ns = -1
+        self.queued_ns = self.writer_queued_ns = -1
 
     def make_servers(self, random):
         servers = super().make_servers(random)
@@ -159,7 +159,10 @@ class Outage(kinds.Kinds):
 
     def check(self):
         super().check()
-        if any(server.get(b"a" + QUEUE, server.now()) for server in self.servers):
+        queues = [server.get(b"a" + QUEUE, server.now()) or () for server in self.servers]
+        if any(entry.endswith(b"1") for queue in queues for entry in queue):
+            self.writer_queued_ns = self.now
+        if any(queues):
             self.queued_ns = self.now
 
     def asks(self, client, keys, request):
@@ -168,7 +171,8 @@ class Outage(kinds.Kinds):
 
     def refused(self, client, keys):
         request, since_ns = self.requests[client.current]
-        is_behind = request.fair and request.wait_ns == 0 and self.queued_ns >= since_ns
+        queued_ns = self.writer_queued_ns if request.kind.shared else self.queued_ns
+        is_behind = request.fair and request.wait_ns == 0 and queued_ns >= since_ns
         if self.outage and not (is_behind and self.outage in ("OOM", "READONLY")):
             self.fail(f"{client.name} takes an outage for contention: {self.outage}")
 
