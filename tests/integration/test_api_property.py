@@ -166,7 +166,9 @@ class Holder:
     lock: object
     grant: Grant
     block: object = None
-    token: str | None = None  # read only on demand, since reading it prevents a local hand-over
+    # Read only on demand: once its token has been read, a lock is never passed directly to a waiter
+    # of the same client, and that path would go untested.
+    token: str | None = None
     released: bool = False
     detached: bool = False
     ended: bool = False
@@ -660,7 +662,8 @@ class Machine(RuleBasedStateMachine):
             others = [h for h in before if h != holder and h.lock.resource == holder.lock.resource]
             assert holder.grant.kind.allows([h.grant.kind for h in others]), "two holders"
         expiries = {holder: self.expiry(holder) for holder in before}
-        # A renewal may move the deadline while the servers are asked.
+        # A renewal may have moved a deadline while the servers were queried. So read the deadlines
+        # again, and use the earlier of the two.
         for holder, deadline in self.api.call(self.observe).items():
             excess = min(deadline, before[holder]) - expiries[holder]
             assert excess <= 0, f"remaining() exceeds a quorum's PTTL: {holder}"

@@ -92,7 +92,7 @@ def test_the_documented_commands_find_and_kill_a_hung_holder(hang, shell, server
         host, pid = re.search(r"owner (.*):(\d+)\n", status).groups()
         assert (host, int(pid)) == (socket.gethostname(), worker.pid)
         assert not waiter.done()
-        # The page shows `kill` on the line after `py-spy`.
+        # KILL holds the two lines of the page's example: `py-spy ...`, then `$ kill 4711`.
         shell(KILL[1].removeprefix("$ ").replace("4711", pid))
         assert waiter.result()
     assert worker.wait(10) < 0

@@ -221,7 +221,9 @@ def test_a_lock_handed_to_a_cancelled_task_goes_to_the_next_waiter_or_is_release
 
     async def handed_on(client: aio.Redlock, others: int) -> list[asyncio.Future[Any]]:
         """Return waiting tasks. The first has been handed the lock, but has not yet resumed."""
-        for _ in range(50):  # retry, because only a recently acquired lock is handed over
+        # A release passes a lock directly to a waiter of the same client only within 50 ms of the
+        # acquire. Retry, because a busy machine may take longer.
+        for _ in range(50):
             lock = await client.acquire("res", HOUR, wait=HOUR)
             assert lock
             waiters: list[asyncio.Future[Any]] = [

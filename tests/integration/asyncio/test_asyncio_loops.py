@@ -104,9 +104,9 @@ def test_a_call_from_a_second_running_loop_raises_runtime_error(masters: LocalMa
             thread = threading.Thread(target=elsewhere, args=[client, lock])
             thread.start()
             await asyncio.to_thread(thread.join, 20)
-            assert set(client._session.queues.holds) == {
-                b"res"
-            }  # an entry for "second" would make later callers wait for the other loop
+            # The other loop's rejected acquires must leave no record of their lock name, or later
+            # callers would queue behind them.
+            assert set(client._session.queues.holds) == {b"res"}
             assert await lock.release()
 
     asyncio.run(main())

@@ -1,4 +1,7 @@
-"""How tasks await their rounds: batched wake-ups, context variables, and `RoundFuture`."""
+"""How tasks await replies: batched wake-ups, context variables, and `RoundFuture`.
+
+A round is one command sent to all masters, and a `RoundFuture` is what its task awaits.
+"""
 
 from __future__ import annotations
 
@@ -480,7 +483,10 @@ def test_an_acquire_succeeds_when_another_call_has_read_its_replies(
 def test_a_restarted_master_is_reconnected_while_the_loop_is_busy(
     run: Run, masters: LocalMasters
 ) -> None:
-    """The loop blocks in each round, so a reconnect is due only once the other replies are in."""
+    """The client must reconnect to the third master although no call ever has to wait for it.
+
+    The loop is blocked during each acquire, so the other two have replied when it runs again.
+    """
 
     async def main() -> None:
         async with aio.Redlock(masters.urls) as client:
@@ -506,7 +512,10 @@ def test_a_restarted_master_is_reconnected_while_the_loop_is_busy(
 def test_a_batch_larger_than_the_socket_buffers_succeeds_while_the_loop_is_busy(
     run: Run, masters: LocalMasters
 ) -> None:
-    """When the busy loop can write again, all commands sent so far already have their replies."""
+    """The batch takes several writes, and the masters reply to each while the loop is busy.
+
+    The client must then send the rest, although no further reply will arrive to wake it.
+    """
 
     async def keep_busy() -> None:
         while True:
@@ -587,7 +596,7 @@ def test_a_loop_dropped_with_pending_calls_leaks_no_memory(
             loop.run_until_complete(asyncio.sleep(0.01))
             left.extend(map(weakref.ref, [client, *tasks]))
             loop.close()
-            # Wait for the portable backend's polling thread to exit.
+            # Without epoll, the client polls its sockets in a thread. Wait for that thread to exit.
             eventually(lambda: thread_count() <= threads)
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", ResourceWarning)

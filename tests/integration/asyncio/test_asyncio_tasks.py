@@ -157,7 +157,10 @@ def test_cancelling_half_of_2000_queued_acquires_lets_the_rest_succeed(
 def test_queued_tasks_raise_no_quorum_within_their_own_time_limits_in_an_outage(
     run, make_local_masters, connected
 ):
-    """Only 1,024 rounds run at once. Queued tasks must not wait 2 s for each earlier group."""
+    """A client runs at most 1,024 acquires at once, and queues the rest.
+
+    Each group of 1,024 fails after the default timeout of 2 s. These delays must not add up.
+    """
     masters = make_local_masters(1)
     failed = []
 
@@ -237,7 +240,7 @@ def test_ten_thousand_tasks_all_finish_and_their_memory_is_freed(
             # asyncio's table of all tasks has a size that depends on the earlier tests.
             ours = snapshot.filter_traces([tracemalloc.Filter(False, "*/_weakrefset.py")])
             size = sum(trace.size for trace in ours.traces)
-            # Leaking one round per task would add 10 MB.
+            # An acquire's state takes about 1 KB, so leaking it in 10,000 tasks would add 10 MB.
             assert size < 2_000_000, ours.statistics("lineno")[:5]
             assert client._driver.io.running_rounds == 0
 

@@ -86,7 +86,9 @@ def test_stats_has_histograms_of_acquire_time_validity_and_round_trips(
 
 
 def test_stats_records_the_wait_time_of_each_contended_acquire(client: Redlock) -> None:
-    for pause_s in (0.05, 0):  # without a pause, the lock may be handed over locally
+    # Without a pause, the release may pass the lock directly to the waiter, with no command to the
+    # servers. That wait must be recorded too.
+    for pause_s in (0.05, 0):
         lock = client.acquire("res", HOUR)
         assert lock
         with ThreadPoolExecutor(1) as pool:

@@ -26,7 +26,9 @@ def test_a_grant_to_a_waiter_is_counted_under_the_stats_key_and_its_alias(
             assert waiter.result().release()
         return client.stats()[key]
 
-    # Retry, because a release may be too late for a hand-over, or precede the subscription.
+    # Retry, because both counters depend on timing. A lock passes directly to a waiter of the same
+    # client only soon after its acquire, and another client is notified only once it has
+    # subscribed.
     eventually(pass_a_lock, 30)
 
     stats = client.stats()

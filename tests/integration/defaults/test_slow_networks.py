@@ -1,8 +1,9 @@
 """With no setting overridden, every call succeeds over TLS despite latency and stalls.
 
-Each job is a small program with its own new client and relays. The network stalls just before each
-of its calls. Jobs mostly sleep, so they overlap. A drop-in's job also runs on the original, if that
-can be installed, which shows that the network is one that users' locks survive.
+Each job is a small program with its own new client and relays (TLS proxies that add delay). The
+network stalls just before each of its calls. Jobs mostly sleep, so they run concurrently. The job
+of a drop-in replacement also runs on the library that it replaces, if that can be installed, to
+show that existing locks work on such a network.
 """
 
 import asyncio
@@ -109,7 +110,9 @@ async def by_token(facade, program):
 
 
 async def fenced(facade, program):
-    # Fencing needs a quarantine. Each job enrolls a database of its own, as two at once would fail.
+    # `fence=True` needs `quarantine=True`, under which a new server grants no lock for a while
+    # unless `enroll` is called. Concurrent enrolls of one database would fail, so each job has its
+    # own.
     db = next(DATABASES)
     urls = [url.replace("/0?", f"/{db}?") for url in program.urls]
     client = program.closing(facade.Redlock(urls, quarantine=True))
@@ -138,7 +141,8 @@ async def waiter(facade, program):
     holder = program.closing(redlock_fast.Redlock(program.urls))
     client = program.closing(facade.Redlock(program.urls))
     lock = await program.call(holder.acquire, program.name, 6 * TTL_MS)
-    # Either order is valid; the pause makes it likely that the client is waiting by then.
+    # `wait_lost` delays the release by 2 s, so that the acquire below is probably waiting by then.
+    # The test is also valid if it is not.
     release = program.enter_context(ThreadPoolExecutor(1)).submit(
         lambda: lock.wait_lost(2000) or lock.release()
     )
@@ -284,7 +288,8 @@ def wait_for_spare_cpu(net):
 
 @pytest.fixture
 def run_jobs(make_local_masters, net, certs, monkeypatch):
-    # redis-py loads the system's CA certificates for each connection, which takes long.
+    # redis-py loads the system's CA certificates for each connection, which is slow. Replace them
+    # with the test's CA.
     monkeypatch.setenv("SSL_CERT_FILE", certs.ca)
     monkeypatch.setenv("SSL_CERT_DIR", os.path.dirname(certs.ca))
 

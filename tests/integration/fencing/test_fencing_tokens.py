@@ -29,7 +29,10 @@ def masters(make_local_masters: MakeLocalMasters) -> LocalMasters:
 
 @pytest.fixture
 def make(masters: LocalMasters, make_client: MakeClient) -> Any:
-    """Enroll the masters, so that they skip the quarantine, and return a client factory."""
+    """Return a factory of clients with `quarantine=True`, which fencing requires.
+
+    With that setting, new masters grant no lock for `max_ttl`. `enroll` skips this delay.
+    """
     make_client(masters, quarantine=True, max_ttl=TTL).enroll()
     return lambda **more: make_client(masters, quarantine=True, max_ttl=TTL, **more)
 
@@ -116,7 +119,7 @@ def test_the_late_write_of_a_paused_holder_is_refused_only_if_its_fence_is_check
 
 
 def test_waiters_of_one_client_get_strictly_increasing_fencing_tokens(make: Any) -> None:
-    """A fenced lock is never handed over locally, since only the masters can issue a new token."""
+    """Only the masters issue fencing tokens, so the lock must not pass directly to a waiter."""
     client = make()
     found = []
 

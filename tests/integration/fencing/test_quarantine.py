@@ -180,7 +180,7 @@ def test_a_ttl_above_max_ttl_or_a_different_max_ttl_is_refused(
 
 
 def test_acquire_and_release_work_after_script_flush(client: Any, masters: LocalMasters) -> None:
-    """A script is resent after NOSCRIPT, but an acquire must never be resent after its delete."""
+    """With quarantine, an acquire is a script too, so it must also recover from NOSCRIPT."""
     for _ in range(3):
         lock = client.acquire("res", TTL)
         assert lock.release()

@@ -126,4 +126,5 @@ def test_a_wait_with_a_limit_polls_less_and_less_often(api, make_local_masters):
     refresh_stats(servers)
     with pytest.raises(NotAcquired):
         api.call(api.within, client.semaphore("s", 1, wait=2000), pytest.fail)
-    assert 0 < calls_of(servers[0])["set"] < 100  # the initial polling rate would give up to 400
+    # Polling every 5 ms for the whole 2,000 ms would send 400 SETs.
+    assert 0 < calls_of(servers[0])["set"] < 100

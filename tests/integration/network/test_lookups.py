@@ -270,7 +270,8 @@ def test_one_hung_host_name_does_not_fail_a_series_of_short_lived_clients(
     eventually(lambda: thread_count() <= threads + 16)
     resolver.over.set()
     eventually(lambda: thread_count() <= threads)
-    # The queued lookups of closed clients are dropped.
+    # At most 16 lookups of one name run at once: 8 first tries and 8 retries. The others were
+    # queued, and must be dropped because their clients are closed.
     assert resolver.asked.count("hung.test") <= 16
     assert resolver.asked.count("m0.test") >= 36
 

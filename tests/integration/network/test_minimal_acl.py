@@ -72,8 +72,8 @@ def test_all_lock_operations_work_with_the_minimal_acl(
     eventually(lambda: not modest.locked("lock:b") and are_clean(fresh))
     with modest.lock("lock:a", HOUR) as lock:
         assert lock.held
-    # Denied optional commands log nothing. The one message is about `lock`, whose key was released
-    # through `adopted`.
+    # Denied optional commands log nothing. The one message comes from the loop above, which
+    # releases "lock:a" through a second lock object, so that the first finds its key gone.
     assert set(caplog.messages) == {"lock 'lock:a' was lost: its key was deleted or overwritten"}
     assert all(row["errors"] == {} for row in modest.stats()["masters"])
 

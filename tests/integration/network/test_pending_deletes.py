@@ -157,7 +157,7 @@ def test_a_pending_delete_is_sent_in_the_background_when_the_master_returns(
     assert thread_count() == before + 1
     assert state_of(client, 2)["pending_deletes"] == 1
     proxy.heal()
-    # The back-off is at most 500 ms.
+    # The client pauses for at most 500 ms between attempts to reconnect.
     eventually(lambda: are_clean(masters), in_time(500 + 100))
     eventually(lambda: thread_count() == before)
     assert state_of(client, 2)["pending_deletes"] == 0

@@ -87,7 +87,9 @@ def test_a_paused_tls_server_is_sent_only_one_full_handshake(
     client = api.client([certs.url(proxy.port)], connect=connected, **DEFAULTS)
     proxy.up.holding = True
     call = api.start(client.acquire, "job", HOUR, wait=30_000)
-    eventually(lambda: proxy.accepted >= (3 if connected else 5))  # five connections take over 2 s
+    # While the server is silent, the client tests it with a new connection about once a second.
+    # Wait for several of these; five connections take longer than the default timeout of 2 s.
+    eventually(lambda: proxy.accepted >= (3 if connected else 5))
     proxy.heal()
     assert call.result(10)
     hellos = [each for each in sent if each.startswith(b"\x16\x03\x01")]
@@ -110,7 +112,9 @@ def test_a_late_handshake_with_a_former_primary_does_not_put_the_lock_there(
     paused.up.holding = True
     with pytest.raises(NoQuorum):
         api.call(client.acquire, "job", HOUR, wait=0)
-    time.sleep(0.2)  # make sure that the stalled handshake step exceeds its limit of 2 s
+    # The failed call took 2 s. Prolong the stall, because only a handshake step of over 2 s makes
+    # the client look up the host name again.
+    time.sleep(0.2)
     named = promoted
     paused.heal()
     assert api.call(client.acquire, "job", HOUR, wait=0)

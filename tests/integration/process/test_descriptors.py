@@ -84,9 +84,10 @@ print("done")
 def test_calls_raise_no_quorum_without_free_descriptors_and_recover_later(
     masters: LocalMasters, free: int, master_timeout: int
 ) -> None:
-    """Leave no descriptor free, two for the poller, or a third for one of the three masters.
+    """`free` is the number of descriptors left, which is always too few for a quorum.
 
-    With the longer `master_timeout`, an acquire outlasts the backoff, so most calls try to connect.
+    The client needs two for its poller, and one per master. With the longer `master_timeout`, an
+    acquire outlasts the pause between reconnects, so most calls try to connect.
     """
     script = f"""
 client = Redlock(

@@ -30,8 +30,8 @@ from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 pytestmark = pytest.mark.linux("/proc and malloc statistics")
 
 BOTH_FACADES = pytest.mark.parametrize("facade", ["threads", "asyncio"], indirect=True)
-# The client remembers up to 8,192 lost writes ("doubts") per master. This many fill all three
-# tables, so that they stop growing.
+# For each master, the client records up to 8,192 writes whose connection broke before the reply
+# ("doubts"). This is over 3 * 8,192, so it fills all three tables, and they stop growing.
 DOUBTS = 27_000
 MB = 1 << 20
 PAGE = os.sysconf("SC_PAGE_SIZE")
@@ -252,7 +252,9 @@ def test_50_000_reconnections_leak_no_memory(
             client.connect()
             eventually(lambda: _all_ready(client))
 
-        # Fill the tables of lost writes; at least half of the reconnections lose one.
+        # The client keeps bounded tables of the writes whose connection broke before the reply.
+        # Fill them before measuring: that takes DOUBTS writes, and at least every second
+        # reconnection adds one.
         reconnect(2 * DOUBTS)
         with _flat("50,000 reconnections"):
             reconnect(50_000)
@@ -413,8 +415,9 @@ def test_repeated_failed_calls_leak_no_objects(
             gc.disable()
         try:
             times(count // 20)
-            # Fill the tables of lost writes only after the collection above. A collection untracks
-            # their tuples, so the tuples that replace them would look like growth.
+            # Fill the client's bounded tables of unanswered writes (see DOUBTS) only now. A
+            # collection hides their tuples from `gc.get_objects()`, so the tuples that later
+            # replace them would look like growth.
             while what == "halves" and min(_errors_of(client, "closed")) < DOUBTS // 3:
                 fail(client, 1000)
             before = times(count // 20)

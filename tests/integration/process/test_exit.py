@@ -268,7 +268,10 @@ sys.modules["extra"].holder = Holder()
 def test_a_finalizer_sends_its_tls_releases_although_daemon_threads_died_in_calls(
     masters, make_tls_front
 ):
-    """Periodic wake-ups and timeouts are disabled, so the finalizer itself must send the writes."""
+    """The finalizer itself must write its releases to the socket.
+
+    The client's timeout and periodic wake-up (`tick_ns`) are set too long to do it instead.
+    """
     body = f"""
 client = Redlock(urls, master_timeout=600_000)
 client._driver.io.tick_ns = 10**12

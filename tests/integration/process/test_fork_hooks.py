@@ -53,8 +53,9 @@ def check(request, masters):
     return run
 
 
-# Forks one child for each point of its first call at which Python code can run: a traced line, or a
-# garbage collection. That child calls `intrude` there.
+# After a fork by C code, the child's first call resets the inherited clients. This script forks one
+# child for each point in that call at which other Python code can run: a traced line, or a garbage
+# collection. That child calls `intrude` there.
 AT_EACH_POINT = """
 from redlock_fast._platform.forks import after_fork_in_child
 after_fork_in_child(lambda: None)  # stands for a finalizer that a hook starts
@@ -124,14 +125,17 @@ assert all(lock.release() for lock in locks)
 def test_an_interrupted_reset_neither_hangs_nor_uses_a_connection_of_the_parent(
     check, intrude, allocations
 ):
-    """`allocations` is the number between two garbage collections; 0 turns those off."""
+    """`allocations` is the garbage collector's threshold: 1 collects most often, and 0 never."""
     check(f"allocations, intrude = {allocations}, lambda: {intrude}()" + AT_EACH_POINT)
 
 
 @pytest.mark.extra
 @pytest.mark.parametrize("acquired", ["before", "during"])
 def test_a_lock_outlasts_a_call_that_keeps_the_gil_during_another_threads_fork(check, acquired):
-    """The last fork hook stands for any that releases the GIL."""
+    """The test's own fork hook runs after the library's, and stalls the fork until `may_fork`.
+
+    It imitates any hook that releases the GIL, and so lets other threads run during a fork.
+    """
     first = """
 import os, threading
 is_forking, may_fork = threading.Event(), threading.Event()
@@ -199,7 +203,10 @@ assert threads == [1] * 20 and not warned, (threads, warned)
     "count", [pytest.param(30, marks=pytest.mark.extra), pytest.param(2000, marks=pytest.mark.slow)]
 )
 def test_forks_while_the_native_renewer_sends_harm_neither_side(check, fork, count):
-    """Each child also frees the engine that it has inherited."""
+    """The native renewer is the thread that renews locks without the GIL.
+
+    Each child also frees the inherited client, whose state that thread was using in the parent.
+    """
     check(f"""
 client, locks = Redlock(url), []
 threading.Thread(target=threading.Event().wait, daemon=True).start()

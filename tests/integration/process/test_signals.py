@@ -211,7 +211,8 @@ def _storm(
     while rung < times:
         name = f"res:{rung}"
         alarm.after(draw.uniform(0, span_s), partial(verb, client, name))
-        # Follow the machine's load, so that one call in six ends before its alarm.
+        # Adapt the range of alarm times to the machine's speed. One step of -5% balances five of
+        # +1%, so about one call in six ends before its alarm.
         span_s *= 0.95 if alarm.rung is None else 1.01
         if alarm.rung is not None:
             rung += 1
@@ -659,7 +660,7 @@ def test_an_interrupted_release_still_deletes_the_key_and_a_repeat_returns_false
 def test_attempts_that_fail_at_once_let_handlers_and_other_threads_run(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """During a backoff, attempts fail without blocking.
+    """Between reconnects to a failed master, attempts fail without blocking.
 
     The compiled retry loop must still call Python code, because only there can signal handlers and
     other threads run.

@@ -169,9 +169,9 @@ def test_threads_that_connect_at_once_open_one_connection(
 def test_no_wake_up_is_lost_while_connections_open(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    # A thread must be woken when another thread sends its commands or completes its round, and the
-    # reading thread must resume polling a connection that another has checked. The 100 ms tick
-    # would hide a lost wake-up, so it is disabled, and such a thread would wait for its timeout.
+    # Threads do I/O for each other, so one that sends another's commands, reads its replies or
+    # checks a connection that it polls must wake it. Waiting threads also wake every 100 ms
+    # (`tick_ns`). That is disabled here, so a lost wake-up costs the whole 5 s timeout.
     for life in range(12):
         client = make_client(masters, retries=0, master_timeout=5000)
         client._driver.io.tick_ns = 10**12
@@ -398,7 +398,9 @@ def test_of_two_concurrent_releases_of_one_lock_exactly_one_returns_true(client:
             start.wait()
             results.extend(client.release_many([lock]))
 
-        time.sleep(0.006)  # after 5 idle ms, each release first checks the connections
+        # After 5 idle ms, a release first checks the connections, which gives the other thread a
+        # chance to run in the middle of the call.
+        time.sleep(0.006)
         threads = [threading.Thread(target=one), threading.Thread(target=many)]
         for thread in threads:
             thread.start()

@@ -69,8 +69,8 @@ def _uwsgi(masters: LocalMasters, folder: Path, *options: str) -> Iterator[str]:
             env={
                 **os.environ,
                 "MASTERS": " ".join(masters.urls),
-                # An owner label needs the host name. Looking that up releases the GIL, so a new
-                # worker's threads can race.
+                # This sets `owner=True`, so a new worker's first call gets the host name. That
+                # releases the GIL, and lets other threads race with the call.
                 "LABELS": "yes" if "--threads" in options else "",
                 "INSIDE": str(folder / "inside"),
                 "PYTHONPATH": os.pathsep.join(sys.path),

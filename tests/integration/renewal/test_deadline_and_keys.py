@@ -11,7 +11,7 @@ from redlock_fast import NoQuorum
 
 
 def keep_the_gil(seconds):
-    """Stop all Python threads, so that only the native renewer runs."""
+    """Stop all Python threads. Only the native renewer, a thread without the GIL, still runs."""
     ctypes.PyDLL(None).usleep(int(seconds * 1e6))
 
 
@@ -85,7 +85,8 @@ def test_a_delayed_last_renewal_does_not_shorten_the_lock(
     all_have(masters, "job", lock.token)
     for way in ways:
         way.holding = True
-    # With under 900 ms left, the maintenance thread and the native renewer have both sent renewals.
+    # Wait until the proxies hold back two renewals or their replies: the regular one, and the one
+    # that a backup thread (the native renewer) sends when half of the 2,000 ms ttl is left.
     eventually(lambda: api.call(lock.remaining) < 900)
     if then == "extend":
         extension = api.start(lock.extend, 2500)

@@ -10,7 +10,10 @@ from support.helpers import all_have, eventually, occupy, vacate
 def test_a_lock_that_loses_its_quorum_does_not_stop_the_renewal_of_another(
     masters, make_client, make_tls_front
 ):
-    """Uses TLS, so that one case has the fallback, where only the maintenance thread renews."""
+    """Uses TLS, so that the test also runs with the TLS fallback.
+
+    There, one thread renews all locks, and no backup thread can hide that it is stuck.
+    """
     client = make_client([make_tls_front(master) for master in masters], master_timeout=2000)
     occupy([masters[2]], "bare")
     bare, good = (client.acquire(name, 2000, renew=True) for name in ("bare", "good"))

@@ -81,7 +81,10 @@ def _rival(urls: list[str]) -> Iterator[Callable[[], list[str]]]:
 
 
 def _native_only(urls, **options):
-    """Return an asyncio client whose maintenance thread is halted, as if starved of the GIL."""
+    """Return an asyncio client whose locks are renewed only by the native renewer.
+
+    The maintenance thread, which normally renews them, is halted, as if starved of the GIL.
+    """
     client = aio.Redlock(urls, **options)
     client._driver.maintenance.halt()
     return client
@@ -317,7 +320,10 @@ def test_keys_outlast_the_deadline_when_renewal_starts_during_an_extend(
 def test_the_first_call_after_a_stall_counts_the_native_renewals_and_succeeds(
     run: Run, masters: LocalMasters, verb: str
 ) -> None:
-    """The call first reads the renewals' replies, even if another task has commands to send."""
+    """The call must read the replies to the renewals before it decides whether the lock expired.
+
+    It must do so even if another task has commands that are not yet sent.
+    """
 
     async def main() -> None:
         async with _native_only(masters.urls, master_timeout=1000) as client:
@@ -386,7 +392,9 @@ def test_detach_waits_for_a_native_renewal_in_flight(
             elif before == "start":
                 client.start_renewal(lock)
             masters.pause(2)
-            _ = lock.token  # once the token has been read, `detach` needs no round to replace it
+            # `detach` replaces a token that the program has never read. Read it, so that `detach`
+            # has only the renewal to wait for.
+            _ = lock.token
             detaching = asyncio.ensure_future(lock.detach())
             if held_up:
                 assert not (await asyncio.wait([detaching], timeout=0.05))[0]

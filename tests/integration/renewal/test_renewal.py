@@ -257,7 +257,8 @@ def test_max_hold_expires_the_lock_of_a_stuck_holder(
 def test_many_locks_stay_renewed_while_one_master_hangs(
     masters: LocalMasters, make_client: MakeClient, count: int
 ) -> None:
-    # By default, a master counts as slow after 50 ms, but not as down.
+    # Use the library's default timeouts, with which the hung master counts as slow after 50 ms, but
+    # not as down.
     client = make_client(masters, master_timeout=None)
     before = thread_count()
     lost: list[Any] = []
@@ -511,8 +512,8 @@ def test_a_delayed_renewal_does_not_shorten_the_ttl_of_the_adopter(
         lock.detach()
     for proxy in proxies:
         proxy.heal()
-    # Wait until all masters are ready, because one with overdue replies would not get the new
-    # token.
+    # `detach` replaces the lock's token, but skips a master whose replies are overdue. So wait
+    # until all masters are ready.
     eventually(
         lambda: lock.extend() and {state_of(client, i)["state"] for i in range(3)} == {"ready"}
     )

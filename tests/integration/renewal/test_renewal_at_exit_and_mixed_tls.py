@@ -7,8 +7,8 @@ from support.helpers import all_have, are_clean, run_script
 
 pytestmark = pytest.mark.extra
 
-# The first lock of `late` needs new threads, for its lookup and its renewal. With the TLS fallback,
-# the native renewer cannot renew it instead.
+# The client `late` is first used during shutdown, so it must start its threads for DNS and renewal
+# then. With the TLS fallback, no other thread can renew its lock if that fails.
 AT_EXIT = """
 import _thread, atexit, sys, threading, time
 
@@ -45,7 +45,8 @@ def test_a_quorum_without_tls_is_renewed_while_the_gil_is_held(
     masters, make_tls_front, make_client
 ):
     client = make_client([masters[0], make_tls_front(masters[1]), masters[2]])
-    # Otherwise the maintenance thread may hold the client's lock for a TLS handshake.
+    # Finish the TLS handshake now. A background thread that was still in it during the sleep could
+    # hold the client's internal mutex, which renewal needs.
     client.connect()
     with client.lock("job", 1000) as lock:
         all_have(masters, "job", lock.token)

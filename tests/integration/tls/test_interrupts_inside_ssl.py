@@ -250,7 +250,8 @@ def test_a_fork_in_a_signal_handler_inside_ssl_grants_only_to_the_parent(
     within: Within,
     verb: str,
 ) -> None:
-    # With these long timeouts, the child's acquire succeeds only if its first connections work.
+    # `connect_timeout` exceeds the child's 5 s wait, so a reconnect cannot hide that the child's
+    # first connections hang.
     client = make_client(fronts, master_timeout=5000, connect_timeout=20_000)
     pid = -1
     took: list[float] = []
@@ -361,5 +362,5 @@ def test_a_delete_queued_while_another_thread_is_inside_ssl_is_sent(
     done.set()
     client._driver.io.flush()
     thread.join(20)
-    # Too soon for a timer to have sent the delete.
+    # Allow only 1 s, because the 2 s `master_timeout` could also cause the delete to be sent.
     eventually(lambda: keys_of(masters)[2] == [], 1.0)

@@ -121,7 +121,9 @@ def test_a_distant_server_is_not_blamed_on_the_fallback(
 ):
     client = make_client([Relay(net, certs, servers[0], 0.25 * TTL_MS)])
     lock = client.acquire("res", TTL_MS, renew=True)
-    servers.pause(0)  # the lock expires before a reply counts as overdue, at four round trips
+    # A reply counts as overdue after four round trips, which here is the whole ttl. So the lock
+    # expires before the client has a reason to blame the server.
+    servers.pause(0)
     assert loss_of(lock) == PLAIN
 
 

@@ -490,5 +490,6 @@ def test_an_https_server_raises_no_quorum_with_http_as_the_cause(
         with pytest.raises(NoQuorum) as caught:
             client.acquire("res", HOUR)
         assert "HTTP" in caught.value.reports[0].cause
-    # Compiled code that used None as a typed object would overwrite the memory after it.
+    # Check for memory corruption. If Cython code set a field of an object that is None, it would
+    # overwrite the memory after None, where CPython may store None's type.
     assert type(None).__basicsize__ == size

@@ -119,8 +119,8 @@ def test_megabytes_of_commands_arrive_whole(api, master, make_tls_front):
 def test_a_connection_outlasts_changes_of_its_keys(api, net, master, make_tls_front, version):
     front = make_tls_front(master, version=version)
     client = api.client([front])
-    # The client reads an idle connection before it writes. So after a pause it first sees the
-    # request for new keys, and its write must wait for the renegotiation.
+    # The client reads a connection that has been idle for 5 ms before it writes. So after a pause
+    # it first sees the request for new keys, and its write must wait for the renegotiation.
     for pause_s in (0, 0.02, 0, 0.02):
         request_new_keys(net, front)
         time.sleep(pause_s)
@@ -182,7 +182,9 @@ def test_another_users_openssl_error_does_not_end_the_connection(
 
     pair(client)
     net.call(send_part_of_a_record())
-    time.sleep(0.02)  # so that the next call of OpenSSL is a read that yields no bytes
+    # The client reads a connection that has been idle for 5 ms before using it. The partial record
+    # yields no data, so OpenSSL's error queue is checked, with the unrelated error in it.
+    time.sleep(0.02)
     openssl.leave_an_error()
     pair(client)
     assert state_of(client, 0)["errors"] == {}

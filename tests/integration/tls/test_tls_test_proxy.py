@@ -100,7 +100,8 @@ def test_the_tls_proxy_can_send_one_byte_records(front: TlsFront, client: Client
     front.record_size = 1
     client.pieces.clear()
     assert client.ask() == b"+PONG\r\n"
-    assert sum(map(len, client.pieces)) >= 7 * (5 + 16 + 1)  # header and tag of each record
+    # Each of the reply's 7 bytes has its own record: a 5-byte header, a 16-byte tag, and the byte.
+    assert sum(map(len, client.pieces)) >= 7 * (5 + 16 + 1)
 
 
 def test_the_tls_proxy_can_join_several_replies_in_one_record(

@@ -48,7 +48,7 @@ def test_every_thread_is_woken_by_its_replies_without_a_timer(
 def test_no_wake_up_is_lost_while_one_server_keeps_reconnecting(
     make_tls_front, masters, make_client, monkeypatch, tls_path, changes_path
 ):
-    """While one thread is in a slow handshake step, other callers queue their rounds for it."""
+    """While one thread is in a slow handshake step, others leave their commands for it to send."""
 
     class Slow(ssl.SSLObject):
         def do_handshake(self):
@@ -163,8 +163,8 @@ def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
     front = make_tls_front(masters[0])
     client = make_client([front], master_timeout=600_000)
     client._driver.io.tick_ns = NO_TICK_NS
-    # Fill the pool of waiter structs first. If the next call reused the interrupted call's struct,
-    # a stale pointer to it would go unnoticed.
+    # Each waiting call takes a struct from a pool; six concurrent calls enlarge that pool. If the
+    # call after the interrupt reused the same struct, a stale pointer to it would go unnoticed.
     front.down.holding = True
     with ThreadPoolExecutor(6) as pool:
         calls = pool.map(client.locked, "abcdef")
@@ -174,7 +174,8 @@ def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
     previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
     try:
         with ThreadPoolExecutor(1) as pool:
-            # Repeat, because a call after 5 idle ms decrypts for itself, which would hide the bug.
+            # The next call must not wait for the interrupted one to decrypt its reply. Repeat,
+            # because a call that starts after 5 idle ms always decrypts for itself.
             for _ in range(5):
                 pair(client)
                 front.down.holding = True

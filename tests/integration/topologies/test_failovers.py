@@ -96,7 +96,8 @@ def contend(contender, failovers):
                 servers.failover(KINDS[i % 3])
                 old.resume()  # the old primary does not yet know of the failover
                 settled = time.monotonic() + TTL_S
-                with suppress(AssertionError):  # a lock may survive a failover
+                # Give the lock 10 s to get a new holder. It gets none if it survived the failover.
+                with suppress(AssertionError):
                     eventually(lambda: holds[-1].start > settled, 10)  # noqa: B023
                 keep_if_before = 0.0
                 eventually(lambda: holds[-1].start > settled, 60)  # noqa: B023

@@ -57,7 +57,7 @@ def test_a_dns_change_moves_the_connection_and_no_call_fails(
 
 
 class Tokens:
-    """A streaming credential provider."""
+    """A credential provider whose credentials change over time, which redis-py calls streaming."""
 
     user = "first"
 

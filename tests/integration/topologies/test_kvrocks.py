@@ -29,7 +29,9 @@ def test_the_query_after_a_possible_split_vote_causes_no_reconnect(api, masters,
     for proxy in proxies:
         proxy.down.change = as_kvrocks
     for proxy in proxies[:2]:
-        proxy.down.delay_ms = 20  # so that the third server's grant comes first
+        # The third server's grant then arrives before the two refusals. That looks like a split
+        # vote, so the client asks the servers who holds the key.
+        proxy.down.delay_ms = 20
     occupy([masters[0], masters[1]], "res")
     client = api.client([proxy.url for proxy in proxies])
     for _ in range(2):

@@ -159,7 +159,8 @@ def test_an_idle_client_waits_for_a_new_view_so_that_its_lock_reaches_the_primar
     # This call gives up on the Sentinels, but the next one must still wait for them.
     assert client.acquire("hurried", 60_000, wait=50).release()
     before = calls_of(servers.primary)["set"]
-    # Release at once, so that the SET cannot come from a later key repair.
+    # Release at once. While a lock is held, the client also sets its key on masters that the
+    # acquire skipped, and that SET would pass the check below.
     assert client.acquire("res", 60_000).release()
     eventually(lambda: calls_of(servers.primary)["set"] > before)
 

@@ -155,7 +155,7 @@ def test_a_grant_that_arrives_after_its_ttl_raises_no_quorum_and_is_deleted(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
-    # With the default timeout, the round would end before the ttl.
+    # By default, an attempt times out after a third of the ttl, so it would miss the late grants.
     client = make_client(proxies, master_timeout=PATIENT)
     for proxy in proxies:
         proxy.down.delay_ms = 400

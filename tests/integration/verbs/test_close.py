@@ -31,7 +31,8 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 # `master_timeout` of the clients here.
 LIMIT = 100
-# After `close`, a call may take `master_timeout` for outstanding replies, plus one 100 ms wake-up.
+# After `close`, a call may wait `master_timeout` for outstanding replies. It may take another 100
+# ms to notice, because that is how often a waiting thread wakes.
 ENDS_WITHIN_S = (LIMIT + 100 + 2 * SLACK_MS) / 1000
 
 

@@ -330,7 +330,8 @@ def test_a_loss_found_by_extend_is_raised_on_exit(client: Redlock, masters: Loca
 def test_a_body_that_outlasts_the_validity_raises_lock_lost_on_exit(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    client = make_client(masters, clock_drift_factor=0.999)  # a 60 s ttl is then valid for 58 ms
+    # The clock drift allowance (99.9% + 2 ms) leaves 58 ms of a 60 s ttl.
+    client = make_client(masters, clock_drift_factor=0.999)
     with (
         pytest.raises(LockLost) as caught,
         client.lock("res", 60_000, wait=5000, renew=False) as lock,

@@ -52,7 +52,8 @@ def test_a_lock_handed_over_locally_cannot_affect_the_next_holder(api, masters, 
         new = pass_on(api, client, old, end)
         if api.call(client.stats)["handovers"]:
             return old, new
-        api.call(new.release)  # the lock was already too old for a hand-over, so try again
+        # Only a recently acquired lock passes directly to a waiter. This one was too old, so retry.
+        api.call(new.release)
         return None
 
     old, new = eventually(hand_over, HANG_S)

@@ -139,7 +139,7 @@ def test_a_missing_script_costs_one_more_round_trip(
 ) -> None:
     masters = with_scripts_loaded(make_local_masters(1))
     client = make_client(masters)
-    # Warm up, as a connection's first use of a script sends different commands.
+    # Use each script once, because its first use on a connection is an EVAL, not an EVALSHA.
     with client.lock("res", HOUR) as first:
         assert client.extend(first)
     with Monitor(masters[0]) as monitor:

@@ -226,7 +226,8 @@ def test_release_or_extend_past_the_deadline_returns_false_with_reason_expired(
     masters: LocalMasters, make_client: MakeClient, key: str
 ) -> None:
     """The client's deadline decides even if the key remains, as a server's clock may be slow."""
-    client = make_client(masters, clock_drift_factor=0.999)  # a 60 s ttl is then valid for 58 ms
+    # The clock drift allowance (99.9% + 2 ms) leaves 58 ms of a 60 s ttl.
+    client = make_client(masters, clock_drift_factor=0.999)
     for verb in (client.release, client.extend):
         lock = client.acquire("res", 60_000, wait=5000)
         assert lock is not None

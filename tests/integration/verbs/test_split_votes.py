@@ -28,7 +28,7 @@ def enters(api, context):
 
 
 def commands_of(monitor):
-    """Return the numbers of SETs and of split-vote queries that the monitored server received."""
+    """Count the SETs that the monitored server received, and the queries for who holds the key."""
     queries = [words for words in monitor.commands("EVAL", "EVALSHA") if words[1] in QUERY]
     return len(monitor.commands("SET")), len(queries)
 

@@ -9,7 +9,10 @@ from redlock_fast import LockLost
 
 
 def renewed_everywhere(api, client, masters):
-    """Return a renewed lock that is on all masters. `detach` must replace such a lock's token."""
+    """Return a renewed lock that is on all masters.
+
+    `detach` gives such a lock a new token, so that a delayed renewal cannot affect the next holder.
+    """
     api.call(client.connect)
     lock = api.call(client.acquire, "job", HOUR, renew=True)
     eventually(lambda: all(values_of(masters, "job")))
@@ -49,7 +52,8 @@ def test_a_transfer_leaves_no_key_on_a_slow_master_whose_scripts_were_flushed(ap
     lock = renewed_everywhere(api, client, masters)
     masters[2].command("SCRIPT", "FLUSH")
     assert api.call(api.call(client.acquire, "other", HOUR).release)
-    # Master 2 has now cached the release script again.
+    # Wait until master 2 has released "other". It then has the release script cached, but not the
+    # detach script, so a release could overtake a detach that got NOSCRIPT.
     eventually(lambda: masters[2].keys() == [b"job"])
     masters.pause(2)
     token = api.call(lock.detach)

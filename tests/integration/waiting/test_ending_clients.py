@@ -104,7 +104,8 @@ def test_a_client_that_ends_right_after_its_grant_removes_its_queue_entry(
         eventually(lambda: program.done() or entries(), 20)
         vacate(servers, key)
     assert (program.result().returncode, program.result().stderr) == (0, "")
-    eventually(lambda: not entries(), 0.5)  # expiry alone would take at least 1.4 s
+    # An entry lasts 2 s and is refreshed every 0.6 s, so expiry alone would take at least 1.4 s.
+    eventually(lambda: not entries(), 0.5)
 
 
 _END_BESIDE_A_PAUSED_SERVER = """

@@ -18,7 +18,8 @@ from redlock_fast import ClosedError, NoQuorum, NotAcquired
 
 NAME = "lock:job"
 QUEUE = f"{NAME}:redlock-queue"
-# The longest time for which dead or paused waiters may delay the rest of the queue.
+# The longest time for which dead or paused waiters may delay the rest of the queue. Their entries
+# expire after 2 s, the others check every 0.6 s, and the sum is rounded up.
 LEASE_MS = 3000
 # Permissions that were documented before there was a queue.
 LEAST = "~lock:* +set +get +del +pexpire +eval +evalsha"

@@ -84,7 +84,9 @@ def test_a_waiter_stops_subscribing_where_a_proxy_closes_the_connection(api, mak
     waiter = api.start(client.acquire, "a", HOUR, wait=math.inf)
     eventually(lambda: len(fake.named("SUBSCRIBE")) >= 3, 20)
     polls = len(fake.named("SET"))
-    time.sleep(2)  # longer than the backoff before a fourth connection
+    # The pause before a reconnect grows by 0.5 s per failure, so a fourth SUBSCRIBE would be due
+    # after 1.5 s.
+    time.sleep(2)
     eventually(lambda: len(fake.named("SET")) > polls + 10, 20)
     assert len(fake.named("SUBSCRIBE")) == 3
     assert client._driver.subscriber.is_refused()

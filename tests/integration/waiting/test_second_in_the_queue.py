@@ -23,7 +23,8 @@ def test_the_second_client_is_notified_once_if_it_opts_in_and_a_writer_is_first(
             server.eval(JOIN.text, 1, "q", entry, 60_000)
         server.eval(LEAVE.text, 1, "q", holder)
         server.eval(JOIN.text, 1, "q", first, 60_000)  # refreshing an entry must not notify again
-        # `second` leaves as if it had overtaken `first`. `third` must not be invited to do so too.
+        # `second` leaves as if it had got the lock before `first`. That puts `third` in second
+        # place, but it must not be notified: `first` may be overtaken only once.
         server.eval(LEAVE.text, 1, "q", second)
         server.publish("end", "")
         messages = []

@@ -218,7 +218,9 @@ def test_a_hand_over_to_a_local_waiter_sends_no_set(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
     client = make_client(masters, retry_delay=MINUTE)
-    for _ in range(50):  # retry on a busy machine, as only a recently acquired lock is handed over
+    # A release passes a lock directly to a waiter of the same client only within 50 ms of the
+    # acquire. Retry, because a busy machine may take longer.
+    for _ in range(50):
         held = client.acquire("res", HOUR)
         assert held
         waiter = Caller(client)
@@ -306,7 +308,7 @@ def test_waiters_poll_rarely_for_a_lock_that_their_own_client_holds(
     waiters = [Caller(client) for _ in range(5)]
     refresh_stats(masters)
     time.sleep(1)
-    # Polling at the normal rate would send over twice as many.
+    # Normal polling, with pauses of 5 to 10 ms, would send 100 to 200 SETs in that second.
     assert calls_of(masters[0]).get("set", 0) < 80
     for _ in waiters:
         client.release(held)

@@ -85,7 +85,9 @@ def test_retries_counts_the_attempts_after_the_first(
 
     assert client.acquire("res", HOUR) is None
     assert client.locked("res")
-    assert set(_tries(masters)) <= {4, 5}  # a confirmed subscription adds one attempt
+    # One attempt and three retries. The client makes one more if its subscription to releases is
+    # confirmed meanwhile, since it may have missed a release.
+    assert set(_tries(masters)) <= {4, 5}
     assert client.stats()["contended"] == 1
 
 

@@ -98,7 +98,8 @@ def test_memory_does_not_grow_with_the_number_of_lock_names(api, make_local_mast
         return sys.getallocatedblocks()
 
     with redis.Redis.from_url(masters[0].url) as server, server.pubsub() as listener:
-        listener.psubscribe("order:*")  # so each release reports a subscriber
+        # With a subscriber, each release seems to have waiters, so the client records its name.
+        listener.psubscribe("order:*")
         assert listener.get_message(timeout=HANG_S)
         use("first")
         before = blocks()
@@ -152,7 +153,8 @@ def test_waiters_outlast_late_replies_and_a_long_local_hold(api, make_local_mast
         masters.resume(0)
         time.sleep(0.1)
     api.call(held.release)
-    assert not api.call(blocks[0].lock.wait_lost, 3000)  # longer than idle subscriptions last
+    # Hold the lock for 3 s, because the client ends an unused subscription after 2 s.
+    assert not api.call(blocks[0].lock.wait_lost, 3000)
     for block in blocks:
         block.leave()
 
