@@ -63,7 +63,8 @@ def worker(sources: Path, name: str, urls: Sequence[str]) -> Iterator[Run]:
                 raise RuntimeError(f"{name}: the build in {sources} has failed")
             return Result(**loads(line))
 
-        run(0.01)  # so that its start disturbs no measurement
+        # Wait for the process to start, or that would slow the other build's first measurement.
+        run(0.01)
         yield run
 
 

@@ -14,14 +14,17 @@ struct Master {
   uint8_t left;               // ticks until its key expires
   uint8_t sent, lost;         // bit masks of the extensions that are in flight, and that were lost
   uint8_t replied;            // 1 if this master has confirmed the latest extension
-  // The shortest ttl of a lost extension: the true value, and the value that the client assumes.
+  // shortest: the shortest ttl among this master's lost extensions.
+  // doubted: what the client assumes that ttl to be; 0 if it could be any.
   uint8_t shortest, doubted;
 
   bool operator<(const Master& other) const { return memcmp(this, &other, sizeof other) < 0; }
 };
 
 struct State {
-  // Ticks until the deadline, number of extensions sent, and ticks since the latest extension.
+  // valid: ticks until the holder's deadline.
+  // extensions: how many were sent.
+  // age: ticks since the latest one was sent.
   uint8_t valid, extensions, age;
   uint8_t ttl[ROUNDS];
   Master masters[N];  // sorted, since they are interchangeable
@@ -35,8 +38,10 @@ struct Expiry : Search<State> {
   //   3: like 2, but no further than to the shortest ttl of those commands;
   //   4: like 2, but no further than to the ttl of the last of those commands.
   const int doubt = option("doubt", 3);
-  // What happens to an entry when the client's table of lost commands is full. 1: it is dropped; 2:
-  // it is merged with the entries of other locks.
+  // The client records lost commands in a table of limited size. This lock's entry may be:
+  //   0: never evicted;
+  //   1: evicted and forgotten;
+  //   2: evicted, after which the client assumes that an extension with any ttl was lost.
   const int evict = option("evict", 0);
 
   void follow(const State& s) {

@@ -144,7 +144,8 @@ struct Fence : Search<State> {
       };
       if (t.answer[n]) {
         x.tries[a].twice |= bit;
-        emit(x, "", label);  // here the client reads the first reply; below, the second
+        // The SET ran twice, and the client may see either reply. In this state it keeps the first.
+        emit(x, "", label);
       }
       x.tries[a].answer[n] = x.counter[n];
       emit(x, "", label);

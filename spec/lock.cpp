@@ -17,23 +17,31 @@ const int N = 3, QUORUM = N / 2 + 1, ROUNDS = 2;
 enum Phase { IDLE, TRYING, HOLDING, LATE, OVER };
 
 struct Try {
-  uint8_t phase, age, extension_age, extensions;  // ages: ticks since just before sending
-  // Bit masks, with one bit for each master:
-  uint8_t granted, killed, deleted;  // the SET was granted; the SET can no longer run; the DEL ran
-  uint8_t voters, again;             // its replies count; an extension has recreated its key
-  uint8_t sent[ROUNDS], answers[ROUNDS];  // per extension: still in flight; confirmed and counted
+  // age: ticks since the client sent the SET or extension that its deadline is based on.
+  // extension_age: ticks since it sent the latest extension.
+  uint8_t phase, age, extension_age, extensions;
+  // The fields from `granted` to `cached` are bit masks, with one bit for each master.
+  // granted: the SET succeeded. killed: the SET can no longer run. deleted: the delete has run.
+  uint8_t granted, killed, deleted;
+  // voters: the master's replies to extensions count. again: an extension has recreated its key.
+  uint8_t voters, again;
+  // For each extension, sent: it is still in flight; answers: it was confirmed, and that counts.
+  uint8_t sent[ROUNDS], answers[ROUNDS];
   uint8_t cached;                         // the client was connected before the master restarted
   uint8_t others;                         // a flag: a rival has held the lock since the deadline
-  // Not a mask: each master's run ID, as the client knows it.
+  // Each master's run ID, which changes at a restart, as the client last saw it.
   uint8_t epoch[N];
 };
 
 struct State {
-  // Per master: the key's token, its remaining ticks, and 1 if an extension has recreated it.
+  // Per master, key: the stored token, or 0; left: ticks until it expires; healed: 1 if an
+  // extension has recreated it.
   uint8_t key[N], left[N], healed[N];
   uint8_t uptime[N], crashes;
-  // Per master, with the option `mark`: the stored run ID, the remaining ticks of quarantine, and
-  // the actual run ID.
+  // Per master, to detect restarts (with the option `mark`):
+  //   epoch: its run ID, which changes at a restart;
+  //   marker: the run ID that a client last stored on it;
+  //   closed: ticks for which it still grants nothing, after a client found another marker.
   uint8_t marker[N], closed[N], epoch[N];
   Try tries[TRIES];
 };
@@ -67,8 +75,12 @@ struct Lock : Search<State> {
   // Whether an extension recreates a master's lost key. 0: no; 1: yes, but the master never votes
   // again; 2: yes, and it votes from the next extension on; 3: yes, and it votes at once.
   const int heal = option("heal", 0);
-  // Which masters' replies to an extension count. 0: all that have the key; 1: those that granted
-  // the lock; 2: also those whose key was recreated; 3: as in rule 7 of docs/design.md.
+  // Which masters' replies to an extension count:
+  //   0: all that have the key;
+  //   1: those that granted the lock;
+  //   2: like 1, and those whose key was recreated;
+  //   3: like 0 until the deadline. After it, only those that granted or confirmed the lock in
+  //      time, and cannot have had their key recreated since (rule 7 of docs/design.md).
   const int rule = option("rule", 0);
   const int late = option("late", 0);  // 1: answers count after the deadline, too
   const int held = option("held", 0);  // 1: start with the first attempt granted by all masters

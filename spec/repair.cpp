@@ -17,7 +17,8 @@ enum Command : uint8_t { NO_COMMAND, CHECK, SET, EXTEND, DELETE };
 enum Repair : uint8_t { NOT_BEGUN, CHECKING, PREPARED, OVER };
 
 struct State {
-  uint8_t left[N], queue[N][DEPTH];  // ticks until a key expires; commands in flight
+  // Per master, left: ticks until its key expires; queue: the commands in flight to it.
+  uint8_t left[N], queue[N][DEPTH];
   uint8_t valid;                     // ticks until the holder's deadline
   uint8_t released;                  // 1 once the holder has released the lock
   uint8_t reached;                   // bit mask of the masters that the release is sent to

@@ -2,7 +2,8 @@
 //
 // Server 0 is the primary, 1 its replica, and 2 an unrelated server. After a failover, the old
 // primary keeps accepting writes, and the new one has none of its keys. A look-up queries the
-// Sentinels one by one, and any other event can occur in between. Clocks are exact.
+// Sentinels one by one, and any other event can occur in between. Clocks are exact. A Sentinel
+// replies with a primary and its epoch, a number that each failover increases.
 //
 //   rule=0      query until a majority agrees, then choose the reply with the highest epoch (on a
 //               tie, the larger address). A connected client ignores a lower epoch
@@ -34,8 +35,10 @@ struct Client {
   uint8_t view = 0;  // ticks for which the last look-up's result stays valid
   uint8_t held = 0;  // ticks until the client's lock expires
   uint8_t key = 0;   // the server that has the lock's key
-  // The current look-up: the bit mask of Sentinels queried, the ticks since it began, and 1 if no
-  // Sentinel has changed since then.
+  // The look-up in progress:
+  //   asked: bit mask of the Sentinels queried so far;
+  //   age: ticks since it began;
+  //   steady: 1 if no Sentinel's configuration has changed since it began.
   uint8_t asked = 0, age = 0, steady = 0;
   Config heard[S];
 };

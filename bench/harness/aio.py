@@ -35,7 +35,7 @@ PATIENT = {"socket_connect_timeout": JOIN_S, "socket_timeout": JOIN_S}
 
 
 class AsyncContestant(Contestant):
-    """A client for tasks: `pair` is awaited, and `Tasks` is its load."""
+    """An asyncio library under test. `pair` is a coroutine, so measure it with `Tasks`."""
 
     fast_loop = False
     """Whether to run on uvloop instead of asyncio's default loop."""
@@ -205,7 +205,8 @@ class Aioredlock(AsyncContestant):
             context = ssl.create_default_context(cafile=ca) if ca else None
             servers.append({"host": parts.hostname, "port": parts.port, "ssl": context})
         self.errors = (aioredlock.LockError,)
-        self.client = aioredlock.Aioredlock(servers, retry_count=300)  # about a minute
+        # It pauses for 0.1 to 0.3 s between attempts, so it waits for about a minute.
+        self.client = aioredlock.Aioredlock(servers, retry_count=300)
 
     async def pair(self, name: str) -> bool:  # type: ignore[override]
         async with await self.client.lock(name, TTL / 1000):
@@ -268,7 +269,10 @@ class AsyncGlide(AsyncContestant):
 
 @dataclass(frozen=True)
 class Tasks:
-    """`count` tasks share one client, each makes one pair after another; see `loads.Threads`."""
+    """Measures `count` tasks that share one client, and acquire and release locks in a loop.
+
+    They run twice: for the rate, and then for the latencies, because timing adds overhead.
+    """
 
     count: int
 

@@ -64,7 +64,8 @@ def parse(text: str) -> Profile:
 def count(module: str, *args: str) -> list[Profile]:
     """Run `python -m module LIBRARY *args`, and return the profiles of its main thread.
 
-    The program loads LIBRARY with ctypes. Each `start()` and `stop()` of it gives one profile.
+    LIBRARY is a shared library built from `MARKERS`, which the program loads with ctypes. The code
+    between each call of its `start()` and the next `stop()` gives one profile.
     """
     if not shutil.which("valgrind"):
         raise Unavailable("valgrind is not installed")

@@ -21,11 +21,11 @@ class Contestant:
     tag: str
     """Two letters that its lock names start with."""
     ours = False
-    """A failed call or a leftover key of this client fails the benchmark."""
+    """True for this project's clients, whose failed calls or leftover keys fail the benchmark."""
     native = False
     """The constructor accepts the options of `redlock_fast.Redlock`."""
     python = True
-    """False for a client in another language, which is no choice for a Python program."""
+    """False for a client in another language, which never counts as the fastest other library."""
     missing = ""
     """Why this interpreter cannot run it, if so."""
     key_prefix = ""
@@ -59,7 +59,7 @@ class Contestant:
         raise NotImplementedError
 
     def run(self, seconds: float, warm_up: int = WARM_UP, *, rate_too: bool = True) -> Result:
-        """One run of about `seconds`."""
+        """Acquire and release locks in this thread for about `seconds`, and return the timings."""
         return measure(
             self.pair,
             seconds,

@@ -25,7 +25,7 @@ from redlock_fast.testing import LocalMaster, LocalMasters
 TEXTBOOK = "textbook C client"
 COALESCING = "coalescing C client"
 TOLERANCE = 0.05
-"""The largest `Comparison.disagreement` of a row that was measured for long enough."""
+"""A client was measured for long enough once two estimates of its relative rate are this close."""
 PROLONG_S = 10
 """Limits the time that a noisy machine adds to each comparison; see `prolong`."""
 
@@ -49,9 +49,9 @@ class Comparison:
     peers: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """For each row of another Python library, the name of that library."""
     usual: str = ""
-    """The row of the library that a reader probably has."""
+    """The row of the most common alternative: redis-py on one server, redlock-py on several."""
     prolonged: Comparison | None = None
-    """With more rounds: only our rows, the usual library and the fastest peer."""
+    """The same comparison with more rounds, of only our clients, `usual` and the fastest peer."""
 
     def values(self, name: str, field: str = "pairs_per_s") -> list[float]:
         return [getattr(result, field) for result in self.results[name]]
@@ -84,9 +84,10 @@ class Comparison:
         return max(self.peers, key=self.median)
 
     def disagreement(self, name: str) -> float:
-        """How far two estimates of a row's ratio to a peer differ, as a share, at the worst peer.
+        """Measure the noise in the rate of row `name` relative to the other libraries.
 
-        One is the median of each round's ratio, and the other the quotient of the median rates.
+        That ratio is estimated twice: as the median of each round's ratio, and as the ratio of the
+        median rates. Returns the largest relative difference of the two, over all libraries.
         """
         estimates = [
             (statistics.median(self.ratio(name, peer)), self.median(name) / self.median(peer))
@@ -127,10 +128,10 @@ def interleave(
 def prolong(
     found: Comparison, runs: Mapping[str, Run], ours: Sequence[str], effort: Effort
 ) -> Comparison:
-    """Add rounds for the rows `ours`, the usual library and the fastest peer, and drop the others.
+    """Add rounds for the rows `ours`, `found.usual` and the fastest peer, and drop the others.
 
-    The number of rounds at least doubles. While ratios disagree, it grows up to five times, or
-    until `PROLONG_S` has passed.
+    The number of rounds at least doubles. While the noise (`disagreement`) exceeds `TOLERANCE`, it
+    grows to at most five times the original, or until `PROLONG_S` has passed.
     """
     peers = {name: found.peers[name] for name in (found.usual, found.best_peer())}
     runs = {name: runs[name] for name in (*ours, *peers)}
@@ -146,7 +147,10 @@ def prolong(
 
 
 def metered(server: LocalMaster, run: Run, seconds: float) -> Result:
-    """Add the server's costs to a run. Its SETs count the pairs, including the warm-up."""
+    """Call `run`, and add the server's CPU time and socket reads per lock to its result.
+
+    Those totals include the warm-up, so the number of locks is taken from the server's SET count.
+    """
     before = usage(server)
     result = run(seconds)
     used = usage(server) - before
@@ -171,7 +175,8 @@ def compare(
     Args:
         floor: the batch size of the C clients, or None to leave them out.
         urls: where the clients connect, if not directly to all `servers`.
-        usual: as in `Comparison`. If it is given, the result has `prolonged`.
+        usual: the row of the most common other library. If given, that row, ours and the fastest
+            peer get more rounds, which are returned in the result's `prolonged`.
     """
     urls = urls or servers.urls
     runs: dict[str, Run] = {}

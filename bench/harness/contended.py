@@ -129,7 +129,7 @@ def contend(
 
     Args:
         where: the worker's first argument, which names the servers.
-        peers: as in `Comparison`.
+        peers: maps the worker's name for each other library to its name in the report.
     """
     results: dict[str, list[Any]] = {name: [] for name in (OURS, *peers)}
     runs = [name for i in range(effort.rounds) for name in list(results)[:: -1 if i % 2 else 1]]

@@ -52,7 +52,7 @@ class Fault:
 
 
 def recover(contestant: Contestant, master: Any, calls: int = 50) -> None:
-    """Make pairs until the client is healthy again.
+    """Call `pair`, an acquire and a release, until the client is healthy again.
 
     That takes `calls` successful pairs in a row. If the client counts replies, every master must
     also have answered them. Only the last pair's replies may be outstanding, since the next call

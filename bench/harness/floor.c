@@ -11,7 +11,7 @@
  * textbook: one EVALSHA per key. coalescing: one per CHUNK keys, with a token and a result for each key.
  *
  * stdout: pairs_per_s p50_us p99_us cpu_us_per_pair      (p50, p99: one batch of pairs; cpu: user + system, this process)
- * stderr: owed REPLIES                                   (outstanding when the clock stopped; many inflate the rate)
+ * stderr: owed REPLIES                                   (unread at the end; if many, the slower servers fell behind)
  *
  * `-` for SECONDS is for pytest-benchmark. For each number on stdin, the program runs that many batches, and prints
  * the seconds of each on a line. It exits at the end of stdin.
@@ -39,11 +39,11 @@
 #define WARM_UP 30
 #define POLL_MS 5000
 #define COMMAND_MAX 256 /* one encoded command, with room to spare */
-#define KEY_LEN 18      /* fl:PPPPPPP:KKKKKKK; measure.py makes keys of the same length */
+#define KEY_LEN 18      /* "fl:PID:COUNTER" with 7 digits each; measure.py makes keys of the same length */
 #define TOKEN "0123456789abcdef0123456789abcdef01234567"
 #define LUA "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end"
 #define CHUNK 100
-/* The results are the digits of a status reply, so that this reply is one line too. */
+/* Releases many keys. It replies with one line, a digit for each key, because this client counts lines as replies. */
 #define LUA_MANY                                                                                   \
     "local v,d,r,n=redis.call('mget',unpack(KEYS)),{},{},0 "                                       \
     "for i=1,#KEYS do if v[i]==ARGV[i] then n=n+1 d[n]=KEYS[i] r[i]='1' else r[i]='0' end end "    \

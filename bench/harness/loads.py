@@ -23,7 +23,7 @@ Load: TypeAlias = Callable[[Contestant, float], Result]
 START_S = 0.05
 """Seconds for all callers to start, before the measurement begins."""
 SLOW_S = 5.0
-"""A measurement is extended up to this many seconds, until it has as many pairs as callers."""
+"""The limit in seconds for prolonging a measurement that has fewer completed pairs than callers."""
 JOIN_S = 60.0
 """Seconds to wait for a thread to end, before the run fails."""
 
@@ -92,7 +92,10 @@ def computing_thread(rates: list[float]) -> Iterator[None]:
 
 
 def beside_computing_thread(contestant: Contestant, seconds: float) -> Result:
-    """One caller competes with a computing thread for the GIL. The slow pairs need a longer run."""
+    """Measure one caller while a CPU-bound thread competes with it for the GIL.
+
+    That makes each call slow, so the run is three times as long, to collect enough samples.
+    """
     contestant.pair(next(contestant.names))  # connecting would take most of the time
     with computing_thread([]):
         return contestant.run(3 * seconds, warm_up=0, rate_too=False)

@@ -16,7 +16,7 @@ from pathlib import Path
 TTL = 10_000
 """Milliseconds; long enough that no key of a run expires within its run."""
 WARM_UP = 30
-"""The most pairs before a measurement."""
+"""The maximum number of untimed pairs that run before a measurement."""
 SETTLE = 0.02
 """Seconds between two runs, so that late replies of one do not slow the next."""
 
@@ -41,7 +41,7 @@ class Result:
     server_cpu_us: float | None = None
     """CPU time of one server per pair."""
     server_reads: float | None = None
-    """Socket reads of one server per pair; below 2 when commands share a write."""
+    """Socket reads of one server per pair: 2 if each command arrives alone, fewer if pipelined."""
     slowest: float | None = None
     """With several callers: the pairs of the slowest one, divided by the mean of all."""
 
@@ -56,7 +56,7 @@ BLOCK = 16
 
 
 class Names:
-    """Generates unique lock names, `tag:pid:counter`, as long as the keys of floor.c."""
+    """Generates unique lock names, `tag:pid:counter`, of the same length as the C client's."""
 
     counter = itertools.count(1_000_000)
 

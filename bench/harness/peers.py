@@ -13,7 +13,7 @@ SEVERAL_SERVERS = (clients.RedlockPy, clients.Pottery, clients.Glide)
 ONE_SERVER = (clients.Vcache, clients.RedisBlock, clients.PythonRedisLock, *SEVERAL_SERVERS)
 WAITING_TASKS = (aio.AsyncVcache, aio.AsyncRedisLock, aio.AsyncPottery, aio.Aioredlock)
 TASKS = (*WAITING_TASKS, aio.AsyncGlide)
-"""For one server. `WAITING_TASKS` omits the lock on valkey-glide, which cannot wait."""
+"""The asyncio libraries for one server. Those in `WAITING_TASKS` can also wait for a held lock."""
 
 
 def omitted(libraries: Iterable[type[clients.Contestant]]) -> list[Omitted]:

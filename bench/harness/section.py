@@ -52,7 +52,7 @@ class Figure:
     at_least: float | None = None
     at_most: float | None = None
     published: bool = False
-    """Whether it helps users to choose, and so goes on the page. Its target is only printed."""
+    """Whether the result goes on the docs' benchmark page. Targets appear only in the terminal."""
 
     def meets(self, value: float) -> bool:
         """Whether `value` would meet the target."""

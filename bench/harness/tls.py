@@ -25,7 +25,7 @@ FAILED_DOWNLOAD = ROOT / "build/bench/failed-download"
 """Holds the ID of the last run whose download failed, followed by the reason."""
 NEAR_MS = (1,)
 UNEQUAL_MS = (0.5, 1, 2, 3, 5)
-"""Round trips: to one hosted server, and to five in different zones."""
+"""Round-trip times: `NEAR_MS` to one hosted server, `UNEQUAL_MS` to five in different zones."""
 
 
 def certificate(folder: Path) -> tuple[str, str, str]:
@@ -93,7 +93,7 @@ def with_tls(count: int) -> Iterator[tuple[LocalMasters, list[str]]]:
         files = ["--tls-cert-file", cert, "--tls-key-file", key, "--tls-ca-cert-file", ca]
         with (
             LocalMasters(count, server=program, args=[*files, "--tls-auth-clients", "no"]) as found,
-            # redis-py loads the system's authorities for each connection, which prolongs warm-ups.
+            # Trust only our CA, or redis-py would slowly load the system's CAs for each connection.
             patch.dict(os.environ, SSL_CERT_FILE=ca),
         ):
             ports = map(open_tls_port, found)

@@ -19,7 +19,7 @@ const WAIT = 5_000;
 const CLIENTS = {
   "node-redlock"(masters) {
     const once = new Redlock(masters, { retryCount: 0 });
-    const waiting = new Redlock(masters, { retryCount: WAIT / 200 }); // its default pause
+    const waiting = new Redlock(masters, { retryCount: WAIT / 200 }); // it retries every 200 ms
     return async (name, wait) => {
       const lock = await (wait ? waiting : once).lock(name, TTL);
       return () => lock.unlock();

@@ -36,9 +36,10 @@ COLUMNS = {
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of one run. `cpu_us` and `commands` are the server's, per hold.
+    """The result of one run. `cpu_us` and `commands` are the server's, per granted lock.
 
-    `cycles` is the longest wait, divided by the time in which every process could hold once.
+    `cycles` is the longest wait, divided by the time for all processes to hold the lock once. A
+    perfectly fair queue gives about 1.
     """
 
     rate: float

@@ -95,7 +95,8 @@ def run(effort: Effort) -> Iterator[Item]:
             ratio = measure(original.name, original, *case)
             if target := TARGETS.get(original):
                 yield Figure(f"{original.name}: ratio", ratio, at_least=target)
-        sentry_sdk.init(dsn="")  # patches redis-py for good, and sends nothing
+        # Sentry instruments redis-py until the process ends. With an empty DSN, it sends nothing.
+        sentry_sdk.init(dsn="")
         for bypass in False, True:
             compat.bypass_tracers = bypass
             for original, *case in CASES:

@@ -29,7 +29,7 @@ README = "one, TLS, 1 ms away"
 
 
 def row(label: str, found: Comparison, field: str = "pairs_per_s") -> list[Any]:
-    """Our median, and the best peer with its median. Times become ms."""
+    """A table row: label, our median, the best other library and its median. Times are in ms."""
     is_time = field.endswith("_us")
     best = (min if is_time else max)(found.peers, key=lambda name: found.median(name, field))
     ours, theirs = (found.median(name, field) / (1000 if is_time else 1) for name in (OURS, best))
@@ -57,7 +57,7 @@ def run(effort: Effort) -> Iterator[Item]:
 
     with hosted() as (servers, urls):
         version = server_version(servers[0])
-        # These two fork, so they come before any peer has started its native threads.
+        # `mixed` and `hot` fork, which is unsafe once other libraries have started threads.
         longer = replace(effort, seconds=4 * effort.seconds)
         mixed = with_many_names(urls[0], longer)
         hot = contend(one_name, 8, urls[0], longer.brief, {PEER: PythonRedisLock.name})

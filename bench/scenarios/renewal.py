@@ -26,7 +26,8 @@ async def result(value: Any) -> Any:
 
 
 async def measure(label: str, client: Any, effort: Effort) -> list[Figure]:
-    # A shorter run holds fewer locks with a shorter TTL, for the same renewals per second.
+    # Seconds between a lock's renewals, which is a third of its ttl: 10 in a full run. The number
+    # of locks scales with it, so that a quick run also has 10,000 renewals per second.
     interval = 50 * effort.seconds
     count = 100 if effort.smoke else round(10_000 * interval)
     names, locks = Names("rn"), []

@@ -29,7 +29,8 @@ def run(effort: Effort) -> Iterator[Item]:
     ):
         version = server_version(servers[0])
         runs = {plain.name: plain.run, f"{plain.name}, TLS": secure.run}
-        with suppress(subprocess.CalledProcessError):  # without OpenSSL's headers
+        # Leave out the C client if it does not compile, as when OpenSSL's headers are missing.
+        with suppress(subprocess.CalledProcessError):
             build_floor(True)
             runs[TEXTBOOK] = partial(run_floor, servers.urls)
             runs[f"{TEXTBOOK}, TLS"] = partial(run_floor, urls, over_tls=True)

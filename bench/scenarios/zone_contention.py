@@ -95,7 +95,8 @@ def run(effort: Effort) -> Iterator[Item]:
         delayed(servers.urls, ROUND_TRIP_MS, outward=0.5) as far,
     ):
         found = compare(servers.urls, far, longer, PEERS)
-        # The peers have no socket timeout by default, so they would wait for that server.
+        # Measure only our client with a paused server. The other libraries have no socket timeout
+        # by default, so they would hang.
         servers.pause(ZONES - 1)
         hung = compare(servers.urls, far, longer, {})
         servers.resume(ZONES - 1)

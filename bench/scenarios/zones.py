@@ -23,7 +23,7 @@ def run(effort: Effort) -> Iterator[Item]:
     rows = [Row(client) for client in (WaitingBlock, CompatRedlockPy, *peers.SEVERAL_SERVERS)]
     with hosted(UNEQUAL_MS) as (servers, urls):
         found = compare(servers, rows, effort.brief, floor=None, urls=urls, usual=RedlockPy.name)
-    # A round has too few locks for percentiles.
+    # The table has no latency percentiles, because each measurement takes too few locks for them.
     cells = [[name, found.values(name), found.median(name, "cpu_us")] for name in found.results]
     yield Table(["One thread", "Locks/s", "CPU (µs)"], cells)
     yield from found.prolonged.headline(WaitingBlock.name, README, "one thread")

@@ -33,7 +33,7 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """The tests of the tools measure nothing, so they run with --benchmark-disable or by name."""
+    """Skip test_tools.py, which has no benchmarks, unless it is named or timing is disabled."""
     if collection_path.name == "test_tools.py" and not config.option.benchmark_disable:
         return True
     return None
@@ -46,7 +46,10 @@ def pytest_collection_modifyitems(config, items):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_benchmark_generate_machine_info():
-    """What must be equal for --benchmark-compare. The default includes the CPU's current clock."""
+    """Describe the machine. --benchmark-compare warns if this differs from the saved run's.
+
+    The default description includes the CPU's current frequency, which changes between runs.
+    """
     facts = machine.describe()
     return {name: facts[name] for name in ("Machine", "Python", "Server")}
 
@@ -62,7 +65,8 @@ def pytest_benchmark_group_stats(config, benchmarks):
     return (yield)
 
 
-@pytest.hookimpl(tryfirst=True)  # --benchmark-compare-fail ends the summary
+# Print before pytest-benchmark's own hook, which raises if --benchmark-compare-fail is triggered.
+@pytest.hookimpl(tryfirst=True)
 def pytest_terminal_summary(terminalreporter, config):
     if RESULTS in config.stash:
         terminalreporter.write_line(comparison.table(config.stash[RESULTS]))

@@ -150,7 +150,8 @@ def measure(benchmark, setup, library, run, width=1, *, peer=False, now=time.per
 
     clock.now, clock.locks = now, width * count
     benchmark.pedantic(one_round, rounds=ROUNDS, warmup_rounds=1)
-    # Pottery now and then misses a free lock. The table says so, and counts the call in its favour.
+    # Only pottery may fail: it sometimes refuses a free lock. Such calls still count towards its
+    # rate, and the table shows their number.
     assert not info["failed"] or library.startswith(Pottery.name)
 
 
@@ -170,7 +171,8 @@ def in_threads(client, callers, pool):
     barrier = threading.Barrier(callers)
 
     def work(count):
-        barrier.wait(PATIENCE_S)  # so that no thread takes two shares
+        # Keep this thread busy until all have started, so that each job gets a thread of its own.
+        barrier.wait(PATIENCE_S)
         return pairs(client, count)
 
     return lambda count: sum(pool.map(work, [count] * callers, timeout=PATIENCE_S))
@@ -262,7 +264,10 @@ def test_c_client(benchmark, servers, where, size, library):
 @pytest.mark.parametrize("library", [WaitingBlock, Pottery], ids=lambda library: library.name)
 @pytest.mark.parametrize(("kind", "state"), [("pause", "paused"), ("kill", "killed")])
 def test_fault(benchmark, connect, masters, kind, state, library):
-    """The first calls after the fault are not timed. redlock-py would block or raise."""
+    """Measure the rate with one server down, after the client has had time to notice.
+
+    redlock-py is left out, because it would block or raise.
+    """
     client = connect(library, masters.urls[:5])
     client.run(0.05)
     fault = faults.Fault(masters[0], kind)

@@ -104,7 +104,8 @@ def test_the_comparison_reports_locks_per_second_and_the_change_from_a_saved_run
     for option in ("--benchmark-autosave", "--benchmark-compare"):
         output = subprocess.check_output([*command, option], cwd=ROOT, env=environment, text=True)
     (result,) = json.loads((tmp_path / "run").read_text())["benchmarks"]
-    assert result["stats"]["ops"] > 5 / ROUND_S  # not rounds per second
+    # `ops` must count locks. If it counted timed rounds, it would be about 1 / ROUND_S.
+    assert result["stats"]["ops"] > 5 / ROUND_S
     rate = page.cell(result["stats"]["ops"])
     assert re.search(rf"drop-in for redis-py Lock +{rate} +\d+% +[+-]\d+%\n", output)
 
@@ -199,7 +200,8 @@ def offline(tmp_path):
     shutil.copy(readme.README, tmp_path)
     scripts = {
         "apt-get": f"echo >>'{tmp_path}/attempts'; echo no network >&2; exit 100",
-        "valkey-server": f"exec '{find_server()}' \"$@\"",  # a script has no OpenSSL symbols
+        # The benchmarks detect TLS by OpenSSL symbols in the server's file. This wrapper has none.
+        "valkey-server": f"exec '{find_server()}' \"$@\"",
     }
     for name, script in scripts.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
@@ -274,7 +276,8 @@ def test_the_batching_c_client_deletes_every_key_with_one_script_per_chunk():
     with LocalMasters(1) as servers:
         FloorClock(servers.urls, 250, "coalescing").close()
         assert servers[0].keys() == []
-        # One key for its self-check, then three batches to warm up.
+        # The client checks one key, then warms up with 3 batches: 1 + 3 * 250 SETs. A script
+        # releases up to 100 keys, so a batch needs 3: 1 + 3 * 3 EVALSHAs.
         assert info(servers[0])["cmdstat_set"].startswith("calls=751,")
         assert info(servers[0])["cmdstat_evalsha"].startswith("calls=10,")
 

@@ -1,4 +1,4 @@
-"""Drive either facade from a synchronous test, with any number of concurrent callers.
+"""Drive the sync or the asyncio client from a synchronous test, with concurrent callers.
 
 Unlike `support.bridge`, this hands out the real clients and locks, and runs each with-block from
 entry to exit in one thread or task, as programs do.

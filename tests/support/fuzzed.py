@@ -53,7 +53,8 @@ MASTERS = parse_masters(
 )
 SAY_OK = {b"SET", b"AUTH", b"SELECT", b"SETNAME"}  # the answer to other commands is :1
 
-# For each kind of round: its command, the replies that vote yes, and the replies that vote no.
+# For each operation: the command or script that it sends, the replies that count as a master's yes,
+# and those that count as its no.
 VOTES = {
     ACQUIRE: ("SET", {OK}, {NIL}),
     EXTEND: ("extend", {OURS}, {FOREIGN, MISSING}),
@@ -147,7 +148,7 @@ class Play:
             talk.look()
 
     def start(self, kind: int, items: int = 1) -> None:
-        """Start a round of this kind for `items` keys."""
+        """Start a round: one operation, such as ACQUIRE, on all masters and for `items` keys."""
         tokens = [self.new_token() + b":%d" % j for j in range(items)]
         ttl_ms = 1000 if kind in (ACQUIRE, EXTEND) else -1
         self.rounds.append(Round(kind, 3, [b"k%d" % j for j in range(items)], tokens, ttl_ms))
@@ -155,7 +156,7 @@ class Play:
         self.engine.start(self.rounds[-1], self.now)
 
     def renew(self) -> None:
-        """Have the native renewer send a renewal.
+        """Have the native renewer, a thread that renews locks without the GIL, send a renewal.
 
         This is limited to three per input, because each starts a thread, which can be slow.
         """
@@ -192,7 +193,7 @@ class Play:
         self.spare = not self.spare
 
     def repeat(self) -> None:
-        """Repeat the queued bytes to about 70 kB, which exceeds the limit for a reply line."""
+        """Repeat the queued bytes to about 70 kB, above the 64 KiB limit for a reply line."""
         if self.talk:
             self.talk.next *= 70_000 // max(len(self.talk.next), 1)
 

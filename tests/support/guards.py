@@ -78,7 +78,8 @@ class Watchdog:
         faulthandler.dump_traceback_later(last_s, file=self._stderr, exit=True)
 
     def _watch(self, older_children):
-        # No polling: if this thread asked for the GIL during a fork in C, the child would hang.
+        # Sleep until the deadline instead of polling. Each wake-up requests the GIL, and if C code
+        # forks at that moment, the child hangs trying to hand the GIL to this missing thread.
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         while (left_s := self._deadline - time.monotonic()) > 0:
             if self._ended.wait(left_s):

@@ -37,7 +37,7 @@ MakeClient = Callable[..., Redlock]  # the type of the fixture `make_client`
 SLACK_MS = 600
 # `master_timeout` of clients that meet hung masters, in ms.
 SHORT_TIMEOUT_MS = 150
-# A long `master_timeout`, for tests whose subject needs a fixed limit that a stall does not reach.
+# A `master_timeout` in ms for tests that need a fixed one, long enough for a busy machine.
 PATIENT = 1000
 
 HOUR = 3_600_000
@@ -109,7 +109,7 @@ def names(text: str) -> frozenset[str]:
 
 
 def with_scripts_loaded(masters: LocalMasters) -> LocalMasters:
-    """Preload the release, extend and look scripts, as on servers that a client has used.
+    """Preload the scripts that release, extend and query a lock, as on a server in use.
 
     Each command then takes one round trip. Separate tests cover a master that lacks a script (for
     example, C12 and C59 in tests/cases.md).
@@ -137,7 +137,7 @@ def keys_of(masters: Iterable[LocalMaster]) -> list[list[bytes]]:
 
 
 def are_clean(masters: Iterable[LocalMaster]) -> bool:
-    """Return whether the reachable masters have no keys except the quarantine's own."""
+    """Return whether the reachable masters have no keys except the library's own bookkeeping."""
     return all(key.startswith(b"redlock_fast:") for keys in keys_of(masters) for key in keys)
 
 

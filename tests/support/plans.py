@@ -1,4 +1,8 @@
-"""A session without threads or an event loop, for tests that run its plans themselves."""
+"""Helpers to run the locking logic without threads or an event loop.
+
+That logic consists of plans: generators that yield commands to send (rounds) and waits. A driver
+normally performs these steps. Here the test does.
+"""
 
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.plan import Driver

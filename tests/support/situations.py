@@ -1,4 +1,4 @@
-"""Helpers that set up and inspect a `World`, for the tests of plans."""
+"""Helpers that set up and inspect a `World`: a client with simulated masters and clock."""
 
 from __future__ import annotations
 

@@ -39,9 +39,9 @@ def changed_sources(root: Path, package: Path, environment: Path) -> list[Path]:
     built = list(package.rglob(f"*{EXTENSION_SUFFIXES[0]}"))
     if not built:
         return []
-    # `make setup` may find nothing to compile, as for a .pxi that no module includes yet, so its
-    # stamp file counts as a build too. The stamp also applies to the copies of the tree in build/,
-    # which preserve the sources' modification times.
+    # `make setup` touches this stamp file, which counts as a build too. Otherwise a changed file
+    # that needs no compiling, such as an unused .pxi, would look stale forever. The stamp is also
+    # valid for copies of the tree under build/, which keep the sources' modification times.
     stamp = environment / "built"
     if root.is_relative_to(environment.parent) and stamp.exists():
         built.append(stamp)

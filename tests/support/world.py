@@ -2,7 +2,10 @@
 
 There are no sockets or sleeps. Time is an integer of nanoseconds that advances only during waits,
 so tests can check timing rules exactly. `World` delivers bytes and advances the clock, one event at
-a time. The production engine does everything else.
+a time. The production code does everything else.
+
+The engine is the client's protocol state machine, which does no I/O. A round is one command to all
+masters, with their replies. A plan is a generator of locking logic that yields rounds and waits.
 """
 
 from __future__ import annotations
@@ -176,8 +179,8 @@ def make_engine(
     return Engine(options, timeouts or Timeouts.fixed(patience_ms, connect_ms), jitter, quarantine)
 
 
-# These functions let a test act as the reactor. `i` is a master's index, and `spare` selects that
-# master's spare connection instead of its main one.
+# These functions let a test do the engine's I/O. `i` is a master's index. `spare` selects the
+# second connection that the client opens while a master's main one is silent.
 
 
 def due(engine: Engine, now: int, spare: bool = False) -> int:
@@ -287,7 +290,10 @@ def ready_engine(n: int = 1, **keywords: Any) -> Engine:
 
 
 def end_lingering(engine: Engine, now: int = T0) -> None:
-    """Use up the one-time wait for unconnected masters, so that later rounds do not wait."""
+    """Keep later rounds from waiting for masters that are still connecting.
+
+    The engine waits 50 ms for such a master, but only once. A backdated round uses up that wait.
+    """
     round = set_round(engine.n, b"earlier")
     engine.start(round, now - 50 * MS)
     assert round.is_connecting
@@ -580,7 +586,8 @@ class Master:
             if entry != me and entry not in old.eligible():
                 self.publish(key + b":" + entry[15:39] + scripts.CHANNEL, entry)
                 second = min((each for each in new if each > entry), default=b"")
-                # Entries that want early attempts are marked with queue_scripts.EARLY.
+                # A client whose ID starts with "eeee" (queue_scripts.EARLY) is also notified when
+                # it is second in line behind a writer, whose entry ends in "1".
                 if entry[-1:] == b"1" and second[15:].startswith(b"eeee"):
                     self.publish(key + b":" + second[15:39] + scripts.CHANNEL, b"second " + second)
         if name == "leave":
@@ -610,7 +617,10 @@ class Master:
         return OK if name == "share" else OURS
 
     def greet(self, words: list[bytes], now: int) -> bytes:
-        """Emulate the handshake script, which starts a quarantine after a restart or failover."""
+        """Emulate the script that a client with `quarantine=True` runs on each new connection.
+
+        If it detects a restart or failover, it sets a key that blocks all grants until it expires.
+        """
         run, quarantine, count, history, run_id, max_ttl, ms, count_from, replid = words
         known = self.get(run, now) == run_id + b" " + max_ttl
         if replid:
@@ -641,7 +651,7 @@ def interrupt(engine: Engine, round: Round) -> None:
 
 
 def finish_ended(engine, step):
-    """Finish the ended rounds of an `AnyRound`, as the drivers do after waiting for it."""
+    """Finish and remove the ended rounds of `step`, a wait for any of several rounds."""
     step.notified = False
     for round in [round for round in step.open if round.ended]:
         assert sum(round.votes()) <= engine.n, "a master votes twice"
@@ -657,7 +667,8 @@ class World:
         jitter: the value to use for every random jitter, or an iterator of such values.
         now: when it starts, in ns.
         ready: connect before anything happens.
-        quarantine: see `Engine`.
+        quarantine: makes restarted masters grant nothing for a while. Holds the longest ttl, that
+            duration in ms, and the fencing counter's value afterwards.
     """
 
     def __init__(
@@ -895,7 +906,8 @@ class World:
         self.engine.tick(self.now)
         for i in range(self.n):
             if due(self.engine, self.now, spare=True) >> i & 1:
-                # Here, spares never finish connecting.
+                # The engine wants a second connection to a silent master. `World` models only one
+                # for each master, so this one never finishes connecting.
                 begin_dial(self.engine, i, self.now, spare=True)
         wanted = due(self.engine, self.now)
         for i, master in enumerate(self.masters):

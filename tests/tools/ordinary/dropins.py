@@ -1,4 +1,7 @@
-"""Argument values and scenarios for the drop-ins, on the fast path and the direct path.
+"""Argument values and scenarios for the drop-ins, on both of their paths.
+
+On the fast path, a drop-in uses this library's connections. On the direct path, which a subclassed
+redis-py client forces, it sends its commands through that client.
 
 Scenarios always pass their servers, because the default would use any Redis on localhost.
 """
@@ -398,7 +401,8 @@ AIOREDLOCK = both_paths(
     "aioredlock",
     {
         "redis_connections": (*v.CLIENTS, v.URLS, v.DICTS, PAIRS),
-        "retry_count": (1, 2, 20),  # 20 retries at the longest delay stay below run.HANG_S
+        # 20 retries of up to 1 s each end before the 30 s after which a case counts as hung.
+        "retry_count": (1, 2, 20),
         "retry_delay_min": (0.001, 0.2),
         "retry_delay_max": (0.2, 1),
         "internal_lock_timeout": TTLS,

@@ -1,4 +1,4 @@
-"""Values and scenarios for the thread and asyncio facades."""
+"""Argument values and scenarios for the sync and the asyncio `Redlock`."""
 
 import enum
 import math
@@ -80,7 +80,7 @@ async def connect(t):
     t.stack.callback(expect, t.losses, [], "what on_lost was told")
     client = await t.enter(t.start("Redlock"))
     if chosen.get("wait") in range(1, 1000):
-        await result(client.connect())  # as the manual advises for a short wait
+        await result(client.connect())  # or connecting could use up this short wait
     return client
 
 

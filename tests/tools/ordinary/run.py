@@ -8,7 +8,8 @@
 It tests whichever build is importable. A case is named api/scenario/call/style/state. Two more
 results are "gaps", for members and parameters without cases, and "background", for errors outside
 the calls. A case with a limit of a few seconds or less can miss it on a busy machine: it then runs
-again alone, and is listed if it passes. Two holders, hangs and Python's own errors always count.
+again alone, and is listed if it passes. Two holders, a hang, a warning or a built-in exception such
+as TypeError fail a case without that second chance.
 """
 
 import argparse

@@ -6,11 +6,17 @@ import importlib
 
 from generate import Made
 
-# Durations in ms, chosen to fall between the library's internal thresholds: 5 ms (the shortest
-# pause), 50 ms (a slow server, a client's turn), 100 ms (a tick), 500 and 600 ms (a short wait, the
-# refresh of a queue entry), 1 s (a poll), 2 s (a silent server), 5 s (a drop-in's reply timeout),
-# 10 s (the default ttl), 60 s (a long wait), an hour (the longest timer), and 10**9 and 2**32 (C
-# integers).
+# Durations in ms, chosen to fall between the values at which the library's behaviour may change:
+#   5 ms          the shortest pause between attempts
+#   50 ms         a reply counts as overdue; a client's waiters must let other clients have a turn
+#   100 ms        a waiting thread checks for signals
+#   500, 600 ms   a stall counts as an outage; a waiter refreshes its entry in the servers' queue
+#   1 s           a waiter polls
+#   2 s, 5 s      the reply timeouts of `Redlock` and of a drop-in
+#   10 s          the default ttl
+#   60 s          a wait is logged as long
+#   1 hour        the longest timer
+#   10**9, 2**32  C integers could overflow
 WAITS = (0, 1, 30, 70, 300, 700, 1500, 4500, 5500, 30_000, 90_000, 4_000_000, 5_000_000_000)
 TTLS = (30_000, 1000, 4500, 5500, 90_000, 4_000_000, 5_000_000_000)
 SHORT_TTL = 450

@@ -66,7 +66,8 @@ def differences(old, new):
             example = new["examples"].get(f"{phase}/{RATIOS.get(figure, [figure])[0]}")
             text = f"{shown(figure, now)} (old: {shown(figure, before)})"
             found[f"{phase}: {figure}"] = f"{text}, such as {example}" if example else text
-    for what, texts in new["untruths"].items():  # these count whatever the old build logs
+    # Wrong or missing log records count even if the old build has them too.
+    for what, texts in new["untruths"].items():
         before = len(old["untruths"].get(what, ()))
         found[f"log: {what}"] = f"{len(texts)} (old: {before}), such as {texts[0]}"
     return found

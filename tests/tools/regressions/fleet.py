@@ -47,7 +47,8 @@ PHASES = {
     "dead": 5,
     "back": CALM_S + 1,
 }
-HUNG_PHASES = {"hung": 5, "resumed": 3}  # only for scenes with a quorum of other servers
+# Extra phases for setups with three servers, where a quorum remains while one hangs.
+HUNG_PHASES = {"hung": 5, "resumed": 3}
 PAUSES, PAUSE_S = 4, 0.3
 SLOW_S = 0.025  # an uncontended acquire is slow if it exceeds a quorum's round trip by this much
 LONGEST_DELAY_S = 0.1  # delays are capped at this, so that one stall cannot dominate the mean
@@ -174,7 +175,7 @@ class Few(Zones):
 
 
 class Jobs(Scene):
-    """Two clients in near zones try one name at the same moment, which splits the votes."""
+    """Two clients try one name at the same moment, so each wins the server in its own zone."""
 
     round_trips_ms = ((0, 4, 4), (4, 0, 4), (4, 4, 0))
     phases = MappingProxyType({"start": 2, "healthy": 3, **HUNG_PHASES})
@@ -226,8 +227,8 @@ def wait_for_other_build():
 
 class Fleet(Soak):
     processes = 2
-    # Shorter stalls excuse no logged failure: with the default ttl, only a far longer silence may
-    # be logged.
+    # Only a stall of the machine longer than this excuses logging a healthy master as failing. With
+    # the default ttl, clients must tolerate a much longer silence before they log it.
     stall_s = 0.5
 
     def __init__(self, scene, library):
@@ -310,8 +311,8 @@ class Fleet(Soak):
                 for host, start, end in self.topology.outages
                 if record.master.startswith(host) and start <= record.at <= end
             }
-            # This warning is limited to one per minute, so its phase would depend on earlier
-            # stalls. Always count it in the final phase.
+            # The library logs the warning below at most once a minute, so the phase in which it
+            # appears depends on chance. Always count it in the final phase.
             is_limited = record.text.startswith("released, but not confirmed")
             if due <= logged:
                 self.add(math.inf if is_limited else record.at, "warnings", record.text)

@@ -1,4 +1,4 @@
-"""A client process of the fleet: the soak's workers, with default settings and with the drop-ins.
+"""A process that `fleet.py` starts to run many clients: default `Redlock`s, and drop-ins.
 
 It imports the build under test, locks until stdin is closed, and then writes a report.
 """

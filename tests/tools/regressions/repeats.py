@@ -21,11 +21,13 @@ def is_clear(new, old, runs):
 
 
 def repeat_case(run_old, run_new, certain=(), unexcused=set):
-    """Repeat a case on both builds to see if the new one is worse. Return (outcome, findings).
+    """Repeat a case on both builds to see if the new one is worse. Return (outcome, report lines).
 
-    A problem whose kind is in `certain` is a regression at once, unless the old build has it too.
-    The findings describe the problems that have become more frequent, and those that
-    `unexcused(kinds)` returns.
+    Args:
+        run_old, run_new: run the case once, and return {kind of problem: description}.
+        certain: kinds that are a regression even once, unless the old build shows them too.
+        unexcused: given the kinds that are no more frequent on the new build, returns those to
+            report anyway.
     """
     new, old, texts = Counter(), Counter(), {}
     for runs in range(1, MOST_RUNS + 1):

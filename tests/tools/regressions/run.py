@@ -51,9 +51,10 @@ SCENES = ("zones", "proxy")  # the fleet scenes that run concurrently
 OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
 BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
 LAST_CASE_S = 20  # no case starts when less than this remains of the time budget
-# The entries of `judge.failures` that are compared even if the faults excuse them. The keys are
-# their names here, which must not clash with those of `judge.verdicts`. Other callers' failures are
-# left out, because whether a fault hits them depends on how long the call under test took.
+# Failures that the builds are compared on, even if the injected faults excuse them: of the call
+# under test ("subject"), of a second held lock ("bystander"), and leftover keys. Other callers are
+# left out, because whether a fault hits them depends on timing. Each value is a key of
+# `judge.failures`; "key-left" is renamed, because `judge.verdicts` uses that name too.
 EXCUSABLE = {"subject": "subject", "bystander": "bystander", "any key left": "key-left"}
 
 
@@ -81,7 +82,10 @@ def is_basic(case):
 
 
 def sample(cases, seed):
-    """Return the basic cases, each with one of the facades, and an iterator over the others."""
+    """Return the cases that always run, and an iterator over the others without a heavy load.
+
+    The former are the `is_basic` cases, each with either threads or asyncio, not both.
+    """
     chosen = {}
     for case in spread([case for case in cases if is_basic(case)], seed):
         chosen.setdefault(case._replace(caller=None), case)
@@ -101,8 +105,8 @@ def problems(stage, case, library):
 def unexcused(stage, case, kinds):
     """Return the `kinds` of problems that would fail `make sweep`.
 
-    It accepts those in EXCUSABLE. If none of the rest breaks a documented promise, it also accepts
-    those that redis-py's `Lock` shows in the same case.
+    Kinds in EXCUSABLE never do. If no other kind breaks a documented promise, the case is also run
+    with redis-py's `Lock`, and the problems that it shares are dropped.
     """
     verdicts = set(kinds) - set(EXCUSABLE)
     if verdicts and all(judge.needs_reference(case, kind) for kind in verdicts):
@@ -156,7 +160,8 @@ class Comparison:
 
         old, new = run_both()
         first = differences(old, new)
-        # Rerun only the differing cases if possible. Results such as "background" need a full run.
+        # Rerun only the differing cases if possible. A result without "/" in its name, such as
+        # "background" for errors in other threads, covers the whole run and cannot be selected.
         can_select = len(first) < 1000 and all("/" in name and name in new for name in first)
         again = differences(*run_both(list(first) if can_select else ())) if first else {}
         worse, alike = first | again, defaultdict(list)

@@ -9,7 +9,9 @@ import math
 import time
 from typing import NamedTuple
 
-NOTICE_S = 2.5  # how long an active client may take to notice a change: its backoff, plus a call
+# How long an active client may take to notice that a master has failed or recovered: its pause
+# before reconnecting, plus the time until its next call.
+NOTICE_S = 2.5
 # After repeated failures, a master must stay healthy this long to be logged as recovered.
 STABLE_S = 10
 FAILED_CALL_S = 1  # the maximum time between a failed call and its log record

@@ -81,7 +81,9 @@ LONGEST_S = TTLS[-1] / 1000
 # machine therefore also excuses a lost lock.
 LATE_S = 0.2
 RECOVERY_S = 5
-REPAIR_S = 1  # time for renewals to reach a recovered master: the longest backoff, plus a handshake
+# How long a client may take to reconnect to a recovered master: its longest pause between attempts
+# (0.5 s), plus a handshake.
+REPAIR_S = 1
 EVERYWHERE_S = 2  # the time limit for an uncontended lock to reach every healthy master
 # In a long run, at least these fractions of the locks and of the keepers' periodic checks must be
 # judged, which means that no fault would have excused a loss.
@@ -188,8 +190,8 @@ def deadline_ns(lock: Any) -> int:
 def repair_start_ns(lock: Any, now: int) -> float:
     """Return the time since which a master must have been healthy to be sure to have the key.
 
-    Such a master got the key at least one ttl before `now`, which matters because a loss shows up
-    to one ttl after its cause. The second ttl allows for the renewals that repair the key.
+    It lies before `now` by the sum of `REPAIR_S` to reconnect, one ttl for renewals to restore the
+    key, and one more ttl because a lock's loss is noticed up to that long after its cause.
     """
     return now - 2 * lock.ttl * 1e6 - REPAIR_S * 1e9
 
@@ -285,7 +287,7 @@ class Crowd:
                 while not (self.stop or lock.lost or time.monotonic() > end):
                     excused = self.is_excused(lock, terms[lock], now_ns(), True)
                     self.board.count(f"keepers' checks {'excused' if excused else 'judged'}")
-                    # The check would block an event loop.
+                    # `check_repair` uses blocking sockets, so it cannot run in an event loop.
                     if self.kind == "threads" and self.votes > 1:
                         await self.check_repair(lock, terms[lock])
                     await self.sleep(LATE_S)
@@ -370,7 +372,7 @@ class Crowd:
 
     @contextlib.asynccontextmanager
     async def entered(self, context: Any) -> AsyncIterator[Any]:
-        """Enter a context of either facade."""
+        """Enter a context manager of the sync or the asyncio client."""
         if self.kind == "threads":
             with context as held:
                 yield held
@@ -753,9 +755,9 @@ class Soak:
 
     def check_growth(self, i: int, memory: Sequence[float], descriptors: Sequence[int]) -> None:
         quarter = len(memory) // 4 + 1
-        # The baseline for descriptors is their maximum during the warm-up, when the subscriber is
-        # connected to every server. A median could miss those connections, because they close when
-        # the subscriber is idle or refused.
+        # The baseline for descriptors is their maximum during the warm-up, when the client also has
+        # a pub/sub connection to every server. A median could miss those connections, because they
+        # close when they are idle or refused.
         for what, early, values in (
             ("MB", statistics.median(memory[quarter : 2 * quarter]), memory),
             ("descriptors", max(descriptors[:WARM_UP_S]), descriptors),

@@ -117,8 +117,8 @@ class Topology:
         i = draw.randrange(len(self.hosts))
         file = Path(self.nodes.directory, self.hosts[i].partition(":")[0])
         file.write_text(draw.choice(["fails", "works"]))
-        # An independent master has only this name, whereas a Sentinel or Cluster client must use
-        # its other seeds.
+        # Only an independent master becomes unreachable. A Sentinel or Cluster client is expected
+        # to use the other hosts in its URL.
         if len(self.urls) > 1:
             self.unreachable = i
         try:
@@ -207,7 +207,7 @@ class Servers(Topology):
 
 
 class Sentinel(Topology):
-    """A Sentinel set without a quarantine, and an unrelated server."""
+    """A primary and its replica under Sentinel, and an unrelated server that must get no locks."""
 
     def start(self, stack: ExitStack) -> None:
         self.servers = stack.enter_context(LocalSentinel(args=DURABLE))

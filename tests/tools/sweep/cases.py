@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from typing import NamedTuple
 
-# These hold a lock, with or without renewal, until every server has its key.
+# Operations that hold a lock, with or without renewal, until every server has its key.
 HOLDS = ("renewed", "unrenewed")
 FIRST_CALLS = ("enter", "try_lock", "short_wait", "wait", *HOLDS)
 # Operations in which the fault hits a background renewal. `loss` first deletes the lock's keys.
@@ -59,9 +59,11 @@ LOADS = {
     "blocked": (("asyncio", "gevent"), ("renewal", "late_detach"), ("one", "distant")),
     # Three more clients want one name at the same instant.
     "rivals": (CALLERS[:3], ("enter",), ("one", *ONE_DOWN)),
-    # The heavy loads, in order: 40 CPU-bound threads, 5,000 concurrent tasks, and 300 clients.
+    # 40 CPU-bound threads share the client.
     "busy": (("threads", "dropin"), ("enter", "renewal"), ("one",)),
+    # 5,000 concurrent tasks share the client.
     "tasks": (("asyncio",), ("enter", "renewal"), ("one",)),
+    # 300 more clients each take a lock once a second.
     "clients": (("threads", "asyncio"), ("enter",), ("one",)),
 }
 FRESH_LOADS = ("alone", "seldom", "beside")
@@ -100,7 +102,7 @@ class Case(NamedTuple):
 
     @property
     def reconnects(self):
-        """Whether a connected client must be made to reconnect, for a fault during connecting."""
+        """Whether to disconnect the client first, because the fault must hit while it connects."""
         return self.state == "warm" and self.faults[0][1] in CONNECTING
 
     @property

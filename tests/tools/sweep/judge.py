@@ -30,7 +30,8 @@ SILENCE = 1.2
 LONGEST_BACKOFF = 0.5
 # An uncontended lock's key must reach every healthy server within this time after the grant.
 REPAIR = 1
-# How far a call may overrun its limit, by load. The threads of "busy" wait long for the GIL.
+# How far a call may overrun its time limit under each heavy load. "busy" has 40 CPU-bound threads,
+# so a caller waits long for the GIL.
 SLACK = {"tasks": 1.5, "clients": 1, "busy": 30}
 LIGHT_SLACK = 0.6
 
@@ -104,7 +105,8 @@ def needs_reference(case, kind):
     That applies where the documentation makes no promise.
     """
     if case.caller == "dropin" and kind in ("failed", "late"):
-        return True  # the drop-in uses redis-py's per-step timeouts and its retries
+        # The drop-in imitates redis-py's timeouts and retries, so it promises no more than that.
+        return True
     beyond = len(case.faults) > 1 or case.load in ("busy", "clients") or case.operation == "os_exit"
     comparable = case.operation == "renewal" or case.operation not in (*NATIVE_ONLY, *HOLDS)
     return beyond and comparable and kind in ("failed", "key-left", "rate")
@@ -143,11 +145,13 @@ def outlasted(trial, start, end, limit, patient):
 
 def must_survive(case):
     """Return whether every call must succeed despite the faults, however short its time limit."""
-    if case.servers in ALL_UP:  # two healthy servers are a quorum, unless waiters split their votes
+    # Faults hit one of three servers, so a quorum remains. But competing waiters may each win one
+    # of the two healthy servers, and then need the third.
+    if case.servers in ALL_UP:
         return not case.waits
     if (case.operation, case.transport) == ("short_wait", "tcp"):
-        # Without TLS, a silent connection is replaced early only to extend a held lock (rule 6 in
-        # docs/design.md).
+        # Without TLS, an acquire replaces a silent connection only after 400 to 600 ms, which is
+        # too late for this 500 ms wait (rule 6 in docs/design.md).
         return False
     is_simple = (case.state, case.load, case.servers) == ("warm", "alone", "one")
     return is_simple and case.faults == (("silence", "idle"),)
@@ -156,7 +160,8 @@ def must_survive(case):
 def repair_limit(trial, server, granted_at):
     """Return how long after the grant the lock's key must be on this server.
 
-    The client retries key repair each time that the lock's age has doubled.
+    The client tries to set a missing key each time that the lock's age has doubled. So it may take
+    twice as long as the server took to recover.
     """
     healthy_at = granted_at
     for strike in trial.path.strikes if server == 0 else ():
@@ -167,7 +172,11 @@ def repair_limit(trial, server, granted_at):
 
 
 def may_stay_partial(case):
-    """Return whether limits.md (on a bare majority) allows the faulty server to lack the key."""
+    """Return whether the faulty server may lack the key, as docs/reference/limits.md allows.
+
+    A SET that was lost with its connection is made up for only by an extension, and a silently
+    dropped handshake delays the key by about 20 s.
+    """
     if case.operation == "unrenewed" and any(fault in CUTS for fault, _ in case.faults):
         return True
     return any(fault == "silence" and moment in CONNECTING for fault, moment in case.faults)
@@ -206,7 +215,8 @@ def holders(trial):
 def lost_a_renewal(trial, name):
     """Return whether a renewal was lost in transit, and so might still shorten the key's ttl.
 
-    Behind this proxy, the client has to assume that it will (rule 7 in docs/design.md).
+    Behind a proxy, the client cannot rule that out with CLIENT KILL. So `remaining()` rightly stays
+    within the renewal's ttl, even after a longer extension (rule 7 in docs/design.md).
     """
     key = re.escape(trial.path.key.replace(b"subject", name.encode()))
     renewal = re.compile(rb"%s\r\n\$40\r\n\w+\r\n\$\d\r\n(3000|10000)\r\n" % key)
@@ -232,7 +242,8 @@ def outcomes(trial):
             good = good or call["end"] - call["start"] >= 0.9 * limit
         if not good:
             yield "lost" if call["what"] == "hold" else "failed", describe(trial, call)
-    # A stall of the machine can fail a wait of a few milliseconds, but not one in five.
+    # `hurried` has the rivals' calls that wait only 30 ms. A stall of the machine can fail a few
+    # of them, so tolerate three failures, or a fifth of the calls if that is more.
     if len(failed := [call for call in hurried if call]) > max(3, len(hurried) / 5):
         yield "failed", f"{len(failed)} of {len(hurried)} like this: {describe(trial, failed[0])}"
 
@@ -326,10 +337,13 @@ def connections(trial):
             4 + 20 * FAULTS[strike.fault] ** 0.5 * (strike.fault in ("refuse", "outage"))
             for strike in strikes
         )
-        if case.waits and case.transport == "tls":  # the subscriber opens TLS probes too
+        # While a waiter's pub/sub connection is silent, the client opens TLS connections to test
+        # whether the server is alive. Allow one for each second of the faults.
+        if case.waits and case.transport == "tls":
             allowed += sum(FAULTS[strike.fault] for strike in strikes)
         allowed *= 3 if case.servers in ("sentinel", "cluster") or case.load in HEAVY else 1
-    # Like redis-py, each new call dials a server that refuses, since it may be back.
+    # Allow one more for each call that starts while the server refuses connections: as in redis-py,
+    # every call tries to connect, since the server may be back.
     allowed = allowed * clients + sum(
         strike.fault in ("refuse", "outage") and strike.start <= call["start"] <= strike.end
         for strike in strikes

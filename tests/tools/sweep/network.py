@@ -74,9 +74,9 @@ class Path:
         fault, _ = self.armed.pop(0)
         now = time.monotonic()
         end = now + FAULTS[fault]
-        # In these cases the fault lasts until the reply timeout. No TLS probe detects a silent
-        # handshake on a discovery or spare connection, which might only be slow, and plain TCP has
-        # no probes.
+        # A client detects a silently dropped handshake early by testing the server with a second
+        # TLS connection. It does not do so without TLS, during Sentinel or Cluster discovery, or
+        # for a connection that replaces a silent one. Then the fault lasts until its reply timeout.
         is_spare = any(strike.fault == "silence" for strike in self.strikes)
         discovers = self.case.servers in ("sentinel", "cluster")
         is_plain = self.case.transport == "tcp"
@@ -86,7 +86,8 @@ class Path:
         if fault in BREAKS:
             self.cut(orderly=fault == "close")
             first_write = "handshake" if self.case.transport == "tls" else "login"
-            if moment == first_write and self.refused:  # the client sees just another refusal
+            # To a client that was refused before, a cut at its first write is one more refusal.
+            if moment == first_write and self.refused:
                 self.refused.append(now)
         if fault in ("refuse", "outage"):
             self.refusing_until = max(self.refusing_until, end)

@@ -120,7 +120,9 @@ class Program:
             finally:
                 valid_until = max(valid_until, self.deadlines.pop(role, 0))
                 self.holds.append((name, call["start"], min(now(), valid_until), role))
-            if client.remaining(lock) != 0:  # for a lost lock, attribute the error to the "hold"
+            # Time the release as a call of its own. If the lock is already lost, stay in the "hold"
+            # call, so that the LockLost from leaving the block is recorded there.
+            if client.remaining(lock) != 0:
                 call = self.begin(role, "release")
 
         call = self.begin(role, kind, wait)
@@ -140,9 +142,9 @@ class Program:
         ask("probe", name, at, remaining, extended_since)
 
     async def expect_cancellation(self, seconds):
-        """Wait `seconds` for the lock's loss.
+        """Sleep for `seconds`, by which time the lock is lost.
 
-        With asyncio, report it if no cancellation follows.
+        The asyncio client must then cancel this task. Report a failure if it does not.
         """
         await self.caller.sleep(seconds)
         if self.case.caller == "asyncio":

@@ -213,7 +213,7 @@ class Trial:
 
     def _interrupt(self):
         with self._reporting:
-            # After its report, the program exits and drops its handler.
+            # After its report, the program exits and drops its handler, so SIGUSR1 would kill it.
             if self.reported_at is None:
                 self._process.send_signal(signal.SIGUSR1)
 
@@ -253,7 +253,8 @@ class Trial:
         ttl_ms = sorted(ttls_ms)[-self._quorum]
         expiry = time.monotonic() + ttl_ms / 1000 if ttl_ms >= 0 else 0
         self.probe_s = max(self.probe_s, time.monotonic() - at)
-        # A lost renewal may still arrive, and would shorten the key again.
+        # A renewal that was lost in transit could still arrive, and undo the extension to LONG_TTL.
+        # The client allows for that, so do not require `remaining()` to show the long ttl.
         key, long_ttl = f"{self._prefix}{name}".encode(), b"\r\n%d\r\n" % LONG_TTL
         if any(key in data and long_ttl not in data for data in self.path.lost()):
             extended_since = None
