@@ -138,7 +138,10 @@ COUNTER = """
 
 @pytest.mark.extra
 def test_a_signal_sent_to_both_processes_of_run_reaches_the_command_once(start: Start) -> None:
-    """`pkill` selects processes by name, so it signals both."""
+    """`run` consists of the process that the user starts and a child that holds the lock.
+
+    `pkill` selects processes by name, so it signals both.
+    """
     process = start("run", "job", "--", "sh", "-c", COUNTER)
     line_of(process)
     pids = [process.pid, *descendants_of(process.pid)]

@@ -435,7 +435,7 @@ def test_high_latency_to_a_server_is_reported(
     doctor: Doctor, diskless: LocalMasters, make_proxy: MakeProxy
 ) -> None:
     proxy = make_proxy(diskless[0])
-    proxy.down.delay_ms = 160  # just over half of the timeout
+    proxy.down.delay_ms = 160  # `doctor` reports a round trip over half of `master_timeout`
     urls = [proxy.url, diskless[1].url, diskless[2].url]
     status, findings = doctor(urls, "--ignore", "persistence", master_timeout=300)
     assert (status, set(findings)) == (1, {"latency"})

@@ -510,7 +510,8 @@ def test_polling_during_a_limited_wait_slows_down_to_the_sleep_interval(server, 
         lock.sleep = 1
         refresh_stats([server])
         assert not scene.call(lock.acquire, blocking_timeout=10)
-    assert calls_of(server)["set"] < 130  # about 200 if the polling never slowed down
+    # Polls start about 50 ms apart, which would give 200 in 10 s if they never slowed down.
+    assert calls_of(server)["set"] < 130
 
 
 @pytest.mark.parametrize("kind", SINGLE)

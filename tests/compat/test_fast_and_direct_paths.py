@@ -292,7 +292,8 @@ def test_a_failed_minority_delays_no_call_and_keeps_no_key(scene, masters, fault
             if "extend" in verbs:
                 holder.extend()
             holder.release()
-        assert watch.ms < 2 * SLACK_MS  # waiting for the failed server would take 5 s
+        # Waiting for the failed server would take 5 s, the timeout that `support.dropins` sets.
+        assert watch.ms < 2 * SLACK_MS
     (masters.resume if fault == "pause" else masters.restart)(0)
     eventually(lambda: are_clean(masters))
 

@@ -63,8 +63,8 @@ def test_a_with_block_in_a_garbage_collected_generator_leaves_no_key(kind, serve
     next(generators[0])
     with ThreadPoolExecutor(1) as pool, pytest.MonkeyPatch.context() as patch:
         patch.setattr("sys.unraisablehook", lambda error: None)
-        # Finalize the generator in another thread, which lacks redis-py's thread-local token and so
-        # cannot release the lock.
+        # Finalize the generator in another thread. The token is thread-local, so the release fails
+        # there. Renewal must still stop, or the key would stay forever.
         pool.submit(generators.clear).result()
     gc.collect()
     eventually(lambda: not masters[0].keys())

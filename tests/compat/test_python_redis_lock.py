@@ -383,7 +383,8 @@ def test_a_release_on_a_hung_server_returns_at_the_timeout_and_deletes_later(
 ) -> None:
     """The lock was valid until the release, so nothing is raised.
 
-    Signalling the original's waiters must not add a second wait for the server.
+    A release also writes a signal key, which wakes waiters that use python-redis-lock itself. That
+    write must not wait for the hung server a second time.
     """
     with redis.Redis(port=master.port, socket_timeout=0.1) as client:
         lock = Lock(client, "res", 10)

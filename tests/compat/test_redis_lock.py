@@ -343,7 +343,8 @@ def test_a_second_acquire_on_the_holding_object_fails_or_waits_until_the_key_is_
     assert lock.acquire()
     assert not lock.acquire(blocking=False)
     assert lock.owned()
-    # Like the original, a blocking acquire waits for its own lock: other code may delete the key.
+    # As in the original, a blocking acquire waits even if this object already holds the lock. That
+    # need not be a deadlock, because other code may delete the key, as the timer does here.
     monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 10)
     timer = threading.Timer(0.1, server.delete, ["res"])
     timer.start()

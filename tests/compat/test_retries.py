@@ -106,7 +106,8 @@ def test_a_command_that_a_restart_cuts_off_is_retried(make_local_masters, kind, 
         time.sleep(0.25)
         server.kill()
 
-    # Use valkey-py, because all its versions retry as redis-py did before 7.2.
+    # Use valkey-py: like redis-py before 7.2, it retries a refused connection only if an open one
+    # broke first. So the drop-in must tell these two cases apart.
     library = valkey.asyncio if kind.library is redis.asyncio else valkey
     with scene_of(kind) as scene, ThreadPoolExecutor() as pool:
         retry, errors = library.retry.Retry(Backoff(), 50), [valkey.ConnectionError]

@@ -176,7 +176,7 @@ class Case:
     def hand_over(self):
         hold = self._held()
         plan = contend(self.session, Request(HOUR, HOUR * 10**6), self.key, self.key, None)
-        # The waiter must be in a different thread than the lock's holder.
+        # Wait in another thread, because a lock is never handed over within the releasing thread.
         waiter = threading.Thread(target=self._first_step(plan))
         waiter.start()
         waiter.join()

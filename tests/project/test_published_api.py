@@ -1,7 +1,8 @@
 """Programs written for earlier versions keep working: additions pass, removals and changes fail.
 
-`published/` has what `support.surface` found in each version, without the members and constructors
-that its API reference did not list. Never edit those files to make a test pass.
+`published/` has a snapshot of each version's public API, made by `support.surface`. It omits the
+members and constructors that the version's API reference did not list. Never edit those files to
+make a test pass.
 """
 
 import ast
@@ -28,7 +29,10 @@ PUBLISHED = {
 
 
 def parameters(signature):
-    """The positional names, and each name's default (None: it is required)."""
+    """Return a signature's positional parameter names, and a dict of all parameters' defaults.
+
+    Each default is source text, or None for a required parameter.
+    """
     found = ast.parse(f"{signature}: pass").body[0].args
     positional = [*map(str, range(len(found.posonlyargs))), *(each.arg for each in found.args)]
     values = [None] * (len(positional) - len(found.defaults)) + found.defaults + found.kw_defaults
@@ -176,10 +180,10 @@ def test_a_short_integer_ttl_works_and_warns_in_every_method(api, masters):
     ]:
         with pytest.warns(redlock_fast.ShortTTLWarning, match="timedelta") as caught:
             assert api.call(verb, *args, 999) is not None
-        # One warning, which points at the caller.
+        # One warning, attributed to the calling code: `api.call`, which is in facades.py.
         assert [Path(each.filename).name for each in caught] == ["facades.py"], verb
     assert first.ttl == second.ttl == 999
-    # Warnings are errors here.
+    # These calls must not warn. pytest is configured to turn any warning into an error.
     api.call(first.extend)
     api.call(client.acquire, "second", 1000)
     api.call(client.acquire, "timedelta", timedelta(milliseconds=999))
@@ -188,7 +192,7 @@ def test_a_short_integer_ttl_works_and_warns_in_every_method(api, masters):
 def test_a_lock_shows_only_documented_members_and_they_are_read_only(api, masters):
     lock = api.call(api.client(masters).acquire, "job", HOUR)
     members = [name for name in dir(lock) if not name.startswith("_")]
-    # The API reference lists what has a docstring below the signature that Cython embeds.
+    # A member without a docstring would be missing from the generated API reference.
     assert [name for name in members if not getattr(type(lock), name).__doc__] == []
     for name in [*members, "deadline_ns"]:
         with pytest.raises(AttributeError):

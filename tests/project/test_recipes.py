@@ -373,7 +373,7 @@ def slots_fired_by(recipe, replicas):
 
 
 def test_apscheduler_runs_a_short_job_on_one_replica(recipe):
-    """The job ends while the other replicas are still retrying."""
+    """The job ends at once, so if it released its lock, another replica could run it again."""
     schedule_every_second(recipe, "desk.desk.rpush('ran', slot)", 3)
     eventually(lambda: slots_fired_by(recipe, 3) >= 3, PATIENCE_S)
     eventually(lambda: recipe.desk.command("LLEN", "ran") >= 3, PATIENCE_S)

@@ -21,7 +21,7 @@ COMPILED = [
 ]
 NOT_COMPILED = ["__init__.py", "engine.pyi", "errors.py"]
 EXTENSIONS = [name + EXTENSION_SUFFIXES[0] for name in ("engine", "client")]
-CLONED, BUILT, EDITED, REBUILT = -400, -300, -200, -100  # seconds from now
+CLONED, BUILT, EDITED, REBUILT = -400, -300, -200, -100  # file mtimes, in seconds from now
 
 
 def write(path, seconds):

@@ -123,7 +123,8 @@ class Client(Driver):
         self.wake_maintenance(due_ns)
 
     def is_stopping(self):
-        return self.now() // (200 * MS) % 4 == 0  # periodically act as if a fork were pending
+        # For 200 ms of every 800, ask the background work (`maintain`) to stop, as a fork does.
+        return self.now() // (200 * MS) % 4 == 0
 
     def catch_up(self):
         seen_ns, now = self._seen_ns, self.now()

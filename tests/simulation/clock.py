@@ -3,7 +3,9 @@
 from support.world import MS
 
 DRIFT_FACTOR = 0.01
-PPM = 4500  # one clock's maximum rate error; two clocks together stay just below the drift factor
+# One clock's maximum rate error, in parts per million. Two clocks differ by at most 0.9%, just
+# below `DRIFT_FACTOR`.
+PPM = 4500
 
 
 class Clock:

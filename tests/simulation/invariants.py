@@ -79,7 +79,8 @@ def is_orphaned(world, server, key):
 def check_server_at_rest(world, server):
     """Check that no queue or lock key is left on the server.
 
-    A lock's key may stay if it is orphaned, or if CLIENT KILL could not prevent a late SET.
+    A lock's key may stay if no client has to delete it, as after a crash. It may also stay in runs
+    where CLIENT KILL fails, because a broken connection's SET can then run after its delete.
     """
     for key in list(server.keys):
         value = server.get(key, server.now())

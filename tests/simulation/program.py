@@ -104,7 +104,8 @@ def draw_request(world, random, **fixed):
     } | fixed
     options.setdefault("max_hold_ns", draw_max_hold_ns(random, options["ttl_ms"]))
     if options["wait_ns"] == FOREVER and not world.fence_from_clock:
-        # A fenced call would wait forever once a majority has lost its counters.
+        # Fencing tokens come only from the servers' counters in this run. If a majority lost them,
+        # a call that needs such a token would wait forever.
         options["fence"] = False
     return Request(**options)
 

@@ -104,7 +104,7 @@ class Server(Master):
                 self.world.stored.add(key)
         elif name.endswith(
             ("extend", "adopt", "renew")
-        ):  # key repair may now send another SET with this token
+        ):  # after an extension, the client may resend the SET to servers that lack the key
             self.world.repeatable.add(token)
         return reply
 

@@ -80,7 +80,7 @@ def test_the_second_attempt_passes_no_waiter():
 
 def test_the_second_attempt_uses_up_no_retry():
     world, _, results = collide(wait_ns=BY_RETRIES)
-    world.run(290 * MS)  # three pauses take 300 ms
+    world.run(290 * MS)  # each of the three retries follows a pause of 100 ms
     assert results == []
     world.run(50 * MS)
     assert results == [False]

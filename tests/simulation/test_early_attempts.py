@@ -30,7 +30,9 @@ def test_early_attempts_shorten_the_idle_time_between_holders():
     times = [lock.client.clock.when(lock.hold.granted_ns) for lock in world.history[20:-10]]
     period_ns = statistics.mean(b - a for a, b in itertools.pairwise(times))
     assert len(world.history) == 180
-    assert period_ns / ROUND_TRIP_NS - 0.2 < 1.65  # 2 idle round trips without early attempts
+    # The lock is held for 0.2 round trips of each period. Without early attempts, the rest would
+    # take 2 round trips.
+    assert period_ns / ROUND_TRIP_NS - 0.2 < 1.65
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_a_reader_goes_before_writers_that_came_later():
     world = healthy(3)
     holder, writers, reader = world.clients
     start(holder, block(holder, "reader", 0, 60_000 * MS))
-    for i in range(10):  # each gives up after 400 ms
+    for i in range(10):  # each writer gives up after 400 ms (2 retries of up to 200 ms)
         world.run(150 * MS)
         start(writers, block(writers, "fair", BY_RETRIES, 0))
         if i == 2:
@@ -156,6 +156,7 @@ def test_a_semaphore_caller_that_loses_every_race_gives_up_soon_after_its_wait_e
     served = start(client, block(client, "permit", 100 * MS, 0))
     world.run(99 * MS)
     assert served == []
-    # Allow 50 ms of lost races plus the last one's rounds. All 32 races would take 640 ms.
+    # After its wait, a caller may try free permits for 50 ms more, and finish its last attempt.
+    # Without that limit it would make 32 attempts of 20 ms each (`_MAX_RACES` in semaphore.py).
     world.run(101 * MS)
     assert served == [False]

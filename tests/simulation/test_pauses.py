@@ -73,7 +73,7 @@ def test_a_semaphore_waiter_tries_each_permit_once_for_each_poll_of_a_full_serve
     # At most 15 polls of 50 permits, each with a query, an attempt and its delete.
     assert 50 < world.counts["commands"] < 15 * 50 * 3
     server.answers.clear()
-    world.run(710 * MS)  # the backoff of a failing server, and a poll
+    world.run(710 * MS)  # just over the longest backoff (500 ms) plus a poll interval (200 ms)
     assert len(served) == 1
 
 

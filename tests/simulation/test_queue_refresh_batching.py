@@ -32,7 +32,10 @@ def batch_size(client, now):
 
 
 def test_frequent_queue_refreshes_are_batched_and_miss_no_entry():
-    """Entries fall due as often as refreshes occur, so the batches count the scans."""
+    """Every `apart_ns`, one more entry falls due and a refresh is requested.
+
+    Each scan in that time finds a batch, so few batches show that most requests caused no scan.
+    """
     names, apart_ns = 40, MS // 10
     client = waiting_for(names, apart_ns)
     times = range(client.now(), client.now() + REFRESH_NS * 2 // 3, apart_ns)

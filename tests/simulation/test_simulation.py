@@ -119,7 +119,10 @@ def test_a_delayed_shorter_extension_limits_the_deadline_unless_client_kill_succ
 
 
 def test_all_callers_acquire_if_their_client_leaves_the_queue_with_a_join_in_flight():
-    """One caller learns that subscriptions are refused while a fair one's JOIN is in flight."""
+    """The ACL forbids subscriptions, so a client gives up on the servers' wait queue.
+
+    One caller finds that out while another, with `fair=True`, has just asked to join the queue.
+    """
 
     def block(client, fair):
         lock = yield from program.acquire(client, Request(1000, FOREVER, fair=fair), b"a")

@@ -1,4 +1,7 @@
-"""A manual extension keeps the time that the native renewer has gained, and delays no renewal."""
+"""A manual extension keeps the time that the native renewer has gained, and delays no renewal.
+
+The native renewer is a thread that needs no GIL, and renews locks while Python code cannot run.
+"""
 
 from contextlib import suppress
 
@@ -28,8 +31,8 @@ def test_extend_with_a_new_ttl_counts_a_native_renewal_whose_reply_is_still_unre
     world.run(client.clock.when(first_ns - MS) - world.now)
     client.away = client.stopped = False
 
-    # Drive the plan by hand. `client.turn()` would read the reply first, whereas the real drivers
-    # skip that read if the reactor has run recently.
+    # Step through `extend` by hand, so that the renewal's reply is still unread. `client.turn()`
+    # would read it first, but a real client skips that if it has read its sockets recently.
     plan = extend(client.session, [lock.hold], 2000)
     assert next(plan) is None
     round = plan.send(client.now())

@@ -296,8 +296,8 @@ def _pick_token(world, random):
 def _use_token(lock, secret):
     """Record that the program uses a lock's token to adopt or release it.
 
-    Unless the lock was detached, this voids the guarantees for locks with that token, but no
-    others.
+    Unless the lock was detached, its holder may still rely on it. That is the program's mistake, so
+    the invariants are no longer checked for the locks with this token.
     """
     world = lock.client.world
     world.orphans.add(secret)

@@ -204,7 +204,7 @@ class World:
             self._await_calls(client)
         self.note("all locks are released")
         for client in self.clients:
-            # On a link that stays slow, every reply may time out.
+            # Remove the added latency, or the final releases could keep timing out.
             for link in client.links.values():
                 link.slow_ns = 0
             for lock in client.locks:

@@ -30,8 +30,8 @@ def steps_of(library, calls):
 def is_alike(step):
     """Return whether both libraries agree on the result and on whether the lock is held.
 
-    Only the majority of the keys is compared, because a drop-in returns once a quorum has
-    restarted.
+    "Held" means that a majority of the servers has the key. Single servers may differ, because a
+    drop-in's call returns as soon as a majority is running again.
     """
     held = [2 * sum(owner is not None for owner, _ in row) > len(row) for row in step.after]
     return step.fault == CUT_OFF and step.results[0] == step.results[1] and held[0] == held[1]

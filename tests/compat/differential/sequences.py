@@ -136,8 +136,8 @@ class Play:
             self._event(step, LEASE_S + 0.1 if is_endless else LEASE_S / 2 * (step.verb == "sleep"))
         else:
             self._call(step)
-        # The step has given a ttl to a key without one. Wait for a possible renewal by the drop-in,
-        # which could change that ttl.
+        # If the step has given the original's key its first ttl, wait for the drop-in's next
+        # renewal, so that the comparison shows whether renewal overwrites that ttl.
         if is_endless and self._look(step)[0][0][1] > 0:
             time.sleep(LEASE_S / 2)
         for pause in (0, 0.03, 0.3, 0.4):  # commands may still be on their way

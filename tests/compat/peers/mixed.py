@@ -145,8 +145,8 @@ def _run(pair: str, path: str, me: int, urls: list[str]) -> None:
     import redis
     import redlock
 
-    # Use long timeouts, so that a stalled machine fails no drop-in. The originals wait
-    # indefinitely.
+    # Use long timeouts, so that a stalled machine fails no drop-in; the originals wait
+    # indefinitely. `units` has one second in each class's unit of time (ms or s).
     units: Any = {redlock.Redlock: 1000, pottery.Redlock: 1, pottery.AIORedlock: 1}
     for kind, second in units.items():
         kind.master_timeout = LIMIT_S * second

@@ -80,12 +80,13 @@ class Crowd(World):
         super().granted(lock, since_ns)
         self.idle_since.clear()
         queues = [set(server.get(KEY + QUEUE, server.now()) or ()) for server in self.servers]
-        # A client's ID in the queue ends with the last 20 bytes of one of its tokens.
+        # Bytes 19:39 of a queue entry identify its client: they equal the end of one of its tokens.
         ours = {token[-20:] for token in lock.client.tokens}
         others = [entry for entry in set.intersection(*queues) if entry[19:39] not in ours]
         self.passes = {entry: self.passes.get(entry, Counter()) for entry in others}
         self.seen_ns = {entry: self.seen_ns.get(entry, self.now) for entry in others}
-        # A client outside the queue learns of waiters only if its release has a subscriber.
+        # A client outside the queue learns of waiters only when its release notifies one. So
+        # overtaking is excused for `SUBSCRIBE_NS` while no waiter has subscribed.
         is_queued = any(entry[19:39] in ours for entry in set.union(*queues))
         may_know = is_queued or any(server.channels.get(KEY + CHANNEL) for server in self.servers)
         for entry, passes in () if handed_over else self.passes.items():
@@ -124,7 +125,8 @@ class FailingCrowd(Crowd):
 
     def count_action(self, name, who):
         super().count_action(name, who)
-        # Restart the idle timers, because that client may just have refreshed its queue entry.
+        # The affected client may just have refreshed its queue entry, which then holds up the
+        # others until it expires. So measure the lock's idle time from now.
         if name in ("crash", "stop", "close"):
             self.idle_since.clear()
 

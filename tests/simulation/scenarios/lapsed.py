@@ -18,13 +18,14 @@ def acquire_as_drop_in(client, random):
     request = program.draw_request(client.world, random, fair=False, max_hold_ns=FOREVER)
     if lock := (yield from program.acquire(client, request, b"a")):
         client.locks.append(lock)
-        # Exempt the call from the final time check, as its hold may start just before the run ends.
+        # The hold may start just before the run ends, so `World.finish` must not require this call
+        # to be over.
         client.current.endless = True
         yield from program.work_under(lock, (2000 if request.renew else 20) * MS)
 
 
 class Lapsed(World):
-    """Clients have `Settings.servers_decide`, and replies come later than the ttl."""
+    """Replies come later than the ttl, but clients keep renewing, as the drop-ins do."""
 
     actions = (faults.PROCESSES | faults.CONNECTIONS | faults.SERVERS) | {
         acquire_as_drop_in: 15,

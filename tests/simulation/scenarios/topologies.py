@@ -241,7 +241,8 @@ def migrate(client, target, random):
     moved_ns, more_ns = (random.choice([0, 5, 100, 1000]) * MS for _ in range(2))
     world.later(moved_ns, source.hand_over, target, slot[1])
     world.later(moved_ns + more_ns, finish)
-    # Delay this slot's next migration: a command in flight across two could leave a key behind.
+    # Keep this slot in place for 1.5 s afterwards. A command that stayed in flight during two
+    # migrations of its slot could leave a key behind.
     world.settled_ns[slot] = world.now + moved_ns + more_ns + 1500 * MS
 
 

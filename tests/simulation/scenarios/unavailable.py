@@ -18,8 +18,8 @@ MANY = 24
 BLOCKED = (b"a", *permits_of(b"s", b"s", MANY))
 KINDS = (*verdicts.KINDS, "many permits", "nested reader", "batch", "chosen token")
 FAILURES = ("down", "hung", "quarantine", "OOM", "READONLY", "LOADING", "closing", "lossy")
-# Limits on a caller's commands per server and key: per poll, per second (for queueing and
-# connecting), and in a single burst.
+# The commands that a caller may send for each server and key: PER_POLL for each poll, plus
+# PER_SECOND for queueing and connecting. It may get ahead of that rate by BURST commands.
 PER_POLL, PER_SECOND, BURST = 3, 30, 60
 
 
@@ -119,8 +119,8 @@ class Unavailable(kinds.Kinds):
             if self.failure == "closing":
                 link.close_by_server()
         budgets = max(self.wanted[client], 1)
-        # A round is repeated after a broken connection (rule 4), and the new handshake doubles its
-        # commands.
+        # After a broken connection, an attempt is repeated up to `MAX_REPEATS` times. The server
+        # that closed it also gets a handshake each time, so allow it twice the commands.
         if self.failure == "closing":
             budgets *= (1 + MAX_REPEATS) * (2 if link.server in self.failed else 1)
         elif self.failure == "READONLY" and link.server in self.failed:

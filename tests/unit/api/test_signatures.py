@@ -35,7 +35,10 @@ COMPILED = PUBLIC[:4]
 
 
 def methods(cls: type) -> list[str]:
-    """Return the names of a class's public methods, except those that `tuple` also has."""
+    """Return the names of a class's public methods.
+
+    Those of `tuple` are left out, because `redlock_py.Lock` merely inherits them.
+    """
     names = [name for name in dir(cls) if not name.startswith("_") and not hasattr(tuple, name)]
     return [name for name in names if callable(getattr(cls, name))]
 

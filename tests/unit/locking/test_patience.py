@@ -402,7 +402,9 @@ def test_a_split_vote_is_refused_in_bounded_time_if_the_third_server_hangs(trip_
         None,
         limit_ms,
     )
-    assert ms <= 5 * limit_ms  # the time for two attempts, two queries and a pause
+    # Five steps take up to `limit_ms` each: two attempts, after each a query for who holds the key,
+    # and the pause before the retry.
+    assert ms <= 5 * limit_ms
 
 
 def test_a_release_on_a_stalled_server_returns_once_the_reply_is_overdue():

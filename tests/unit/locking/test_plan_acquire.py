@@ -259,7 +259,8 @@ def test_acquire_succeeds_with_1_ms_of_validity_left_and_raises_noquorum_with_no
 ) -> None:
     world = World(3, patience_ms=1000)
     for master in world.masters:
-        master.delay_ns = (300 - 5 - left_ms) * MS  # a ttl of 300 ms has 5 ms of drift allowance
+        # The clock drift allowance (1% + 2 ms) takes 5 ms off the ttl of 300 ms.
+        master.delay_ns = (300 - 5 - left_ms) * MS
     if left_ms > 0:
         hold = world.acquire(ttl_ms=300)
         assert hold.validity_ns == MS
@@ -306,7 +307,8 @@ def test_latency_stats_measure_each_call_from_its_start_including_retries() -> N
         return [times["sum"] for times in world.engine.counters.times().values()]
 
     slow_tries(world, 400 * MS, 0, 10 * MS, 10 * MS, 5000 * MS)
-    # The second attempt succeeds, 900 ms after the call began.
+    # The first attempt takes 400 ms, longer than the ttl. The second succeeds after a 500 ms pause.
+    # `sums()` is [acquire_ms, waited_ms, validity_ms, margin_ms].
     assert world.acquire(ttl_ms=300, wait_ns=2000 * MS)
     assert sums() == [900, 900, 295, 0]
     assert world.acquire() is None

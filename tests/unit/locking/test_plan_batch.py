@@ -70,7 +70,8 @@ def test_acquire_many_stops_waiting_before_granted_locks_lose_half_their_validit
     holds = world.acquire_many([b"a", b"b"], ttl_ms=1000, wait_ns=FOREVER)
     assert holds[1] is None
     assert holds[0].deadline_ns - world.now >= 494 * MS
-    # Another attempt would start after half of the granted lock's 988 ms of validity.
+    # Attempts are 25 ms apart. The next, at 500 ms, would start after half of the granted lock's
+    # validity (988 ms: the ttl minus the clock drift allowance).
     assert world.now - T0 == 475 * MS
     assert world.values(b"a") == [holds[0].token] * 3
 
@@ -166,7 +167,10 @@ def test_batches_of_any_size_are_acquired_and_released_on_all_masters(k: int) ->
 
 @pytest.mark.extra
 def test_a_large_batch_yields_to_the_driver_between_slices() -> None:
-    """Compiled loops hold the GIL, so a plan yields after every `SLICE` locks."""
+    """Compiled loops keep the GIL, so a batch lets others run after every `SLICE` locks.
+
+    It does so with a pause of length 0, which `world.pauses` records.
+    """
     world = World(3)
     keys = [b"%d" % j for j in range(2 * SLICE)]
     holds = world.acquire_many(keys, ttl_ms=600_000)
@@ -177,7 +181,7 @@ def test_a_large_batch_yields_to_the_driver_between_slices() -> None:
     results = world.run(release_many(world.session, holds, True))
     assert results == [True] * len(keys)
     assert world.pauses == [0] * 8
-    # A plan that is closed between two slices must release the whole batch.
+    # A call that is interrupted at such a pause must release the whole batch.
     steps = acquire_many(world.session, Request(600_000, 0), keys, keys)
     world.run_round(next(steps))
     assert steps.send(world.now).until_ns == 0

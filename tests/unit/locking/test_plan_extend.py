@@ -194,8 +194,8 @@ def test_extend_restores_the_key_on_masters_that_restart_empty_in_turn() -> None
         world.masters[i].keys.clear()
         assert world.extend(hold, 5000) is True
         world.sleep(MS)
-        # If the restarted master's reply came after the first quorum, this extension restores its
-        # key.
+        # The extension above may have returned at a quorum, before master `i` replied that it lacks
+        # the key. In that case, this second extension restores the key.
         assert world.extend(hold, 5000) is True
         world.settle()
         assert world.values() == [hold.token] * 3
@@ -338,7 +338,9 @@ def test_a_batch_extension_extends_held_locks_and_returns_false_for_the_others()
     world = World(3)
     holds = world.acquire_many([b"0", b"1", b"2", b"4"], ttl_ms=1000)
     holds.insert(3, world.acquire(b"3", ttl_ms=12))
-    world.settle(10)  # lock "3" is now past its deadline, but its keys have not expired
+    # Lock "3" is valid for 9.88 ms (its ttl minus the clock drift allowance), so after 10 ms it has
+    # ended although its keys still exist.
+    world.settle(10)
     world.masters[0].keys.pop(b"1")
     for master in world.masters[:2]:
         master.keys.pop(b"2")

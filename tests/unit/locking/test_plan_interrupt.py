@@ -33,9 +33,10 @@ POINTS = ["before the round", "queued", "sent", "one answer", "two answers", "de
 
 
 def drive_to(world: World, steps: Any, stop_at: int, point: str) -> bool:
-    """Run the plan `steps` up to `point` of its round or pause number `stop_at`, and close it.
+    """Run an operation's generator `steps`, and interrupt it in its step number `stop_at`.
 
-    Returns False if the plan does not reach that point.
+    A step is a round of commands or a pause. `point`, one of `POINTS`, says how far that step gets.
+    Returns False if the operation does not reach that point.
     """
     try:
         step = next(steps)

@@ -145,7 +145,10 @@ def test_an_attempt_that_outlasts_the_wait_is_not_retried() -> None:
 
 
 def test_time_queued_before_the_first_attempt_counts_against_the_wait() -> None:
-    """The wait counts from `note_request`, which a driver calls when it delays an attempt."""
+    """The 30 ms wait is over before the first attempt starts, so no retry follows.
+
+    `note_request` records when the caller began to wait, for an attempt that cannot start at once.
+    """
     world = taken(3)
     steps = acquire(world.session, Request(1000, 30 * MS), b"k")
     round = next(steps)

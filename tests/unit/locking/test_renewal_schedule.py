@@ -183,7 +183,8 @@ def test_many_locks_are_renewed_in_batches_of_bounded_size(
     keeper.work(10_000)
     assert all(lock.state == HELD for lock in locks)
     assert max(count for _, _, count in keeper.rounds) <= MAX_BATCH
-    # Each of the 2000 locks is renewed about 11 times. A batch must average over 40 locks.
+    # Each lock is renewed about once a second (a third of its 3 s ttl), so about 11 times at most.
+    # A batch must average over 40 locks.
     assert len(keeper.rounds) < 11 * 2000 / 40
 
 

@@ -123,7 +123,10 @@ def test_a_distant_server_does_not_lengthen_the_pause_before_a_retry():
 
 
 def test_a_group_acquire_retries_and_succeeds_after_a_split_vote_on_a_later_name():
-    """Simulates a rival that holds "a", but gives up because our attempt has a key of "b"."""
+    """A rival has "a" on both running servers, but "b" on only one, so the vote on "b" is split.
+
+    Its keys expire after 10 ms, as if it had given up because our attempt took the other "b".
+    """
     world = World(3, timeouts=Timeouts.adaptive())
     world.masters[2].stopped = True
     for i, key in (0, b"a"), (1, b"a"), (0, b"b"):

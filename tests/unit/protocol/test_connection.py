@@ -416,7 +416,8 @@ def test_a_connection_without_a_handshake_reply_times_out_and_gets_no_set() -> N
 
 # -- the tables of state transitions and handshake steps ------------------------------------------
 
-# A valid reply for each reply type of the handshake's `STEPS`: OK, INTEGER and TEXT.
+# A valid reply for each `answer` code in the handshake's `STEPS`: 1 expects OK, 4 an integer, and
+# 100 a text.
 ANSWER = {1: OK, 4: b":7\r\n", 100: info("0123ab")}
 
 
@@ -463,7 +464,10 @@ USUAL = [
 
 
 def greet_until(part: int) -> Engine:
-    """Return an engine that has sent the handshake commands of `part`, and awaits their replies."""
+    """Return an engine that awaits the replies to group number `part` of the handshake's commands.
+
+    The handshake sends each group only after all replies to the previous one.
+    """
     engine = greet((b"60000", b"66000", b""), **SETTINGS)
     for before in range(part + 1):
         steps = [step for step in USUAL if step.part == before]
@@ -1046,7 +1050,10 @@ NAMES = [(RELEASE, "release"), (EXTEND, "extend"), (OWNED, "look"), (LOCKED, "lo
 def test_a_script_text_is_sent_once_per_connection_and_then_only_its_hash(
     kind: int, name: str
 ) -> None:
-    """The text may be sent up front or after NOSCRIPT. `forms` marks such a call with "!"."""
+    """The text may be sent up front or after NOSCRIPT.
+
+    `forms` lists the names of the scripts sent, with "!" appended where the full text was sent.
+    """
     engine = ready_engine()
     seen = []
     for known in (False, True, True):

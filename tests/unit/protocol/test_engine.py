@@ -67,7 +67,10 @@ def sent(engine: Engine) -> list[list[str]]:
 
 
 def make_suspect(engine: Engine, i: int, now: int = T0) -> Round:
-    """Make master `i` suspect at `now` by leaving a SET unanswered for 50 ms. Return its round."""
+    """Leave a SET to master `i` unanswered for the 50 ms before `now`, and return its round.
+
+    The overdue reply makes the master "suspect": it is sent no new SET until it replies.
+    """
     round = set_round(engine.n, b"old", b"old")
     engine.start(round, now - 50 * MS)
     for other in range(engine.n):
@@ -689,7 +692,7 @@ def test_a_batch_is_sent_in_chunks_as_replies_arrive() -> None:
     round = many(ACQUIRE, 1, 3000, 1000)
     engine.start(round, T0)
     out = commands(take(engine, 0))
-    assert len(out) == 1024  # four chunks of 256
+    assert len(out) == 1024  # only four chunks of 256 SETs are sent before any reply
     assert engine.refill(round, T0) == 1
     receive(engine, 0, OK * 255, T0)
     assert engine.refill(round, T0) == 1
@@ -1269,7 +1272,9 @@ def test_one_server_under_two_names_has_one_vote_in_a_round() -> None:
     _greet(engine, 0, T0, b"S")
     _greet(engine, 1, T0, b"S")
     lose(engine, 2, "refused", "x", T0)
-    round = Round(EXTEND, 3, [b"k"], [b"t"], 10_000)  # addressed to all masters, as by `adopt`
+    # The extension goes to all three masters, as it does for a lock that is taken over by its
+    # token.
+    round = Round(EXTEND, 3, [b"k"], [b"t"], 10_000)
     engine.start(round, T0 + MS)
     take(engine, 0)
     receive(engine, 0, OURS, T0 + 2 * MS)

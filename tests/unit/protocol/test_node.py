@@ -418,7 +418,8 @@ def test_node_stats_report_the_connection_state_counters_and_latency() -> None:
         "errors": {},
         "cause": "",
         "ms": None,
-        "round_trip_ms": engine.counters.times()["acquire_ms"],  # any empty histogram would do
+        # No round trip was measured yet. `acquire_ms` only serves as an empty histogram.
+        "round_trip_ms": engine.counters.times()["acquire_ms"],
         "late": 0,
     }
     receive(engine, 0, OK, T0 + 2 * MS)

@@ -10,7 +10,7 @@ from support.world import SCRIPTS as ALL
 
 from redlock_fast._protocol import queue_scripts, scripts
 
-# The basic scripts of a client that does not use quarantine.
+# The basic scripts of a client without the `quarantine` setting, which adds checks to them.
 PLAIN = {name: ALL[name] for name in ("release", "extend", "look")}
 each = pytest.mark.parametrize("script", ALL.values(), ids=ALL)
 each_plain = pytest.mark.parametrize("script", PLAIN.values(), ids=PLAIN)
