@@ -28,11 +28,13 @@ struct State {
 };
 
 struct Model : Search<State> {
-  const int check = option("check", 1);    // a quorum has to confirm the key first
-  const int cancel = option("cancel", 1);  // a release cancels a SET that is not sent yet
-  const int follow_set = option("follow", 1);  // a release also goes where the SET went
-  const int whole = option("whole", 0);        // the SET uses the full ttl, not the remainder
-  const int votes = option("votes", 0);        // the SET's reply counts as a vote for an extension
+  // A repair is a SET that copies a held lock's key to the master that missed the acquire.
+  // Each option turns on (1) or off (0) the behaviour described beside it.
+  const int check = option("check", 1);    // repair only after a quorum confirms it has the key
+  const int cancel = option("cancel", 1);  // a release cancels a repair that is not sent yet
+  const int follow_set = option("follow", 1);  // a release also goes to the repaired master
+  const int whole = option("whole", 0);        // a repair sets the full ttl, not the time left
+  const int votes = option("votes", 0);        // a repair counts towards an extension's quorum
   const int other = option("other", 0);        // another client releases the lock by its token
 
   static void send(State& x, int masters, Command command) {

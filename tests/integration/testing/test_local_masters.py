@@ -777,7 +777,8 @@ def test_others_are_gone():
 def test_fixtures_stop_what_they_started(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(_TESTS)
     done = subprocess.run(
-        # With -W error, this also checks that importing the plugin early causes no warning.
+        # `_TESTS` imports `redlock_fast.testing` before pytest loads it as a plugin. With -W error,
+        # the run fails if pytest warns that the module is already imported.
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-W", "error"],
         cwd=tmp_path,
         env=_environment(PYTEST_ADDOPTS="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),

@@ -140,7 +140,9 @@ def test_a_renegotiation_with_a_wrong_certificate_gets_no_command(
     client = make_client([front])
     front.refusing = True
     request_new_keys(net, front, certs.server_context(getattr(certs, identity)))
-    time.sleep(0.02)  # an idle connection is read before it is used
+    # After 5 ms of idleness the client reads its socket before it sends. Sleep for longer, so that
+    # it sees the server's request for new TLS keys before it sends the SET.
+    time.sleep(0.02)
     with pytest.raises(NoQuorum, match="certificate verify failed"):
         client.acquire("res", HOUR)
     assert values_of([master], "res") == [None]

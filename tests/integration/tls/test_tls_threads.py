@@ -107,7 +107,10 @@ def test_all_commands_of_many_threads_reach_the_server(make_tls_front, masters, 
 
 
 def test_the_gil_is_released_when_encrypted_replies_are_late(make_tls_front, masters, make_client):
-    """The reply comes only once a computing thread has run during the wait."""
+    """The proxy holds back the reply until a second Python thread lets it through.
+
+    That thread needs the GIL, so `acquire` succeeds only if it releases the GIL while it waits.
+    """
     front = make_tls_front(masters[0])
     client = make_client([front], master_timeout=20_000)
     over = threading.Event()

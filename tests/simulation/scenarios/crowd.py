@@ -13,7 +13,8 @@ from simulation import faults, program, verbs
 from simulation.world import World
 
 KEY = b"a"
-# Time for the queue's first client to subscribe after joining: three round trips, with preemption.
+# How long the first waiter may take from joining the queue to subscribing to release notifications.
+# This covers three round trips, plus the simulated delays in scheduling its thread.
 SUBSCRIBE_NS = 20 * MS
 
 

@@ -392,7 +392,10 @@ def lose_sentinel_state(client, server, random):
 
 @faults.fault
 def cut_sentinel_off(client, server, random):
-    """One Sentinel knows the others, but names a server that has long been replaced."""
+    """For a while, one Sentinel reports a wrong primary, as if it had missed a failover.
+
+    It reports the oldest configuration epoch (0), and the normal number of other Sentinels (2).
+    """
     _stray(server, random, 0, 2)
 
 

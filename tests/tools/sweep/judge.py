@@ -274,9 +274,10 @@ def durations(trial):
         if call["what"] == "extend" and (trial.case.reconnects or trial.case.state != "warm"):
             limit = max(limit, trial.case.reply_limit_s)  # the ttl does not limit connecting
         if call["wait"]:
-            limit += 0.5  # a call may overrun its `wait` to outlast a brief stall
-        # Allow 1 s after the fault ends: a drop-in backs off that long before a retry, and each
-        # completed step of a slow handshake gives a call another second.
+            limit += 0.5  # an attempt begun just before `wait` ends still gets time for its replies
+        # Two kinds of call may end up to 1 s after the fault does. A drop-in may sleep that long
+        # before it retries. And when many clients connect at once, a call keeps waiting for 1 s
+        # after the latest step of its handshake (`strike.end` includes those slow handshakes).
         for strike in trial.path.strikes:
             if trial.case.caller == "dropin" or trial.case.crowds(strike.fault):
                 limit = max(limit, strike.end + 1 - call["start"])

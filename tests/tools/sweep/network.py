@@ -51,7 +51,7 @@ class Path:
         self.links = []
         self.strikes = []
         self.opened = []  # when each connection was accepted
-        self.signed = []  # when the server computed each handshake
+        self.signed = []  # when `sign` finished simulating the CPU cost of each TLS handshake
         self.refused = []
         self.armed = []
         self.paused_until = self.refusing_until = 0
