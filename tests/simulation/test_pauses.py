@@ -16,10 +16,10 @@ from simulation.test_fairness import repeat, start
 RIVAL, OTHER_RIVAL = (b"a" * 40, FOREVER), (b"b" * 40, FOREVER)
 
 
-def connected(n, timeouts=None):
+def connected(n, timeouts=None, clients=2):
     network = {"slowest_ns": MS // 10, "preemption": 0, "message_loss": 0, "acl": "all"}
     timeouts = timeouts or Timeouts.adaptive()
-    world = Kinds(0, n=n, processes=2, retry_delay_ns=200 * MS, timeouts=timeouts, **network)
+    world = Kinds(0, n=n, processes=clients, retry_delay_ns=200 * MS, timeouts=timeouts, **network)
     world.stored.add(b"a")
     world.run(20 * MS)
     return world
@@ -42,6 +42,21 @@ def test_waiters_keep_their_pace_if_a_server_of_the_holders_bare_majority_hangs(
     world.run(2000 * MS)
     per_server_and_second = world.counts["commands"] / 2 / 2
     assert 10 < per_server_and_second < 200
+
+
+@pytest.mark.parametrize("kind", ["plain", "fair"])
+def test_waiters_that_have_given_way_are_notified_of_the_release(kind):
+    world = connected(3, clients=4)
+    server = world.servers[0]
+    server.keys[b"a"] = RIVAL
+    world.servers[2].up = False
+    world.servers[2].disconnect()
+    served = [start(client, block(client, kind, FOREVER, MS)) for client in world.clients]
+    world.run(20_000 * MS)  # their polls slow down to one a second
+    del server.keys[b"a"]
+    server.publish(b"a:released", b"")
+    world.run(100 * MS)
+    assert served == [[True]] * 4
 
 
 def test_a_first_client_that_cannot_get_a_free_lock_gives_way_to_the_next():
