@@ -85,9 +85,9 @@ def test_retries_counts_the_attempts_after_the_first(
 
     assert client.acquire("res", HOUR) is None
     assert client.locked("res")
-    # One attempt and three retries. The client makes one more if its subscription to releases is
-    # confirmed meanwhile, since it may have missed a release.
-    assert set(_tries(masters)) <= {4, 5}
+    # One attempt and three retries. Two more use up no retry: one after finding the queue empty,
+    # and one when the subscription to releases is confirmed, since a release may have been missed.
+    assert set(_tries(masters)) <= {4, 5, 6}
     assert client.stats()["contended"] == 1
 
 

@@ -150,7 +150,6 @@ def test_concurrent_connections_build_one_context(files, certs):
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_child_forked_while_a_context_is_being_built_can_build_its_own(files, monkeypatch):
-    monkeypatch.setattr(tls_context, "_FORK_WAIT_S", 0.01)
     entered, finish = threading.Event(), threading.Event()
     create = ssl.create_default_context
 
