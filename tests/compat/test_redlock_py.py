@@ -380,9 +380,9 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
         assert dlm.lock("res", HOUR) is False
     assert 400 <= watch.ms < 4 * 125 + SLACK_MS
     assert dlm._rf_route().locked("res")
-    # Four attempts, and possibly a fifth: after subscribing to release notifications, a waiter
-    # tries again in case it has missed one.
-    assert {calls_of(master)["set"] for master in masters} <= {4, 5}
+    # Four counted attempts, and one after finding the wait queue empty. A sixth follows once the
+    # subscription to release notifications is confirmed, in case one was missed.
+    assert {calls_of(master)["set"] for master in masters} <= {5, 6}
 
 
 @pytest.mark.parametrize("hooked", [False, True])

@@ -78,8 +78,10 @@ def is_alike(theirs, ours, times, verb, *args):
     """
     if verb == "wait":
         least, most = theirs.attempts / 2, max(2 * theirs.attempts, ours.seconds / POLL_S)
-    else:  # a retrying drop-in may try once more per call, after subscribing to lock releases
-        least, most = theirs.attempts, theirs.attempts + times * (theirs.attempts > times)
+    else:
+        # A drop-in's call that retries makes up to two attempts that use no retry: one after it
+        # finds the wait queue empty, and one after it subscribes to release notifications.
+        least, most = theirs.attempts, theirs.attempts + 2 * times * (theirs.attempts > times)
     # A non-blocking acquire never sleeps, so the drop-in may be any amount faster.
     least_s = 0 if verb == "acquire" else 0.6 * theirs.seconds - 0.03
     return (

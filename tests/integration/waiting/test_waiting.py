@@ -87,7 +87,7 @@ def test_retries_counts_the_attempts_after_the_first(
     assert client.locked("res")
     # One attempt and three retries. Two more use up no retry: one after finding the queue empty,
     # and one when the subscription to releases is confirmed, since a release may have been missed.
-    assert set(_tries(masters)) <= {4, 5, 6}
+    assert set(_tries(masters)) <= {5, 6}
     assert client.stats()["contended"] == 1
 
 
