@@ -257,6 +257,9 @@ class Client(Driver):
             call.begun = True
             if type(call.step) is Round:
                 self._schedule(call, self._begin_round)
+                # Like the real drivers, count a delayed start against the caller's `wait`.
+                if call.then is not None:
+                    call.step.note_request(self.now())
             elif type(call.step) is AnyRound:
                 self._schedule(call, self._begin_rounds)
 

@@ -212,9 +212,13 @@ class World:
                     client.start(program.release(lock))
             client.turn()
         self._serve_waiters()
+        # Without CLIENT KILL, a broken connection's SET can run after its delete. Callers then wait
+        # until that key expires (docs/operations/permissions.md).
+        if self.kill != "works" and any(client.session.queues.waiting for client in self.clients):
+            self.run(max(self.ttls_ms) * MS)
+            self._serve_waiters()
         self.run(4000 * MS)
-        lost = [hold for hold in self._of_drop_ins if hold.state is LOST]
-        self.orphans.update(hold.token for hold in lost if hold.release_round is None)
+        self._note_orphans_of_drop_ins()
         for client in self.clients:
             invariants.check_client_at_rest(self, client)
         for server in self.servers:
@@ -234,11 +238,17 @@ class World:
         self.locks = [lock for lock in self.locks if lock.client.connected]
         granted = None
         while granted != (granted := self.counts["locks"]):
+            self._note_orphans_of_drop_ins()
             for server in self.servers:
                 for key in list(server.keys):
                     if invariants.is_orphaned(self, server, key):
                         server.lost.update(tokens_in(server.keys.pop(key)[0]))
             self.run(6000 * MS)
+
+    def _note_orphans_of_drop_ins(self):
+        """Add the drop-ins' lost locks to `orphans`, because their keys are left to expire."""
+        lost = [hold for hold in self._of_drop_ins if hold.state is LOST]
+        self.orphans.update(hold.token for hold in lost if hold.release_round is None)
 
     def fail(self, what):
         raise Broken(what)

@@ -40,7 +40,11 @@ def race(world, random):
             yield from batch.release_many(client.session, [lock.hold for lock in locks], True)
 
     def judge():
-        if len(winners) != 1:
+        # Simultaneous `lock_all` calls that do not wait may rarely all be refused
+        # (docs/reference/limits.md). Accept that once in a run.
+        if kind == "group" and not winners and not request.wait_ns and not world.counts["no group"]:
+            world.counts["no group"] += 1
+        elif len(winners) != 1:
             world.fail(f"{len(winners)} callers get a free name ({kind})")
 
     world.count_action("race", f"{key.decode()}, {kind}")
