@@ -40,7 +40,7 @@ TTL = 10_000
 """Milliseconds."""
 HAND_OVERS = 20
 WORK_S = 0.02
-"""How long the lock is held in each hand-over, so that the other process waits by then."""
+"""How long this process keeps the lock before each release, so that the other starts waiting."""
 DEAD_S = 0.5
 """How long locks are taken and released while two servers are dead."""
 PEERS = (RedlockFast, RedlockPy)
@@ -224,5 +224,6 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    logging.getLogger("redlock_fast").addHandler(logging.NullHandler())  # it warns of dead servers
+    # Keep the library's warnings about the killed servers off the screen.
+    logging.getLogger("redlock_fast").addHandler(logging.NullHandler())
     sys.exit(main())

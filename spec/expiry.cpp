@@ -65,7 +65,9 @@ struct Expiry : Search<State> {
     int lasting = 0;
     for (Master& m : x.masters) {
       lasting += m.left >= x.valid;
-      if (!m.left && !m.replied) m = {};  // an expired key never returns, so merge these states
+      // An expired key never returns. Clear the master's other fields, so that states that differ
+      // only in them are searched once.
+      if (!m.left && !m.replied) m = {};
     }
     std::sort(x.masters, x.masters + N);
     emit(x, lasting < QUORUM ? violated + "LASTS|" : violated, label);

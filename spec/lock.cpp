@@ -23,9 +23,11 @@ struct Try {
   // The fields from `granted` to `cached` are bit masks, with one bit for each master.
   // granted: the SET succeeded. killed: the SET can no longer run. deleted: the delete has run.
   uint8_t granted, killed, deleted;
-  // voters: the master's replies to extensions count. again: an extension has recreated its key.
+  // voters: the master's replies to extensions count (see the option `rule`).
+  // again: an extension has recreated the key on this master.
   uint8_t voters, again;
-  // For each extension, sent: it is still in flight; answers: it was confirmed, and that counts.
+  // For each extension, sent: the masters that have yet to run it; answers: the masters whose
+  // confirmations count towards its quorum.
   uint8_t sent[ROUNDS], answers[ROUNDS];
   uint8_t cached;                         // the client was connected before the master restarted
   uint8_t others;                         // a flag: a rival has held the lock since the deadline
@@ -41,7 +43,7 @@ struct State {
   // Per master, to detect restarts (with the option `mark`):
   //   epoch: its run ID, which changes at a restart;
   //   marker: the run ID that a client last stored on it;
-  //   closed: ticks for which it still grants nothing, after a client found another marker.
+  //   closed: ticks for which it still refuses locks, after a client found `marker` out of date.
   uint8_t marker[N], closed[N], epoch[N];
   Try tries[TRIES];
 };
@@ -63,7 +65,7 @@ struct Lock : Search<State> {
   const int clean = option("clean", 0);
   const int crash = option("crash", 0);    // the maximum number of restarts that lose the keys
   const int closed = option("closed", 0);  // ticks for which a restarted master grants nothing
-  const int cached = option("cached", 0);  // 1: clients that were connected miss the restart
+  const int cached = option("cached", 0);  // 1: clients connected before a restart ignore `closed`
   // mark=1: each SET detects a restart by comparing a marker key with the master's run ID.
   // snap=1: the marker survives the restart, in a snapshot.
   // stale=1: clients keep using the old run ID.
@@ -82,12 +84,12 @@ struct Lock : Search<State> {
   //   3: like 0 until the deadline. After it, only those that granted or confirmed the lock in
   //      time, and cannot have had their key recreated since (rule 7 of docs/design.md).
   const int rule = option("rule", 0);
-  const int late = option("late", 0);  // 1: answers count after the deadline, too
+  const int late = option("late", 0);  // 1: replies to an extension also count after the deadline
   const int held = option("held", 0);  // 1: start with the first attempt granted by all masters
 
   int token(int a) { return reuse && a <= 1 ? 1 : a + 1; }
   int ttl_of(int a) { return a == 0 ? ttl1 : ttl; }
-  // The age by which the client has stopped using the lock, even if its clock is slow.
+  // The `Try::age` at which attempt `a` has stopped using the lock, even if its clock is slow.
   int end(int a) { return ttl_of(a) - drift + dc; }
   // Whether a restarted master may grant locks again. Its clock may be `dn` ticks fast.
   bool open(const State& s, int n) { return s.uptime[n] + dn >= closed; }
@@ -301,7 +303,9 @@ struct Lock : Search<State> {
     string violated;
     if (t.phase == LATE) {
       violated = hold(x, a);
-    } else if (rule == 3) {  // an earlier extension in flight may still recreate the key
+    } else if (rule == 3) {
+      // Masters that confirmed in time become voters, whose later replies count past the deadline.
+      // Exclude those with an earlier extension in flight, which could recreate an expired key.
       for (int k = 0; k < t.extensions - 1; k++) answers &= ~t.sent[k];
       y.voters |= answers;
     }

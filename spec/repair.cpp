@@ -1,8 +1,9 @@
 // May a master get a lock's key after the grant? Rule 7 of docs/design.md.
 //
-// Masters 0 and 1 have granted a lock, and master 2 was still connecting. The holder checks that a
-// quorum has the key, prepares a SET NX, and sends it later. It may extend once, with any ttl, and
-// release at any time. Clocks are exact, and a connection runs its commands in order.
+// Masters 0 and 1 have granted a lock, and master 2 was still connecting. To copy the key to master
+// 2 (a "repair"), the holder checks that a quorum has it, prepares a SET NX, and sends that later.
+// The holder may extend once, with any ttl, and release at any time. Clocks are exact, and a
+// connection runs its commands in order.
 //
 // LASTS: a quorum has the key until the holder's deadline.
 // SHORT: the SET's ttl is no more than what was left of the lock when it was prepared.

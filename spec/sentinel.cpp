@@ -80,7 +80,8 @@ static Config choose(const Config* heard) {
     if (rank == top && one.server != best.server) best.server = NOWHERE;
     if (rank > top) top = rank, best = one;
   }
-  if (rule && best.alone) best.epoch = 0;  // no peer has voted for an isolated Sentinel's epoch
+  // Ignore the epoch of a Sentinel that knows no peers, because no other Sentinel has voted for it.
+  if (rule && best.alone) best.epoch = 0;
   return best;
 }
 

@@ -39,7 +39,7 @@ jobs:
     name: wheels (${{ matrix.platform }})
     needs: sdist
     runs-on: ${{ matrix.runner }}
-    # MSVC compiles one module at a time.
+    # Windows gets twice the time, because setup.py does not compile in parallel with MSVC.
     timeout-minutes: ${{ startsWith(matrix.platform, 'win') && 120 || 60 }}
     permissions:
       contents: read

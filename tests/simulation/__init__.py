@@ -3,6 +3,10 @@
 The engine, the `Session`, its plans and the native renewer are those of production. Only clocks,
 sockets, servers and the scheduling of callers are simulated. A scenario and a seed determine a run.
 
+A plan is a generator that implements an operation, such as an acquire, without doing I/O. It yields
+waits and rounds. A round sends one command to the masters, and collects their replies. The native
+renewer is the thread that renews locks without the GIL while Python code cannot run.
+
     world        one run: its settings, its event queue, and its final checks
     clock        clocks that drift
     network      connections

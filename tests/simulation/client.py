@@ -25,7 +25,7 @@ READ_NS = 20_000
 
 
 class Call:
-    """A simulated thread or task that runs one plan.
+    """A simulated thread or task. It runs one plan, a generator that yields what to wait for.
 
     Attributes:
         step: the round or wait that the plan yielded last.
@@ -57,13 +57,13 @@ class Client(Driver):
         zone: determines its latency to each server.
         locks: the program's locks, which any of its callers may use.
         stopped: the whole process is paused.
-        away: callers are blocked, as by a held GIL, but the native renewer still runs.
-        has_loop: `away` blocks only an event loop, so the `maintain` plan also keeps running.
-        encrypted: it uses the TLS fallback, so the native renewer cannot renew its locks.
+        away: callers are blocked, as by a held GIL. The native renewer needs no GIL, and runs on.
+        has_loop: `away` blocks only an event loop, so `background` also keeps running.
+        encrypted: it uses the TLS fallback, which needs the GIL, so the native renewer is not used.
         resumed_ns: when it last resumed from `stopped` or `away`, by its own clock.
-        delays: for each latency that a fault has added to a connection, until when it delayed data.
+        delays: maps each latency that a fault has added to the true time when it last delays data.
         connected: False after a crash, and soon after `close`.
-        background: the call that runs `maintain`.
+        background: the call that runs `maintain`, which renews locks and reports their loss.
     """
 
     def __init__(self, world, name, random):
@@ -102,7 +102,8 @@ class Client(Driver):
         return tokens
 
     def _wall_us(self):
-        # Freeze the wall clock in runs whose fencing tokens must not depend on it.
+        # Fencing tokens are normally at least the time of day. Without `fence_from_clock`, return a
+        # constant, so that they come from the servers' counters alone.
         return self.world.now // 1000 + self.skew_us if self.world.fence_from_clock else 1
 
     @property

@@ -136,13 +136,13 @@ def evict_script(client, server, random):
 
 @fault
 def flush_queues(client, server, random):
-    """Delete the wait queues. The locks' keys stay, so this is safe without a quarantine."""
+    """Delete the wait queues. The locks' keys stay, so no lock can be granted twice."""
     for key in [key for key in server.keys if key.endswith(QUEUE)]:
         server.world.counts["flushed queue"] += 1
         del server.keys[key]
 
 
-# -- servers that lose locks, which is safe only with a quarantine
+# -- servers that lose locks; safe only if clients then avoid them for the longest ttl (quarantine)
 
 
 @fault

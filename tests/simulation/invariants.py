@@ -7,7 +7,8 @@ from redlock_fast._locking.label import token_of
 from redlock_fast._protocol.queue_scripts import QUEUE
 from simulation.server import tokens_in
 
-# How late a loss may be reported, since `maintain` may be preempted a few times first.
+# How long after its deadline a lock's loss may be reported. The background call that reports it
+# may first be preempted a few times, for up to 3 ms each (`Client._schedule`).
 REPORT_NS = 10 * MS
 
 

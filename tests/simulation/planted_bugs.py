@@ -375,7 +375,8 @@ WAITING = [
         "test_a_fair_caller_that_inherits_a_queue_entry_makes_no_early_attempt",
     ),
 ]
-# Timing bugs. Only tests on the simulated clock find these, as real-time tests allow for stalls.
+# Timing bugs. Only tests on the simulated clock find these, because tests in real time need wide
+# tolerances for a busy machine.
 DURATIONS = [
     Mutant(
         "a wait that lasts 400 ms too long",

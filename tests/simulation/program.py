@@ -8,16 +8,19 @@ from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.request import BY_RETRIES, Request
 from redlock_fast._protocol.rules import FOREVER
 
-# How far an acquire may overrun its time limit, to finish connecting and a few rounds.
+# How far an acquire may overrun its time limit, to finish connecting and its last few commands.
 OVERTIME_NS = 750 * MS
 
 
 def overtime_ns(client, request, since_ns):
     """Return how far a call that began at `since_ns` may overrun its time limit.
 
-    A positive `wait` also limits the call's rounds, except in the drop-ins. Any other call may wait
-    for slow servers three times: to connect, to query the queue or get a fencing token, and for the
-    attempt. A slowed connection adds its round trips: two for the last attempt, or one per retry.
+    A positive `wait` also limits how long the call waits for replies, except in the drop-ins. Any
+    other call may spend `patience_ns`, the timeout for a quorum of replies, three times: to
+    connect, to query the queue or get a fencing token, and for the attempt.
+
+    If a fault has slowed a connection, the first kind of call gets two of its round trips for the
+    last attempt. The second kind gets one for each retry.
     """
     timeouts = client.world.timeouts
     slow_ns = max((ns for ns, until in client.delays.items() if until >= since_ns), default=0)
@@ -33,13 +36,14 @@ class Lock(LockView):
 
     Args:
         since_ns: the true time at which the call began.
-        giver: the lock whose token was adopted.
+        giver: for a lock from `adopt`, the earlier lock whose token it takes over.
 
     Attributes:
         lineage: the locks that got this token from each other by adoption.
-        protected: whether the invariants apply; False once the program has used the token twice.
+        protected: whether the invariants apply. False once the program has misused the token, by
+            passing it to `adopt` or `release_token` while the lock was not `transferable`.
         token: the lock's token if the program has read it, otherwise empty.
-        transferable: it was detached, and its token was not used yet.
+        transferable: it was detached, and its token has not been adopted or released yet.
         watched: its loss must be reported.
         limit_ns: no renewal may move its deadline beyond this.
         extending: the number of manual extensions in progress.

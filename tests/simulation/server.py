@@ -32,7 +32,9 @@ class Server(Master):
         self.stored = set()
         self.lost = set()
         self.snapshot = {}
-        if world.quarantine:  # start in the state that `Redlock.enroll` leaves
+        if world.quarantine:
+            # Clients would take a server without these keys for one that has lost its data, and
+            # keep it in quarantine. On a real server, `Redlock.enroll` prevents that.
             run = self.run_id.encode()
             self.keys[scripts.RUN_KEY] = (b"%s %s" % (run, world.quarantine[0]), FOREVER)
             self.keys[scripts.HISTORY_KEY] = (b"%s %s" % (run, run), FOREVER)

@@ -6,7 +6,9 @@ RECONNECT_NS = 100 * MS
 
 
 class Subscriber:
-    """Delivers messages. The fraction `World.message_loss` is lost, and as many are delayed.
+    """Delivers Pub/Sub messages to one client.
+
+    The fraction `World.message_loss` of them is lost, and up to the same fraction is delayed.
 
     Attributes:
         confirmed: for each channel, the bit mask of masters that have confirmed the subscription.

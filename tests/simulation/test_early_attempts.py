@@ -1,4 +1,7 @@
-"""Early attempts: the queue's second client tries before it is notified, if that saves time."""
+"""Tests of early attempts, which shorten a busy lock's idle time between holders.
+
+The second client in the wait queue makes them: it tries to acquire before it is told of a release.
+"""
 
 import itertools
 import statistics
@@ -30,8 +33,8 @@ def test_early_attempts_shorten_the_idle_time_between_holders():
     times = [lock.client.clock.when(lock.hold.granted_ns) for lock in world.history[20:-10]]
     period_ns = statistics.mean(b - a for a, b in itertools.pairwise(times))
     assert len(world.history) == 180
-    # The lock is held for 0.2 round trips of each period. Without early attempts, the rest would
-    # take 2 round trips.
+    # `period_ns` is the time from one grant to the next. Subtracting the hold of 0.2 round trips
+    # leaves the idle time, which would be 2 round trips if each client awaited its notification.
     assert period_ns / ROUND_TRIP_NS - 0.2 < 1.65
 
 
@@ -62,11 +65,12 @@ def test_early_attempts_overtake_a_slow_client_at_most_once_per_turn():
 def become_second(kinds, cancel=False):
     """Queue a client behind two rivals, then remove the first, so that the client is second.
 
-    The client has just held the lock briefly, which qualifies it for early attempts.
+    The client has just held the lock briefly. Only such a client makes early attempts, that is,
+    tries to acquire from second place without waiting for a notification.
     """
     world = contend(clients=2, times=1, hold=1)
     world.run(200 * MS)
-    # The later holder, which had to queue.
+    # Use the client that got the lock second: a short hold counts only after a wait in the queue.
     client, (server,) = world.history[-1].client, world.servers
     rivals = [b"%015d%024d1" % (number, 0) for number in (1, 2)]
     server.keys[b"a" + QUEUE] = (Queue(dict.fromkeys(rivals, FOREVER)), FOREVER)

@@ -1,4 +1,4 @@
-"""Pauses between retries: failed servers must not shorten them, nor stalls lengthen them."""
+"""Failed servers must not shorten the delays between retries, nor a paused client lengthen them."""
 
 import pytest
 from support import plans
@@ -52,7 +52,9 @@ def test_waiters_that_have_given_way_are_notified_of_the_release(kind):
     world.servers[2].up = False
     world.servers[2].disconnect()
     served = [start(client, block(client, kind, FOREVER, MS)) for client in world.clients]
-    world.run(20_000 * MS)  # their polls slow down to one a second
+    # Wait until the clients poll only once a second, so that polling cannot serve them all in the
+    # 100 ms below.
+    world.run(20_000 * MS)
     del server.keys[b"a"]
     server.publish(b"a:released", b"")
     world.run(100 * MS)
@@ -73,7 +75,9 @@ def test_a_first_client_that_cannot_get_a_free_lock_gives_way_to_the_next():
     served = start(second, block(second, "fair", FOREVER, 0))
     world.run(500 * MS)
     assert served == [True]
-    world.run(20_000 * MS)  # the first client's polls slow down to one a second
+    # Wait until `first` polls only once a second. If it blocked the queue between its polls,
+    # `second` could not take the lock 100 times in 3 s.
+    world.run(20_000 * MS)
     finished = start(second, repeat(second, "fair", FOREVER, 5 * MS, times=100))
     world.run(3000 * MS)
     assert finished
@@ -85,7 +89,8 @@ def test_a_semaphore_waiter_tries_each_permit_once_for_each_poll_of_a_full_serve
     refuse_writes(server, b"-OOM x\r\n")
     served = start(client, acquire_permit(client.session, Request(5000, FOREVER), b"s", b"s", 50))
     world.run(1000 * MS)
-    # At most 15 polls of 50 permits, each with a query, an attempt and its delete.
+    # Polls are 100 ms apart on average, so allow 15 in this second. Each sends three commands for
+    # each of the 50 permits: a query, an attempt and its delete.
     assert 50 < world.counts["commands"] < 15 * 50 * 3
     server.answers.clear()
     world.run(710 * MS)  # just over the longest backoff (500 ms) plus a poll interval (200 ms)

@@ -1,4 +1,7 @@
-"""Scans for queue entries to refresh are rate-limited, because each visits every awaited lock."""
+"""A client refreshes its wait queue entries in batches, so that they do not expire.
+
+The scan for entries that are due is rate-limited, because it visits every awaited lock.
+"""
 
 from support.world import MS
 
@@ -32,9 +35,10 @@ def batch_size(client, now):
 
 
 def test_frequent_queue_refreshes_are_batched_and_miss_no_entry():
-    """Every `apart_ns`, one more entry falls due and a refresh is requested.
+    """Request a refresh every `apart_ns`, which is also the interval at which entries fall due.
 
-    Each scan in that time finds a batch, so few batches show that most requests caused no scan.
+    Without a rate limit, each request would scan and find a batch of one entry. With it, scans are
+    at least `gap_ns` apart, so there are fewer batches, which together must still have every entry.
     """
     names, apart_ns = 40, MS // 10
     client = waiting_for(names, apart_ns)

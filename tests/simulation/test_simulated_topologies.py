@@ -33,7 +33,10 @@ def acquire(client, key, ttl_ms):
 
 
 class ShortQuarantine(SentinelFailovers):
-    """A quarantine that omits the 3 s for which a client may still trust an old primary."""
+    """A new primary's quarantine, in which it grants no lock, is too short by 3.3 s.
+
+    That part covers the 3 s for which a client may still trust the old primary, plus a 10% margin.
+    """
 
     def make_servers(self, random):
         max_ttl, lasts, count_from = self.quarantine
@@ -142,7 +145,7 @@ def test_a_near_stale_sentinel_does_not_hide_a_failover():
 
 
 class OneSeed(DisagreeingSentinels):
-    """The URL has one host, as that of a load balancer."""
+    """The URL names only one Sentinel address, as when the Sentinels are behind a load balancer."""
 
     def url(self, index):
         return "redis+sentinel://127.0.0.1:1000/locks"

@@ -98,7 +98,11 @@ def test_the_simulator_finds_two_holders_after_data_loss_without_quarantine():
 
 @pytest.mark.parametrize("kill", ["works", "refused", "proxy"])
 def test_a_delayed_shorter_extension_limits_the_deadline_unless_client_kill_succeeds(kill):
-    """An abandoned connection's extension may still run, unless CLIENT KILL has succeeded."""
+    """An extension to 300 ms is delayed, and one to 5000 ms overtakes it on a new connection.
+
+    The first may still run and shorten the key's ttl. So the client may rely on more than 300 ms
+    only if CLIENT KILL has closed the old connection.
+    """
     # Fixed timeouts make the client replace the silent connection before the short ttl ends.
     world = Mixed(0, n=1, kill=kill, slowest_ns=MS, timeouts=Timeouts.fixed(50, 200))
     client = world.clients[0]
@@ -115,7 +119,7 @@ def test_a_delayed_shorter_extension_limits_the_deadline_unless_client_kill_succ
     call(verbs.extend_locks([lock], 300))
     call(verbs.extend_locks([lock], 5000))
     assert (lock.hold.deadline_ns - client.now() > 300 * MS) == (kill == "works")
-    world.run(2000 * MS)  # the invariants compare the deadline with the key's expiry
+    world.run(2000 * MS)  # fails if the delayed extension makes the key expire before the deadline
 
 
 def test_all_callers_acquire_if_their_client_leaves_the_queue_with_a_join_in_flight():
@@ -141,7 +145,7 @@ def test_all_callers_acquire_if_their_client_leaves_the_queue_with_a_join_in_fli
 
 @pytest.mark.extra
 def test_a_failing_seed_is_reduced_to_a_short_report(monkeypatch):
-    """Clocks that drift more than the drift factor allows break the lock."""
+    """To get a failing run, let clocks drift by up to 10%, where clients allow for only 1%."""
     monkeypatch.setattr(clock, "PPM", 100_000)
     seed = next(seed for seed in range(200) if run.failure(Mixed, seed))
     story = run.report(Mixed, seed).splitlines()

@@ -39,7 +39,7 @@ def test_extend_with_a_new_ttl_counts_a_native_renewal_whose_reply_is_still_unre
     assert lock.hold.deadline_ns > first_ns + 400 * MS
     client.engine.start(round, client.now())
     client.turn()
-    world.run(20 * MS)  # the reply comes after the first deadline
+    world.run(20 * MS)  # the extension's reply arrives after the original deadline, `first_ns`
     client.engine.finish(round)
     with pytest.raises(StopIteration) as ended:
         plan.send(client.now())
@@ -48,7 +48,10 @@ def test_extend_with_a_new_ttl_counts_a_native_renewal_whose_reply_is_still_unre
 
 
 def _renewed_natively_until_just_before_the_deadline():
-    """Set up a lock 1 ms before its recorded deadline, with a native renewal not yet counted."""
+    """Set up a lock that is 1 ms before the deadline that its client has recorded.
+
+    The native renewer has already extended the key, but that deadline does not reflect it yet.
+    """
     world = healthy(1)
     world.latency = lambda: 5 * MS
     (client,) = world.clients
@@ -69,7 +72,7 @@ def _renewed_natively_until_just_before_the_deadline():
 def test_native_renewals_still_count_if_the_old_deadline_passes_during_a_call(verb):
     world, client, lock = _renewed_natively_until_just_before_the_deadline()
     checked_ns = client.now()
-    world.now += 2 * MS  # the thread is preempted after its check
+    world.now += 2 * MS  # the deadline passes just after the thread has read the clock
     if verb == "extend":
         plan = extend(client.session, [lock.hold], 2000)
         assert next(plan) is None

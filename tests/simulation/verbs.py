@@ -22,7 +22,7 @@ PLAIN = {"renew": False, "fair": False}
 def verb(function):
     """Turn `function(client, random)` into an action on a random client.
 
-    If the function returns a plan, a new caller runs it.
+    If the function returns a generator (a plan), a new simulated thread or task runs it.
     """
 
     @wraps(function)
@@ -109,7 +109,7 @@ def lock(client, random):
 
 @verb
 def try_lock(client, random):
-    """All clients try one name at once, which may split the votes."""
+    """All clients try one name at once, so each may get some servers and none a majority."""
     world = client.world
     key, request = random.choice(world.keys), draw_request(world, random, wait_ns=0, fair=False)
 
@@ -148,7 +148,7 @@ def cancel(client, random):
 
 
 def extend_locks(locks, ttl_ms, as_batch=False):
-    """The plan of a manual extension."""
+    """Extend locks as `extend` or `extend_many` does, and let their deadlines pass `max_hold`."""
     client = locks[0].client
     client.world.note(f"{client.name} extends {locks[0].name} to {ttl_ms} ms")
     longest_ms = ttl_ms or max(client.world.ttls_ms)
@@ -276,7 +276,9 @@ def detach(lock, random):
         try:
             if (yield from transfer.detach(lock.client.session, hold)):
                 lock.transferable = True
-        finally:  # `detach` may be cancelled while it replaces the token in the keys
+        finally:
+            # No client has to delete a detached lock's keys. If `detach` was cancelled while it
+            # replaced the token, the keys may have the old or the new one, so excuse both.
             if lock.transferable or hold.token not in (secret, b""):
                 lock.client.world.orphans |= {secret, hold.token}
 

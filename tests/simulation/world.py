@@ -30,7 +30,8 @@ class World:
 
     Attributes:
         actions: maps each action, a function of the world and a `Random`, to its weight.
-        reaches: events in `counts` that the scenario's first seeds must produce.
+        reaches: events in `counts` that must occur within the scenario's first seeds.
+            test_simulation.py checks this, to show that the scenario reaches its intended states.
         keys: the names that clients compete for. Only their locks are checked after each event.
         now: the true time, in ns.
         counts: how often each action and named event has occurred.
@@ -51,7 +52,9 @@ class World:
     pauses_ms = (0, 0, 1, 5, 60, 300)
     keys = (b"a", b"b")
     ttls_ms = (300, 1000, 5000, 60_000)
-    guarded = False  # whether clients use a quarantine
+    # Whether clients use a quarantine: a server that may have lost keys grants no lock until those
+    # keys would have expired.
+    guarded = False
     wake_ns = 0  # a client's delay in reacting to received bytes or to an overdue timer
     story = None
     verbose = False
@@ -73,7 +76,7 @@ class World:
         self.counts = Counter()
         self.options = set()
         self.locks, self.history = [], []
-        self._of_drop_ins = []  # the drop-ins' holds, whose keys are not deleted after a loss
+        self._of_drop_ins = []  # locks of drop-in clients, which do not delete a lost lock's keys
         self.fences = {}
         self.repeatable, self.orphans = set(), set()
         self.askers, self.stored = Counter(), set()
@@ -225,7 +228,7 @@ class World:
             invariants.check_server_at_rest(self, server)
 
     def _await_calls(self, client):
-        """Calls with a limit must have ended, unless their process has only just resumed."""
+        """Check that calls with a time limit have ended. A just-resumed client gets more time."""
         overtime_ns = program.overtime_ns(client, Request(1000, BY_RETRIES), self.now)
         limit_ns = client.resumed_ns + overtime_ns
         while any(not call.endless and call is not client.background for call in client.calls):
@@ -234,7 +237,11 @@ class World:
             self.run(100 * MS)
 
     def _serve_waiters(self):
-        """Run until no more locks are granted. Delete orphaned keys instead of awaiting expiry."""
+        """Run until no more locks are granted.
+
+        Keys that no client will delete, as after a crash, are removed here, so that the remaining
+        waiters need not wait for them to expire.
+        """
         self.locks = [lock for lock in self.locks if lock.client.connected]
         granted = None
         while granted != (granted := self.counts["locks"]):

@@ -1,4 +1,4 @@
-"""Releases and extensions of concurrent callers leave in one write, and so are coalesced."""
+"""Concurrent releases or extensions, which the client merges into one script call for many keys."""
 
 from simulation import faults, program, verbs
 from simulation.world import World

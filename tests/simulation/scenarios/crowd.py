@@ -35,7 +35,7 @@ class Crowd(World):
 
     Attributes:
         most_idle_ns: how long the lock may be free while a client waits.
-        most_passes: how often servers may grant it to one client while another one is queued.
+        most_passes: how often one client may get the lock while another stays in the queue.
         idle_since: since when each client has been waiting for the free lock.
         passes: for each entry in the queue, the grants to each client since it was added.
         seen_ns: for each entry, the time of the first of those grants.
@@ -81,13 +81,14 @@ class Crowd(World):
         super().granted(lock, since_ns)
         self.idle_since.clear()
         queues = [set(server.get(KEY + QUEUE, server.now()) or ()) for server in self.servers]
-        # Bytes 19:39 of a queue entry identify its client: they equal the end of one of its tokens.
+        # A client's ID is the end of a token that it has drawn, which `client.tokens` records.
+        # Bytes 19:39 of a queue entry are the last 20 digits of that ID.
         ours = {token[-20:] for token in lock.client.tokens}
         others = [entry for entry in set.intersection(*queues) if entry[19:39] not in ours]
         self.passes = {entry: self.passes.get(entry, Counter()) for entry in others}
         self.seen_ns = {entry: self.seen_ns.get(entry, self.now) for entry in others}
-        # A client outside the queue learns of waiters only when its release notifies one. So
-        # overtaking is excused for `SUBSCRIBE_NS` while no waiter has subscribed.
+        # A client outside the queue learns that others wait only when its release is published to
+        # a subscriber. While there is none, do not count its overtaking, for up to `SUBSCRIBE_NS`.
         is_queued = any(entry[19:39] in ours for entry in set.union(*queues))
         may_know = is_queued or any(server.channels.get(KEY + CHANNEL) for server in self.servers)
         for entry, passes in () if handed_over else self.passes.items():
@@ -101,7 +102,7 @@ class Crowd(World):
 class FailingCrowd(Crowd):
     """Adds lost messages, waiters that die or pause, and flushed servers.
 
-    Each fault may leave the lock idle for at most the lifetime of one queue entry.
+    A fault may leave the lock idle until a stale queue entry expires and the next waiter notices.
     """
 
     actions = Crowd.actions | {
@@ -134,7 +135,7 @@ class FailingCrowd(Crowd):
 
 @verbs.verb
 def brief_work(client, random):
-    """A worker whose holds mostly take a round trip or two."""
+    """A worker that takes the lock repeatedly, and mostly holds it for two round trips or less."""
     wait_ns = random.choice(client.world.waits_ns)
     request = program.draw_request(client.world, random, wait_ns=wait_ns)
     for _ in range(random.choice([2, 12])):
@@ -144,7 +145,11 @@ def brief_work(client, random):
 
 
 class HotLock(Crowd):
-    """Short holds on one distant server, so the second waiter tries before it is notified."""
+    """One lock on one distant server, which each client holds only briefly.
+
+    Under these conditions, the second client in the queue tries to acquire before it is notified of
+    a release, which shortens the time for which the lock is idle.
+    """
 
     actions = {brief_work: 10, verbs.cancel: 2}  # noqa: RUF012
     reaches = ("second in the queue",)
@@ -162,7 +167,7 @@ class HotLock(Crowd):
         return (self.slowest_ns + super().latency()) // 2
 
     def latency_of(self, link):
-        """Give all clients the same latency, so that none overtakes a slower subscriber."""
+        """Make commands as slow as notifications, or a near client could overtake a waiter."""
         return self.latency()
 
 

@@ -11,7 +11,7 @@ from simulation.world import World
 
 SOON_NS = 1500 * MS
 MAX_DISTANCE_MS = 60  # one-way latency
-NEAR_MS = 3  # a server this close finishes connecting in time for the first round
+NEAR_MS = 3  # a server this close finishes connecting in time to get a new client's first SET
 
 
 def first_locks(world, random):
@@ -88,7 +88,7 @@ class Distances(World):
     length = 8
     pauses_ms = (6000,)
     ttls_ms = (5000,)
-    wake_ns = MS  # as in an event loop, which reads the replies of near servers together
+    wake_ns = MS  # react late, like an event loop, so that near servers' replies are read together
 
     def configure(self, random):
         super().configure(random)

@@ -50,7 +50,11 @@ def outlast_max_hold(client, random):
 
 
 class MaxHold(Expiry):
-    """The last renewals before `max_hold` have a shorter ttl, and some of them arrive late."""
+    """A holder asks for more time while one of its last renewals may still be in flight.
+
+    Those renewals have a shortened ttl, so that the key expires at `max_hold`. One that arrives
+    late must not make the key expire before the holder's new deadline.
+    """
 
     actions = dict.fromkeys([outlast_max_hold, faults.slow_down], 10) | {faults.hold_the_gil: 0.3}
     reaches = ()

@@ -15,7 +15,10 @@ def fenced_block(client, random):
 
 
 class Fences(World):
-    """Short blocks with fencing tokens. Data loss is rare, so masters are seldom in quarantine."""
+    """Callers briefly hold locks with fencing tokens.
+
+    Faults that lose data have low weights, because a server grants no lock for a while after one.
+    """
 
     actions = faults.CONNECTIONS | {
         fenced_block: 50,

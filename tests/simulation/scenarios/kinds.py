@@ -37,7 +37,7 @@ def draw(client, random, **fixed):
 
 
 def enter(client, plan, request, *args):
-    """Run the acquire plan of a semaphore, read lock or group, and return the granted locks.
+    """Acquire a semaphore, a read lock or a multi-name lock with `plan`. Return the granted locks.
 
     The locks are watched for loss, as in a with-block.
     """
@@ -82,7 +82,8 @@ def semaphore(client, random):
 @callers
 def read_lock(client, random):
     request, key = draw(client, random, fence=False, fair=True), random.choice(NAMES[:2])
-    # A nested reader skips the queue, which must be safe even if it holds no read lock.
+    # `nested` says that the caller already holds this read lock, and so may skip the wait queue.
+    # Set it at random: skipping the queue must be safe even if the caller holds no read lock.
     nested = request.wait_ns != FOREVER and random.random() < 0.2
     for lock in (yield from enter(client, acquire_read, request, key, key, nested)):
         yield from work(lock, random)
@@ -112,7 +113,7 @@ def lock_all(client, random):
 
 @callers
 def reenter(client, random):
-    """Nested reentrant blocks: only the owner finds the lock, and only the last exit ends it."""
+    """Enter a reentrant lock twice. Only its owner may re-enter, and the last exit releases it."""
     world, session, key = client.world, client.session, random.choice(NAMES)
     if ownership.find(session, client.caller(), key, False):
         world.fail("a caller enters the lock of another")
@@ -168,7 +169,7 @@ class KindsWithDataLoss(Kinds):
 
 
 class KindsWithoutPolling(Kinds):
-    """Nothing fails and no client polls, so a missed notification shows as a long wait."""
+    """Nothing fails and polls are up to 4 s apart, so a missed notification causes a long wait."""
 
     actions = {semaphore: 4, read_lock: 4, write_lock: 2, lock_all: 1, verbs.cancel: 1}  # noqa: RUF012
     reaches = ("script join",)

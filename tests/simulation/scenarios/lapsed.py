@@ -11,7 +11,8 @@ from simulation.world import World
 def acquire_as_drop_in(client, random):
     """Apply a drop-in's settings, then acquire and hold a lock.
 
-    This is the scenario's only way to acquire, so replacement clients get the settings too.
+    A client that replaces a crashed one starts without these settings. It still has them for every
+    lock, because this is the scenario's only action that acquires.
     """
     settings = client.session.settings
     settings.local_state, settings.servers_decide = False, True

@@ -56,7 +56,7 @@ def race(world, random):
 
 
 class Races(kinds.Kinds):
-    """A minority of the servers may be down or hung. Each client has its own distances."""
+    """A minority of the servers may be down or hung. Latencies differ by client and server."""
 
     actions = dict.fromkeys([race], 1)
     reaches = ("retried split", "script fingerprint")

@@ -1,11 +1,11 @@
-"""A call whose process stalls in the middle of a round ends soon after the stall."""
+"""A call whose process is paused while it awaits replies must end soon after the pause."""
 
 from simulation import faults, verbs
 from simulation.world import World
 
 
 def stalled_race(world, random):
-    """All clients try one name at once, and one of them stalls within its first rounds."""
+    """All clients try one name at once, and one of them is paused within the first round trips."""
     world.count_action("stalled_race", "all")
     verbs.try_lock(world, random)
     world.run(random.randrange(4 * world.slowest_ns))

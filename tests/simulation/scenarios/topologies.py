@@ -58,7 +58,7 @@ def resp(value):
 
 
 class SimulatedSurvey(Survey):
-    """Simulates the queries of one discovery look-up.
+    """Simulates the queries with which a client finds a Sentinel primary or a Cluster's nodes.
 
     Each server replies after the delay that `distances_s` has for its port. One may never reply.
 
@@ -109,7 +109,9 @@ class Discovering(World):
         distances_s: for each client and port, how long that server takes to answer a look-up.
     """
 
-    missed = 0, 1, 2, None, None, None  # choices for the server that ignores a look-up, if any
+    # Each look-up picks one of these values, and gets no reply from the server whose port modulo 3
+    # equals it. With None, no server is left out.
+    missed = 0, 1, 2, None, None, None
 
     def make_servers(self, random):
         self.cut_off = {}
@@ -356,7 +358,8 @@ class Monitored(Member):
     def expiry_ns(self, key, token):
         """Return the token's latest expiry on any server of the Sentinel set.
 
-        A key on the old primary still protects its lock while the new primary is in quarantine.
+        A key on the old primary still protects its lock after a failover, because the new primary
+        is in quarantine: it grants no lock until such keys have expired.
         """
         if any(token in server.lost for server in self.group):
             return FOREVER
@@ -386,7 +389,10 @@ def fail_over(client, server, random):
 
 @faults.fault
 def lose_sentinel_state(client, server, random):
-    """One Sentinel monitors an unrelated server for a while, with any epoch."""
+    """For a while, one Sentinel knows no peers and reports an unrelated server as the primary.
+
+    Its configuration epoch is either 0 or higher than that of the other Sentinels.
+    """
     _stray(server, random, random.choice([0, 0, server.world.epochs[server.index] + 1]), 0)
 
 
@@ -459,7 +465,10 @@ class Monitoring(Discovering):
 
 
 class SentinelFailovers(Monitoring):
-    """Clients have a quarantine, so there is one holder across failovers."""
+    """Failovers lose keys, but no lock may have two holders.
+
+    Clients use a quarantine, so a new primary grants no lock until the old one's have expired.
+    """
 
     actions = CALLS | faults.PROCESSES | dict.fromkeys(faults.CONNECTIONS, 1)
     actions |= {fail_over: 2, fail_lookups: 2, lose_sentinel_state: 1, faults.hang: 1}
@@ -483,7 +492,10 @@ class SentinelFailovers(Monitoring):
 
 @faults.fault
 def switch_primary(client, server, random):
-    """A failover, or `SENTINEL REMOVE` and `MONITOR`, which resets the epoch."""
+    """Change the primary, as a failover or an operator's `SENTINEL REMOVE` and `MONITOR` does.
+
+    A failover raises the configuration epoch, whereas those commands reset it to 0.
+    """
     world = server.world
     new = next(other for other in server.group if other is not world.primaries[server.index])
     world.announce(new, random.choice([0, world.epochs[server.index] + 1]))
@@ -497,7 +509,8 @@ class DisagreeingSentinels(Monitoring):
     uses the unrelated server.
 
     Attributes:
-        ignored: for each connection, the look-ups that have named another server.
+        ignored: for each connection to a server that is not the primary, how many look-ups have
+            found a majority for the real primary while the client kept that connection.
     """
 
     actions = CALLS | {faults.crash: 3, lose_sentinel_state: 3, cut_sentinel_off: 3}

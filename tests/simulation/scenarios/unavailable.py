@@ -24,7 +24,10 @@ PER_POLL, PER_SECOND, BURST = 3, 30, 60
 
 
 def then_release(session, plan):
-    """Run an acquire, and release its lock: a drop-in's last rounds may outlast the failure."""
+    """Run an acquire that is expected to time out, and release the lock if it succeeds anyway.
+
+    A drop-in may await replies beyond its `wait`, and so get the lock once the servers recover.
+    """
     result = yield from plan
     (hold,) = result if isinstance(result, list) else [result]
     if hold is not None and hold.state is HELD:
@@ -50,7 +53,9 @@ def wait_in_vain(client, random):
     if kind == "chosen token":
         (token,) = session.settings.draw(1)
         client.world.repeatable.add(token)
-        client.world.orphans.add(token)  # a chosen token's deletes are not retried after the call
+        # The client stops retrying the delete of a caller-chosen token when the call ends, so the
+        # final check must accept a leftover key.
+        client.world.orphans.add(token)
         return then_release(session, chosen_token.acquire_as(session, request, b"a", b"a", token))
     return verdicts.block(client, kind, random.choice([2500 * MS, FOREVER]), MS)
 
@@ -99,7 +104,7 @@ class Unavailable(kinds.Kinds):
             self.note(f"master {server.index}: {self.failure}")
             error = b"-%s x\r\n" % self.failure.encode()
             if self.failure in ("OOM", "READONLY") and self.random.random() < 0.5:
-                server.keys.clear()  # so queries find the names free
+                server.keys.clear()  # the names then look free here, although every SET fails
             server.up, server.stopped = self.failure != "down", self.failure == "hung"
             if self.failure == "down":
                 server.disconnect()

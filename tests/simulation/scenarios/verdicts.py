@@ -48,7 +48,7 @@ def worker(client, random):
 
 @verbs.verb
 def brief_call(client, random):
-    """A caller whose wait may end in the middle of a round."""
+    """A caller whose `wait` is so short that it may end while a command is in flight."""
     wait_ns = random.choice([0, BY_RETRIES, random.randrange(2 * MS, 60 * MS)])
     return block(client, random.choice(KINDS), wait_ns, MS)
 
@@ -57,16 +57,17 @@ class Healthy(kinds.Kinds):
     """Without faults, no call raises `NoQuorum`, no failure is logged, and no waiter starves.
 
     Attributes:
-        waits: for each caller that waits without a limit: its keys, how often another caller may
-            be granted one of them meanwhile, and how often each has been.
+        waits: maps each caller that waits without a time limit to its client, its keys, how often
+            any other caller may overtake it on one key, and how often each has done so.
     """
 
     actions = {worker: 1, brief_call: 3}  # noqa: RUF012
     reaches = ("refusals", "script join", "two readers", "full semaphore")
     length = 24
     pauses_ms = (0, 1, 5, 60)
-    # How often a caller may overtake a waiter. A client may learn of the waiter only at its second
-    # release, and may then still join the queue just ahead of it.
+    # How often a caller may overtake a waiter. A client learns of waiters from the reply to a
+    # release, and may see that only at its next release. It may then still join the queue just
+    # ahead of the waiter.
     most_passes = 4
 
     def configure(self, random):
@@ -82,7 +83,8 @@ class Healthy(kinds.Kinds):
         max_entries = random.choice([2, MAX_ENTRIES, MAX_ENTRIES])
         for server in servers:
             server.max_entries = max_entries
-        # A client that does not fit in the server's queue may be overtaken until its next refresh.
+        # A client that does not fit in the server's queue may be overtaken until it resends its
+        # entry, after `REFRESH_NS`. Allow one more pass for each 20 ms, a `worker`'s shortest hold.
         if max_entries < self.processes:
             self.most_passes += REFRESH_NS // (20 * MS)
         return servers
@@ -132,7 +134,8 @@ class Outage(kinds.Kinds):
 
     Attributes:
         requests: the latest request of each caller, and its time.
-        queued_ns, writer_queued_ns: when a server's queue last had any entry, and a writer's.
+        queued_ns: the last time at which any server's wait queue had an entry.
+        writer_queued_ns: the same, but counting only entries that are not readers'.
     """
 
     actions = {worker: 1, brief_call: 6}  # noqa: RUF012
