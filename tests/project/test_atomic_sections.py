@@ -2,8 +2,9 @@
 
 `_locking` takes no lock. Another thread, a signal handler or a finalizer can only run where Python
 code does: in a Python frame or, before CPython 3.12, in a garbage collection, which any new
-container can start. These tests find every such point in a call. There the lock must be in its
-state from before or after the call, and a release must have the same result as before or after it.
+container can start. These tests find every such point in a call that must be atomic. At each point,
+the Redis lock's state must equal its state before the call or after it. Releasing the lock at that
+point must give the same result as releasing it just before or just after the call.
 """
 
 import gc
@@ -30,9 +31,9 @@ NAMES = map(b"lock %d".__mod__, count())
 
 @pytest.fixture(scope="module", autouse=True)
 def _freeze_again():
-    """Restore the `gc.freeze()` of `support.guards`, which keeps later collections short.
+    """Call `gc.freeze()` after these tests, because `interrupt` unfreezes all objects.
 
-    `interrupt` undoes it.
+    `support.guards` had frozen them to keep garbage collections short in the other tests.
     """
     yield
     gc.collect()
@@ -176,7 +177,8 @@ class Case:
     def hand_over(self):
         hold = self._held()
         plan = contend(self.session, Request(HOUR, HOUR * 10**6), self.key, self.key, None)
-        # Wait in another thread, because a lock is never handed over within the releasing thread.
+        # A holder can pass its lock directly to a waiter of the same client, but only to one in
+        # another thread. So queue the waiter from a new thread.
         waiter = threading.Thread(target=self._first_step(plan))
         waiter.start()
         waiter.join()

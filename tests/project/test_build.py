@@ -49,6 +49,9 @@ def test_missing_headers_are_reported_in_one_sentence(tmp_path):
 
 
 def test_the_requirements_of_the_tests_include_those_of_the_build():
-    """The tests above run setup.py, so they need the build tools even after an isolated build."""
+    """The tests above run setup.py, so test.txt must install the build tools.
+
+    `pip install .` does not provide them: it installs them only in a temporary environment.
+    """
     build, test = ((ROOT / "requirements" / name).read_text() for name in ("build.txt", "test.txt"))
     assert set(build.splitlines()) <= set(test.splitlines())

@@ -1,4 +1,4 @@
-"""The examples of README.md and docs/ run as written, with local servers in place of theirs.
+"""The examples of README.md and docs/ run as written, with the addresses of local test servers.
 
 A page's Python blocks run in order in one process, so a block may use names from an earlier one.
 Each must print exactly the `text` block that follows it (`...` matches anything), or nothing if
@@ -216,7 +216,7 @@ def test_every_setting_has_a_row_in_the_settings_reference() -> None:
 
 
 def test_the_local_links_of_the_readme_point_to_existing_files_and_headings() -> None:
-    """Sphinx checks the links of all other pages."""
+    """Only the README needs this test, because Sphinx checks the links of the pages in docs/."""
     links = re.findall(r"\]\((?!http)([^)#]+)#?([^)]*)\)", (ROOT / "README.md").read_text())
     assert links
     for path, anchor in links:

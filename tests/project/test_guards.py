@@ -1,4 +1,4 @@
-"""The test suite's own hang and leak checks, run on a small sample suite, and its server pool."""
+"""Tests of the test suite's own tools: its checks for hangs and leaks, and its pool of servers."""
 
 import os
 import subprocess

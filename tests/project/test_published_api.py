@@ -114,7 +114,8 @@ def test_pickles_from_earlier_releases_still_load(version):
         assert type(loaded) is type(expected)
         assert str(loaded) == str(expected)
         assert getattr(loaded, "__dict__", None) == getattr(expected, "__dict__", None)
-        # Old processes must also find the class that a new pickle names.
+        # A pickle names its class's module. That name must not change, or a process with the old
+        # version could not load a pickle from the new one.
         assert type(expected).__module__.encode() in stored
 
 

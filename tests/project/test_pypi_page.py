@@ -14,7 +14,7 @@ UNCHANGED = "[a](https://example.com) [b](#speed) `c[0](d)`\n```python\ne[0](f)\
 def test_each_link_on_pypi_is_absolute_and_names_a_file_of_the_repository(tmp_path):
     readme = (ROOT / "README.md").read_text("utf-8")
     (tmp_path / "README.md").write_text(readme + UNCHANGED, "utf-8")
-    # In a released sdist, pyproject.toml already has [project.urls], so remove that table.
+    # docs/pypi.py adds [project.urls]. A released sdist already has that table, so remove it first.
     settings = (ROOT / "pyproject.toml").read_text("utf-8").partition("[project.urls]")[0]
     (tmp_path / "pyproject.toml").write_text(settings, "utf-8")
     subprocess.check_call([sys.executable, ROOT / "docs/pypi.py", REPOSITORY, "c0de"], cwd=tmp_path)

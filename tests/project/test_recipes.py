@@ -206,7 +206,7 @@ def test_report(web, local_masters, year):
 
 
 def test_a_module_level_client_works_across_several_fastapi_tests(recipe):
-    """The tests use the conftest.py that docs/guides/testing.md shows."""
+    """Runs `WEB_TESTS` in a subprocess, with the conftest.py that docs/guides/testing.md shows."""
     recipe.write("main.py", "pass")
     page = (DOCS / "guides/testing.md").read_text()
     (fixture,) = re.findall(
@@ -269,8 +269,8 @@ def test_the_celery_recipe_skips_duplicate_tasks(recipe: Recipe) -> None:
     recipe.let_work_end("badly")
     eventually(lambda: "AssertionError" in worker.said(), PATIENCE_S)
 
-    # Three machines schedule the task: two at once, and one with a slow clock after it has
-    # finished.
+    # Imitate three machines that schedule the same task. Two send it at once. The third has a slow
+    # clock, and sends it after the task has finished. It must run only once.
     send("send_newsletter.delay(); send_newsletter.delay()")
     recipe.wait_until_work_begins()
     eventually(lambda: results()[2:] == ["skipped"], PATIENCE_S)
@@ -373,7 +373,10 @@ def slots_fired_by(recipe, replicas):
 
 
 def test_apscheduler_runs_a_short_job_on_one_replica(recipe):
-    """The job ends at once, so if it released its lock, another replica could run it again."""
+    """Three schedulers trigger the job each second, and it must run only once for each second.
+
+    The job ends at once, so the recipe must keep the lock afterwards to stop a slower scheduler.
+    """
     schedule_every_second(recipe, "desk.desk.rpush('ran', slot)", 3)
     eventually(lambda: slots_fired_by(recipe, 3) >= 3, PATIENCE_S)
     eventually(lambda: recipe.desk.command("LLEN", "ran") >= 3, PATIENCE_S)
@@ -409,7 +412,7 @@ def test_cron_runs_a_short_job_on_one_machine(recipe):
     (recipe.folder / "works").touch()
     first = start()
     eventually((recipe.folder / "runs").exists, PATIENCE_S)
-    assert start().wait() == 75  # the job has finished, but the script still holds the lock
+    assert start().wait() == 75  # 75: the lock is still held, although the first job has finished
     (recipe.folder / "minute-over").touch()
     assert first.wait() == 0
     assert (recipe.folder / "runs").read_text() == "ran\n"

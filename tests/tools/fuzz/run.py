@@ -2,7 +2,7 @@
 
     python tests/tools/fuzz/run.py 60             # 60 seconds, split among all targets
     python tests/tools/fuzz/run.py 60 replies     # only this target
-    python tests/tools/fuzz/run.py 4 --brief      # one seed and only the parser, to test this tool
+    python tests/tools/fuzz/run.py 4 --brief      # tests this tool: fixed seed, only wire.c rebuilt
 
 The engine is recompiled with sanitizers and coverage instrumentation. The corpus stays in
 build/fuzz, and the next run starts from it. The exit status is 0 only if nothing failed.
@@ -66,7 +66,8 @@ def run(name: str, seconds: int, seed: int) -> bool:
     folders = str(FOLDER), atheris.path(), os.environ.get("LD_LIBRARY_PATH")
     environment = {
         **os.environ,
-        # LD_PRELOAD is split at spaces, so it cannot hold these folders.
+        # LD_PRELOAD is split at spaces, which the libraries' paths may contain. So it gets only
+        # their file names, and LD_LIBRARY_PATH gets their folders.
         "LD_LIBRARY_PATH": os.pathsep.join(filter(None, folders)),
         "LD_PRELOAD": "cover.so asan_with_fuzzer.so",
         "ASAN_OPTIONS": "detect_leaks=0:quarantine_size_mb=10",

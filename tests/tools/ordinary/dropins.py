@@ -29,7 +29,8 @@ RENEWED_S = 10  # the automatically renewed ttl that a drop-in uses when the cal
 
 def both_paths(module, values, long_values, name=None, **more):
     fast = Api(name or module, f"redlock_fast.compat.{module}", values, long_values, **more)
-    # Waiters on the direct path poll, which costs too much CPU time for the long waits.
+    # With a subclassed redis-py client, a waiting drop-in polls. That costs too much CPU time, so
+    # this variant omits the long waits for a held lock.
     fewer = long_values | {"held": {}}
     return fast, replace(fast, name=f"{fast.name}+subclass", long_values=fewer, subclassed=True)
 
@@ -236,7 +237,7 @@ async def redlock_py_acquire(t):
     manager = await t.enter(t.start("Redlock"))
     count, delay = (t.arguments("Redlock")[name] for name in ("retry_count", "retry_delay"))
     pause = 0.2 if delay is None else delay
-    # The time until the last attempt starts.
+    # The time until the last attempt starts. By default there are 3 attempts, with 2 pauses.
     wait = (2 if count is None else max(count - 1, 0)) * pause
     longest = (wait + pause) * 1.25
     given = t.arguments("Redlock.lock")
@@ -401,7 +402,7 @@ AIOREDLOCK = both_paths(
     "aioredlock",
     {
         "redis_connections": (*v.CLIENTS, v.URLS, v.DICTS, PAIRS),
-        # 20 retries of up to 1 s each end before the 30 s after which a case counts as hung.
+        # A retry takes up to 1 s, so 20 of them end before a case counts as hung (after 30 s).
         "retry_count": (1, 2, 20),
         "retry_delay_min": (0.001, 0.2),
         "retry_delay_max": (0.2, 1),

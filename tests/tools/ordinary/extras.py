@@ -102,7 +102,7 @@ TESTING = module(
 @scenario(TESTING, "redirect")
 async def redirect(t):
     t.client, since = await t.enter(Redlock(t.stage.fenced.urls)), time.monotonic()
-    t.tight = True  # the default timeout of `redirect` is short enough to miss on a busy machine
+    t.tight = True  # allow a rerun: a busy machine can miss the 1 s default timeout of `redirect`
     with t.start(), t.client.lock(t.name):
         t.expect_ttl([t.name], 10, since)
 

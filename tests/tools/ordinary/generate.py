@@ -1,8 +1,9 @@
 """Turn signatures and tables of values into cases.
 
 A scenario is a short program that calls some public members. Each of its cases gives one parameter
-one value, by keyword or by position, or draws a value for all of them. A case depends only on its
-name, so two builds run the same cases as far as their signatures agree.
+one value, by keyword or by position, or picks random values for all parameters. Random choices are
+seeded with the names of the scenario and the member, so two builds of the library run the same
+cases wherever their signatures agree.
 """
 
 import functools
@@ -91,7 +92,11 @@ class Scenario:
 
 
 def scenario(apis, members, states=("free",), long=()):
-    """Register `async def program(trial)` for each of the members, in each of the states."""
+    """Return a decorator that registers `async def program(trial)` as a scenario.
+
+    `members` names the functions, classes and methods that it tests, separated by spaces. `states`
+    and `long` list the lock's initial states, such as "held", for quick and for long-running cases.
+    """
 
     def register(program):
         SCENARIOS.extend(

@@ -132,7 +132,8 @@ async def block(t):
     await contend(t, t.member, lambda body: t.within(t.start(on=client), body))
 
 
-# A decorator passes its arguments on as a block does, so a few values suffice.
+# `@client.lock(...)` handles its arguments like `with client.lock(...)`, which `block` tests with
+# all values. So one value per parameter is enough for decorators.
 FEW = {name: values[-1:] for name, values in VALUES.items()} | {
     "masters": (v.URLS,),
     "ttl": TYPES[:1],

@@ -22,8 +22,9 @@ from redlock_fast.testing import LocalMasters
 SLACK_S = 4  # added to each time limit: 1 s until a waiter polls, and 3 s for a busy machine
 ROUNDING_S = 0.01
 LONG_HOLD_S = 70
-# How long the rival holds the lock, if the caller's wait is long enough to get it afterwards. In
-# the "expiring" state the key just expires, so no waiter is notified.
+# How long a rival client holds the lock, in quick and in long cases. If the call under test might
+# give up before then, the rival never releases. In the "expiring" state, the rival's key
+# expires instead of being released, so no waiter is notified.
 RIVAL_S = 0.1
 LONG_RIVAL_S = {"held": 64, "expiring": 7}
 FENCED = {"quarantine": True, "max_ttl": 2**40}
@@ -125,7 +126,7 @@ class Trial:
         return self._arguments[member]
 
     def start(self, member=None, on=None):
-        """Call a member, by default that of the case, without awaiting its result."""
+        """Call the API member with this name (default: the one under test), but do not await it."""
         member = member or self.member
         arguments = self.arguments(member)
         positional, keywords = [], dict(arguments.maps[0])
@@ -175,7 +176,8 @@ class Trial:
     def seconds(self, duration, limit=True):
         """Convert a duration from the API's unit to seconds; None becomes infinity.
 
-        If it is a time limit (`limit`) below SLACK_S, also mark the trial as `tight`.
+        `limit` says that the duration is a time limit. A busy machine can miss one below SLACK_S,
+        so the trial is then marked as `tight`, which allows a rerun if it fails.
         """
         if duration is None:
             return math.inf

@@ -10,7 +10,7 @@ from generate import Made
 #   5 ms          the shortest pause between attempts
 #   50 ms         a reply counts as overdue; a client's waiters must let other clients have a turn
 #   100 ms        a waiting thread checks for signals
-#   500, 600 ms   a stall counts as an outage; a waiter refreshes its entry in the servers' queue
+#   500, 600 ms   a server's silence counts as an outage; a waiter refreshes its queue entry
 #   1 s           a waiter polls
 #   2 s, 5 s      the reply timeouts of `Redlock` and of a drop-in
 #   10 s          the default ttl
@@ -20,7 +20,8 @@ from generate import Made
 WAITS = (0, 1, 30, 70, 300, 700, 1500, 4500, 5500, 30_000, 90_000, 4_000_000, 5_000_000_000)
 TTLS = (30_000, 1000, 4500, 5500, 90_000, 4_000_000, 5_000_000_000)
 SHORT_TTL = 450
-# Long waits in ms for each lock state. Only a state's last wait outlasts the rival's hold.
+# Long waits in ms for each lock state. Only the last wait of each tuple gets the lock, because a
+# rival client keeps it for 64 s if "held", and for 7 s if "expiring" (`trial.LONG_RIVAL_S`).
 LONG_WAITS = {"held": (1500, 5500, 11_000, 70_000), "expiring": (30_000,)}
 LONG_TTLS = (6000, 90_000)
 

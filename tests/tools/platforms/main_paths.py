@@ -154,7 +154,8 @@ def fake_server():
 
 def main():
     if hasattr(os, "fork"):
-        # No watchdog thread: QEMU 7.2 aborts if the child of a process with threads starts one.
+        # Detect a hang with an alarm, because `dump_traceback_later` starts a thread. If a process
+        # with threads forks, QEMU 7.2 aborts when the child starts a thread of its own.
         faulthandler.register(signal.SIGALRM, chain=True)
         signal.alarm(600)
     else:

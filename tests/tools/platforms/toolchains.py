@@ -33,7 +33,8 @@ MUSL_BUILDS = {
         "make libssl.so libcrypto.so",  # `install_dev` would also compile the static libraries
         'cp -P lib*.so* "$PREFIX/lib" && cp -R include/openssl "$PREFIX/include"',
     ],
-    # The wheels of cryptography and greenlet have RELR relocations, and crash before musl 1.2.4.
+    # Take musl from a newer Debian release. The wheels of cryptography and greenlet use RELR
+    # relocations, and crash with a musl older than 1.2.4.
     ("musl", "trixie"): [
         "./configure CC=gcc CFLAGS=-O1 CPPFLAGS= LDFLAGS=",
         "make lib/libc.so",
@@ -160,7 +161,8 @@ def ssl_module(version):
         folder.mkdir(exist_ok=True)
         archive = debian_source("python3.11", "bookworm")
         run("tar", "xf", archive, "--strip-components=1", "--wildcards", "*/Modules", cwd=folder)
-    # OpenSSL 4 hides the fields of ASN1_STRING, and has no methods for single protocol versions.
+    # Make _ssl.c compile with OpenSSL 4, which hides the fields of ASN1_STRING, and has removed the
+    # functions for single protocol versions, such as `TLSv1_method`.
     string = r"(name->d\.ip|uri)"
     code = re.sub(rf"{string}->length", r"ASN1_STRING_length(\1)", source.read_text())
     source.write_text(re.sub(rf"{string}->data", r"ASN1_STRING_get0_data(\1)", code))

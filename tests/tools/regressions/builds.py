@@ -37,7 +37,8 @@ def build(revision):
 def library_of(name):
     """Return the folder for PYTHONPATH that holds a commit's or a built tree's package."""
     library = (Path(name).resolve() if Path(name, "src").is_dir() else build(name)) / "src"
-    # If the installed package were found instead, a build would be compared with itself.
+    # Check that Python imports the package from `library`. If it fell back to the installed
+    # package, the old and the new side of the comparison could be the same build.
     done = subprocess.run(
         [sys.executable, "-c", "import redlock_fast as r; r.Redlock; print(r.__file__)"],
         env={**os.environ, "PYTHONPATH": str(library)},

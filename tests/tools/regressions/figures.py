@@ -77,7 +77,8 @@ def judge(run_both):
     """Repeat `run_both`, which returns the old and the new report, while a difference persists.
 
     Returns:
-        The reports of each run, and the outcome and the descriptions of each difference.
+        A list with the (old, new) reports of each run, and a dict that maps each difference to
+        ("regressed" or "intermittent", its descriptions).
     """
     runs, texts, lasting = [], {}, []
     while not runs or (lasting and len(runs) < RUNS):

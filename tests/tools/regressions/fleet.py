@@ -52,7 +52,8 @@ HUNG_PHASES = {"hung": 5, "resumed": 3}
 PAUSES, PAUSE_S = 4, 0.3
 SLOW_S = 0.025  # an uncontended acquire is slow if it exceeds a quorum's round trip by this much
 LONGEST_DELAY_S = 0.1  # delays are capped at this, so that one stall cannot dominate the mean
-LONGEST_TRY_S = 0.5  # the cap for a contended call with wait=0, which may take several rounds
+# The cap on the duration of a contended call with wait=0, which may take several round trips.
+LONGEST_TRY_S = 0.5
 LEFT_S = 2.5  # an uncontended lock's key that is older than this counts as leaked
 HANDSHAKE_S = 0.01
 COMMAND = re.compile(rb"(?:^|\r\n)\*\d+\r\n")
@@ -72,7 +73,7 @@ class Client(NamedTuple):
 
 
 class Scene(Topology):
-    """Servers behind proxies that count connections and commands. Faults strike the last server."""
+    """Servers behind proxies that count connections and commands. Faults hit the last server."""
 
     round_trips_ms: tuple[tuple[int, ...], ...]  # from each zone to each server
     proxy = Proxy
@@ -164,7 +165,8 @@ class Zones(Scene):
 class Few(Zones):
     """Like `Zones`, with only two busy clients.
 
-    With many clients, their reconnects would delay calls on any build.
+    With many clients, the load of their reconnects would delay calls on both builds, and hide a
+    delay that only one build has.
     """
 
     phases = MappingProxyType({"start": 2, "healthy": 3, "read-only": 4, "writable": 2})
@@ -175,7 +177,7 @@ class Few(Zones):
 
 
 class Jobs(Scene):
-    """Two clients try one name at the same moment, so each wins the server in its own zone."""
+    """Two clients try the same lock at the same moment, and each gets its nearest server's vote."""
 
     round_trips_ms = ((0, 4, 4), (4, 0, 4), (4, 4, 0))
     phases = MappingProxyType({"start": 2, "healthy": 3, **HUNG_PHASES})
@@ -227,8 +229,8 @@ def wait_for_other_build():
 
 class Fleet(Soak):
     processes = 2
-    # Only a stall of the machine longer than this excuses logging a healthy master as failing. With
-    # the default ttl, clients must tolerate a much longer silence before they log it.
+    # A client may log a healthy master as failing only if the test machine froze for longer than
+    # this. With the default ttl, a client should wait much longer for a reply before it logs that.
     stall_s = 0.5
 
     def __init__(self, scene, library):

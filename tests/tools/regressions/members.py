@@ -55,7 +55,8 @@ class Member(Crowd):
     def notice_s(self):
         """How long this client may take to log a server's failure or recovery.
 
-        A sync client may read a distant server's reply only during its next call.
+        A sync client reads its sockets only during calls, and a call returns once a quorum has
+        replied. So a distant server's reply can stay unread until the next call.
         """
         return max(logs.NOTICE_S, 3 * self.pause_s + 0.5)
 
@@ -107,11 +108,12 @@ class Scheduler(Member):
 
 
 class Leader(Member):
-    """Holds and renews a single lock, or waits indefinitely while another leader holds it."""
+    """A candidate in a leader election: waits indefinitely for one lock, and then keeps it."""
 
     @property
     def notice_s(self):
-        # A sync client may read a distant server's reply only during its next renewal.
+        # A holder notices a server's failure or recovery when it renews, every third of the ttl. A
+        # sync client can leave a distant server's reply unread until the renewal after that.
         renewals = 2 if self.kind == "threads" else 1
         return renewals * TTL_S / 3 + 1
 

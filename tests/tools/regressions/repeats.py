@@ -1,4 +1,4 @@
-"""Repeat a case of the sweep on two builds, to tell a regression from chance."""
+"""Repeat a fault case of `tools/sweep` on two builds, to tell a regression from chance."""
 
 import math
 from collections import Counter
@@ -26,8 +26,8 @@ def repeat_case(run_old, run_new, certain=(), unexcused=set):
     Args:
         run_old, run_new: run the case once, and return {kind of problem: description}.
         certain: kinds that are a regression even once, unless the old build shows them too.
-        unexcused: given the kinds that are no more frequent on the new build, returns those to
-            report anyway.
+        unexcused: a function that gets the kinds of problem that the old build shows at least as
+            often as the new one, and returns those that should be reported anyway.
     """
     new, old, texts = Counter(), Counter(), {}
     for runs in range(1, MOST_RUNS + 1):

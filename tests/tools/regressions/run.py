@@ -51,10 +51,11 @@ SCENES = ("zones", "proxy")  # the fleet scenes that run concurrently
 OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
 BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
 LAST_CASE_S = 20  # no case starts when less than this remains of the time budget
-# Failures that the builds are compared on, even if the injected faults excuse them: of the call
-# under test ("subject"), of a second held lock ("bystander"), and leftover keys. Other callers are
-# left out, because whether a fault hits them depends on timing. Each value is a key of
-# `judge.failures`; "key-left" is renamed, because `judge.verdicts` uses that name too.
+# Failures that `make sweep` tolerates after a severe fault, but that must not become more frequent
+# in the new build: a failure of the call under test ("subject") or of a second held lock
+# ("bystander"), and leftover keys. Other callers are left out, because whether a fault hits them
+# depends on timing. This maps our name for each failure to its name in `judge.failures`. We rename
+# "key-left", because `problems` merges these with `judge.verdicts`, which uses that name too.
 EXCUSABLE = {"subject": "subject", "bystander": "bystander", "any key left": "key-left"}
 
 
@@ -84,7 +85,8 @@ def is_basic(case):
 def sample(cases, seed):
     """Return the cases that always run, and an iterator over the others without a heavy load.
 
-    The former are the `is_basic` cases, each with either threads or asyncio, not both.
+    The `is_basic` cases always run. Of two that differ only in using threads or asyncio, one is
+    chosen at random, and the second joins the others.
     """
     chosen = {}
     for case in spread([case for case in cases if is_basic(case)], seed):
@@ -95,7 +97,7 @@ def sample(cases, seed):
 
 
 def problems(stage, case, library):
-    """Run a case. Return a description of each kind of problem, excused or not."""
+    """Run a case, and describe each kind of problem, even those that `make sweep` tolerates."""
     trial = Trial(stage, case, library=library)
     failures = judge.failures(trial)
     found = {kind: failures[failure] for kind, failure in EXCUSABLE.items() if failure in failures}

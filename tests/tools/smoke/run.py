@@ -29,7 +29,8 @@ LIMIT_S = 600
 # What setuptools adds to an sdist.
 MADE = ("PKG-INFO", "setup.cfg")
 PIP = ("-m", "pip", "-qq", "--disable-pip-version-check")
-# Constraints for pip. Newer versions need them in a separate variable for build dependencies.
+# Pinned versions, passed to pip in PIP_CONSTRAINT. Newer versions of pip apply them to build
+# dependencies only if they are also in PIP_BUILD_CONSTRAINT.
 PINS = (ROOT / "requirements" / "build.txt").as_uri()
 FACTS = (
     "import sys; v = sys.version_info; print(sys.implementation.name, v[0], v[1], sys.executable)"

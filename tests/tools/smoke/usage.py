@@ -64,7 +64,7 @@ def lost(lock: Lock, reason: str) -> None: ...
 
 
 def name_of(order: int) -> str:
-    """Replaces a lambda, whose untyped parameter strict pyright would reject."""
+    """A lock name for `@client.lock(name_of)`. Strict pyright would reject an untyped lambda."""
     return f"order:{order}"
 
 

@@ -28,7 +28,7 @@ class Record(NamedTuple):
 
 
 class Journal(logging.Handler):
-    """Collects the library's log records in a client process, and that process's stalls."""
+    """Collects a client process's log records, and the periods when it did not run (stalls)."""
 
     def __init__(self, stall_s):
         super().__init__()
@@ -109,7 +109,8 @@ def findings(history, client):
 
     failed_before = set()
     for record in filter(is_failure, records):
-        # A stall too brief to be recorded in `history` can still time out a call with a short wait.
+        # A delay too brief to be recorded in `history` can still time out a call with a short wait.
+        # So a client may log a master as unresponsive around the time of a failed call.
         excuses = troubles + failed_calls * (record.outcome in SILENCES)
         if not any(start <= record.at <= end for start, end in excuses):
             yield FINDINGS[0], record.at, record.text

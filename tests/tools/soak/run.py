@@ -77,16 +77,17 @@ KINDS = ["lock", "reentrant", "read_lock", "write_lock", "semaphore", "lock_all"
 TTLS = [1000, 2000, 3000]
 LONGEST_S = TTLS[-1] / 1000
 
-# A master's reply or a client's wake-up that is later than this counts as a fault. An overloaded
-# machine therefore also excuses a lost lock.
+# A master's reply or a client's wake-up that is later than this counts as a fault. So a lock that
+# is lost because the machine is overloaded does not fail the run.
 LATE_S = 0.2
 RECOVERY_S = 5
 # How long a client may take to reconnect to a recovered master: its longest pause between attempts
 # (0.5 s), plus a handshake.
 REPAIR_S = 1
 EVERYWHERE_S = 2  # the time limit for an uncontended lock to reach every healthy master
-# In a long run, at least these fractions of the locks and of the keepers' periodic checks must be
-# judged, which means that no fault would have excused a loss.
+# A lock is "judged" if no fault could explain its loss, so that losing it would fail the run. A
+# long run proves too little, and fails, unless it judges these fractions of all locks and of the
+# periodic checks on long-held locks (`Crowd.keep`).
 LEAST_JUDGED = {"locks": 0.5, "keepers' checks": 0.05}
 LONG_RUN_S = 120
 WARM_UP_S = 10  # client memory grows for this long, so shorter runs do not check it
@@ -188,10 +189,10 @@ def deadline_ns(lock: Any) -> int:
 
 
 def repair_start_ns(lock: Any, now: int) -> float:
-    """Return the time since which a master must have been healthy to be sure to have the key.
+    """Return a cutoff time: a master that has been healthy since then must have the lock's key.
 
-    It lies before `now` by the sum of `REPAIR_S` to reconnect, one ttl for renewals to restore the
-    key, and one more ttl because a lock's loss is noticed up to that long after its cause.
+    Renewal copies the key to masters that lack it. The cutoff allows `REPAIR_S` to reconnect, one
+    ttl for that copy, and one more ttl because a loss is noticed up to that long after its cause.
     """
     return now - 2 * lock.ttl * 1e6 - REPAIR_S * 1e9
 
@@ -215,7 +216,8 @@ def lacks_key(connection: socket.socket, name: str) -> bool:
 class Crowd:
     """The workers of one client, which lock and unlock until they are told to stop.
 
-    They are written as coroutines for both clients. With the sync client, they never suspend.
+    Workers are coroutines, so that the same code serves the sync and the asyncio client. With the
+    sync client, each runs in its own thread and never suspends.
     """
 
     def __init__(
@@ -236,7 +238,7 @@ class Crowd:
         self.kind = kind
         self.seed = seed
         self.stop = False
-        # For each ttl, when this process last stalled long enough to endanger such a lock.
+        # For each ttl, when a sleep last overran by enough to endanger a lock with that ttl.
         self.late_ns = dict.fromkeys(TTLS, 0)
 
     async def sleep(self, seconds: float) -> None:
@@ -304,7 +306,7 @@ class Crowd:
             with connect(port) as connection:
                 is_missing = lacks_key(connection, lock.resource)
             if is_missing:
-                await self.sleep(2 * LATE_S)  # give the monitors time to record a recent stall
+                await self.sleep(2 * LATE_S)  # let `Soak.watch_masters` record any recent fault
                 is_due = self.board.faults_ns[i] < since_ns and not lock.lost
                 if is_due and not self.is_excused(lock, until_ns, now, True):
                     self.board.count("keys not repaired")
@@ -384,7 +386,7 @@ class Crowd:
         """Count the locks of a finished iteration, and report any loss that no fault explains."""
         ended = now_ns()
         if any(lock.lost for lock in terms):
-            await self.sleep(2 * LATE_S)  # give the monitors time to record a recent stall
+            await self.sleep(2 * LATE_S)  # let `Soak.watch_masters` record any recent fault
         for lock, until_ns in terms.items():
             excused = self.is_excused(lock, until_ns, ended, uncontended)
             self.board.count(f"locks {'excused' if excused else 'judged'}")
@@ -401,10 +403,11 @@ class Crowd:
     def is_excused(self, lock: Any, until_ns: int, now: int, uncontended: bool) -> bool:
         """Return whether faults would explain the loss of `lock`, if it were noticed at `now`.
 
-        Before its initial deadline, `until_ns`, only data loss on the servers explains it. After
-        that, a fault on any master does, because a bare quorum may have granted the lock. An older
-        uncontended lock has been repaired on all healthy masters, so it must survive while a quorum
-        is healthy. On a contended lock, a rival's key can prevent that repair.
+        Before its initial deadline, `until_ns`, only data loss on the servers explains a loss.
+        After that, a fault on any master does, because the smallest possible majority may have
+        granted the lock. But renewal copies the key to all healthy masters, so an uncontended lock
+        that is old enough must survive while any quorum is healthy. On a contended lock, a rival's
+        key can prevent that copy.
         """
         began_ns = until_ns - lock.ttl * 1e6
         if self.board.window_ns[0] > began_ns:
@@ -419,7 +422,7 @@ class Crowd:
         return healthy < needed or self.late_ns[lock.ttl] > since_ns
 
     async def hold(self, locks: dict[int, Any], seconds: float, shared: bool = False) -> None:
-        """Stay in the critical section for `seconds`, with the locks recorded on the board."""
+        """Hold the locks for `seconds`, and record them in shared memory to detect two holders."""
         self.board.count("locks held", len(locks))
         end = time.monotonic() + seconds
         try:
@@ -497,7 +500,7 @@ class Soak:
     """Runs the client processes, and the threads that inject faults and monitor the masters."""
 
     processes = len(CLIENTS)
-    stall_s = LATE_S / 2  # a longer stall of the machine explains a failure in the log
+    stall_s = LATE_S / 2  # if the machine freezes for longer, clients may log a master as failing
 
     def __init__(self, topology: Topology, seed: int) -> None:
         self.topology = topology
@@ -613,8 +616,9 @@ class Soak:
                 name = f"{'new' if urls else 'running'} client, {renew=}, {i}"
                 since_ns = now_ns() - REPAIR_S * 1e9
                 with contextlib.ExitStack() as stack, contextlib.suppress(NoQuorum):
-                    # Connect first. A disconnect or quick restart that `watch_masters` misses then
-                    # breaks these sockets too, so the key is not reported as missing.
+                    # Open the sockets for checking the key before acquiring. A disconnect or quick
+                    # restart that `watch_masters` misses then breaks these sockets too, and
+                    # `lacks_key` reports no missing key on a broken socket.
                     servers = [stack.enter_context(connect(port)) for port in self.masters.ports]
                     client = stack.enter_context(Redlock(urls)) if urls else running
                     if lock := client.acquire(name, TTLS[-1], renew=renew):

@@ -60,11 +60,11 @@ class Topology:
 
     Attributes:
         nodes: the data servers.
-        hosts: the host names in `urls`, with the ports of their servers.
+        hosts: "name:port" for each host name in `urls`. The port is the server's, not a proxy's.
         tls_urls: the same masters behind TLS, if the topology has that.
         window: a context manager for steps that are documented to allow two holders. Set by `Soak`.
         unreachable: the index of a node that runs, but to which clients cannot connect in time.
-        outages: the host name, start and end of each time that an independent server was away.
+        outages: (host name, start, end) whenever an independent server was down or read-only.
     """
 
     nodes: LocalMasters
@@ -212,8 +212,8 @@ class Sentinel(Topology):
     def start(self, stack: ExitStack) -> None:
         self.servers = stack.enter_context(LocalSentinel(args=DURABLE))
         self.unrelated = stack.enter_context(LocalMasters(1))[0]
-        # Forbid REPLICAOF. A Sentinel that monitors this server would make it a replica after 10 s,
-        # and `check_unused` would then see the replicated commands.
+        # Forbid REPLICAOF. `lose_state` points a Sentinel at this server, which would become a
+        # replica after 10 s. `check_unused` would then mistake replicated commands for a client's.
         self.unrelated.command("ACL", "SETUSER", "default", "-replicaof", "-slaveof")
         self.nodes, self.sentinels = self.servers.nodes, self.servers.sentinels
         self.urls = [f"redis+sentinel://{self.name_hosts(self.sentinels)}/locks"]

@@ -25,7 +25,8 @@ class Threads:
 
     def on_signal(self, wanted):
         def handle(_, frame):
-            # Do not raise in program.py itself: a late signal could hit its unguarded bookkeeping.
+            # A late signal may arrive while program.py (`__main__`) records a call's result. Do not
+            # raise there, because nothing would catch the exception.
             if wanted() and frame.f_globals["__name__"] != "__main__":
                 raise Interrupt
 

@@ -20,7 +20,8 @@ OPERATIONS = (*FIRST_CALLS, "turns", "extend", *NATIVE_ONLY, "release", *ENDINGS
 CONNECTING = ("dns", "connect", "handshake", "login")
 CONNECTED = ("handshake", "login", "sent", "reply")
 MOMENTS = ("idle", *CONNECTING, "sent", "reply", "subscribed")
-# How many seconds each fault lasts. `refuse` spares the open connections, and `outage` resets them.
+# How many seconds each fault lasts. Both `refuse` and `outage` reject new connections, and `outage`
+# also resets the open ones.
 FAULTS = {
     **dict.fromkeys(("none", "reset", "close", "silence", "interrupt"), 0),
     **{f"pause{seconds}": seconds for seconds in (0.1, 0.3, 1, 3)},

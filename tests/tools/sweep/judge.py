@@ -1,4 +1,4 @@
-"""Judge a trial by the documented limits. All durations are in seconds."""
+"""Check one run of a case (a trial) against the documented limits. Durations are in seconds."""
 
 import itertools
 import re
@@ -79,7 +79,10 @@ def is_struck(trial):
 
 
 def failures(trial):
-    """Describe each role's first failed call, and leftover or missing keys, even if excusable."""
+    """Describe each caller's first failed call, and any leftover or missing keys.
+
+    Unlike `verdicts`, this includes the failures that the injected faults make acceptable.
+    """
     found = {}
     for call in trial.calls:
         if not is_good(trial.case, call):
@@ -174,8 +177,9 @@ def repair_limit(trial, server, granted_at):
 def may_stay_partial(case):
     """Return whether the faulty server may lack the key, as docs/reference/limits.md allows.
 
-    A SET that was lost with its connection is made up for only by an extension, and a silently
-    dropped handshake delays the key by about 20 s.
+    If a SET is lost with its connection, the client sets the key again only when it extends the
+    lock, so never for an unrenewed one. And after a silently dropped handshake, the server gets the
+    key only about 20 s later.
     """
     if case.operation == "unrenewed" and any(fault in CUTS for fault, _ in case.faults):
         return True
@@ -204,7 +208,8 @@ def holders(trial):
         text = (
             f"{name}: remaining() is {deadline - at:.2f} s, the key has {max(0, expiry - at):.2f}"
         )
-        # A key that is gone proves nothing if the probe itself came after the deadline.
+        # The key must not expire before the holder's deadline. `expiry` is 0 if the key was already
+        # gone, which is wrong only if its PTTL was certainly read before that deadline.
         if deadline > expiry + 0.005 and (expiry or deadline > at + trial.probe_s):
             yield "two-holders", text
         is_short = extended_since and expiry - deadline > 1 + at - extended_since + trial.probe_s
@@ -215,8 +220,9 @@ def holders(trial):
 def lost_a_renewal(trial, name):
     """Return whether a renewal was lost in transit, and so might still shorten the key's ttl.
 
-    Behind a proxy, the client cannot rule that out with CLIENT KILL. So `remaining()` rightly stays
-    within the renewal's ttl, even after a longer extension (rule 7 in docs/design.md).
+    The server could still run that renewal after a longer extension. The client normally prevents
+    this with CLIENT KILL on the old connection, which does not work behind a proxy. So
+    `remaining()` rightly stays within the renewal's ttl (rule 7 in docs/design.md).
     """
     key = re.escape(trial.path.key.replace(b"subject", name.encode()))
     renewal = re.compile(rb"%s\r\n\$40\r\n\w+\r\n\$\d\r\n(3000|10000)\r\n" % key)
@@ -231,14 +237,16 @@ def outcomes(trial):
         if not must_survive(case) and outlasted(trial, call["start"], call["end"], limit, patient):
             continue
         good = is_good(case, call)
-        if call["role"] == "other":  # this rival may be blocked by a key that a fault left behind
+        # An "other" client only competes with the one under test. Its calls may fail, because a
+        # fault can leave the tested client's key on the server.
+        if call["role"] == "other":
             continue
         if call["role"] == "rival" and call["wait"]:
             hurried.append(None if good else call)
             continue
         if call["wait"] == 500 and (case.state != "warm" or case.servers == "distant"):
             continue  # connecting alone may take the whole 500 ms
-        if call["role"] == "task":  # with 5,000 tasks, a call may use up its limit in the queue
+        if call["role"] == "task":  # one of 5,000 concurrent calls may time out behind the others
             good = good or call["end"] - call["start"] >= 0.9 * limit
         if not good:
             yield "lost" if call["what"] == "hold" else "failed", describe(trial, call)
@@ -272,7 +280,9 @@ def durations(trial):
             continue
         limit = limit_of(trial.case, call)
         if call["what"] == "extend" and (trial.case.reconnects or trial.case.state != "warm"):
-            limit = max(limit, trial.case.reply_limit_s)  # the ttl does not limit connecting
+            # `extend` normally gives up after a third of the ttl. If it must connect first, it may
+            # take the whole reply timeout.
+            limit = max(limit, trial.case.reply_limit_s)
         if call["wait"]:
             limit += 0.5  # an attempt begun just before `wait` ends still gets time for its replies
         # Two kinds of call may end up to 1 s after the fault does. A drop-in may sleep that long
@@ -294,7 +304,7 @@ def keys(trial):
     ):
         left.discard("subject")  # an interrupted `detach` may have succeeded, which keeps the key
     if case.operation in ENDINGS and case.servers in ALL_UP and trial.unclean_servers == 1:
-        return  # a release and `close` wait only until the lock is free on a quorum
+        return  # one server may keep the key, because release and `close` wait only for a quorum
     if case.operation in ENDINGS:  # closing and exiting need not wait for an unreachable server
         limit = 0 if case.operation == "os_exit" else ROOM + 0.4
         interrupted = any(call["outcome"] == "interrupted" for call in trial.calls)
@@ -355,7 +365,10 @@ def connections(trial):
 
 
 def handshakes(trial):
-    """Check that the "clients" load costs the server only one TLS handshake per lost connection."""
+    """Check that each client makes only one TLS handshake per lost connection.
+
+    This applies to the "clients" load, which has 301 clients. A tenth of them may make one more.
+    """
     cuts = trial.case.reconnects + sum(strike.fault in CUTS for strike in trial.path.strikes)
     signed = sum(at >= trial.armed_at for at in trial.path.signed)
     if trial.case.load == "clients" and signed > 301 * (cuts + 0.1):

@@ -8,16 +8,19 @@ from cases import BREAKS, CONNECTING, FAULTS
 from support.fakes import _abort
 from support.tls_front import TlsFront
 
-# A server does nothing else while it signs a handshake, and a large RSA key takes this long.
+# How long a server with a large RSA key computes the signature for one TLS handshake. It serves no
+# other client meanwhile.
 SIGNING_S = 0.003
-# How long traffic is held after a signal is sent, so that the signal arrives at the chosen moment.
+# The "interrupt" fault sends the client a signal. Traffic is then held for this long, so that the
+# client's call cannot advance before the signal arrives.
 SIGNAL_S = 0.03
 
 
 def is_probe(hello):
     """Return whether a ClientHello is a liveness probe: empty, or with only the cipher 0x0000.
 
-    A server rejects such a probe without computing a signature.
+    The client sends a probe to learn whether a silent server still runs. The server rejects it
+    without the costly signature of a real handshake.
     """
     rest = hello[43:]  # skip the headers, version and random bytes, up to the session ID
     return not rest or rest[1 + rest[0] :].startswith(b"\0\2\0\0")
@@ -25,6 +28,8 @@ def is_probe(hello):
 
 @dataclass
 class Strike:
+    """A fault that has been injected, and the period in which it can delay the client."""
+
     fault: str
     start: float
     end: float
@@ -38,12 +43,12 @@ class Link:
     sealed: object = None  # the proxy's TLS stream after the handshake, or a `PlainEnd` without TLS
     silent: bool = False
     cut: bool = False
-    asked: bool = False  # a command for the watched key awaits its reply
+    asked: bool = False  # a command for the tested lock was sent, and a fault is due at its reply
     unanswered: list = field(default_factory=list)  # what the client sent since the last reply
 
 
 class Path:
-    """The fault state that one or more `Front` proxies share. Runs on their `Net` thread."""
+    """The faults and connections that `Front` proxies share. Runs in the proxies' event loop."""
 
     def __init__(self, case, key=b"", interrupt=None):
         self.case = case
@@ -76,7 +81,8 @@ class Path:
         end = now + FAULTS[fault]
         # A client detects a silently dropped handshake early by testing the server with a second
         # TLS connection. It does not do so without TLS, during Sentinel or Cluster discovery, or
-        # for a connection that replaces a silent one. Then the fault lasts until its reply timeout.
+        # for a connection that replaces a silent one. In those cases it waits for its whole reply
+        # timeout, so count that time as part of the fault.
         is_spare = any(strike.fault == "silence" for strike in self.strikes)
         discovers = self.case.servers in ("sentinel", "cluster")
         is_plain = self.case.transport == "tcp"
@@ -86,7 +92,8 @@ class Path:
         if fault in BREAKS:
             self.cut(orderly=fault == "close")
             first_write = "handshake" if self.case.transport == "tls" else "login"
-            # To a client that was refused before, a cut at its first write is one more refusal.
+            # This proxy refuses a connection by accepting and then resetting it. A break at the
+            # client's first write looks the same, so after a refusal it counts as another one.
             if moment == first_write and self.refused:
                 self.refused.append(now)
         if fault in ("refuse", "outage"):

@@ -70,7 +70,8 @@ class Program:
         self.stopping = False
         self.interruptible = False
 
-    # -- recorded calls. A `role` names the caller, and is also the default name of its lock.
+    # -- recorded calls. A `role` names the caller, and is also the default name of its lock. The
+    # caller under test has the role "subject".
 
     def begin(self, role, what, wait=None):
         call = {"role": role, "what": what, "wait": wait, "start": now()}
@@ -135,7 +136,7 @@ class Program:
                 self.end(call, "ok")
 
     async def probe(self, lock, name="subject", extended_since=None):
-        """Have the trial record the key's real expiry, and the deadline that the holder sees."""
+        """Have `trial.py` record the key's real expiry, and the deadline that the holder sees."""
         at, remaining = now(), self.client.remaining(lock)
         if remaining:
             self.deadlines[name] = at + remaining / 1000
@@ -169,7 +170,8 @@ class Program:
 
     async def arm(self, _lock=None):
         ask("arm")
-        # Let a close or reset of the idle connection reach the client.
+        # "arm" enables the faults, which may close or reset the idle connection at once. Give the
+        # FIN or RST time to reach the client.
         if self.case.state == "warm":
             await self.work(0.02)
         if self.case.load == "tasks":
@@ -262,7 +264,8 @@ class Program:
         await self.block("subject", body, ttl=SHORT_TTL, renew=False)
 
     async def do_renewal(self, ttl=RENEWED_TTL):
-        # Beside 40 threads that compute, a new TLS connection takes longer than a short ttl allows.
+        # The "busy" load has 40 CPU-bound threads. They slow a TLS reconnect so much that a lock
+        # with a short ttl would expire first.
         if self.case.load == "busy" and self.case.loses_connection:
             ttl = TTL
 
@@ -285,7 +288,7 @@ class Program:
         await self.do_renewal(SHORT_TTL)
 
     async def do_loss(self):
-        """Lose a lock without looking at it, so that the client has to notice by itself."""
+        """Delete a held lock's keys. The holder makes no call, so renewal must detect the loss."""
 
         async def body(_lock):
             await self.arm()

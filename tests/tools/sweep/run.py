@@ -36,7 +36,8 @@ from trial import Stage, Trial, run_each
 OUTCOMES = ("passed", "not struck", "excused", "intermittent", "undecided", "failed")
 STALL_S = 0.1  # a rerun does not confirm a failure if the machine stalled for longer than this
 HEAVY_SHARE = 0.45  # the fraction of the time budget for cases with a heavy load
-LIGHT_CASE_S, HEAVY_CASE_S = 4, 7  # no such case starts with less of the time budget left
+# A case with a light or a heavy load starts only if this many seconds of the time budget remain.
+LIGHT_CASE_S, HEAVY_CASE_S = 4, 7
 
 
 class Sweep:
@@ -55,7 +56,8 @@ class Sweep:
         while self.suspects:
             case, verdicts = self.suspects.pop(0)
             outcome = "undecided"
-            if any(confirmed[kind] < 3 for kind in verdicts):  # confirm only 3 cases of each kind
+            # Skip the reruns if each rule that this case broke has already failed 3 other cases.
+            if any(confirmed[kind] < 3 for kind in verdicts):
                 outcome, verdicts = self.confirm(case, verdicts)
             if outcome == "failed":
                 confirmed.update(list(verdicts))

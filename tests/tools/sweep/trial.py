@@ -52,7 +52,7 @@ def run_each(function, cases, jobs, end):
 
 
 class Stage(contextlib.ExitStack):
-    """Resources that all cases share: servers, certificates, and a thread that detects stalls."""
+    """What all cases share: servers, certificates, and a thread that detects machine freezes."""
 
     def __init__(self, topologies):
         super().__init__()
@@ -80,7 +80,8 @@ class Stage(contextlib.ExitStack):
     def is_crowded(self):
         """Return whether the machine is overloaded: a busy thread gets under 2/3 of a core."""
         start, used = time.monotonic(), time.thread_time()
-        hashlib.pbkdf2_hmac("sha256", b"", b"", 150_000)  # releases the GIL, which proxies need
+        # This hash uses the CPU without holding the GIL, so the proxies' threads keep running.
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 150_000)
         return time.monotonic() - start > 1.5 * (time.thread_time() - used)
 
     def stall_since(self, start):
@@ -88,9 +89,10 @@ class Stage(contextlib.ExitStack):
 
 
 class Trial:
-    """One run of a case, by this library or, as the reference, by redis-py on one server.
+    """One run of a case.
 
-    `library` is a folder with another build of this library.
+    With `reference`, the case uses redis-py's `Lock` on one server, for comparison. With `library`,
+    it uses the build of this library in that folder.
     """
 
     def __init__(self, stage, case, reference=False, library=None):
