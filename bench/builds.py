@@ -37,7 +37,7 @@ SOURCES = Path(redlock_fast.__file__).parents[1]
 
 
 def serve(name: str, *urls: str) -> None:
-    """The program of each build: read a duration, run the load, and print the result."""
+    """Run in a worker: for each duration on stdin, measure `ROWS[name]` and print the result."""
     row = ROWS[name]
     with closing(row.client(urls, master_timeout=3000)) as client:
         for line in sys.stdin:
@@ -69,7 +69,7 @@ def worker(sources: Path, name: str, urls: Sequence[str]) -> Iterator[Run]:
 
 
 def ratios(other: Path, name: str, urls: Sequence[str], effort: Effort) -> list[float]:
-    """The other build's rate divided by this one's, in each round."""
+    """The other build's rate divided by this one's, for each repetition of the measurement."""
     with worker(SOURCES, name, urls) as ours, worker(other, name, urls) as theirs:
         found = interleave({"this build": ours, "the other build": theirs}, effort)
     for build in found.results:

@@ -63,7 +63,7 @@ class AsyncContestant(Contestant):
         raise NotImplementedError
 
     def block(self, name: str) -> AbstractAsyncContextManager[Any]:
-        """A with-block that waits for the lock `name`, with the library's default pauses."""
+        """A context manager that waits for lock `name`, with the library's default retry delay."""
         raise NotImplementedError
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class OnUvloop(AsyncRedlockFast):
 
 
 class AsyncWithBlock(AsyncRedlockFast):
-    """The with-block of the README's example."""
+    """Takes each lock with `async with` and a `wait`, as the README's example does."""
 
     name = "redlock_fast.asyncio, with-block"
 
@@ -205,7 +205,7 @@ class Aioredlock(AsyncContestant):
             context = ssl.create_default_context(cafile=ca) if ca else None
             servers.append({"host": parts.hostname, "port": parts.port, "ssl": context})
         self.errors = (aioredlock.LockError,)
-        # It pauses for 0.1 to 0.3 s between attempts, so it waits for about a minute.
+        # aioredlock pauses for 0.1 to 0.3 s between attempts, so 300 attempts take about a minute.
         self.client = aioredlock.Aioredlock(servers, retry_count=300)
 
     async def pair(self, name: str) -> bool:  # type: ignore[override]
@@ -238,7 +238,7 @@ class AsyncVcache(AsyncContestant):
         return self.cache.alock(name, timeout=TTL / 1000)
 
     async def end(self) -> None:
-        """The package keeps its connections until the process ends."""
+        """Do nothing, because django-vcache keeps its connections until the process ends."""
 
 
 class AsyncGlide(AsyncContestant):

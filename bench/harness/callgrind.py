@@ -23,7 +23,7 @@ void stop(void) { CALLGRIND_DUMP_STATS; }
 
 @dataclass
 class Profile:
-    """The instructions of one thread, each counted in the function that contains it."""
+    """The instruction and call counts of one thread. A function's cost excludes its callees."""
 
     modules: Counter[str] = field(default_factory=Counter)
     functions: Counter[str] = field(default_factory=Counter)

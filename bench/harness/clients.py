@@ -15,7 +15,7 @@ RELEASE = "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KE
 
 
 class Contestant:
-    """A lock library under test. One instance serves all rounds of a comparison."""
+    """A lock library under test. One instance is reused for all measurements of a comparison."""
 
     name: str
     tag: str
@@ -23,11 +23,11 @@ class Contestant:
     ours = False
     """True for this project's clients, whose failed calls or leftover keys fail the benchmark."""
     native = False
-    """The constructor accepts the options of `redlock_fast.Redlock`."""
+    """True if the constructor accepts the options of `redlock_fast.Redlock`."""
     python = True
     """False for a client in another language, which never counts as the fastest other library."""
     missing = ""
-    """Why this interpreter cannot run it, if so."""
+    """Why the library cannot be run with this interpreter; empty if it can."""
     key_prefix = ""
     """What the library puts before a lock's name to make its key."""
     errors: tuple[type[Exception], ...] = ()
@@ -125,7 +125,7 @@ class WithBlock(RedlockFast):
 
 
 class WaitingBlock(WithBlock):
-    """The with-block of the README's example."""
+    """Takes each lock with `with` and a `wait`, as the README's example does."""
 
     def pair(self, name: str) -> bool:
         with self.client.lock(name, wait=5_000):
@@ -206,7 +206,7 @@ class Pottery(Contestant):
         lock = self.factory(key=name, masters=self.masters, auto_release_time=TTL / 1000)
         if not lock.acquire(blocking=False):
             return False
-        lock.release()  # raises unless a majority still had it
+        lock.release()  # raises unless a majority of the masters still had the key
         return True
 
     def close(self) -> None:
@@ -219,7 +219,7 @@ class ExtendingPottery(Pottery):
 
     def pair(self, name: str) -> bool:
         with self.factory(key=name, masters=self.masters, auto_release_time=TTL / 1000) as lock:
-            lock.extend()  # raises unless a majority still had it
+            lock.extend()  # raises unless a majority of the masters still had the key
             return True
 
 
@@ -248,7 +248,7 @@ class RedisLock(Contestant):
         import redis
         import redis.exceptions
 
-        self.errors = (redis.RedisError,)  # LockError is one
+        self.errors = (redis.RedisError,)  # includes its subclass LockError
         self.client = redis.Redis.from_url(self.urls[0])
 
     def pair(self, name: str) -> bool:
@@ -340,7 +340,7 @@ class Vcache(Contestant):
             return True
 
     def close(self) -> None:
-        """The package keeps its connections until the process ends."""
+        """Do nothing, because django-vcache keeps its connections until the process ends."""
 
 
 def vcache_backend(url: str) -> Any:

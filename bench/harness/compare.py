@@ -1,6 +1,7 @@
 """Compare clients on the same servers.
 
-Absolute rates drift with the machine, so the clients take turns in several rounds.
+The machine's speed varies over time, so the clients take turns. A *round* measures each client
+once, and a comparison has several rounds. A *peer* is another Python lock library.
 """
 
 from __future__ import annotations
@@ -25,16 +26,19 @@ from redlock_fast.testing import LocalMaster, LocalMasters
 TEXTBOOK = "textbook C client"
 COALESCING = "coalescing C client"
 TOLERANCE = 0.05
-"""A client was measured for long enough once two estimates of its relative rate are this close."""
+"""The acceptable noise in a speed ratio, as measured by `Comparison.disagreement`."""
 PROLONG_S = 10
-"""Limits the time that a noisy machine adds to each comparison; see `prolong`."""
+"""Seconds after which `prolong` stops adding rounds to reduce the noise to `TOLERANCE`."""
 
 Run: TypeAlias = Callable[[float], Result]
 
 
 @dataclass(frozen=True)
 class Row:
-    """A client under a load; `label` replaces the client's name."""
+    """One row of a comparison: a client class, and the function (`load`) that measures it.
+
+    The row is named `label`, or after the client if that is empty.
+    """
 
     client: type[Contestant]
     load: Load = one_thread
@@ -43,7 +47,10 @@ class Row:
 
 @dataclass(frozen=True)
 class Comparison:
-    """The result of each row in each round. A `field` is an attribute of `Result`."""
+    """The measurements of a comparison. `results` has one for each row's name and each round.
+
+    In the methods, `name` selects a row, and `field` names an attribute of `Result`.
+    """
 
     results: dict[str, list[Result]]
     peers: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -51,7 +58,7 @@ class Comparison:
     usual: str = ""
     """The row of the most common alternative: redis-py on one server, redlock-py on several."""
     prolonged: Comparison | None = None
-    """The same comparison with more rounds, of only our clients, `usual` and the fastest peer."""
+    """A copy with additional rounds, limited to our clients, `usual` and the fastest of `peers`."""
 
     def values(self, name: str, field: str = "pairs_per_s") -> list[float]:
         return [getattr(result, field) for result in self.results[name]]
@@ -60,7 +67,7 @@ class Comparison:
         return statistics.median(self.values(name, field))
 
     def ratio(self, name: str, other: str = TEXTBOOK, field: str = "pairs_per_s") -> list[float]:
-        """One row divided by another, in each round in which the other is not zero."""
+        """Divide `field` of row `name` by that of `other`, per round. Skips divisions by zero."""
         both = zip(self.values(name, field), self.values(other, field), strict=True)
         return [a / b for a, b in both if b]
 
@@ -97,7 +104,7 @@ class Comparison:
         return max((abs(ratio / quotient - 1) for ratio, quotient in estimates), default=1)
 
     def headline(self, name: str, servers: str, callers: str) -> list[Item]:
-        """A row for the README, and a figure that says if it was measured for long enough."""
+        """A row for the README's speed table, and its noise, which should be within `TOLERANCE`."""
         usual, best = ((self.peers[p], self.values(p)) for p in (self.usual, self.best_peer()))
         label = f"{servers}; {callers}: median ratio differs from the quotient of the rates by"
         return [
@@ -115,7 +122,11 @@ class Comparison:
 def interleave(
     runs: Mapping[str, Run], effort: Effort, progress: Callable[[int], None] = lambda _: None
 ) -> Comparison:
-    """Call each run once per round. Every other round is reversed, so that drift cancels."""
+    """Call each of `runs` once per round, and collect the results.
+
+    The order is reversed in every other round, so that a gradual change in the machine's speed
+    affects all runs about equally.
+    """
     results: dict[str, list[Result]] = {name: [] for name in runs}
     for number in range(effort.rounds):
         progress(number)
@@ -173,7 +184,7 @@ def compare(
     A library that this interpreter lacks gets no row.
 
     Args:
-        floor: the batch size of the C clients, or None to leave them out.
+        floor: the batch size of the baseline C clients (floor.c), or None to leave them out.
         urls: where the clients connect, if not directly to all `servers`.
         usual: the row of the most common other library. If given, that row, ours and the fastest
             peer get more rounds, which are returned in the result's `prolonged`.

@@ -27,7 +27,10 @@ from redlock_fast import Redlock
 OURS, PEER = "ours", "peer"
 WAIT = 60_000
 WARM_UP_SHARE = 0.3
-"""The warm-up, as a share of a run's time. Callers start together, and need it to spread out."""
+"""The length of the warm-up, as a fraction of the measured time.
+
+All callers start at the same moment. The warm-up lets their requests spread out in time.
+"""
 
 
 class Hold(NamedTuple):
@@ -47,7 +50,7 @@ class Outcome:
     p99_us: float
     """The 99th percentile of the time until a lock is granted."""
     idle_us: float
-    """The mean time between two holds of a name."""
+    """The mean time from the end of one holder's work until the next holder gets the same lock."""
 
 
 def one_name(
@@ -125,7 +128,7 @@ def outcome(holds: list[Hold], warm_up: float, seconds: float) -> Outcome:
 def contend(
     worker: Callable[..., Any], processes: int, where: Any, effort: Effort, peers: Mapping[str, str]
 ) -> Comparison:
-    """Run a worker in several processes, in turns with `OURS` and with each peer.
+    """Run `worker` in several processes, which all use our library and each of `peers` in turn.
 
     Args:
         where: the worker's first argument, which names the servers.

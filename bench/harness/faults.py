@@ -12,15 +12,18 @@ from bench.harness.measure import SETTLE, Result
 from bench.harness.servers import expect_no_keys
 
 DETECTION = 0.2
-"""Seconds after a fault that count for the slowest call only, not for p50 and p99."""
+"""Seconds that a client is given to notice a fault.
+
+Calls in this period count towards the slowest call and the failures, but not towards p50 and p99.
+"""
 FAULT_LIMIT = 5.0
-"""Seconds after which a fault is lifted whatever happens: a client may wait for ever."""
+"""Seconds after which a timer restores the server, because a call might otherwise block forever."""
 RECOVERY = 20.0
-"""Seconds within which a client has to be healthy again."""
+"""Seconds after the end of a fault within which a client must work normally again."""
 
 
 class Fault:
-    """One master stopped (`pause`) or killed (`kill`), lifted after FAULT_LIMIT at the latest."""
+    """A context manager that pauses or kills a master, for at most FAULT_LIMIT seconds."""
 
     def __init__(self, master: Any, kind: str) -> None:
         self.master = master
@@ -86,25 +89,25 @@ def recover(contestant: Contestant, master: Any, calls: int = 50) -> None:
         answered = all(b - a >= 2 * calls for a, b in zip(before, after, strict=True))
         if answered and (contestant.in_flight() or 0) <= 2 * len(after):
             return
-        if row >= 3 * calls:  # some master took no part: count anew
+        if row >= 3 * calls:  # a master's replies are still missing, so restart the count
             row, before = 0, after
     raise RuntimeError(f"{contestant.name} is not healthy {RECOVERY:.0f} s after the fault")
 
 
 @dataclasses.dataclass(frozen=True)
 class FaultRound:
-    """One healthy and one faulty phase of one contestant."""
+    """The measurements of one library before and during one server fault."""
 
     healthy: Result
     detecting: Result
     """The first DETECTION seconds after the fault."""
     faulty: Result
     blocked: bool
-    """A call was still waiting when the fault had to be lifted."""
+    """Whether a call was still waiting when the server was restored after FAULT_LIMIT seconds."""
 
     @property
     def slowest_ms(self) -> float:
-        """The slowest call while there was a fault, detection included."""
+        """The slowest call during the fault, including its first DETECTION seconds."""
         return max(self.detecting.max_ms or 0, self.faulty.max_ms or 0)
 
     @property

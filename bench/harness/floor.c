@@ -6,7 +6,7 @@
  *   floor textbook|coalescing SECONDS BATCH PORT|/SOCKET/PATH...
  *   floor textbook|coalescing - BATCH PORT|/SOCKET/PATH...
  *
- * A round ends at the reply that completes a majority, as in redlock_fast.
+ * Like redlock_fast, it sends each command to all masters, and waits only for a majority's replies.
  * One pair = SET NX PX on every master, then EVALSHA compare-and-delete on every master. BATCH pairs go together.
  * textbook: one EVALSHA per key. coalescing: one per CHUNK keys, with a token and a result for each key.
  *
@@ -51,7 +51,7 @@
 
 static int fd[MAX_MASTERS], n_masters, quorum;
 static int chunk;              /* keys per EVALSHA */
-static long owed[MAX_MASTERS]; /* replies this master has yet to send, earlier rounds' included */
+static long owed[MAX_MASTERS]; /* per master: unread replies, including those to earlier batches */
 static char sha[41];           /* the release script's SHA-1, from SCRIPT LOAD */
 
 static void die(const char *what) {
@@ -204,7 +204,7 @@ static void set_up(int i) {
     if (strcmp(reply, chunk > 1 ? "+1\r\n" : ":1\r\n")) fail("compare-and-delete found no key");
 }
 
-/* Take what has arrived from master i. Every reply of these two commands is one line, so a reply is a '\n'. */
+/* Read and count master i's replies. Each reply to SET or EVALSHA is one line, so count '\n'. */
 static void take(int i) {
     static char bytes[1 << 18];
     do {

@@ -15,7 +15,7 @@ from bench.harness.measure import Result
 
 @functools.cache
 def build_floor(over_tls: bool = False) -> Path:
-    """Compile floor.c, unless build/bench has the program of this source and compiler.
+    """Compile floor.c, unless build/bench has a binary from the same source and compiler command.
 
     Raises:
         subprocess.CalledProcessError: with TLS, where OpenSSL's headers are not installed.
@@ -80,12 +80,12 @@ def run_floor(
 class FloorClock:
     """Lets pytest-benchmark time the C client by the client's own clock.
 
-    Give `now` as the timer and `pair` as what is timed: a call moves the clock on by what one batch
-    took in C, so the pipe to the process costs nothing.
+    Pass `now` as the timer and `pair` as the function to time. Each call of `pair` advances `now`
+    by the duration that the C process reports for one batch, so the pipe's overhead is not counted.
     """
 
     BLOCK = 500
-    """Pairs to request at once, so that the servers do not idle while the pipe is read."""
+    """Locks per request to the C process: many, so that servers rarely idle between requests."""
 
     def __init__(self, urls: Sequence[str], batch: int = 1, mode: str = "textbook") -> None:
         command = [str(build_floor()), mode, "-", str(batch), *map(floor_address, urls)]

@@ -23,19 +23,19 @@ Load: TypeAlias = Callable[[Contestant, float], Result]
 START_S = 0.05
 """Seconds for all callers to start, before the measurement begins."""
 SLOW_S = 5.0
-"""The limit in seconds for prolonging a measurement that has fewer completed pairs than callers."""
+"""A measurement continues for up to this many seconds while it has fewer pairs than callers."""
 JOIN_S = 60.0
 """Seconds to wait for a thread to end, before the run fails."""
 
 
 def one_thread(contestant: Contestant, seconds: float) -> Result:
-    """One pair after another."""
+    """Measure a single thread that acquires and releases locks without a pause."""
     return contestant.run(seconds)
 
 
 @dataclass(frozen=True)
 class Paced:
-    """One thread starts `rate` pairs a second, and sleeps in between.
+    """One thread starts `rate` acquire-release pairs a second, and sleeps in between.
 
     A pair is timed from its own start, so the lateness of the sleep does not count. After a slow
     pair, the next ones follow without a pause until they are on schedule.
@@ -96,14 +96,15 @@ def beside_computing_thread(contestant: Contestant, seconds: float) -> Result:
 
     That makes each call slow, so the run is three times as long, to collect enough samples.
     """
-    contestant.pair(next(contestant.names))  # connecting would take most of the time
+    # Connect first. Beside the computing thread, connecting would take most of the measured time.
+    contestant.pair(next(contestant.names))
     with computing_thread([]):
         return contestant.run(3 * seconds, warm_up=0, rate_too=False)
 
 
 @dataclass(frozen=True)
 class Threads:
-    """`count` threads share one client, each makes one pair after another.
+    """`count` threads share one client, and each runs acquire-release pairs in a loop.
 
     The threads run twice: first for the rate, and then for the latencies, because timing each pair
     adds overhead.
@@ -159,13 +160,14 @@ class Threads:
 
 def eight_beside_computing_thread(contestant: Contestant, seconds: float) -> Result:
     """Eight threads share one client, while a ninth competes with them for the GIL."""
-    contestant.pair(next(contestant.names))  # connecting would take most of the time
+    # Connect first. Beside the computing thread, connecting would take most of the measured time.
+    contestant.pair(next(contestant.names))
     with computing_thread([]):
         return Threads(8).stretch(contestant, 2 * seconds, timed=True)
 
 
 class Tally:
-    """Counts the pairs that concurrent callers complete between `begin` and `end`."""
+    """Counts the acquire-release pairs that concurrent callers complete from `begin` to `end`."""
 
     def __init__(self, contestant: Contestant, count: int) -> None:
         self.contestant = contestant
@@ -180,7 +182,7 @@ class Tally:
         self.start, self.cpu = time.perf_counter(), cpu_seconds()
 
     def lacking(self) -> bool:
-        """Whether to go on: there are fewer pairs than callers, and `SLOW_S` has not passed."""
+        """Whether to measure longer: callers average under one pair, and `SLOW_S` is not over."""
         few = sum(self.done) - sum(self.before) < len(self.done)
         return few and time.perf_counter() - self.start < SLOW_S
 
@@ -223,9 +225,9 @@ def joined(rate: Result, times: Result) -> Result:
 
 @dataclass(frozen=True)
 class Batch:
-    """`count` pairs at a time with acquire_many and release_many; p50 and p99 are of a batch.
+    """Takes `count` locks at a time, with `acquire_many` and `release_many`.
 
-    Names are made outside the timed part, as in the C client.
+    The latencies are those of a whole batch. Generating the names is not timed, as in the C client.
     """
 
     count: int

@@ -23,7 +23,7 @@ SETTLE = 0.02
 
 @dataclass(frozen=True)
 class Result:
-    """One run of one contestant."""
+    """One measurement of one library. A "call" or "pair" is an acquire and its release."""
 
     pairs: int
     """Calls that were granted and released."""
@@ -43,7 +43,7 @@ class Result:
     server_reads: float | None = None
     """Socket reads of one server per pair: 2 if each command arrives alone, fewer if pipelined."""
     slowest: float | None = None
-    """With several callers: the pairs of the slowest one, divided by the mean of all."""
+    """Fairness among concurrent callers: the slowest one's number of pairs, divided by the mean."""
 
 
 def quantile(ordered: Sequence[float], share: float) -> float:
@@ -52,7 +52,7 @@ def quantile(ordered: Sequence[float], share: float) -> float:
 
 
 BLOCK = 16
-"""How many pairs run between two readings of the clock while the rate is measured."""
+"""How many acquire-release pairs run between two clock readings while the rate is measured."""
 
 
 class Names:

@@ -1,4 +1,4 @@
-"""The other Python libraries, by the loads that they can run.
+"""The other Python lock libraries, grouped by the kinds of benchmark that they can run.
 
 A row of the README's table is measured beside all libraries of one list. glasslion's redlock is in
 none, because it cannot be installed beside redlock-py: both packages are named `redlock`.

@@ -13,7 +13,8 @@ T = TypeVar("T")
 Ready: TypeAlias = Callable[[], float]
 """Waits until all processes have called it, and returns their common `time.monotonic()`."""
 
-FORK = multiprocessing.get_context("fork")  # spawning 48 interpreters takes longer than a run
+# A scenario uses up to 48 processes. Spawning that many interpreters would outlast the measurement.
+FORK = multiprocessing.get_context("fork")
 
 
 def in_processes(
@@ -22,8 +23,9 @@ def in_processes(
     at_start: Callable[[], object] = lambda: None,
     runs: int = 1,
 ) -> list[T]:
-    """The results of `work(ready)`, which must call `ready()` before each of its `runs`.
+    """Run `work(ready)` in `count` processes, and return their results.
 
+    `work` must call `ready()` exactly `runs` times, once before each measurement. Each time,
     `at_start` runs in the parent when all are ready. A process that fails causes an EOFError.
     """
 

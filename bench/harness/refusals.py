@@ -56,7 +56,7 @@ class Pottery(Refused, clients.Pottery):
 class RedlockPy(Refused, clients.RedlockPy):
     def __init__(self, urls: Sequence[str]) -> None:
         super().__init__(urls)
-        # It would sleep for 0.2 s after its last attempt too.
+        # Make one attempt with no delay. By default, redlock-py sleeps 0.2 s even after its last.
         self.client.retry_count, self.client.retry_delay = 1, 0
 
     def pair(self, name: str) -> bool:

@@ -53,7 +53,8 @@ def serve(targets: Sequence[str]) -> None:
     order = itertools.count()
     while True:
         timeout = max(0, held[0][0] - time.monotonic()) if held else None
-        # poll, epoll and asyncio would round the timeout up to a whole millisecond.
+        # Wait with select() on the selector's own descriptor, because poll, epoll and asyncio
+        # would round the timeout up to a whole millisecond.
         events = selector.select(0) if select.select([selector], [], [], timeout)[0] else []
         for source in [key.fileobj for key, _ in events]:
             if source is sys.stdin:

@@ -47,5 +47,6 @@ def measure(name: str, effort: str) -> Section:
 
 
 if __name__ == "__main__":
-    logging.getLogger().addHandler(logging.NullHandler())  # peers log a traceback for each failure
+    # Silence the log, because other lock libraries write a traceback to it for each failure.
+    logging.getLogger().addHandler(logging.NullHandler())
     measure(sys.argv[1], sys.argv[2]).save(Path(sys.argv[3]))

@@ -1,4 +1,4 @@
-"""What a scenario is given, and what it yields."""
+"""The types of a benchmark scenario's input (`Effort`) and of the results that it yields."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Value: TypeAlias = float | list[float]
 
 @dataclass(frozen=True)
 class Effort:
-    """How long and how often to measure."""
+    """How long each measurement takes (`seconds`), and how often it is repeated (`rounds`)."""
 
     seconds: float
     rounds: int
@@ -21,7 +21,7 @@ class Effort:
 
     @property
     def options(self) -> dict[str, Any]:
-        """Options for `Redlock`: the defaults, except that a test tolerates a slow machine."""
+        """Options for `Redlock`. Only smoke runs set any: long timeouts, for slow machines."""
         return {"master_timeout": 3000, "connect_timeout": 3000} if self.smoke else {}
 
     @property
@@ -31,7 +31,7 @@ class Effort:
 
     @property
     def fine(self) -> Effort:
-        """Twice as many rounds of half the length, so that the machine's drift matters less."""
+        """Twice as many rounds of half the length, so that changes in machine speed even out."""
         return self if self.smoke else Effort(self.seconds / 2, 2 * self.rounds)
 
 
@@ -73,7 +73,7 @@ class Table:
 
 @dataclass(frozen=True)
 class Plot:
-    """A bar chart, with each bar's value in every round."""
+    """A bar chart, where `bars` maps each label to its repeated measurements."""
 
     title: str
     bars: dict[str, list[float]]
@@ -81,7 +81,7 @@ class Plot:
 
 @dataclass(frozen=True)
 class Headline:
-    """A row of the README's table and the page's summary, with the rates of every round."""
+    """A row of the speed tables in the README and the docs. Each list has repeated measurements."""
 
     servers: str
     callers: str

@@ -9,7 +9,10 @@ from collections.abc import Iterable
 from redlock_fast.testing import LocalMaster
 
 PATIENCE_S = 5.0
-"""How long the last deletes may take. Shorter than the TTL, so that expiry hides no leak."""
+"""How long `expect_no_keys` waits for released keys to be deleted.
+
+This is shorter than the locks' ttl of 10 s, so that a leaked key is noticed before it expires.
+"""
 
 
 def info(server: LocalMaster, section: str = "all") -> dict[str, str]:
@@ -44,7 +47,7 @@ def expect_no_keys(servers: Iterable[LocalMaster], prefix: str) -> None:
     """Wait until no lock whose name starts with `prefix` is left, or raise RuntimeError."""
     deadline = time.monotonic() + PATIENCE_S
     for server in servers:
-        # Some libraries put a word before the name.
+        # pottery prefixes its keys with "redlock:", and python-redis-lock with "lock:".
         while left := [
             key
             for word in ("", "redlock:", "lock:")

@@ -22,7 +22,7 @@ from redlock_fast.testing import LocalMaster, LocalMasters, find_server
 
 ROOT = Path(__file__).parents[2]
 FAILED_DOWNLOAD = ROOT / "build/bench/failed-download"
-"""Holds the ID of the last run whose download failed, followed by the reason."""
+"""Holds `RUN_ID` and the error if `download_server` failed, so that this run does not try again."""
 NEAR_MS = (1,)
 UNEQUAL_MS = (0.5, 1, 2, 3, 5)
 """Round-trip times: `NEAR_MS` to one hosted server, `UNEQUAL_MS` to five in different zones."""
@@ -67,13 +67,14 @@ def download_server() -> str:
 
 
 def tls_server() -> str:
-    """The path of the usual server if it was built with TLS, or else of a downloaded one.
+    """The path of a server with TLS: the one from `find_server`, or else a downloaded one.
 
     Raises:
         Unavailable: there is neither, so the caller skips its benchmark.
         RuntimeError: the same with `BENCH_REQUIRE_TLS=1`, so that the benchmark fails.
     """
-    # Search the binary: Valkey without TLS also lists `tls-port`, and exits when it is set.
+    # Look for an OpenSSL symbol in the binary. Asking the server would not work: a Valkey built
+    # without TLS also lists the setting `tls-port`, and exits when it is set.
     if b"SSL_CTX_new" in Path(server := find_server()).read_bytes():
         return server
     try:

@@ -14,7 +14,7 @@ Rows run one by one, so use an idle machine."""
 
 
 def table(results: Sequence[Mapping[str, Any]]) -> str:
-    """One row for each library in each setup, with the change from any run that is compared."""
+    """One row for each library in each setup. `--benchmark-compare` adds the change in its rate."""
     saved = {result["fullname"]: result["ops"] for result in results if result["path"]}
     groups: dict[str, list[Mapping[str, Any]]] = {}
     for result in results:

@@ -57,7 +57,7 @@ def cell(value: str | Value) -> str:
 
 
 def summary(sections: Sequence[Section]) -> Table:
-    """The rates behind the README's table."""
+    """A table of the absolute rates from which the README's speed ratios are computed."""
     rows: list[list[str | Value]] = [
         [
             row.servers,
@@ -74,7 +74,7 @@ def summary(sections: Sequence[Section]) -> Table:
 
 
 def figure_row(figure: Figure) -> list[str | Value]:
-    """The name, result and target. The verdict uses the median before rounding."""
+    """A figure's name, result and target. The unrounded median decides if the target is met."""
     name = f"{figure.name} ({figure.unit})" if figure.unit else figure.name
     limits = (("≥", figure.at_least), ("≤", figure.at_most))
     target = ", ".join(f"{sign} {limit:,g}" for sign, limit in limits if limit is not None)

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 
-WIDTH = 480  # on a phone the text is still large enough
+WIDTH = 480  # narrow, so that the text stays legible when a phone scales the chart to fit
 LEFT = 8
 RIGHT = 72
 TOP = 40
@@ -44,7 +44,7 @@ path {{ fill: none }}
 
 @dataclass(frozen=True)
 class Bar:
-    """One bar, and its range over the rounds."""
+    """One bar. `low` and `high` are the extremes of its repeated measurements."""
 
     label: str
     value: float

@@ -40,7 +40,7 @@ class Section:
 def headlines(sections: Sequence[Section]) -> list[Headline]:
     """The rows of the README's table and of the page's summary.
 
-    Five servers come first. Of consecutive rows on the same servers, only the first names them.
+    Rows with five servers come first. A row's `servers` is blanked if it repeats the row above.
     """
     items = [item for section in sections for item in section.items if isinstance(item, Headline)]
     items.sort(key=lambda item: not item.servers.startswith("five"))

@@ -24,7 +24,8 @@ from bench.harness.servers import usage
 from redlock_fast.testing import LocalCluster
 
 ORDER = None
-# Use the servers' default timeout. A shorter one causes more gossip, which costs CPU time.
+# Use Redis's default node timeout. With a shorter one, the nodes ping each other more often, which
+# would add to the measured CPU time.
 ARGS = "--cluster-node-timeout", "15000"
 
 
@@ -79,6 +80,7 @@ def run(effort: Effort) -> Iterator[Item]:
     yield Figure("100 tasks: rate / redis-py", ratio, at_least=8)
     ratio = scaled.ratio("9", "3", "server_cpu_us")
     yield Figure("Server CPU per pair: 9 primaries / 3", ratio, at_most=1.2)
-    # A microsecond per pair is one core at a million pairs per second.
+    # At a million acquire-release pairs per second, each µs of CPU time per pair occupies one
+    # core. So the values in µs can be reported as cores without conversion.
     for side, field in ("primaries", "server_cpu_us"), ("clients", "cpu_us"):
         yield Figure(f"Estimate for 10^6 pairs/s: {side}", scaled.values("9", field), "cores")

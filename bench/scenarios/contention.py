@@ -51,7 +51,7 @@ class Outcome:
 
 
 def contend(name: str, urls: list[str], effort: Effort, ready: Ready) -> list[tuple[float, ...]]:
-    """For each hold of this process: when it was granted, finished and requested."""
+    """Take one lock repeatedly. Return the times (granted, finished, requested) of each turn."""
     if name == OURS:
         client = Redlock(urls, **effort.options)
         client.connect()

@@ -25,7 +25,7 @@ OURS, DROP_IN, PEER = "`with client.lock(name)`", "drop-in for redis-py's Lock",
 
 
 def rate(lock: Callable[[str], Any], seconds: float) -> float:
-    """Pairs per second of all greenlets."""
+    """The number of locks that all greenlets together acquire and release per second."""
     import gevent
 
     def work(name: str) -> int:

@@ -28,7 +28,7 @@ WORK_S = 0.001
 
 
 def ours(url: str, clients: int, effort: Effort, ready: Ready) -> int:
-    """Let `clients` of our clients compete for one name. Returns the holds within the run."""
+    """Let `clients` asyncio clients compete for one lock. Returns how often they got it in time."""
 
     async def work(end: float) -> int:
         holds = 0
@@ -66,7 +66,7 @@ def peer(url: str, clients: int, effort: Effort, ready: Ready) -> int:
 def contend(
     worker: Callable[[str, int, Effort, Ready], int], clients: int, effort: Effort
 ) -> tuple[float, float]:
-    """Holds per second, and the server's CPU time per hold in µs."""
+    """Return the locks granted per second, and the server's CPU time per lock in µs."""
     with LocalMasters(1) as (server,):
         before = usage(server)
         work = partial(worker, server.url, clients // PROCESSES, effort)

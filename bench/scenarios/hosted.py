@@ -37,7 +37,11 @@ def row(label: str, found: Comparison, field: str = "pairs_per_s") -> list[Any]:
 
 
 def with_many_names(url: str, effort: Effort) -> Comparison:
-    """Find the best peers for 400 tasks in one round, then measure beside them and redis-py."""
+    """Measure 400 tasks, 100 in each of four processes, that compete for 1,000 names.
+
+    One trial of all other libraries finds those with the best rate and the best p99 wait. The full
+    measurement then compares ours with only these and redis-py.
+    """
     waiting = {peer.name: peer.name for peer in peers.WAITING_TASKS if not peer.missing}
     found = contend(many_names, 4, url, replace(effort, rounds=1), waiting)
     if not effort.smoke:
@@ -57,7 +61,8 @@ def run(effort: Effort) -> Iterator[Item]:
 
     with hosted() as (servers, urls):
         version = server_version(servers[0])
-        # `mixed` and `hot` fork, which is unsafe once other libraries have started threads.
+        # Measure `mixed` and `hot` first. They fork, which is unsafe once the libraries of the
+        # later measurements have started threads in this process.
         longer = replace(effort, seconds=4 * effort.seconds)
         mixed = with_many_names(urls[0], longer)
         hot = contend(one_name, 8, urls[0], longer.brief, {PEER: PythonRedisLock.name})

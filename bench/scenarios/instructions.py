@@ -27,7 +27,7 @@ CASES = {
 }
 TASKS = 100
 PATIENCE_MS = 5000
-"""Valgrind slows the client down, which must not look like a timeout of the servers."""
+"""The client's reply and connect timeouts: long, so that Valgrind's slowdown triggers neither."""
 
 
 def make_pairs(client: Any, count: int) -> None:

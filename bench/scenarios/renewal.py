@@ -39,7 +39,8 @@ async def measure(label: str, client: Any, effort: Effort) -> list[Figure]:
 
     latencies = []
     before, cpu, start = client.stats()["extended"], time.process_time(), time.monotonic()
-    # Renewals come in bursts, so a window of fixed length could miss most of them.
+    # Measure until there have been as many renewals as locks. Renewals come in bursts, so
+    # measuring for a fixed time could miss most of them.
     while (renewals := client.stats()["extended"] - before) < count:
         if (began := time.monotonic()) > start + 60:
             raise RuntimeError(f"{label}: only {renewals} of {count} locks were renewed")

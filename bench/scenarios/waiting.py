@@ -24,7 +24,7 @@ ORDER = None
 
 
 def tasks(urls: list[str], effort: Effort, ready: Ready) -> float:
-    """Holds per second of 100 tasks."""
+    """How often per second one lock is granted, while 100 tasks of one client compete for it."""
 
     async def work(client: AsyncRedlock, end: float) -> int:
         count = 0
@@ -46,7 +46,7 @@ def tasks(urls: list[str], effort: Effort, ready: Ready) -> float:
 
 
 def threads(urls: list[str], effort: Effort, ready: Ready) -> float:
-    """Holds per second of 32 threads."""
+    """How often per second one lock is granted, while 32 threads of one client compete for it."""
 
     def work(end: float) -> int:
         count = 0

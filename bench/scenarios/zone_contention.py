@@ -42,7 +42,10 @@ def redlock_py_block(manager: Any, name: str) -> Iterator[None]:
 
 
 def take_turns(lock: Callable[[str], Any], run: int, end: float) -> list[Hold]:
-    """One thread's holds. Each run has its own names, because pottery can leave keys behind."""
+    """Take random locks in this thread until `end`, and return the timestamps of each.
+
+    The names include `run`, so that keys which pottery leaves behind cannot block a later run.
+    """
     holds: list[Hold] = []
     while (asked := time.monotonic()) < end or not holds:
         name = f"zone:{run}:{random.randrange(NAMES)}"
@@ -57,7 +60,7 @@ def take_turns(lock: Callable[[str], Any], run: int, end: float) -> list[Hold]:
 def in_a_zone(
     zones: SimpleQueue[list[str]], effort: Effort, runs: Sequence[str], seconds: float, ready: Ready
 ) -> list[list[Hold]]:
-    """One process, which takes the URLs of its zone from `zones`."""
+    """Run in a worker process: take a list of URLs from `zones`, and measure each of `runs`."""
     urls, results = zones.get(), []
     with (
         closing(RedlockFast(urls, **effort.options)) as ours,
@@ -81,7 +84,11 @@ def in_a_zone(
 def compare(
     near: Sequence[str], far: Sequence[str], effort: Effort, peers: Mapping[str, str]
 ) -> Comparison:
-    """Run all processes. Each has the `near` URL of its zone's server, and the others' `far`."""
+    """Spread the worker processes over the zones, and measure them.
+
+    A process uses the direct URL (`near`) of its own zone's server, and the delayed URLs (`far`) of
+    the other servers.
+    """
     with closing(FORK.SimpleQueue()) as zones:
         for zone in (process % ZONES for process in range(PROCESSES)):
             zones.put([*far[:zone], near[zone], *far[zone + 1 :]])

@@ -33,7 +33,10 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Skip test_tools.py, which has no benchmarks, unless it is named or timing is disabled."""
+    """Skip test_tools.py, which has no benchmarks, unless `--benchmark-disable` is given.
+
+    pytest still collects the file if it is named on the command line.
+    """
     if collection_path.name == "test_tools.py" and not config.option.benchmark_disable:
         return True
     return None

@@ -88,7 +88,10 @@ LONG = [
 
 
 class Clock:
-    """A timer that is divided by the locks in a round, so that the statistics are per lock."""
+    """A timer that makes pytest-benchmark report its statistics per lock.
+
+    Each timed call takes `locks` locks, so the timer divides the time by that number.
+    """
 
     now, locks = time.perf_counter, 1
 
@@ -137,7 +140,7 @@ def measure(benchmark, setup, library, run, width=1, *, peer=False, now=time.per
     info.update(library=library, peer=peer, failed=0)
     count = 1
     run(count)  # connects
-    while benchmark.enabled:  # warms up, and finds the size of a round
+    while benchmark.enabled:  # warm up, and find the `count` that takes about ROUND_S seconds
         start = now()
         run(count)
         if (took := now() - start) > ROUND_S / 4:
@@ -212,7 +215,7 @@ def test_locks(benchmark, capsys, connect, servers, setup, where, callers, libra
     """Threads or tasks share one client, and lock different names."""
     if library.missing:
         pytest.skip(library.missing)
-    with capsys.disabled():  # shows the notice of a download
+    with capsys.disabled():  # let the user see the notice if a TLS server must be downloaded
         running, urls = servers(where)
     client = connect(library, urls)
     with ThreadPoolExecutor(callers) as pool:
@@ -248,7 +251,7 @@ def test_batches(benchmark, connect, servers, size):
     + [(FIVE, size, library) for size in (100, 1000) for library in (TEXTBOOK, COALESCING)],
 )
 def test_c_client(benchmark, servers, where, size, library):
-    """What the servers allow: a minimal client in C, timed by its own clock."""
+    """Measure a minimal C client, which times itself, to show the rate that the servers allow."""
     with closing(FloorClock(servers(where)[1], size, library.split()[0])) as floor:
 
         def run(count):

@@ -160,7 +160,10 @@ def test_a_readme_row_gets_more_rounds_while_its_ratio_and_rates_disagree(
 
 
 def test_only_the_fallback_row_encrypts_through_the_ssl_module(monkeypatch):
-    """Native TLS takes over after the handshake, so only the fallback writes through `ssl`."""
+    """Tell the two rows' TLS paths apart by whether their connections write through `ssl`.
+
+    Both use `ssl` for the handshake. After that, native TLS calls OpenSSL directly.
+    """
     if machine.tls_path() != "native":
         pytest.skip("this Python lacks native TLS")
     wrap_bio, connections = ssl.SSLContext.wrap_bio, []

@@ -28,13 +28,17 @@ class Prefixing:
 def patient(kind, timeout):
     """Subclass `kind` with a `master_timeout` that is long enough for a busy machine.
 
-    Scripts that the original library caches on the class then also stay local to this subclass.
+    The subclass also isolates tests from each other: pottery caches its registered Lua scripts in
+    class attributes, which are now set on this subclass instead of the shared class.
     """
     return type(kind.__name__, (kind,), {"master_timeout": timeout, "__slots__": ()})
 
 
 class Subject:
-    """Adapts one library's lock, named "res". Methods return the lock's results, awaited."""
+    """Gives one library's lock on the name "res" a common, synchronous interface.
+
+    Methods return the library's own results. With an asyncio library, they wait for the coroutine.
+    """
 
     key = "res"
     library = redis

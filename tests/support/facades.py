@@ -25,7 +25,7 @@ class Block:
     def __init__(self, api, context):
         self.entered = Future()
         self.leaving = Future()
-        # So that cancelling the body cannot cancel this future.
+        # Mark the future as running, so that cancelling a task that awaits it cannot cancel it too.
         self.leaving.set_running_or_notify_cancel()
         self.ended = api.start(api.run_block, context, self)
 

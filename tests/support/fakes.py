@@ -399,7 +399,7 @@ class Proxy:
             asyncio.ensure_future(self._carry(far_reader, near[1], self.down)),
         )
         try:
-            # As soon as one side has ended, so does the other.
+            # Wait until either direction ends. The `finally` block then closes both connections.
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             pass

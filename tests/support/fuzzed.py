@@ -51,7 +51,7 @@ MASTERS = parse_masters(
         "redis://127.0.0.1:7003",
     ]
 )
-SAY_OK = {b"SET", b"AUTH", b"SELECT", b"SETNAME"}  # the answer to other commands is :1
+SAY_OK = {b"SET", b"AUTH", b"SELECT", b"SETNAME"}  # commands to which Redis replies +OK
 
 # For each operation: the command or script that it sends, the replies that count as a master's yes,
 # and those that count as its no.
@@ -71,11 +71,11 @@ class Talk:
         self.connection = connection
         # Each unanswered command, with the number of bytes received before it was sent.
         self.in_flight: list[tuple[list[bytes], int]] = []
-        self.answers: list[tuple[list[bytes], bytes]] = []  # each command with its own answer
+        self.answers: list[tuple[list[bytes], bytes]] = []  # pairs of command and reply
         self.came = bytearray()
         self.at = 0  # the offset of the next reply in `came`
         self.next = bytearray()  # bytes to deliver in the next `Play.turn`
-        self.correct = True  # whether the server has sent only valid replies so far
+        self.correct = True  # False once `Play.write` has injected bytes, which may be invalid
 
     def look(self) -> None:
         """Collect the newly sent commands, and match the received replies to their commands."""
@@ -94,7 +94,11 @@ class Talk:
 
 
 class Play:
-    """An engine with three masters, whose replies and events (`MOVES`) the fuzz input chooses."""
+    """Drives the client's protocol state machine (`Engine`) with three simulated masters.
+
+    The fuzz input chooses their replies and other events (`MOVES`). A round is one command to all
+    masters, with their replies.
+    """
 
     def __init__(self) -> None:
         self.engine = Engine(MASTERS, Timeouts.fixed(50), lambda: 0.0)
@@ -173,7 +177,7 @@ class Play:
             self.native_renewer.end()
 
     def leave(self) -> None:
-        """Abandon the latest round, and delete any keys that it has set."""
+        """Stop waiting for the latest operation. If it was an acquire, delete its keys."""
         if self.waited:
             round = self.waited.pop()
             self.engine.finish(round)
@@ -223,7 +227,11 @@ class Play:
     # -- invariants
 
     def check(self) -> None:
-        """Assert that each vote had a matching reply, every round ends, and no secret leaks."""
+        """Assert the invariants after the fuzz input has been played.
+
+        Each yes or no that the engine counted must match a reply from a master. Every operation
+        that is still awaited must end, and no event, statistic or outcome may contain `SECRET`.
+        """
         self.turn()
         heard: dict[tuple[str, bytes, bytes], set[int]] = defaultdict(set)
         for talk in self.talks:

@@ -61,7 +61,7 @@ class Watchdog:
     """Fails a test that is out of time, after killing its children; the run then continues.
 
     If the test does not react, because the GIL is held or the signal blocked, faulthandler ends the
-    process. Tests use SIGALRM themselves, so a thread keeps the time.
+    process. Tests use SIGALRM themselves, so a thread waits for the deadline and sends SIGXCPU.
     """
 
     def __init__(self, limit_s):
@@ -119,10 +119,12 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if os.name != "posix":
         return
-    # Undo what `nohup` or a script's `&` has ignored or blocked: children would inherit it.
+    # pytest may start with signals ignored or blocked, as under `nohup` or a script's `&`. Undo
+    # that, because the tests' child processes would inherit it.
     for number in signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM:
         if signal.getsignal(number) == signal.SIG_IGN:
-            # Unlike SIG_IGN, a handler is not inherited. The run itself still survives a hang-up.
+            # Unlike SIG_IGN, a handler is reset by exec. With one that does nothing, pytest itself
+            # still survives the signal, such as SIGHUP under `nohup`.
             interrupts = number == signal.SIGINT
             signal.signal(number, signal.default_int_handler if interrupts else lambda *_: None)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -131,7 +133,7 @@ def pytest_configure(config):
 
 @pytest.fixture
 def restart_limit(pytestconfig):
-    """A function to call before each example of a long test, so that each has the time limit."""
+    """A function that restarts the test's time limit, as before each Hypothesis example."""
     watchdog = pytestconfig.pluginmanager.get_plugin("watchdog")
     return watchdog.restart if watchdog else lambda: None
 

@@ -35,7 +35,7 @@ MakeClient = Callable[..., Redlock]  # the type of the fixture `make_client`
 # The delay that a busy two-core machine may add to any operation, in ms. Tests add it to each time
 # limit that the library promises.
 SLACK_MS = 600
-# `master_timeout` of clients that meet hung masters, in ms.
+# A short `master_timeout` in ms, for tests in which a master hangs.
 SHORT_TIMEOUT_MS = 150
 # A `master_timeout` in ms for tests that need a fixed one, long enough for a busy machine.
 PATIENT = 1000
@@ -246,7 +246,7 @@ class Monitor:
         """Send a marker command and read up to it, so that all earlier commands are recorded."""
         self._marks += 1
         mark = b"mark %d" % self._marks
-        # Not through redis-py, whose CLIENT SETINFO would be recorded from Redis 7.2 on.
+        # Use a plain socket: redis-py also sends CLIENT SETINFO, which Redis 7.2+ would record.
         with socket.create_connection(("127.0.0.1", self._master.port), 5) as plain:
             plain.sendall(b'ECHO "%b"\r\n' % mark)
             assert plain.recv(64).startswith(b"$")
@@ -336,7 +336,8 @@ def closed_port() -> Iterator[int]:
     """A port of 127.0.0.1 that refuses connections, and stays reserved meanwhile."""
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.socket() as held:
         held.bind(("127.0.0.1", 0))
-        held.connect(listener.getsockname())  # on macOS, a port that is only bound does not refuse
+        # Connect the socket too: on macOS, a port that is merely bound does not refuse connections.
+        held.connect(listener.getsockname())
         yield held.getsockname()[1]
 
 

@@ -33,7 +33,7 @@ def is_renegotiating(tls):
 
 
 def leave_an_error():
-    """Put an error into this thread's queue, as a careless user of OpenSSL does."""
+    """Leave an error in this thread's OpenSSL error queue, as another library might."""
     library().BIO_new_file(b"", b"r")
     assert has_errors()
 

@@ -49,7 +49,7 @@ class ManualDriver(Driver):
 
 
 def acquire(session, request, key):
-    """A plan that acquires one lock as the real drivers do. Returns the `Hold`, or None."""
+    """Yield the steps by which real clients acquire a lock. Return its state (`Hold`), or None."""
     hold = session.first_attempt(request, key, key)
     try:
         is_over = hold is not None and session.judge_first(hold, (yield hold.acquire_round))
@@ -62,7 +62,7 @@ def acquire(session, request, key):
 
 
 def release(session, hold, confirm=True):
-    """A plan that releases one lock as the real drivers do."""
+    """Yield the steps by which real clients release a lock. `confirm` waits for the replies."""
     round = session.release(hold)
     if round is None:
         return not hold.reason

@@ -28,7 +28,7 @@ STATE = ("CONFIG", "GET", "*"), ("ACL", "LIST"), ("ROLE",)
 
 
 def reset(master):
-    """Empty a server, and return its remaining state; None if it cannot be reset."""
+    """Empty a server, and return its configuration, users and role; None if it cannot be reset."""
     master.resume()
     if master.running and not any(master._data.iterdir()):
         with suppress(OSError, ValueError):
@@ -64,7 +64,7 @@ class Pool:
         finally:
             if masters._keeper is keeper:
                 self._idle[n].append(masters)
-            else:  # the test has stopped them
+            else:  # the test has stopped this set of servers, so drop it from the pool
                 masters.stop()
                 del self._initial[masters]
 

@@ -76,7 +76,7 @@ def outcomes(error: NoQuorum) -> list[str]:
 
 
 def starts(world: World) -> list[int]:
-    """When each round began, in ms after T0."""
+    """When each round (one command to all masters) began, in ms after the initial time `T0`."""
     return [(round.started_at - T0) // MS for round in world.rounds]
 
 

@@ -49,7 +49,10 @@ class TlsPath:
 
 
 class _Counting:
-    """Counts calls to the C object inside an `SSLObject`, whose own methods must stay unpatched."""
+    """Wraps the C object inside an `SSLObject`, and counts its handshakes and writes.
+
+    Patching `SSLObject.write` instead would make the library choose the TLS fallback.
+    """
 
     def __init__(self, inner, path):
         self._inner = inner
@@ -84,8 +87,9 @@ def tls_path(request, monkeypatch):
 
     def counting_wrap_bio(*args, **options):
         tls = wrap_bio(*args, **options)
-        # Count only calls from the library's compiled code, which has no Python frame. Test
-        # servers, discovery and asyncio's streams call `wrap_bio` from Python.
+        # Count only connections made by the library's compiled code. That code has no Python frame,
+        # so the nearest frame does not mention `wrap_bio`. Test servers, Sentinel and Cluster
+        # lookups, and asyncio's streams call it from Python, so their frames do.
         caller = sys._getframe().f_back
         if caller is None or "wrap_bio" not in caller.f_code.co_names:
             tls._sslobj = _Counting(tls._sslobj, path)

@@ -292,7 +292,8 @@ def ready_engine(n: int = 1, **keywords: Any) -> Engine:
 def end_lingering(engine: Engine, now: int = T0) -> None:
     """Keep later rounds from waiting for masters that are still connecting.
 
-    The engine waits 50 ms for such a master, but only once. A backdated round uses up that wait.
+    Before it sends a command, the engine waits up to 50 ms for such a master, but only once. This
+    uses up that wait with a dummy acquire whose start time is 50 ms in the past.
     """
     round = set_round(engine.n, b"earlier")
     engine.start(round, now - 50 * MS)
@@ -301,7 +302,7 @@ def end_lingering(engine: Engine, now: int = T0) -> None:
 
 
 def set_round(n: int, key: bytes = b"k", token: bytes = b"t", ttl_ms: int = 1000) -> Round:
-    """Create a round that acquires one lock."""
+    """Create a round (one command to all `n` masters) that acquires one lock."""
     return Round(ACQUIRE, n, [key], [token], ttl_ms)
 
 
@@ -351,7 +352,7 @@ def greet(quarantine: Any = None, **options: Any) -> Engine:
 
 
 class Queue(dict):
-    """The value of a wait queue's key: entry -> when its lease ends, in ns."""
+    """The value of a wait queue's key: maps each waiter's entry to its expiry time in ns."""
 
     def eligible(self, now: int = -1) -> list[bytes]:
         """Return the unexpired entries whose turn it is: the leading readers, or one writer."""
@@ -360,7 +361,7 @@ class Queue(dict):
 
 
 class Readers(dict):
-    """The value of a key that readers hold: token -> when its lease ends, in ns."""
+    """The value of a key that readers hold: maps each reader's token to its expiry time in ns."""
 
 
 def queue_entries(value: bytes | None) -> list[bytes]:
@@ -644,14 +645,17 @@ class Master:
 
 
 def interrupt(engine: Engine, round: Round) -> None:
-    """Abandon a round, whether or not it has started, as the drivers do on an interrupt."""
+    """Abandon a command to the masters, started or not, as a real client does when interrupted."""
     engine.finish(round)
     if round.must_arrive and round.started_at == 0:
         engine.clean_up(round)
 
 
 def finish_ended(engine, step):
-    """Finish and remove the ended rounds of `step`, a wait for any of several rounds."""
+    """Finish the rounds of `step` that have ended, and remove them from it.
+
+    `step` is an `AnyRound`: a wait for any of several rounds, each one command to all masters.
+    """
     step.notified = False
     for round in [round for round in step.open if round.ended]:
         assert sum(round.votes()) <= engine.n, "a master votes twice"
@@ -660,15 +664,15 @@ def finish_ended(engine, step):
 
 
 class World:
-    """Masters, an engine, and a driver that runs plans.
+    """One client's real locking and protocol code, with simulated masters and a simulated clock.
 
     Args:
         masters: the number of masters, or another world's masters, to model a rival client.
         jitter: the value to use for every random jitter, or an iterator of such values.
-        now: when it starts, in ns.
-        ready: connect before anything happens.
-        quarantine: makes restarted masters grant nothing for a while. Holds the longest ttl, that
-            duration in ms, and the fencing counter's value afterwards.
+        now: the initial time of the clock, in ns.
+        ready: whether the constructor connects to the masters.
+        quarantine: makes restarted masters grant nothing for a while. A tuple of the longest ttl
+            in ms, the quarantine's length in ms, and the fencing counter's value after a restart.
     """
 
     def __init__(
@@ -732,7 +736,7 @@ class World:
     # -- shortcuts that run one plan
 
     def acquire(self, key: bytes = b"k", ttl_ms: int = 1000, wait_ns: int | None = 0) -> Any:
-        """Acquire one lock. Return its `Hold`, or None."""
+        """Acquire one lock. Return its internal state (`Hold`), or None if it is refused."""
         request = Request(ttl_ms, BY_RETRIES if wait_ns is None else wait_ns)
         return self.run(acquire(self.session, request, key))
 
@@ -754,7 +758,7 @@ class World:
     # -- running plans and advancing time
 
     def run(self, steps: Any) -> Any:
-        """Run a plan to its end."""
+        """Run a plan, a generator that yields commands (rounds) and waits. Return its result."""
         try:
             step = next(steps)
             while True:
@@ -787,14 +791,17 @@ class World:
         return step
 
     def run_round(self, round: Round) -> None:
-        """Run one round to its end."""
+        """Send a round's command to the masters, and process events until the round has ended."""
         self.begin(round)
         while not round.ended:
             self.step(round)
         self.engine.finish(round)
 
     def run_any(self, step):
-        """Start the new rounds of an `AnyRound`, and advance to the next event."""
+        """Perform an `AnyRound` step, which waits for any of several concurrent rounds to end.
+
+        This starts the step's new rounds, and advances the clock by at most one event.
+        """
         while step.new:
             step.open[step.new[0]] = None
             self.begin(step.new.pop(0))
