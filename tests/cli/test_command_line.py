@@ -97,7 +97,10 @@ def test_run_passes_lock_name_fence_deadline_and_token_to_the_command(
 def test_run_does_not_reuse_closed_standard_streams_for_its_own_descriptors(
     environment: dict[str, str],
 ) -> None:
-    """Otherwise the command would use an internal descriptor of `run` as its input or output."""
+    """If descriptor 0, 1 or 2 is closed, the next file or socket to be opened gets its number.
+
+    `run` must prevent that, or its command would use that file or socket as its input or output.
+    """
     script = """
         "$0" -m redlock_fast run job -- sh -c "cat; echo lost >&2; exit 3" <&- 2>&-; echo $?
         "$0" -m redlock_fast run job -- sh -c "echo lost; exit 4" >&-; echo $?
@@ -156,7 +159,10 @@ def test_a_signal_sent_to_both_processes_of_run_reaches_the_command_once(start: 
 def test_a_terminal_hangup_reaches_the_command_as_sighup(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """The kernel sends SIGHUP only to the session leader, which is `run` under `tmux new`."""
+    """On a hangup, the kernel sends SIGHUP only to the terminal's session leader.
+
+    Here that is `run`, as under `tmux new`, so `run` must forward the signal to its command.
+    """
     told = tmp_path / "told"
     script = f"trap 'echo gone >{told}; exit' HUP; echo up; while :; do sleep .01; done"
     pid, terminal = os.forkpty()
@@ -356,7 +362,11 @@ def test_a_suspended_job_keeps_its_lock_and_is_killed_if_the_lock_is_lost(
 def test_run_ends_leftover_background_processes_before_it_releases_the_lock(
     call: Any, masters: LocalMasters
 ) -> None:
-    """Background processes get half a second to exit before `run` sends them SIGTERM."""
+    """Background processes get half a second to exit before `run` sends them SIGTERM.
+
+    The script leaves three: the first exits in time, the second is terminated, and the third
+    ignores SIGTERM and reports that the lock is still held.
+    """
     script = """
         (sleep .1; echo last) & setsid sleep 60 & echo $!
         trap '' TERM; setsid sh -c '"$0" -m redlock_fast status job' "$1" & exit 5
@@ -459,7 +469,7 @@ def test_status_reports_a_lock_as_free_contended_held_or_without_quorum(
 
 @pytest.mark.extra
 def test_release_inside_run_succeeds_once_and_makes_run_exit_79(call: Any) -> None:
-    """A command that releases its own lock has lost it."""
+    """The command releases the lock that `run` holds for it, so `run` reports a lost lock (79)."""
     script = """
         for i in 1 2; do
             "$0" -m redlock_fast release job --token-fd $REDLOCK_TOKEN_FD; echo $?

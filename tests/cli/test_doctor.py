@@ -143,11 +143,13 @@ def test_a_slow_command_is_found(doctor: Doctor, diskless: LocalMasters) -> None
 @pytest.mark.parametrize(
     ("check", "args"),
     [
-        # Slow: a Cluster node without slots also refuses deletes, so closing the client takes 5 s.
+        # Marked `extra` because it is slow: a Cluster node without slots refuses to delete
+        # `doctor`'s test lock, and closing the client waits 5 s for that delete.
         pytest.param("cluster", ["--cluster-enabled", "yes"], marks=pytest.mark.extra),
         ("renamed-commands", ["--rename-command", "PEXPIRE", "hidden"]),
-        # A non-loopback address triggers the finding. This machine does not have 192.0.2.1, so the
-        # server without a password still listens only on loopback.
+        # `doctor` reports a server without a password that binds a non-loopback address. The "-"
+        # lets Redis skip 192.0.2.1, which this machine does not have, so the test's server still
+        # listens only on loopback.
         ("no-password", ["--protected-mode", "no", "--bind", "127.0.0.1", "-192.0.2.1"]),
     ],
 )
@@ -175,7 +177,8 @@ def _paste(master, findings):
     ("settings", "left"),
     [
         ("maxmemory-policy allkeys-lru, timeout 300, no-appendfsync-on-rewrite yes", set()),
-        # This server is in use as a cache, so the remedies leave its eviction policy unchanged.
+        # The test's 280 MB of data fill over half of this `maxmemory`. Such a server may need
+        # eviction, so `doctor` does not suggest `noeviction`, and the finding remains.
         ("maxmemory-policy allkeys-lru, maxmemory 400mb", {"eviction"}),
     ],
 )

@@ -92,7 +92,11 @@ def test_status_shows_the_owners_of_readers_and_permits(cli, masters, make_clien
 
 
 def test_status_shows_an_owner_only_if_a_quorum_has_the_same_label(cli, masters):
-    """A master that has missed a lock's transfer to a new owner still has the old owner's label."""
+    """A label is the text after the token in a key's value, which names the lock's owner.
+
+    A master that has missed the lock's transfer to a new owner still has the old label, so `status`
+    must not trust a label that only a minority has.
+    """
     for master, value in zip(masters, (labelled("old"), TOKEN, TOKEN), strict=True):
         master.command("SET", "job", value, "PX", HOUR)
     found = cli(masters.urls, "status", "job", "--json")[1]
@@ -210,7 +214,8 @@ def test_list_avoids_raising_the_lfu_counters_of_unrelated_keys(cli, masters, ru
     server.command("SET", "job", TOKEN, "PX", HOUR)
     before = [server.command("OBJECT", "FREQ", i) for i in range(60)]
     urls, errors = restricted(server, "~*", *rules), []
-    # The prefix "job" matches no unrelated key, so it gives the baseline error counts.
+    # Examining the unrelated keys must cause no error replies either. The prefix "job" matches none
+    # of them, so its error counts are the baseline for the empty prefix, which matches all.
     for prefix in "job", "":
         server.command("CONFIG", "RESETSTAT")
         assert names(cli(urls, "list", "--json", "--prefix", prefix)) == ["job"]

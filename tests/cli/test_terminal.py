@@ -105,7 +105,11 @@ def is_pending(pid, number):
 
 @pytest.mark.extra
 def test_a_delayed_sigcont_from_fg_does_not_resume_a_job_after_the_next_ctrl_z(terminal):
-    """If `run` forwarded the SIGCONT from `fg`, it could arrive after the next Ctrl-Z."""
+    """`fg` sends SIGCONT to the whole job, so `run` must not forward a second one.
+
+    Forwarded signals go from `run`'s outer process (`front`) through its lock-holding child
+    (`holder`). The test stops `holder`, to delay any such signal until after the next Ctrl-Z.
+    """
     terminal.type(f"{RUN} job -- sh -c 'echo $((6*7))nd; exec sleep 60'\n", "42nd")
     front, holder, command = terminal.job()
     terminal.stop()

@@ -123,7 +123,8 @@ def test_a_lock_without_a_timeout_is_renewed_until_a_rival_takes_the_key(
 ) -> None:
     async def main() -> None:
         async with _manager(masters, internal_lock_timeout=0.3) as manager:
-            await manager.lock("res")  # keep no reference to the lock
+            # Discard the returned lock: it must be renewed even if the caller keeps no reference.
+            await manager.lock("res")
             start = time.monotonic()
             while time.monotonic() < start + 0.5:
                 await asyncio.sleep(0.02)
@@ -170,7 +171,8 @@ def test_acquiring_a_held_lock_raises_after_the_configured_attempts_and_delays(
             with Stopwatch() as watch, pytest.raises(LockAcquiringError):
                 await manager.lock("res")
             assert watch.ms < SLACK_MS
-            # This query follows the SET on each connection, so the counts below include that SET.
+            # The query below uses the same connections as the failed acquire. A master replies to
+            # it only after running that acquire's SETs, so they are included in the counts.
             assert await manager.is_locked("res")
             assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
         async with _manager(masters, 3) as manager:
@@ -365,7 +367,9 @@ def test_with_a_majority_down_all_calls_but_release_raise_lock_runtime_error(
                     await call()
                 assert isinstance(caught.value, LockError)
             assert lock.valid
-            await lock.release()  # no error: the lock was valid until this release
+            # No majority can confirm this release. It does not raise, because the lock was still
+            # valid when it was released.
+            await lock.release()
 
     run(main())
 

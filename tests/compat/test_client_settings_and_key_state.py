@@ -45,7 +45,9 @@ def proxy(server, make_proxy):
 def cut(proxy):
     proxy.refusing = True
     proxy.reset()
-    time.sleep(0.1)  # after this idle time, the drop-in checks the connection before using it
+    # After 5 ms of idleness, the drop-in reads its socket before it sends. Sleep for longer, so
+    # that its next call notices the broken connection before it sends a command.
+    time.sleep(0.1)
 
 
 def healing(scene, proxy, **options):
@@ -134,7 +136,8 @@ def test_a_failed_release_is_completed_later_only_for_a_generated_token(
             subject.release()
         proxy.heal()
         time.sleep(0.05)
-        # For a generated token, the delete is resent before this query, so the key is gone.
+        # The drop-in resends a failed delete before this query only if it generated the token
+        # itself. A token that the caller chose may be in use again, so its key is left alone.
         assert subject.locked() == is_chosen
         assert ("is not repeated" in caplog.text) == is_chosen
 
@@ -151,7 +154,8 @@ def test_the_failed_release_of_a_chosen_token_can_be_repeated(server, proxy, kin
             with pytest.raises(outage_of(subject)):
                 subject.release()
         proxy.heal()
-        time.sleep(0.05)  # wait out the minimum interval between connection attempts
+        # The drop-in does not reconnect within 10 ms of a failed attempt, so wait for longer.
+        time.sleep(0.05)
         subject.release()
         signals = [b"lock-signal:res"] if kind is dropins.PythonRedisLock else []
         assert server.keys() == signals

@@ -104,7 +104,7 @@ def test_held_locks_and_waiters_survive_a_sentinel_failover(
     waiter.join(LIMIT_S)
     assert waiting == [True]
     api.call(renewed.release)
-    # The wait queue's key is deleted a little later.
+    # The waiter has created a key for the lock's wait queue. Allow time for its deletion.
     eventually(lambda: sorted(after.keys()) == [b"lasting", b"new"])
     for each in (client, *manager.sentinels):
         api.close(each)
@@ -186,7 +186,10 @@ def test_renewal_and_waiting_continue_after_the_cluster_slot_migrates(
 def test_python_redis_lock_acquires_signals_and_resets_in_a_cluster(
     servers: LocalCluster, cluster: Any
 ) -> None:
-    """A release writes a signal key, which may belong to a different node than the lock's key."""
+    """A release also writes the key `lock-signal:NAME`, which wakes the original's waiters.
+
+    That must work although a Cluster may keep this key and the lock's key on different nodes.
+    """
     lock = python_redis_lock.Lock(cluster, "res", expire=60, strict=False)
     with lock:
         assert lock.get_owner_id() == lock.id

@@ -59,9 +59,10 @@ LONG = HOUR / 1000
 
 @pytest.fixture(autouse=True)
 def _patient(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Use a long timeout to tolerate machine stalls, and close the connections after the test.
+    """Use a long timeout to tolerate a busy machine, and disconnect the drop-in after the test.
 
-    Otherwise they would stay open as long as the redis-py clients, which pytest keeps longer.
+    The drop-in's connections would otherwise stay open as long as the test's redis-py clients
+    exist, and pytest keeps those beyond the end of the test.
     """
     # Make pottery wait for all its threads. It normally returns at a quorum, and the remaining
     # threads could connect and set keys after the test.
@@ -70,7 +71,8 @@ def _patient(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator
         monkeypatch.setattr(kind, "master_timeout", 1.0)
     yield
     pools._cache.clear()
-    for client in list(fast._open):  # a client with pending deletes would otherwise stay open
+    # Close the drop-in's internal clients: one that is still retrying a delete would stay open.
+    for client in list(fast._open):
         client.close()
 
 
@@ -78,7 +80,8 @@ def _patient(masters: LocalMasters, monkeypatch: pytest.MonkeyPatch) -> Iterator
 def _hasty(monkeypatch: pytest.MonkeyPatch, _patient: None) -> None:
     """Shorten the timeouts, so that tests that kill masters do not wait long for them."""
     monkeypatch.setattr(Redlock, "master_timeout", SLACK_MS / 1000)
-    # Replace the WeakSet, so that the internal clients survive until the teardown closes them.
+    # `fast._open` is a WeakSet of the drop-ins' internal clients. A plain set keeps them alive
+    # until the fixture `_patient` closes them.
     monkeypatch.setattr(fast, "_open", set())
     monkeypatch.setattr(pottery_base, "_ERROR_CHECK_S", 0.2)
 

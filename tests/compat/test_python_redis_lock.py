@@ -288,7 +288,7 @@ def test_invalid_acquire_timeouts_raise_the_same_errors_as_the_original(
 def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
     server: redis.Redis, master: LocalMaster, way: Any
 ) -> None:
-    """The original differs: it treats a timeout of 0 as unlimited."""
+    """Only the drop-in is tested, because the original treats a timeout of 0 as unlimited."""
     occupy([master], KEY)
     lock = Lock(server, "res", 10)
     lock.locked()
@@ -296,7 +296,8 @@ def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
     with Stopwatch() as watch:
         assert lock.acquire(**way) is False
     assert watch.ms < SLACK_MS
-    # This query follows the SET on each connection, so the counts below include that SET.
+    # `locked` uses the same connection as the failed acquire. Once it returns, the server has run
+    # every SET of that acquire, so the count below is complete.
     assert lock.locked()
     assert calls_of(master)["set"] == 1
     master.command("DEL", KEY)
@@ -314,7 +315,10 @@ def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
 def test_a_waiter_acquires_soon_after_a_release_by_the_original_or_the_drop_in(
     server: redis.Redis, master: LocalMaster, holder: Any, waiter: Any, most_ms: float
 ) -> None:
-    """The original's release does not notify a drop-in, which sees it only at its next poll."""
+    """The original's release does not notify a waiting drop-in, which sees it at its next poll.
+
+    That is why `most_ms` is larger for this combination.
+    """
     first, second = holder(server, "res", 60), waiter(server, "res", 60)
     got: list[float] = []
 
@@ -381,7 +385,7 @@ def test_a_release_with_signal_expire_zero_writes_no_signal_key(
 def test_a_release_on_a_hung_server_returns_at_the_timeout_and_deletes_later(
     master: LocalMaster,
 ) -> None:
-    """The lock was valid until the release, so nothing is raised.
+    """The lock was still valid when `release` was called, so the missing reply raises no error.
 
     A release also writes a signal key, which wakes waiters that use python-redis-lock itself. That
     write must not wait for the hung server a second time.
@@ -422,9 +426,10 @@ def test_a_with_block_that_lost_its_lock_raises_notacquired_unless_the_body_rais
 
 
 def test_releasing_a_lost_lock_never_frees_a_lock_that_another_thread_just_acquired(master):
-    """Each iteration lets the other thread acquire at a later point inside `_mine`.
+    """`release` calls the internal method `_mine` to find the calling thread's acquisition.
 
-    `release` calls that function to find the calling thread's lock.
+    A profiling hook interrupts `_mine`, and lets another thread acquire the same lock object. Each
+    iteration interrupts it at a later point, until all points have been tried.
     """
     client = redis.Redis.from_url(master.url)
     with client, ThreadPoolExecutor(1) as other:
@@ -454,7 +459,11 @@ def test_releasing_a_lost_lock_never_frees_a_lock_that_another_thread_just_acqui
 def test_after_a_cross_thread_release_the_first_thread_can_release_the_next_acquisition(
     master, monkeypatch
 ):
-    """A third thread acquires the lock before the cross-thread release has returned."""
+    """The main thread acquires, and the thread `releaser` releases.
+
+    The thread `successor` acquires during that release: after the key is deleted, but before the
+    lock object forgets the first acquisition in `drop`.
+    """
     client = redis.Redis.from_url(master.url)
     with client, ThreadPoolExecutor(1) as releaser, ThreadPoolExecutor(1) as successor:
         lock = Lock(client, "res", expire=60)

@@ -19,7 +19,7 @@ original: Any = import_module("redis_lock")
 
 @pytest.mark.case("C164")
 def test_names_signatures_and_defaults_match_the_original() -> None:
-    # Ignore the original's Lua script attributes, which the drop-in does not need.
+    # Ignore the attributes for the original's Lua scripts: the drop-in has only some of them.
     scripts = {name for name in dir(original.Lock) if name.endswith(("_script", "_scripts"))}
     names = {name for name in dir(original.Lock) if not name.startswith("_")} - scripts
     assert names - {"blocking"} <= set(dir(Lock))

@@ -320,7 +320,10 @@ def test_a_task_whose_lock_expired_cannot_release_the_next_holders_lock(
 def test_a_lock_can_be_acquired_in_one_task_and_released_in_its_parent_or_child(
     make_local_masters: MakeLocalMasters, run: Runner
 ) -> None:
-    """Before CPython 3.12, `asyncio.wait_for` runs its coroutine in such a child task."""
+    """Programs that wrap `acquire` or `release` in `asyncio.wait_for` rely on this.
+
+    Before CPython 3.12, `wait_for` runs the wrapped call in a child task.
+    """
 
     async def main(client: Any, master: LocalMaster) -> None:
         lock = AioLock(client, "res", 10)
@@ -444,7 +447,8 @@ def test_a_non_blocking_or_zero_timeout_acquire_makes_one_attempt(
         with Stopwatch() as watch:
             assert lock.acquire(**arguments) is False
         assert watch.ms < SLACK_MS
-        # This query follows the SET on each connection, so the counts below include that SET.
+        # `locked` uses the same connection as the failed acquire. Once it returns, the server has
+        # run every SET of that acquire, so the count below is complete.
         assert lock.locked()
         assert calls_of(master)["set"] == 1
     master.command("DEL", "res")
@@ -459,7 +463,8 @@ def test_blocking_timeout_is_waited_in_full(server: redis.Redis, master: LocalMa
     with Stopwatch() as watch, pytest.raises(LockError, match="in time"):
         Lock(server, "res", 10, blocking_timeout=0.2).__enter__()
     assert 190 <= watch.ms < 200 + SLACK_MS
-    # The original gives up at once, as its next poll would be too late.
+    # The original gives up at once, because its next poll, after `sleep` seconds, would come after
+    # `blocking_timeout`.
     with Stopwatch() as watch:
         assert not Original(server, "res", 10, sleep=60, blocking_timeout=0.2).acquire()
     assert watch.ms < 190
@@ -658,7 +663,10 @@ def test_an_acquire_is_retried_with_the_retry_count_and_backoff_of_the_users_cli
 def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
     make_fake: MakeFake,
 ) -> None:
-    """The original resends the SET, is refused because of its own key, and leaves that key."""
+    """The server runs the first SET, but closes the connection instead of replying.
+
+    The original resends that SET, is refused because of its own key, and leaves the key behind.
+    """
 
     def answer(command: list[bytes], talk: Talk) -> Answer:
         if command[0] != b"SET":
@@ -689,7 +697,11 @@ def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
 def test_a_server_that_dies_early_in_an_unlimited_wait_raises_connection_error(
     master: LocalMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only an outage within `FIRST_WAIT_MS` raises. A later one is logged, and waiting goes on."""
+    """A blocking acquire raises for an outage only in its first `FIRST_WAIT_MS` of waiting.
+
+    It logs a later outage and keeps waiting, so the test kills the server right after the first
+    SET.
+    """
     monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", SLACK_MS)
     occupy([master], "res")
     refresh_stats([master])
@@ -711,9 +723,10 @@ def test_a_server_that_dies_early_in_an_unlimited_wait_raises_connection_error(
 def test_an_unanswered_release_raises_timeout_error_only_for_an_assigned_token(
     master: LocalMaster,
 ) -> None:
-    """A lock that this object acquired was valid until the release, so a timeout is no error.
+    """An assigned token is one that the program stores in `lock.local.token` without acquiring.
 
-    Its key is deleted later.
+    If the object acquired the lock itself, it knows that the lock was valid until the release. A
+    timeout is then no error, and the key is deleted later.
     """
     with _client(master.port, socket_timeout=0.1) as server:
         lock = Lock(server, "res", 10)

@@ -44,14 +44,16 @@ pytestmark = pytest.mark.extra
 
 @pytest.fixture(autouse=True)
 def _patient(masters: Any, net: Any, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Use a long timeout to tolerate machine stalls, and close the connections after the test.
+    """Use a long timeout to tolerate a busy machine, and disconnect the drop-in after the test.
 
-    Otherwise they would stay open as long as the redis-py clients, which pytest keeps longer.
+    The drop-in's connections would otherwise stay open as long as the test's redis-py clients
+    exist, and pytest keeps those beyond the end of the test.
     """
     monkeypatch.setattr(RedLock, "master_timeout", PATIENT)
     yield
     pools._cache.clear()
-    for client in list(fast._open):  # a client with pending deletes would otherwise stay open
+    # Close the drop-in's internal clients: one that is still retrying a delete would stay open.
+    for client in list(fast._open):
         client.close()
 
 
@@ -149,7 +151,8 @@ def test_masters_are_accepted_as_url_dicts_keyword_dicts_and_clients(masters: Lo
         client,
     ]
     before = [dict(details[0]), dict(details[1])]
-    # Twice, because the original removes "url" from the dict, so its second lock uses localhost.
+    # Use the same dicts twice, to check that the drop-in leaves them unchanged. The original
+    # removes "url" from the caller's dict, so its second lock connects to localhost.
     for _ in range(2):
         lock = RedLock("res", details, ttl=HOUR)
         assert lock.quorum == 2
@@ -185,7 +188,10 @@ def test_a_failed_acquire_pauses_even_without_retries(
 def test_retry_times_zero_makes_one_attempt_and_a_higher_value_retries(
     factory: RedLockFactory, masters: LocalMasters
 ) -> None:
-    """The drop-in follows the original's repository. Release 1.2.0 makes no attempt for 0."""
+    """`retry_times` counts the attempts after the first, as in the original's Git repository.
+
+    In the original's release 1.2.0 it counts all attempts, so 0 makes none.
+    """
     lock = factory.create_lock("res", retry_times=0, retry_delay=0)
     lock._rf_route().connect()
     occupy(masters, "res")
@@ -193,7 +199,8 @@ def test_retry_times_zero_makes_one_attempt_and_a_higher_value_retries(
     with Stopwatch() as watch:
         assert lock.acquire() is False
     assert watch.ms < SLACK_MS
-    # This query follows the SET on each connection, so the counts below include that SET.
+    # The query below uses the same connections as the failed acquire. A master replies to it only
+    # after running that acquire's SETs, so they are included in the counts.
     assert lock.locked()
     assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
     vacate(masters, "res")
@@ -315,7 +322,8 @@ def test_an_acquire_whose_reply_is_lost_returns_false_and_leaves_no_key(
 def test_with_a_majority_down_acquire_returns_false_and_locked_raises(
     masters: LocalMasters, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # Replace the WeakSet, so that the internal clients survive until the teardown closes them.
+    # `fast._open` is a WeakSet of the drop-ins' internal clients. A plain set keeps them alive
+    # until the fixture `_patient` closes them.
     monkeypatch.setattr(fast, "_open", set())
     monkeypatch.setattr(RedLock, "master_timeout", SLACK_MS)
     factory = _factory(masters)
@@ -323,7 +331,9 @@ def test_with_a_majority_down_acquire_returns_false_and_locked_raises(
     assert held.acquire()
     masters.kill(0)
     masters.kill(1)
-    held.release()  # no error: the lock was valid until this release
+    # No majority can confirm this release. It does not raise, because the lock was still valid when
+    # it was released.
+    held.release()
     assert lock.acquire() is False
     assert "no quorum" in caplog.text
     with pytest.raises(RedLockError), lock:

@@ -45,7 +45,8 @@ def test_a_subclass_constructor_can_set_the_resource_name() -> None:
 def test_an_invalid_ttl_makes_acquire_raise() -> None:
     """No server listens at the address, so an accepted ttl would make `acquire` return False."""
     lock = RedLock("name", ONE, retry_times=0)
-    # A ttl of 2 ms is used up by the clock drift allowance, so the original never grants it either.
+    # 2 is invalid because the clock drift allowance (1% + 2 ms) uses up a ttl of 2 ms. The original
+    # never grants such a lock either.
     odd: list[Any] = ["1000", 1000.5, None, True, 0, -1, 2, math.nan, 2**53, 2**63, 10**30]
     for lock.ttl in odd:
         with pytest.raises((TypeError, ValueError)):

@@ -151,7 +151,8 @@ def test_an_invalid_ttl_raises_value_error_before_any_command_is_sent(
     assert lock
     eventually(lambda: values_of(masters, "res") == [lock.key] * 3)
     before = [calls_of(master).get("set", 0) for master in masters]
-    # A ttl of 2 ms is used up by the clock drift allowance, so the original never grants it either.
+    # 2 is invalid because the clock drift allowance (1% + 2 ms) uses up a ttl of 2 ms. The original
+    # never grants such a lock either.
     for odd in ("1000", 1000.0, None, True, 0, -1, 2, 2**63):
         for name in ("other", "res"):
             with pytest.raises(ValueError, match="ttl"):
@@ -363,7 +364,8 @@ def test_a_refused_lock_without_retries_makes_one_attempt_and_one_pause(
     spy.sleep.assert_called_once()  # the loose time bound below would miss extra pauses
     assert delay <= spy.sleep.call_args.args[0] <= delay * 1.25
     assert delay * 1000 <= watch.ms < delay * 1250 + SLACK_MS
-    # This query follows the SET on each connection, so the counts below include that SET.
+    # The query below uses the same connections as the failed acquire. A master replies to it only
+    # after running that acquire's SETs, so they are included in the counts.
     assert dlm._rf_route().locked("res")
     assert [calls_of(master)["set"] for master in masters] == [1, 1, 1]
     vacate(masters, "res")
@@ -380,8 +382,9 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
         assert dlm.lock("res", HOUR) is False
     assert 400 <= watch.ms < 4 * 125 + SLACK_MS
     assert dlm._rf_route().locked("res")
-    # Four counted attempts, and one after finding the wait queue empty. A sixth follows once the
-    # subscription to release notifications is confirmed, in case one was missed.
+    # `retry_count` gives four attempts, and the drop-in adds one when it finds the wait queue
+    # empty. It may add a sixth once its subscription to release notifications is confirmed, in case
+    # the lock was released before that.
     assert {calls_of(master)["set"] for master in masters} <= {5, 6}
 
 
@@ -481,7 +484,8 @@ def test_a_dead_master_accumulates_no_pending_deletes_for_locks_it_was_not_sent(
         lock = dlm.lock(f"res {i}", HOUR)
         assert lock
         dlm.unlock(lock)
-    # Only the first attempts, which discovered that the master is dead, have sent it a SET.
+    # A delete is kept for resending only if the master was sent that lock's SET. That applies only
+    # to the first attempts, before the client found that the master is dead.
     assert state_of(dlm._rf_route(), 0)["pending_deletes"] <= 2
 
 
@@ -673,7 +677,10 @@ def test_an_integer_token_raises_type_error(dlm: Redlock) -> None:
 
 
 class Hooked(Patient):
-    """Overrides the per-server hooks, which disables the fast path, and records their calls."""
+    """Overrides `lock_instance` and `unlock_instance`, and records their calls.
+
+    With these overrides, the drop-in sends through redis-py clients instead of its own connections.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -759,7 +766,7 @@ def test_a_slow_or_interrupted_lock_instance_override_leaves_no_key(
 def test_errors_of_an_unlock_instance_override_are_raised_together_by_unlock(
     make_dlm: MakeDlm, masters: LocalMasters
 ) -> None:
-    """The original collects these errors in the same way."""
+    """Like the original, `unlock` tries every server, then raises one exception for all errors."""
 
     class Loud(Patient):
         def unlock_instance(self, server: Any, resource: Any, val: Any) -> None:

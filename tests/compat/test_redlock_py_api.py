@@ -319,7 +319,10 @@ def test_valid_retry_count_and_delay_are_applied_and_invalid_ones_raise() -> Non
 
 
 def test_pauses_are_random_and_not_shorter_than_asked() -> None:
-    """With equal pauses, two clients that have split the masters could collide on every retry."""
+    """Two clients that try at once may each lock some masters, so that neither has a majority.
+
+    If their pauses were equal, that could happen again on every retry.
+    """
     settings = Redlock(ONE, retry_delay=1)._rf_call_settings()
     pauses = [settings.retry_delay_ns * settings.jitter() / 1e9 for _ in range(1000)]
     assert 1 <= min(pauses) < 1.01

@@ -24,8 +24,9 @@ pytestmark = pytest.mark.extra
 @pytest.fixture(autouse=True)
 def _defaults(make_local_masters, monkeypatch):
     monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
-    # Keep the internal clients alive until they are closed below. A garbage-collected one would
-    # keep retrying its delete on the dead server.
+    # `fast._open` is a WeakSet of the drop-ins' internal clients. A plain set keeps them alive
+    # until they are closed below. The background thread of a client that was garbage-collected
+    # without being closed would keep retrying its delete on the dead server.
     monkeypatch.setattr(fast, "_open", set())
     yield
     pools._cache.clear()
@@ -59,7 +60,9 @@ def test_a_refused_connection_is_retried_only_if_the_users_client_would_retry(
         subject = scene.subject(client)
         assert subject.acquire()
         servers.kill(0)
-        time.sleep(0.1)  # after this idle time, the drop-in checks the connection before using it
+        # After 5 ms of idleness, the drop-in reads its socket before it sends. Sleep for longer, so
+        # that its next call notices the broken connection before it sends a command.
+        time.sleep(0.1)
         with pytest.raises(package.ConnectionError):
             scene.call(client.ping)
         theirs = pauses.copy()
@@ -106,8 +109,9 @@ def test_a_command_that_a_restart_cuts_off_is_retried(make_local_masters, kind, 
         time.sleep(0.25)
         server.kill()
 
-    # Use valkey-py: like redis-py before 7.2, it retries a refused connection only if an open one
-    # broke first. So the drop-in must tell these two cases apart.
+    # Use valkey-py: like redis-py before 7.2, it retries a refused connection only if an open
+    # connection broke earlier in the same call. To retry here, the drop-in must therefore notice
+    # that its command was cut off, and not just that the server now refuses connections.
     library = valkey.asyncio if kind.library is redis.asyncio else valkey
     with scene_of(kind) as scene, ThreadPoolExecutor() as pool:
         retry, errors = library.retry.Retry(Backoff(), 50), [valkey.ConnectionError]

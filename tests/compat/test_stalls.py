@@ -37,7 +37,9 @@ def test_a_blocking_acquire_outlasts_a_call_that_keeps_the_gil(
         if is_connected:
             assert subject.acquire()
             subject.release()
-        masters[0].command("CLIENT", "PAUSE", 300)  # so that the reply arrives during the stall
+        # After 0.1 s, a timer stalls this process for longer than the 1 s ttl: a call through
+        # `PyDLL` keeps the GIL. Pause the server, so that its reply arrives during that stall.
+        masters[0].command("CLIENT", "PAUSE", 300)
         stall = threading.Timer(0.1, ctypes.PyDLL(None).usleep, [1_100_000])
         stall.start()
         try:
@@ -49,7 +51,11 @@ def test_a_blocking_acquire_outlasts_a_call_that_keeps_the_gil(
 
 @pytest.mark.extra
 def test_a_hung_server_is_not_taken_for_a_stall(masters, monkeypatch):
-    """With a long `socket_timeout`, the first wait ends late without any stall."""
+    """A blocking acquire may repeat its first wait if a stall of its process made that overrun.
+
+    Here the wait overruns `FIRST_WAIT_MS` only because the server hangs for the whole
+    `socket_timeout`. So the acquire must raise after one such timeout, and not wait for a second.
+    """
     monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 400)
     with redis.Redis.from_url(masters[0].url, socket_timeout=1.5) as client:
         lock = Lock(client, "res", 60)

@@ -28,7 +28,11 @@ ATTRIBUTES = [
 
 
 def limits_ms(name, client):
-    """Return the ms after which a drop-in considers a server slow, and its timeout for a quorum."""
+    """Return two timeouts of the drop-in `name` when it is given `client`, in ms.
+
+    After the first, a server that has not replied counts as slow. The second is how long a call
+    waits for a majority of the servers to reply.
+    """
     timeouts = NATIVE_CLIENTS[name](client)._driver.io.engine.timeouts
     return timeouts.slow_ns / 1e6, timeouts.reply_ns / 1e6
 

@@ -85,7 +85,10 @@ def wrapped():
 
 
 def check(scene, client, fast):
-    """Check mutual exclusion, and that the tracer sees the SETs unless the fast path is taken."""
+    """Check mutual exclusion, and that the tracer sees the SETs only if `fast` is false.
+
+    `fast` says whether the drop-in should bypass the traced `client` and use its own connections.
+    """
     first, second = scene.subject(client), scene.subject(client)
     seen.clear()
     assert compat.path_of(first.lock).fast == fast, (scene.kind, compat.path_of(first.lock))

@@ -165,8 +165,9 @@ class Glasslion(Library):
         return self.lock.acquire()
 
     def tries(self, count):
-        # `retry_times` counts all attempts in release 1.2.0, but only the retries in later code and
-        # in the drop-in, which have `acquire_with_validity`.
+        # `retry_times` counts all attempts in the original's release 1.2.0, but only the retries in
+        # its later code and in the drop-in. Only the latter two have `acquire_with_validity`, so
+        # that method shows which meaning applies.
         counts_retries = hasattr(self.lock, "acquire_with_validity")
         self.lock.retry_times, self.lock.retry_delay = count - counts_retries, 30
         return self.acquire()

@@ -15,7 +15,8 @@ from support.helpers import calls_of, occupy, refresh_stats
 from redlock_fast.testing import LocalMasters
 
 _SETUP = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=False)
-# A waiting drop-in may always poll at this interval, even if its original waits for a notification.
+# `is_alike` allows a waiting drop-in one attempt per POLL_S seconds, even if its original makes far
+# fewer because it waits for a notification.
 POLL_S = 0.025
 # In a long wait, skip the first SETTLED_S seconds, then count commands for COUNTED_S seconds.
 SETTLED_S, COUNTED_S = 10, 5
@@ -79,8 +80,9 @@ def is_alike(theirs, ours, times, verb, *args):
     if verb == "wait":
         least, most = theirs.attempts / 2, max(2 * theirs.attempts, ours.seconds / POLL_S)
     else:
-        # A drop-in's call that retries makes up to two attempts that use no retry: one after it
-        # finds the wait queue empty, and one after it subscribes to release notifications.
+        # If the original made more attempts than calls, retries are enabled. The drop-in may then
+        # make two extra attempts per call, which do not count as retries: one after it finds the
+        # wait queue empty, and one after it subscribes to release notifications.
         least, most = theirs.attempts, theirs.attempts + 2 * times * (theirs.attempts > times)
     # A non-blocking acquire never sleeps, so the drop-in may be any amount faster.
     least_s = 0 if verb == "acquire" else 0.6 * theirs.seconds - 0.03

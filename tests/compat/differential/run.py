@@ -121,8 +121,8 @@ class Comparison:
 
         A call fails, and is printed, only if it differs in three runs.
         """
-        # aioredlock acquires with a script, so its attempts cannot be counted as SETs. Use the
-        # drop-in's direct path as the reference instead.
+        # aioredlock acquires with a script, so its attempts cannot be counted as SETs. As the
+        # reference, use the drop-in on its direct path, where it sends through a redis-py client.
         module = self.ours if self.name == "aioredlock" else self.theirs
         original = Side(module, self.servers.urls, "held", module is self.ours)
         passed = True

@@ -15,7 +15,9 @@ from compat.differential.workers import Process, call_locks
 from support.dropins import PREFIX
 
 STEPS = 25
-LEASE_S = 0.6  # replaces the renewed 10 s ttl that drop-ins give a lock without a timeout
+# Drop-ins give a lock without a timeout a ttl of 10 s, and keep renewing it. run.py shortens that
+# ttl to LEASE_S, so that renewal and expiry happen within a step.
+LEASE_S = 0.6
 SHORT_S = 0.5  # a lock timeout that is short enough to expire during a sequence
 OUTSIDE = {
     "delete": ("DEL",),
@@ -74,7 +76,8 @@ class Step:
 def draw_sequence(library, seed):
     """Return the random setup and steps for `seed`.
 
-    One seed in four uses TLS, another the drop-in's direct path. One in five has no faults.
+    One seed in four uses TLS. Another one in four makes the drop-in send through the redis-py
+    client (its direct path). One in five has no faults.
     """
     draw, rough = random.Random(f"{library.__name__} {seed}"), seed % 5 != 4
     # TLS runs get no short lock timeout: on a busy machine, the original's handshakes outlast it.
@@ -140,7 +143,8 @@ class Play:
         # renewal, so that the comparison shows whether renewal overwrites that ttl.
         if is_endless and self._look(step)[0][0][1] > 0:
             time.sleep(LEASE_S / 2)
-        for pause in (0, 0.03, 0.3, 0.4):  # commands may still be on their way
+        # If the keys differ, look again after a pause: commands may still be on their way.
+        for pause in (0, 0.03, 0.3, 0.4):
             time.sleep(pause)
             step.after = self._look(step)
             step.keys_differ = _compare(*step.after)
@@ -197,7 +201,9 @@ class Play:
     def _restart(self, count):
         for i in range(count):
             self.servers.kill(i)
-        time.sleep(0.4)  # outlast redlock_fast's built-in retries, so that `Retry` is needed
+        # Keep the servers down until redlock_fast's built-in retries have failed, so that the call
+        # can succeed only through the `Retry` policy of the redis-py client.
+        time.sleep(0.4)
         # Restart server 0 last. An original that contacts the servers in order waits for that one,
         # and then finds the others running.
         for i in reversed(range(count)):

@@ -43,7 +43,8 @@ APPLICATIONS = [
         "7.0.0",
         "e48491c862f4350b0747ceb1016700686fb93c4f4e0fb9c490fe6c6658ffd933",
         "tests",
-        # Select one settings variant: Django loads settings once, so the others would repeat it.
+        # The suite runs each test with several Django settings modules. Select only "sqlite":
+        # Django loads its settings once per process, so the others would repeat that run.
         ("tests/test_backend.py", "-k", "test_lock and [sqlite]"),
         passed=3,
     ),
@@ -104,7 +105,11 @@ class Outcomes:
 
 
 def install_and_count(paths):
-    """Install the drop-in, and count `acquire` calls in `paths`, by FAST or by fallback reason."""
+    """Install the drop-in, and count its `acquire` calls in the Counter `paths`.
+
+    The key is FAST if the lock uses redlock_fast's own connections. Otherwise it is the reason why
+    the lock uses the application's client.
+    """
     kind = compat.install("redis_lock").Lock
     acquire = kind.acquire
 

@@ -153,7 +153,9 @@ def _run(pair: str, path: str, me: int, urls: list[str]) -> None:
     board = Board(path, me)
     make, waits, extension = _locks(pair, urls)
     can_extend = pair != "redlock-py" or hasattr(redlock.Redlock, "extend")
-    can_expire = pair != "python-redis-lock"  # its ttl is in whole seconds, too long to wait for
+    # Workers sometimes leave a lock to expire, except with python-redis-lock: its ttl is in whole
+    # seconds, which is too long to wait for.
+    can_expire = pair != "python-redis-lock"
     turns = itertools.count(1)
     stop = threading.Event()
 
@@ -165,8 +167,8 @@ def _run(pair: str, path: str, me: int, urls: list[str]) -> None:
             if not await result_of(lock.acquire(**draw.choice(waits))):
                 return
         except redis.TimeoutError as error:
-            # If a stall has used up the ttl, the drop-in rightly raises instead of returning a
-            # lock.
+            # If the machine was so slow that the ttl ran out during the acquire, the drop-in
+            # rightly raises instead of returning an expired lock. Any other timeout is a failure.
             if claim.remaining() > 0 or "granted too late" not in str(error):
                 raise
             return
