@@ -61,7 +61,8 @@ def _use_beside(
         for turn in range(50):
             pair(client, f"res:{turn}", wait=5000)
     assert watch.ms < 50 * SHORT_TIMEOUT_MS / 4 + SLACK_MS
-    # The client notices the connect timeout only during a call.
+    # The client notices the connect timeout only during a call, so `fails_with` makes one before
+    # each check.
     eventually(lambda: fails_with(client, 2, "timeout"))
 
     fake = make_fake()

@@ -165,23 +165,27 @@ def test_a_master_that_replies_with_http_gets_a_protocol_error_and_is_outvoted(
     row = state_of(client, 2)
     assert row["errors"].keys() == {"PROTO"}
     assert "HTTP" in row["cause"]
-    # Keep calling, because the client may read the last bad reply only during its next call.
+    # Wait until the client has closed its connections to the fake. It may read the last bad reply
+    # only during its next call, so keep calling `locked`, which returns False here.
     eventually(lambda: client.locked("res") or fake.open == 0)
 
 
 def test_unsolicited_bytes_are_not_taken_as_the_reply_to_the_next_command(
     make_fake: MakeFake, make_client: MakeClient
 ) -> None:
-    """The client closes the connection before it can match those bytes to a command."""
+    """The client closes a connection that receives bytes while no command awaits a reply."""
     fakes = [make_fake() for _ in range(3)]
     client = make_client(fakes)
     lock = client.acquire("res", HOUR)
     assert lock
     assert client.extend(lock)
     for fake in fakes:
-        fake.data.clear()  # the correct reply to `owned` is now 0
+        # With the key gone, `owned` must return False. The stray reply 1 would mean "held".
+        fake.data.clear()
         fake.say(b":1\r\n")
-    time.sleep(0.02)  # a connection that has been idle for 5 ms is checked before use
+    # After 5 ms of idleness the client reads its sockets before it sends. Sleep for longer, so that
+    # it finds the stray bytes first.
+    time.sleep(0.02)
 
     assert eventually(lambda: client.owned(lock) is False)
     assert client.release(lock) is False

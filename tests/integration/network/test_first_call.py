@@ -59,7 +59,10 @@ def test_the_first_acquire_succeeds_when_connecting_takes_longer_than_master_tim
 def test_the_first_lock_reaches_a_master_that_connects_more_slowly(
     masters: LocalMasters, make_proxy: Any, make_client: MakeClient
 ) -> None:
-    """If the lock skipped the slow master, one restart could let a second client acquire it."""
+    """A quorum connects before the third master does, but all three must get the key.
+
+    With only two keys, a restart that loses one would let a second client acquire the lock.
+    """
     proxies = [make_proxy(master) for master in masters]
     for proxy, ms in zip(proxies, (300, 300, 450), strict=True):
         proxy.up.delay_ms = ms
@@ -87,7 +90,9 @@ def test_acquire_waits_for_slow_reconnects_after_a_fork_or_an_idle_disconnect(
     in_child(work)
     for proxy in proxies:
         proxy.reset()
-    time.sleep(0.02)  # a connection that has been idle for 5 ms is checked before use
+    # After 5 ms of idleness the client reads its sockets before it sends. Sleep for longer, so that
+    # it notices the resets first.
+    time.sleep(0.02)
     lock = client.acquire("res", HOUR, wait=0)
     assert lock
     assert client.release(lock)
@@ -119,7 +124,10 @@ def test_nothing_is_sent_before_a_quorum_is_connected(
 def test_the_first_acquire_connects_without_waiting_for_the_periodic_wake_up(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """The periodic wake-up for signals is disabled, so a call that relied on it would hang."""
+    """A waiting thread normally wakes every 100 ms (`tick_ns`) to check for signals.
+
+    The test makes that interval 1000 s, so `acquire` hangs if it needs such a wake-up to connect.
+    """
     client = make_client(masters, warm=False)
     client._driver.io.tick_ns = 10**12
     lock = client.acquire("res", HOUR)

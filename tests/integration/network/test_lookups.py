@@ -270,8 +270,9 @@ def test_one_hung_host_name_does_not_fail_a_series_of_short_lived_clients(
     eventually(lambda: thread_count() <= threads + 16)
     resolver.over.set()
     eventually(lambda: thread_count() <= threads)
-    # At most 16 lookups of one name run at once: 8 first tries and 8 retries. The others were
-    # queued, and must be dropped because their clients are closed.
+    # The resolver has one thread pool for first lookups and one for retries, and each gives a host
+    # name at most 8 threads (`MAX_PER_NAME`). Lookups beyond those 16 were queued, and must be
+    # dropped because their clients are closed.
     assert resolver.asked.count("hung.test") <= 16
     assert resolver.asked.count("m0.test") >= 36
 
@@ -394,7 +395,9 @@ def test_the_credential_provider_is_called_for_each_new_connection(
     # A provider may be slow, so it must not run in the caller's thread.
     assert threading.get_ident() not in provider.threads
 
-    password = "second"  # change it before the kill, as an asyncio client reconnects at once
+    # Change the provider's password before CLIENT KILL, because an asyncio client reconnects at
+    # once.
+    password = "second"
     for master in masters:
         master._ask(
             ("CONFIG", "SET", "requirepass", "second"),

@@ -255,7 +255,8 @@ def test_no_quorum_names_the_outcome_for_each_kind_of_bad_reply(
         client.acquire("res", HOUR)
 
     assert watch.ms < SHORT_TIMEOUT_MS + SLACK_MS
-    # Two failures end the round, so the healthy master may still be "unanswered".
+    # Two failures rule out a quorum, so the call may fail before the healthy master has replied.
+    # That master is then reported as "unanswered".
     expected = LATE if word == "late" else {word}
     words = outcomes(caught.value)
     assert words[0] in ("granted", "unanswered")

@@ -72,8 +72,8 @@ def test_all_lock_operations_work_with_the_minimal_acl(
     eventually(lambda: not modest.locked("lock:b") and are_clean(fresh))
     with modest.lock("lock:a", HOUR) as lock:
         assert lock.held
-    # Denied optional commands log nothing. The one message comes from the loop above, which
-    # releases "lock:a" through a second lock object, so that the first finds its key gone.
+    # The ACL denies optional commands such as INFO, which must log nothing. The one message comes
+    # from the loop above: releasing `adopted` deletes the key, so `lock` is then found to be lost.
     assert set(caplog.messages) == {"lock 'lock:a' was lost: its key was deleted or overwritten"}
     assert all(row["errors"] == {} for row in modest.stats()["masters"])
 
@@ -124,7 +124,9 @@ def test_only_the_locks_own_keys_are_touched(fresh: LocalMasters, make_client: M
         with ThreadPoolExecutor(1) as pool:
             waiter = pool.submit(client.acquire, "lock:a", HOUR, wait=5000)
             eventually(lambda: any(b"lock:a:redlock-queue" in words for words in monitor.inner()))
-            occupy(fresh, "lock:a", 1)  # let the key expire, as a DEL would show up in the monitor
+            # Free the lock by giving its key a ttl of 1 ms. A DEL from this test would show up in
+            # the monitor, and be mistaken for a command of the client.
+            occupy(fresh, "lock:a", 1)
             lock = waiter.result()
         assert lock
         assert client.extend(lock)

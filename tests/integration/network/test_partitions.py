@@ -71,7 +71,11 @@ class Network:
     """
 
     def __init__(self, there: ThreadPoolExecutor) -> None:
-        """Call this in the clients' namespace. The thread of `there` must be in the masters'."""
+        """Link the two network namespaces, and start the masters.
+
+        The calling thread must be in the clients' namespace. `there` is an executor whose only
+        thread is in the masters' namespace.
+        """
         self._there = there
         other = there.submit(threading.get_native_id).result()
         _ip(f"link add veth address {CLIENTS} type veth peer veth address {MASTERS} netns {other}")

@@ -98,7 +98,8 @@ def test_a_key_is_deleted_when_the_connection_resets_after_its_set(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, how_many: int
 ) -> None:
     proxies = [make_proxy(master) for master in masters]
-    # With the default timeout, the client would retry after the reset.
+    # An explicit `master_timeout` turns off the automatic retry after a broken connection, which
+    # would hide the failure that this test expects.
     client = make_client(proxies, master_timeout=PATIENT)
     broken: list[Proxy] = []
     for proxy in proxies[:how_many]:

@@ -37,8 +37,9 @@ def test_a_server_demoted_and_promoted_again_is_quarantined(make_local_masters, 
     server, other = make_local_masters(2)
     urls = as_user(server, QUARANTINE)
     make_client(urls, quarantine=True).enroll()
-    # Pause `other`, so that no sync erases the record that `enroll` left on `server`. The client
-    # must then detect the change of role from the new replication ID alone.
+    # `enroll` has stored the server's replication ID in a key on `server`. Pause `other`, so that
+    # replication cannot erase that key while `server` is its replica. The client must then detect
+    # the change of role from the new replication ID alone.
     other.pause()
     server.command("REPLICAOF", "127.0.0.1", other.port)
     server.command("REPLICAOF", "NO", "ONE")

@@ -22,7 +22,10 @@ def try_job(api, client):
 
 
 def report_of_quick_refusals(api, client):
-    """Check that most refusals do not wait for the last master, and return its report."""
+    """Check that most acquires of the held lock fail without waiting for the silent third master.
+
+    Returns that master's `Report` from one further failed acquire.
+    """
     times = []
     for _ in range(21):
         with Stopwatch() as watch:

@@ -87,8 +87,9 @@ def test_a_paused_tls_server_is_sent_only_one_full_handshake(
     client = api.client([certs.url(proxy.port)], connect=connected, **DEFAULTS)
     proxy.up.holding = True
     call = api.start(client.acquire, "job", HOUR, wait=30_000)
-    # While the server is silent, the client tests it with a new connection about once a second.
-    # Wait for several of these; five connections take longer than the default timeout of 2 s.
+    # About once a second, the client opens a new connection to see whether the silent server runs.
+    # It must send only `probe_hello`, a ClientHello without a usable cipher. Wait for several such
+    # connections; five take longer than the default timeout of 2 s.
     eventually(lambda: proxy.accepted >= (3 if connected else 5))
     proxy.heal()
     assert call.result(10)
@@ -112,8 +113,8 @@ def test_a_late_handshake_with_a_former_primary_does_not_put_the_lock_there(
     paused.up.holding = True
     with pytest.raises(NoQuorum):
         api.call(client.acquire, "job", HOUR, wait=0)
-    # The failed call took 2 s. Prolong the stall, because only a handshake step of over 2 s makes
-    # the client look up the host name again.
+    # The failed call took the default timeout of 2 s. Hold back the handshake a little longer,
+    # because the client looks up the host name again only after a handshake step of over 2 s.
     time.sleep(0.2)
     named = promoted
     paused.heal()
@@ -134,7 +135,10 @@ def test_one_attempt_survives_an_idle_connection_that_a_firewall_resets(api, mas
     ["extend", *(pytest.param(each, marks=pytest.mark.extra) for each in ("acquire", "detach"))],
 )
 def test_a_call_outlasts_a_write_pause_with_at_most_one_reconnect(api, master, verb):
-    """New connections succeed during a write pause, as they do in a planned failover."""
+    """During CLIENT PAUSE WRITE, as in a planned failover, handshakes succeed but writes hang.
+
+    Each new connection therefore goes silent too, and the client must not keep replacing it.
+    """
     client = api.client([master], **DEFAULTS)
     lock = api.call(client.acquire, "job", HOUR)
     assert api.call(lock.extend)

@@ -170,14 +170,15 @@ def test_one_server_under_two_addresses_is_never_two_votes(
     with pytest.raises(NoQuorum) as caught:
         client.acquire("res", HOUR)
     words = [report.outcome for report in caught.value.reports]
-    # The round may fail before the one valid master has replied.
+    # Only one of the live server's two addresses may vote. It is reported as "unanswered" if the
+    # call fails before its reply arrives.
     assert words.count("granted") + words.count("unanswered") == 1
     assert "CONFIG" in words
     assert "same server" in str(caught.value)
     eventually(lambda: not masters[0].keys())
     assert "same server" in caplog.text
-    # The alias keeps accepting connections. That must not prolong the wait of `close` for the dead
-    # master's pending deletes.
+    # `close` waits for a limited time to deliver deletes to the killed master. Connections to the
+    # duplicate address keep succeeding meanwhile, which must not prolong that wait.
     with Stopwatch() as watch:
         client.close()
     assert watch.ms < PATIENT + 2 * SLACK_MS

@@ -250,8 +250,8 @@ def test_a_fork_in_a_signal_handler_inside_ssl_grants_only_to_the_parent(
     within: Within,
     verb: str,
 ) -> None:
-    # `connect_timeout` exceeds the child's 5 s wait, so a reconnect cannot hide that the child's
-    # first connections hang.
+    # The test must fail if the forked child's first connections hang. So `connect_timeout` exceeds
+    # the child's `wait` of 5 s, or the child could time out, reconnect and still get its lock.
     client = make_client(fronts, master_timeout=5000, connect_timeout=20_000)
     pid = -1
     took: list[float] = []
@@ -362,5 +362,6 @@ def test_a_delete_queued_while_another_thread_is_inside_ssl_is_sent(
     done.set()
     client._driver.io.flush()
     thread.join(20)
-    # Allow only 1 s, because the 2 s `master_timeout` could also cause the delete to be sent.
+    # Master 2 granted the failed attempt, so its key must be deleted. Allow only 1 s: after the 2 s
+    # of `master_timeout`, a timer could send a delete that had been left in the queue.
     eventually(lambda: keys_of(masters)[2] == [], 1.0)

@@ -23,7 +23,9 @@ def keep_the_gil(ms=1.2 * TTL_MS):
 @pytest.fixture
 def servers(make_local_masters):
     servers = make_local_masters(1)
-    servers[0].command("PING")  # import redis-py now, as a later import could delay a renewal
+    # The first `command` imports redis-py. Do that now, because during a test the import could
+    # delay a renewal.
+    servers[0].command("PING")
     return servers
 
 
@@ -121,8 +123,9 @@ def test_a_distant_server_is_not_blamed_on_the_fallback(
 ):
     client = make_client([Relay(net, certs, servers[0], 0.25 * TTL_MS)])
     lock = client.acquire("res", TTL_MS, renew=True)
-    # A reply counts as overdue after four round trips, which here is the whole ttl. So the lock
-    # expires before the client has a reason to blame the server.
+    # The client considers a server slow only after four round trips without a reply, which here is
+    # the whole ttl. So the lock expires before the paused server looks slow, and even then the
+    # message must not blame the TLS fallback.
     servers.pause(0)
     assert loss_of(lock) == PLAIN
 

@@ -121,7 +121,8 @@ def test_replies_are_read_however_tls_records_are_split_or_joined(
             thread.join(20)
     assert len(locks) == 10
     assert all(locks)
-    # The calls need at most two round trips. No reply may stay buffered until a later wake-up.
+    # The calls need at most two round trips. A much longer time would mean that a reply had
+    # arrived, but lay in a buffer until a timer woke its caller.
     assert watch.ms < SLACK_MS
     assert client.release_many(locks) == [True] * 10
     eventually(lambda: are_clean(masters))
@@ -132,7 +133,11 @@ def test_replies_are_read_however_tls_records_are_split_or_joined(
 def test_a_reply_split_over_two_records_wakes_its_caller(
     make_tls_front: MakeTlsFront, make_fake: MakeFake, first: int
 ) -> None:
-    """The periodic wake-up is disabled, so even a one-byte record must wake the caller."""
+    """The record that completes a reply must wake the caller, even if it carries only one byte.
+
+    A waiting thread also wakes every `tick_ns` to check for signals. The test makes that interval
+    1000 s, so that it cannot hide a missed wake-up.
+    """
 
     def answer(command: list[bytes], talk: Talk) -> Any:
         said = fake.behave(command)
@@ -328,13 +333,17 @@ def test_the_client_recovers_from_a_reset_at_any_point_of_the_handshake(
 def test_a_slow_handshake_completes_across_occasional_short_calls(
     masters: LocalMasters, make_fake: MakeFake, make_tls_front: MakeTlsFront, tls: bool
 ) -> None:
-    """Each call ends before the slow master replies, and the client does no I/O between calls."""
+    """The slow master must become ready although its handshake is spread over several calls.
+
+    Each call returns once the two fast masters reply, and the client does no I/O between calls.
+    """
     fake = make_fake(lambda command, talk: [0.02, PASS])
     places = [*masters.urls[:2], make_tls_front(fake).url if tls else fake.url]
     with Redlock(places, connect_timeout=100, master_timeout=PATIENT, retries=0) as client:
 
         def call() -> bool:
-            # Do not release: that would run the maintenance thread, which also does I/O.
+            # Do not release the lock. That would start the client's background thread, which could
+            # continue the handshake between the calls.
             client.acquire(f"res {time.monotonic()}", 1000)
             time.sleep(0.2)
             return bool(state_of(client, 2)["state"] == "ready")
@@ -365,7 +374,7 @@ class _Rung(Exception):
 def test_interrupted_calls_leave_no_key(
     make_fronts: Any, masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Signal handlers can also run, and raise, inside calls of `ssl`."""
+    """A signal handler raises at random points of each `with` block, including inside `ssl`."""
     client = make_client(make_fronts(), master_timeout=5000)
     dice = random.Random(1)
     rung = 0

@@ -139,7 +139,11 @@ with client.lock("res", 1000):
 def test_a_lock_outlasts_gil_stalls_while_threads_use_a_minority_on_the_fallback(
     masters, make_tls_front
 ):
-    """A stall may begin while a thread holds the client's internal lock and waits for the GIL."""
+    """The lock must be renewed on the two plain TCP masters while `usleep` keeps the GIL.
+
+    A worker that uses the TLS master may hold the client's internal mutex at that moment, and be
+    waiting for the GIL. That must not block the renewal.
+    """
     script = """
 client, stop = Redlock(urls), threading.Event()
 client.connect()
@@ -203,7 +207,8 @@ assert client.stats()["masters"][0]["reconnects"] == 0
 def test_reconnects_leave_no_session_memory_or_descriptor(
     masters, make_tls_front, monkeypatch, count
 ):
-    # glibc's caches of freed memory, one for each thread, fill up slowly by a few MB in all.
+    # Turn off glibc's per-thread caches of freed memory. They slowly grow by a few MB in all, which
+    # would look like a leak.
     monkeypatch.setenv("GLIBC_TUNABLES", "glibc.malloc.tcache_count=0:glibc.malloc.arena_max=1")
     script = f"""
 import logging, ssl
@@ -270,7 +275,8 @@ ssl.SSLObject.do_handshake = do_handshake
 client = Redlock(urls)
 client.locked("res")
 """
-# This exit handler runs after OpenSSL's, and keeps the process alive.
+# Registers a C exit handler that sleeps for 1.5 s. It runs after OpenSSL's exit handler, so the
+# client's threads keep running for that long after OpenSSL has cleaned up.
 SLOW_EXIT = """
 import ctypes
 libc = ctypes.CDLL(None)

@@ -153,7 +153,9 @@ def test_half_a_record_behind_the_handshake_is_completed_later(
     api, net, master, make_tls_front, monkeypatch
 ):
     front = make_tls_front(master, version=TLS12)
-    front.hold_tickets = True  # this also holds back the handshake's last message
+    # Keep the server's last handshake message unsent, so that the function below can send it in one
+    # write with an incomplete record.
+    front.hold_tickets = True
     receive = front._receive
 
     async def receive_and_send_half_a_record(reader, writer):
@@ -184,8 +186,9 @@ def test_another_users_openssl_error_does_not_end_the_connection(
 
     pair(client)
     net.call(send_part_of_a_record())
-    # The client reads a connection that has been idle for 5 ms before using it. The partial record
-    # yields no data, so OpenSSL's error queue is checked, with the unrelated error in it.
+    # After 5 ms of idleness the client reads its socket before it sends. The partial record yields
+    # no data, so OpenSSL consults the thread's error queue for the reason. The unrelated error that
+    # `leave_an_error` puts there must not be taken for a failure of this connection.
     time.sleep(0.02)
     openssl.leave_an_error()
     pair(client)

@@ -13,7 +13,9 @@ from support.helpers import HOUR, eventually, keys_of, pair, pttls_of, state_of
 from redlock_fast import Redlock
 
 NO_TICK_NS = 10**12
-MANY = 24  # with over eight concurrent rounds, a thread may let another one send its commands
+# A thread count well above `FEW_ROUNDS` (8) in thread_runner.pyx. With more concurrent calls than
+# that, a thread may leave its commands for another thread to send.
+MANY = 24
 
 
 @pytest.mark.parametrize(
@@ -22,7 +24,11 @@ MANY = 24  # with over eight concurrent rounds, a thread may let another one sen
 def test_every_thread_is_woken_by_its_replies_without_a_timer(
     make_tls_front, masters, make_client, encrypted, hung, threads
 ):
-    """The periodic wake-up and the timeouts are disabled, so only replies can end a wait."""
+    """Only a reply can wake a thread in time here, so a missed wake-up fails the test.
+
+    Both `master_timeout` and `tick_ns`, the interval at which waiting threads wake to check for
+    signals, are set to many minutes.
+    """
     fronts = [make_tls_front(masters[i]) for i in range(encrypted)]
     client = make_client([*fronts, *list(masters)[encrypted:]], master_timeout=600_000)
     client._driver.io.tick_ns = NO_TICK_NS
@@ -48,7 +54,11 @@ def test_every_thread_is_woken_by_its_replies_without_a_timer(
 def test_no_wake_up_is_lost_while_one_server_keeps_reconnecting(
     make_tls_front, masters, make_client, monkeypatch, tls_path, changes_path
 ):
-    """While one thread is in a slow handshake step, others leave their commands for it to send."""
+    """While one thread is in a slow handshake step, others leave their commands for it to send.
+
+    They must still be woken by their replies. The client's timers are set to many minutes, so a
+    missed wake-up fails the test.
+    """
 
     class Slow(ssl.SSLObject):
         def do_handshake(self):
@@ -135,7 +145,8 @@ def test_the_gil_is_released_when_encrypted_replies_are_late(make_tls_front, mas
 
 def signal_before_the_reply(front, sent):
     eventually(lambda: front.up.passed > sent)
-    # Sent to this thread, the signal does not end the main thread's wait.
+    # Signal this helper thread, so that the main thread is not woken. The main thread then runs the
+    # Python handler only when the reply wakes it.
     signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
     front.heal()
 
@@ -143,7 +154,11 @@ def signal_before_the_reply(front, sent):
 def test_a_signal_handler_during_a_wait_runs_outside_ssl_and_can_use_the_client(
     make_tls_front, masters, make_client
 ):
-    """Inside `ssl`, the handler would run under the client's lock, blocking calls and renewal."""
+    """A pending signal handler must run before the client calls `ssl` to decrypt the reply.
+
+    The client holds its internal mutex during that call, so a handler that ran there would block
+    other calls and renewal.
+    """
     front = make_tls_front(masters[0])
     client = make_client([front], master_timeout=20_000)
     client._driver.io.tick_ns = NO_TICK_NS
@@ -166,8 +181,9 @@ def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
     front = make_tls_front(masters[0])
     client = make_client([front], master_timeout=600_000)
     client._driver.io.tick_ns = NO_TICK_NS
-    # Each waiting call takes a struct from a pool; six concurrent calls enlarge that pool. If the
-    # call after the interrupt reused the same struct, a stale pointer to it would go unnoticed.
+    # The client points to the C struct (`WaitSlot`) of the waiting call that is to decrypt replies.
+    # If an interrupt left that pointer stale, a next call that reused the same struct would hide
+    # the bug. So first enlarge the pool of these structs with six concurrent calls.
     front.down.holding = True
     with ThreadPoolExecutor(6) as pool:
         calls = pool.map(client.locked, "abcdef")
@@ -177,8 +193,9 @@ def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
     previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
     try:
         with ThreadPoolExecutor(1) as pool:
-            # The next call must not wait for the interrupted one to decrypt its reply. Repeat,
-            # because a call that starts after 5 idle ms always decrypts for itself.
+            # The second `locked` would hang if it relied on the interrupted call to decrypt its
+            # reply. Try five times: a call that happens to start after 5 ms of idleness always
+            # decrypts for itself, and would hide that bug.
             for _ in range(5):
                 pair(client)
                 front.down.holding = True

@@ -122,7 +122,11 @@ def test_all_kinds_of_lock_work_during_a_migration(cluster, client, make_client,
 
 
 def test_a_primary_without_slots_is_reached_by_a_redirect(cluster, make_client, monkeypatch):
-    """CLUSTER SLOTS omits a node that is still importing its first slot."""
+    """CLUSTER SLOTS omits a node that is still importing its first slot.
+
+    The test imitates that by removing the migration's target from the slot table, so the client
+    learns of that node only from an ASK redirect.
+    """
 
     def without_target(*args, **keywords):
         table = find_slots(*args, **keywords)

@@ -18,7 +18,8 @@ from redlock_fast._io.discovery.sentinel import find_primary
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._io.survey import Survey
 
-# A survey with a one-hour timeout, so that a test hangs if discovery waits for the timeout.
+# A `Survey` sends the queries of one discovery to the Sentinels or Cluster nodes. These have a
+# timeout of one hour, so that a test hangs if discovery waits for the timeout.
 FOREVER = partial(Survey, 3600)
 
 
@@ -33,7 +34,8 @@ def resp(value):
 def sentinel(port, epoch, others=2, then=None):
     """Return the reply function of a fake Sentinel whose primary is on `port`.
 
-    If `then` is set, it replaces `epoch` after the first command of a connection.
+    It reports `epoch` as its config-epoch, and that it knows `others` other Sentinels. If `then` is
+    set, it replaces `epoch` after the first command of a connection, as if after a failover.
     """
 
     def answer(command, talk):
@@ -164,7 +166,10 @@ def test_a_dns_result_too_late_for_one_discovery_is_used_by_the_next(group, serv
 
 
 def test_discovery_succeeds_when_the_process_stalls_past_the_timeout(group, monkeypatch):
-    """Each wait for the sockets ends only after the timeout."""
+    """A sleep of 0.11 s before each poll imitates a process that pauses past the 0.1 s timeout.
+
+    Replies that have arrived meanwhile must still be read and used.
+    """
     poll = survey.Survey._poll
     monkeypatch.setattr(survey.Survey, "_poll", lambda *args: time.sleep(0.11) or poll(*args))
     assert find_primary(group("sentinel", sentinel(1, 4)), Survey(0.1)).epoch == 4

@@ -65,9 +65,10 @@ def redis_py(servers):
 
 
 def contend(contender, failovers):
-    """Return the sorted holds of four workers, two of which keep replacing their client.
+    """Let four threads compete for a lock during failovers, and return their `Hold`s by start time.
 
-    The worker that has the lock when a failover begins keeps it for as long as it can.
+    `contender` is `ours` or `redis_py`. Two threads create a new client after every ten attempts.
+    The thread that has the lock when a failover begins keeps it for as long as it can.
     """
     holds, done = [], threading.Event()
     keep_if_before = 0.0
@@ -96,7 +97,8 @@ def contend(contender, failovers):
                 servers.failover(KINDS[i % 3])
                 old.resume()  # the old primary does not yet know of the failover
                 settled = time.monotonic() + TTL_S
-                # Give the lock 10 s to get a new holder. It gets none if it survived the failover.
+                # Wait up to 10 s for a new holder while the old one tries to keep the lock. A
+                # timeout is no failure: the old holder's lock may have survived the failover.
                 with suppress(AssertionError):
                     eventually(lambda: holds[-1].start > settled, 10)  # noqa: B023
                 keep_if_before = 0.0

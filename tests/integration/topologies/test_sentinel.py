@@ -135,7 +135,9 @@ def test_with_quarantine_and_no_sentinel_majority_only_release_succeeds(
     lock = client.acquire("res", 60_000, fence=True)
     for proxy in proxies[1:]:
         proxy.refusing = True
-    time.sleep(3)  # the Sentinels' confirmation of the primary expires after 3 s
+    # With quarantine, the client locks on a primary only if a majority of the Sentinels has named
+    # it within the last 3 s. Let that time pass.
+    time.sleep(3)
     for call in lock.extend, lambda: client.acquire("other", 1000):
         with pytest.raises(NoQuorum, match="majority"):
             call()
@@ -155,8 +157,11 @@ def test_an_idle_client_waits_for_a_new_view_so_that_its_lock_reaches_the_primar
     client.connect()
     for proxy in proxies:
         proxy.down.delay_ms = 80
-    time.sleep(3.2)  # the Sentinels' confirmation of the primary (the view) expires after 3 s
-    # This call gives up on the Sentinels, but the next one must still wait for them.
+    # With quarantine, the client locks on a primary only for 3 s after a majority of the Sentinels
+    # has named it. Let that period (the "view") end, so that they must be asked again.
+    time.sleep(3.2)
+    # The Sentinels' delay of 80 ms exceeds this call's `wait`, so it uses only the two plain
+    # masters. That must not stop the next call from waiting for the Sentinels.
     assert client.acquire("hurried", 60_000, wait=50).release()
     before = calls_of(servers.primary)["set"]
     # Release at once. While a lock is held, the client also sets its key on masters that the

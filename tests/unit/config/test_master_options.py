@@ -946,7 +946,7 @@ def test_an_invalid_ipv6_scope_is_rejected(host: str) -> None:
 @case("C90")
 @pytest.mark.parametrize("host", ["::1:6379", "1::2::3", "[::1", "::1]", "[[::1]]", ":", "::g"])
 def test_a_malformed_ipv6_address_is_rejected(host: str) -> None:
-    """The exception is '::1:6379': it looks like host and port, but is a valid IPv6 address."""
+    """'::1:6379' alone is accepted: it looks like host and port, but is a valid IPv6 address."""
     if host == "::1:6379":
         assert place(one({"host": host}))[1] == ("::1:6379", 6379, 0, 0)
     else:

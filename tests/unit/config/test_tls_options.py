@@ -244,7 +244,11 @@ def test_the_verification_settings_of_a_client_object_are_followed(
 def test_a_clients_check_hostname_false_is_ignored_if_it_is_the_library_default(
     module: Any, name: str, certs: Certs
 ) -> None:
-    """If False is the library's default, the user may never have chosen to skip the check."""
+    """If False is the library's default, the user may never have chosen to skip the check.
+
+    So the host name is verified anyway, unless the installed redis-py or valkey-py defaults to
+    True.
+    """
     client = getattr(module, name)(
         host="localhost", ssl=True, ssl_ca_certs=certs.ca, ssl_check_hostname=False
     )

@@ -402,8 +402,9 @@ def test_a_split_vote_is_refused_in_bounded_time_if_the_third_server_hangs(trip_
         None,
         limit_ms,
     )
-    # Five steps take up to `limit_ms` each: two attempts, after each a query for who holds the key,
-    # and the pause before the retry.
+    # `limit_ms` is how long the client waits for the hung server: four round trips, but at least
+    # 50 ms. Five steps take up to that long each: two attempts, a query after each for who holds
+    # the key, and the pause before the retry.
     assert ms <= 5 * limit_ms
 
 
@@ -459,7 +460,10 @@ def test_the_overdue_threshold_follows_latency_but_barely_rises_after_one_stall(
 
 
 def locks(plan, *rest):
-    """Return a function that runs the acquire plan `plan`, and returns whether it got the lock."""
+    """Wrap `plan`, the generator function that acquires one kind of lock.
+
+    The returned function runs it in a simulated `World`, and returns whether it got the lock.
+    """
 
     def call(world, wait_ns):
         request = Request(TTL, BY_RETRIES if wait_ns is None else wait_ns, fair=plan is acquire)

@@ -1,4 +1,4 @@
-"""One attempt to acquire a lock: its verdict, and the validity of the lock."""
+"""One attempt to acquire a lock: whether it succeeds, and for how long the lock is then valid."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`acquire_many` requests many locks in one round, and each succeeds or fails independently."""
+"""`acquire_many` requests many locks at once, and each succeeds or fails independently."""
 
 from __future__ import annotations
 
@@ -167,9 +167,9 @@ def test_batches_of_any_size_are_acquired_and_released_on_all_masters(k: int) ->
 
 @pytest.mark.extra
 def test_a_large_batch_yields_to_the_driver_between_slices() -> None:
-    """Compiled loops keep the GIL, so a batch lets others run after every `SLICE` locks.
+    """Compiled loops keep the GIL, so a batch pauses after every `SLICE` locks.
 
-    It does so with a pause of length 0, which `world.pauses` records.
+    That lets other threads or tasks run. Each pause has length 0, and `world.pauses` records it.
     """
     world = World(3)
     keys = [b"%d" % j for j in range(2 * SLICE)]

@@ -1,4 +1,4 @@
-"""Extending locks: deadlines, losses and the repair of keys."""
+"""Extending locks: deadlines, losses, and restoring the key on masters that lack it ("repair")."""
 
 from __future__ import annotations
 
@@ -268,7 +268,8 @@ def test_one_server_under_two_names_has_one_vote_in_an_extension() -> None:
 def test_one_server_under_two_names_has_one_vote_in_a_batch_extension() -> None:
     """Masters 0 and 1 are the same server, which grants `a` as master 0 and `b` as master 1.
 
-    Master 2 then loses both keys.
+    Master 2 then loses both keys. Only one server still has them, so neither extension may succeed,
+    although the batch reaches that server under both names.
     """
     world = World(3, patience_ms=50)
     world.masters[1].keys = world.masters[0].keys

@@ -126,7 +126,8 @@ def test_an_acquire_interrupted_at_any_point_leaves_no_key(name: str) -> None:
         assert world.acquire() is not None  # replies are still matched to the right commands
         world.settle()
         assert [master.in_flight for master in world.engine.topology.nodes] == [0, 0, 0]
-    assert reached >= 6  # at least the six points of one round were tested
+    # The first attempt alone offers six places to interrupt: all of `POINTS` except "pause".
+    assert reached >= 6
 
 
 @pytest.mark.case("C104")
@@ -144,7 +145,11 @@ def test_acquire_many_interrupted_at_any_point_leaves_no_key(name: str) -> None:
 
 @pytest.mark.case("C104")
 def test_an_acquire_interrupted_while_connecting_never_sends_its_set() -> None:
-    """Closing the plan must be enough, even if the driver does not call `Engine.finish`."""
+    """Closing the acquire's generator must be enough to cancel the SETs that await a connection.
+
+    The test omits `Engine.finish`, which normally tells the engine that the caller has stopped
+    waiting.
+    """
     world = World(3, ready=False)
     for master in world.masters:
         master.connect_ns = 20 * MS

@@ -76,7 +76,8 @@ def test_an_unconfirmed_release_returns_true_warns_and_deletes_the_keys_later(
     assert hold.state == RELEASED
     assert hold.release_round.pending()
     words = {report.outcome for report in reports_of(world.engine, hold.release_round)}
-    words.discard("unanswered")  # the round may end after two failures, before the third reply
+    # Two failures rule out a quorum, so the release may return before the third master replies.
+    words.discard("unanswered")
     assert words == {{"errors": "MISCONF", "silence": "timeout", "away": "refused"}[how]}
     warnings = [record.getMessage() for record in caplog.records if "released" in record.message]
     assert len(warnings) == 1

@@ -372,7 +372,9 @@ def test_concurrent_attempts_in_any_order_grant_the_lock_to_at_most_one_client(
             steps.send(world.now)
         except StopIteration as stop:
             holds.append(stop.value)
-        steps.close()  # stop the plan, which would otherwise retry after a split vote
+        # Stop the acquire, which would otherwise retry if the clients have split the masters'
+        # votes.
+        steps.close()
         world.flush()
     granted = [hold for hold in holds if hold is not None]
     assert len(granted) <= 1

@@ -94,7 +94,10 @@ def test_a_chosen_token_acquires_a_free_lock_or_one_held_with_the_same_token() -
 
 
 def test_a_chosen_token_acquires_even_if_its_previous_key_expires_during_the_call() -> None:
-    """The key may expire after the call has found it, but before the call can extend it."""
+    """An acquire that finds its own token in the key extends that key, which may expire in between.
+
+    The loop varies the key's remaining time to hit that gap, and `missed` counts the hits.
+    """
     missed = 0
     for left_ns in range(0, 10 * MS, MS // 10):
         world = World(3, retries=2, retry_delay_ms=10)

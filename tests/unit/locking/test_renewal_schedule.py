@@ -36,7 +36,11 @@ class Block(LockView):
 
 
 class MaintenanceThread:
-    """Simulates a client's maintenance thread, which runs the plan `maintain` when it is due."""
+    """Simulates the background thread that renews a client's locks and reports their loss.
+
+    Like that thread, it runs the generator `maintain` whenever work is due. `told` collects the
+    reported losses as (lock, reason).
+    """
 
     def __init__(self, world):
         self.world = world
@@ -48,7 +52,7 @@ class MaintenanceThread:
 
     @property
     def rounds(self):
-        """Each round of extensions: when it began, its ttl in ms, and how many locks it had."""
+        """Each batch of extensions sent so far, as (start time, ttl in ms, number of locks)."""
         extensions = [each for each in self.world.rounds if each.command == EXTEND]
         return [(each.started_at, each.ttl_ms, each.item_count) for each in extensions]
 
@@ -57,7 +61,7 @@ class MaintenanceThread:
         self.session.watch(lock, self.blocks[-1], renew, max_hold_ns)
 
     def work(self, ms):
-        """Run the maintenance for `ms` simulated ms. The next call continues unfinished rounds."""
+        """Run for `ms` simulated ms. The next call resumes renewals that still await replies."""
         world = self.world
         end = world.now + ms * MS
         while world.now < end:
@@ -415,7 +419,10 @@ def test_a_backlog_of_renewals_is_sent_one_batch_at_a_time():
 def test_a_renewal_that_is_due_when_another_lock_expires_succeeds(
     keeper: MaintenanceThread,
 ) -> None:
-    """The renewal is due exactly at the other lock's deadline, and must still await replies."""
+    """The renewal of `lock` is due exactly when the lock `ends` expires.
+
+    Reporting that loss on time must not cut short the wait for the renewal's replies.
+    """
     world = keeper.world
     lock, ends = world.acquire(b"a", 4000), world.acquire(b"b", 3000)
     keeper.add(ends, renew=False)
@@ -551,7 +558,9 @@ def test_early_renewals_back_off_and_stop_if_a_rival_keeps_the_key_on_one_master
 def test_early_renewals_end_once_all_masters_have_confirmed(keeper):
     _bare_quorum(keeper, 5)
     keeper.work(9000)
-    assert len(keeper.rounds) == 2  # one finds the key missing, the next confirms its repair
+    # The first renewal finds that master 2 lacks the key, so the client sets it there. The second
+    # confirms that all three masters have it.
+    assert len(keeper.rounds) == 2
 
 
 def test_short_holds_and_locks_on_all_masters_are_not_renewed_early(keeper):

@@ -1,4 +1,7 @@
-"""When an attempt with a split vote waits for a silent master (rule 4 in docs/design.md)."""
+"""Whether an acquire waits for a silent master when some of the others grant and some refuse.
+
+See rule 4 in docs/design.md.
+"""
 
 import pytest
 from support.world import MS, World
@@ -125,7 +128,8 @@ def test_a_distant_server_does_not_lengthen_the_pause_before_a_retry():
 def test_a_group_acquire_retries_and_succeeds_after_a_split_vote_on_a_later_name():
     """A rival has "a" on both running servers, but "b" on only one, so the vote on "b" is split.
 
-    Its keys expire after 10 ms, as if it had given up because our attempt took the other "b".
+    The rival's keys expire after 10 ms. That imitates a rival that gives up both names because our
+    attempt has taken "b" on the second server.
     """
     world = World(3, timeouts=Timeouts.adaptive())
     world.masters[2].stopped = True

@@ -63,7 +63,7 @@ def dial(engine: Engine, now: int, *places: Any) -> Any:
 
 
 def go_on(engine: Engine, now: int) -> Any:
-    """Continue the connection attempt as the reactor would. Return the next address to try."""
+    """Continue the connection attempt as the I/O layer would. Return the next address to try."""
     assert due(engine, now) == 1
     begin_dial(engine, 0, now)
     assert not must_ask(engine, 0)

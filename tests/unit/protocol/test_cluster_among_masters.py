@@ -1,4 +1,7 @@
-"""How long rounds wait for a Cluster that is one of several masters (rule 6 in docs/design.md)."""
+"""How long an acquire waits for a Cluster that is one of several masters.
+
+See rule 6 in docs/design.md.
+"""
 
 import socket
 

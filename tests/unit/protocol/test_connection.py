@@ -416,8 +416,8 @@ def test_a_connection_without_a_handshake_reply_times_out_and_gets_no_set() -> N
 
 # -- the tables of state transitions and handshake steps ------------------------------------------
 
-# A valid reply for each `answer` code in the handshake's `STEPS`: 1 expects OK, 4 an integer, and
-# 100 a text.
+# Each handshake step in `STEPS` has a code, `answer`, for the type of reply that it expects: 1 for
+# OK, 4 for an integer, and 100 for a text. This maps each code to a valid reply.
 ANSWER = {1: OK, 4: b":7\r\n", 100: info("0123ab")}
 
 
@@ -534,7 +534,10 @@ def view(engine: Engine, rounds: list[Round]) -> Any:
 
 
 def feed(kinds: list[int], parts: list[bytes]) -> Any:
-    """Start a round of each kind, receive the chunks `parts`, and return the resulting `view`."""
+    """Send one command for each of `kinds`, and receive the replies as the chunks `parts`.
+
+    Returns the resulting state, as `view` gives it.
+    """
     engine = ready_engine()
     rounds = [one_round(kind) for kind in kinds]
     for round in rounds:
@@ -957,7 +960,7 @@ LINES = st.lists(
 def test_corrupted_replies_never_vote_twice_or_for_another_command(
     data: bytes, kinds: list[int]
 ) -> None:
-    """Each command gets at most one vote, and a yes only from its own line of the replies."""
+    """Each command gets at most one result, and the nth succeeds only if the nth line says so."""
     engine = ready_engine()
     rounds = [one_round(kind) for kind in kinds]
     for round in rounds:

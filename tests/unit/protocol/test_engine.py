@@ -49,7 +49,9 @@ from support.world import (
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.round import Round
 
-LIMIT = T0 + 50 * MS  # when a round that starts at T0 times out
+# When a `Round` (one command to all masters) that starts at T0 times out. The engines of these
+# tests wait 50 ms for a reply.
+LIMIT = T0 + 50 * MS
 LOADING = b"-LOADING Redis is loading the dataset in memory\r\n"
 
 
@@ -165,7 +167,8 @@ def test_a_round_fails_at_once_if_a_majority_has_just_failed_to_connect() -> Non
     connect(engine, 0)
     for i, word in ((1, "refused"), (2, "timeout")):
         now = T0
-        for _ in range(8):  # fail until the backoff is longer than a round's timeout
+        # Eight failures raise the reconnect backoff to 500 ms, beyond the SET's timeout of 50 ms.
+        for _ in range(8):
             begin_dial(engine, i, now)
             lose(engine, i, word, f"{word}!", now)
     round = set_round(3)
@@ -487,7 +490,7 @@ def test_a_timed_out_round_reports_why_each_master_did_not_reply() -> None:
 
 
 def make_suspect_of_two(engine: Engine) -> None:
-    """Make master 2 suspect at T0, by leaving an earlier command unanswered."""
+    """Leave a command to master 2 unanswered for the 50 ms before T0, which marks it "suspect"."""
     round = Round(RELEASE, 7, [b"x"], [b"x"], -1, 0b100)
     engine.start(round, T0 - 50 * MS)
     engine.tick(T0)
@@ -620,7 +623,8 @@ def test_a_master_with_too_many_commands_in_flight_is_reported_as_busy() -> None
         engine.start(release_round(1), T0)
     round = set_round(1)
     engine.start(round, T0)
-    receive(engine, 0, OURS, T0 + 49 * MS)  # one reply keeps the master from becoming suspect
+    # Send one reply, because after 50 ms of silence the master would be reported as "suspect".
+    receive(engine, 0, OURS, T0 + 49 * MS)
     assert engine.topology.nodes[0].in_flight == 4096
     engine.tick(LIMIT)
     assert round.outcomes() == [("busy", "too many commands are in flight", None)]
@@ -922,7 +926,7 @@ def test_a_batch_release_reaches_a_master_that_was_at_its_in_flight_limit() -> N
 def test_the_unsent_rest_of_a_finished_batch_release_is_sent_after_a_reconnect(
     sent_already: int,
 ) -> None:
-    """The round ends before the rest of the batch has been queued for master 2."""
+    """Masters 0 and 1 confirm all 1500 releases before master 2 has been sent them all."""
     engine = ready_engine(3)
     if not sent_already:
         for _ in range(4096):  # reach the in-flight limit, so master 2 gets none of the batch
@@ -1272,8 +1276,8 @@ def test_one_server_under_two_names_has_one_vote_in_a_round() -> None:
     _greet(engine, 0, T0, b"S")
     _greet(engine, 1, T0, b"S")
     lose(engine, 2, "refused", "x", T0)
-    # The extension goes to all three masters, as it does for a lock that is taken over by its
-    # token.
+    # Address the extension to all three masters, as `adopt` does: a client that takes over a lock
+    # by its token does not know which masters have granted it.
     round = Round(EXTEND, 3, [b"k"], [b"t"], 10_000)
     engine.start(round, T0 + MS)
     take(engine, 0)

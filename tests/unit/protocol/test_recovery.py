@@ -194,7 +194,9 @@ def test_any_reply_after_a_quarantine_marks_the_fencing_counter_for_restoring(ki
     world.run_round(early := one_round(kind))
     assert (outcome(early), engine.quarantine.ends_ns()) == ("QUARANTINED", T0 + 1101 * MS)
     world.settle(1101)
-    # Time on the client's clock does not prove that the server's quarantine has ended.
+    # `uncounted` is the bit mask of masters whose fencing counter must be restored. The quarantine
+    # has ended by the client's clock, but the bit is set only once a reply of the server proves
+    # that.
     assert engine.quarantine.uncounted(world.now) == 0
     world.run_round(one_round(kind))
     assert (engine.quarantine.uncounted(world.now), engine.quarantine.ends_ns()) == (1, FOREVER)
@@ -262,9 +264,10 @@ def test_a_flapping_server_is_logged_as_recovered_after_ten_seconds_without_erro
 
 
 def receive_ahead_of_the_tick(engine, i, data):
-    """Deliver `data` with a later timestamp than the following tick.
+    """Deliver `data` at T0 + 20 µs, and then run the engine's timers (`tick`) with the time T0.
 
-    This happens in the reactor, which reads the clock for its tick before it reads the sockets.
+    The real I/O loop also does this, because it reads the clock for `tick` before it reads the
+    sockets.
     """
     engine.feed(connection_of(engine, i), data, len(data), T0 + 20_000)
     engine.parse_fed()

@@ -1,4 +1,7 @@
-"""A round counts votes and ends at the first decisive reply, whatever the order of the replies."""
+"""A `Round` is one command to all masters, whose replies it counts as votes.
+
+It ends as soon as the remaining replies cannot change its result, in whatever order they arrive.
+"""
 
 from __future__ import annotations
 

@@ -244,7 +244,8 @@ def test_a_read_locks_key_expiry_matches_its_last_reader_if_time_passes_in_a_scr
 ):
     """Before Redis 7.2, time advances during a script.
 
-    Here the clock moves from 1000 to 1001 ms at the script's command number `tick`.
+    Here a fake clock moves from 1000 to 1001 ms at the script's command number `tick`. Wherever
+    that happens, the key must expire exactly 1 ms after the reader that expires last.
     """
     stand_in = f"""local ms = call('incr', 'commands') < {tick} and 1000 or 1001
         if command == 'time' then return {{'1', tostring(ms % 1000 * 1000)}} end

@@ -26,7 +26,10 @@ def test_the_hash_is_the_sha1_of_the_text(script: scripts.Script) -> None:
 
 @pytest.mark.case("C157")
 def test_script_hashes_match_their_pinned_values() -> None:
-    """Guards against accidental edits: each version of a script stays in the servers' caches."""
+    """Catches accidental edits of a script.
+
+    Any edit changes the hash, and servers then cache the new version in addition to the old one.
+    """
     assert {name: script.sha.decode() for name, script in ALL.items()} == {
         "release": "aad28a30ccb478a1df0cde236b27c050657ab765",
         "extend": "143cd81e39fabd68a795a4226eb768363e7c85b5",

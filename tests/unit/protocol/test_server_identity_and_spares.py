@@ -1,4 +1,8 @@
-"""Identifying servers by run ID, killing orphaned connections, and opening spare connections."""
+"""Identifying servers by run ID, killing orphaned connections, and opening spare connections.
+
+An orphan is a connection that broke with commands in flight, which its server may still run. A
+spare is a second connection, opened to replace one that has stopped replying.
+"""
 
 from __future__ import annotations
 
