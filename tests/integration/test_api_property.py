@@ -1,10 +1,11 @@
-"""Two clients use every verb and option in any order, on real servers that fail now and then.
+"""Two clients use every method and option in any order, on real servers that fail now and then.
 
-Options are read from the signatures. A new option needs a row in `VALUES`, a new verb needs a rule
-made by `@verb`, and a new kind of lock needs a `Kind` that its rule passes to `request`.
+Options are read from the signatures. A new option needs a row in `VALUES`, a new method needs a
+rule made by `@verb`, and a new kind of lock needs a `Kind` that its rule passes to `request`.
 
-What Hypothesis draws never depends on what happened, and no invariant bounds a duration. So a slow
-machine changes which states are reached, but cannot fail the test.
+The values that Hypothesis draws never depend on the results of earlier calls, and no invariant
+limits how long a call takes. So a slow machine changes which states are reached, but cannot fail
+the test.
 """
 
 import contextlib
@@ -43,7 +44,8 @@ def one_of(*values):
 
 # Selects an earlier lock, as (whether only held locks count, index from the newest).
 PICK = st.tuples(one_of(True, True, False), one_of(0, 0, 0, 1, 1, 2, 3, 5))
-# 0 selects a new name, and n the nth most recent. Fixed names would nearly always be held already.
+# Selects a lock name: 0 is a new name, and n the nth most recent. With a fixed set of names, nearly
+# every acquire would find its lock already held.
 NAME = one_of(0, 0, 0, 1, 1, 2)
 CLIENT = one_of(0, 1)
 CALLERS = st.lists(CLIENT, min_size=1, max_size=3)
@@ -154,9 +156,11 @@ class Grant:
     """A lock and all locks that were adopted from its token."""
 
     kind: Kind
-    # Whether the token was adopted or released without `detach()`, which the holder cannot know.
+    # Whether the token was adopted or released without `detach()`. The holder cannot know that, and
+    # may still report `held`, so the safety checks skip this grant.
     taken_away: bool = False
-    # Servers that have lost their data since the grant. Their quarantine protects the lock instead.
+    # Servers that have lost their data since the grant. They count as still having the key, because
+    # their quarantine keeps them from granting the lock to anyone else.
     emptied: set = field(default_factory=set)
 
 
@@ -356,7 +360,10 @@ class Machine(RuleBasedStateMachine):
         return client, [holder for holder in holders if holder.client is client]
 
     def use_token(self, source):
-        """Return `resource` and `token` arguments for a lock, and update its `taken_away`."""
+        """Return the `resource` and `token` arguments that adopt or release the lock of `source`.
+
+        Mark its grant as `taken_away` if a holder has neither detached nor fully released it.
+        """
         for holder in self.holders:
             if holder.grant is source.grant and not holder.detached:
                 pending = self.api.get(holder.lock, "release_pending")
@@ -391,7 +398,10 @@ class Machine(RuleBasedStateMachine):
 
     @verb("Redlock.lock", who=CLIENT, ttls=st.lists(VALUES["ttl"], min_size=1, max_size=2))
     def work_in_block(self, who, ttls, options):
-        """Enter a block and extend its lock. Separate rules rarely do so before it expires."""
+        """Enter a block and extend its lock in one step.
+
+        With a separate rule for each, Hypothesis would rarely extend the lock before it expires.
+        """
         self.lock(who, "block", options | {"resource": 0})
         self.collect()
         for ttl in ttls:
@@ -712,7 +722,8 @@ def test_locks_stay_safe_under_any_sequence_of_calls(
             stateful_step_count=50,
             deadline=None,
             database=None,
-            phases=[Phase.generate],  # shrinking needs runs that repeat exactly
+            # Do not shrink failures: that needs repeatable runs, and these depend on timing.
+            phases=[Phase.generate],
             report_multiple_bugs=False,
             suppress_health_check=list(HealthCheck),
         ),

@@ -92,7 +92,8 @@ def test_the_documented_commands_find_and_kill_a_hung_holder(hang, shell, server
         host, pid = re.search(r"owner (.*):(\d+)\n", status).groups()
         assert (host, int(pid)) == (socket.gethostname(), worker.pid)
         assert not waiter.done()
-        # KILL holds the two lines of the page's example: `py-spy ...`, then `$ kill 4711`.
+        # The page's example has two lines: KILL[0] is `py-spy ...`, and KILL[1] is `$ kill 4711`.
+        # Run the second with the worker's real PID.
         shell(KILL[1].removeprefix("$ ").replace("4711", pid))
         assert waiter.result()
     assert worker.wait(10) < 0

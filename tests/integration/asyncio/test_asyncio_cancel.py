@@ -45,12 +45,16 @@ async def cancelled_after(ms: float, coroutine: Any) -> Any:
 def test_an_acquire_cancelled_at_any_time_leaves_no_key_and_a_usable_client(
     run: Run, make_fake: MakeFake, verb: str
 ) -> None:
-    """Each reply takes 10 ms, so cancellations hit the handshake, the attempt and the pauses."""
+    """Each reply takes 10 ms, so a cancellation every 6 ms reaches each phase of the call.
+
+    The phases are the connection's handshake, the wait for the SET, and the pause before a retry.
+    """
     fakes = slow_fakes(make_fake, 0.01)
 
     async def main() -> None:
         ends = set()
-        # The last delay lets the call finish, unless it is waiting for a rival's lock.
+        # The last delay (5 s) lets the call finish. With "wait" it can never finish, because a
+        # rival keeps the lock, so that delay is short too.
         for ms in [*range(0, 84, 6), 84 if verb == "wait" else 5000]:
             async with ready(fakes, warm=False, retry_delay=20) as client:
                 call: Any = client.acquire("res", HOUR)
@@ -70,7 +74,8 @@ def test_an_acquire_cancelled_at_any_time_leaves_no_key_and_a_usable_client(
                 if not isinstance(result, asyncio.CancelledError):
                     for lock in result if isinstance(result, list) else [result]:
                         assert await lock.release()
-                # The same connections serve the next call, with its own replies.
+                # Later calls use the same connections, and must not get the cancelled call's
+                # replies.
                 lock = await client.acquire("next", HOUR)
                 assert lock
                 assert await client.owned(lock)

@@ -38,7 +38,7 @@ async def until_all_are_asked(client: aio.Redlock) -> None:
 
 
 async def until_a_caller_pauses(client: aio.Redlock) -> None:
-    """Wait until a newly created task is waiting for a lock, and no round is running."""
+    """Wait until a newly created task is waiting for a lock, and no call awaits a reply."""
     await asyncio.sleep(0)
     await soon(lambda: client.stats()["waiting"] and not client._driver.io.running_rounds)
 
@@ -409,7 +409,7 @@ def test_a_forked_child_holds_no_lock_of_its_parent_and_can_acquire_its_own(
 def test_a_client_closed_inside_a_block_does_not_busy_loop_afterwards(
     run: Run, masters: LocalMasters
 ) -> None:
-    """The lock outlives the client, and expires because it is no longer renewed."""
+    """The block ends after `aclose`. Once its key is gone, the process must use little CPU time."""
 
     async def main() -> None:
         client = aio.Redlock(masters.urls)

@@ -184,7 +184,10 @@ async def _in_anyio() -> None:
 def test_a_loss_inside_or_around_a_timeout_scope_raises_lock_lost(
     run: Any, masters: LocalMasters, outside: Any, inside: Any
 ) -> None:
-    """No scope mistakes the loss for its own timeout, and later timeouts still work."""
+    """A loss cancels the task, and no timeout or task group may mistake that for its own doing.
+
+    A later timeout in the same task must still work.
+    """
 
     async def main() -> None:
         async with await _client(masters) as client:

@@ -25,7 +25,8 @@ from redlock_fast import asyncio as aio
 from redlock_fast._io.asyncio_runner import RoundFuture
 from redlock_fast.testing import LocalMasters
 
-TASKS = 600  # more tasks than the client wakes in one batch
+# More than the 256 tasks that the client resumes in one callback of the loop (`MAX_RESUMED`).
+TASKS = 600
 
 
 def task_of_python(loop: asyncio.AbstractEventLoop, coroutine: Any, **keywords: Any) -> Any:
@@ -82,7 +83,7 @@ def test_tasks_woken_together_each_keep_their_own_context_and_current_task(
 def test_tasks_cancelled_after_their_grants_arrived_leave_no_keys(
     run: Run, masters: LocalMasters
 ) -> None:
-    """One read completes many rounds, and the first task to resume cancels all the others."""
+    """Many acquires get their replies at once, and the first task to resume cancels the others."""
 
     async def main() -> None:
         async with ready(masters) as client:
@@ -301,7 +302,8 @@ def test_futures_and_tasks_are_freed_when_their_rounds_end(run: Run, masters: Lo
                 assert all(each is True for i, each in enumerate(done) if i % 3)
                 left = list(map(weakref.ref, tasks))
                 del tasks, done, task
-                # The callback that woke this task still refers to the finished tasks.
+                # The callback that woke this task still refers to the finished tasks. Let it
+                # return, so that they can be freed.
                 await asyncio.sleep(0)
                 assert futures() == before
                 assert not any(it() for it in left)
@@ -332,7 +334,10 @@ async def as_it_is(future: asyncio.Future[None]) -> None:
 def test_a_task_that_awaits_the_round_future_directly_gets_its_result(
     run: Run, masters: LocalMasters, wait: Callable[[Any], Any]
 ) -> None:
-    """The future must be done when the task resumes, and must not be reused for another round."""
+    """The test steps each call by hand, and awaits the future that the call yields.
+
+    That future must be done when the test resumes, and must not be reused for another command.
+    """
 
     async def main() -> None:
         async with ready(masters) as client:
@@ -385,7 +390,10 @@ def test_the_cancel_message_of_a_cancelled_task_is_freed(run: Run, masters: Loca
 def test_a_task_that_cannot_be_woken_in_a_nested_loop_does_not_break_other_tasks(
     masters: LocalMasters,
 ) -> None:
-    """Some programs run the loop from inside a task. asyncio then refuses to run other tasks."""
+    """The test runs the loop from inside a task, as some programs do.
+
+    asyncio refuses to resume another task meanwhile, so the task `lost` misses its wake-up.
+    """
     problems: list[str] = []
     loop: Any = asyncio.new_event_loop()
     loop.set_exception_handler(lambda _, what: problems.append(str(what["exception"])))
@@ -580,7 +588,7 @@ def test_a_fork_during_an_acquire_raises_in_the_child_and_grants_in_the_parent(
 def test_a_loop_dropped_with_pending_calls_leaks_no_memory(
     masters: LocalMasters, kind: str
 ) -> None:
-    """Tasks and rounds form reference cycles, which the garbage collector must be able to free."""
+    """A waiting task and its pending call form a reference cycle, which must be collectable."""
 
     def drop(calls: int) -> None:
         threads = thread_count()

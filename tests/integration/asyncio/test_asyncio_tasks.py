@@ -34,8 +34,9 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 # -- the loop is never blocked -------------------------------------------------------------------
 
-# The most CPU time and wall time between two ticks that are scheduled 5 ms apart. Other processes
-# add to the wall time; a call that blocks takes `SHORT_TIMEOUT_MS` or more.
+# Limits for the CPU time and the wall time between two ticks of `watched`, which sleeps for 5 ms.
+# The wall limit is higher because other processes add to it. A call that blocked the loop until its
+# timeout would take `SHORT_TIMEOUT_MS` (150 ms), and so exceed it.
 GAP_MS = 60
 WALL_GAP_MS = GAP_MS + 60
 
@@ -237,7 +238,7 @@ def test_ten_thousand_tasks_all_finish_and_their_memory_is_freed(
             snapshot = tracemalloc.take_snapshot()
             tracemalloc.stop()
             assert got[True] == 10_000 if distinct else got[True] > 0
-            # asyncio's table of all tasks has a size that depends on the earlier tests.
+            # Exclude asyncio's WeakSet of all tasks, whose size depends on the earlier tests.
             ours = snapshot.filter_traces([tracemalloc.Filter(False, "*/_weakrefset.py")])
             size = sum(trace.size for trace in ours.traces)
             # An acquire's state takes about 1 KB, so leaking it in 10,000 tasks would add 10 MB.

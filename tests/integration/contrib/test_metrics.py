@@ -78,7 +78,8 @@ def test_stats_has_histograms_of_acquire_time_validity_and_round_trips(
     check(stats["waited_ms"], 0, 0, 0)
     for row in stats["masters"]:
         times = row["round_trip_ms"]
-        # Four calls, plus the delete that follows the refused acquire.
+        # Each master got five commands: two acquires, the extension, the release, and the delete
+        # that follows the refused acquire. Each reply is either timed or counted as late.
         assert times["count"] + row["late"] == 5
         check(times, times["count"], 20, watch.ms)
     # Each of the four calls needs replies from at least two masters.

@@ -253,7 +253,11 @@ DROP_INS = (
 
 
 class Custom:
-    """A mixin that overrides `execute_command`, so drop-ins must send through the user's client."""
+    """A mixin for redis-py clients that overrides `execute_command`.
+
+    A drop-in may not bypass such a client with its own connections, and must send through it. This
+    is called the direct path.
+    """
 
     def execute_command(self, *args, **options):
         return super().execute_command(*args, **options)

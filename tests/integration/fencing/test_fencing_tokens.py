@@ -142,7 +142,8 @@ def test_a_lost_counter_is_restored_from_the_other_masters(
     masters[1].command("DEL", COUNT_KEY)
     for _ in range(5):
         client.acquire("res", TTL, fence=True).release()
-        masters[1].command("PING")  # calls return at a quorum: let this master reply, too
+        # A call returns once a quorum has replied. Give master 1 time to reply too.
+        masters[1].command("PING")
     assert min(counts(masters)) > far
 
 
@@ -181,7 +182,7 @@ def test_a_fenced_acquire_returns_none_while_the_lock_is_held(
 def test_fence_from_clock_keeps_tokens_increasing_across_a_restart_of_the_only_master(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
-    """With one master, no other server can restore the counter that the restart loses."""
+    """The restart loses the counter, and no other server can restore it, so the clock must."""
     masters = make_local_masters(1)
 
     def acquire() -> Any:
@@ -245,7 +246,10 @@ def test_two_concurrent_adopts_get_different_fencing_tokens(
 
 
 def test_a_fenced_adopt_whose_validity_runs_out_repeats_its_round(make: Any) -> None:
-    """The second round extends the key again, and gets a new fencing token."""
+    """The test steps through `adopt`'s generator, and tells it that a whole ttl has passed.
+
+    It must then send its command again, which extends the key and gets a new fencing token.
+    """
     client = make()
     token = client.acquire("res", TTL).detach().encode()
     steps = client._plan_adopt("res", token, TTL, True)

@@ -38,7 +38,8 @@ def client(make: Any) -> Any:
 
 def test_new_masters_have_no_vote_until_their_quarantine_ends(make: Any) -> None:
     began = time.monotonic()
-    client = make(retries=0)  # its handshakes start the quarantine
+    # A master's quarantine starts when this client first connects to it.
+    client = make(retries=0)
     with pytest.raises(NoQuorum) as error:
         client.acquire("res", TTL)
     assert outcomes(error.value).count("QUARANTINED") >= 2
@@ -91,7 +92,7 @@ def test_a_master_that_lost_its_keys_allows_two_holders_only_without_quarantine(
 
 
 def test_a_promoted_replica_is_quarantined(client: Any, masters: LocalMasters) -> None:
-    """The replica's own lock keys were discarded when it synchronized with its primary."""
+    """Becoming a replica discards a server's own lock keys, so it may not vote once promoted."""
     masters[0].command("CONFIG", "SET", "repl-diskless-sync-delay", 0)
     replica = masters[1]
     replica.command("REPLICAOF", "127.0.0.1", masters[0].port)

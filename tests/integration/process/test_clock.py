@@ -186,7 +186,10 @@ def test_an_acquire_stopped_for_longer_than_its_ttl_raises_no_quorum(
 def test_a_suspend_past_the_ttl_during_an_acquire_raises_no_quorum(
     puppet: Puppet, proxies: list[Proxy], masters: LocalMasters
 ) -> None:
-    """During a suspend, CLOCK_MONOTONIC stands still while the masters' clocks advance."""
+    """A suspend is simulated by advancing only CLOCK_BOOTTIME, which the client must use.
+
+    CLOCK_MONOTONIC stands still during a suspend, while the keys on the masters expire.
+    """
     _stopped_while(
         puppet,
         proxies,

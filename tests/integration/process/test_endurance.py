@@ -196,7 +196,8 @@ def test_a_million_locks_in_1000_tasks_leak_no_memory(masters: LocalMasters) -> 
         async with ready(masters, master_timeout=10_000) as client:
             await thousand(client, "warm", 30)
             before = client.stats()
-            # The limit is higher because Python allocates its arenas in steps of 1 MB.
+            # Allow 4 MB instead of the default 2 MB, because Python allocates its arenas in steps
+            # of 1 MB.
             with _flat("1,000,000 pairs of 1000 tasks", mb=4.0):
                 await thousand(client, "t", 1000)
             after = client.stats()
@@ -340,7 +341,8 @@ sys.stdin.read()
 def _errors(client: Redlock, count: int) -> None:
     """Provoke `count` error replies: each master answers each release with -NOSCRIPT, then -ERR.
 
-    After a transient error such as -OOM, the client would keep the delete until the key expires.
+    The error is -ERR because the client does not retry it. After a transient error such as -OOM, it
+    would keep each delete for a retry until the key expires, which would look like a leak.
     """
     before = sum(_errors_of(client, "ERR"))
     for turn in range(0, count, 600):
@@ -415,9 +417,10 @@ def test_repeated_failed_calls_leak_no_objects(
             gc.disable()
         try:
             times(count // 20)
-            # Fill the client's bounded tables of unanswered writes (see DOUBTS) only now. A
-            # collection hides their tuples from `gc.get_objects()`, so the tuples that later
-            # replace them would look like growth.
+            # With "halves", each broken connection adds a tuple to one of the client's bounded
+            # tables (see DOUBTS). Fill them before measuring, but after the `gc.collect()` above. A
+            # collection untracks such tuples, which hides them from `gc.get_objects()`, so the
+            # tracked tuples that later replace them would look like growth.
             while what == "halves" and min(_errors_of(client, "closed")) < DOUBTS // 3:
                 fail(client, 1000)
             before = times(count // 20)

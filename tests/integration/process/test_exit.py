@@ -180,7 +180,8 @@ def test_exit_is_clean_while_daemon_threads_are_inside_calls(
         masters.pause(0)
         masters.pause(1)
     if close:
-        # Waiting threads get ClosedError, which would be printed to stderr.
+        # The close raises ClosedError in the daemon threads. Keep their tracebacks out of stderr,
+        # which must stay empty.
         body = "threading.excepthook = lambda args: None\n" + body
     try:
         _ends(body, *masters.urls)

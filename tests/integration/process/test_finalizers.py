@@ -1,4 +1,7 @@
-"""A finalizer releases a lock although the collector has cleared weak references to its owner."""
+"""A generator that is garbage collected inside a lock's block still releases the lock.
+
+The collector clears weak references before it runs finalizers, so the release cannot use them.
+"""
 
 import gc
 import socket
@@ -57,7 +60,9 @@ def test_a_generator_in_a_garbage_cycle_reconnects_and_releases_its_lock(
     next(cycle[0])
     assert master.command("KEYS", "*res")
     master.command("CLIENT", "KILL", "TYPE", "normal")
-    time.sleep(0.02)  # so that the connection is idle, and is checked before it is used
+    # After 5 ms of idleness the client checks its socket before it sends. Sleep for longer, so that
+    # the release notices the killed connection and reconnects.
+    time.sleep(0.02)
     del cycle
     gc.collect()
     eventually(lambda: not master.command("EXISTS", "res", "other", "lock:res", "redlock:res"))

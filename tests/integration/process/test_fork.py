@@ -135,7 +135,7 @@ def test_a_child_inherits_no_lock_or_socket_and_opens_its_own_connections(
 
 
 def test_tokens_of_parent_and_child_differ(client: Redlock, masters: LocalMasters) -> None:
-    """The client buffers no random bytes, which a fork would duplicate."""
+    """If the client buffered random bytes, a fork would give both processes the same next token."""
 
     def work() -> None:
         client.connect()
@@ -245,7 +245,9 @@ def test_a_grandchild_holds_no_inherited_lock_and_can_acquire_its_own(
 # -- while the client is busy ------------------------------------------------------------------
 
 
-WAIT_MS = 300  # long enough to outlast a brief server stall, which would raise NoQuorum
+# The `wait` for a lock that a rival holds. A shorter one could end before a busy server has
+# replied, and the call would raise NoQuorum instead of returning None.
+WAIT_MS = 300
 
 
 @contextlib.contextmanager
@@ -500,7 +502,8 @@ def test_a_fork_in_a_signal_handler_during_an_acquire_grants_only_to_the_parent(
             masters.resume(1)
 
     def work() -> None:
-        # The child must not delete the keys of the attempt that it shared with the parent.
+        # Use and close the client in the child. That must not delete the keys of the interrupted
+        # acquire, which belong to the parent.
         _works(client, "child")
         client.close()
 

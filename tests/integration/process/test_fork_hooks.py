@@ -164,7 +164,11 @@ with client.lock("res", 1000):
 
 
 def test_a_fork_by_c_code_waits_for_a_background_thread_that_is_starting(check):
-    """A child hangs if it inherits another thread's request for the GIL."""
+    """`start_renewal` starts a thread, which is still waiting for the GIL when C code forks.
+
+    The fork must let that thread run first, because a child that inherits its request for the GIL
+    would hang.
+    """
     check("""
 import functools, operator
 client = Redlock(url)
@@ -179,7 +183,7 @@ assert lock.release()
 
 
 def test_a_program_with_one_thread_forks_without_a_thread_of_ours(check):
-    """CPython 3.12 and later warn about a fork if the process has a second thread."""
+    """The renewal threads must stop for a fork, or CPython 3.12 and later would warn about them."""
     first = """
 import os
 threads = []

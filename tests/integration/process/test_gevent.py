@@ -198,7 +198,10 @@ def test_acquires_inherited_by_a_forked_child_raise_runtime_error(masters):
 
 @pytest.mark.extra
 def test_a_call_in_the_hub_blocks_instead_of_failing(masters):
-    """Signal handlers and finalizers may run in gevent's hub, which cannot switch to wait."""
+    """Signal handlers and finalizers may call the client from gevent's hub (its event loop).
+
+    The hub cannot switch to another greenlet to wait, so such a call must block the thread.
+    """
     body = """
     done = gevent.event.AsyncResult()
     callers = [gevent.spawn(pairs, i) for i in range(3)]
@@ -288,7 +291,11 @@ assert os.waitpid(pid, 0)[1] == 0
 def test_background_threads_import_nothing_create_no_hub_and_run_no_user_code(
     masters, make_tls_front, certs, kind
 ):
-    """Two threads that each create a hub can deadlock in an import."""
+    """Two threads that each create a gevent hub (an event loop) can deadlock in an import.
+
+    The script writes to stderr if any thread but the main one imports a module, creates a hub, logs
+    or runs a callback.
+    """
     with ExitStack() as stack:
         if kind == "cluster":
             url = stack.enter_context(LocalCluster(2)).url

@@ -1,4 +1,7 @@
-"""Calls while another thread is CPU-bound. bench/scenarios/busy.py measures the speed of both."""
+"""The `keep_gil` setting, with which a caller briefly keeps the GIL while it awaits a reply.
+
+It matters beside a CPU-bound thread. bench/scenarios/busy.py measures the speed of both threads.
+"""
 
 import threading
 
@@ -9,7 +12,10 @@ from redlock_fast import Redlock
 
 
 def test_the_gil_is_released_when_replies_are_late(masters, make_client):
-    """The replies come only once the other thread has run during the wait."""
+    """The master is paused until a second, CPU-bound Python thread resumes it.
+
+    That thread needs the GIL, so `acquire` succeeds only if it releases the GIL while it waits.
+    """
     client = make_client([masters[0]], master_timeout=20_000)
     paused, over = threading.Event(), threading.Event()
 

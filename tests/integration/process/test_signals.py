@@ -223,7 +223,8 @@ def _storm(
         names = {key.decode() for keys in keys_of(masters) for key in keys}
         return {name.rsplit(":", name.count(":") - 1)[0] for name in names if name[:4] == "res:"}
 
-    time.sleep(0.2)  # let the SETs and deletes that the proxies delay arrive
+    # Some tests use delaying proxies, so let the last SETs and deletes reach the masters.
+    time.sleep(0.2)
     eventually(lambda: left() <= allowed, 10)
     gaps = len(left())
     return rung, gaps
@@ -261,7 +262,7 @@ def test_an_interrupt_at_any_point_of_a_call_breaks_no_connection_or_other_threa
 def test_an_interrupt_while_masters_are_slow_leaves_no_key(
     masters: LocalMasters, make_proxy: MakeProxy, make_client: MakeClient, alarm: Alarm
 ) -> None:
-    """Almost every exception hits in the middle of a round, with SETs on their way."""
+    """The proxies delay commands by 5 ms, so most interrupts come while one is in flight."""
     proxies = [make_proxy(master) for master in masters]
     for proxy in proxies:
         proxy.up.delay_ms = 5
@@ -307,7 +308,10 @@ def test_a_batch_is_deleted_if_a_signal_comes_while_its_lock_objects_are_made(
 def test_an_interrupt_while_logging_after_the_last_vote_deletes_the_granted_keys(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Logging runs Python code after the last vote, so a signal handler can raise there."""
+    """The acquire logs a warning about the dead fourth master after the other three have granted.
+
+    Logging runs Python code, so a signal handler can raise there, before the caller has the lock.
+    """
     with closed_port() as port:
         client = make_client([*masters, f"redis://127.0.0.1:{port}"], warm=False)
         heard: list[list[list[bytes]]] = []
@@ -409,7 +413,10 @@ def test_a_waiting_thread_wakes_for_signals(
     where: Callable[[LocalMasters], None],
     to_another: bool,
 ) -> None:
-    """A signal delivered to another thread does not interrupt the waiting thread's system call."""
+    """A signal delivered to another thread does not interrupt the waiting thread's system call.
+
+    With `to_another`, the waiting thread must therefore notice it by waking every `TICK_MS`.
+    """
     client = make_client(masters, master_timeout=20_000, retry_delay=20_000)
     where(masters)
     sent: list[float] = []
@@ -474,7 +481,7 @@ def test_another_thread_takes_over_reading_when_the_leader_is_interrupted(
 def test_a_handler_can_acquire_and_release_at_any_point_of_another_call(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
-    """The handler interrupts both rounds and retry pauses, and itself waits for a lock."""
+    """The handler interrupts waits for replies and pauses before retries, and itself waits."""
     client = make_client(masters, retry_delay=2)
     occupy(masters, "rival")
     turns: list[int] = []
@@ -571,7 +578,7 @@ def test_release_in_a_handler_makes_the_interrupted_extend_return_false(
 def test_close_in_a_handler_during_a_round_raises_closed_error_and_leaves_no_key(
     masters: LocalMasters, make_client: MakeClient, alarm: Alarm
 ) -> None:
-    """The deletes follow the interrupted call's SETs on the same connections."""
+    """`close` sends a delete behind each SET, so a paused master runs both when it resumes."""
     client = make_client(masters, master_timeout=300)
     alarm.action = client.close
     occupy([masters[0]], "res")

@@ -169,9 +169,10 @@ def test_threads_that_connect_at_once_open_one_connection(
 def test_no_wake_up_is_lost_while_connections_open(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    # Threads do I/O for each other, so one that sends another's commands, reads its replies or
-    # checks a connection that it polls must wake it. Waiting threads also wake every 100 ms
-    # (`tick_ns`). That is disabled here, so a lost wake-up costs the whole 5 s timeout.
+    # A thread may send another thread's commands, read its replies, or check a connection that the
+    # other is polling. It must then wake the other thread. Waiting threads normally also wake every
+    # 100 ms (`tick_ns`), which would hide a lost wake-up. That is disabled here, so a lost wake-up
+    # costs the whole 5 s timeout.
     for life in range(12):
         client = make_client(masters, retries=0, master_timeout=5000)
         client._driver.io.tick_ns = 10**12
@@ -240,7 +241,10 @@ def test_64_threads_with_overlapping_single_and_batch_acquires_never_share_a_loc
 def test_waiters_are_all_served_while_short_lived_threads_use_the_client(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """A short-lived thread may be reading the sockets for all, and must pass that role on."""
+    """One thread at a time reads the sockets for all threads that await replies.
+
+    When a short-lived thread in that role finishes its call, another thread must take over.
+    """
     client = make_client(masters, retry_delay=5)
     occupy(masters, "res")
     got: list[Any] = []

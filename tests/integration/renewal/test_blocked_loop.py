@@ -129,7 +129,9 @@ def test_a_blocked_loop_keeps_its_lock_during_and_after_a_slot_migration(blocked
     with LocalCluster(2) as cluster, blocked(cluster.url):
         with cluster.migrating("job") as target:
             source = next(node for node in cluster.primaries if node is not target)
-            for _ in range(3):  # three redirected renewals take longer than the original ttl
+            # Wait for three ASK redirects, each of which changes the source's error statistics.
+            # Three renewals take longer than the original ttl.
+            for _ in range(3):
                 asks = source.command("INFO", "errorstats")
                 eventually(lambda: source.command("INFO", "errorstats") != asks)  # noqa: B023
         outlasts_its_expiry(target)

@@ -1,7 +1,7 @@
-"""A loop that is never idle, and never blocked for long, does not delay renewal over TLS.
+"""An event loop that is never idle, and never blocked for long, does not delay renewal over TLS.
 
-Whether such a loop keeps the GIL from the maintenance thread depends on the scheduler, so a
-client with that fault may need many renewals to show it.
+Such a loop could starve the renewing thread of the GIL. Whether it does depends on the scheduler,
+so each program runs for at least 20 s to cover many renewals.
 """
 
 import time

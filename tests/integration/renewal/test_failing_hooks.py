@@ -34,7 +34,8 @@ def test_losses_are_reported_and_other_locks_renewed_although_user_callbacks_rai
         raise error
 
     monkeypatch.setattr(LOGGER, hook, [handler_of(fail) if hook == "handlers" else fail])
-    # More locks than there are threads for `on_lost`.
+    # Use more locks than there are threads that run `on_lost`. If an exception ended such a thread,
+    # some losses could then go unreported.
     told = {f"job:{i}": Future() for i in range(10)}
     if isinstance(api, Tasks):  # keep the loop from reporting the callbacks' exceptions
         api.call(asyncio.get_running_loop).set_exception_handler(lambda *_: None)

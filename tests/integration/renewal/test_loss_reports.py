@@ -176,6 +176,7 @@ def test_a_loss_cancels_an_inner_task_group_and_raises_lock_lost(run, masters, c
 
 def test_a_loss_after_an_inner_task_group_has_failed_raises_lock_lost(run, masters):
     # Before Python 3.13, a failed TaskGroup leaves its parent task's `cancelling()` count too high.
+    # The block must not take that for a cancellation from outside, which would hide the LockLost.
     async def fail():
         raise KeyError
 

@@ -184,7 +184,10 @@ def test_replies_that_arrive_after_a_check_past_the_deadline_do_not_revive_the_l
 def test_renewals_by_a_master_that_granted_late_do_not_count(
     run: Run, make_fake: MakeFake, late: bool
 ) -> None:
-    """Another client may have held the lock before the late master ran the SET."""
+    """Master 0 refuses renewals, so the lock needs master 2, which with `late` grants after a ttl.
+
+    Its renewals must not count then: another client may have held the lock before it ran the SET.
+    """
     stalled = False
 
     def answer(i: int) -> Callable[[list[bytes], Talk], Any]:
@@ -291,7 +294,11 @@ def test_keys_outlast_the_deadline_after_a_failed_extend_to_another_ttl(
 def test_keys_outlast_the_deadline_when_renewal_starts_during_an_extend(
     run: Run, masters: LocalMasters
 ) -> None:
-    """A native renewal runs after the extension, so with the old ttl it would shorten the keys."""
+    """Renewal starts while an extension from 900 ms to 10 s is in flight.
+
+    The masters run a native renewal after that extension. If it used the old ttl, the keys would
+    expire before the holder's new deadline.
+    """
     refresh_stats(masters)
 
     async def main() -> None:
@@ -349,7 +356,10 @@ def test_the_first_call_after_a_stall_counts_the_native_renewals_and_succeeds(
 
 @pytest.mark.timing
 def test_native_renewal_keeps_the_lock_after_script_flush(run: Run, masters: LocalMasters) -> None:
-    """The loop is blocked, so no Python code could handle a NOSCRIPT reply."""
+    """The loop is blocked, so no Python code could resend a renewal after a NOSCRIPT reply.
+
+    The native renewer must therefore not rely on cached scripts.
+    """
 
     async def main() -> None:
         async with _native_only(masters.urls, master_timeout=1000) as client:

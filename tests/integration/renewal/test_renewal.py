@@ -99,7 +99,8 @@ def test_a_deleted_or_overwritten_key_calls_on_lost_and_raises_lock_lost(
     with pytest.raises(LockLost) as caught, client.lock("res", ms(900), on_lost=on_lost) as lock:
         all_have(masters, "res", lock.token)
         lose = occupy if how == "taken" else vacate
-        # Retry, because a renewal between the two deletions would restore the first key.
+        # Delete or overwrite the key on two masters. Retry, because a renewal between the two
+        # deletions would restore the key on the first master.
         eventually(lambda: lose([*masters][:2], "res") or lock.wait_lost(600) is True)
         assert lock.lost
         assert not lock.held
@@ -424,7 +425,9 @@ def test_a_reused_thread_id_is_not_mistaken_for_a_self_deadlock(client: Redlock)
         if numbers[-1] == numbers[0]:
             got.append(client.acquire("res", 1000, wait=math.inf))
 
-    with client.lock("other"):  # start the maintenance thread now, so that it cannot reuse the ID
+    # This lock starts the client's renewal threads now, so that they cannot take the finished
+    # thread's ID.
+    with client.lock("other"):
         thread = threading.Thread(target=take)
         thread.start()
         thread.join()

@@ -8,7 +8,8 @@ from support.helpers import all_have, are_clean, run_script
 pytestmark = pytest.mark.extra
 
 # The client `late` is first used during shutdown, so it must start its threads for DNS and renewal
-# then. With the TLS fallback, no other thread can renew its lock if that fails.
+# then. It uses TLS, so that the test also runs with the TLS fallback. There, only one thread can
+# renew the lock, and no backup thread can hide that it failed to start.
 AT_EXIT = """
 import _thread, atexit, sys, threading, time
 

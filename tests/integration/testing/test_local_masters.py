@@ -1,6 +1,7 @@
 """`redlock_fast.testing` controls real servers, and leaves no process or file however it ends.
 
-No test measures speed. The time limits only turn a hang into a failure.
+The reaper is a small process that removes the servers and their files if their parent dies. No test
+measures speed. The time limits only turn a hang into a failure.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ _LIMIT_S = 60.0
 
 
 def _is_alive(pid: int) -> bool:
-    """Return whether the process is running. A zombie counts as dead, as others may reap it."""
+    """Return whether the process is running.
+
+    A zombie counts as dead, because reaping it may be up to another process.
+    """
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -811,7 +815,8 @@ def test_servers_stop_when_the_last_reference_is_dropped() -> None:
         ("", 0),
         ("sys.exit(3)", 3),
         ("raise RuntimeError", 1),
-        ("os._exit(4)", 4),  # skips atexit, so the reaper process must clean up
+        # This skips atexit, so the reaper, a process that outlives the script, must clean up.
+        ("os._exit(4)", 4),
         ("os.kill(os.getpid(), signal.SIGTERM)", -signal.SIGTERM),  # also skips atexit
     ],
 )

@@ -61,7 +61,8 @@ def test_a_batch_is_acquired_extended_and_released_with_a_result_per_lock(
     if count <= 1000:
         assert sets == [count] * 3
     else:
-        # A master that lags far behind the quorum is not waited for.
+        # The call does not wait for a master that lags far behind the other two, so the slowest
+        # master may not get every SET.
         assert sets[1:] == [count] * 2
 
 
@@ -185,7 +186,8 @@ def test_a_batch_succeeds_when_one_connection_breaks_midway(
     assert client.extend_many(locks, HOUR) == [True] * count
     assert client.release_many(locks) == [True] * count
     eventually(lambda: are_clean([masters[0], masters[1]]))
-    # A lagging master may have been sent only the first 1,024 commands of the batch.
+    # A master has at most 1,024 commands of a batch in flight. If it lagged, it may have been sent
+    # no more than those.
     assert len(masters[2].keys()) >= min(count // 2, 1024)
     # The third master's keys are deleted once it is reachable again.
     proxy.heal()

@@ -198,7 +198,7 @@ def _close_at_any_moment(masters: LocalMasters, draw: random.Random, fault: str)
 def test_close_during_connect_raises_closed_error_and_leaks_no_descriptor(
     make_fake: MakeFake,
 ) -> None:
-    """The last thread that stops waiting must close the poller's descriptors."""
+    """`close` cannot close the poller while `connect` waits on it, so that thread must do so."""
     before = set(descriptors())
     fakes = [make_fake(lambda command, talk: SILENCE) for _ in range(3)]
     client = Redlock([fake.url for fake in fakes], connect_timeout=60_000)

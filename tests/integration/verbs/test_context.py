@@ -81,7 +81,7 @@ def test_entering_a_context_that_is_in_use_raises_runtime_error(client: Redlock)
 def test_entering_a_context_on_which_another_thread_waits_raises_runtime_error(
     client: Redlock, masters: LocalMasters
 ) -> None:
-    """Otherwise the first thread's exit could release the second thread's lock."""
+    """If two threads shared a context, the exit of one could release the lock of the other."""
     occupy(masters, "res")
     context = client.lock("res", HOUR, wait=20_000)
     tokens: list[str] = []

@@ -197,7 +197,10 @@ def test_a_coroutine_that_returns_a_coroutine_or_generator_raises_type_error(
 def test_a_decorated_coroutine_function_is_still_a_coroutine_function(
     run: Run, masters: LocalMasters
 ) -> None:
-    """The type annotations promise this. `make lint` checks them in tests/tools/smoke/usage.py."""
+    """The decorator's type annotations promise a coroutine function, as `create_task` needs.
+
+    This test checks the behaviour. `make lint` checks the types, in tests/tools/smoke/usage.py.
+    """
 
     async def main() -> None:
         async with ready(masters) as client:

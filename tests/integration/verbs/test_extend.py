@@ -129,7 +129,8 @@ def test_all_lock_operations_work_after_script_flush(
         for master in masters:
             master.command("SCRIPT", "FLUSH")
         assert client.release(lock)
-        # The extra call reads late NOSCRIPT replies, so that those deletes are resent.
+        # `release` may return before the third master has replied NOSCRIPT. Calling `locked` makes
+        # the client read that reply, and resend the delete.
         eventually(lambda: not client.locked("other") and are_clean(masters))
 
 
@@ -160,7 +161,10 @@ def test_a_missing_script_costs_one_more_round_trip(
 def test_an_extend_without_a_quorum_is_still_sent_to_the_live_master(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
-    """Two masters are in reconnect backoff, so the extension fails without awaiting any reply."""
+    """While the client waits to reconnect to two dead masters, `extend` fails at once.
+
+    It awaits no reply then, but its command must still reach the live master.
+    """
     client = make_client(masters, master_timeout=50)
     lock = client.acquire("res", HOUR, wait=5000)
     assert lock

@@ -72,7 +72,7 @@ def test_repr_shows_the_addresses_or_the_lock_state_and_no_token(
 
 @pytest.mark.parametrize("kind", [Redlock, aio.Redlock])
 def test_repr_works_on_a_client_whose_constructor_has_raised(kind: Any) -> None:
-    """Debuggers and error reporters show the variables of every frame."""
+    """Debuggers and error reporters call `repr` on `self` in the frame of a failed `__init__`."""
     assert repr(kind.__new__(kind)) == "<Redlock>"
 
 
@@ -160,7 +160,10 @@ def test_setting_a_new_attribute_on_a_lock_raises_attribute_error(client: Redloc
 
 
 def test_locks_can_be_referred_to_weakly_and_collected(masters: LocalMasters) -> None:
-    """A recycled lock object keeps no old state, and a cycle of client and lock is collected."""
+    """Dropped locks are freed, also from a reference cycle with their client.
+
+    A new lock may reuse the memory of a freed one, and must not inherit its state.
+    """
     client = Redlock([master.url for master in masters])
     locks = client.acquire_many([f"res {i}" for i in range(2000)], HOUR)
     left = [weakref.ref(lock) for lock in locks if lock]

@@ -1,4 +1,8 @@
-"""Single attempts that some servers grant and others refuse, and what ordinary refusals cost."""
+"""Split votes, where some servers grant an acquire and the others refuse it.
+
+Even a caller that does not wait retries these, since the lock may have no holder. The tests also
+count the commands that a refusal costs.
+"""
 
 import asyncio
 
@@ -45,7 +49,11 @@ def zones(masters, make_proxy):
 @pytest.mark.parametrize("is_one_down", [False, True])
 @pytest.mark.parametrize("block", BLOCKS)
 def test_a_split_vote_is_retried(api, masters, zones, block, is_one_down):
-    """Rivals have one server each, and give them up once the attempt has been refused."""
+    """Two rivals each have the key on one server, so nobody has a quorum.
+
+    The proxies delete those keys when the refused client asks who holds the lock, so its retry
+    wins.
+    """
     for i in 0, 1:
         masters[i].command("SET", "job", f"{i}" * 40)
 
@@ -93,7 +101,10 @@ def test_a_lock_held_on_only_some_servers_is_refused_after_few_commands(
 
 
 def test_retries_of_a_split_vote_stop_when_no_server_grants(api, masters, zones):
-    """Rivals have taken every server by the second attempt, so retrying is left to them."""
+    """A third rival takes the last free server before the second attempt.
+
+    A caller that gets no grant stops, and leaves the retries to the rivals that got one.
+    """
     for i in 0, 1:
         masters[i].command("SET", "job", f"{i}" * 40)
 

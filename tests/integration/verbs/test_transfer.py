@@ -45,7 +45,8 @@ def test_detach_succeeds_if_only_a_minority_lacks_the_key(api, masters):
 
 def test_a_transfer_leaves_no_key_on_a_slow_master_whose_scripts_were_flushed(api, masters):
     client = api.client(masters)
-    # After this first use, the client could assume that the detach script is cached.
+    # Detach once before the SCRIPT FLUSH below, so that the client could wrongly assume that the
+    # detach script is still cached.
     first = api.call(renewed_everywhere(api, client, masters).detach)
     assert api.call(client.release_token, "job", first)
     eventually(lambda: are_clean(masters))

@@ -83,7 +83,9 @@ def test_a_waiter_beyond_the_stored_queue_length_keeps_its_position(
     assert entries == sorted(entries)
     for i, entry in enumerate(entries):
         assert queue_entries(master.command("GET", QUEUE))[0] == entry
-        for near in entries[i + 10 : i + 11]:  # a waiter resends its entry as its turn approaches
+        # The current script stores only the first MAX_ENTRIES entries and the last. So imitate the
+        # waiter ten places back, which resends its entry as its turn approaches.
+        for near in entries[i + 10 : i + 11]:
             master.command("EVAL", joins[near], 1, QUEUE, near, HOUR)
         master.command("EVAL", OLD_LEAVE, 1, QUEUE, entry)
     assert master.keys() == []

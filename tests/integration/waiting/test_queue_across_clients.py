@@ -21,7 +21,7 @@ QUEUE = f"{NAME}:redlock-queue"
 # The longest time for which dead or paused waiters may delay the rest of the queue. Their entries
 # expire after 2 s, the others check every 0.6 s, and the sum is rounded up.
 LEASE_MS = 3000
-# Permissions that were documented before there was a queue.
+# ACL rules that suffice for plain locks, but lack TIME and PSETEX, which the wait queue needs.
 LEAST = "~lock:* +set +get +del +pexpire +eval +evalsha"
 OPTIONAL = "+info +client|id +client|kill +client|setname &lock:* +publish +subscribe +unsubscribe"
 ACLS = pytest.mark.parametrize("acl", [LEAST, f"{LEAST} {OPTIONAL}"], ids=["least", "optional"])
@@ -141,7 +141,7 @@ def test_acquiring_a_free_lock_with_a_wait_sends_only_one_set(api, masters):
     with Monitor(masters[0]) as monitor:
         assert api.call(client.acquire, NAME, HOUR, wait=math.inf) is not None
         eventually(lambda: monitor.commands("SET"))
-        # CLIENT comes from the monitor's own connections.
+        # Ignore CLIENT commands, which only set up a connection.
         assert [words[0] for words in monitor.commands() if words[0] != b"CLIENT"] == [b"SET"]
 
 

@@ -84,8 +84,8 @@ def test_a_waiter_stops_subscribing_where_a_proxy_closes_the_connection(api, mak
     waiter = api.start(client.acquire, "a", HOUR, wait=math.inf)
     eventually(lambda: len(fake.named("SUBSCRIBE")) >= 3, 20)
     polls = len(fake.named("SET"))
-    # The pause before a reconnect grows by 0.5 s per failure, so a fourth SUBSCRIBE would be due
-    # after 1.5 s.
+    # The client must give up after three SUBSCRIBEs. Its pause before a reconnect grows by 0.5 s
+    # per failure, so a fourth would be due after 1.5 s. Sleep for longer than that.
     time.sleep(2)
     eventually(lambda: len(fake.named("SET")) > polls + 10, 20)
     assert len(fake.named("SUBSCRIBE")) == 3

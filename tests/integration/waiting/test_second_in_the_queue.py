@@ -1,4 +1,8 @@
-"""The queue's script notifies the second client, so that it can try before the lock is released."""
+"""The wait queue's script notifies a client that moves up to second place, if it has opted in.
+
+That client can then send attempts without waiting to be notified of the release. It opts in by
+starting its client ID with `EARLY`.
+"""
 
 import pytest
 import redis

@@ -1,4 +1,7 @@
-"""Self-deadlock and dropped-lock detection, given that another caller may release a lock."""
+"""Callers that wait for a lock that they hold, and locks that are dropped without a release.
+
+An endless wait for one's own lock raises only if no other thread or task could release that lock.
+"""
 
 import asyncio
 import contextlib

@@ -328,7 +328,8 @@ def test_dropped_locks_do_not_accumulate_in_the_client(
     waiter = Caller(client)
     for i in range(200):
         assert client.acquire(f"user:{i}", HOUR)
-    # The tests' blocking wrapper of the asyncio client may still refer to the last lock.
+    # One record is for `held`. A second may remain, because the tests' blocking wrapper of the
+    # asyncio client may still refer to the last dropped lock.
     assert len(client._session.queues.holds) <= 2
     assert client.release(held)
     assert waiter.end()

@@ -85,8 +85,9 @@ def test_retries_counts_the_attempts_after_the_first(
 
     assert client.acquire("res", HOUR) is None
     assert client.locked("res")
-    # One attempt and three retries. Two more use up no retry: one after finding the queue empty,
-    # and one when the subscription to releases is confirmed, since a release may have been missed.
+    # One attempt and three retries make four SETs. Up to two more do not count as retries: one when
+    # the client finds the servers' wait queue empty, and one when its subscription to releases is
+    # confirmed, since it may have missed a release until then.
     assert set(_tries(masters)) <= {5, 6}
     assert client.stats()["contended"] == 1
 
@@ -102,7 +103,7 @@ def test_the_pause_is_drawn_from_zero_to_retry_delay(
     with Stopwatch() as watch:
         assert client.acquire("res", HOUR) is None
 
-    # Half of 100 ms, four times, and no sleep after the last try.
+    # Each of the four retries follows a pause of 0.5 * 100 ms, and no pause follows the last.
     assert 4 * 50 <= watch.ms < 4 * 50 + SLACK_MS
     assert len(draws) >= 4
 

@@ -98,7 +98,8 @@ def test_memory_does_not_grow_with_the_number_of_lock_names(api, make_local_mast
         return sys.getallocatedblocks()
 
     with redis.Redis.from_url(masters[0].url) as server, server.pubsub() as listener:
-        # With a subscriber, each release seems to have waiters, so the client records its name.
+        # A release that reaches a subscriber seems to have waiters, so the client records the
+        # lock's name. Subscribe to all releases, so that those records are tested too.
         listener.psubscribe("order:*")
         assert listener.get_message(timeout=HANG_S)
         use("first")
@@ -153,7 +154,8 @@ def test_waiters_outlast_late_replies_and_a_long_local_hold(api, make_local_mast
         masters.resume(0)
         time.sleep(0.1)
     api.call(held.release)
-    # Hold the lock for 3 s, because the client ends an unused subscription after 2 s.
+    # Hold the lock for 3 s. The client ends an unused subscription after 2 s, and the other eleven
+    # waiters must still be served afterwards.
     assert not api.call(blocks[0].lock.wait_lost, 3000)
     for block in blocks:
         block.leave()
