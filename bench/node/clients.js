@@ -51,6 +51,7 @@ async function pairs(acquire, seconds, prefix) {
   };
   const warm = now() + 2 * seconds; // lets the JIT compiler work first
   while (now() < warm) await pair();
+  failed = 0;
   const cpu = process.cpuUsage();
   const start = now();
   let end = start;

@@ -315,9 +315,12 @@ def test_a_with_block_exits_without_an_error_if_a_majority_dies_inside_it(
     clients: Any, masters: LocalMasters
 ) -> None:
     theirs = original.Redlock(key="theirs", masters=clients)
-    with pytest.raises(ReleaseUnlockedLock), theirs, _lock(clients):
+    assert theirs.acquire()
+    with _lock(clients):
         masters.kill(0)
         masters.kill(1)
+    with pytest.raises(ReleaseUnlockedLock):
+        theirs.release()
 
 
 @pytest.mark.usefixtures("_hasty")

@@ -868,7 +868,7 @@ class World:
         """Each master's value of a key."""
         return [master.get(key, self.now) for master in self.masters]
 
-    def clean(self, *keys: bytes) -> bool:
+    def clean(self) -> bool:
         """Return whether the masters are free of all tokens that this world's client generated."""
         ours = set(self.tokens)
         return not any(

@@ -186,10 +186,9 @@ def test_the_next_address_is_tried_when_the_first_drops_connection_attempts(
         # The two bad addresses do not count as errors of the master.
         assert state_of(client, 0)["errors"] == {}
 
-        # A reconnect first tries the address that worked.
+        # After a broken connection, one more lookup and one reconnect are enough.
         masters[0].command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
-        with Stopwatch() as watch:
-            pair(client, wait=5000)
+        pair(client, wait=5000)
         asked = len(resolver.asked)
         assert asked == 2
         assert state_of(client, 0)["reconnects"] == 1

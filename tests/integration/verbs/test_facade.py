@@ -167,8 +167,9 @@ def test_locks_can_be_referred_to_weakly_and_collected(masters: LocalMasters) ->
     client = Redlock([master.url for master in masters])
     locks = client.acquire_many([f"res {i}" for i in range(2000)], HOUR)
     left = [weakref.ref(lock) for lock in locks if lock]
-    assert all(client.release_many([lock for lock in locks if lock]))
     tokens = {lock.token for lock in locks if lock}
+    assert len(tokens) == 2000
+    assert all(client.release_many([lock for lock in locks if lock]))
     del locks
     assert not any(it() for it in left)
     lock = client.acquire("res", HOUR)
