@@ -1,0 +1,123 @@
+"""A client that has left the queue after failed attempts still follows the queue's rules."""
+
+import pytest
+from support.world import MS
+
+from redlock_fast._protocol.queue_scripts import QUEUE
+from redlock_fast._protocol.rules import FOREVER
+from simulation.scenarios.kinds import PERMITS
+from simulation.scenarios.verdicts import block, refuse_writes
+from simulation.test_fairness import start
+from simulation.test_pauses import RIVAL, connected
+
+LOCK_QUEUE, PERMIT_QUEUE = b"a" + QUEUE, b"s:permits:2" + QUEUE
+RIVAL_ENTRY = b"%015d%s1" % (1, b"a" * 24)
+
+
+def one_client(n):
+    world = connected(n, clients=1)
+    client = world.clients[0]
+    client.session.settings.jitter = lambda: 0.99  # polls are about 200 ms apart
+    return world, client
+
+
+def hold_on_bare_majority(world, keys):
+    """Give a rival these keys on two of three servers, one of which then fails."""
+    world.servers[0].keys |= dict.fromkeys(keys, RIVAL)
+    world.servers[2].up = False
+    world.servers[2].disconnect()
+
+
+def entries(world, queue):
+    server = world.servers[0]
+    return sorted(server.get(queue, server.now()) or ())
+
+
+def run_as_rival(world, script, queue):
+    for server in world.servers:
+        server.run(script, [queue, RIVAL_ENTRY, b"60000"], server.now())
+
+
+def run_past_next_poll(world):
+    """Stop just after a poll, so that no poll can explain what happens in the next 150 ms."""
+    commands, until = world.counts["commands"], world.now + 1000 * MS
+    while world.counts["commands"] == commands:
+        assert world.now < until
+        world.run(MS)
+    world.run(20 * MS)
+
+
+def run_until_given_way(world, queue):
+    world.run(1000 * MS)
+    run_past_next_poll(world)
+    assert world.counts["script join"]
+    assert not entries(world, queue)
+
+
+def test_it_checks_all_permits_as_soon_as_it_is_first():
+    world, client = one_client(3)
+    hold_on_bare_majority(world, PERMITS)
+    served = start(client, block(client, "permit", FOREVER, 0))
+    run_until_given_way(world, PERMIT_QUEUE)
+    run_as_rival(world, "join", PERMIT_QUEUE)
+    world.servers[0].free(PERMITS[0])
+    world.run(30 * MS)
+    assert len(entries(world, PERMIT_QUEUE)) == 2
+    # The rival takes the released permit. The other one expires, which sends no notification.
+    for server in world.servers:
+        server.keys[PERMITS[0]] = RIVAL
+    del world.servers[0].keys[PERMITS[1]]
+    run_as_rival(world, "leave", PERMIT_QUEUE)
+    world.run(30 * MS)
+    assert served == [True]
+
+
+@pytest.mark.parametrize("polls", range(4))  # each poll between two routine queries of the queue
+def test_a_fair_caller_does_not_overtake_a_client_that_joined_since_its_last_attempt(polls):
+    world, client = one_client(1)
+    server = world.servers[0]
+    server.keys[b"a"] = RIVAL
+    served = start(client, block(client, "fair", FOREVER, 0))
+    world.run(20 * MS)
+    refuse_writes(server, b"-OOM x\r\n")
+    run_until_given_way(world, LOCK_QUEUE)
+    for _ in range(polls):
+        run_past_next_poll(world)
+    server.answers.clear()
+    run_as_rival(world, "join", LOCK_QUEUE)
+    server.free(b"a")
+    world.run(1000 * MS)
+    assert not served
+    run_as_rival(world, "leave", LOCK_QUEUE)
+    world.run(30 * MS)
+    assert served == [True]
+
+
+def test_after_a_grant_its_next_caller_joins_the_queue_at_once():
+    world, client = one_client(3)
+    hold_on_bare_majority(world, PERMITS)
+    for _ in range(2):
+        start(client, block(client, "permit", FOREVER, 1000 * MS))
+    run_until_given_way(world, PERMIT_QUEUE)
+    world.servers[1].keys[PERMITS[1]] = RIVAL  # no further attempt has a reason to give way
+    world.servers[0].free(PERMITS[0])
+    world.run(30 * MS)
+    assert world.counts["locks"] == 1
+    assert len(entries(world, PERMIT_QUEUE)) == 1
+
+
+@pytest.mark.parametrize("kind", ["plain", "fair"])
+def test_its_time_behind_others_does_not_count_as_notification_latency(kind):
+    world, client = one_client(3)
+    hold_on_bare_majority(world, [b"a"])
+    served = start(client, block(client, kind, FOREVER, 0))
+    run_until_given_way(world, LOCK_QUEUE)
+    run_as_rival(world, "join", LOCK_QUEUE)
+    world.servers[0].free(b"a")
+    world.run(300 * MS)
+    assert not served
+    run_as_rival(world, "leave", LOCK_QUEUE)
+    world.run(30 * MS)
+    assert served == [True]
+    assert client.session.recorder.notified == 1
+    assert 0 < client.session.recorder.notified_ns < MS
