@@ -84,7 +84,7 @@ def run(effort: Effort) -> Iterator[Item]:
         label: str, original: type[Contestant], drop_in: type[Contestant], count: int, load: Load
     ) -> list[float]:
         both = [Row(original, load, "original"), Row(drop_in, load, "drop-in")]
-        found = compare(servers, both, effort.brief, floor=None, urls=servers.urls[:count])
+        found = compare(servers, both, effort.fine, floor=None, urls=servers.urls[:count])
         ratio = found.ratio("drop-in", "original")
         rates.append([label, count, *map(found.median, found.results), ratio])
         ratios.append([label, ratio])
