@@ -66,3 +66,25 @@ def test_a_generator_in_a_garbage_cycle_reconnects_and_releases_its_lock(
     del cycle
     gc.collect()
     eventually(lambda: not master.command("EXISTS", "res", "other", "lock:res", "redlock:res"))
+
+
+def test_a_pool_that_a_finalizer_has_used_leaves_no_native_client_to_later_pools(masters):
+    """Native clients are cached by the `id` of their pool, which a later pool may get too."""
+
+    def lock_on(master):
+        return redlock.RedLock("res", [master.url])
+
+    class Job:
+        def __init__(self):
+            self.lock, self.cycle = lock_on(masters[0]), self
+            assert not self.lock.locked()
+
+        def __del__(self):
+            self.lock.locked()
+
+    for _ in range(5):
+        Job()
+        gc.collect()
+        for lock in [lock_on(masters[1]) for _ in range(10)]:
+            with lock:
+                assert masters[1].command("EXISTS", "res")

@@ -109,29 +109,43 @@ def _add(key: tuple[Any, ...], clients: list[Any]) -> Any:
             finalize(pool, _collected, id(pool)).atexit = False
         _keys.setdefault(id(pool), set()).add(key)
         if not isinstance(made, str):
-            name = next(name for name in ("disconnect", "aclose", "close") if hasattr(pool, name))
-            if not isinstance(vars(pool).get(name), _CloseHook):
-                setattr(pool, name, _CloseHook(pool, name))
+            _hook_close(pool)
     return _cache.setdefault(key, made) or made  # another thread may have added the key first
+
+
+def _hook_close(pool: Any) -> None:
+    """Give a pool a `_CloseHook`, unless it has one that still refers to it."""
+    name = next(name for name in ("disconnect", "aclose", "close") if hasattr(pool, name))
+    patched = vars(pool).get(name)
+    if isinstance(patched, _CloseHook):
+        if patched.pool() is not None:
+            return
+        patched = patched.patched  # the pool is being collected, and a finalizer uses it again
+    hook = _CloseHook(pool, name, patched)
+    # CPython 3.14 never calls back a weak reference that a finalizer makes to garbage. A later pool
+    # with the same `id` would then get this pool's servers. The new hook is not in that garbage,
+    # so its callback does run when the pool is freed.
+    finalize(hook, _collected, id(pool)).atexit = False
+    setattr(pool, name, hook)
 
 
 class _CloseHook:
     """Wraps a pool's close method to evict its native clients: redis-py has no close event."""
 
-    def __init__(self, pool: Any, name: str) -> None:
-        self._pool = ref(pool)
+    def __init__(self, pool: Any, name: str, patched: Any) -> None:
+        self.pool = ref(pool)
+        self.patched = patched
         self._name = name
-        self._patched = vars(pool).get(name)
 
     def __call__(self, *args: Any, **keywords: Any) -> Any:
-        pool = self._pool()
+        pool = self.pool()
         if pool is None:
             return None  # the pool was garbage collected, and its connections close themselves
         # Sentinel's pool closes its idle connections after a failover, and stays in use.
         if keywords.get("inuse_connections", True):
             _evict(id(pool))
-        if self._patched is not None:
-            return self._patched(*args, **keywords)
+        if self.patched is not None:
+            return self.patched(*args, **keywords)
         return getattr(type(pool), self._name)(pool, *args, **keywords)
 
 
