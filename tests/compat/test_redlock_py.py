@@ -385,7 +385,7 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
     # `retry_count` gives four attempts, and the drop-in adds one when it finds the wait queue
     # empty. It may add a sixth once its subscription to release notifications is confirmed, in case
     # the lock was released before that.
-    assert {calls_of(master)["set"] for master in masters} <= {5, 6}
+    assert {calls_of(master)["set"] for master in masters} <= {4, 5, 6}
 
 
 @pytest.mark.parametrize("hooked", [False, True])

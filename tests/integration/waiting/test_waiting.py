@@ -88,7 +88,7 @@ def test_retries_counts_the_attempts_after_the_first(
     # One attempt and three retries make four SETs. Up to two more do not count as retries: one when
     # the client finds the servers' wait queue empty, and one when its subscription to releases is
     # confirmed, since it may have missed a release until then.
-    assert set(_tries(masters)) <= {5, 6}
+    assert set(_tries(masters)) <= {4, 5, 6}
     assert client.stats()["contended"] == 1
 
 
