@@ -211,6 +211,9 @@ def test_an_asyncio_client_works_in_a_child_and_holds_no_lock_of_the_parent(
         await life("child")
         await client.aclose()
 
+    # Let the last master's reply be read. On the portable backend it wakes a Python thread, and a
+    # child hangs if C code forks while a thread waits for the GIL (docs/reference/limits.md).
+    loop.run_until_complete(asyncio.sleep(0.05))
     in_child(lambda: asyncio.run(child()), _c.fork)
 
     assert lock.held
