@@ -31,7 +31,8 @@ struct State {
 };
 
 struct Expiry : Search<State> {
-  // What the client assumes after a connection breaks:
+  // What the client assumes after a connection breaks. Its unanswered ("lost") commands may still
+  // run, and an extension among them may shorten the ttl of a key:
   //   0: no lost command will run;
   //   1: the key of any lock may be shortened;
   //   2: only the keys of locks with lost commands may be shortened;

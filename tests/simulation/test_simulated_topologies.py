@@ -175,7 +175,8 @@ def test_a_sole_sentinels_new_primary_is_followed_after_a_delay_unless_the_epoch
 
 @pytest.mark.parametrize("removed", [0, 1])
 def test_a_lookup_fails_if_two_seeds_each_report_half_of_the_known_cluster(removed):
-    world = Resharding(0, n=1, missed=[0])  # the third node does not reply
+    # Lookups get no reply from a port whose remainder by 3 is `missed`: here 1002, `servers[2]`.
+    world = Resharding(0, n=1, missed=[0])
     world.servers[removed].stranger = "removed"
     world.owners[0, None] = world.servers[2]
     (options,) = parse_masters(world.url(0))

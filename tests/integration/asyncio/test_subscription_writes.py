@@ -1,4 +1,7 @@
-"""Subscription changes of one loop iteration share a write, and survive if the loop closes."""
+"""The SUBSCRIBE and UNSUBSCRIBE commands of one loop iteration are sent in one socket write.
+
+None is lost if the loop closes first.
+"""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""A lock's keys last until the deadline that its holder sees, and a majority keeps it alive."""
+"""Keys last until the deadline that the holder sees. Renewal needs only a majority of servers."""
 
 import ctypes
 import time

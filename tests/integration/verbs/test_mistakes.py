@@ -1,4 +1,4 @@
-"""Idioms of other lock libraries must lock, raise or warn. Warnings are errors here."""
+"""Idioms of other lock libraries must never silently fail to lock. Warnings are errors here."""
 
 import dataclasses
 import warnings

@@ -584,7 +584,7 @@ class Soak:
                                 self.probe(running, what, new)
 
     def probe(self, running: Redlock, after: str, *more: Redlock) -> None:
-        """Check that these clients can soon lock on the right servers, on every shard."""
+        """Check that these clients can soon lock again, and that current primaries get the keys."""
         began = time.monotonic()
         for client in running, *more:
             for name in (f"probe {i}" for i in range(8)):
