@@ -5,6 +5,8 @@ The collector clears weak references before it runs finalizers, so the release c
 
 import gc
 import socket
+import subprocess
+import sys
 import time
 
 import pytest
@@ -68,23 +70,35 @@ def test_a_generator_in_a_garbage_cycle_reconnects_and_releases_its_lock(
     eventually(lambda: not master.command("EXISTS", "res", "other", "lock:res", "redlock:res"))
 
 
+REUSED_POOL_ID = """
+import gc, sys, redis
+from redlock_fast.compat.redlock import RedLock
+
+first, second = sys.argv[1:]
+server = redis.from_url(second)
+
+class Job:
+    def __init__(self):
+        self.lock, self.cycle = RedLock("res", [first]), self
+        self.lock.locked()
+
+    def __del__(self):
+        self.lock.locked()
+
+for _ in range(5):
+    Job()
+    gc.collect()
+    for lock in [RedLock("res", [second]) for _ in range(10)]:
+        with lock:
+            assert server.exists("res"), "the lock is on the wrong server"
+"""
+
+
 def test_a_pool_that_a_finalizer_has_used_leaves_no_native_client_to_later_pools(masters):
-    """Native clients are cached by the `id` of their pool, which a later pool may get too."""
+    """Native clients are cached by the `id` of their pool, which a later pool may get too.
 
-    def lock_on(master):
-        return redlock.RedLock("res", [master.url])
-
-    class Job:
-        def __init__(self):
-            self.lock, self.cycle = lock_on(masters[0]), self
-            assert not self.lock.locked()
-
-        def __del__(self):
-            self.lock.locked()
-
-    for _ in range(5):
-        Job()
-        gc.collect()
-        for lock in [lock_on(masters[1]) for _ in range(10)]:
-            with lock:
-                assert masters[1].command("EXISTS", "res")
+    This runs in a subprocess, because such a client stays connected until its `id` is reused.
+    """
+    command = [sys.executable, "-c", REUSED_POOL_ID, *masters.urls[:2]]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")

@@ -5,3 +5,7 @@ from redlock_fast.compat._shared.eligibility cimport check_attributes, check_cla
 
 @cython.locals(ids=list, traced=bint, attributes=dict)
 cpdef shared(clients, make, tuple settings)
+
+
+@cython.locals(entry=tuple, pools=list)
+cdef _cached(tuple key)

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
+from sys import is_finalizing
 from typing import Any, TypeVar
-from weakref import finalize, ref
+from weakref import ref
 
 from redlock_fast import compat
 from redlock_fast._config.masters import MasterOptions, parse_masters
@@ -25,8 +27,9 @@ __all__ = ["independent", "shared", "why_not_plain"]
 
 T = TypeVar("T")
 
-# Maps (make, settings, *pool ids) to a native client, or to the reason why none can be used.
-_cache: dict[tuple[Any, ...], Any] = {}
+# Maps (make, settings, *pool ids) to a native client, or to the reason why none can be used,
+# and to weak references to the pools, whose callbacks remove the entry.
+_cache: dict[tuple[Any, ...], tuple[Any, list[ref[Any]]]] = {}
 # Maps the id of a pool, or of a Cluster client, to its keys in `_cache`.
 _keys: dict[int, set[tuple[Any, ...]]] = {}
 
@@ -59,7 +62,23 @@ def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[objec
     if traced and not compat.bypass_tracers:
         make, settings = _refuse_traced, ()
     key = (make, settings, *ids)
-    return _cache.get(key) or _add(key, list(clients))  # type: ignore[no-any-return]
+    return _cached(key) or _add(key, list(clients))  # type: ignore[no-any-return]
+
+
+def _cached(key: tuple[Any, ...]) -> Any:
+    """Return the cached value, or None if there is none for the pools that now have these ids.
+
+    An entry can outlive its pool, whose id may then belong to a pool for another server: from
+    CPython 3.14 on, a weak reference that a finalizer makes to garbage gets no callback.
+    """
+    entry = _cache.get(key)
+    if entry is None:
+        return None
+    made, pools = entry
+    for pool in pools:
+        if pool() is None:
+            return None
+    return made
 
 
 def why_not_plain(clients: list[Any]) -> str:
@@ -103,57 +122,48 @@ def _add(key: tuple[Any, ...], clients: list[Any]) -> Any:
         made = next(filter(None, map(check_connections, clients)), "") or make(clients, *settings)
     except NotPlain as reason:
         made = str(reason)
+    pools = []
     for client in clients:
         pool = client.__dict__.get("connection_pool", client)
-        if id(pool) not in _keys:
-            finalize(pool, _collected, id(pool)).atexit = False
+        pools.append(ref(pool, partial(_collected, id(pool))))
         _keys.setdefault(id(pool), set()).add(key)
         if not isinstance(made, str):
-            _hook_close(pool)
-    return _cache.setdefault(key, made) or made  # another thread may have added the key first
-
-
-def _hook_close(pool: Any) -> None:
-    """Give a pool a `_CloseHook`, unless it has one that still refers to it."""
-    name = next(name for name in ("disconnect", "aclose", "close") if hasattr(pool, name))
-    patched = vars(pool).get(name)
-    if isinstance(patched, _CloseHook):
-        if patched.pool() is not None:
-            return
-        patched = patched.patched  # the pool is being collected, and a finalizer uses it again
-    hook = _CloseHook(pool, name, patched)
-    # CPython 3.14 never calls back a weak reference that a finalizer makes to garbage. A later pool
-    # with the same `id` would then get this pool's servers. The new hook is not in that garbage,
-    # so its callback does run when the pool is freed.
-    finalize(hook, _collected, id(pool)).atexit = False
-    setattr(pool, name, hook)
+            name = next(name for name in ("disconnect", "aclose", "close") if hasattr(pool, name))
+            if not isinstance(vars(pool).get(name), _CloseHook):
+                setattr(pool, name, _CloseHook(pool, name))
+    made = _cached(key) or made  # another thread may have added the key first
+    _cache[key] = made, pools
+    return made
 
 
 class _CloseHook:
     """Wraps a pool's close method to evict its native clients: redis-py has no close event."""
 
-    def __init__(self, pool: Any, name: str, patched: Any) -> None:
-        self.pool = ref(pool)
-        self.patched = patched
+    def __init__(self, pool: Any, name: str) -> None:
+        self._pool = ref(pool)
         self._name = name
+        self._patched = vars(pool).get(name)
 
     def __call__(self, *args: Any, **keywords: Any) -> Any:
-        pool = self.pool()
+        pool = self._pool()
         if pool is None:
             return None  # the pool was garbage collected, and its connections close themselves
         # Sentinel's pool closes its idle connections after a failover, and stays in use.
         if keywords.get("inuse_connections", True):
             _evict(id(pool))
-        if self.patched is not None:
-            return self.patched(*args, **keywords)
+        if self._patched is not None:
+            return self._patched(*args, **keywords)
         return getattr(type(pool), self._name)(pool, *args, **keywords)
 
 
 def _evict(pool_id: int) -> None:
     for key in list(_keys.get(pool_id, ())):
         for each in key[2:]:
-            _keys.get(each, set()).discard(key)
-        client = _cache.pop(key, None)
+            keys = _keys.get(each, set())
+            keys.discard(key)
+            if not keys:
+                _keys.pop(each, None)
+        client, _ = _cache.pop(key, (None, None))
         if isinstance(client, Fast):
             # Raised in a finalizer that interrupts a call of the same client.
             with suppress(RuntimeError):
@@ -164,6 +174,6 @@ def _evict(pool_id: int) -> None:
                 native.leave_queues(made)
 
 
-def _collected(pool_id: int) -> None:
-    _evict(pool_id)
-    _keys.pop(pool_id, None)
+def _collected(pool_id: int, _: object) -> None:
+    if not is_finalizing():
+        _evict(pool_id)
