@@ -217,7 +217,7 @@ class World:
         self._serve_waiters()
         # Without CLIENT KILL, a broken connection's SET can run after its delete. Callers then wait
         # until that key expires (docs/operations/permissions.md).
-        if self.kill != "works" and any(client.session.queues.waiting for client in self.clients):
+        if self.kill != "works" and any(map(self._waits_for_stored_key, self.clients)):
             self.run(max(self.ttls_ms) * MS)
             self._serve_waiters()
         self.run(4000 * MS)
@@ -251,6 +251,13 @@ class World:
                     if invariants.is_orphaned(self, server, key):
                         server.lost.update(tokens_in(server.keys.pop(key)[0]))
             self.run(6000 * MS)
+
+    def _waits_for_stored_key(self, client):
+        """Return whether the client waits for a key that too many servers have for a quorum."""
+        return any(
+            2 * sum(each.get(key, each.now()) is not None for each in self.servers) >= self.n
+            for key in client.session.queues.servers.watches
+        )
 
     def _note_orphans_of_drop_ins(self):
         """Add the drop-ins' lost locks to `orphans`, because their keys are left to expire."""
