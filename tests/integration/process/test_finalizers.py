@@ -102,3 +102,27 @@ def test_a_pool_that_a_finalizer_has_used_leaves_no_native_client_to_later_pools
     command = [sys.executable, "-c", REUSED_POOL_ID, *masters.urls[:2]]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+LOCK_AT_EXIT = """
+import sys, redis
+from redlock_fast.compat.redis_lock import Lock
+
+class Service:
+    def __init__(self):
+        self.lock = Lock(redis.from_url(sys.argv[1]), "res", 100, thread_local=False)
+        self.lock.acquire()
+
+    def __del__(self):
+        if self.lock.locked():
+            self.lock.release()
+
+service = Service()
+"""
+
+
+def test_a_finalizer_at_exit_can_query_and_release_a_drop_ins_lock(masters):
+    command = [sys.executable, "-c", LOCK_AT_EXIT, masters[0].url]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+    assert not masters[0].command("EXISTS", "res")

@@ -177,3 +177,9 @@ def _evict(pool_id: int) -> None:
 def _collected(pool_id: int, _: object) -> None:
     if not is_finalizing():
         _evict(pool_id)
+        return
+    # At exit, finalizers may still use the pool, and no new native client can be made. So keep its
+    # entries, without the dead references for which `_cached` would reject them.
+    for key in list(_keys.get(pool_id, ())):
+        if entry := _cache.get(key):
+            entry[1].clear()
