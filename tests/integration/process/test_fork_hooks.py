@@ -60,7 +60,7 @@ AT_EACH_POINT = """
 from redlock_fast._platform.forks import after_fork_in_child
 after_fork_in_child(lambda: None)  # stands for a finalizer that a hook starts
 clients = [Redlock(url, owner=True) for _ in range(2)]
-locks = [client.acquire(f"parent {i}", 60_000) for i, client in enumerate(clients)]
+locks = [client.acquire(f"parent {i}", 600_000) for i, client in enumerate(clients)]
 inherited = {row["addr"] for row in server.client_list()}
 NO_SUCH_POINT = 7
 
