@@ -556,7 +556,7 @@ class Redlock(_Redlock):
             All clients need it, with the same `max_ttl`; see `enroll`.
         max_ttl: with `quarantine`, the longest ttl that any client uses.
         fence_from_clock: restart lost fencing counters from the time of day. The clients' clocks
-            must then differ by less than `max_ttl`.
+            must then differ by less than `max_ttl` minus the duration of the longest attempt.
         keep_gil: beside a CPU-bound thread, let a lone caller keep the GIL for 1 to 3 ms while it
             waits for replies. No effect with gevent or asyncio.
         owner: record who holds each lock, for `holder` and the command line: True for `host:pid`,
