@@ -86,12 +86,12 @@ lock = client.acquire("account", 1000, fence=True)
 print("locked", flush=True)
 sys.stdin.readline()
 with sqlite3.connect(file) as db:
-    print(db.execute(change, ("paused", lock.fence)).rowcount)
+    print(db.execute(change, {"who": "paused", "n": lock.fence}).rowcount)
 """
 
 
 @pytest.mark.parametrize(
-    ("condition", "written", "last"), [("", "1", "paused"), (" WHERE fence <= ?2", "0", "other")]
+    ("condition", "written", "last"), [("", "1", "paused"), (" WHERE fence <= :n", "0", "other")]
 )
 def test_the_late_write_of_a_paused_holder_is_refused_only_if_its_fence_is_checked(
     make: Any, masters: LocalMasters, tmp_path: Path, condition: str, written: str, last: str
@@ -102,7 +102,7 @@ def test_the_late_write_of_a_paused_holder_is_refused_only_if_its_fence_is_check
     db.execute("CREATE TABLE account (writer, fence)")
     db.execute("INSERT INTO account VALUES ('', 0)")
     db.commit()
-    change = "UPDATE account SET writer = ?1, fence = ?2" + condition
+    change = "UPDATE account SET writer = :who, fence = :n" + condition
     command = [sys.executable, "-c", HOLDER, str(file), change, *masters.urls]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as holder:
@@ -110,7 +110,7 @@ def test_the_late_write_of_a_paused_holder_is_refused_only_if_its_fence_is_check
         assert holder.stdout.readline() == "locked\n"
         holder.send_signal(signal.SIGSTOP)
         with make().lock("account", TTL, wait=5000, fence=True) as lock:
-            db.execute(change, ("other", lock.fence))
+            db.execute(change, {"who": "other", "n": lock.fence})
             db.commit()
         holder.send_signal(signal.SIGCONT)
         assert holder.communicate("go on\n")[0] == f"{written}\n"
