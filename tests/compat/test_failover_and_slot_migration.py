@@ -6,6 +6,7 @@ The servers are real: a master with a replica and a Sentinel, and a Cluster of t
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -94,6 +95,9 @@ def test_held_locks_and_waiters_survive_a_sentinel_failover(
     # writes until then.
     if planned:
         before.command("REPLICAOF", "127.0.0.1", after.port)
+    # The waiter may have looked up the dead primary just before the Sentinel named the new one. A
+    # call during that connection attempt, or within 10 ms of it, shares its failure.
+    time.sleep(0.2)
 
     assert api.call(make("new", timeout=10).acquire, blocking=False)
     assert api.call(lasting.owned)
