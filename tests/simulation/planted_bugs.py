@@ -319,8 +319,8 @@ WAITING = [
     Mutant(
         "a client that moves to the back without a pause",
         "_locking/waiting/position.py",
-        "        self.failures = failures\n",
-        "        self.failures = failures % _MAX_FAILURES\n",
+        "self.gave_way = True",
+        "self.gave_way = False",
         "Unavailable",
     ),
     Mutant(

@@ -1,4 +1,4 @@
-"""A client that has left the queue after failed attempts still follows the queue's rules."""
+"""A client that has given way after failed attempts still follows the queue's rules."""
 
 import pytest
 from support.world import MS
@@ -7,7 +7,7 @@ from redlock_fast._protocol.queue_scripts import QUEUE
 from redlock_fast._protocol.rules import FOREVER
 from simulation.scenarios.kinds import PERMITS
 from simulation.scenarios.verdicts import block, refuse_writes
-from simulation.test_fairness import start
+from simulation.test_fairness import repeat, start
 from simulation.test_pauses import RIVAL, connected
 
 LOCK_QUEUE, PERMIT_QUEUE = b"a" + QUEUE, b"s:permits:2" + QUEUE
@@ -47,19 +47,46 @@ def run_past_next_poll(world):
     world.run(20 * MS)
 
 
-def run_until_given_way(world, queue):
+def run_until_given_way(world):
     world.run(1000 * MS)
     run_past_next_poll(world)
-    assert world.counts["script join"]
-    assert not entries(world, queue)
+    assert world.counts["script leave"]
+
+
+def queue_behind_rival(world, queue):
+    """Add the rival's entry, and run until the client has moved behind it."""
+    run_as_rival(world, "join", queue)
+    world.run(700 * MS)  # more than a refresh interval
+    first, _ = entries(world, queue)
+    assert first == RIVAL_ENTRY
+
+
+@pytest.mark.parametrize("kind", ["fair", "permit"])
+@pytest.mark.parametrize("hold_ms", [300, 500, 900])
+def test_a_holder_that_asks_again_at_once_does_not_overtake_a_distant_waiter(kind, hold_ms):
+    world = connected(3)
+    holder, waiter = world.clients
+    world.stored.update(PERMITS)
+    world.servers[0].keys[PERMITS[1]] = RIVAL
+    for key in (b"a", *PERMITS):
+        world.servers[1].keys[key] = RIVAL
+    start(holder, repeat(holder, kind, FOREVER, hold_ms * MS))
+    world.run(20 * MS)
+    world.servers[1].keys.clear()
+    hold_on_bare_majority(world, [])
+    for link in waiter.links.values():
+        link.slow_ns = 2 * MS
+    start(waiter, block(waiter, kind, FOREVER, 0))
+    world.run((hold_ms + 100) * MS)
+    assert [lock.client for lock in world.history[:2]] == [holder, waiter]
 
 
 def test_it_checks_all_permits_as_soon_as_it_is_first():
     world, client = one_client(3)
     hold_on_bare_majority(world, PERMITS)
     served = start(client, block(client, "permit", FOREVER, 0))
-    run_until_given_way(world, PERMIT_QUEUE)
-    run_as_rival(world, "join", PERMIT_QUEUE)
+    run_until_given_way(world)
+    queue_behind_rival(world, PERMIT_QUEUE)
     world.servers[0].free(PERMITS[0])
     world.run(30 * MS)
     assert len(entries(world, PERMIT_QUEUE)) == 2
@@ -80,7 +107,8 @@ def test_a_fair_caller_does_not_overtake_a_client_that_joined_since_its_last_att
     served = start(client, block(client, "fair", FOREVER, 0))
     world.run(20 * MS)
     refuse_writes(server, b"-OOM x\r\n")
-    run_until_given_way(world, LOCK_QUEUE)
+    run_until_given_way(world)
+    assert not entries(world, LOCK_QUEUE)
     for _ in range(polls):
         run_past_next_poll(world)
     server.answers.clear()
@@ -98,7 +126,7 @@ def test_after_a_grant_its_next_caller_joins_the_queue_at_once():
     hold_on_bare_majority(world, PERMITS)
     for _ in range(2):
         start(client, block(client, "permit", FOREVER, 1000 * MS))
-    run_until_given_way(world, PERMIT_QUEUE)
+    run_until_given_way(world)
     world.servers[1].keys[PERMITS[1]] = RIVAL  # no further attempt has a reason to give way
     world.servers[0].free(PERMITS[0])
     world.run(30 * MS)
@@ -111,8 +139,8 @@ def test_its_time_behind_others_does_not_count_as_notification_latency(kind):
     world, client = one_client(3)
     hold_on_bare_majority(world, [b"a"])
     served = start(client, block(client, kind, FOREVER, 0))
-    run_until_given_way(world, LOCK_QUEUE)
-    run_as_rival(world, "join", LOCK_QUEUE)
+    run_until_given_way(world)
+    queue_behind_rival(world, LOCK_QUEUE)
     world.servers[0].free(b"a")
     world.run(300 * MS)
     assert not served

@@ -19,7 +19,7 @@ from support.world import (
 
 from redlock_fast._protocol import scripts
 from redlock_fast._protocol.commands import JOIN, LEAVE, NUMBER, SHARE
-from redlock_fast._protocol.queue_scripts import MAX_ENTRIES, WRITERS_ONLY
+from redlock_fast._protocol.queue_scripts import GAVE_WAY, MAX_ENTRIES, NEW_ONLY, WRITERS_ONLY
 from redlock_fast._protocol.round import Round
 
 HOUR_MS = 3_600_000
@@ -100,12 +100,13 @@ def entry(number, client, exclusive=True):
 def test_random_wait_queue_scripts_behave_alike_on_the_model_and_a_real_server(twins):
     draw = random.Random(1)
     entries = [entry(10**14 + i // 3, 12 - i, i % 3 == 0) for i in range(7)]
+    entries[::2] = [each[:15] + GAVE_WAY + each[19:] for each in entries[::2]]
     twins.subscribe(*[b"q:%s:released" % each[15:39] for each in entries])
     for _ in range(400):
         name = draw.choice(["number", "join", "join", "leave", "leave"])
         lease = draw.choice([1, HOUR_MS, HOUR_MS]) if name == "join" else HOUR_MS
-        of_writers = name == "number" and draw.random() < 0.5
-        twins.run(name, [b"q"], WRITERS_ONLY if of_writers else draw.choice(entries), lease)
+        arguments = [b"", WRITERS_ONLY, NEW_ONLY] if name == "number" else entries
+        twins.run(name, [b"q"], draw.choice(arguments), lease)
         twins.pass_ms(5 * (lease == 1))
         twins.compare(b"q")
     for each in entries:

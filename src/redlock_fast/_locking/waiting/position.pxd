@@ -29,7 +29,7 @@ cdef class ServerQueues:
 cdef class Position:
     cdef ServerQueues servers
     cdef readonly bytes key, entry, channel
-    cdef bint shared
+    cdef bint shared, gave_way, has_paused
     cdef object notify
     cdef readonly object state
     cdef readonly Round round
