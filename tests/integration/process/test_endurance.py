@@ -473,7 +473,9 @@ def test_a_batch_of_200_000_locks_uses_bounded_memory_and_frees_it(
         watcher.join()
     del locks
     eventually(lambda: are_clean(masters), 20)
-    _trim()
+    # `release_many` returns at a quorum. The keys and tokens stay in memory until the maintenance
+    # thread has read the last server's replies, which is after that server has deleted the keys.
+    eventually(lambda: _usage().rss - base < 16 * MB)
     print(  # noqa: T201 - shown with -rP
         f"200,000: acquired in {acquired - began:.1f} s, released in {released - acquired:.1f} s; "
         f"memory over its base of {base / MB:.0f} MB: held {(held - base) / MB:.0f} MB, "
@@ -482,4 +484,3 @@ def test_a_batch_of_200_000_locks_uses_bounded_memory_and_frees_it(
     )
     # Each lock needs a few hundred bytes for its object, key and token.
     assert highest - base < count * 700
-    assert _rss() - base < 16 * MB
