@@ -440,7 +440,9 @@ def test_high_latency_to_a_server_is_reported(
     proxy = make_proxy(diskless[0])
     proxy.down.delay_ms = 160  # `doctor` reports a round trip over half of `master_timeout`
     urls = [proxy.url, diskless[1].url, diskless[2].url]
-    status, findings = doctor(urls, "--ignore", "persistence", master_timeout=300)
+    # `master_timeout` alone would also limit the whole handshake, of two round trips, to 1 s.
+    timeouts = {"master_timeout": 300, "connect_timeout": 10_000}
+    status, findings = doctor(urls, "--ignore", "persistence", **timeouts)
     assert (status, set(findings)) == (1, {"latency"})
 
 
