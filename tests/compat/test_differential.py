@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 from compat.differential.libraries import LIBRARIES
-from compat.differential.permitted import PERMITTED
+from compat.differential.permitted import PERMITTED, permission
+from compat.differential.sequences import Setup, Step
 
 HERE = Path(__file__).parent
 
@@ -23,3 +24,29 @@ def test_a_drop_in_differs_from_its_original_only_as_permitted(library):
 def test_every_permitted_difference_is_in_the_guide():
     guide = " ".join((HERE.parents[1] / "docs/guides/migrating.md").read_text("utf-8").split())
     assert [words for words in PERMITTED if words not in guide] == []
+
+
+@pytest.mark.parametrize(
+    ("verb", "fault", "results", "keys", "permitted"),
+    [
+        ("acquire", "outage", ("False", "True"), "--- --- ccc", True),
+        ("acquire", "empty restart", ("False", "True"), "rrr --- ccc", True),
+        ("acquire", "outage", ("False", "True"), "rrr rrr ccc", False),
+        ("acquire", "outage", ("False", "True"), "--- --- c--", False),
+        ("acquire", "outage", ("True", "False"), "--- ccc ---", False),
+        ("acquire", None, ("False", "True"), "--- --- ccc", False),
+        ("extend", "empty restart", ("ExtendUnlockedLock", "None"), "ccc --- ccc", False),
+        ("block", "outage", ("None", "None"), "--- --c ---", True),
+        ("block", "outage", ("None", "None"), "--- --- --c", False),
+        ("block", "outage", ("None", "None"), "--r --r ---", False),
+    ],
+)
+def test_the_keys_decide_whether_doing_better_than_pottery_is_permitted(
+    verb, fault, results, keys, permitted
+):
+    """`keys` has each server's owner: before, after pottery's call, and after the drop-in's."""
+    key = {"-": (None, -2), "c": ("p0o0", 99_000), "r": ("rival", 99_000)}
+    before, *after = ([key[owner] for owner in row] for row in keys.split())
+    step = Step(0, 0, 0, verb, [], fault, 3, results, [before] * 2, after, "owner")
+    setup = Setup([[(100, False)]], retries=0, decode=False, tls=True, direct=False)
+    assert bool(permission("pottery", setup, [step])) == permitted

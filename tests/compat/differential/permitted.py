@@ -11,6 +11,8 @@ ERRORS = (
     "LockRuntimeError",
 )
 SUCCESS = ("True", "None")
+# What pottery and redlock-py report for another client's lock, and also if too few servers reply.
+REFUSALS = ("False", "QuorumNotAchieved", "ExtendUnlockedLock")
 
 
 def _is_held(row):
@@ -58,6 +60,33 @@ class Case:
 
     def follows(self, verb):
         return any(each.verb == verb and each.process == self.step.process for each in self.history)
+
+    def has_used_all_extensions(self):
+        """Whether the drop-in has extended its last lock three times, which is pottery's limit."""
+        verbs = [
+            each.verb
+            for each in self.history
+            if each.who == self.step.who
+            and each.verb in ("acquire", "block", "extend")
+            and each.results[1] in SUCCESS
+        ]
+        return verbs[-4:] == ["acquire", "extend", "extend", "extend"]
+
+    def is_rightful_success(self):
+        """Whether the drop-in succeeded, and its keys before and after the call justify that."""
+        step = self.step
+        before, after = ([owner for owner, _ in rows[1]] for rows in (step.before, step.after))
+        if step.fault == "empty restart":
+            before[: step.servers] = [None] * step.servers
+        own = step.who
+        change = {"acquire": (None, own), "block": (None, None)}.get(step.verb, (own, own))
+        changes = list(zip(before, after, strict=True))
+        return self.ours in SUCCESS and 2 * changes.count(change) > len(changes)
+
+    def only_original_left_a_key(self):
+        """Whether the owners differ only by a key of the original's caller on one server."""
+        pairs = [(a, b) for (a, _), (b, _) in zip(*self.step.after, strict=True) if a != b]
+        return pairs == [(self.step.who, None)]
 
 
 PERMITTED = {
@@ -137,8 +166,16 @@ PERMITTED = {
     "may also outlast a short outage without them": lambda c: (
         c.fast
         and (c.unreachable or (c.fault == "reset" and not c.setup.retries))
-        and c.theirs in ERRORS
-        and c.ours not in ERRORS
+        and (
+            (c.theirs in ERRORS and c.ours not in ERRORS)
+            or (c.several and not c.minority and c.theirs in REFUSALS and c.is_rightful_success())
+        )
+    ),
+    "a release overtakes a slow `SET`": lambda c: (
+        c.name.startswith("pottery")
+        and c.verb == "block"
+        and c.theirs == c.ours == "None"
+        and c.only_original_left_a_key()
     ),
     "now expires if its process dies": lambda c: (
         c.leased and c.verb in ("exit", "fork", "freeze") and c.fewer_keys
@@ -164,7 +201,7 @@ PERMITTED = {
         and c.acquires
         and c.acquires[-1].results[1] not in SUCCESS
         and c.verb in ("release", "extend", "locked")
-        and c.ours in SUCCESS
+        and (c.ours in SUCCESS or (c.ours == "TooManyExtensions" and c.has_used_all_extensions()))
     ),
     "only the parent holds the lock": lambda c: (
         c.by_object and c.fast and c.follows("fork") and c.verb in ("release", "extend", "locked")

@@ -197,6 +197,10 @@ class Play:
             time.sleep(0.5)  # wait out the drop-in's longest reconnect backoff
         elif len(self.admins) > 1:
             time.sleep(0.004)  # calls return at a quorum, so let the other servers catch up
+            # A server that had to reconnect gets its delete in the background, about 0.1 s later.
+            # If the original has kept that key, the difference would show only in a later step.
+            if step.verb == "release" and len({owner for owner, _ in self._look(step)[1]}) > 1:
+                time.sleep(0.3)
 
     def _restart(self, count):
         for i in range(count):
