@@ -47,13 +47,25 @@ def _check_held(world, lock):
         world.fail(f"{client.name} claims more time for {lock.name} than the servers give it")
 
 
+def _breaks_clock_condition(world, lock):
+    """Is this attempt outside the documented condition for `fence_from_clock`?
+
+    Its client's clock lags by so much, and the attempt took so long, that the sum is `max_ttl`.
+    """
+    client = lock.client
+    lag_us = max(other.skew_us for other in world.clients) - client.skew_us
+    took_us = (client.now() - lock.hold.acquire_round.started_at) // 1000
+    return world.fence_from_clock and lag_us + took_us >= world.max_ttl_ms * 1000
+
+
 def check_fence(world, lock, since_ns):
     """Check that a fencing token is unique, and above all those issued before its call began."""
     fences = world.fences.setdefault(lock.name, {0: -1})
     fence = lock.hold.fence
     if fence in fences:
         world.fail(f"{lock.name} has a fence twice, or none")
-    if any(other > fence and when <= since_ns for other, when in fences.items()):
+    highest = max(other for other, when in fences.items() if when <= since_ns)
+    if highest > fence and not _breaks_clock_condition(world, lock):
         world.fail(f"{lock.name} has a fence below that of an earlier holder")
     fences[fence] = world.now
 
