@@ -319,8 +319,8 @@ WAITING = [
     Mutant(
         "a client that moves to the back without a pause",
         "_locking/waiting/position.py",
-        "self.gave_way = True",
-        "self.gave_way = False",
+        "True, not all_failed",
+        "True, False",
         "Unavailable",
     ),
     Mutant(

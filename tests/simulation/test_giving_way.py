@@ -11,7 +11,7 @@ from simulation.test_fairness import repeat, start
 from simulation.test_pauses import RIVAL, connected
 
 LOCK_QUEUE, PERMIT_QUEUE = b"a" + QUEUE, b"s:permits:2" + QUEUE
-RIVAL_ENTRY = b"%015d%s1" % (1, b"a" * 24)
+RIVAL_ENTRY = b"%015d%s1" % (1, b"0" * 24)  # sorts before every other entry
 
 
 def one_client(n):
@@ -61,9 +61,8 @@ def queue_behind_rival(world, queue):
     assert first == RIVAL_ENTRY
 
 
-@pytest.mark.parametrize("kind", ["fair", "permit"])
-@pytest.mark.parametrize("hold_ms", [300, 500, 900])
-def test_a_holder_that_asks_again_at_once_does_not_overtake_a_distant_waiter(kind, hold_ms):
+def is_overtaken(kind, hold_ms):
+    """Does a holder on a bare majority, which asks again at once, pass a distant waiter?"""
     world = connected(3)
     holder, waiter = world.clients
     world.stored.update(PERMITS)
@@ -78,7 +77,44 @@ def test_a_holder_that_asks_again_at_once_does_not_overtake_a_distant_waiter(kin
         link.slow_ns = 2 * MS
     start(waiter, block(waiter, kind, FOREVER, 0))
     world.run((hold_ms + 100) * MS)
-    assert [lock.client for lock in world.history[:2]] == [holder, waiter]
+    return [lock.client for lock in world.history[:2]] != [holder, waiter]
+
+
+@pytest.mark.parametrize("kind", ["fair", "permit"])
+def test_it_is_overtaken_only_in_the_round_trips_in_which_it_rejoins(kind):
+    assert sum(is_overtaken(kind, hold_ms) for hold_ms in range(100, 1100, 50)) <= 1
+
+
+@pytest.mark.parametrize("hold_ms", [370, 400, 430])
+def test_regular_holds_of_the_last_usable_permit_starve_no_client(hold_ms):
+    world = connected(3, clients=3)
+    world.stored.update(PERMITS)
+    hold_on_bare_majority(world, PERMITS[:1])
+    for client in world.clients:
+        next(iter(client.links.values())).slow_ns = 5 * MS
+        start(client, repeat(client, "permit", FOREVER, hold_ms * MS))
+    world.run(30 * hold_ms * MS)
+    order = [lock.client for lock in world.history]
+    assert len(order) > 20
+    assert all(len(set(order[i : i + 6])) == 3 for i in range(len(order) - 5))
+
+
+def test_a_new_client_soon_passes_waiters_that_cannot_get_the_lock():
+    world = connected(3, clients=3)
+    new, *partitioned = world.clients
+    world.servers[0].keys[b"a"] = RIVAL
+
+    def partition(link, data):
+        link.lossy = link.client is not new and link.server.index == 2
+
+    world.sends = partition
+    for client in partitioned:
+        start(client, block(client, "fair", FOREVER, 0))
+    world.run(3000 * MS)
+    for _ in range(20):
+        served = start(new, block(new, "fair", FOREVER, 0))
+        world.run(90 * MS)
+        assert served == [True]
 
 
 def test_it_checks_all_permits_as_soon_as_it_is_first():

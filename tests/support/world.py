@@ -563,7 +563,7 @@ class Master:
             counted = [
                 each for each in new if me != queue_scripts.WRITERS_ONLY or each[-1:] == b"1"
             ]
-            if me == queue_scripts.NEW_ONLY:
+            if me == queue_scripts.UNMARKED_ONLY:
                 counted = [each for each in new if not each.startswith(queue_scripts.GAVE_WAY, 15)]
             return b":%d\r\n" % (int(max(counted, default=b"0")[:15]) + 1)
         order = sorted({*new, me}) if name == "join" else sorted(new.keys() - {me})

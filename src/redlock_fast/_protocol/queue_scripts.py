@@ -107,14 +107,15 @@ for at = 1, #eligible, 55 do
 end"""
 
 # Replies the next entry number: the highest unexpired one in the queue plus 1. Changes nothing. If
-# ARGV[1] is WRITERS_ONLY, the entries of readers do not count; if NEW_ONLY, those with GAVE_WAY.
+# ARGV[1] is WRITERS_ONLY, the entries of readers do not count. If it is UNMARKED_ONLY, those with
+# GAVE_WAY do not.
 WRITERS_ONLY: Final = b"writers"
-NEW_ONLY: Final = b"new"
+UNMARKED_ONLY: Final = b"unmarked"
 NUMBER: Final = script(
     _read_queue(foreign=1),
     f"for at = #old - 54, {_FIRST}, -55 do",
     f"  local counts = me ~= '{WRITERS_ONLY.decode()}' or old:sub(at + 39, at + 39) == '1'",
-    f"  if me == '{NEW_ONLY.decode()}' then",
+    f"  if me == '{UNMARKED_ONLY.decode()}' then",
     f"    counts = old:sub(at + 15, at + {14 + len(GAVE_WAY)}) ~= '{GAVE_WAY.decode()}'",
     "  end",
     "  if counts and ends(old, at) >= now then return old:sub(at, at + 14) + 1 end",

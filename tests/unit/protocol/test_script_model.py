@@ -19,7 +19,7 @@ from support.world import (
 
 from redlock_fast._protocol import scripts
 from redlock_fast._protocol.commands import JOIN, LEAVE, NUMBER, SHARE
-from redlock_fast._protocol.queue_scripts import GAVE_WAY, MAX_ENTRIES, NEW_ONLY, WRITERS_ONLY
+from redlock_fast._protocol.queue_scripts import GAVE_WAY, MAX_ENTRIES, UNMARKED_ONLY, WRITERS_ONLY
 from redlock_fast._protocol.round import Round
 
 HOUR_MS = 3_600_000
@@ -105,7 +105,7 @@ def test_random_wait_queue_scripts_behave_alike_on_the_model_and_a_real_server(t
     for _ in range(400):
         name = draw.choice(["number", "join", "join", "leave", "leave"])
         lease = draw.choice([1, HOUR_MS, HOUR_MS]) if name == "join" else HOUR_MS
-        arguments = [b"", WRITERS_ONLY, NEW_ONLY] if name == "number" else entries
+        arguments = [b"", WRITERS_ONLY, UNMARKED_ONLY] if name == "number" else entries
         twins.run(name, [b"q"], draw.choice(arguments), lease)
         twins.pass_ms(5 * (lease == 1))
         twins.compare(b"q")

@@ -69,6 +69,8 @@ def _claim(queues: WaitQueues, now: int) -> list[WaitQueue]:
         position: Position = queue.position
         if position.refresh_ns > soon_ns or not queue.entries or len(queue.watches) != 1:
             continue
+        if position.failures:  # its key looks free, so the batch would only cause another attempt
+            continue
         first: QueueEntry = queue.entries[0]
         watch: ReleaseWatch = queue.watches[0]
         is_near = position.state is BEHIND and not position.distance and position.subscribed
