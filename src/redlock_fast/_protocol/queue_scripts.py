@@ -108,7 +108,7 @@ end"""
 
 # Replies the next entry number: the highest unexpired one in the queue plus 1. Changes nothing. If
 # ARGV[1] is WRITERS_ONLY, the entries of readers do not count. If it is UNMARKED_ONLY, those with
-# GAVE_WAY do not.
+# GAVE_WAY do not, unless they are far: unmarked entries before those may not be stored.
 WRITERS_ONLY: Final = b"writers"
 UNMARKED_ONLY: Final = b"unmarked"
 NUMBER: Final = script(
@@ -117,6 +117,7 @@ NUMBER: Final = script(
     f"  local counts = me ~= '{WRITERS_ONLY.decode()}' or old:sub(at + 39, at + 39) == '1'",
     f"  if me == '{UNMARKED_ONLY.decode()}' then",
     f"    counts = old:sub(at + 15, at + {14 + len(GAVE_WAY)}) ~= '{GAVE_WAY.decode()}'",
+    f"      or old:sub(at, at + 14) - old:sub({_FIRST}, {_FIRST + 14}) >= {MAX_ENTRIES}",
     "  end",
     "  if counts and ends(old, at) >= now then return old:sub(at, at + 14) + 1 end",
     "end",

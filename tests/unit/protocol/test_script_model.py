@@ -97,6 +97,13 @@ def entry(number, client, exclusive=True):
     return b"%015d%024x%d" % (number, client, exclusive)
 
 
+@pytest.mark.parametrize(("last", "reply"), [(MAX_ENTRIES, 1), (MAX_ENTRIES + 1, MAX_ENTRIES + 2)])
+def test_a_far_entry_counts_as_unmarked_because_it_may_hide_others(twins, last, reply):
+    for number in (1, last):
+        twins.run("join", [b"q"], b"%015d%s%020x1" % (number, GAVE_WAY, number), HOUR_MS)
+    assert twins.run("number", [b"q"], UNMARKED_ONLY) == reply
+
+
 def test_random_wait_queue_scripts_behave_alike_on_the_model_and_a_real_server(twins):
     draw = random.Random(1)
     entries = [entry(10**14 + i // 3, 12 - i, i % 3 == 0) for i in range(7)]
