@@ -99,6 +99,17 @@ def test_regular_holds_of_the_last_usable_permit_starve_no_client(hold_ms):
     assert all(len(set(order[i : i + 6])) == 3 for i in range(len(order) - 5))
 
 
+def test_clients_that_wait_for_many_keys_still_pause_between_turns():
+    world = connected(3)
+    hold_on_bare_majority(world, [b"a"])
+    for client in world.clients:
+        # Only the number of keys matters here: it lengthens all pauses to 750 ms.
+        client.session.queues.servers.watches.update({b"%d" % i: [] for i in range(1500)})
+        start(client, block(client, "plain", FOREVER, 0))
+    world.run(3000 * MS)
+    assert 0 < world.counts["script leave"] < 30
+
+
 def test_a_new_client_soon_passes_waiters_that_cannot_get_the_lock():
     world = connected(3, clients=3)
     new, *partitioned = world.clients

@@ -568,6 +568,7 @@ class Master:
                     each
                     for each in new
                     if not each.startswith(queue_scripts.GAVE_WAY, 15)
+                    or sorted(old).index(each) >= self.max_entries
                     or int(each[:15]) - int(min(old)[:15]) >= self.max_entries
                 ]
             return b":%d\r\n" % (int(max(counted, default=b"0")[:15]) + 1)

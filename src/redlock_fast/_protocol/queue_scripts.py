@@ -117,6 +117,7 @@ NUMBER: Final = script(
     f"  local counts = me ~= '{WRITERS_ONLY.decode()}' or old:sub(at + 39, at + 39) == '1'",
     f"  if me == '{UNMARKED_ONLY.decode()}' then",
     f"    counts = old:sub(at + 15, at + {14 + len(GAVE_WAY)}) ~= '{GAVE_WAY.decode()}'",
+    f"      or at > {_MAX_BYTES}",
     f"      or old:sub(at, at + 14) - old:sub({_FIRST}, {_FIRST + 14}) >= {MAX_ENTRIES}",
     "  end",
     "  if counts and ends(old, at) >= now then return old:sub(at, at + 14) + 1 end",

@@ -97,10 +97,18 @@ def entry(number, client, exclusive=True):
     return b"%015d%024x%d" % (number, client, exclusive)
 
 
-@pytest.mark.parametrize(("last", "reply"), [(MAX_ENTRIES, 1), (MAX_ENTRIES + 1, MAX_ENTRIES + 2)])
-def test_a_far_entry_counts_as_unmarked_because_it_may_hide_others(twins, last, reply):
-    for number in (1, last):
-        twins.run("join", [b"q"], b"%015d%s%020x1" % (number, GAVE_WAY, number), HOUR_MS)
+@pytest.mark.parametrize(
+    ("numbers", "reply"),
+    [
+        ([1, MAX_ENTRIES], 1),
+        ([1, MAX_ENTRIES + 1], MAX_ENTRIES + 2),
+        ([1] * MAX_ENTRIES, 1),
+        ([1] * (MAX_ENTRIES + 1), 2),
+    ],
+)
+def test_a_far_entry_counts_as_unmarked_because_it_may_hide_others(twins, numbers, reply):
+    for client, number in enumerate(numbers):
+        twins.run("join", [b"q"], b"%015d%s%020x1" % (number, GAVE_WAY, client), HOUR_MS)
     assert twins.run("number", [b"q"], UNMARKED_ONLY) == reply
 
 
