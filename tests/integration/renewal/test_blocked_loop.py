@@ -51,7 +51,11 @@ asyncio.run(main())
     "gevent": "from gevent import monkey; monkey.patch_all()"
     + START
     + """
+from gevent import get_hub
 from redlock_fast import Redlock
+
+# gevent does this only after its first fork. If that child has exited by then, `waitpid` hangs.
+get_hub().loop.install_sigchld()
 
 def main():
     with Redlock(url) as client, {block} as lock:
