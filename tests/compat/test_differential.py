@@ -50,3 +50,16 @@ def test_the_keys_decide_whether_doing_better_than_pottery_is_permitted(
     step = Step(0, 0, 0, verb, [], fault, 3, results, [before] * 2, after, "owner")
     setup = Setup([[(100, False)]], retries=0, decode=False, tls=True, direct=False)
     assert bool(permission("pottery", setup, [step])) == permitted
+
+
+@pytest.mark.parametrize(
+    ("owner", "result", "permitted"),
+    [(None, "False", True), (None, "True", False), ("p0o0", "False", False)],
+)
+def test_owned_may_skip_the_server_in_an_outage_only_for_a_lock_that_is_not_held(
+    owner, result, permitted
+):
+    keys = [[(owner, 99_000 if owner else -2)]] * 2
+    step = Step(0, 0, 0, "owned", [], "outage", 1, ("ConnectionError", result), keys, keys, "")
+    setup = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=True)
+    assert bool(permission("redis_py", setup, [step])) == permitted

@@ -116,10 +116,13 @@ PERMITTED = {
         and c.fewer_keys
         and c.on_majority
     ),
-    "`release` or `extend` of a lock that is not held, during an outage": lambda c: (
+    "`release`, `extend` or `owned` of a lock that is not held, during an outage": lambda c: (
         c.unreachable
         and c.theirs in ERRORS
-        and c.ours in ("NotAcquired", "ReleaseUnlockedLock", "ExtendUnlockedLock")
+        and (
+            c.ours in ("NotAcquired", "ReleaseUnlockedLock", "ExtendUnlockedLock")
+            or (c.verb, c.ours) == ("owned", "False")
+        )
         and not c.held_before
     ),
     "An outage looks like a held lock": lambda c: (
