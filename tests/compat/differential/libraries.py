@@ -18,6 +18,7 @@ class Library:
     servers, prefix, is_async = 3, "", False
     timeouts = (100, 200)
     refusals = ((5, "acquire"), (1, "wait", 1))
+    without_delay = ("acquire",)  # the call of `refusals` in which the original never sleeps
     long_waits = ()
 
     def __getattr__(self, verb):
@@ -181,6 +182,7 @@ class Aioredlock(Library):
     timeouts = (100, 200, None)
     calls = (*_BASIC, ("acquire", "chosen"), ("extend",), ("locked",))
     refusals = ((4, "tries", 1), (2, "tries", 3))
+    without_delay = ("tries", 1)
 
     def __init__(self, module, clients, name, timeout, variant):
         self.lock = module.Aioredlock(clients, 1, 0.001, 0.002, 300)

@@ -72,7 +72,7 @@ def late_commands(library, modules, call):
     ]
 
 
-def is_alike(theirs, ours, times, verb, *args):
+def is_alike(library, theirs, ours, times, verb, *args):
     """Return whether two `Refusal`s have equal results, and similar attempts and durations.
 
     The tolerances allow for random retry delays, but not for a missing or doubled delay.
@@ -84,8 +84,8 @@ def is_alike(theirs, ours, times, verb, *args):
         # make two extra attempts per call, which do not count as retries: one after it finds the
         # wait queue empty, and one after it subscribes to release notifications.
         least, most = theirs.attempts, theirs.attempts + 2 * times * (theirs.attempts > times)
-    # A non-blocking acquire never sleeps, so the drop-in may be any amount faster.
-    least_s = 0 if verb == "acquire" else 0.6 * theirs.seconds - 0.03
+    # If the original does not sleep, the drop-in may be any amount faster.
+    least_s = 0 if (verb, *args) == library.without_delay else 0.6 * theirs.seconds - 0.03
     return (
         ours.results == theirs.results
         and least <= ours.attempts <= most

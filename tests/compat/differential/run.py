@@ -130,7 +130,7 @@ class Comparison:
             sides = original, Side(self.ours, self.servers.urls, "held", direct)
             for _ in range(3):
                 theirs, ours = (measure(self.library, each, self.admins, *call) for each in sides)
-                if alike := is_alike(theirs, ours, *call):
+                if alike := is_alike(self.library, theirs, ours, *call):
                     break
             passed &= alike
             if trace or not alike:
