@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
 .NOTPARALLEL: # two pips in one .venv would disturb each other
-.PHONY: help setup demo demo-picture test test-all ci tiers tiers-virtual tiers-real recipes cases \
+.PHONY: help setup demo demo-picture test test-all test-long ci tiers tiers-virtual tiers-real recipes cases \
     spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
     compare smoke soak sweep regressions test-lowest platforms test-servers pins pins-check canary clean pip FORCE
 
@@ -53,10 +53,10 @@ test: setup $(VENV)/collected ## run the quick tests; MARKS='...' selects others
 	@$(if $(MARKS),,echo 'These were the quick tests; "make test-all" runs all, also on the other loops.')
 	@$(PY) tests/tools/total.py build/tests.xml build/timing.xml
 
-ci: ## run the checks that a change must pass, on the last commit in a fresh clone (about 15 minutes)
+ci: ## run the checks that a change must pass, on the last commit in a fresh clone (about 14 minutes)
 	bash .ci/run
 
-test-all: $(call has,test slow recipes) ## run all tests, then a minute of sweep, the portable backend, peer-suites, test-lowest and sanitize
+test-all: $(call has,test slow recipes) ## run all tests, then a minute of sweep, the portable backend, peer-suites, test-lowest, sanitize and test-long
 	$(PY) -m pytest $(SIDE_BY_SIDE) -m 'not timing' -rs
 	$(PY) -m pytest -m timing -rs
 	$(MAKE) sweep TIME=60
@@ -64,6 +64,11 @@ test-all: $(call has,test slow recipes) ## run all tests, then a minute of sweep
 	$(MAKE) peer-suites
 	$(MAKE) test-lowest
 	$(MAKE) sanitize
+	$(MAKE) test-long
+
+test-long: setup ## call the API with waits and holds of up to 70 s, and run each benchmark once
+	$(PY) tests/tools/ordinary/run.py --long --brief
+	$(MAKE) compare ARGS='--benchmark-disable -n 2'
 
 tiers: tiers-virtual tiers-real ## run simulate, spec, soak, fuzz and the drop-ins beside their originals, a few seconds each
 

@@ -93,7 +93,7 @@ jobs:
       - run: make peer-suites PYTHON=python SEED=3
 
   checks:
-    name: .ci/run, recipes and a sample of the sweep
+    name: .ci/run, recipes, a sample of the sweep and test-long
     runs-on: ubuntu-24.04
     timeout-minutes: 40
     permissions:
@@ -112,7 +112,7 @@ jobs:
           sudo systemctl stop redis-server
       - run: make pins-check PYTHON=python
       - run: make ci PYTHON=python
-      - run: make recipes sweep PYTHON=python TIME=60 SEED=0
+      - run: make recipes sweep test-long PYTHON=python TIME=60 SEED=0
 
   documentation:
     runs-on: ubuntu-24.04
