@@ -39,7 +39,7 @@ except ImportError as _error:
 
 _register_sources(__path__[0])
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 __all__ = [
     "ClosedError",
