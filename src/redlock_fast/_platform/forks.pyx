@@ -52,7 +52,11 @@ cdef extern from *:
             PyGC_Enable();
         return found;
     }
+    #ifdef _WIN32   /* it has no fork, and MinGW would need a DLL for a thread-local variable */
+    static int runs_fork_hooks;
+    #else
     static _Thread_local int runs_fork_hooks;
+    #endif
     """
     bint holds_gil() noexcept nogil
     bint forks_to_exec() noexcept nogil
