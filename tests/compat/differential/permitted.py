@@ -166,7 +166,7 @@ PERMITTED = {
         c.theirs == "AttributeError" and c.ours in ("LockError", "False") and not c.step.keys_differ
     ),
     "`AlreadyStarted`": lambda c: c.theirs == "AlreadyStarted" and c.ours in SUCCESS,
-    "may also outlast a short outage without them": lambda c: (
+    "may succeed across a short outage": lambda c: (
         c.fast
         and (c.unreachable or (c.fault == "reset" and not c.setup.retries))
         and (
