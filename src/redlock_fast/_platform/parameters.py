@@ -3,7 +3,8 @@
 Since CPython 3.14, an annotation is evaluated when it is first read, and may name what is defined
 later, or imported only for type checkers. Since 3.15, reading it can start a lazy import. Every
 format of `annotationlib` first tries the real names, so `inspect` gets copies of the functions.
-Only for a `partialmethod` or a static `__call__` does it evaluate them, ignoring undefined names.
+Only for a proxy, a `partialmethod` or a static `__call__` does it evaluate them, and it then
+ignores undefined names.
 """
 
 from __future__ import annotations
@@ -51,9 +52,10 @@ def _unannotated(function: Any) -> Any:
         return _unannotated(function.__wrapped__)
     if isinstance(function, partial):
         return partial(_unannotated(function.func), *function.args, **function.keywords)
-    if isinstance(function, FunctionType):
-        # An unbound `partialmethod` is a wrapper, whose real parameters only `inspect` finds.
-        return function if function.__module__ == "functools" else _isolated(function)
+    if type(function) is FunctionType:
+        return _isolated(function)
+    if hasattr(function, "__code__") or hasattr(function, "__text_signature__"):
+        return function  # a proxy: `inspect` prefers these attributes to its `__call__`
     call = inspect.getattr_static(type(function), "__call__", None)
     if isinstance(call, FunctionType):
         return MethodType(_unannotated(call), function)
@@ -74,4 +76,5 @@ def _isolated(function: Any) -> FunctionType:
     cells = tuple(CellType() for _ in function.__code__.co_freevars)
     copy = FunctionType(function.__code__, {}, None, function.__defaults__, cells)
     copy.__kwdefaults__ = function.__kwdefaults__
+    vars(copy).update(vars(function))  # where `inspect` finds a `partialmethod`, for example
     return copy

@@ -2,6 +2,8 @@
 
 import functools
 import inspect
+import itertools
+import types
 
 import pytest
 
@@ -30,6 +32,11 @@ class PartialCall:
     __call__ = functools.partialmethod(Methods.__call__, b=2)
 
 
+def with_text_signature(*args): ...
+
+
+with_text_signature.__text_signature__ = "(a, b=1)"
+
 CALLABLES = {
     "function": plain,
     "partial": functools.partial(plain, 1, d=3),
@@ -43,9 +50,56 @@ CALLABLES = {
     "static __call__": StaticCall(),
     "partial __call__": PartialCall(),
     "built-in": divmod,
+    "text signature": with_text_signature,
 }
 
 
+class Opaque:
+    def __init__(self, function):
+        self.function = function
+
+    def __call__(self, *args, **kwargs): ...
+
+
+class Forwarding(Opaque):
+    def __getattr__(self, name):
+        return getattr(self.function, name)
+
+
+class Proxy(Forwarding):
+    """Also passes `isinstance` as its function, as the proxies of tracers do."""
+
+    @property
+    def __class__(self):
+        return self.function.__class__
+
+
+WRAPPERS = {
+    "none": lambda function: function,
+    "closure": lambda function: functools.wraps(function)(lambda *args, **kwargs: None),
+    "opaque": Opaque,
+    "updated": lambda function: functools.update_wrapper(Opaque(function), function),
+    "forwarding": Forwarding,
+    "proxy": Proxy,
+    "partial": functools.partial,
+    "cache": functools.cache,
+    "bound": lambda function: types.MethodType(function, 1),
+    "static": staticmethod,
+}
+
+
+def outcome(signature_of, function):
+    try:
+        return signature_of(function)
+    except (TypeError, ValueError) as error:
+        return type(error)
+
+
 @pytest.mark.parametrize("kind", CALLABLES)
-def test_the_signature_equals_that_of_inspect(kind):
-    assert signature(CALLABLES[kind]) == inspect.signature(CALLABLES[kind])
+def test_the_signature_equals_that_of_inspect_under_any_two_wrappers(kind):
+    different = []
+    for outer, inner in itertools.product(WRAPPERS, repeat=2):
+        function = WRAPPERS[outer](WRAPPERS[inner](CALLABLES[kind]))
+        if outcome(signature, function) != outcome(inspect.signature, function):
+            different.append((outer, inner))
+    assert not different
