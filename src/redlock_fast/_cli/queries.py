@@ -293,9 +293,10 @@ def _log_in(connection: Any) -> None:
     them for a stray reply, and rejects the connection.
     """
     connection.on_connect()
-    connection.send_command("PING")
-    with suppress(redis.ResponseError):
-        connection.read_response()
+    if not connection.password:  # otherwise AUTH has made it, and an ACL might log a denied PING
+        connection.send_command("PING")
+        with suppress(redis.ResponseError):
+            connection.read_response()
 
 
 def peer_certificate(options: MasterOptions) -> dict[str, Any]:
