@@ -146,10 +146,13 @@ def test_status_works_with_minimal_acl_permissions(cli, masters, rules):
     assert cli(urls, "status", "elsewhere")[0] == 69
 
 
-def test_a_login_over_tls_sends_no_command_that_a_minimal_acl_denies(cli, masters, make_tls_front):
-    restricted(masters[0], "~lock:*", *MINIMAL)
+@pytest.mark.parametrize(("login", "rule"), [("locks:tulip", ">tulip"), ("locks", "nopass")])
+def test_a_login_over_tls_sends_no_command_that_a_minimal_acl_denies(
+    cli, masters, make_tls_front, login, rule
+):
+    restricted(masters[0], rule, "~lock:*", *MINIMAL)
     masters[0].command("ACL", "LOG", "RESET")
-    url = make_tls_front(masters[0]).url.replace("://", "://locks:tulip@")
+    url = make_tls_front(masters[0]).url.replace("://", f"://{login}@")
     assert cli([url], "status", "lock:a")[0] == 1
     assert not [entry for entry in masters[0].command("ACL", "LOG") if b"ping" in entry]
 

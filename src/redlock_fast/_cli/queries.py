@@ -293,7 +293,8 @@ def _log_in(connection: Any) -> None:
     them for a stray reply, and rejects the connection.
     """
     connection.on_connect()
-    if not connection.password:  # otherwise AUTH has made it, and an ACL might log a denied PING
+    # With credentials, AUTH has made the round trip, and an ACL might log a denied PING.
+    if not (connection.username or connection.password):
         connection.send_command("PING")
         with suppress(redis.ResponseError):
             connection.read_response()
