@@ -275,10 +275,9 @@ class RedisBlock(RedisLock):
 
     lock_class: Any = None
     timeout: float | None = TTL / 1000
-    same_name = ""
 
     def pair(self, name: str) -> bool:
-        with self.client.lock(self.same_name or name, self.timeout, lock_class=self.lock_class):
+        with self.client.lock(name, self.timeout, lock_class=self.lock_class):
             return True
 
 

@@ -103,12 +103,12 @@ class Comparison:
         ]
         return max((abs(ratio / quotient - 1) for ratio, quotient in estimates), default=1)
 
-    def headline(self, name: str, servers: str, callers: str) -> list[Item]:
+    def headline(self, name: str, usual: str, servers: str, callers: str) -> list[Item]:
         """A row for the README's speed table, and its noise, which should be within `TOLERANCE`."""
-        usual, best = ((self.peers[p], self.values(p)) for p in (self.usual, self.best_peer()))
+        common, best = ((self.peers[p], self.values(p)) for p in (usual, self.best_peer()))
         label = f"{servers}; {callers}: median ratio differs from the quotient of the rates by"
         return [
-            Headline(servers, callers, self.values(name), *usual, *best),
+            Headline(servers, callers, self.values(name), *common, *best),
             Figure(label, 100 * self.disagreement(name), "%", at_most=100 * TOLERANCE),
         ]
 

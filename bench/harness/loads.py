@@ -161,7 +161,7 @@ class Threads:
 def eight_beside_computing_thread(contestant: Contestant, seconds: float) -> Result:
     """Eight threads share one client, while a ninth competes with them for the GIL."""
     # Connect first. Beside the computing thread, connecting would take most of the measured time.
-    contestant.pair(next(contestant.names))
+    Threads(8).stretch(contestant, min(START_S, seconds), timed=False)
     with computing_thread([]):
         return Threads(8).stretch(contestant, 2 * seconds, timed=True)
 

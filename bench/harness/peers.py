@@ -1,7 +1,8 @@
 """The other Python lock libraries, grouped by the kinds of benchmark that they can run.
 
-A row of the README's table is measured beside all libraries of one list. glasslion's redlock is in
-none, because it cannot be installed beside redlock-py: both packages are named `redlock`.
+A row of the README's table is measured beside all libraries of one list, except the web service,
+which names its own. glasslion's redlock is in none, because it cannot be installed beside
+redlock-py: both packages are named `redlock`.
 """
 
 from collections.abc import Iterable

@@ -81,7 +81,7 @@ class Plot:
 
 @dataclass(frozen=True)
 class Headline:
-    """A row of the speed tables in the README and the docs. Each list has repeated measurements."""
+    """A row of the README's speed table. Each list has one measurement from each round."""
 
     servers: str
     callers: str

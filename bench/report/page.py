@@ -10,7 +10,7 @@ from pathlib import Path
 from bench import scenarios
 from bench.harness.section import Effort, Figure, Item, Omitted, Plot, Table, Value, median
 from bench.report import plots
-from bench.report.results import ROOT, Section, headlines
+from bench.report.results import ROOT, Section
 
 PAGE = ROOT / "docs" / "reference/benchmarks.md"
 """The published page. Its plots go into a folder of the same name beside it."""
@@ -18,18 +18,11 @@ PAGE = ROOT / "docs" / "reference/benchmarks.md"
 INTRODUCTION = """\
 # Benchmarks
 
-A rate in *locks per second* counts
-one acquire and one release as a lock. Times are medians (p50) or 99th percentiles (p99). "CPU" is
-the client's time per lock.
+A rate in *locks per second* counts one acquire and one release as a lock. Times are medians (p50)
+or 99th percentiles (p99). "CPU" is the client's time per lock. The *fastest peer* is the fastest
+other Python library in a comparison; [Method](#method) lists the libraries.
 
-Compare figures within a table only, because the machine's speed varies between tables."""
-
-SUMMARY = """\
-## Beside other libraries
-
-The *usual* library is redlock-py on five servers, and redis-py on one. The *fastest peer* is the
-fastest other Python library under [Method](#method). Callers use a `with` block where there is one,
-on free names unless a number of names is given. Compare rates only within a row."""
+Compare figures within one comparison only, because the machine's speed varies between them."""
 
 METHOD = """\
 ## Method
@@ -39,8 +32,10 @@ overhead. redlock_fast is built as `pip install` builds it.
 
 The libraries of a comparison take turns on the same servers, typically for {effort.seconds:g} s in
 each of at least {effort.brief.rounds} rounds. Results are medians, with the range in parentheses.
-The first table has more rounds, and the README divides its rates. Other ratios are computed within
-each round. Treat differences under 10% as noise.
+Ratios on this page are computed within each round. Treat differences under 10% as noise.
+
+The README divides the medians of this page. It says "about equal" if they differ by less than 10%,
+or if neither library was faster in three quarters of the rounds.
 
 `make bench` generates this page."""
 
@@ -54,23 +49,6 @@ def cell(value: str | Value) -> str:
     if len(value) < 2:
         return cell(value[0]) if value else "no result"
     return f"{cell(median(value))} ({cell(min(value))}–{cell(max(value))})"
-
-
-def summary(sections: Sequence[Section]) -> Table:
-    """A table of the absolute rates from which the README's speed ratios are computed."""
-    rows: list[list[str | Value]] = [
-        [
-            row.servers,
-            row.callers,
-            row.rates,
-            median(row.usual_rates),
-            row.fastest,
-            row.fastest_rates,
-        ]
-        for row in headlines(sections)
-    ]
-    head = ["Servers", "Callers", "Locks/s", "Usual library", "Fastest peer", "Its rate"]
-    return Table(head, rows)
 
 
 def figure_row(figure: Figure) -> list[str | Value]:
@@ -145,7 +123,7 @@ def write(path: Path, sections: Sequence[Section], effort: Effort) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     for old in folder.glob("*.svg"):
         old.unlink()
-    parts = [INTRODUCTION, SUMMARY, markdown(summary(sections))]
+    parts = [INTRODUCTION]
     for section in sections:
         if tables := body(section):
             parts.append(f"## {scenarios.load(section.name).__doc__}".strip())

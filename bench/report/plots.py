@@ -12,7 +12,7 @@ from html import escape
 
 WIDTH = 480  # narrow, so that the text stays legible when a phone scales the chart to fit
 LEFT = 8
-RIGHT = 72
+RIGHT = 8
 TOP = 40
 LINE = 20
 BAR = 14
@@ -80,27 +80,24 @@ def frame(height: float, title: str, told: str, body: Sequence[str]) -> str:
 
 
 def bars(title: str, rows: Sequence[Bar]) -> str:
-    """Horizontal bars from 0, the longest first, each under its label and with its range."""
+    """Horizontal bars from 0, the longest first, each under its label and value, with its range."""
     rows = sorted(rows, key=lambda row: -row.value)
     top = max((row.high or row.value for row in rows), default=1) or 1
     body = []
     y = TOP
     for row in rows:
         end = LEFT + PLOT * row.value / top
-        body.append(label(LEFT, y + 15, row.label))
+        body.append(label(LEFT, y + 15, f"{row.label}: {rounded(row.value)}"))
         y += LINE
         middle = y + BAR / 2
         body.append(
             f'<rect x="{LEFT}" y="{y}" width="{max(end - LEFT, 1):.1f}" height="{BAR}" '
             f'rx="2" class="fill-{row.colour}"/>'
         )
-        last = end
         if row.low is not None and row.high is not None:
             x1, x2 = (LEFT + PLOT * value / top for value in (row.low, row.high))
             ends = f"m0 -4v8M{x1:.1f} {middle - 4}v8"
             body.append(f'<path class="line-text" d="M{x1:.1f} {middle}H{x2:.1f}{ends}"/>')
-            last = max(end, x2)
-        body.append(label(last + 6, middle + 5, rounded(row.value)))
         y += BAR + GAP
     told = "; ".join(f"{row.label}: {rounded(row.value)}" for row in rows)
     body.append(label(LEFT, y + 15, LEGEND))

@@ -6,37 +6,61 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.harness.section import median
-from bench.report.plots import rounded
-from bench.report.results import ROOT, Section, headlines
+from bench.harness.section import Headline, median
+from bench.report.results import ROOT, Section
 
 README = ROOT / "README.md"
 HEAD = """\
 | Servers | Callers | Locks/s | Beside the usual library | Beside the fastest other |
 |---|---|--:|---|---|
 """
-_TABLE = re.compile(r"(^## Speed\n(?:(?![|#]).*\n)*)(?:\|.*\n)+", re.MULTILINE)
+NOISE = 1.1
+"""Two rates are about equal if the higher is less than this multiple of the lower."""
+_TABLE = re.compile(r"(^## Speed\n(?:(?![|#]).*\n)*)(?:\|.*\n)+\nMeasured on .*\n", re.MULTILINE)
 
 
-def compared(rate: float, library: str, its_rates: list[float]) -> str:
+def two_digits(value: float) -> str:
+    """Format a value with two significant digits, such as 6,500 or 2.0."""
+    short = float(f"{value:.2g}")
+    return f"{short:,.0f}" if short >= 10 else f"{short:#.2g}"
+
+
+def compared(rates: list[float], library: str, its_rates: list[float]) -> str:
     """A table cell with our rate as a multiple of another library's."""
     if not median(its_rates):
         return f"no result for {library}"
-    ratio = rate / median(its_rates)
-    return f"{ratio:.{0 if ratio >= 20 else 1 if ratio >= 2 else 2}f}× {library}"
+    ratio = median(rates) / median(its_rates)
+    won = sum(ours > theirs for ours, theirs in zip(rates, its_rates, strict=True)) / len(rates)
+    if 1 / NOISE < ratio < NOISE or 0.25 < won < 0.75:
+        return f"about equal to {library}"
+    return f"{two_digits(ratio)}× {library}"
+
+
+def machine(sections: Sequence[Section]) -> str:
+    """A sentence that says where these sections were measured."""
+    hardware, python, server = (
+        " or ".join(sorted({each.environment[fact] for each in sections}))
+        for fact in ("Machine", "Python", "Server")
+    )
+    return f"Measured on {hardware}, with {python} and {server}, in turns with the other libraries."
 
 
 def with_table(text: str, sections: Sequence[Section]) -> str:
     """The text of the README, with a row for each `Headline`."""
-    table = HEAD
-    for item in headlines(sections):
-        rate = median(item.rates)
-        usual = compared(rate, item.usual.removesuffix(" Lock"), item.usual_rates)
-        fastest = compared(rate, item.fastest, item.fastest_rates)
-        table += f"| {item.servers} | {item.callers} | {rounded(rate)} | {usual} | {fastest} |\n"
+    table, above = HEAD, ""
+    for item in (i for section in sections for i in section.items if isinstance(i, Headline)):
+        cells = (
+            "" if item.servers == above else item.servers,
+            item.callers,
+            two_digits(median(item.rates)),
+            compared(item.rates, item.usual.removesuffix(" Lock"), item.usual_rates),
+            compared(item.rates, item.fastest, item.fastest_rates),
+        )
+        table, above = f"{table}| {' | '.join(cells)} |\n", item.servers
+    table += f"\n{machine(sections)}\n"
     text, found = _TABLE.subn(lambda match: match[1] + table, text, count=1)
     if not found:
-        raise ValueError('README.md has no table under the heading "Speed"')
+        raise ValueError('README.md has no table and "Measured on" under the heading "Speed"')
     return text
 
 

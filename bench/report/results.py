@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field, replace
-from itertools import pairwise
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Self, get_args
 
 from bench import scenarios
-from bench.harness.section import Headline, Item
+from bench.harness.section import Item
 
 ROOT = Path(__file__).resolve().parents[2]
 KINDS = {kind.__name__: kind for kind in get_args(Item)}
@@ -35,17 +33,6 @@ class Section:
     def load(cls, folder: Path, name: str) -> Self:
         data = json.loads((folder / f"{name}.json").read_text())
         return cls(**data | {"items": [KINDS[kind](**item) for kind, item in data["items"]]})
-
-
-def headlines(sections: Sequence[Section]) -> list[Headline]:
-    """The rows of the README's table and of the page's summary.
-
-    Rows with five servers come first. A row's `servers` is blanked if it repeats the row above.
-    """
-    items = [item for section in sections for item in section.items if isinstance(item, Headline)]
-    items.sort(key=lambda item: not item.servers.startswith("five"))
-    later = (replace(b, servers="") if a.servers == b.servers else b for a, b in pairwise(items))
-    return [*items[:1], *later]
 
 
 def stored(folder: Path) -> list[Section]:

@@ -1,13 +1,19 @@
 """Drop-in replacements
 
 The same code runs on the original library and on its [drop-in](../guides/migrating.md), with one
-caller unless stated. Redlocks have five servers, and the others one. "Bypassed" means
+caller on loopback. Redlocks have five servers, and the others one. "Bypassed" means
 [`compat.bypass_tracers`](../guides/migrating.md#sentry-opentelemetry-and-ddtrace).
+
+In the second table, 8 threads hold one name for 1 ms and ask again at once, in rounds of 2 s. A
+longest wait of about 2 s means that a thread waited for the whole round.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from bench.harness import aio, clients
@@ -29,8 +35,10 @@ class NoTimeout(RedisBlock):
 
 
 class Contended(RedisBlock):
-    name = "redis-py Lock, 8 threads on one name"
-    same_name = "contended"
+    def pair(self, name: str) -> bool:
+        with self.client.lock("contended", self.timeout, lock_class=self.lock_class):
+            time.sleep(0.001)
+            return True
 
 
 class AsyncBlock(aio.AsyncRedisLock):
@@ -67,12 +75,21 @@ CASES = (
     (PythonRedisLock, CompatPythonRedisLock, 1, one_thread),
     (RedisBlock, clients.CompatRedisBlock, 1, one_thread),
     (NoTimeout, using(NoTimeout, Lock), 1, one_thread),
-    (Contended, using(Contended, Lock), 1, Threads(8)),
     (AsyncBlock, using(AsyncBlock, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
     (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
 )
 TARGETS = {PythonRedisLock: 1.7}
 BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
+
+
+def contended(servers: LocalMasters, effort: Effort) -> Table:
+    """Measure 8 threads on one name, in rounds that last many of redis-py's polling intervals."""
+    load = partial(Threads(8).stretch, timed=True)
+    rows = [Row(using(Contended, Lock), load, "drop-in"), Row(Contended, load)]
+    longer = replace(effort, seconds=10 * effort.seconds)
+    found = compare(servers, rows, longer, floor=None, urls=servers.urls[:1])
+    cells = [[name, found.values(name), found.values(name, "max_ms")] for name in found.results]
+    return Table(["8 threads on one name", "Locks/s", "Longest wait (ms)"], cells)
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -95,6 +112,7 @@ def run(effort: Effort) -> Iterator[Item]:
             ratio = measure(original.name, original, *case)
             if target := TARGETS.get(original):
                 yield Figure(f"{original.name}: ratio", ratio, at_least=target)
+        one_name = contended(servers, effort)
         # Sentry instruments redis-py until the process ends. With an empty DSN, it sends nothing.
         sentry_sdk.init(dsn="")
         for bypass in False, True:
@@ -107,3 +125,4 @@ def run(effort: Effort) -> Iterator[Item]:
                     yield Figure(f"{label}: ratio", ratio, at_least=target)
     yield Table(["Library", "Servers", "Original", "Drop-in", "Ratio"], rates, published=False)
     yield Table(["Library", "Rate of the drop-in / original"], ratios)
+    yield one_name

@@ -3,29 +3,70 @@
 This is the usual hosted setup. A lock takes at least two round trips with any library, so a single
 thread gains little, unless `confirm_release=False` saves the second one.
 
-The 400 tasks run in four processes and hold each lock for 2 ms. The 8 processes hold one name for
+redlock_fast uses a `with` block. In the first table, each caller locks a free name, except the 400
+tasks: they run in four processes, and hold one of 1,000 names for 2 ms. "Beside computing" means
+that another thread computes all the time. The 8 processes of the second table hold one name for
 1 ms.
+
+Each load shows redis-py and the fastest peer. Except for the rows of the
+[TLS fallback](../operations/connections.md#the-tls-fallback), all TLS figures on this page are from
+native TLS.
 """
 
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 from bench.harness import peers
 from bench.harness.aio import AsyncRedisLock, AsyncWithBlock, Tasks
 from bench.harness.clients import Contestant, PythonRedisLock, RedisBlock, Unconfirmed, WaitingBlock
 from bench.harness.compare import Comparison, Row, compare
 from bench.harness.contended import OURS, PEER, contend, many_names, one_name
-from bench.harness.loads import Load, Threads, beside_computing_thread, one_thread
-from bench.harness.section import Effort, Figure, Item, Table
+from bench.harness.loads import (
+    Load,
+    Threads,
+    beside_computing_thread,
+    eight_beside_computing_thread,
+    one_thread,
+)
+from bench.harness.machine import tls_path
+from bench.harness.measure import Result
+from bench.harness.section import Effort, Figure, Item, Omitted, Table
 from bench.harness.servers import server_version
 from bench.harness.tls import hosted
 
 ORDER = 5
 README = "one, TLS, 1 ms away"
+FALLBACK = "fallback"
+LABELS = {
+    OURS: "redlock_fast",
+    Unconfirmed.name: "with `confirm_release=False`",
+    FALLBACK: "on the TLS fallback",
+}
+
+
+def with_fallback(load: Load) -> Load:
+    """The same load, during which new connections use the TLS fallback."""
+
+    def patched(client: Contestant, seconds: float) -> Result:
+        with patch.dict(os.environ, REDLOCK_TLS_FALLBACK="1"):
+            return load(client, seconds)
+
+    return patched
+
+
+def rates(callers: str, found: Comparison) -> list[list[Any]]:
+    """The table's rows for one load: our clients, the fastest peer and redis-py."""
+    labels = {name: label for name, label in LABELS.items() if name in found.results}
+    labels |= {name: found.peers[name] for name in (found.best_peer(), found.usual)}
+    return [
+        ["" if i else callers, labels[name], found.values(name)] for i, name in enumerate(labels)
+    ]
 
 
 def row(label: str, found: Comparison, field: str = "pairs_per_s") -> list[Any]:
@@ -56,6 +97,8 @@ def run(effort: Effort) -> Iterator[Item]:
         load: Load, ours: type[Contestant], others: Sequence[type[Contestant]]
     ) -> Comparison:
         rows = [Row(ours, load, OURS), *(Row(client, load) for client in others)]
+        if not isinstance(load, Tasks):  # asyncio contestants connect before their load begins
+            rows.append(Row(ours, with_fallback(load), FALLBACK))
         usual = (AsyncRedisLock if isinstance(load, Tasks) else RedisBlock).name
         return compare(servers, rows, effort.brief, floor=None, urls=urls, usual=usual).prolonged
 
@@ -68,20 +111,22 @@ def run(effort: Effort) -> Iterator[Item]:
         hot = contend(one_name, 8, urls[0], longer.brief, {PEER: PythonRedisLock.name})
         one = measure(one_thread, WaitingBlock, [Unconfirmed, *peers.ONE_SERVER])
         busy = measure(beside_computing_thread, WaitingBlock, peers.ONE_SERVER)
+        eight = measure(eight_beside_computing_thread, WaitingBlock, peers.ONE_SERVER)
         load = Threads(2 if effort.smoke else 32)
         threads = measure(load, WaitingBlock, peers.ONE_SERVER)
         tasks = measure(Tasks(2 if effort.smoke else 100), AsyncWithBlock, peers.TASKS)
-    for callers, found, ours in (
-        ("one thread", one, OURS),
-        ("one thread, `confirm_release=False`", one, Unconfirmed.name),
-        ("one thread, while another computes", busy, OURS),
-        ("32 threads", threads, OURS),
-        ("100 tasks", tasks, OURS),
-        ("400 tasks, 1,000 names", mixed, OURS),
-    ):
-        yield from found.headline(ours, README, callers)
-        rates = [[name, found.values(name)] for name in (ours, *found.peers)]
-        yield Table([callers, "Locks/s"], rates, published=False)
+    loads = {"one thread": one, "32 threads": threads, "100 tasks": tasks}
+    for callers, found in loads.items():
+        yield from found.headline(OURS, found.usual, README, callers)
+    loads |= {
+        "400 tasks": mixed,
+        "one thread, beside computing": busy,
+        "8 threads, beside computing": eight,
+    }
+    rows = [each for callers, found in loads.items() for each in rates(callers, found)]
+    yield Table(["Callers", "Library", "Locks/s"], rows)
+    if tls_path() != "native":
+        yield Omitted("native TLS, which this Python lacks, so all figures are from the fallback")
     rows = [
         row("400 tasks: p99 wait (ms)", mixed, "p99_us"),
         row("8 processes: locks/s", hot),

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from bench.harness import node, peers
-from bench.harness.clients import Pottery, RedisBlock, RedlockFast, RedlockPy, WaitingBlock
+from bench.harness.clients import Pottery, RedlockFast, RedlockPy, WaitingBlock
 from bench.harness.compare import TEXTBOOK, Row, compare
 from bench.harness.section import Effort, Figure, Item
 from redlock_fast.testing import LocalMasters
@@ -24,21 +24,20 @@ OURS, BLOCK = RedlockFast.name, WaitingBlock.name
 def run(effort: Effort) -> Iterator[Item]:
     with LocalMasters(1) as servers:
         one = [WaitingBlock, RedlockFast, *peers.ONE_SERVER]
-        found = compare(servers, list(map(Row, one)), effort.brief.fine, usual=RedisBlock.name)
+        found = compare(servers, list(map(Row, one)), effort.fine)
     yield found.table("1 server")
     yield Figure("1 server: with-block rate / C", found.ratio(BLOCK), at_least=0.75)
-    yield from found.prolonged.headline(BLOCK, "one, loopback", "one thread")
     yield from peers.omitted(one)
 
     with LocalMasters(5) as servers:
         five = [RedlockFast, WaitingBlock, *peers.SEVERAL_SERVERS]
         five += [node.CLIENTS[name] for name in node.installed()]
-        found = compare(servers, list(map(Row, five)), effort.brief.fine, usual=RedlockPy.name)
+        found = compare(servers, list(map(Row, five)), effort.fine)
     yield found.plot("one thread, 5 servers")
     yield found.table("5 servers")
     yield Figure("5 servers: rate / C", found.ratio(OURS), at_least=0.8)
     yield Figure("5 servers: rate / redlock-py", found.ratio(OURS, RedlockPy.name), at_least=3.5)
     yield Figure("5 servers: rate / pottery", found.ratio(OURS, Pottery.name), at_least=20)
-    yield from found.prolonged.headline(BLOCK, "five, loopback", "one thread")
+    yield from found.headline(BLOCK, RedlockPy.name, "five, loopback", "one thread")
     extra = found.median(OURS, "cpu_us") - found.median(TEXTBOOK, "cpu_us")
     yield Figure("5 servers: CPU above C", extra, "µs", at_most=20)

@@ -14,7 +14,7 @@ from bench.harness.relay import delayed
 from bench.harness.section import Effort, Item, Table
 from redlock_fast.testing import LocalMasters
 
-ORDER = 45
+ORDER = None
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -32,4 +32,4 @@ def run(effort: Effort) -> Iterator[Item]:
             rows.append(row("One server replies 5 ms late", servers, urls + servers.urls[1:5]))
     with LocalMasters(5, unix=True) as servers:
         rows.append(row("Unix sockets", servers, servers.urls))
-    yield Table(["Setup", *columns], rows)
+    yield Table(["Setup", *columns], rows, published=False)

@@ -2,7 +2,7 @@
 
 Each client asks for a permit again as soon as its job has ended, and the server is 1 ms away. The
 sorted set is the usual script for a semaphore on one server, which redis-py polls every 100 ms. It
-keeps no order, so its longest wait is a matter of luck. Commands include those in scripts.
+keeps no order, so its longest wait is a matter of luck.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ def work(name: str, url: str, load: Load, effort: Effort, ready: Ready) -> list[
 
 
 def measure(name: str, server: LocalMaster, url: str, load: Load, effort: Effort) -> list[float]:
-    """Return the share of permits in use, the longest wait, and a job's commands and CPU time."""
+    """Return the share of permits in use, the longest wait, and a job's CPU time and commands."""
     started: list[tuple[float, Counter[str]]] = []
     found = in_processes(
         PROCESSES,
@@ -136,7 +136,7 @@ def measure(name: str, server: LocalMaster, url: str, load: Load, effort: Effort
     held_s = sum(max(min(job.ended, last) - max(job.began, first), 0) for job in jobs)
     longest_s = max((min(job.began, last) - job.asked for job in jobs), default=0)
     share = held_s / seconds / load.permits
-    return [share, 1e3 * longest_s, used["commands"] / count, used["cpu_us"] / count]
+    return [share, 1e3 * longest_s, used["cpu_us"] / count, used["commands"] / count]
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -147,9 +147,11 @@ def run(effort: Effort) -> Iterator[Item]:
             label = f"{load.clients} clients, {load.permits} permits, {1e3 * load.job_s:g} ms"
             label += f", pauses of {1e3 * load.pause_s:g} ms" if load.pause_s else ""
             found = {name: measure(name, server, url, load, effort) for name in SEMAPHORES}
-            rows += [[label, name, *results] for name, results in found.items()]
+            rows += [["" if i else label, name, *found[name]] for i, name in enumerate(found)]
             share = found["redlock_fast"][0]
             figures.append(Figure(f"{label}: permits in use", share, at_least=load.least_share))
-    head = ["Permits in use", "Longest wait (ms)", "Commands per job", "Server CPU per job (µs)"]
-    yield Table(["Load", "Semaphore", *head], rows)
+    head = ["Permits in use", "Longest wait (ms)", "Server CPU per job (µs)", "Commands per job"]
+    head = ["Load", "Semaphore", *head]
+    yield Table(head, rows, published=False)
+    yield Table(head[:5], [row[:5] for row in rows])
     yield from figures

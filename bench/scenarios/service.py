@@ -32,11 +32,12 @@ from bench.harness.processes import FORK
 from bench.harness.section import Effort, Figure, Item, Table
 from bench.harness.servers import expect_no_keys
 from bench.harness.tls import hosted
+from bench.scenarios.hosted import README
 from redlock_fast.compat import redis_lock_asyncio
 
 ORDER = 7
 NONE, OURS, DROP_IN = "none", "redlock_fast", "drop-in for redis-py"
-REDIS_PY, POTTERY = "redis-py", "pottery"
+REDIS_PY, REDIS_ASYNCIO, POTTERY = "redis-py", "redis.asyncio", "pottery"
 TTL_S = TTL / 1000
 WAIT_MS = 5_000
 PATIENCE_S = 60
@@ -55,7 +56,7 @@ class Setup(NamedTuple):
 
 SETUPS = {
     "async handlers": Setup(
-        1, "async", (NONE, OURS, DROP_IN, Vcache.name, REDIS_PY), Vcache.name, 1.2
+        1, "async", (NONE, OURS, DROP_IN, Vcache.name, REDIS_ASYNCIO), Vcache.name, 1.2
     ),
     "sync handlers": Setup(1, "sync", (NONE, OURS, Vcache.name, REDIS_PY), Vcache.name, 0.9),
     "async handlers, three servers": Setup(3, "async", (OURS, POTTERY), POTTERY, 3),
@@ -160,9 +161,10 @@ def measure(setup: Setup, effort: Effort) -> Comparison:
 
     with hosted([1] * setup.servers) as (servers, urls), service(setup, urls, effort) as port:
         runs = {library: partial(load, route) for route, library in enumerate(setup.locks)}
-        found = interleave(runs, replace(effort, seconds=2 * effort.seconds))
+        found = interleave(runs, replace(effort.fine, seconds=2 * effort.seconds))
         expect_no_keys(servers, "web:")
-    return found
+    others = {library: library for library in setup.locks if library not in (NONE, OURS, DROP_IN)}
+    return replace(found, peers=others)
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -174,6 +176,8 @@ def run(effort: Effort) -> Iterator[Item]:
         for i, library in enumerate(setup.locks):
             p99_ms = found.median(library, "p99_us") / 1000
             rows.append(["" if i else label, library, found.values(library), p99_ms])
+        if label == "async handlers":
+            yield from found.headline(OURS, REDIS_ASYNCIO, README, "FastAPI, 32 connections")
         if setup.fastest in setup.locks:
             ratios = found.ratio(OURS, setup.fastest)
             yield Figure(f"{label}: rate / {setup.fastest}", ratios, at_least=setup.target)

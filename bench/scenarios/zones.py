@@ -2,12 +2,13 @@
 
 This is Redlock across zones, with round trips of 0.5, 1, 2, 3 and 5 ms. redlock_fast and pottery
 ask all servers at once, and wait for a majority. redlock-py asks one after the other. So does the
-minimal Redlock on valkey-glide.
+minimal Redlock that the benchmark builds on valkey-glide, which has no lock of its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from bench.harness import peers
 from bench.harness.clients import CompatRedlockPy, RedlockPy, WaitingBlock
@@ -21,13 +22,11 @@ README = "five, TLS, 0.5 to 5 ms away"
 
 def run(effort: Effort) -> Iterator[Item]:
     rows = [Row(client) for client in (WaitingBlock, CompatRedlockPy, *peers.SEVERAL_SERVERS)]
+    longer = replace(effort, seconds=2 * effort.seconds)
     with hosted(UNEQUAL_MS) as (servers, urls):
-        found = compare(servers, rows, effort.brief, floor=None, urls=urls, usual=RedlockPy.name)
+        found = compare(servers, rows, longer, floor=None, urls=urls)
     # The table has no latency percentiles, because each measurement takes too few locks for them.
     cells = [[name, found.values(name), found.median(name, "cpu_us")] for name in found.results]
     yield Table(["One thread", "Locks/s", "CPU (µs)"], cells)
-    yield from found.prolonged.headline(WaitingBlock.name, README, "one thread")
-    yield from found.prolonged.headline(
-        CompatRedlockPy.name, README, "one thread, redlock-py drop-in"
-    )
+    yield from found.headline(WaitingBlock.name, RedlockPy.name, README, "one thread")
     yield from peers.omitted(peers.SEVERAL_SERVERS)

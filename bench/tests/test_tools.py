@@ -34,7 +34,7 @@ from bench.harness.servers import info
 from bench.harness.tls import with_tls
 from bench.report import page, plots, readme
 from bench.report.results import ROOT, Section
-from bench.scenarios.fallback import with_fallback
+from bench.scenarios.hosted import with_fallback
 from bench.tests.test_comparison import ROUND_S
 from redlock_fast.testing import LocalMasters, find_server
 
@@ -63,12 +63,13 @@ def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_result
     tmp_path, monkeypatch, capsys
 ):
     broken = {"callers"}
+    machine_facts = {"Machine": "2 cores", "Python": "CPython 3", "Server": "Redis 7"}
 
     def run_section(name, effort, folder):
-        row = Headline("five" if name == "callers" else "one", name, [126], "x", [30], "y", [100])
+        row = Headline("one", name, [126], "x", [30], "y", [120])
         figure = Figure(f"figure of {name}", 1.26, at_least=2, published=True)
         items = [figure, row, Figure("a detail", 1)]
-        section = Section(name, items=items, error="x" * (name in broken))
+        section = Section(name, machine_facts, items, error="x" * (name in broken))
         section.save(folder)
         return section
 
@@ -89,12 +90,30 @@ def test_a_failed_benchmark_section_can_be_rerun_without_losing_the_other_result
     assert all(f"figure of {name}" in page.PAGE.read_text() for name in scenarios.published())
     assert not re.search("missed|a detail", page.PAGE.read_text())
     head, _, tail = readme.README.read_text().partition(readme.HEAD)
-    assert tail.startswith("| five | callers |")
-    assert tail.count("| 126 | 4.2× x | 1.26× y |\n") == len(scenarios.published())
-    summary = re.findall(r" 126 \| +30 \| +y \| +100 \|\n", page.PAGE.read_text())
-    assert len(summary) == len(scenarios.published())
+    table, sentence, rest = tail.split("\n\n", 2)
+    assert table.startswith("| one | hosted |")
+    assert table.count("| 130 | 4.2× x | about equal to y |") == len(scenarios.published())
+    assert sentence.startswith("Measured on 2 cores, with CPython 3 and Redis 7")
     assert before.startswith(head)
-    assert before.endswith(tail.partition("\n\n")[2])
+    assert before.endswith(rest)
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "cell"),
+    [
+        ([109], [100], "about equal to x"),
+        ([92], [100], "about equal to x"),
+        ([150, 150, 90, 150, 90], [100] * 5, "about equal to x"),
+        ([150, 150, 90, 150], [100] * 4, "1.5× x"),
+        ([83.1], [100], "0.83× x"),
+        ([199], [100], "2.0× x"),
+        ([996], [100], "10× x"),
+        ([12_345], [100], "120× x"),
+        ([1], [0], "no result for x"),
+    ],
+)
+def test_the_readme_gives_two_digits_and_calls_noise_about_equal(ours, theirs, cell):
+    assert readme.compared(ours, "x", theirs) == cell
 
 
 def test_the_comparison_reports_locks_per_second_and_the_change_from_a_saved_run(tmp_path):
@@ -133,7 +152,7 @@ def test_results_are_compared_with_the_fastest_installed_python_library(masters)
     rows += [row("in Node.js", 6, python=False), row("absent", 8, missing="not installed")]
     found = compare(masters, rows, EFFORTS["smoke"], floor=None, usual="slow")
     expected = Headline("one", "a thread", [12], "slow", [2], "fast", [4])
-    assert found.prolonged.headline("ours", "one", "a thread")[0] == expected
+    assert found.prolonged.headline("ours", "slow", "one", "a thread")[0] == expected
     assert "absent" not in found.results
 
 
@@ -154,7 +173,7 @@ def test_a_readme_row_gets_more_rounds_while_its_ratio_and_rates_disagree(
 
     runs, effort = {"ours": replay(ours), "peer": replay(theirs)}, Effort(0, 3)
     first = Comparison(interleave(runs, effort).results, {"peer": "peer"}, "peer")
-    row, figure = prolong(first, runs, ["ours"], effort).headline("ours", "", "")
+    row, figure = prolong(first, runs, ["ours"], effort).headline("ours", "peer", "", "")
     assert len(row.rates) == len(row.usual_rates) == rounds
     assert figure.meets(figure.value) == agrees
 
@@ -327,7 +346,7 @@ def test_a_rate_limited_load_acquires_the_planned_number_of_locks_within_its_rat
 
 def test_a_plot_has_its_longest_bar_first():
     rows = [plots.Bar("short", 1, "peer"), plots.Bar("long", 2, "ours")]
-    assert re.findall(r">(short|long)<", plots.bars("", rows)) == ["long", "short"]
+    assert re.findall(r">(\w+: \d)<", plots.bars("", rows)) == ["long: 2", "short: 1"]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """The README's speed table says what the benchmarks page says. `make bench` writes both."""
 
 import re
+from itertools import dropwhile, takewhile
 from pathlib import Path
 
 import pytest
@@ -10,26 +11,56 @@ README, PAGE = ROOT / "README.md", ROOT / "docs/reference/benchmarks.md"
 
 
 def rows(page, heading):
-    """Return the cells of the table under `heading`, without the header row."""
+    """Return the cells of all tables under `heading`, without the first header row."""
     section = page.read_text("utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     lines = re.findall(r"^\|(.*)\|$", section, re.MULTILINE)[2:]
     return [[cell.strip() for cell in line.split("|")] for line in lines]
 
 
-def number(cell):
-    """The number with which a cell begins."""
-    return float(re.match(r"[\d,.]+", cell)[0].replace(",", ""))
+def numbers(cell):
+    """The numbers in a cell, such as a median and the two ends of its range."""
+    return [float(each.replace(",", "")) for each in re.findall(r"\d[\d,.]*", cell)]
+
+
+def by_library(heading, load):
+    """The rates of one load, in a table that names each load in the first of its rows."""
+    first, *rest = dropwhile(lambda row: row[0] != load, rows(PAGE, heading))
+    cells = {row[1]: row[2] for row in (first, *takewhile(lambda row: not row[0], rest))}
+    return {name.removesuffix(" Lock"): cell for name, cell in cells.items()}
+
+
+def measured():
+    """For each row of the README in turn, the page's cell with each library's rate."""
+    for callers in ("one thread", "32 threads", "100 tasks"):
+        yield by_library("One server behind TLS, 1 ms away", callers)
+    yield by_library("A web service", "async handlers")
+    for heading in (
+        "Five servers behind TLS, 0.5 to 5 ms away",
+        "One thread, without network latency",
+    ):
+        last_table = {row[0]: row[1] for row in rows(PAGE, heading)}
+        yield last_table | {"redlock_fast": last_table["redlock_fast, with-block"]}
 
 
 def test_each_ratio_of_the_readme_is_the_quotient_of_two_rates_on_the_page():
-    shown, measured = rows(README, "Speed"), rows(PAGE, "Beside other libraries")
-    assert measured, "run make bench"
-    for ours, (servers, callers, rate, usual, peer, fastest) in zip(shown, measured, strict=True):
-        assert ours[:3] == [servers, callers, rate.split()[0]]
-        assert number(ours[3]) == pytest.approx(number(rate) / number(usual), rel=0.05)
-        assert number(ours[4]) == pytest.approx(number(rate) / number(fastest), rel=0.05)
-        assert ours[4].endswith(peer)
-    assert shown[0][0].startswith("five")
+    shown = rows(README, "Speed")
+    assert len(shown) <= 6
+    for (_, _, rate, *comparisons), cells in zip(shown, measured(), strict=True):
+        ours = numbers(cells["redlock_fast"])
+        assert numbers(rate) == [pytest.approx(ours[0], rel=0.05)]
+        for text in comparisons:
+            factor, library = re.fullmatch(r"(?:([\d.]+)×|about equal to) (.+)", text).groups()
+            theirs = numbers(cells[library.removesuffix(" Lock")])
+            if factor:
+                assert float(factor) == pytest.approx(ours[0] / theirs[0], rel=0.055)
+            else:
+                ranges_overlap = min(ours) <= max(theirs) and min(theirs) <= max(ours)
+                assert ranges_overlap or ours[0] == pytest.approx(theirs[0], rel=0.1)
+
+
+def test_the_readme_names_the_machine_of_the_page():
+    (machine,) = re.findall(r"^- Machine: (.+)", PAGE.read_text("utf-8"), re.MULTILINE)
+    assert f"Measured on {machine}," in README.read_text("utf-8")
 
 
 def test_the_published_run_had_every_library_that_the_readme_compares():
