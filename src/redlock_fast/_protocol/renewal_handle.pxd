@@ -19,21 +19,16 @@ cdef struct Lease:
     int n               # the number of masters
     Buf key_and_token   # both encoded in RESP; stored in this struct's allocation
     int64_t* until_ns   # the deadline that each master has confirmed; 0: none
-
-cdef extern from "compiler.h":
-    """
-    /* A release store, so that the thread that frees the lease sees all earlier writes. */
-    #define end_lease(lease) rl_store_release(&(lease)->over, 1)
-    """
-    void end_lease(Lease*) noexcept nogil
+    # The links of the native renewer's inbox. `link` is the pointer that points to this lease, or
+    # NULL if the lease is not in the inbox.
+    Lease* next
+    Lease** link
 
 cdef class RenewalHandle:
     cdef Lease* lease
-    cdef bint listed    # the lease is registered with the native renewer
 
     cpdef int postpone(self, int64_t due_ns, uint32_t asked) except -1
     cpdef int64_t until_ns(self, uint32_t counted) noexcept
-    cdef int enlist(self) except -1
 
 cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms) except NULL
 cdef tuple key_and_token(Lease* lease)

@@ -22,13 +22,10 @@ cdef class RenewalHandle:
         self.lease.row = row_of(kind)
 
     cpdef int postpone(self, int64_t due_ns, uint32_t asked) except -1:
-        """Renew the lock at `due_ns`, not before, on the masters whose bits are in `asked`."""
-        self.lease.asked = asked
-        self.lease.due_ns = due_ns
-        return 0 if self.listed else self.enlist()
+        """Renew the lock at `due_ns`, not before, on the masters whose bits are in `asked`.
 
-    cdef int enlist(self) except -1:
-        """Register the lease with the native renewer, and set `listed` on success."""
+        Atomic sections call this, so it must neither release the GIL nor run Python code.
+        """
         raise NotImplementedError
 
     cpdef int64_t until_ns(self, uint32_t counted) noexcept:
@@ -50,10 +47,7 @@ cdef class RenewalHandle:
     @property
     def in_flight(self):
         """May a renewal that no quorum has confirmed still be carried out?"""
-        cdef int i, have = 0
-        for i in range(self.lease.n):
-            have += self.lease.until_ns[i] >= self.lease.last_ns
-        return self.lease.refs > 1 and have <= self.lease.n // 2
+        raise NotImplementedError
 
 
 cdef Lease* new_lease(int n, bytes key, bytes token, int64_t ttl_ms) except NULL:

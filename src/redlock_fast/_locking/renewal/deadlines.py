@@ -77,8 +77,8 @@ class Deadlines:
         expiry = hold.expiry
         if now < hold.deadline_ns or expiry is None:
             return
-        if expiry.handle is not None:
-            expiry.handle.postpone(now, hold.voters())
+        if (handle := expiry.handle) is not None:
+            handle.postpone(now, hold.voters())
         until = self._renewed_until_ns(hold, expiry)
         # Renew a drop-in's lapsed lock only with one master. With several, a master may have got
         # the key late, after a rival held the lock in between.
@@ -101,11 +101,11 @@ class Deadlines:
 
     def _renewed_until_ns(self, hold: Hold, expiry: Expiry) -> int:
         """The deadline that the replies to the native renewer prove; 0 if they prove none."""
-        if expiry.handle is None:
+        if (handle := expiry.handle) is None:
             return 0
         in_doubt = self._in_doubt(hold, FOREVER)
         witnesses = hold.witnesses(hold.deadline_ns, in_doubt) & ~self._may_shorten(hold, expiry)
-        return min(expiry.handle.until_ns(witnesses), expiry.latest_ns())
+        return min(handle.until_ns(witnesses), expiry.latest_ns())
 
     def _may_shorten(self, hold: Hold, expiry: Expiry) -> int:
         """The masters that may still run a lost extension of this lock with a shorter ttl."""
@@ -210,11 +210,15 @@ class Deadlines:
         expiry = self.expiry_of(hold)
         # Atomic: a shorter ttl and the lower deadline take effect together.
         least_ns = now + ns_of(ttl_ms) if manual else 0
+        deadline_ns = hold.deadline_ns
         # A renewal that overtakes a manual extension must not change the ttl or limit (rule 7).
         if manual or len(expiry.turns or ()) < 2:
             self._set_terms(hold, expiry, ttl_ms, max(expiry.next_limit_ns, least_ns), now)
         expiry.sent = expiry.unanswered = True
-        return expiry.command_ms(now)
+        command_ms = expiry.command_ms(now)
+        if expiry.tracked and hold.deadline_ns < deadline_ns:
+            self.driver.call_at(self.schedule.add(hold, expiry, now))
+        return command_ms
 
     def extended(self, hold: Hold, round: Round, item: int, now: int) -> int:
         """Apply an extension that a quorum confirmed in time. Returns the masters without a key."""
@@ -242,8 +246,6 @@ class Deadlines:
             hold.deadline_ns = expiry.bound_ns(now)
             for wait in hold.end_waits or ():
                 wait.notify()
-            if expiry.tracked:
-                self.driver.call_at(self.schedule.add(hold, expiry, now))
         if expiry.renewed and expiry.handle is None and now < hold.deadline_ns:
             expiry.had_handle = True
             expiry.handle = self.driver.renewal_handle(
@@ -257,6 +259,6 @@ class Deadlines:
 
     def _postpone(self, hold: Hold, expiry: Expiry, now: int) -> None:
         """Schedule the native renewer for when half of the lock's remaining time has passed."""
-        if expiry.handle is not None:
+        if (handle := expiry.handle) is not None:
             due_ns = now + (hold.deadline_ns - now) // NATIVE_RENEW_SHARE
-            expiry.handle.postpone(due_ns, hold.voters())
+            handle.postpone(due_ns, hold.voters())

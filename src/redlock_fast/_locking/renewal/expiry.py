@@ -158,8 +158,10 @@ class Expiry:
     def drop_handle(self) -> None:
         """Stop native renewal of this lock. Extensions that were already sent may still run."""
         handle, self.handle = self.handle, None
-        if handle is not None and handle.in_flight:
-            self.unanswered = True
+        if handle is not None:
+            handle.postpone(FOREVER, 0)  # so that no renewal begins after the check
+            if handle.in_flight:
+                self.unanswered = True
 
 
 def new_expiry(ttl_ms: int, drift_factor: float) -> Expiry:

@@ -7,22 +7,12 @@
 #ifdef _MSC_VER
 #include <intrin.h>
 
-static inline void rl_store_release(int *to, int value)
-{
-    _InterlockedExchange((volatile long *)to, value);
-}
-
 static inline int rl_bit_length(uint64_t x)
 {
     unsigned long top;
     return _BitScanReverse64(&top, x) ? (int)top + 1 : 0;
 }
 #else
-static inline void rl_store_release(int *to, int value)
-{
-    __atomic_store_n(to, value, __ATOMIC_RELEASE);
-}
-
 static inline int rl_bit_length(uint64_t x) { return x ? 64 - __builtin_clzll(x) : 0; }
 #endif
 
