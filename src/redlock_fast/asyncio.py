@@ -279,16 +279,17 @@ class _Redlock(BaseClient):
         if not own._is_open():
             return False
         waits = self._confirm if confirm is None else confirm
-        future = self._driver.start_release(own._session, own._hold, waits)
+        driver = self._driver
+        future = driver.start_release(own._session, own._hold, waits)
         if future is not None:
             replied = None
             try:
                 await future
                 replied = future
                 if own._hold.release_round is not None and own._hold.release_round.may_retry:
-                    await self._driver.await_delete(own._session, own._hold)
+                    await driver.await_delete(own._session, own._hold)
             finally:
-                self._driver.finish_release(own._session, own._hold, replied)
+                driver.finish_release(own._session, own._hold, replied)
         return not own._hold.reason
 
     def _acquire(self, request: Request, name: str | bytes, key: bytes) -> Awaitable[Hold | None]:

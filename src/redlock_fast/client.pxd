@@ -10,6 +10,8 @@ cdef class Lock(BaseLock):
 cdef class _Redlock(BaseClient):
     cdef readonly ThreadDriver _driver
 
+    cdef _drive(self, object plan)
+
 cdef class ThreadContext(BaseContext):
     cdef _enter(self, bint skips)
 

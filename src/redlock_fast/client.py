@@ -23,6 +23,7 @@ from redlock_fast._drivers.threads import ThreadDriver
 from redlock_fast._locking.enrollment import enroll, need_enrolling, standing
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.holder import Holder
+from redlock_fast._locking.plan import Plan
 from redlock_fast._locking.transfer import detach
 from redlock_fast._platform.pool import in_thread
 from redlock_fast._protocol.engine import Engine
@@ -30,6 +31,7 @@ from redlock_fast.errors import ClosedError
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 
 
 class Lock(BaseLock):
@@ -124,6 +126,10 @@ class _Redlock(BaseClient):
     def _keep_driver(self, driver: ThreadDriver) -> None:
         self._driver, self._lock_type, self._group_type = driver, Lock, LockGroup
 
+    def _drive(self, plan: Plan[T]) -> T:
+        driver = self._driver  # a reference, because reopening the client replaces its driver
+        return driver.drive(plan)
+
     def _release_late(self, locks: list[BaseLock]) -> None:
         """Release the locks of a block that has outlasted `close`, on connections of their own."""
         session, plan = self._plan_late_release(locks)
@@ -192,7 +198,7 @@ class _Redlock(BaseClient):
             RuntimeError: called by a signal handler in the middle of an extension of this lock.
         """
         steps = self._plan_extend(lock, ttl)
-        return steps is not None and self._driver.drive(steps)
+        return steps is not None and self._drive(steps)
 
     def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
         """Release a lock on every master.
@@ -213,7 +219,8 @@ class _Redlock(BaseClient):
         own = self._own(lock)
         own._check_outermost()
         waits = self._confirm if confirm is None else confirm
-        return own._is_open() and self._driver.release(own._session, own._hold, waits)
+        driver = self._driver
+        return own._is_open() and driver.release(own._session, own._hold, waits)
 
     def lock(
         self,
@@ -406,7 +413,7 @@ class _Redlock(BaseClient):
         """
         batch: list[BaseLock] = several("locks", locks)
         steps = self._plan_extend_many(batch, ttl)
-        return [False] * len(batch) if steps is None else self._driver.drive(steps)
+        return [False] * len(batch) if steps is None else self._drive(steps)
 
     def release_many(self, locks: Iterable[Lock], *, confirm: bool | None = None) -> list[bool]:
         """Release many locks, pipelined. Per lock, in order, the result is that of `release`.
@@ -417,7 +424,7 @@ class _Redlock(BaseClient):
         """
         batch: list[BaseLock] = several("locks", locks)
         steps = self._plan_release(batch, confirm)
-        return [False] * len(batch) if steps is None else self._driver.drive(steps)
+        return [False] * len(batch) if steps is None else self._drive(steps)
 
     # -- queries and transfers by token -----------------------------------------------------------
 
@@ -428,7 +435,7 @@ class _Redlock(BaseClient):
             NoQuorum: no quorum of replies.
         """
         steps = self._plan_locked(resource)
-        return self._driver.drive(steps)
+        return self._drive(steps)
 
     def holder(self, resource: str | bytes) -> Holder | None:
         """Return who holds a lock, since when and for how much longer; None if it is free.
@@ -437,7 +444,7 @@ class _Redlock(BaseClient):
             NoQuorum: no quorum of replies.
         """
         steps = self._plan_holder(resource)
-        return self._driver.drive(steps)
+        return self._drive(steps)
 
     def owned(self, lock: Lock) -> bool:
         """Ask whether a quorum of masters still has this lock's token. `Lock.held` needs no I/O.
@@ -447,7 +454,7 @@ class _Redlock(BaseClient):
             ValueError: the lock is another client's.
         """
         steps = self._plan_owned(lock)
-        return steps is not None and self._driver.drive(steps)
+        return steps is not None and self._drive(steps)
 
     def adopt(
         self,
@@ -470,7 +477,7 @@ class _Redlock(BaseClient):
             TypeError, ValueError: an argument is invalid.
         """
         steps = self._plan_adopt(resource, token, ttl, fence)
-        lock: Lock | None = self._lock_of(self._driver.drive(steps))
+        lock: Lock | None = self._lock_of(self._drive(steps))
         return lock
 
     def release_token(self, resource: str | bytes, token: str | bytes) -> bool:
@@ -484,7 +491,7 @@ class _Redlock(BaseClient):
             TypeError, ValueError: an argument is invalid.
         """
         steps = self._plan_release_token(resource, token)
-        return self._driver.drive(steps)
+        return self._drive(steps)
 
     # -- the client ------------------------------------------------------------------------------
 
@@ -584,7 +591,8 @@ class ThreadContext(BaseContext):
         try:
             client = _redlock(self._client)
             session = client._current()
-            hold = client._driver.acquire(session, self._request, name, self._key)
+            driver = client._driver
+            hold = driver.acquire(session, self._request, name, self._key)
             if skips and (hold is None or hold.state is not HELD):
                 self._skip()
                 return None

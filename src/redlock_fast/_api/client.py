@@ -152,15 +152,15 @@ class BaseClient(ClientLifecycle):
     # -- results
 
     def _wrap(self, hold: Hold) -> BaseLock:
-        kind = self._lock_type
+        kind, session = self._lock_type, self._session
         try:
             lock = kind.__new__(kind)
         except BaseException:  # out of memory: do not leave the key without a holder
-            self._session.abandon(hold)
-            self._session.driver.catch_up()
+            session.abandon(hold)
+            session.driver.catch_up()
             raise
         lock._client = self
-        lock._session = self._session
+        lock._session = session
         lock._hold = hold
         return lock
 
@@ -203,7 +203,7 @@ class BaseClient(ClientLifecycle):
         own = self._own(lock)
         own._check_held()
         limit = max_hold_ns(max_hold, own.ttl)
-        self._session.driver.enter()
+        own._session.driver.enter()
         if on_lost is not None:
             own._on_lost = on_lost
         own._track_expiry(True, limit)
@@ -217,8 +217,8 @@ class BaseClient(ClientLifecycle):
         own = self._own(lock)
         if own._is_open():
             own._on_lost = None
-            self._session.deadlines.refresh(own._hold)
-            self._session.deadlines.untrack_expiry(own._hold)
+            own._session.deadlines.refresh(own._hold)
+            own._session.deadlines.untrack_expiry(own._hold)
 
     def stats(self) -> dict[str, Any]:
         """Counters since the client was made, and the state of each master. No I/O.

@@ -55,7 +55,8 @@ class Block(BaseContext):
 
     def caller(self, in_task: bool) -> object:
         """Return the current task if `in_task`, else the current thread or greenlet."""
-        return self._client._session.driver.caller() if in_task else current_owner()
+        session = self._client._session
+        return session.driver.caller() if in_task else current_owner()
 
     def begin(self, in_task: bool) -> str | bytes:
         """Mark the block as entered, and return the lock's name. The caller must call `end`."""

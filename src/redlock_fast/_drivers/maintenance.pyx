@@ -68,6 +68,7 @@ cdef class MaintenanceThread:
 
     cpdef start(self):
         """Start the thread, unless it is running or may not start now."""
+        cdef Daemon daemon = self.daemon
         self.ending = False
         # A thread that is started during interpreter shutdown never runs.
         if self.running or self.halting or sys.is_finalizing() or not may_start(self):
@@ -75,7 +76,7 @@ cdef class MaintenanceThread:
         self.running = True
         count_starting(1)
         try:
-            self.daemon.start(self._run, True, self._undo_start)
+            daemon.start(self._run, True, self._undo_start)
         except RuntimeError as exc:     # the system cannot start another thread
             log.warning("no background thread, so locks are not renewed, and deletions wait "
                         "for the next call: %s", exc)
@@ -114,10 +115,11 @@ cdef class MaintenanceThread:
 
     cpdef join(self, object is_stuck=None):
         """Stop the thread until it is next needed, and wait until the OS thread has exited."""
+        cdef Daemon daemon = self.daemon
         if self.running:
             self.ending = True
             self._post_wakeup()
-            self.daemon.join(is_stuck)
+            daemon.join(is_stuck)
 
     def forget(self):
         """Reset the state in a forked child, where the thread does not exist."""

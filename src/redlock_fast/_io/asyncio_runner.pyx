@@ -151,19 +151,21 @@ cdef class AsyncioRunner:
 
     cdef int submit(self, RoundFuture future) except -1:
         """Start a future's round, or queue it."""
+        cdef RoundQueue queue = self.queue
         try:
             self._watch()
         except OSError as exc:      # no descriptor is left for the poller
             self.engine.fail_unsent(future.round, exc.strerror, clock_ns())
             future.stage = ENDED
             return 0
-        if not self.queue.defer(future):
+        if not queue.defer(future):
             return self._start(future)
         future.stage = QUEUED
         future.round.note_request(clock_ns())
         return 0
 
     cdef int _start(self, RoundFuture future) except -1:
+        cdef RoundQueue queue
         cdef int64_t now = clock_ns()
         cdef bint at_once = now >= self.reactor.gather_until_ns
         # If a send is scheduled, an earlier round of this loop iteration has checked `needs_run`.
@@ -171,7 +173,8 @@ cdef class AsyncioRunner:
             self._run_in_task()
         future.stage = RUNNING
         future.round.waiter = <void*> future
-        self.queue.add(future)
+        queue = self.queue
+        queue.add(future)
         self._lock()
         self.send_scheduled |= at_once
         try:
@@ -186,10 +189,11 @@ cdef class AsyncioRunner:
     cdef int _admit(self) except -1:
         """Start the queued rounds for which there is room now, and those that have timed out."""
         cdef RoundFuture future
-        while (future := self.queue.next_admitted()) is not None:
+        cdef RoundQueue queue = self.queue
+        while (future := queue.next_admitted()) is not None:
             self._start_queued(future)
-        if len(self.queue.running) >= MAX_RUNNING:
-            for future in self.queue.take_timed_out(self.engine, clock_ns()):
+        if len(queue.running) >= MAX_RUNNING:
+            for future in queue.take_timed_out(self.engine, clock_ns()):
                 self._start_queued(future)
         return 0
 
@@ -291,12 +295,13 @@ cdef class AsyncioRunner:
         cdef list ended = []
         cdef Round round
         self._lock()
+        cdef RoundQueue queue = self.queue
         try:
             while len(ended) < MAX_RESUMED and (round := self.engine.next_ended()) is not None:
                 if round.waiter != NULL:
                     future = <RoundFuture> round.waiter
-                    self.queue.remove(future)
-                    self.queue.note(round)
+                    queue.remove(future)
+                    queue.note(round)
                     future.stage = ENDED
                     ended.append(future)
                 else:
@@ -415,8 +420,9 @@ cdef class AsyncioRunner:
     def shutdown(self):
         """Refuse new rounds, and end the waiting ones with `ClosedError`."""
         cdef RoundFuture future
+        cdef RoundQueue queue = self.queue
         self.closed = True
-        for future in self.queue.drain():
+        for future in queue.drain():
             if future.stage < ENDED:
                 self.withdraw(future)
                 future.stage = ENDED

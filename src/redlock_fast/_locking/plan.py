@@ -123,8 +123,9 @@ class Driver:
 
     def wake_maintenance(self, due_ns: int) -> None:
         """Wake a running `maintain` plan if it would otherwise sleep past `due_ns`."""
-        if self.maintenance_wait is not None and due_ns < self.maintenance_wait.until_ns:
-            self.maintenance_wait.notify()
+        wait = self.maintenance_wait
+        if wait is not None and due_ns < wait.until_ns:
+            wait.notify()
 
     def is_stopping(self) -> bool:
         """Return whether `maintain` should finish the work that is already due, and then stop."""
