@@ -315,9 +315,19 @@ def test_no_python_code_runs_inside_a_section(client, name):
     check(client, SECTIONS[name])
 
 
+def test_a_batch_has_ended_all_its_locks_before_it_notifies_a_waiter(client):
+    """Otherwise another thread could hand a lock over, with a token that the batch then deletes."""
+    first, second = (client.acquire(name, HOUR) for name in ("first", "second"))
+    released, wait = [], Wait(FOREVER)
+    wait.wake = lambda: released.append(second.release())
+    first._hold.notify_on_end(wait)
+    assert client.release_many([first, second]) == [True, True]
+    assert released == [False]
+
+
 def test_the_checker_detects_a_python_frame_inside_an_atomic_section(client):
     def prepare(case):
-        section = case.release()
+        section = case.begin_extension()
         wait = Wait(FOREVER)
         wait.wake = lambda: None  # adds a Python frame; the real `wake` callbacks are compiled
         case.hold.notify_on_end(wait)

@@ -168,6 +168,8 @@ def release_many(
             return (yield from release_many(session, holds, confirm))
     for item, hold in enumerate(held):
         session.releasing(hold, round, item, now)
+    for hold in held:
+        session.announce_end(hold)
     confirmed = False
     results: list[bool] = []
     rest = iter(holds)

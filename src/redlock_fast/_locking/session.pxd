@@ -85,6 +85,8 @@ cdef class Session:
     cpdef detached(self, Hold hold, str reason)
     cpdef dropped(self, Hold hold)
     cdef _end(self, Hold hold, object state)
+    cdef _mark_ended(self, Hold hold, object state)
+    cpdef announce_end(self, Hold hold)
     cdef _report(self, Hold hold, object reference)
     cpdef int64_t due_ns(self) except? -1
     cpdef mark_closed(self)
