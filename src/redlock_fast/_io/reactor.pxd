@@ -28,7 +28,7 @@ cdef struct NativeTls:
     unsigned long code  # OpenSSL's error code for `failure`
 
 # Guarded by the mutex, except that `sending` and `sent` belong to the thread that sends, and
-# `parsing` to the owner of the client's lock.
+# what `collect` has set to the owner of the client's lock.
 cdef struct Socket:
     int fd
     uint64_t name       # identifies the socket in poller events; never reused
@@ -39,7 +39,6 @@ cdef struct Socket:
     bint uses_fallback  # uses the TLS fallback, so the buffers hold encrypted records
     bint blocked        # the kernel's send buffer is full
     bint event          # the next reactor run must examine this socket, even without input
-    bint collected      # the current reactor run must examine this socket
     bint in_use         # a thread is sending on this socket without the mutex
     bint closed         # removed during a send, so the sending thread must free the socket
     int error           # the code of a failed system call, or END_OF_FILE
@@ -47,10 +46,14 @@ cdef struct Socket:
     Buf sending
     size_t sent         # bytes of `sending` that were sent
     Buf received        # input that `collect` has not yet moved to `parsing`
-    Buf parsing
     LineCount lines
     int64_t read_ns     # the time of the last read
     NativeTls tls
+    # `collect` sets these for the current reactor run. Other threads go on reading meanwhile.
+    bint collected      # the run must examine this socket
+    Buf parsing
+    int64_t parsing_ns  # when `parsing` was read
+    bint failed         # `error` is set, and no earlier input is left in `received`
 
 cdef class SocketSet:
     cdef Mutex mutex

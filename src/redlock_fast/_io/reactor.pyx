@@ -108,7 +108,7 @@ cdef class Reactor:
                 while i < sockets.end:      # a fork in a signal handler sets `end` to 0
                     s = sockets.at[i]
                     i += 1
-                    failed |= s != NULL and s.error != 0
+                    failed |= s != NULL and s.failed
                     if s != NULL and s.collected:
                         self._feed(s, now)
             except BaseException as exc:
@@ -118,7 +118,7 @@ cdef class Reactor:
         if failed:
             for i in range(sockets.end):
                 s = sockets.at[i]
-                if s != NULL and s.error and (<Connection> s.connection).state != ENDED:
+                if s != NULL and s.failed and (<Connection> s.connection).state != ENDED:
                     outcome, cause = _describe_error(sockets, s)
                     self.engine.broke(<Connection> s.connection, outcome, cause, now)
         return raised
@@ -139,7 +139,7 @@ cdef class Reactor:
         elif s.parsing.n:
             if connection.stream is not None:
                 return self._feed_records(s)
-            self.engine.feed(connection, s.parsing.p, s.parsing.n, s.read_ns)
+            self.engine.feed(connection, s.parsing.p, s.parsing.n, s.parsing_ns)
         return 0
 
     cdef int _feed_records(self, Socket* s) except -1:
@@ -148,7 +148,7 @@ cdef class Reactor:
         cdef TlsStream stream = connection.stream
         self._set_in_ssl(True)
         try:
-            self.engine.feed(connection, s.parsing.p, s.parsing.n, s.read_ns)
+            self.engine.feed(connection, s.parsing.p, s.parsing.n, s.parsing_ns)
             if s.uses_fallback or not stream.open or stream.trouble or connection.state == ENDED:
                 return 0
             if stream.session == NULL:

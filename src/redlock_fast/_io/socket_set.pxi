@@ -416,6 +416,8 @@ cdef class SocketSet:
             if s.collected:
                 found = True
                 s.parsing, s.received = s.received, s.parsing
+                s.parsing_ns = s.read_ns
+                s.failed = s.error != 0
                 s.received.n = 0
                 s.event = False
         mutex_unlock(&self.mutex)
