@@ -132,6 +132,9 @@ class Case:
 
     def _held(self, watched=True):
         assert self.session.judge(self.hold, self.now, 0)
+        lost = Wait(FOREVER)
+        lost.wake = lambda: None  # Python code, as for a task in `wait_lost`
+        self.hold.notify_on_end(lost)
         if watched:
             self.session.deadlines.track_expiry(self.hold, self.holder, True, FOREVER)
         return self.hold
@@ -327,11 +330,8 @@ def test_a_batch_has_ended_all_its_locks_before_it_notifies_a_waiter(client):
 
 def test_the_checker_detects_a_python_frame_inside_an_atomic_section(client):
     def prepare(case):
-        section = case.begin_extension()
-        wait = Wait(FOREVER)
-        wait.wake = lambda: None  # adds a Python frame; the real `wake` callbacks are compiled
-        case.hold.notify_on_end(wait)
-        return section
+        unwatch, release = case.unwatch(), partial(case.session.release, case.hold)
+        return lambda: (unwatch(), (lambda: None)(), release())
 
     with pytest.raises(AssertionError, match="in the middle of a change"):
         check(client, prepare)

@@ -58,6 +58,7 @@ cdef class Deadlines:
     @cython.locals(missing=uint32_t, until=int64_t)
     cpdef int64_t extended(self, Hold hold, Round round, int item, int64_t now) except -1
     cdef _set_terms(self, Hold hold, Expiry expiry, int64_t ttl_ms, int64_t limit_ns, int64_t now)
+    cdef _announce_deadline(self, Hold hold, Expiry expiry, int64_t now)
 
     @cython.locals(due_ns=int64_t)
     cdef _postpone(self, Hold hold, Expiry expiry, int64_t now)

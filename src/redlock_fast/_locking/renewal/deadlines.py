@@ -170,7 +170,7 @@ class Deadlines:
             if expiry.turns:  # do not raise the limit while an extension may still be unsent
                 limit = min(limit, expiry.limit_ns)
             self._set_terms(hold, expiry, expiry.ttl_ms, limit, now)
-        self.driver.call_at(self.schedule.add(hold, expiry, now))
+        self._announce_deadline(hold, expiry, now)
 
     def untrack_expiry(self, hold: Hold) -> None:
         """Stop renewing a lock, and do not report its expiry."""
@@ -216,8 +216,8 @@ class Deadlines:
             self._set_terms(hold, expiry, ttl_ms, max(expiry.next_limit_ns, least_ns), now)
         expiry.sent = expiry.unanswered = True
         command_ms = expiry.command_ms(now)
-        if expiry.tracked and hold.deadline_ns < deadline_ns:
-            self.driver.call_at(self.schedule.add(hold, expiry, now))
+        if hold.deadline_ns < deadline_ns:
+            self._announce_deadline(hold, expiry, now)
         return command_ms
 
     def extended(self, hold: Hold, round: Round, item: int, now: int) -> int:
@@ -244,8 +244,6 @@ class Deadlines:
         expiry.set_terms(ttl_ms, limit_ns, self.settings.drift_factor)
         if expiry.bound_ns(now) < hold.deadline_ns:
             hold.deadline_ns = expiry.bound_ns(now)
-            for wait in hold.end_waits or ():
-                wait.notify()
         if expiry.renewed and expiry.handle is None and now < hold.deadline_ns:
             expiry.had_handle = True
             expiry.handle = self.driver.renewal_handle(
@@ -256,6 +254,13 @@ class Deadlines:
             elif self.settings.contract.servers_decide and expiry.handle is not None:
                 expiry.handle.renew_with(RENEW)
             self._postpone(hold, expiry, now)
+
+    def _announce_deadline(self, hold: Hold, expiry: Expiry, now: int) -> None:
+        """Tell the schedule and `wait_lost` of an earlier deadline. Other threads may run."""
+        if expiry.tracked:
+            self.driver.call_at(self.schedule.add(hold, expiry, now))
+        for wait in hold.end_waits or ():
+            wait.notify()
 
     def _postpone(self, hold: Hold, expiry: Expiry, now: int) -> None:
         """Schedule the native renewer for when half of the lock's remaining time has passed."""
