@@ -28,7 +28,7 @@ cdef class NativeRenewer:
     cdef Mutex mutex
     cdef public bint running    # the thread will check the inbox at least once more
     cdef bint ending            # asks the thread to exit
-    cdef bint added             # a lease has been added since the thread's last pass
+    cdef bint added             # a lease has been added since the thread's last long sleep began
     cdef int64_t wake_ns        # when the thread will next wake up
     cdef Lease* inbox           # the oldest lease that is not in the heap yet
     cdef Lease** inbox_end      # the pointer to set to the next new lease
