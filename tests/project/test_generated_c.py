@@ -17,12 +17,25 @@ from support.call_graph import CallGraph
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# Replaceable fields that may be receivers, each with the reason why that is safe.
+# The functions in which a replaceable field may be a receiver.
 EXCEPTIONS = {
-    "BaseContext._client": "set once, by `_set_up`, right after `__new__`",
-    "Connection.dial": "used and replaced only under the client's lock",
-    "Node.connection": "used and replaced only under the client's lock",
-    "Node.spare": "used and replaced only under the client's lock",
+    # It is set once, by `_set_up`, right after `__new__`.
+    "BaseContext._client": {
+        "BaseContext._entered",
+        "Block.begin",
+        "Group.entered",
+        "Reentrant.reenter",
+    },
+    # These functions hold the client's lock, and so does all code that replaces the fields.
+    "Connection.dial": {"Connection.next_address"},
+    "Node.connection": {
+        "Cluster._drain",
+        "Cluster._must_wait",
+        "Cluster.submit",
+        "LoginRefresher._apply",
+        "Topology.check_identity",
+    },
+    "Node.spare": {"Node.check_spare"},
 }
 
 RELEASES_GIL = r"PyEval_SaveThread\("
@@ -99,9 +112,10 @@ def graph():
 
 def test_no_call_borrows_a_receiver_that_other_code_can_free(graph):
     found = list(borrowed_receivers(graph))
-    faults = sorted(text for field, _, text in found if field not in EXCEPTIONS)
+    faults = sorted(text for field, name, text in found if name not in EXCEPTIONS.get(field, ()))
     assert not faults, "load each receiver into a local variable:\n" + "\n".join(faults)
-    assert {field for field, _, _ in found} == EXCEPTIONS.keys(), "an exception is unused"
+    allowed = {(field, name) for field, names in EXCEPTIONS.items() for name in names}
+    assert not allowed - {each[:2] for each in found}, "an exception is unused"
 
 
 def test_no_atomic_section_can_release_the_gil(graph):
