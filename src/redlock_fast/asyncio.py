@@ -131,13 +131,13 @@ class Lock(BaseLock):
             if self._is_open():
                 self._driver().send_release(self._session, self._hold)
             if task is not None and task is asyncio.current_task(task.get_loop()):
-                self._leave(exc)  # the owning task is closing its generator, so report a loss
+                self._check_at_exit(exc)  # the owning task is closing its generator: report a loss
             return
         try:
             await _redlock(self._client).release(self)
         except ClosedError:
             await _redlock(self._client)._release_late([self])
-        self._leave(exc)
+        self._check_at_exit(exc)
 
     async def detach(self) -> str:
         """Stop renewing the lock, and return its token; see `redlock_fast.Lock.detach`."""
@@ -539,7 +539,7 @@ class _Redlock(BaseClient):
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        if self._leave():
+        if self._count_exit():
             await self.aclose()
 
     def __del__(self) -> None:

@@ -108,7 +108,7 @@ class Lock(BaseLock):
             _redlock(self._client).release(self)
         except ClosedError:
             _redlock(self._client)._release_late([self])
-        self._leave(exc)
+        self._check_at_exit(exc)
 
     def _report_lost(self, reason: str) -> None:
         for on_lost in self._take_callbacks():
@@ -539,7 +539,7 @@ class _Redlock(BaseClient):
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        if self._leave():
+        if self._count_exit():
             self.close()
 
 

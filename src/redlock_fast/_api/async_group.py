@@ -64,4 +64,4 @@ class AsyncLockGroup(BaseGroup[L]):
             await self.release()
         except ClosedError:
             await self._client._release_late(self._locks)
-        self._leave(exc)
+        self._check_at_exit(exc)

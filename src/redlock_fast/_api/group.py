@@ -69,12 +69,12 @@ class BaseGroup(Generic[L]):
         on_lost, self._on_lost = self._on_lost, None
         return None if on_lost is None else on_lost(self, reason)
 
-    def _leave(self, exc: BaseException | None) -> None:
+    def _check_at_exit(self, exc: BaseException | None) -> None:
         """If any lock was lost, raise `LockLost`, or add a note to the body's exception `exc`."""
         loss = None
         for lock in self._locks:
             try:
-                lock._leave(loss if exc is None else exc)
+                lock._check_at_exit(loss if exc is None else exc)
             except LockLost as error:
                 loss = error
             if not lock.lost:
@@ -109,7 +109,7 @@ class ThreadGroup(BaseGroup[L]):
             self.release()
         except ClosedError:
             self._client._release_late(self._locks)
-        self._leave(exc)
+        self._check_at_exit(exc)
 
 
 def _on_lost_call(lock: BaseLock, callback: OnLost | None) -> None:

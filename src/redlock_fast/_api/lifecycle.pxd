@@ -31,4 +31,4 @@ cdef class ClientLifecycle:
 
     @cython.locals(session=Session)
     cdef _enter(self)
-    cdef bint _leave(self) except -1
+    cdef bint _count_exit(self) except -1

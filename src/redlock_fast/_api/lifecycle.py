@@ -170,7 +170,7 @@ class ClientLifecycle:
             session = self._current()
         self._entries += 1
 
-    def _leave(self) -> bool:
+    def _count_exit(self) -> bool:
         """Exit a `with client:` block. Return True if it was the last, so the client must close."""
         self._entries = max(self._entries - 1, 0)
         return not self._entries

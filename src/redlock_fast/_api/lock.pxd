@@ -23,4 +23,4 @@ cdef class BaseLock(Droppable):
     cdef int _check_outermost(self) except -1
     cpdef _track_new(self, bint renew, int64_t max_hold_ns)
     cpdef _track_expiry(self, bint renew, int64_t max_hold_ns)
-    cpdef _leave(self, object exc)
+    cpdef _check_at_exit(self, object exc)

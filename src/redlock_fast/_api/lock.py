@@ -216,7 +216,7 @@ class BaseLock(Droppable):
         if self._hold.process == generation():
             self._check_held()
 
-    def _leave(self, exc: BaseException | None) -> None:
+    def _check_at_exit(self, exc: BaseException | None) -> None:
         """If the lock was lost, raise `LockLost`, or add a note to the body's exception `exc`."""
         hold = self._hold
         if hold.state is RELEASED or hold.process != generation():

@@ -32,7 +32,7 @@ cdef class Quarantine:
     cdef int note_error(self, int i, Replies replies, int64_t now) except -1
     cdef int note_vote(self, int i, bint has_counter, int64_t now) except -1
     cdef int _enter(self, int i, int64_t left_ms, int64_t now) except -1
-    cdef void _leave(self, int i) noexcept
+    cdef void _lift(self, int i) noexcept
 
 cdef class Shared:
     cdef Replies replies

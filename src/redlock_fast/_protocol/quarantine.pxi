@@ -28,14 +28,14 @@ cdef class Quarantine:
     cdef int note_handshake(self, int i, Handshake handshake, int64_t now) except -1:
         """Update master `i`'s quarantine and fence counter state from a new handshake."""
         self.uncounted_ns[i] = now if handshake.uncounted else 0
-        self._leave(i)
+        self._lift(i)
         return self._enter(i, handshake.quarantine_ms, now) if handshake.quarantine_ms else 0
 
     cdef int note_error(self, int i, Replies replies, int64_t now) except -1:
         """Update master `i`'s state after a QUARANTINED or UNCOUNTED error reply."""
         if replies.kind == "UNCOUNTED":
             self.uncounted_ns[i] = self.uncounted_ns[i] or now
-            self._leave(i)
+            self._lift(i)
         elif replies.kind == "QUARANTINED" and replies.integer:
             self._enter(i, replies.integer, now)
         return 0
@@ -49,7 +49,7 @@ cdef class Quarantine:
             self.uncounted_ns[i] = 0
         elif self.quarantined >> i & 1 and not self.settings[2]:
             self.uncounted_ns[i] = now
-        self._leave(i)
+        self._lift(i)
         return 0
 
     cdef int _enter(self, int i, int64_t left_ms, int64_t now) except -1:
@@ -58,7 +58,7 @@ cdef class Quarantine:
         self.ends[i] = now + min(left_ms, <int64_t> rules.MAX_MS) * 1_000_000
         return 0
 
-    cdef void _leave(self, int i) noexcept:
+    cdef void _lift(self, int i) noexcept:
         self.quarantined &= ~(<uint32_t> 1 << i)
         self.ends[i] = 0
 
