@@ -57,6 +57,16 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
+def generated_sources():
+    """Map each compiled module's path in `SOURCES` to its C file."""
+    modules = [SHARED] + [
+        types.relative_to(SOURCES)
+        for types in SOURCES.rglob("*.pxd")
+        if types.with_suffix(".pyx").exists() or types.with_suffix(".py").exists()
+    ]
+    return {module: ROOT / "build" / "cython" / module.with_suffix(".c") for module in modules}
+
+
 def build(name, compiler, *arguments, suffix=".so", only_with=b""):
     """Compile a copy of the package with `compiler`, and return its folder. Modules are cached.
 
@@ -70,14 +80,7 @@ def build(name, compiler, *arguments, suffix=".so", only_with=b""):
     store.mkdir(parents=True, exist_ok=True)
     common = repr((compiler, FLAGS, arguments)).encode()
     common += b"".join(header.read_bytes() for header in sorted(INCLUDE.glob("*.h")))
-
-    generated = ROOT / "build" / "cython"
-    modules = [SHARED] + [
-        types.relative_to(SOURCES)
-        for types in SOURCES.rglob("*.pxd")
-        if types.with_suffix(".pyx").exists() or types.with_suffix(".py").exists()
-    ]
-    sources = {module: generated / module.with_suffix(".c") for module in modules}
+    sources = generated_sources()
 
     def compile_module(module, source):
         code = source.read_bytes()
@@ -199,6 +202,23 @@ def windows():
     return main_paths(wine, prefix / "python.exe", **env)
 
 
+def msvc_syntax():
+    """Parse the C files with Microsoft's keywords, which MinGW lacks. The headers are MinGW's."""
+    remedy = "apt install clang gcc-mingw-w64-x86-64-win32"
+    need("x86_64-w64-mingw32-gcc", remedy)
+    command = (
+        *(need("clang", remedy), "-target", "x86_64-w64-mingw32", "-std=c11", "-fsyntax-only"),
+        *("-fms-extensions", "-fms-compatibility", "-fgnuc-version=4.2.1"),  # GNU C for the headers
+        # MSVC reserves these too. clang 14 takes them for identifiers, so make each a keyword.
+        *(f"-D{name}=__leave" for name in ("_based", "_except", "_finally", "_leave", "_try")),
+        *(*FLAGS, "-DMS_WIN64=", f"-I{foreign_python('win-64')}/include"),
+    )
+    sources = generated_sources().values()
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        list(pool.map(lambda source: run(*command, source), sources))
+    return f"parsed, not compiled; {len(sources)} modules in clang's Microsoft mode"
+
+
 def macos():
     compiler = [*ZIG, "aarch64-macos.11.0"]
     headers = foreign_python("osx-arm64") / "include" / "python3.12"
@@ -225,6 +245,7 @@ PLATFORMS = {
     "openssl-4": lambda: openssl("4"),
     "aarch64": aarch64,
     "windows": windows,
+    "msvc-syntax": msvc_syntax,
     "macos": macos,
 }
 
