@@ -74,12 +74,14 @@ def install(name: str) -> ModuleType:
     """
     if name not in _REPLACES:
         raise ValueError(f"no drop-in is called {name!r}; there is {', '.join(_REPLACES)}")
-    if name not in _installed:
+    ours = f"{__name__}.{name}"
+    # A test may have undone an earlier call, by restoring `sys.modules`.
+    if name not in _installed or _installed[name] is not sys.modules.get(ours):
         replaced = _REPLACES[name]
         package = replaced[0].partition(".")[0]
         kept = package in _KEPT and find_spec(package)
         install_into = _replace_names if kept else _replace_modules
-        _installed[name] = install_into(replaced, f"{__name__}.{name}")
+        _installed[name] = install_into(replaced, ours)
     return _installed[name]
 
 

@@ -1,0 +1,101 @@
+"""After `sys.modules` has been restored, a second import doubles no class, sentinel or registry."""
+
+import pytest
+from support.helpers import run_script
+
+# `forgotten()` removes the modules that its block imports, as `mock.patch.dict` and coverage.py do.
+PRELUDE = """
+import contextlib, importlib, pickle, pkgutil, sys, types
+
+@contextlib.contextmanager
+def forgotten(finders_too=False):
+    modules, finders = set(sys.modules), sys.meta_path[:]
+    yield
+    for name in set(sys.modules) - modules:
+        del sys.modules[name]
+    if finders_too:
+        sys.meta_path[:] = finders
+"""
+
+EVERY_MODULE = """
+import asyncio, pottery, pytest, redis  # only once, to save time
+
+def import_all():
+    import redlock_fast
+    # These need packages that the tests lack, or run a program.
+    left_out = ("__main__", "_pyinstaller", "contrib.opentelemetry", "contrib.prometheus")
+    names = [each.name for each in pkgutil.walk_packages(redlock_fast.__path__, "redlock_fast.")]
+    names = [name for name in names if not any(part in name for part in left_out)]
+    return {name: importlib.import_module(name) for name in ["redlock_fast", *names]}
+
+def home(value):
+    owner = value if isinstance(value, (type, types.FunctionType)) else type(value)
+    return value.__name__ if isinstance(value, types.ModuleType) else str(owner.__module__)
+
+if sys.argv[1]:
+    importlib.import_module(sys.argv[1])
+rounds = []
+for _ in range(3):
+    with forgotten(finders_too=sys.argv[2] == "True"):
+        rounds.append(import_all())
+first, _, last = rounds
+assert len(last) > 150
+kept = {name for name in last if last[name] is first[name]}
+assert kept >= {"redlock_fast.errors", "redlock_fast.client", "redlock_fast.compat._shared.fast"}
+
+# A module that is kept must hold nothing of one that ran again, in this package or another one.
+# hiredis is compiled, and gevent does not support a second import.
+safe = {*sys.stdlib_module_names, "hiredis", "gevent", "greenlet", "cython"}
+for name in sorted(kept):
+    assert type(last[name].__spec__.loader) is type(last[name].__loader__), name
+    for attribute, value in vars(last[name]).items():
+        where = home(value)
+        if where == f"{name}.{attribute}":
+            assert value is last.get(where, value), where
+        elif where not in kept and where.partition(".")[0] not in safe:
+            assert where.startswith("_cython"), f"{name}.{attribute} is from {where}"
+"""
+
+
+def check(script, *args):
+    done = run_script(PRELUDE + script, *args)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("earlier", "finders_too"),
+    [("", False), ("", True), ("redlock_fast", True), ("redlock_fast.compat", False)],
+)
+def test_no_module_holds_an_object_of_a_module_that_ran_again(earlier, finders_too):
+    check(EVERY_MODULE, earlier, str(finders_too))
+
+
+REFUSED = """
+for _ in range(2):
+    with forgotten():
+        import redis
+        from redlock_fast import NotAcquired, Redlock, compat
+        from redlock_fast.compat import redis_lock
+
+        with Redlock(sys.argv[1]) as client, client.lock("res"), Redlock(sys.argv[1]) as rival:
+            try:
+                with rival.lock("res", wait=0):
+                    sys.exit("two holders")
+            except NotAcquired as error:
+                assert type(pickle.loads(pickle.dumps(error))) is NotAcquired
+
+            assert compat.install("redis_lock") is redis_lock
+            with redis.Redis.from_url(sys.argv[1]) as server:
+                lock = server.lock("res", timeout=10, blocking=False)
+                assert compat.path_of(lock).fast
+                try:
+                    with lock:
+                        sys.exit("two holders")
+                except redis.exceptions.LockError:
+                    pass
+"""
+
+
+def test_each_import_catches_the_errors_of_the_client_and_of_an_installed_drop_in(masters):
+    check(REFUSED, masters.urls[0])
