@@ -8,7 +8,25 @@ from __future__ import annotations
 
 import linecache
 import os
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.machinery import ModuleSpec
+from io import FileIO
+from typing import Any
+
+
+class _Loader:
+    """Reads a source file, also at exit, when `SourceFileLoader` fails because it imports."""
+
+    _open = FileIO  # by then, the builtin `open` is gone, and this module's globals may be
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def get_source(self, name: str) -> str | None:
+        try:
+            with self._open(self._path) as file:
+                return file.readall().decode()
+        except OSError:
+            return None  # after an error, `linecache` would search `sys.path`, which may be None
 
 
 def register_sources(package: str) -> None:
@@ -20,6 +38,7 @@ def register_sources(package: str) -> None:
             stem, _, suffix = file.rpartition(".")
             if suffix in ("pyx", "pxi", "pxd") or (suffix == "py" and f"{stem}.pxd" in files):
                 path = os.path.join(folder, file)
-                spec = ModuleSpec(stem, SourceFileLoader(stem, path))
-                module = {"__name__": stem, "__spec__": spec, "__loader__": spec.loader}
+                loader: Any = _Loader(path)
+                spec = ModuleSpec(stem, loader)
+                module = {"__name__": stem, "__spec__": spec, "__loader__": loader}
                 linecache.lazycache(path[start:].replace(os.sep, "/"), module)
