@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from inspect import Parameter, Signature
-from typing import Any, Self, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeAlias
 from warnings import warn
 
 from redlock_fast._api.arguments import resource_key
@@ -20,11 +20,41 @@ from redlock_fast._platform.frames import call_site
 Name: TypeAlias = str | bytes | Callable[..., str | bytes]
 
 
+class LockMethod:
+    """A method of redis-py's lock, which a context lacks: looking it up says what to write.
+
+    A `__getattr__` would slow the other lookups down, and make type checkers accept any name.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, context: object, kind: type) -> NoReturn:
+        is_async = hasattr(kind, "__aenter__")
+        advice = f"`{'async ' * is_async}with ... as lock:`"
+        if issubclass(kind, BaseContext):  # only a plain lock can be held without a block
+            advice += f" or `lock = {'await ' * is_async}client.acquire(name, ttl)`"
+        raise AttributeError(
+            f"{kind.__name__!r} object has no attribute {self._name!r}: it is a context manager, "
+            f"not a lock; write {advice}, which gives you a lock with extend() and release()"
+        )
+
+
+def attribute_names(context: object) -> list[str]:
+    """Return a context's `dir()` without the `LockMethod`s, for completion and `Mock(spec=...)`."""
+    return [name for name in object.__dir__(context) if hasattr(context, name)]
+
+
 class BaseContext:
     """Stores a with-block's validated arguments, and its lock while the block runs."""
 
     # The signature of calling an instance as a decorator, for `inspect`.
     __signature__ = Signature([Parameter("function", Parameter.POSITIONAL_ONLY)])
+
+    if not TYPE_CHECKING:
+        acquire = LockMethod("acquire")
+        extend = LockMethod("extend")
+        release = LockMethod("release")
 
     _client: BaseClient
     _resource: Name
@@ -63,6 +93,9 @@ class BaseContext:
         # No warning yet: the context may still be entered, as in `with guard or nullcontext()`.
         self._tested = True
         return True
+
+    def __dir__(self) -> list[str]:
+        return attribute_names(self)
 
     def __dealloc__(self) -> None:  # cheaper than `__del__`
         if self._new and self._tested:

@@ -84,6 +84,19 @@ def test_clients_and_contexts_expose_only_their_own_sync_or_async_protocol(api, 
         assert isinstance(target, AbstractAsyncContextManager) != sync
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_lock_method_on_a_context_raises_attribute_error_with_advice(api, masters, kind):
+    context, sync = KINDS[kind](api.client(masters)), isinstance(api, Threads)
+    block = "`with ... as lock:`" if sync else "`async with ... as lock:`"
+    call = "`lock = client.acquire(" if sync else "`lock = await client.acquire("
+    for method in "acquire", "extend", "release":
+        with pytest.raises(AttributeError, match=f"has no attribute '{method}'") as caught:
+            getattr(context, method)
+        assert block in str(caught.value)
+        assert (call in str(caught.value)) == (kind in ("lock", "try"))
+        assert not hasattr(type(context), method)
+
+
 @dataclasses.dataclass(frozen=True)
 class Frozen(Exception):
     pass

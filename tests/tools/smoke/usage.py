@@ -87,6 +87,7 @@ def other_blocks(client: Redlock) -> redlock_fast.Context[Lock]:
 
 def habits(client: Redlock) -> None:
     client.lock("name").acquire()  # type: ignore[attr-defined]
+    client.semaphore("name", 3).acquire()  # type: ignore[attr-defined]
     client.lock("name", timeout=10)  # type: ignore[call-arg]
     client.lock(7)  # type: ignore[arg-type]
 
