@@ -77,6 +77,33 @@ def _in_thread(work: Callable[[], Any]) -> threading.Thread:
 # -- behaviour that matches the original library -----------------------------------------------
 
 
+@BOTH
+def test_held_says_whether_the_server_has_this_objects_id(kind: Any, server: redis.Redis) -> None:
+    lock, rival = kind(server, "res", expire=60), kind(server, "res", expire=60)
+    assert lock._held is False
+    assert lock.acquire()
+    assert not rival.acquire(blocking=False)
+    assert (lock._held, rival._held, kind(server, "res", id=lock.id)._held) == (True, False, True)
+    lock.release()
+    assert lock._held is False
+    assert lock.acquire()
+    server.set(KEY, "other")
+    assert lock._held is False
+
+
+@BOTH
+@pytest.mark.parametrize("method", ["release", "reset"])
+def test_an_assigned_signal_list_is_the_one_that_is_written(
+    kind: Any, method: str, server: redis.Redis
+) -> None:
+    lock = kind(server, "res", expire=60, signal_expire=60_000)
+    lock._name, lock._signal = f"shop:{KEY}", f"shop:{SIGNAL}"
+    assert lock.acquire()
+    getattr(lock, method)()
+    eventually(lambda: server.keys("*signal*") == [f"shop:{SIGNAL}".encode()])
+    assert not server.exists(f"shop:{KEY}")
+
+
 @pytest.mark.case("C164")
 @pytest.mark.case("C165")
 @pytest.mark.case("C34")
