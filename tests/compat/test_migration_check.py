@@ -166,6 +166,7 @@ with factory.create_lock("invoices", retry_times=5):  #: retry_times=5
     pass
 ReentrantRedLock("invoices", [SERVERS[0], redis_client], 0).acquire()  #: retry_times=0
 RedLockFactory([redis.RedisCluster(host="10.0.0.1")])
+ReentrantRedLock("invoices", SERVERS)._acquired  #: _acquired
 """
 
 AIOREDLOCK = """
@@ -186,6 +187,7 @@ async def main():
         pass
     except LockError:
         await manager.destroy()
+    print(manager._locks, manager._watchdogs)  #: _watchdogs
 """
 
 PYTHON_REDIS_LOCK = """
@@ -203,6 +205,26 @@ lock = Lock(client, "invoices", "60", id="me")  #: id
 Lock(client, "invoices", True)  #: expire=True
 lock.acquire(timeout=0)  #: timeout=0
 cache = redis_lock.django_cache.RedisCache("127.0.0.1", {})
+print(lock._held, lock._name, lock._mine, lock._expire)  #: _expire
+getattr(lock, "_lock_renewal_thread")  #: _lock_renewal_thread
+
+
+class Base(Lock):
+    def _start_lock_renewer(self):  #: _start_lock_renewer
+        super()._start_lock_renewer()  #: _start_lock_renewer
+
+
+class Derived(Base):
+    def _mine(self):
+        return self._signal, self._mine, self._expire  #: _expire
+
+
+class Unrelated:
+    _expire = 5
+
+    def stop(self, given):
+        given._stop_lock_renewer()  #: _stop_lock_renewer, if this is a redis_lock.Lock
+        return self._expire, client._expire, given._uuid
 """
 
 SAMPLES = {

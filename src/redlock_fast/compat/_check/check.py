@@ -14,6 +14,7 @@ from redlock_fast.compat._check.differences import (
     DIFFERENCES,
     MISSING,
     PACKAGES,
+    PRIVATE,
     RENAMED,
     REPLACED,
     SIGNATURES,
@@ -62,6 +63,7 @@ def differences(source: Source) -> list[Finding]:
             if difference.differs(use.value)
         }
         | set(_patched_texts(source))
+        | set(_private_names(source))
     )
 
 
@@ -104,9 +106,6 @@ def _uses(source: Source) -> Iterator[_Use]:
             case ast.Name(id=name) | ast.Attribute(attr=name):
                 how = "written" if isinstance(node.ctx, ast.Store) else "read"
                 yield _Use(node.lineno, _plain(source.name_of(node, scope)), how, name)
-                if isinstance(node, ast.Attribute) and re.match("_(?!_)", name):
-                    owner = _plain(source.name_of(node.value, scope))
-                    yield _Use(node.lineno, f"{owner}._", name, name)
             case ast.ExceptHandler(type=ast.expr() as kinds):
                 for kind in kinds.elts if isinstance(kinds, ast.Tuple) else [kinds]:
                     name = _plain(source.name_of(kind, scope))
@@ -180,6 +179,43 @@ def _patched_texts(source: Source) -> Iterator[Finding]:
                     if f"{text}.".startswith(f"{name}."):
                         why = "this text stays when the import changes, and patches the old package"
                         yield Finding(node.lineno, f"{text!r}: {why}; name {_HOME}.{drop_in}")
+
+
+def _private_names(source: Source) -> Iterator[Finding]:
+    """Find the names in `PRIVATE`. An unknown object may be of any class that the file uses."""
+    used = {_plain(source.name_of(node, scope)) for node, scope in source.nodes} & PRIVATE.keys()
+    for line, name, owners in _members(source):
+        for owner in used if owners is None else used & owners:
+            if any(re.fullmatch(pattern, name) for pattern in PRIVATE[owner].split()):
+                shown = f"{name}, if this is a {owner}" if owners is None else name
+                why = "private, and missing or not the same in the drop-in; use public names"
+                yield Finding(line, f"{shown}: {why}")
+
+
+def _members(source: Source) -> Iterator[tuple[int, str, set[str] | None]]:
+    """Yield each attribute's line and name, and its object's classes, or None if those are unknown.
+
+    This includes what a class body defines, and a text after an object, as in `getattr`.
+    """
+    bases_of: dict[str, set[str]] = {}  # for the file's own classes, with indirect bases
+    own: dict[ast.AST, set[str]] = {}  # the same for each `self`, `cls` and `super()`
+    for node, scope in source.nodes:
+        match node:
+            case ast.ClassDef(bases=bases):
+                owners = {_plain(source.name_of(base, scope)) for base in bases}
+                owners = owners.union(*(bases_of.get(ast.unparse(base), ()) for base in bases))
+                bases_of[node.name] = owners
+                yield from ((line, name, owners) for line, name in _defined(node.body))
+                for each in ast.walk(node):
+                    match each:
+                        case ast.Name(id="self" | "cls") | ast.Call(func=ast.Name(id="super")):
+                            own[each] = owners
+            case (
+                ast.Attribute(value=value, attr=name)
+                | ast.Call(args=[value, ast.Constant(value=str(name)), *_])
+            ):
+                known = _plain(source.name_of(value, scope))
+                yield node.lineno, name, {known} if known else own.get(value)
 
 
 # -- suggested imports -----------------------------------------------------------------------------

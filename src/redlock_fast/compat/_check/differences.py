@@ -9,7 +9,6 @@ Names are dotted, without the `()` of calls: `redlock.Redlock.lock` is the metho
     NAME             how it is used: "read", "written", "caught", "overridden"
     NAME(argument)   an argument of a call, with its value; MISSING if it is not given
     @NAME            what it decorates: "function", "coroutine function", "generator function"
-    NAME._           access to a private attribute, with the attribute's name
 """
 
 from __future__ import annotations
@@ -24,6 +23,7 @@ __all__ = [
     "DIFFERENCES",
     "MISSING",
     "PACKAGES",
+    "PRIVATE",
     "RENAMED",
     "REPLACED",
     "SIGNATURES",
@@ -91,6 +91,19 @@ SIGNATURES = {
     "redis_lock.Lock.acquire": "blocking timeout",
 }
 """Maps each function to the parameters to check, in positional order."""
+
+PRIVATE = {
+    "redlock.RedLock": "_acquired _total_ms",
+    "aioredlock.Aioredlock": r"_auto_extend _set_lock _validate_\w+ _watchdogs",
+    "pottery.Redlock": r"""_DEFAULT_MASTERS _acquire_masters _check_enough_masters_up _extension_num
+        _uuid _(AIORedlock|Primitive|Redlock|Scripts)__\w+""",
+    "pottery.ContextTimer": r"_ContextTimer__\w+",
+    "redis_lock.Lock": r"_expire _lock_renew\w+ _start_lock_renewer _stop_lock_renewer",
+}
+"""Maps a class to patterns for its private names that the drop-in lacks, or uses differently.
+
+The classes of redis-py and redlock-py have no such names.
+"""
 
 MISSING = object()
 """The value of an argument that is not given."""
@@ -247,23 +260,6 @@ _POTTERY = [
         _is("caught"),
         "the drop-in does not raise it if servers do not answer a release, nor in place of an "
         "exception of the with-block; check what the handler does",
-    ),
-    Difference(
-        "pottery.Redlock._",
-        lambda name: (
-            name
-            not in (
-                "_KEY_PREFIX",
-                "_AUTO_RELEASE_TIME",
-                "_CLOCK_DRIFT_FACTOR",
-                "_RETRY_DELAY",
-                "_NUM_EXTENSIONS",
-                "_acquired_script",
-                "_extend_script",
-                "_release_script",
-            )
-        ),
-        "private, and not the same in the drop-in; use public names",
     ),
 ]
 
