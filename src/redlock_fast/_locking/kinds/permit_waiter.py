@@ -43,24 +43,29 @@ class PermitWaiter(Waiter):
         for permit in range(self.limit):
             yield self.key + SUFFIX % ((start + permit) % self.limit)
 
-    def candidates(self) -> Iterator[bytes]:
-        """Yield the permit keys that no local caller holds or is acquiring, from a random start."""
+    def candidates(self, first: bytes | None = None) -> Iterator[bytes]:
+        """Yield the permit keys that no local caller holds or tries, from `first` or at random."""
         session = self.session
         now = session.driver.now()
-        keys = self.permit_keys(int(session.settings.jitter() * self.limit))
+        start = int(session.settings.jitter() * self.limit) if first is None else _number_of(first)
+        keys = self.permit_keys(start)
         return (key for key in keys if session.queues.local_hold(key, now) is None)
 
-    def find_spare(self) -> Plan[bytes | None]:
+    def find_spare(self, first: bytes | None) -> Plan[bytes | None]:
         """Ask for a free permit. That with the highest number is left to the queue.
 
         The queue's first client tries that one first. If each caller left another, it would always
         be gone before the attempt of a distant waiter arrives.
+
+        Args:
+            first: the caller's last permit, if known. Callers that prefer their own seldom collide.
         """
         session = self.session
         if self.last is not None and looks_free(self.last):
             return None  # the last attempt has failed for a reason that no query shows
         # A script call for each permit, as in a Cluster, would cost more than the queue does.
-        keys = list(islice(self.candidates(), _SAMPLE)) if session.engine.topology.combines else []
+        combines = session.engine.topology.combines
+        keys = list(islice(self.candidates(first), _SAMPLE)) if combines else []
         # Of two, one was just refused or has a waiter, and the other is left to the queue.
         if len(keys) <= 2 or self.call.expire_if_due(session.driver.now()):
             return None
