@@ -26,6 +26,7 @@ from redlock_fast._io.endpoints import LookupFailed, credentials_of
 from redlock_fast._io.names import start_lookup
 from redlock_fast._platform.forks import ForkGuard
 from redlock_fast._platform.unpatched import original
+from redlock_fast._protocol.timeouts import SLOW_TCP_MS, TCP_MS
 from redlock_fast._protocol.tls_stream import describe_failure
 from redlock_fast._protocol.wire import error_kind, error_text
 
@@ -58,9 +59,11 @@ class _Visit:
 
     server: MasterOptions
     untried: deque[Place]  # the server's remaining addresses, shared by all its visits
-    exchange: Exchange
+    place: Place | None  # None until the server's first address is known
+    exchange: Exchange = field(init=False)
     active_s: float = field(default_factory=time.monotonic)  # the time of the last progress
     link: tuple[socket.socket, int] | None = None  # the socket and the event to wait for
+    reconnect_s: float = SLOW_TCP_MS / 1000  # the silence after which its connect starts again
     started: bool = False  # the first step, which may wait for a credential provider, is done
     followed: bool = False  # the query to the server's next address has been started
 
@@ -123,8 +126,11 @@ class Survey:
                 for visit in self._visits.copy():
                     if visit not in self._visits:
                         continue
+                    silent_s = polled_s - visit.active_s
                     if visit in ready or visit.link is None:
                         yield from self._advance(visit)
+                    elif visit.link[1] == EVENT_WRITE and silent_s >= visit.reconnect_s:
+                        yield from self._advance(visit, reconnects=True)
                     if visit in self._visits:
                         self._check_silence(visit, polled_s - visit.active_s)
             self.fail("no reply in time (connect_timeout)")
@@ -137,9 +143,9 @@ class Survey:
         return sum(now - visit.active_s < STAGGER_S for visit in self._visits)
 
     def _begin(self, server: MasterOptions, untried: deque[Place]) -> None:
-        place = untried.popleft() if untried else None
-        exchange = _exchange(server, place, untried, self._login, self._commands)
-        self._visits.append(_Visit(server, untried, exchange))
+        visit = _Visit(server, untried, untried.popleft() if untried else None)
+        visit.exchange = _exchange(visit, self._login, self._commands)
+        self._visits.append(visit)
 
     def _login(self, server: MasterOptions) -> Login:
         """A server's credentials. A provider, which may be slow, is asked once for all servers."""
@@ -160,11 +166,23 @@ class Survey:
                 wait_s = min(wait_s, silent_s / 4, 0.02)
             elif silent_s < STAGGER_S or (visit.untried and not visit.followed):
                 wait_s = min(wait_s, STAGGER_S - silent_s)
+            elif visit.link[1] == EVENT_WRITE:
+                wait_s = min(wait_s, visit.reconnect_s - silent_s)
         ready = _wait(dict(visit.link for visit in self._visits if visit.link), max(wait_s, 0))
         return [visit for visit in self._visits if visit.link and visit.link[0].fileno() in ready]
 
-    def _advance(self, visit: _Visit) -> Generator[tuple[MasterOptions, list[Any]], None, None]:
-        """Resume a visit's generator. If it finishes, yield the server and its replies."""
+    def _advance(
+        self, visit: _Visit, *, reconnects: bool = False
+    ) -> Generator[tuple[MasterOptions, list[Any]], None, None]:
+        """Resume a visit's generator. If it finishes, yield the server and its replies.
+
+        Args:
+            reconnects: start the unanswered TCP connect again, which does not count as progress.
+        """
+        if reconnects:
+            visit.reconnect_s = time.monotonic() - visit.active_s + TCP_MS / 1000
+            visit.exchange.close()
+            visit.exchange = _exchange(visit, self._login, self._commands)
         try:
             awaited = next(visit.exchange)
         except LookupFailed as failure:
@@ -185,7 +203,7 @@ class Survey:
                     self._end(other)
         else:
             visit.link = awaited
-            if awaited is not None or not visit.started:
+            if (awaited is not None and not reconnects) or not visit.started:
                 visit.active_s, visit.started = time.monotonic(), True
 
     def _check_silence(self, visit: _Visit, silent_s: float) -> None:
@@ -235,31 +253,27 @@ def _wait(events: dict[socket.socket, int], seconds: float) -> list[int]:
 
 
 def _exchange(
-    server: MasterOptions,
-    place: Place | None,
-    untried: deque[Place],
-    login_of: Callable[[MasterOptions], Login],
-    commands: Sequence[Command],
+    visit: _Visit, login_of: Callable[[MasterOptions], Login], commands: Sequence[Command]
 ) -> Exchange:
     """Connect, log in, and return the replies.
 
-    Args:
-        place: None for the server's first address. Its others are then added to `untried`.
+    A visit without an address takes the server's first one, and adds the others to `untried`.
 
     Raises:
         LookupFailed: also for an error reply.
     """
+    server = visit.server
     username, password = login_of(server)
-    if place is None:
+    if visit.place is None:
         lookup = start_lookup(server)
         while not (places := lookup.poll()):
             yield None
-        untried.extend(places)
-        place = untried.popleft()
+        visit.untried.extend(places)
+        visit.place = visit.untried.popleft()
     try:
-        with original(socket, "socket")(place[0]) as raw:
+        with original(socket, "socket")(visit.place[0]) as raw:
             link = _Link(raw)
-            yield from link.connect(server, place[1])
+            yield from link.connect(server, visit.place[1])
             if username or password:
                 secret = b"" if password is None else password.reveal()
                 login = ("AUTH", username, secret) if username else ("AUTH", secret)

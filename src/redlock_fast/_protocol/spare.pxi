@@ -82,6 +82,7 @@ cdef class SpareTimer:
         cdef int64_t probe_ns = self._probe_ns(silent)
         if self.is_late(silent, now):
             self.recheck_ns = now + probe_ns + silent.latency.slow_ns
+        dial.tcp_ns -= SPARE_LEAD_NS
         dial.is_probe = probe_ns > 0 and silent.probes < MAX_PROBES
         silent.probes = silent.probes + 1 if dial.is_probe else 0
         self.earliest_ns = now + self.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
