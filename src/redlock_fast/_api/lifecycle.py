@@ -34,8 +34,12 @@ def _timeouts(master: Milliseconds | Timeouts | None, connect: Milliseconds | No
     if connect is not None:
         connect_ms = arguments.milliseconds("connect_timeout", connect, least=1)
     if master is None:
-        return Timeouts.adaptive(connect_ms)
-    return Timeouts.fixed(arguments.milliseconds("master_timeout", master, least=1), connect_ms)
+        timeouts = Timeouts.adaptive(connect_ms)
+    else:
+        reply_ms = arguments.milliseconds("master_timeout", master, least=1)
+        timeouts = Timeouts.fixed(reply_ms, connect_ms)
+    timeouts.has_connect_timeout = connect is not None
+    return timeouts
 
 
 class ClientLifecycle:

@@ -133,7 +133,7 @@ class Survey:
                         yield from self._advance(visit, reconnects=True)
                     if visit in self._visits:
                         self._check_silence(visit, polled_s - visit.active_s)
-            self.fail("no reply in time (connect_timeout)")
+            self.fail("no reply in time (connect_timeout, in milliseconds)")
         finally:
             for visit in self._visits.copy():
                 self._end(visit)
@@ -211,7 +211,7 @@ class Survey:
             self._follow(visit)
         if silent_s >= (self._patience_s or self._timeout_s):
             what = "no reply" if visit.link else "the host name is not resolved"
-            self.fail(f"{what} in time (connect_timeout)")
+            self.fail(f"{what} in time (connect_timeout, in milliseconds)")
             self._end(visit)
 
     def _follow(self, visit: _Visit) -> None:

@@ -118,6 +118,7 @@ cdef class Reporter:
     cdef int explain_unasked(self, Round round, Connection connection, int64_t now) except -1
     cdef int explain_silence(self, Round round, str outcome, str cause) except -1
     cdef str scheme_hint(self, Connection connection)
+    cdef str timeout_hint(self, Connection connection)
 
 cdef class Node:
     cdef readonly int index                 # the master's index

@@ -1,6 +1,8 @@
 """Words a node's state for people: in the reports of a round's error, and in `Redlock.stats()`."""
 
 _STATES = ("down", "connecting", "greeting", "ready")
+# A shorter `connect_timeout` was probably meant as seconds, and says nothing about the server.
+cdef int64_t PLAUSIBLE_CONNECT_MS = 100
 
 
 cdef dict stats_row(
@@ -46,7 +48,7 @@ cdef class Reporter:
         elif connection is not None and not self.health.failures:   # else report the last failure
             outcome = "connecting"
             by_wait = round.why and round.timer.wait_ns > 0 and round.ending != SILENT_QUORUM
-            hint = self.scheme_hint(connection)
+            hint = self.timeout_hint(connection)
             if by_wait and connection.timeouts.patience_ns:
                 hint = round.why
             cause = f"the connection is not ready yet: the {connection.stage()} is unfinished{hint}"
@@ -62,3 +64,12 @@ cdef class Reporter:
     cdef str scheme_hint(self, Connection connection):
         """Return advice on redis:// or rediss://, unless the server has ever replied."""
         return "" if self.counts.replies else connection.scheme_hint()
+
+    cdef str timeout_hint(self, Connection connection):
+        """Return advice for a connection that was not ready in time."""
+        cdef int64_t ms = connection.timeouts.connect_ns // 1_000_000
+        if not connection.timeouts.has_connect_timeout:
+            return self.scheme_hint(connection)
+        if ms < PLAUSIBLE_CONNECT_MS:
+            return f"; connect_timeout={ms} is in milliseconds, not seconds"
+        return f"; connect_timeout is {ms} ms{self.scheme_hint(connection)}"

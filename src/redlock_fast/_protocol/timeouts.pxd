@@ -8,3 +8,4 @@ cdef class Timeouts:
     cdef readonly int64_t step_ns
     cdef readonly bint per_step
     cdef readonly bint per_round
+    cdef public bint has_connect_timeout

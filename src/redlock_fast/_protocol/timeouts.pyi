@@ -14,6 +14,7 @@ class Timeouts:
     step_ns: int
     per_step: bool
     per_round: bool
+    has_connect_timeout: bool
     @staticmethod
     def fixed(reply_ms: int, connect_ms: int | None = ...) -> Timeouts: ...
     @staticmethod

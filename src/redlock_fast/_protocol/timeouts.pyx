@@ -13,7 +13,7 @@ SLOW_TCP_MS = 4000
 
 @cython.final
 cdef class Timeouts:
-    """The time limits of one client. Made by the methods below, and never changed.
+    """The time limits of one client. Made by the methods below, and never changed once in use.
 
     Attributes:
         slow_ns: a server that has not replied for this long is slow. A round that has a result
@@ -25,6 +25,7 @@ cdef class Timeouts:
             as connecting.
         per_step: `connect_ns` applies to each step of a handshake, not to their sum.
         per_round: see `for_each_round`.
+        has_connect_timeout: `connect_ns` is the user's `connect_timeout`, so errors name that.
     """
 
     @staticmethod

@@ -330,7 +330,9 @@ asyncio.run(use())
         limit_s=20,
     )
     assert (done.stdout, done.returncode) == ("no quorum\n" * 2, 0)
-    assert done.stderr.strip().endswith("the look-up took longer than 200 ms")
+    assert done.stderr.strip().endswith(
+        "look-up took longer than 200 ms; connect_timeout is 200 ms"
+    )
 
 
 @pytest.mark.sync_only

@@ -30,6 +30,20 @@ def test_the_advice_for_a_context_used_as_a_bool_skips_the_work_if_the_lock_is_h
         assert not lock
 
 
+@pytest.mark.parametrize("settings", [{}, {"master_timeout": 1000}], ids=["alone", "with both"])
+def test_a_connect_timeout_that_was_meant_as_seconds_is_named_with_its_unit(
+    make_client, make_proxy, server, settings
+):
+    proxy = make_proxy(server)
+    proxy.down.delay_ms = 200
+    client = make_client([proxy], warm=False, connect_timeout=5, **settings)
+    for _ in range(2):  # the second call reports the failure of the first one's connection
+        with pytest.raises(NoQuorum, match="connect_timeout=5 is in milliseconds") as caught:
+            client.acquire("res", HOUR)
+        assert "TLS" not in str(caught.value)
+    assert make_client([proxy], warm=False, connect_timeout=5000, **settings).acquire("res", HOUR)
+
+
 def test_the_advice_in_the_pickling_error_transfers_the_lock_to_one_holder(api, server):
     first = api.call(api.client([server]).acquire, "res", HOUR)
     with pytest.raises(TypeError, match=r"detach\(\).*adopt\(\)"):
