@@ -377,6 +377,7 @@ cdef class TaskDriver(Driver):
             for wait in list(self.waits):
                 wait.notify()
             await sleep(0)      # let the woken tasks queue their deletes first
+            session.loss_causes.note_close(session.schedule.holds(), clock_ns())
             self.io.run_now()
             for pause_ns in draining(self.engine, self.plans.__len__):
                 await self.io.idle(pause_ns)

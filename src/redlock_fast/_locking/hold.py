@@ -50,6 +50,10 @@ class LockView:
         """Did the current thread or task acquire the lock?"""
         return False
 
+    def _has_open_block(self) -> bool:
+        """Is the lock that of a `with` block?"""
+        return False
+
     def _encloses_caller(self) -> bool:
         """Is the caller inside a `with` block whose exit is the only way to release this lock?"""
         return False

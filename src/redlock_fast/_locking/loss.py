@@ -6,8 +6,14 @@ import cython
 
 from redlock_fast._locking.hold import Hold
 from redlock_fast._locking.renewal.expiry import Expiry
+from redlock_fast._locking.telemetry import log_lock
 from redlock_fast._protocol.engine import Engine
 from redlock_fast._protocol.rules import is_quorum, ns_of
+
+_BLOCK_IS_OPEN = (
+    "is no longer renewed: its client was closed while its with-block is still open. "
+    "Close the client after its threads and tasks have ended"
+)
 
 
 def loss_text(hold: Hold, reason: str) -> str:
@@ -19,6 +25,8 @@ def loss_text(hold: Hold, reason: str) -> str:
             "the TLS fallback cannot renew then: "
             "use a longer ttl, or run `redlock-fast doctor` to see what prevents native TLS"
         )
+    elif reason == "expired" and hold.expiry is not None and hold.expiry.client_closed:
+        why += "; its client was closed while it was held, which ended its renewal"
     return f"was lost: {why}"
 
 
@@ -43,6 +51,20 @@ class LossCauses:
     def note_expiry(self, hold: Hold, expiry: Expiry, now: int) -> None:
         """Record, for `loss_text`, the cause of a renewed lock's expiry."""
         expiry.late_on_fallback = self._is_late_on_fallback(hold, expiry, now)
+
+    def note_close(self, holds: list[Hold], now: int) -> None:
+        """Record that closing the client ends these locks' renewal, and log those in a block.
+
+        Other locks are not logged, because a program may well hold one until it exits.
+        """
+        for hold in holds:
+            expiry, reference = hold.expiry, hold.view_ref
+            if expiry is None or not expiry.renewed or now >= hold.deadline_ns:
+                continue
+            cython.cast(Expiry, expiry).client_closed = True
+            holder = None if reference is None else reference()
+            if holder is not None and holder._has_open_block():
+                log_lock(hold.name, _BLOCK_IS_OPEN)
 
     def _is_late_on_fallback(self, hold: Hold, expiry: Expiry, now: int) -> bool:
         """Did a renewed lock expire with a healthy quorum that only Python could have reached?"""

@@ -27,6 +27,7 @@ cdef class KeyRepair:
 cdef class Expiry:
     cdef readonly int64_t ttl_ms, drift_ns, limit_ns, next_limit_ns, stale_ms, due_ns
     cdef readonly bint sent, had_handle, unanswered, renewed, tracked, lapsed, late_on_fallback
+    cdef readonly bint client_closed
     cdef readonly list turns
     cdef readonly RenewalHandle handle
     cdef readonly KeyRepair repair

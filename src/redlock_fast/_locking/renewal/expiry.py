@@ -106,6 +106,7 @@ class Expiry:
             `Contract.servers_decide`). Until a quorum confirms it, it is not held, and
             `Hold.deadline_ns` only times renewals.
         late_on_fallback: the lock expired because its renewal was late on the TLS fallback.
+        client_closed: closing the client has ended the renewal of the lock.
         due_ns: when the lock is next due in the `Schedule`.
     """
 
@@ -124,6 +125,7 @@ class Expiry:
     tracked: bool
     lapsed: bool
     late_on_fallback: bool
+    client_closed: bool
     due_ns: int
 
     def set_terms(self, ttl_ms: int, limit_ns: int, drift_factor: float) -> None:

@@ -172,6 +172,14 @@ class Schedule:
         row_ns = self.heap[0] if self.heap else FOREVER
         return min(self.young_ns, self.repair_ns, row_ns)
 
+    def holds(self) -> list[Hold]:
+        """Return the scheduled locks. Those that a renewal has taken are not among them."""
+        row: Row
+        holds = list(self.young)
+        for due, row in self.rows.copy().items():
+            holds += [hold for hold in row.holds.copy() if _is_valid(hold, due)]
+        return list(dict.fromkeys(holds))
+
     def take_due(self, now: int) -> list[Hold]:
         """Remove and return the due locks. The caller reschedules those that are still held."""
         if self.repair_ns != FOREVER:
