@@ -1,0 +1,60 @@
+"""The SIGTERM example of docs/operations/deployment.md does what the table below it says."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from support.helpers import eventually
+
+from redlock_fast.testing import MakeLocalMasters
+
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "operations" / "deployment.md"
+TTL_MS = 1500
+# Takes the place of the example's work. The thread's block lasts until stdin is closed.
+HOLDERS = f"""
+import sys, threading, time
+
+def work(client):
+    entered = threading.Barrier(3)
+
+    def hold(name, ttl, wait):
+        with client.lock(name, ttl=ttl):
+            entered.wait()
+            wait()
+
+    threading.Thread(target=hold, args=("thread", {TTL_MS}, sys.stdin.read)).start()
+    forever = threading.Event().wait
+    threading.Thread(target=hold, args=("daemon", 10_000, forever), daemon=True).start()
+    lock = client.acquire("acquired", 10_000)
+    entered.wait()
+    print(lock.held, flush=True)
+    while True:
+        time.sleep(0.01)
+"""
+
+
+@pytest.mark.extra
+def test_each_holder_of_a_lock_ends_as_the_table_says(make_local_masters: MakeLocalMasters) -> None:
+    master = make_local_masters(1)[0]
+    (example,) = re.findall(r"```python\n(import signal\n.*?)```", PAGE.read_text(), re.DOTALL)
+    example = example.replace("redis://127.0.0.1:6379", master.url).replace("...", "work(client)")
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-c", HOLDERS + example], text=True, **pipes) as process:
+        assert process.stdout.readline() == "True\n"
+        assert master.command("EXISTS", "lock:import", "thread", "daemon", "acquired") == 4
+        token = master.command("GET", "thread")
+        process.send_signal(signal.SIGTERM)
+        eventually(lambda: not master.command("EXISTS", "lock:import"))
+        time.sleep(1.2 * TTL_MS / 1000)
+        assert master.command("GET", "thread") == token
+        assert process.communicate() == ("", "")
+    assert process.returncode == 128 + signal.SIGTERM
+    assert not master.command("EXISTS", "thread")
+    assert 0 < master.command("PTTL", "daemon") <= 10_000
+    assert 0 < master.command("PTTL", "acquired") <= 10_000
