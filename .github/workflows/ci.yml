@@ -45,11 +45,13 @@ jobs:
           sudo apt-get install -qq redis-server
           sudo systemctl stop redis-server
           echo REDLOCK_SERVER=/usr/bin/redis-server >>"$GITHUB_ENV"
-      - name: Install twemproxy
+      - name: Install twemproxy and nftables
         run: |
           sudo apt-get update -qq
-          sudo apt-get install -qq nutcracker
+          sudo apt-get install -qq nutcracker nftables
       - run: make test PYTHON=python MARKS='not slow' # on 3.14 and 3.15, with programs in their idioms
+      - name: Run the tests of packet loss, which are skipped without the right to make namespaces
+        run: sudo --preserve-env=REDLOCK_SERVER .venv/bin/python -m pytest -m 'not slow' tests/integration/network/test_packet_loss.py
 
   portable:
     name: portable backend

@@ -34,12 +34,12 @@ jobs:
       - name: Install the server
         run: |
           sudo apt-get update -qq
-          sudo apt-get install -qq redis-server nutcracker
+          sudo apt-get install -qq redis-server nutcracker nftables
           sudo systemctl stop redis-server
           echo REDLOCK_SERVER=/usr/bin/redis-server >>"$GITHUB_ENV"
       - run: make test-all PYTHON=python SEED=3
-      - name: Run the partition tests, which are skipped without the right to make namespaces
-        run: sudo --preserve-env=REDLOCK_SERVER .venv/bin/python -m pytest -m '' tests/integration/network/test_partitions.py
+      - name: Run the tests of partitions and packet loss, which are skipped without the right to make namespaces
+        run: sudo --preserve-env=REDLOCK_SERVER .venv/bin/python -m pytest -m '' tests/integration/network/test_{partitions,packet_loss}.py
 
   publish:
     needs: [ci, test-all]
