@@ -6,6 +6,7 @@ share a context. A context is replaced and never modified: open connections keep
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 import ssl
@@ -27,6 +28,10 @@ _RETRY_S = 5.0
 # Held while a context is built. Concurrent connections then build only one, and a fork can wait,
 # so that the child does not inherit OpenSSL's process-wide locks while they are held.
 _building = ForkGuard()
+
+# `ssl` would import this codec in the first handshake. If a finalizer or a signal handler used TLS
+# during that import, Python would record the codec as missing, for the life of the process.
+codecs.lookup("idna")
 
 
 @dataclass(frozen=True, slots=True)
