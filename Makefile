@@ -24,7 +24,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .NOTPARALLEL: # two pips in one .venv would disturb each other
 .PHONY: help setup demo demo-picture test test-all test-long ci tiers tiers-virtual tiers-real recipes cases \
     spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
-    compare smoke soak sweep regressions test-lowest platforms test-servers pins pins-check canary clean pip FORCE
+    compare smoke soak stress sweep regressions test-lowest platforms test-servers pins pins-check canary clean pip FORCE
 
 MAIN_TARGETS := demo test lint docs bench ci
 help:
@@ -123,6 +123,9 @@ soak: setup ## run many clients for TIME=300 seconds while servers and clients f
 	$(PY) tests/tools/soak/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(TOPOLOGY),--topology $(TOPOLOGY))
 
+stress: setup ## call every public method at random on shared objects, for TIME=60 seconds; SEED=...
+	$(PY) $(STRESS) $(if $(TIME),--time $(TIME))
+
 sweep: setup ## inject each fault at each moment of each operation (hours); TIME=60, SEED=..., PAIRS=1
 	$(PY) tests/tools/sweep/run.py $(if $(TIME),--time $(TIME)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(PAIRS),--pairs)
@@ -212,11 +215,14 @@ coverage: setup ## measure the line coverage of Python and Cython by the quick t
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
 UNSANITIZED := --deselect tests/integration/process/test_gevent.py \
     --deselect tests/integration/testing/test_local_masters.py
-sanitize: setup ## run the quick tests, except those of gevent, with AddressSanitizer and UBSan
+STRESS = tests/tools/stress/run.py $(if $(SEED),--seed $(SEED))
+sanitize: setup ## run the quick tests and TIME=300 seconds of stress with AddressSanitizer and UBSan, and gevent's stress without
+	$(PY) $(STRESS) --styles gevent --time 60
 	$(FRESH_COPY)
 	export REDLOCK_SANITIZE=address,undefined && $(IN_COPY) && python setup.py -q build_ext --inplace && \
 	export LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 && \
 	export UBSAN_OPTIONS=halt_on_error=1 && \
+	python $(STRESS) --time $(or $(TIME),300) && \
 	python -m pytest $(SIDE_BY_SIDE) $(UNSANITIZED) -m '$(SELECTED) and not timing' && \
 	python -m pytest -q $(UNSANITIZED) -m '$(SELECTED) and timing'
 

@@ -74,6 +74,7 @@ if TRACE:
 if SANITIZE:
     compile_args += ["-O1", "-g", "-fno-omit-frame-pointer", f"-fsanitize={SANITIZE}"]
     link_args += [f"-fsanitize={SANITIZE}"]
+    macros += [("CYTHON_USE_FREELISTS", "0")]  # a freelist hides the use of a freed object
 
 
 def cpu_quotas(root: Path) -> list[float]:

@@ -1,5 +1,6 @@
 # The weekly checks. `canary` runs the quick tests with the newest versions of all dependencies, to
 # find breaking changes early. `mutants` checks that the simulator or a test finds each planted bug.
+# `sanitize` runs the stress test, on new seeds, and the quick tests under the sanitizers.
 name: canary
 
 on:
@@ -47,3 +48,21 @@ jobs:
           sudo systemctl stop redis-server
           echo REDLOCK_SERVER=/usr/bin/redis-server >>"$GITHUB_ENV"
       - run: make mutants PYTHON=python
+
+  sanitize:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    permissions:
+      contents: read
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"] # before 3.12, any allocation can run finalizers
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: ${{ matrix.python }}
+      - run: make sanitize PYTHON=python TIME=600
