@@ -20,4 +20,5 @@ renewer is the thread that renews locks without the GIL while Python code cannot
     scenarios    which actions are mixed, and further invariants
     run          the command line; shrinks a run that fails
     mutants      shows that planted bugs are found
+    flips        measures how many bugs drawn at random are found, with `comparisons` and `resume`
 """
