@@ -11,8 +11,8 @@ do not change the exit status.
 """
 
 import argparse
-import functools
 import os
+import re
 import resource
 import signal
 import subprocess
@@ -46,9 +46,11 @@ FOLDERS = (
     "project",
 )
 TEST_LIMIT_S = 20
+HANG_LIMIT_S = 50
 SILENCE_LIMIT_S = 120  # for a hang outside a test, where the suite's own limit does not apply
 MEMORY_LIMIT = 4 << 30  # a flipped loop may allocate forever
 
+NAME = "<{}>".format  # of a flip, in the variable FLIPS
 # Plain C, so that a switch needs no GIL and leaves an atomic section atomic.
 SWITCH_PXD = '''
 cdef extern from *:
@@ -79,77 +81,91 @@ def plant(drawn):
     (SOURCES.parent / "flip_switch.pxd").write_text(SWITCH_PXD)
     for file in {each.file for each in drawn}:
         path = SOURCES / file
-        switch, cimport = 'rl_flipped(b"<{}>")', "from flip_switch cimport rl_flipped\n"
+        switch, cimport = 'rl_flipped(b"{}")', "from flip_switch cimport rl_flipped\n"
         if path.suffix == ".py" and path.with_suffix(".pxd").exists():
             cimport = IMPORT_IN_PY
         elif path.suffix == ".py":
-            switch, cimport = '("<{}>" in __import__("os").getenv("FLIPS", ""))', ""
-        switches = {each: switch.format(n) for n, each in enumerate(drawn) if each.file == file}
+            switch, cimport = '("{}" in __import__("os").getenv("FLIPS", ""))', ""
+        switches = {
+            each: switch.format(NAME(n)) for n, each in enumerate(drawn) if each.file == file
+        }
         path.write_text(comparisons.with_switches(path.read_text(), switches) + cimport)
 
 
 class Search:
-    """Runs tests with flips turned on, and records the test that detects each flip."""
+    """Runs tests with flips turned on, and records which of them are detected."""
 
     def __init__(self, drawn):
         self.drawn = drawn
-        self.detected = {}
-        self.passes_unflipped = functools.cache(lambda *tests: self.passes(tests, []))
+        self.detected = set()
         self.interrupted = threading.Event()
 
     def describe(self, flip):
         comparison = self.drawn[flip]
-        return f"<{flip}> {comparison.file}:{comparison.line} `{comparison.text}`"
+        return f"{NAME(flip)} {comparison.file}:{comparison.line} `{comparison.text}`"
 
-    def pytest(self, tests, flips, begun):
-        """Run those `tests` that the file `begun` does not list, and return whether all pass."""
-        command = [sys.executable, "-m", "pytest", "-qx", "--tb=no", f"--limit={TEST_LIMIT_S}"]
-        command += ["-psimulation.resume", f"--begun={begun}", *tests]
-        env = os.environ | {"PYTHONPATH": str(ROOT / "src")}
-        env["FLIPS"] = "".join(f"<{flip}>" for flip in flips)
-        began, silent = (
-            time.time(),
-            dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.DEVNULL),
-        )
-        with subprocess.Popen(command, cwd=ROOT, env=env, start_new_session=True, **silent) as run:
-            while run.poll() is None and not self.interrupted.wait(0.2):
-                if time.time() > max(began, os.path.getmtime(begun)) + SILENCE_LIMIT_S:
-                    break
-            # Once pytest and its forks are gone, the reapers of `LocalMasters` end the servers.
-            with suppress(ProcessLookupError):
-                os.killpg(run.pid, signal.SIGKILL)
+    def wait(self, process, begun):
+        """Wait until pytest exits or stops making progress, and kill what is left of it."""
+        started = time.time()
+        while process.poll() is None and not self.interrupted.wait(0.2):
+            if time.time() > max(started, os.path.getmtime(begun)) + SILENCE_LIMIT_S:
+                break
+        # Once pytest and its forks are gone, the reapers of `LocalMasters` end the servers.
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
         if self.interrupted.is_set():
             raise KeyboardInterrupt
-        return run.returncode in (0, 5)  # 5: no test was left to run
 
-    def passes(self, tests, flips):
-        with tempfile.NamedTemporaryFile() as begun:
-            return self.pytest(tests, flips, begun.name)
+    def failure(self, tests, flips, begun=(), limit_s=TEST_LIMIT_S):
+        """Run `tests`, but not those in `begun`, up to the first failure.
 
-    def culprits(self, tests, flips):
-        """Return those of `flips` that fail `tests` on their own, found by bisection."""
-        if self.passes(tests, flips):
-            return []
-        if len(flips) == 1:
-            return flips
-        return self.culprits(tests, flips[::2]) + self.culprits(tests, flips[1::2])
+        Returns the reason of the failure or "", and the tests that this run began.
+        """
+        env = os.environ | {"PYTHONPATH": str(ROOT / "src"), "FLIPS": "".join(map(NAME, flips))}
+        with tempfile.TemporaryDirectory() as folder, Path(folder, "output").open("wb") as output:
+            file = Path(folder, "begun")
+            file.write_text("".join(f"{test}\n" for test in begun))
+            command = [sys.executable, "-m", "pytest", "-qx", "--tb=line", f"--limit={limit_s}"]
+            command += ["-psimulation.resume", f"--begun={file}", *tests]
+            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": subprocess.DEVNULL}
+            process = subprocess.Popen(
+                command, cwd=ROOT, env=env, start_new_session=True, **streams
+            )
+            self.wait(process, file)
+            new = file.read_text().splitlines()[len(begun) :]
+            errors = re.findall(r"(?m)^E +(.{1,80})", Path(output.name).read_text(errors="replace"))
+        if process.returncode in (0, 5):  # 5: no test was left to run
+            return "", new
+        return errors[0] if errors else f"exit status {process.returncode}", new
+
+    def blame(self, tests, flips):
+        """Find one of `flips` that fails `tests` on its own, and return whether there is one."""
+        while len(flips) > 1:
+            flips = flips[::2] if self.failure(tests, flips[::2])[0] else flips[1::2]
+        # The flip gets more time than the run without it, so that a slow test is not a hang.
+        reason, _ = self.failure(tests, flips, limit_s=HANG_LIMIT_S)
+        if not reason or self.failure(tests, [])[0]:
+            print(f"ignored, because no single flip explains its failure: {tests[0]}", flush=True)
+            return False
+        self.detected.add(flips[0])
+        print(f"{self.describe(flips[0])}: {tests[0]} ({reason})", flush=True)
+        return True
 
     def run(self, tests, flips):
         """Run `tests` until they have detected all `flips`, or none of them is left."""
-        with tempfile.NamedTemporaryFile("r") as begun:
-            while left := [flip for flip in flips if flip not in self.detected]:
-                if self.pytest(tests, left, begun.name):
-                    return
-                last = begun.read().splitlines()[-1:]
-                suspect = last or tests  # no test begins if an import fails
-                found = self.culprits(suspect, left) if self.passes_unflipped(*suspect) else []
-                for flip in found:
-                    self.detected[flip] = suspect[0]
-                    print(f"{self.describe(flip)}: {suspect[0]}", flush=True)
-                if not found:
-                    print(f"no single flip explains the failure of {suspect[0]}", flush=True)
-                    if not last:
-                        sys.exit(f"{' '.join(tests)} cannot be run")
+        done = []
+        while left := [flip for flip in flips if flip not in self.detected]:
+            reason, begun = self.failure(tests, left, done)
+            if not reason:
+                return
+            # If an import fails, no test begins.
+            if self.blame(begun[-1:] or tests, left):
+                done += begun[:-1]  # the last one may detect another flip too
+            elif begun:
+                done += begun
+            else:
+                sys.exit(f"{' '.join(tests)} cannot be run: {reason}")
 
     def run_all(self, jobs, processes):
         """Call `run` with the arguments of each job."""
@@ -169,7 +185,7 @@ def measure(drawn, processes):
     print(f"the nearest tests detect {len(search.detected)} of {len(drawn)}", flush=True)
     paths = [path for pattern in FOLDERS for path in sorted((ROOT / "tests").glob(pattern))]
     search.run_all([([str(path.relative_to(ROOT))], flips) for path in paths], processes)
-    for flip in sorted(flips - search.detected.keys()):
+    for flip in sorted(set(flips) - search.detected):
         print(f"{search.describe(flip)}: SURVIVES")
     print(f"the quick tests detect {len(search.detected)} of {len(drawn)}")
 
