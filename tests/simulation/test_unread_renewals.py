@@ -10,6 +10,7 @@ from support.world import MS
 
 from redlock_fast._locking.renewal.extend import extend, extend_one
 from redlock_fast._locking.request import Request
+from redlock_fast.errors import NoQuorum
 from simulation import program
 from simulation.test_fairness import healthy, start
 
@@ -113,3 +114,23 @@ def test_a_stall_right_after_a_read_does_not_discard_later_renewals(step):
         with suppress(StopIteration):
             plan.send(client.now())
     assert lock.is_held()
+
+
+def test_a_failed_manual_extension_brings_the_next_renewal_forward():
+    world = healthy(1)
+    (client,), (server,) = world.clients, world.servers
+    granted = start(client, program.acquire(client, Request(60_000, 0, renew=True), b"a"))
+    world.run(50 * MS)
+    (lock,) = granted
+    first_ns, run = lock.hold.deadline_ns, server.run
+
+    def fails():
+        with pytest.raises(NoQuorum):
+            yield from extend_one(client.session, lock.hold, 0)
+        server.run = run
+
+    server.run = lambda *_: b"-ERR failed\r\n"
+    ended = start(client, fails())
+    world.run(10_000 * MS)  # half of the time to the regular renewal
+    assert ended
+    assert lock.hold.deadline_ns > first_ns

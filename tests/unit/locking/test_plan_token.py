@@ -19,7 +19,7 @@ from support.world import (
     interrupt,
 )
 
-from redlock_fast._locking.by_token import query, release_token
+from redlock_fast._locking.by_token import await_minority, query, release_token
 from redlock_fast._locking.chosen_token import acquire_as
 from redlock_fast._locking.plan import ALL_MASTERS
 from redlock_fast._locking.request import Request
@@ -195,3 +195,18 @@ def test_a_process_stall_does_not_lengthen_the_next_pause_of_a_chosen_token_acqu
     world.run_round(next(steps))
     world.sleep(9000 * MS)
     assert steps.send(world.now).until_ns <= world.now + 50 * MS
+
+
+@pytest.mark.parametrize(("connect_ms", "is_deleted"), [(200, True), (900, False)])
+def test_a_release_can_wait_for_a_connecting_master_unless_that_stalls(connect_ms, is_deleted):
+    world = World(3, ready=False)
+    world.masters[2].connect_ns = connect_ms * MS
+    world.settle(0)
+    for i in range(3):
+        world.plant(i, value=b"chosen")
+    began = world.now
+    assert world.run(release_token(world.session, b"k", b"chosen"))
+    assert world.values() == [None, None, b"chosen"]
+    world.run(await_minority(world.session, world.rounds[-1]))
+    assert world.values() == [None, None, None if is_deleted else b"chosen"]
+    assert world.now - began < 400 * MS

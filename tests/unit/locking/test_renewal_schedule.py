@@ -7,13 +7,13 @@ import random
 
 import pytest
 from support.plans import acquire
-from support.world import MS, Master, World
+from support.world import MS, Master, World, info
 
 from redlock_fast._locking.hold import HELD, LOST, LockView
 from redlock_fast._locking.renewal.maintenance import maintain
 from redlock_fast._locking.renewal.renewals import MAX_BATCH
 from redlock_fast._locking.request import Contract, Request
-from redlock_fast._protocol.commands import EXTEND
+from redlock_fast._protocol.commands import COUNTER, EXTEND
 from redlock_fast._protocol.rules import FOREVER, YES
 
 
@@ -574,3 +574,13 @@ def test_short_holds_and_locks_on_all_masters_are_not_renewed_early(keeper):
     keeper.work(1000)
     assert keeper.rounds == []
     assert keeper.session.schedule.repair_ns == FOREVER
+
+
+def test_an_idle_client_does_not_keep_asking_for_fence_counters_that_no_master_has():
+    masters = [Master() for _ in range(3)]
+    for i, master in enumerate(masters):
+        master.answers["INFO"] = info(f"run{i}")
+    keeper = MaintenanceThread(world := World(masters, quarantine=(b"1000", b"1100", b"")))
+    world.session.fencing.check_counters(world.now)
+    keeper.work(10_000)
+    assert [each.command for each in world.rounds] == [COUNTER]

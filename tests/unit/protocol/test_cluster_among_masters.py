@@ -1,4 +1,4 @@
-"""How long an acquire waits for a Cluster that is one of several masters.
+"""A Cluster as one of several masters: how long an acquire waits for it, and slots without a node.
 
 See rule 6 in docs/design.md.
 """
@@ -13,6 +13,7 @@ from support.world import (
     YES,
     begin_dial,
     connect,
+    forms,
     info,
     lose,
     make_engine,
@@ -23,7 +24,9 @@ from support.world import (
     verbs,
 )
 
+from redlock_fast._protocol.commands import RELEASE
 from redlock_fast._protocol.dial import LookupResult
+from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
 
 MASTERS = ["redis://127.0.0.1:7001", "redis://127.0.0.1:7002", "redis+cluster://127.0.0.1:7003"]
@@ -64,7 +67,7 @@ def engine_without_node_3():
 
 def grant(engine, round, now):
     """Reply OK to the SETs that are queued. Returns the nodes that had one."""
-    asked = [i for i in range(4) if verbs(take(engine, i)) == ["SET"]]
+    asked = [i for i in range(len(engine.topology.nodes)) if verbs(take(engine, i)) == ["SET"]]
     for i in asked:
         receive(engine, i, OK, now)
     if round.ended:
@@ -121,3 +124,45 @@ def test_a_split_vote_waits_for_a_healthy_shard_but_not_for_a_silent_one():
         receive(engine, 1, b"$-1\r\n", now)
         assert (round.ended, round.outcomes()[2][0]) == (ends, "suspect" if ends else None)
         engine.finish(round)
+
+
+def engine_with_a_gap_in_its_first_table():
+    """Only the first lookup reports no node for the slots of node 3. Also returns the lookups."""
+    lookups = []
+
+    def resolve(request):
+        lookups.append(result := look_up(request))
+        if len(lookups) == 1:
+            result.slots = SLOTS[:1]
+        return result
+
+    engine = make_engine(masters=MASTERS, timeouts=Timeouts.adaptive())
+    engine.topology.resolve, engine.warming = resolve, True
+    for i in (0, 1):
+        connect(engine, i)
+    connect_shard(engine, 2, T0)
+    return engine, lookups
+
+
+def test_an_acquire_of_a_slot_without_a_node_has_the_table_looked_up_again_soon():
+    for key, expected in (ON_2, 1), (ON_3, 2):
+        engine, lookups = engine_with_a_gap_in_its_first_table()
+        engine.start(round := set_round(3, key), T0)
+        grant(engine, round, T0)
+        assert round.ended
+        engine.tick(T0 + 500 * MS)
+        assert len(lookups) == expected
+
+
+def test_a_release_of_a_slot_without_a_node_is_sent_once_the_slot_has_one():
+    engine, _ = engine_with_a_gap_in_its_first_table()
+    engine.start(round := Round(RELEASE, 3, [ON_3], [b"t"], -1), T0)
+    for i in (0, 1):
+        take(engine, i)
+        receive(engine, i, b":1\r\n", T0)
+    engine.finish(round)
+    now = T0 + 500 * MS
+    engine.tick(now)
+    engine.tick(now)  # the first tick starts the lookup, and the second applies its result
+    connect_shard(engine, 3, now)
+    assert forms(take(engine, 3)) == ["release!"]
