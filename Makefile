@@ -232,13 +232,15 @@ simulate: setup ## simulate clients and servers in virtual time, with faults; ST
 	$(PY) tests/simulation/run.py --steps $(STEPS) --first $$seed && \
 	PROPERTY_SEED=$$seed $(PY) -m pytest -q -m slow tests/integration/test_api_property.py
 
-# The copy includes the build output, so only the module with the bug is compiled.
+# The copy includes the build output, so only the modules with bugs are compiled.
 mutants: COPY = build/mutants
-mutants: setup ## plant bugs, and check that the simulator or a test finds each; BUGS="'a name'" selects some
+mutants: setup ## plant bugs, and check that the tests find them; BUGS="'a name'" selects planted ones, SEED=... and COUNT=60 random ones
 	rm -rf $(COPY) && mkdir -p $(COPY)/build
-	cp -pR src tests setup.py pyproject.toml README.md LICENSE $(COPY)
+	cp -pR $(filter-out build,$(wildcard *)) .ci .github $(COPY)
 	cp -pR build/cython build/inplace $(COPY)/build
-	$(IN_COPY) && python tests/simulation/mutants.py $(BUGS)
+	$(if $(SEED),,$(IN_COPY) && python tests/simulation/mutants.py $(BUGS))
+	$(if $(BUGS),,$(IN_COPY) && python tests/simulation/flips.py $(if $(SEED),--seed $(SEED)) \
+	    $(if $(COUNT),--count $(COUNT)))
 
 fuzz: $(call has,test fuzz) ## fuzz the parsers of replies and settings, for TIME=60 seconds
 	@$(PY) -c 'import sys; sys.exit(sys.version_info >= (3, 14) and "fuzz needs CPython 3.13 or earlier")'
