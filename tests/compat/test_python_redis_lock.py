@@ -5,6 +5,7 @@ Each intended difference has a test that shows what the original does instead.
 
 from __future__ import annotations
 
+import enum
 import itertools
 import math
 import sys
@@ -89,6 +90,14 @@ def test_held_says_whether_the_server_has_this_objects_id(kind: Any, server: red
     assert lock.acquire()
     server.set(KEY, "other")
     assert lock._held is False
+
+
+@BOTH
+def test_a_name_that_is_an_enum_member_signals_by_its_value(kind: Any, server: redis.Redis) -> None:
+    name = enum.Enum("Name", {"RES": "res"}, type=str).RES
+    with kind(server, name, expire=60, signal_expire=60_000):
+        pass
+    eventually(lambda: server.keys("*signal*") == [SIGNAL.encode()])
 
 
 @BOTH
