@@ -1,1 +1,2 @@
 cdef object _package
+cdef set _forgotten

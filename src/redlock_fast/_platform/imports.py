@@ -12,6 +12,8 @@ import re
 import sys
 from collections.abc import Iterator
 from copy import copy
+from functools import partial
+from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -19,11 +21,13 @@ from typing import Any
 # These do run again, because they use the classes of other packages, such as redis-py, which may
 # have been imported again too. No other module may import them.
 _RUN_AGAIN = re.compile(
-    r"redlock_fast\.(_cli|contrib|testing|compat\.([a-z]\w*|_shared\.pottery_base))$"
+    r"redlock_fast\.(_cli|contrib|testing|compat\.([a-z]\w*|_shared\.(pottery|redis_lock)_base))$"
 )
 
 # The package as it was first imported. `import` adds each submodule to its parent's attributes.
 _package: Any = None
+# The submodules that `_restore` has removed from those attributes.
+_forgotten: set[str] = set()
 
 
 def keep_modules(package: ModuleType) -> None:
@@ -80,6 +84,16 @@ def _restore(module: ModuleType) -> None:
             _restore(submodule)
         elif submodule.__name__ not in sys.modules:
             delattr(module, attribute)  # or `from package import submodule` would not import it
+            vars(module)["__getattr__"] = partial(_import_again, module)
+            _forgotten.add(submodule.__name__)
+
+
+def _import_again(parent: ModuleType, attribute: str) -> ModuleType:
+    """The `__getattr__` of a package whose submodule an earlier importer may still use."""
+    name = f"{parent.__name__}.{attribute}"
+    if name not in _forgotten:
+        raise AttributeError(f"module {parent.__name__!r} has no attribute {attribute!r}")
+    return import_module(name)
 
 
 def _discard(module: ModuleType) -> None:

@@ -74,15 +74,19 @@ def install(name: str) -> ModuleType:
     """
     if name not in _REPLACES:
         raise ValueError(f"no drop-in is called {name!r}; there is {', '.join(_REPLACES)}")
-    ours = f"{__name__}.{name}"
-    # A test may have undone an earlier call, by restoring `sys.modules`.
-    if name not in _installed or _installed[name] is not sys.modules.get(ours):
-        replaced = _REPLACES[name]
+    replaced = _REPLACES[name]
+    if name not in _installed or not _is_in_place(_installed[name], replaced[0]):
         package = replaced[0].partition(".")[0]
         kept = package in _KEPT and find_spec(package)
         install_into = _replace_names if kept else _replace_modules
-        _installed[name] = install_into(replaced, ours)
+        _installed[name] = install_into(replaced, f"{__name__}.{name}")
     return _installed[name]
+
+
+def _is_in_place(drop_in: ModuleType, replaced: str) -> bool:
+    """Return False if a test has undone the installation, by restoring `sys.modules`."""
+    module = sys.modules.get(replaced)
+    return all(getattr(module, name, None) is getattr(drop_in, name) for name in drop_in.__all__)
 
 
 def _replace_modules(replaced: list[str], ours: str) -> ModuleType:

@@ -99,3 +99,39 @@ for _ in range(2):
 
 def test_each_import_catches_the_errors_of_the_client_and_of_an_installed_drop_in(masters):
     check(REFUSED, masters.urls[0])
+
+
+INSTALLED_TWICE = """
+import redis  # stays imported, and so keeps the first drop-in
+
+for _ in range(2):
+    with forgotten():
+        from redlock_fast import compat
+
+        drop_in = compat.install("redis_lock")
+        from redis.lock import Lock
+        from redlock_fast.compat import redis_lock  # runs again, on top of the installed class
+
+        with redis.Redis.from_url(sys.argv[1]) as server, server.lock("res", timeout=10) as lock:
+            assert type(lock) is drop_in.Lock is Lock
+            assert server.exists("res")
+"""
+
+
+def test_a_drop_in_can_be_installed_again_in_the_same_redis_py(masters):
+    check(INSTALLED_TWICE, masters.urls[0])
+
+
+STILL_IN_USE = """
+with forgotten():
+    import redlock_fast.compat.redis_lock
+    import redlock_fast.testing
+from redlock_fast import NotAcquired
+
+assert redlock_fast.compat.redis_lock.Lock and redlock_fast.testing.LocalMasters
+assert not hasattr(redlock_fast.compat, "other")
+"""
+
+
+def test_the_first_importer_can_still_use_the_submodules_that_it_imported():
+    check(STILL_IN_USE)

@@ -8,13 +8,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._protocol.rules import NS_PER_MS
 from redlock_fast.compat._shared import native, releases
 from redlock_fast.compat._shared.native import acquire, is_adopted
-from redlock_fast.compat._shared.redis_lock_base import BaseLock
 from redlock_fast.compat._shared.redis_lock_state import (
     can_act,
     can_release,
@@ -33,6 +32,9 @@ from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import Steps
 from redlock_fast.compat._shared.values import span
 from redlock_fast.errors import NoQuorum
+
+if TYPE_CHECKING:  # a second import runs that module again, but not this one
+    from redlock_fast.compat._shared.redis_lock_base import BaseLock
 
 # The limit of a blocking acquire's first wait, so that an unresponsive server raises this soon. The
 # rest of the wait follows only if the server has replied that the lock is taken.
