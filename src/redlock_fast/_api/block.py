@@ -20,29 +20,18 @@ from redlock_fast._platform.frames import call_site
 Name: TypeAlias = str | bytes | Callable[..., str | bytes]
 
 
-class LockMethod:
-    """A method of redis-py's lock, which a context lacks: looking it up says what to write.
-
-    A `__getattr__` would slow the other lookups down, and make type checkers accept any name.
-    """
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-
-    def __get__(self, context: object, kind: type) -> NoReturn:
+def no_attribute(context: object, name: str) -> AttributeError:
+    """Return the error for a missing attribute. For a method of a lock, it says what to write."""
+    kind = type(context)
+    text = f"{kind.__name__!r} object has no attribute {name!r}"
+    if name in ("acquire", "extend", "release"):
         is_async = hasattr(kind, "__aenter__")
-        advice = f"`{'async ' * is_async}with ... as lock:`"
+        text += ": it is a context manager, not a lock; "
+        text += f"write `{'async ' * is_async}with ... as lock:`"
         if issubclass(kind, BaseContext):  # only a plain lock can be held without a block
-            advice += f" or `lock = {'await ' * is_async}client.acquire(name, ttl)`"
-        raise AttributeError(
-            f"{kind.__name__!r} object has no attribute {self._name!r}: it is a context manager, "
-            f"not a lock; write {advice}, which gives you a lock with extend() and release()"
-        )
-
-
-def attribute_names(context: object) -> list[str]:
-    """Return a context's `dir()` without the `LockMethod`s, for completion and `Mock(spec=...)`."""
-    return [name for name in object.__dir__(context) if hasattr(context, name)]
+            text += f" or `lock = {'await ' * is_async}client.acquire(name, ttl)`"
+        text += ", which gives you a lock with extend() and release()"
+    return AttributeError(text, name=name, obj=context)
 
 
 class BaseContext:
@@ -50,11 +39,6 @@ class BaseContext:
 
     # The signature of calling an instance as a decorator, for `inspect`.
     __signature__ = Signature([Parameter("function", Parameter.POSITIONAL_ONLY)])
-
-    if not TYPE_CHECKING:
-        acquire = LockMethod("acquire")
-        extend = LockMethod("extend")
-        release = LockMethod("release")
 
     _client: BaseClient
     _resource: Name
@@ -94,8 +78,10 @@ class BaseContext:
         self._tested = True
         return True
 
-    def __dir__(self) -> list[str]:
-        return attribute_names(self)
+    if not TYPE_CHECKING:  # or type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise no_attribute(self, name)
 
     def __dealloc__(self) -> None:  # cheaper than `__del__`
         if self._new and self._tested:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeAlias, TypeVar
 
 from redlock_fast._api.arguments import count, resource_key, several
-from redlock_fast._api.block import BaseContext, LockMethod, attribute_names
+from redlock_fast._api.block import BaseContext, no_attribute
 from redlock_fast._api.client import BaseClient
 from redlock_fast._api.decorator import wrapped, wrapped_coroutine
 from redlock_fast._api.lock import BaseLock, OnLost
@@ -243,11 +243,6 @@ class Group(Block):
 class BlockContext:
     """The base class of `Context` and `AsyncContext`."""
 
-    if not TYPE_CHECKING:
-        acquire = LockMethod("acquire")
-        extend = LockMethod("extend")
-        release = LockMethod("release")
-
     def __init__(self, block: Block) -> None:
         self._block = block
         self._open: list[Block] = []  # reentrant contexts only: the blocks that are still open
@@ -258,8 +253,10 @@ class BlockContext:
     def __bool__(self) -> bool:
         return bool(self._block)
 
-    def __dir__(self) -> list[str]:
-        return attribute_names(self)
+    if not TYPE_CHECKING:  # or type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise no_attribute(self, name)
 
 
 class Context(BlockContext, Generic[T]):

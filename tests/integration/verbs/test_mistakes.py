@@ -94,7 +94,7 @@ def test_a_lock_method_on_a_context_raises_attribute_error_with_advice(api, mast
             getattr(context, method)
         assert block in str(caught.value)
         assert (call in str(caught.value)) == (kind in ("lock", "try"))
-        assert not hasattr(type(context), method)
+        assert method not in dir(context)  # which `Mock(spec=...)` and protocols go by
 
 
 @dataclasses.dataclass(frozen=True)
