@@ -165,6 +165,11 @@ class Lock(BaseLock):
         task = self._task()
         self._cancels_at_entry = 0 if task is None else task.cancelling()
 
+    def _has_open_block(self) -> bool:
+        task = self._caller() if isinstance(self._caller, ref) else None
+        is_leaving = task is not None and task.cancelling() > self._cancels_at_entry
+        return BaseLock._has_open_block(self) and not is_leaving
+
     def _is_abandoned(self) -> bool:
         task = self._task()
         return task is not None and has_failed(task, self.resource)

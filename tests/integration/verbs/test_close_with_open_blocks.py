@@ -86,7 +86,7 @@ def test_the_block_of_a_task_that_was_just_cancelled_is_not_logged(
     async def hold(client: AsyncRedlock, entered: asyncio.Event) -> None:
         async with client.lock("res"):
             entered.set()
-            await asyncio.Event().wait()
+            await asyncio.gather(asyncio.Event().wait())  # ends only after further iterations
 
     async def main() -> None:
         entered = asyncio.Event()
