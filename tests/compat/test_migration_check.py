@@ -224,7 +224,7 @@ class Unrelated:
 
     def stop(self, given):
         given._stop_lock_renewer()  #: _stop_lock_renewer, if this is a redis_lock.Lock
-        return self._expire, client._expire, given._uuid
+        return self._expire, client._expire, given._expire, given._uuid
 """
 
 SAMPLES = {

@@ -184,7 +184,11 @@ def _patched_texts(source: Source) -> Iterator[Finding]:
 def _private_names(source: Source) -> Iterator[Finding]:
     """Find the names in `PRIVATE`. An unknown object may be of any class that the file uses."""
     used = {_plain(source.name_of(node, scope)) for node, scope in source.nodes} & PRIVATE.keys()
-    for line, name, owners in _members(source):
+    members = list(_members(source))
+    others = {name for _, name, owners in members if owners is not None and not used & owners}
+    for line, name, owners in members:
+        if owners is None and name in others:  # the file uses this name for another class
+            continue
         for owner in used if owners is None else used & owners:
             if any(re.fullmatch(pattern, name) for pattern in PRIVATE[owner].split()):
                 shown = f"{name}, if this is a {owner}" if owners is None else name
