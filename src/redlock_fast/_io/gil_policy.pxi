@@ -11,6 +11,15 @@ cdef int64_t KEEP_GIL_NS = 1_000_000
 cdef int64_t KEEP_GIL_SSL_NS = 2_000_000
 # The count of waits with the GIL between two measurements of the delay.
 cdef int KEEP_GIL_WAITS = 64
+cdef enum:
+    # The GIL is released again after this many waits in a row that kept it, but got no reply.
+    MAX_MISSES = 3
+    # The average delay after those misses. It takes about 40 waits to rise above `SLOW_GIL_NS`.
+    MISSED_DELAY_NS = -1_000_000_000
+    # A measurement counts as at most this many times `SLOW_GIL_NS`.
+    OUTLIER_FACTOR = 4
+    # A measurement moves the average by 1 / 2**AVERAGE_SHIFT of their difference.
+    AVERAGE_SHIFT = 3
 
 # Waits that have kept the GIL, in all clients.
 cdef int64_t _kept_gil = 0
@@ -32,18 +41,17 @@ cdef inline void wait_by_policy(
         until = clock_ns() + (KEEP_GIL_SSL_NS if group.sockets.fallback_masters else KEEP_GIL_NS)
         group.wait(w, until)
         policy.misses = policy.misses + 1 if clock_ns() >= until else 0
-        if policy.misses >= 3:
-            # Replies are too slow to keep the GIL. A negative average disables that for 40 waits.
+        if policy.misses >= MAX_MISSES:     # replies are too slow to keep the GIL
             policy.waits = 0
-            policy.delay_ns = -1_000_000_000
+            policy.delay_ns = MISSED_DELAY_NS
     else:
         with nogil:
             group.wait(w, until)
             woke = clock_ns()
         # Cap outliers, and ignore GIL delays that this library's other callers caused.
-        delay = min(clock_ns() - woke, 4 * SLOW_GIL_NS)
+        delay = min(clock_ns() - woke, OUTLIER_FACTOR * SLOW_GIL_NS)
         if kept != _kept_gil or group.engine.active_rounds > 1:
             delay = 0
-        policy.delay_ns += (delay - policy.delay_ns) >> 3
+        policy.delay_ns += (delay - policy.delay_ns) >> AVERAGE_SHIFT
         if policy.delay_ns > SLOW_GIL_NS:
             policy.waits = KEEP_GIL_WAITS
