@@ -103,7 +103,7 @@ class PermitWaiter(Waiter):
         if round.item_count == self.limit or looks_free(round):
             Waiter._schedule_poll(self, queue, round, now)
 
-    def _try(self, queue: WaitQueue, now: int) -> Plan[Hold | None]:
+    def _try(self, queue: WaitQueue, now: int) -> Plan[bool]:
         """Try the key that was offered, or one that may be free. Of several, ask which are."""
         watch: ReleaseWatch | None = self.offer
         if watch is None:
@@ -112,12 +112,12 @@ class PermitWaiter(Waiter):
             is_known = now < queue.polls.due_ns and self.last is not None and looks_free(self.last)
             if len(ready) > 1 and not is_known:
                 yield from self._check(queue, ready)
-                return None
+                return False
             if not ready:  # another thread has taken the key since the state was chosen
-                return None
+                return False
             watch = ready[-1]
         yield from self._try_key(queue, watch)
-        return self.hold
+        return True
 
     def _check(self, queue: WaitQueue, watches: list[ReleaseWatch]) -> Plan[None]:
         """Query which of these keys are free, and offer those to the local waiters.
