@@ -54,7 +54,7 @@ cdef class MaintenanceThread:
     """The background thread of one client.
 
     Args:
-        driver: has `run_maintenance` and `pause_for_maintenance`, and is held weakly.
+        driver: a client's driver, or the writer of the log of steps. It is held weakly.
     """
 
     is_native = False
@@ -82,7 +82,7 @@ cdef class MaintenanceThread:
                         "for the next call: %s", exc)
         self.starts += 1
         green, driver = gevent_support(), self.driver()
-        if green is not None and driver is not None and driver.engine.encrypted:
+        if green is not None and driver is not None and driver.engine and driver.engine.encrypted:
             if (hub := main_hub()) is not None:
                 green.repeat(hub, LATE_NS / 1e9, partial(self._pause_hub, self.starts))
 

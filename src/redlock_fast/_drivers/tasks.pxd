@@ -1,11 +1,12 @@
 from libc.stdint cimport int64_t
 
 from redlock_fast._drivers.maintenance cimport MaintenanceThread
-from redlock_fast._io.asyncio_runner cimport AsyncioRunner
+from redlock_fast._io.asyncio_runner cimport AsyncioRunner, RoundFuture
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.plan cimport Driver
 from redlock_fast._locking.session cimport Session
 from redlock_fast._protocol.engine cimport Engine
+from redlock_fast._protocol.round cimport Round
 
 cdef class TaskDriver(Driver):
     cdef readonly Engine engine
@@ -22,4 +23,7 @@ cdef class TaskDriver(Driver):
     cpdef start_release(self, Session session, Hold hold, bint confirm)
     cpdef finish_release(self, Session session, Hold hold, future)
     cpdef send_release(self, Session session, Hold hold)
+    cdef inline int _begin_call(self) except -1
+    cdef inline RoundFuture _run(self, Round round)
+    cdef inline int _note_end(self, RoundFuture future) except -1
     cdef _set_timer(self, int64_t due_ns)

@@ -16,6 +16,7 @@ from cpython.weakref cimport PyWeakref_NewRef
 from libc.stdint cimport int64_t
 
 from redlock_fast._drivers.maintenance cimport LATE_NS, MaintenanceThread
+from redlock_fast._drivers.step_writer cimport wake_writer
 from redlock_fast._io.subscriber cimport Subscriber
 from redlock_fast._io.asyncio_runner cimport AsyncioRunner, RoundFuture
 from redlock_fast._locking.hold cimport Hold
@@ -24,6 +25,7 @@ from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.forks cimport process_now
+from redlock_fast._platform.steps cimport begin_call, is_on, note_for_client
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport Round
 
@@ -171,16 +173,18 @@ cdef class TaskDriver(Driver):
         cdef RoundFuture future
         cdef Hold hold
         self.io.enter()
+        self._begin_call()
         hold = session.first_attempt(request, name, key)
         try:
             if hold is not None:
-                future = self.io.run(hold.acquire_round)
+                future = self._run(hold.acquire_round)
                 await future
+                self._note_end(future)
                 if session.judge_first(hold, future.now_ns):
                     if hold.state is not HELD:
                         self.io.flush()     # send the refused attempt's deletes
                     return hold
-            hold = await self.drive(contend(session, request, name, key, hold))
+            hold = await self.drive(contend(session, request, name, key, hold), False)
             return hold
         except BaseException:
             if hold is not None:
@@ -195,20 +199,23 @@ cdef class TaskDriver(Driver):
         """Begin to release a lock. Returns a future to await before `finish_release`, or None."""
         cdef Round round
         self.io.enter()
+        self._begin_call()
         if not confirm:
             self.io.poll()
             return self.send_release(session, hold)
         round = session.release(hold)
-        return None if round is None else self.io.run(round)
+        return None if round is None else self._run(round)
 
     async def await_delete(self, Session session, Hold hold):
         """Wait for the retried delete of a release whose connection broke."""
         with suppress(ClosedError):
-            await self.drive(await_delete(session, hold.release_round, hold.request.kind))
+            await self.drive(await_delete(session, hold.release_round, hold.request.kind), False)
 
     cpdef finish_release(self, Session session, Hold hold, future):
         """Apply a release's result. `future` is None if the delete's replies were not awaited."""
         cdef int64_t now = clock_ns() if future is None else (<RoundFuture> future).now_ns
+        if future is not None:
+            self._note_end(future)
         session.released(hold, hold.release_round, now, future is not None)
 
     cpdef send_release(self, Session session, Hold hold):
@@ -220,12 +227,14 @@ cdef class TaskDriver(Driver):
             self.io.flush()
             self.finish_release(session, hold, None)
 
-    async def drive(self, plan):
+    async def drive(self, plan, bint is_new_call=True):
         """Run a plan to its end. Returns its result, and raises what it raises."""
         cdef bint ended = False
         cdef RoundFuture future
         cdef object step, now = None
         self.io.enter()
+        if is_new_call:
+            self._begin_call()
         self.plans.add(plan)
         try:
             while True:
@@ -233,14 +242,17 @@ cdef class TaskDriver(Driver):
                 if ended:
                     return step
                 if type(step) is Round:
-                    future = self.io.run(<Round> step)
+                    future = self._run(<Round> step)
                     await future
+                    self._note_end(future)
                     now = future.now_ns
                     continue
                 if step is None:
                     self.io.poll()
                 else:
                     self.io.flush()
+                    if is_on():
+                        wake_writer()
                     await self.wait(step)
                     if self.io.closed:
                         raise ClosedError("the client was closed while the call waited")
@@ -250,6 +262,24 @@ cdef class TaskDriver(Driver):
             plan.close()
             self.io.flush()
             self._set_timer((<Subscriber> self.subscriber).idle_ns)
+
+    cdef inline int _begin_call(self) except -1:
+        """Begin a call in the log of steps, if that is on."""
+        if is_on():
+            begin_call(current_task(self.loop))
+            wake_writer()
+        return 0
+
+    cdef inline RoundFuture _run(self, Round round):
+        if is_on():
+            self.engine.note_start(round)
+        return self.io.run(round)
+
+    cdef inline int _note_end(self, RoundFuture future) except -1:
+        if is_on():
+            self.engine.note_end(future.round, future.now_ns)
+            wake_writer()
+        return 0
 
     async def wait(self, Wait wait):
         """Wait in the client's loop until `wait` is notified or times out, or the client closes."""
@@ -322,11 +352,15 @@ cdef class TaskDriver(Driver):
     def _maintain(self, Session session):
         cdef AnyRound step
         cdef bint ended = False
+        if is_on():
+            begin_call()
         plan = maintain(session)
         try:
             step = advance(plan, None, &ended)
             while not ended and not session.closed:
                 self.maintenance.stepped_ns = clock_ns()
+                if is_on():
+                    wake_writer()
                 if step is None:
                     self.io.catch_up()
                 else:
@@ -359,6 +393,8 @@ cdef class TaskDriver(Driver):
 
     async def connect(self):
         """Open the connections."""
+        if is_on():
+            wake_writer()
         self.io.warm_up()
         for pause_ns in connecting(self.engine):
             await self.io.idle(pause_ns)
@@ -385,6 +421,9 @@ cdef class TaskDriver(Driver):
             self._disconnect()
             self._set_timer(0 if self.waits else FOREVER)
             self.call_at(session.due_ns())      # lost locks are still reported after closing
+            if is_on():
+                note_for_client("closes its connections")
+                wake_writer()
 
     def abandon(self, Session session not None):
         """Close from any thread, without waiting.

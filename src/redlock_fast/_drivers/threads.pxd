@@ -31,9 +31,11 @@ cdef class ThreadDriver(Driver):
     cpdef int check_signals(self, object result) except -1
     cpdef bint release(self, Session session, Hold hold, bint confirm) except -1
     cpdef drive(self, object plan)
+    cdef _drive(self, object plan)
     cpdef wait(self, Wait wait)
     cdef int64_t _run_step(self, object step) except -1
     cdef inline int64_t _run(self, Round round) except -1
+    cdef int64_t _run_noted(self, Round round) except -1
     cdef int _deliver(self) except -1
     cdef _abandon_result(self, object result)
     cdef int _finish_call(self) except -1

@@ -12,6 +12,7 @@ import cython
 from redlock_fast._locking.plan import Wait
 from redlock_fast._locking.renewal.expiry import Expiry
 from redlock_fast._locking.request import Request
+from redlock_fast._platform.steps import quoted
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.rules import FOREVER, NO
 
@@ -111,6 +112,10 @@ class Hold:
     view_ref: Callable[[], LockView | None] | None
     end_waits: list[Wait] | None
     context: Context | None
+
+    def __repr__(self) -> str:
+        reason = self.reason and f" ({self.reason})"
+        return f"<Hold {quoted(self.key)}: {self.state._value_}{reason}, ttl {self.ttl_ms} ms>"
 
     def voters(self) -> int:
         """Bits of the masters that may hold our key.

@@ -8,7 +8,7 @@ from typing import Final
 from redlock_fast._platform import entropy
 from redlock_fast._platform.entropy import draw_token
 from redlock_fast._protocol import commands
-from redlock_fast._protocol.rules import FOREVER, MAX_MS, drift_ns, ns_of
+from redlock_fast._protocol.rules import FOREVER, MAX_MS, NS_PER_MS, drift_ns, ns_of
 
 # `Request.wait_ns` of a call without `wait`: the client's `retries` decide.
 BY_RETRIES: Final = -1
@@ -109,6 +109,9 @@ class LockKind:
         self.release = release
         self.shared = acquire == commands.SHARE
 
+    def __repr__(self) -> str:
+        return "read lock" if self.shared else "permit" if self is PERMIT else "lock"
+
 
 PLAIN: Final = LockKind(commands.ACQUIRE, commands.EXTEND, commands.OWNED, commands.RELEASE)
 # Has the same commands as `PLAIN`, but is a separate object, so that `kind is PERMIT` works.
@@ -156,6 +159,17 @@ class Request:
         self.kind = kind
         self.poll_ns = poll_ns
         self.settings = settings
+
+    def __repr__(self) -> str:
+        wait = {BY_RETRIES: "by retries", FOREVER: "without a limit"}.get(self.wait_ns)
+        parts = [f"ttl {self.ttl_ms} ms", f"wait {wait or f'{self.wait_ns // NS_PER_MS} ms'}"]
+        parts += [flag for flag in ("renew", "fence", "fair") if getattr(self, flag)]
+        for option, ns in ("max_hold", self.max_hold_ns), ("poll", self.poll_ns):
+            if ns != FOREVER:
+                parts.append(f"{option} {ns // NS_PER_MS} ms")
+        if self.settings is not None:
+            parts.append(f"retries {self.settings.retries}")
+        return f"<Request for a {self.kind!r}: {', '.join(parts)}>"
 
     def copy(self) -> Request:
         """Return a request with the same options, which compiled code may change before its use."""

@@ -12,6 +12,7 @@ from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
 from redlock_fast._platform.clock cimport NEVER
+from redlock_fast._platform.steps cimport quoted
 from redlock_fast._protocol.commands cimport (
     FAIL, NO, NO_SCRIPT, NOTHING, UNASKED, YES, call_of, meaning_of, row_of,
 )
@@ -20,6 +21,7 @@ from redlock_fast._protocol.rules cimport acquire_verdict, holder_verdict, is_qu
 from redlock_fast._protocol.wire cimport INTEGER, OK, put_script, put_set
 
 from redlock_fast._protocol import rules
+from redlock_fast._protocol.commands import COMMANDS
 
 cdef enum:
     UNDECIDED = 0       # equals `rules.UNDECIDED`, so a zeroed `Tally` is undecided
@@ -27,6 +29,7 @@ cdef int NO_QUORUM = rules.NO_QUORUM
 
 # The name of each `Outcome`, for reports.
 _WORDS = (None, "granted", "taken", "ours", "foreign", "missing", "unasked")
+_VERDICTS = {UNDECIDED: "undecided", rules.YES: "yes", rules.NO: "no", NO_QUORUM: "no quorum"}
 
 
 cdef inline int _init_tally(Tally* tally, int k) except -1:
@@ -303,10 +306,10 @@ cdef class Round:
 
     cdef int explain(self, int master, str outcome, str cause) except -1:
         """Record why a master gave no usable reply."""
-        self.parts[master].outcome = TROUBLE
         if self.troubles is None:
             self.troubles = {}
         self.troubles[master] = (outcome, cause)
+        self.parts[master].outcome = TROUBLE    # last: `outcomes` may run during an allocation
         return 0
 
     cdef int fail_unsent(self, str cause) except -1:
@@ -430,6 +433,23 @@ cdef class Round:
                 word, cause = _WORDS[self.parts[i].outcome], ""
             rows.append((word, cause, ms))
         return rows
+
+    def subject(self):
+        """Return the command's name and its first key, for people."""
+        keys = quoted(self.key_of(0)) if self.item_count else "no key"
+        more = f" and {self.item_count - 1} more" if self.item_count > 1 else ""
+        return f"{COMMANDS[self.command].name} {keys}{more}"
+
+    def summary(self):
+        """Return the verdict for people; for a batch, how many items have each verdict."""
+        verdicts = self.verdicts()
+        if self.item_count == 1:
+            return _VERDICTS[verdicts[0]]
+        kinds = sorted(set(verdicts))
+        return ", ".join([f"{<int> verdicts.count(each)} {_VERDICTS[each]}" for each in kinds])
+
+    def __repr__(self):
+        return f"<Round {self.subject()}: {self.summary()}>"
 
     # -- the result of a delete, which replies after the round's end still change ------------------
 

@@ -1,0 +1,166 @@
+"""The log of steps, which is on while the logger `redlock_fast.steps` itself has the level DEBUG.
+
+A step is noted as `if is_on(): note(text)`. That only appends to the process's buffer, and runs no
+Python code, so the owner of a client's lock may do it. It allocates, so it comes after the last
+change of an atomic section. Only `write` calls the handlers; see `_drivers/step_writer.py`.
+
+`repr`, `str` and the formatting of a Python int run signal handlers. Where no exception may arise,
+build the text only from strings, floats, C integers and direct calls of `__repr__`.
+"""
+
+import logging
+import sys
+import threading
+from contextlib import suppress
+from contextvars import Context, ContextVar
+from traceback import print_exc
+
+from cpython.time cimport PyTime_TimeRaw
+
+from redlock_fast._platform.forks cimport after_fork_in_child, process_now
+from redlock_fast._platform.parking cimport caller_id, is_own_thread
+
+# The most steps to buffer. Further ones are only counted, which bounds memory if a handler is slow.
+MAX_STEPS = 10_000
+cdef Py_ssize_t MAX_KEY_BYTES = 200
+
+# C globals survive the interpreter's shutdown, when finalizers may still use a client.
+cdef object is_finalizing = sys.is_finalizing
+cdef object _logger = logging.getLogger("redlock_fast.steps")
+cdef int DEBUG = logging.DEBUG
+cdef bint _on = False
+cdef object _listener = None
+cdef list _steps = []                   # (time of day in ns, call, text)
+cdef Py_ssize_t _dropped = 0
+cdef bint _writing = False
+cdef object _calls = 0
+# The running call, as (number, caller). A handler that takes a lock must not cause further records,
+# or the log would never end. So it runs with `_MUTED`.
+cdef object _call = ContextVar("redlock_fast.call", default=None)
+cdef tuple _MUTED = (0, "")
+
+
+cpdef bint is_on() noexcept:
+    """Should steps be noted?"""
+    return _on and not is_finalizing()
+
+
+cpdef bint refresh() except -1:
+    """Read the logger's own level. Returns `is_on`."""
+    global _on
+    _on = _listener is not None or 0 < _logger.level <= DEBUG
+    return is_on()
+
+
+def _set_level(level):
+    """The logger's `setLevel`. Reading the level in each call would cost 1% of its instructions."""
+    type(_logger).setLevel(_logger, level)
+    refresh()
+
+
+def divert(listener):
+    """Pass each step's text to `listener` at once, as the simulator does. None ends that."""
+    global _listener
+    _listener = listener
+    refresh()
+
+
+cpdef begin_call(object task=None):
+    """Give the next steps of this thread, or of `task`, a new call number."""
+    global _calls
+    if task is not None:
+        caller = task.get_name()
+    elif is_own_thread():
+        caller = "background"
+    else:
+        # `current_thread` is Python code, where a signal handler could abort a release.
+        caller = getattr(threading, "_active", {}).get(caller_id()) or caller_id()
+    if _call.get() is not _MUTED:
+        number = _calls = _calls + 1
+        _call.set((number, caller))
+
+
+cpdef note(str text):
+    """Buffer a step of the running call."""
+    if _call.get() is None:     # the log was turned on during the call
+        begin_call()
+    _add(_call.get(), text)
+
+
+cpdef note_for_client(str text):
+    """Buffer a step that belongs to no call, such as the end of a connection."""
+    _add(None, text)
+
+
+cdef _add(tuple call, str text):
+    global _dropped
+    if _listener is not None:
+        _listener(text)
+    elif _call.get() is not _MUTED:
+        step = (PyTime_TimeRaw(), call, text)   # first, since an allocation may switch threads
+        if len(_steps) < MAX_STEPS:
+            _steps.append(step)
+        else:
+            _dropped += 1
+
+
+cpdef str quoted(bytes key):
+    """Return a key for a message: quoted, bounded, and with unprintable characters escaped."""
+    text = key[:MAX_KEY_BYTES].decode("utf-8", "surrogateescape").__repr__()
+    return text if len(key) <= MAX_KEY_BYTES else text + "..."
+
+
+def is_pending():
+    """Has `write` anything to do?"""
+    return bool(_steps) and not _writing
+
+
+def write():
+    """Pass the buffered steps to the handlers, unless another caller is doing so."""
+    global _steps, _dropped, _writing
+    cdef list steps, empty = []
+    cdef Py_ssize_t dropped
+    cdef object process = process_now(), context = Context()
+    if _writing:
+        return
+    steps, dropped = _steps, _dropped
+    _steps, _dropped, _writing = empty, 0, True
+    try:
+        if dropped:
+            text = f"{dropped} steps were dropped here, because the handlers are too slow"
+            steps.append((steps[-1][0], None, text))
+        context.run(_call.set, _MUTED)
+        for step in steps:
+            if process == process_now():    # under gevent, a forked child inherits this loop
+                context.run(_handle, *step)
+    finally:
+        _writing = False
+
+
+def _handle(at_ns, tuple call, str text):
+    """Pass one step to the handlers, as a record with the time and the thread of the step."""
+    number, caller = call or (None, "client")
+    name = f"thread {caller}" if type(caller) is int else getattr(caller, "name", caller)
+    message = f"{name}: {text}" if call is None else f"call {number} ({name}): {text}"
+    try:
+        if _logger.manager.disable < DEBUG:
+            record = _logger.makeRecord(_logger.name, DEBUG, "", 0, message, (), None)
+            record.relativeCreated += at_ns / 1e6 - record.created * 1000
+            record.created, record.msecs = at_ns / 1e9, float(at_ns // 1_000_000 % 1000)
+            record.threadName, record.redlock_call = name, number
+            _logger.handle(record)
+    except Exception:
+        if logging.raiseExceptions:     # print the error, as `logging` does for its own handlers
+            with suppress(Exception):
+                print_exc()
+
+
+def _forget():
+    global _dropped, _writing
+    _dropped, _writing = 0, False
+    _steps.clear()
+
+
+after_fork_in_child(_forget)
+_logger.setLevel = _set_level
+refresh()
