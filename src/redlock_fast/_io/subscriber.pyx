@@ -16,6 +16,7 @@ from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._io.thread_runner cimport wait_for_events
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.parking cimport caller_id
+from redlock_fast._platform.steps cimport is_on, note_for_client
 from redlock_fast._protocol.connection cimport READY, Connection
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.node cimport Node, is_ready
@@ -176,6 +177,8 @@ cdef class Subscriber:
             self.links = {}
             self.reactor = reactor
             self.attach(self.loop)
+            if is_on():
+                note_for_client("opens a second connection to each master, for notifications")
         return True
 
     def attach(self, loop):
@@ -223,6 +226,8 @@ cdef class Subscriber:
         # Wake any thread that still reads. It drops the last reference to the reactor, which closes
         # the sockets.
         reactor.sockets.request_run()
+        if is_on():
+            note_for_client("closes its connections for notifications")
 
     # -- reading -----------------------------------------------------------------------------------
 

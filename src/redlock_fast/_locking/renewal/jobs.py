@@ -24,7 +24,8 @@ class Jobs:
 
     def advance(self, plan: Plan[None], now: int | None = None) -> Plan[None]:
         """Start a plan, or resume it `now`, and run it until it has to wait."""
-        self.running.pop(plan, None)
+        if isinstance(last := self.running.pop(plan, None), Round) and now is not None:
+            self._engine.note_end(last, now)
         try:
             step = next(plan) if now is None else plan.send(now)
             while step is None:
@@ -37,6 +38,7 @@ class Jobs:
         self.running[plan] = step  # inserted after its child plans, so that they resume first
         if isinstance(step, Round):
             self.wait.new.append(step)
+            self._engine.note_start(step)
         else:
             step.wake = self.wait.notify
 
