@@ -1,5 +1,6 @@
 """The simulator's driver: moves the engine's bytes, and runs plans as threads or tasks would."""
 
+from itertools import count
 from random import Random
 
 from support.world import DOWN, MS, finish_ended, interrupt
@@ -28,14 +29,16 @@ class Call:
     """A simulated thread or task. It runs one plan, a generator that yields what to wait for.
 
     Attributes:
+        name: its client and number, for the event log.
         step: the round or wait that the plan yielded last.
         then: the `Client` method that continues the call; None while the call waits for `step`.
         then_ns: when `then` is due.
         endless: the call has no time limit, so it may last as long as others hold locks.
     """
 
-    def __init__(self, plan):
+    def __init__(self, plan, name):
         self.plan = plan
+        self.name = name
         self.step = self.then = None
         self.then_ns = 0
         self.begun = self.endless = False
@@ -94,10 +97,11 @@ class Client(Driver):
         self.delays = {}
         self._upkeep_ns = FOREVER
         self._alarms = {}
+        self._numbers = count(1)
         self._seen_ns = self._tick_ns = 0
 
-    def _draw(self, count):
-        tokens = [b"%040x" % next(self.world.serials) for _ in range(count)]
+    def _draw(self, number):
+        tokens = [b"%040x" % next(self.world.serials) for _ in range(number)]
         self.tokens += tokens
         return tokens
 
@@ -150,6 +154,7 @@ class Client(Driver):
         """Run one iteration: read replies, resume the due calls, send commands, and set timers."""
         if self.stopped or (self.away and not self.has_loop):
             return
+        self.world.actor = self.name
         if self.connected:
             self.catch_up()
             self._dial(self._tick_ns)
@@ -207,7 +212,7 @@ class Client(Driver):
 
     def start(self, plan):
         """Have a new thread or task run a plan, from the next `turn` on."""
-        call = Call(plan)
+        call = Call(plan, f"{self.name} call {next(self._numbers)}")
         call.then = self._advance
         self.calls.append(call)
         return call
@@ -216,6 +221,7 @@ class Client(Driver):
         """Abort a call, like a cancelled task or a thread whose signal handler raises."""
         self.calls.remove(call)
         self.current = call
+        self.world.actor = call.name
         if type(call.step) is Round:
             interrupt(self.engine, call.step)
         call.plan.close()
@@ -233,6 +239,7 @@ class Client(Driver):
             due = [call for call, time in zip(calls, times, strict=True) if time <= now]
             call = self.current = self.random.choice(due)
             then, call.then = call.then or self._end_step, None
+            self.world.actor = call.name
             then(call)
         return self.world.fail(f"{self.name} is in a busy loop")
 
@@ -270,6 +277,7 @@ class Client(Driver):
             self.engine.start(call.step.new.pop(0), self.now())
 
     def _begin_round(self, call):
+        self.engine.note_start(call.step)
         self.engine.start(call.step, self.now())
 
     def _end_step(self, call):
@@ -277,6 +285,7 @@ class Client(Driver):
             if sum(call.step.votes()) > self.engine.n:
                 self.world.fail("a master votes twice")
             self.engine.finish(call.step)
+            self.engine.note_end(call.step, self.clock.read(self.world.now))
         elif type(call.step) is AnyRound:
             finish_ended(self.engine, call.step)
         else:
@@ -294,6 +303,7 @@ class Client(Driver):
 
     def close(self):
         """Close the session, and end all calls."""
+        self.world.actor = self.name
         self.session.close()
         while self.calls:
             self.cancel(self.calls[0])

@@ -124,7 +124,7 @@ def acquire(client, request, key):
     since_ns = world.now
     limit_ns = client.now() + client.session.settings_of(request).longest_wait_ns(request.wait_ns)
     client.current.endless |= request.wait_ns == FOREVER
-    world.note(f"{client.name} asks for {key.decode()}", request)
+    world.note(f"{client.name} asks for {key.decode()}: {request!r}")
     world.asks(client, [key], request)
     hold = yield from plans.acquire(client.session, request, key)
     if hold is None:

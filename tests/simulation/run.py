@@ -26,6 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from support.world import MS
 
+from redlock_fast._platform.steps import divert
 from simulation import scenarios
 from simulation.world import Broken
 
@@ -63,6 +64,7 @@ def play(scenario, seed, actions=None, **settings):
         world.finish()
     finally:
         world.note("the end")
+        divert(None)
         for client in world.clients:
             client.close()
     return world
@@ -139,7 +141,7 @@ def main():
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--failures", type=int, default=3, help="stop after this many failed runs")
     parser.add_argument("--brief", action="store_true", help="print one line for each failure")
-    parser.add_argument("--verbose", action="store_true", help="also print each command")
+    parser.add_argument("--verbose", action="store_true", help="also print each command and step")
     args = parser.parse_args()
     names = args.names or list(SCENARIOS)
     if unknown := set(names) - set(SCENARIOS):

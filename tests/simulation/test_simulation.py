@@ -3,6 +3,7 @@
 import functools
 import inspect
 import logging
+import re
 from collections import Counter
 
 import pytest
@@ -98,6 +99,16 @@ def test_the_scenarios_exercise_every_option_and_every_simulated_public_method()
 def test_the_same_seed_gives_the_same_run():
     first, second = (run.play(Mixed, 1, story=[], verbose=True).story for _ in range(2))
     assert first == second
+
+
+def test_a_verbose_run_shows_the_log_of_steps_and_is_the_same_run():
+    world = run.play(run.SCENARIOS["HotLock"], 1, story=[], verbose=True)
+    story = "\n".join(world.story)
+    for step in "ACQUIRE .* ends: yes", "ASLEEP.*: .* holds the lock", "holding ends":
+        assert re.search(rf"[A-H]'* call \d+: {step}", story)
+    assert " at 0x" not in story
+    assert str(FOREVER) not in story
+    assert world.counts == run.play(run.SCENARIOS["HotLock"], 1).counts
 
 
 def test_the_simulator_finds_two_holders_after_data_loss_without_quarantine():

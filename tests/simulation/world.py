@@ -10,6 +10,7 @@ from support.world import MS, make_engine
 
 from redlock_fast._locking.hold import HELD, LOST
 from redlock_fast._locking.request import BY_RETRIES, Request
+from redlock_fast._platform import steps
 from redlock_fast._protocol.timeouts import Timeouts
 from simulation import invariants, program
 from simulation.client import Client
@@ -43,7 +44,9 @@ class World:
         orphans: tokens whose keys no client has to delete.
         askers: how many calls have tried to acquire each key.
         stored: the keys that any server has set.
-        story: the event log, or None to keep none. With `verbose`, it includes every command.
+        story: the event log, or None to keep none. With `verbose`, it includes every command, and
+            the clients' log of steps.
+        actor: the client, or the call of a client, that is running.
     """
 
     actions = None
@@ -58,6 +61,7 @@ class World:
     wake_ns = 0  # a client's delay in reacting to received bytes or to an overdue timer
     story = None
     verbose = False
+    actor = ""
 
     def __init__(self, seed, **settings):
         random = Random(seed)
@@ -80,6 +84,7 @@ class World:
         self.fences = {}
         self.repeatable, self.orphans = set(), set()
         self.askers, self.stored = Counter(), set()
+        steps.divert(self.note_step if self.verbose else None)
         self.servers = self.make_servers(random)
         self.clients = [Client(self, name, random) for name in "ABCDEFGH"[: self.processes]]
         for client in self.clients:
@@ -180,7 +185,7 @@ class World:
         if lock.client.session.settings.contract.shares_keys:
             self._of_drop_ins.append(lock.hold)
         if lock.hold.key in self.keys:
-            self.note(f"{lock.client.name} has {lock.name}", request)
+            self.note(f"{lock.client.name} has {lock.name}: {request!r}")
             self.options.update((name, getattr(request, name)) for name in OPTIONS)
             self.locks.append(lock)
             self.history.append(lock)
@@ -278,7 +283,10 @@ class World:
         self.counts[name] += 1
         self.note(f"{who}: {name}")
 
-    def note(self, what, request=None):
+    def note(self, what):
         if self.story is not None:
-            options = [f"{name}={getattr(request, name)}" for name in OPTIONS if request]
-            self.story.append(" ".join([f"{self.now / MS:10.3f} ms  {what}", *options]))
+            self.story.append(f"{self.now / MS:10.3f} ms  {what}")
+
+    def note_step(self, text):
+        """Add a line of the library's log of steps."""
+        self.note(f"  {self.actor}: {text}")

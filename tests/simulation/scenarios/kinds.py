@@ -49,7 +49,7 @@ def enter(client, plan, request, *args):
     world, since_ns = client.world, client.world.now
     limit_ns = client.now() + client.session.settings.longest_wait_ns(request.wait_ns)
     client.current.endless |= request.wait_ns == FOREVER
-    world.note(f"{client.name} calls {plan.__name__}{args}", request)
+    world.note(f"{client.name} calls {plan.__name__}{args}: {request!r}")
     keys = {acquire_permit: world.permits, acquire_read: args[:1], acquire_all: list(args[0])}[plan]
     world.asks(client, keys, request)
     try:
