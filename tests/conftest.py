@@ -27,6 +27,7 @@ __all__ = ["eventually", "keys_of", "make_local_masters", "server_pool"]
 pytest_plugins = [
     "redlock_fast.testing",
     "support.guards",
+    "support.steps",
     "support.facades",
     "support.fakes",
     "support.certs",

@@ -11,6 +11,7 @@ import pytest
 from support.certs import Certs
 from support.fakes import PASS, FakeMaster, MakeFake
 from support.helpers import HOUR, MakeClient
+from support.steps import Steps
 from support.tls_front import MakeTlsFront
 
 from redlock_fast import NoQuorum
@@ -90,6 +91,7 @@ def test_secrets_echoed_by_a_server_appear_in_no_error_stats_or_log(
     certs: Certs,
     make_client: MakeClient,
     caplog: pytest.LogCaptureFixture,
+    step_log: Steps,
     names: str,
     tls: bool,
 ) -> None:
@@ -113,7 +115,8 @@ def test_secrets_echoed_by_a_server_appear_in_no_error_stats_or_log(
             causes += [report.cause for report in error.reports]
             texts.append(_told(error))
         texts.append(repr(client.stats()))
-    texts += [repr(client), caplog.text]
+    texts += [repr(client), caplog.text, step_log.finish()]
+    assert "ACQUIRE 'res' ends" in step_log.text
     assert 0 < max(map(len, causes)) <= 200
     assert all(row["errors"] for row in client.stats()["masters"])
     _assert_silent(texts, fakes)
