@@ -1,5 +1,6 @@
 """Tests of waiting for a lock that need an exact order of events, or need no clock."""
 
+import gc
 import tracemalloc
 
 import pytest
@@ -55,6 +56,7 @@ def test_memory_per_semaphore_waiter_does_not_grow_with_the_permit_limit():
         plans = [wait()]
         world.run_round(next(plans[0]))
         plans[0].send(world.now)
+        gc.collect()  # empties the interpreter's free lists
         tracemalloc.start()
         try:
             plans += [wait() for _ in range(50)]
@@ -67,4 +69,7 @@ def test_memory_per_semaphore_waiter_does_not_grow_with_the_permit_limit():
             for plan in plans:
                 plan.close()
 
+    # tracemalloc misses what comes from a free list. Those of the compiled generators cannot be
+    # emptied, so fill them for both measurements.
+    bytes_per_waiter(10)
     assert bytes_per_waiter(1000) < 1.2 * bytes_per_waiter(10)
