@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -38,25 +39,43 @@ pytest_plugins = [
 SOURCES = Path(__file__).resolve().parents[1] / "src" / "redlock_fast"
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--shuffle", type=int, metavar="SEED", help="shuffle the files, and the tests of each"
+    )
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if sys.platform != "linux" and (mark := item.get_closest_marker("linux")):
         pytest.skip(f"needs Linux: {mark.args[0]}")
 
 
 @pytest.hookimpl(tryfirst=True)  # add the markers before `-m` selects tests
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     seen = set()
     for item in items:
         if item.get_closest_marker("sampled"):
             if item.function in seen:
                 item.add_marker("extra")
             seen.add(item.function)
+    if (seed := config.getoption("shuffle")) is not None:
+        items.sort(key=lambda item: _shuffled_place(seed, item.nodeid))
 
 
-def pytest_report_header() -> list[str]:
+def _shuffled_place(seed: int, test: str) -> list[float]:
+    """A sort key that keeps a file's tests together, because they may share costly fixtures.
+
+    It depends on no other test, so a part of a run can be repeated in the same order.
+    """
+    return [Random(f"{seed} {name}").random() for name in (test.partition("::")[0], test)]
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    seed = config.getoption("shuffle")
     return [
         f"redlock_fast: {_describe_modules()}; server: {_describe_server()}; "
-        f"{platform.python_implementation()} {platform.python_version()}, {os.cpu_count()} cores"
+        f"{platform.python_implementation()} {platform.python_version()}, {os.cpu_count()} cores",
+        *([] if seed is None else [f"test order: --shuffle={seed}"]),
     ]
 
 

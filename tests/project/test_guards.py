@@ -1,4 +1,4 @@
-"""Tests of the test suite's own tools: its checks for hangs and leaks, and its pool of servers."""
+"""Tests of the test suite's own tools: its checks for hangs and leaks, its order and servers."""
 
 import os
 import subprocess
@@ -58,6 +58,20 @@ def test_a_test_that_hangs_or_leaks_a_process_fails_and_the_run_continues(tmp_pa
     pids = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
     assert len(pids) == 2
     assert all(psutil.Process(pid).status() == "zombie" for pid in filter(psutil.pid_exists, pids))
+
+
+@pytest.mark.extra
+def test_a_seed_gives_the_same_tests_another_order_that_a_part_of_them_keeps():
+    def order(*arguments):
+        command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *arguments]
+        lines = subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True)
+        return [line for line in lines.splitlines() if "::" in line]
+
+    files = "tests/project/test_guards.py", "tests/unit/config/test_tls_options.py"
+    usual, shuffled = order(*files), order("--shuffle=1", *files)
+    assert shuffled != usual
+    assert sorted(shuffled) == sorted(usual)
+    assert order("--shuffle=1", files[0]) == [test for test in shuffled if files[0] in test]
 
 
 @pytest.mark.parametrize(
