@@ -46,10 +46,11 @@ demo-picture: $(call has,demo) ## redraw docs/demo.svg from the output of make d
 # Tests marked `timing` run afterwards, one at a time. pytest exits with 5 if it selects no test,
 # which is accepted for one of the two runs.
 SELECTED = ($(or $(MARKS),not (slow or twin or extra)))
-test: setup $(VENV)/collected ## run the quick tests; MARKS='...' selects others by their markers
-	$(PY) -m pytest $(SIDE_BY_SIDE) -m '$(SELECTED) and not timing' --junitxml=build/tests.xml; first=$$?; \
+ORDER := $(if $(SHUFFLE),--shuffle=$(or $(SEED),$(shell date +%s)))
+test: setup $(VENV)/collected ## run the quick tests; MARKS='...' selects others by their markers; SHUFFLE=1, SEED=...
+	$(PY) -m pytest $(SIDE_BY_SIDE) $(ORDER) -m '$(SELECTED) and not timing' --junitxml=build/tests.xml; first=$$?; \
 	[ $$first = 0 ] || [ $$first = 5 ] || exit $$first; \
-	$(PY) -m pytest -q -m '$(SELECTED) and timing' --junitxml=build/timing.xml || [ $$?$$first = 50 ]
+	$(PY) -m pytest -q $(ORDER) -m '$(SELECTED) and timing' --junitxml=build/timing.xml || [ $$?$$first = 50 ]
 	@$(if $(MARKS),,echo 'These were the quick tests; "make test-all" runs all, also on the other loops.')
 	@$(PY) tests/tools/total.py build/tests.xml build/timing.xml
 

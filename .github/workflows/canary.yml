@@ -1,5 +1,6 @@
 # The weekly checks. `canary` runs the quick tests with the newest versions of all dependencies, to
-# find breaking changes early. `mutants` checks that the simulator or a test finds each planted bug.
+# find breaking changes early. `shuffled` runs them in a new order, and prints its seed.
+# `mutants` checks that the simulator or a test finds each planted bug.
 # `sanitize` runs the stress test, on new seeds, and the quick tests under the sanitizers.
 name: canary
 
@@ -28,6 +29,20 @@ jobs:
         with:
           python-version: "3.15"
       - run: make canary PYTHON=python
+
+  shuffled:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.11"
+      - run: make test SHUFFLE=1 PYTHON=python
 
   mutants:
     runs-on: ubuntu-24.04
