@@ -557,5 +557,6 @@ def test_output_to_a_terminal_is_coloured_unless_no_color_is_set(
 
 def test_each_check_has_a_row_in_the_manual() -> None:
     page = Path(__file__).resolve().parents[2] / "docs" / "operations/doctor.md"
-    rows = re.findall(r"^\| `([a-z][a-z-]*)` \|", page.read_text(), re.MULTILINE)
-    assert rows == [check.name for check in CHECKS]
+    cells = re.findall(r"^\| (`[a-z][a-z`, -]*`) \|", page.read_text(), re.MULTILINE)
+    names = re.findall(r"`(.+?)`", " ".join(cells))
+    assert sorted(names) == sorted(check.name for check in CHECKS)
