@@ -1,4 +1,4 @@
-// Can a lost extension end a key before its holder's deadline? Rule 7 of docs/design.md.
+// Can a lost extension end a key before its holder's deadline? Rule 7 of docs/safety.md.
 //
 // One lock on three masters is extended three times, each time with any ttl. Clocks are exact. A
 // connection runs its commands in order. If it breaks, they are lost: each may run at any later time.

@@ -1,4 +1,4 @@
-// Can two clients hold one lock? Models the rules of docs/design.md, and variants that break one.
+// Can two clients hold one lock? Models the rules of docs/safety.md, and variants that break one.
 //
 // There are three masters, and TRIES attempts to acquire the lock, each by a different client. Time
 // advances in ticks, without a bound. A message may be delayed indefinitely, and a client may pause
@@ -82,7 +82,7 @@ struct Lock : Search<State> {
   //   1: those that granted the lock;
   //   2: like 1, and those whose key was recreated;
   //   3: like 0 until the deadline. After it, only those that granted or confirmed the lock in
-  //      time, and cannot have had their key recreated since (rule 7 of docs/design.md).
+  //      time, and cannot have had their key recreated since (rule 7 of docs/safety.md).
   const int rule = option("rule", 0);
   const int late = option("late", 0);  // 1: replies to an extension also count after the deadline
   const int held = option("held", 0);  // 1: start with the first attempt granted by all masters

@@ -1,4 +1,4 @@
-// May a master get a lock's key after the grant? Rule 7 of docs/design.md.
+// May a master get a lock's key after the grant? Rule 7 of docs/safety.md.
 //
 // Masters 0 and 1 have granted a lock, and master 2 was still connecting. To copy the key to master
 // 2 (a "repair"), the holder checks that a quorum has it, prepares a SET NX, and sends that later.

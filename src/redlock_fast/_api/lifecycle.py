@@ -194,6 +194,7 @@ class ClientLifecycle:
 
     def _current(self) -> Session:
         """Return this process's session. A forked child's first call creates it."""
+        # Threads that make the first call together do not wait for each other; one session is kept.
         while self._session is not None and not self._has_own_session():
             self._set_up(self._session.closed, self._session)
         return self._session

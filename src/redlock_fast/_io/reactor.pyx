@@ -22,7 +22,7 @@ from redlock_fast._protocol.topology cimport Master, Topology
 include "socket_set.pxi"
 include "native_tls.pxi"
 
-# Connections that were idle this long are read before anything is sent (docs/design.md, rule 11).
+# Connections that were idle this long are read before anything is sent (docs/safety.md, rule 11).
 cdef int64_t IDLE_NS = 5_000_000
 # How long commands are gathered, for each other caller and each master. One write with TLS takes
 # about as long. A shorter time slows a busy service, and a longer one a service with few requests.

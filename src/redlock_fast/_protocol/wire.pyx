@@ -28,7 +28,7 @@ cdef extern from "Python.h":
     object PyObject_Call(object function, object arguments, PyObject* keywords)
 
 cdef enum:
-    # A longer line ends the connection (rule 11 of docs/design.md). Redis' errors are far shorter.
+    # A longer line ends the connection (rule 11 of docs/safety.md). Redis' errors are far shorter.
     MAX_LINE = 64 * 1024
     MAX_TEXT = 1024     # only this many characters of a server's error are examined
 

@@ -222,7 +222,7 @@ def lost_a_renewal(trial, name):
 
     The server could still run that renewal after a longer extension. The client normally prevents
     this with CLIENT KILL on the old connection, which does not work behind a proxy. So
-    `remaining()` rightly stays within the renewal's ttl (rule 7 in docs/design.md).
+    `remaining()` rightly stays within the renewal's ttl (rule 7 in docs/safety.md).
     """
     key = re.escape(trial.path.key.replace(b"subject", name.encode()))
     renewal = re.compile(rb"%s\r\n\$40\r\n\w+\r\n\$\d\r\n(3000|10000)\r\n" % key)

@@ -85,7 +85,7 @@ def acquire_class(yes: int, no: int, n: int) -> int:
 
 
 def holder_class(yes: int, no: int, n: int) -> int:
-    """Return the expected verdict on a held lock once no reply is pending (docs/design.md, rule 7).
+    """Return the expected verdict on a held lock once no reply is pending (docs/safety.md, rule 7).
 
     YES means still held, and NO means lost.
     """

@@ -1,4 +1,4 @@
-"""How long the keys of a lock last once it is extended or renewed (rule 7 of docs/design.md).
+"""How long the keys of a lock last once it is extended or renewed (rule 7 of docs/safety.md).
 
 One rule holds for manual extensions, scheduled renewals and the native renewer: no command may end
 a key before the deadline that its holder sees. All of them take their ttl from one `Expiry`.
