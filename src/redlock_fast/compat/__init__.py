@@ -45,7 +45,8 @@ _REPLACES = {
 # These packages offer more than locks, so only their lock names are replaced.
 _KEPT = {"pottery", "redis", "redis_lock"}
 
-_installed: dict[str, ModuleType] = {}
+# Each installed drop-in, and the module that had the replaced name afterwards.
+_installed: dict[str, tuple[ModuleType, ModuleType]] = {}
 
 log = logging.getLogger("redlock_fast")
 
@@ -75,18 +76,14 @@ def install(name: str) -> ModuleType:
     if name not in _REPLACES:
         raise ValueError(f"no drop-in is called {name!r}; there is {', '.join(_REPLACES)}")
     replaced = _REPLACES[name]
-    if name not in _installed or not _is_in_place(_installed[name], replaced[0]):
+    # A test may have undone an earlier call, by restoring `sys.modules`.
+    if name not in _installed or _installed[name][1] is not sys.modules.get(replaced[0]):
         package = replaced[0].partition(".")[0]
         kept = package in _KEPT and find_spec(package)
         install_into = _replace_names if kept else _replace_modules
-        _installed[name] = install_into(replaced, f"{__name__}.{name}")
-    return _installed[name]
-
-
-def _is_in_place(drop_in: ModuleType, replaced: str) -> bool:
-    """Return False if a test has undone the installation, by restoring `sys.modules`."""
-    module = sys.modules.get(replaced)
-    return all(getattr(module, name, None) is getattr(drop_in, name) for name in drop_in.__all__)
+        drop_in = install_into(replaced, f"{__name__}.{name}")
+        _installed[name] = drop_in, sys.modules[replaced[0]]
+    return _installed[name][0]
 
 
 def _replace_modules(replaced: list[str], ours: str) -> ModuleType:

@@ -135,3 +135,20 @@ assert not hasattr(redlock_fast.compat, "other")
 
 def test_the_first_importer_can_still_use_the_submodules_that_it_imported():
     check(STILL_IN_USE)
+
+
+PATCHED = """
+import redis
+from redlock_fast import compat
+
+class Mine(compat.install("redis_lock").Lock):
+    pass
+
+redis.lock.Lock = Mine
+compat.install("redis_lock")
+assert redis.lock.Lock is Mine
+"""
+
+
+def test_a_second_install_leaves_the_programs_own_subclass_in_place():
+    check(PATCHED)
