@@ -4,7 +4,7 @@ The client's maintenance thread renews locks, so they stay held while the event 
 """
 
 import sys
-from asyncio import current_task, sleep
+from asyncio import _get_running_loop, current_task, sleep, tasks
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -39,6 +39,7 @@ from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.telemetry import log_events
 from redlock_fast._locking.renewal.maintenance import maintain
 from redlock_fast._platform import log
+from redlock_fast._platform.steps import find_tasks_with
 from redlock_fast.errors import ClosedError
 
 # The longest delay of the loop's timer. For a later time, it is set again when it fires.
@@ -47,6 +48,16 @@ cdef int64_t MAX_TIMER_NS = 3_600_000_000_000
 cdef int64_t CONNECT_POLL_NS = 20_000_000
 
 cdef object is_finalizing = sys.is_finalizing     # a C global survives interpreter shutdown
+# Before CPython 3.12, `current_task` is Python code, where a signal handler could abort a release.
+cdef object _task_of = tasks._current_tasks.get if sys.version_info < (3, 12) else current_task
+
+
+def _running_task():
+    loop = _get_running_loop()
+    return None if loop is None else _task_of(loop)
+
+
+find_tasks_with(_running_task)
 
 
 def _resolve(future):
@@ -266,7 +277,7 @@ cdef class TaskDriver(Driver):
     cdef inline int _begin_call(self) except -1:
         """Begin a call in the log of steps, if that is on."""
         if is_on():
-            begin_call(current_task(self.loop))
+            begin_call()
             wake_writer()
         return 0
 

@@ -34,10 +34,12 @@ cdef list _steps = []                   # (time of day in ns, call, text)
 cdef Py_ssize_t _dropped = 0
 cdef bint _writing = False
 cdef object _calls = 0
-# The running call, as (number, caller). A handler that takes a lock must not cause further records,
-# or the log would never end. So it runs with `_MUTED`.
-cdef object _call = ContextVar("redlock_fast.call", default=None)
-cdef tuple _MUTED = (0, "")
+# The latest call of each thread or task, as (number, caller), the oldest first. It is no context
+# variable: before CPython 3.12, a finalizer that sets one while another is being set can crash.
+cdef dict _latest = {}
+cdef object _running_task = None
+# True in a handler. If that takes a lock, it must cause no records, or the log would never end.
+cdef object _muted = ContextVar("redlock_fast.muted", default=False)
 
 
 cpdef bint is_on() noexcept:
@@ -55,7 +57,8 @@ cpdef bint refresh() except -1:
 def _set_level(level):
     """The logger's `setLevel`. Reading the level in each call would cost 1% of its instructions."""
     type(_logger).setLevel(_logger, level)
-    refresh()
+    if refresh():
+        _logger.disabled = False    # `dictConfig` disables the loggers that exist already
 
 
 def divert(listener):
@@ -65,26 +68,40 @@ def divert(listener):
     refresh()
 
 
-cpdef begin_call(object task=None):
-    """Give the next steps of this thread, or of `task`, a new call number."""
+def find_tasks_with(running_task):
+    """Set the function that returns the running task or None. It must run no Python code."""
+    global _running_task
+    _running_task = running_task
+
+
+cpdef begin_call():
+    """Give the next steps of this thread or task a new call number. Returns the call."""
     global _calls
+    task = None if _running_task is None else _running_task()
+    key = caller_id() if task is None else id(task)
     if task is not None:
         caller = task.get_name()
     elif is_own_thread():
         caller = "background"
     else:
         # `current_thread` is Python code, where a signal handler could abort a release.
-        caller = getattr(threading, "_active", {}).get(caller_id()) or caller_id()
-    if _call.get() is not _MUTED:
-        number = _calls = _calls + 1
-        _call.set((number, caller))
+        caller = getattr(threading, "_active", {}).get(key) or key
+    if _muted.get():
+        return None
+    number = _calls = _calls + 1
+    call = (number, caller)
+    _latest.pop(key, None)
+    _latest[key] = call
+    if len(_latest) > MAX_STEPS:
+        _latest.pop(next(iter(_latest), None), None)
+    return call
 
 
 cpdef note(str text):
     """Buffer a step of the running call."""
-    if _call.get() is None:     # the log was turned on during the call
-        begin_call()
-    _add(_call.get(), text)
+    task = None if _running_task is None else _running_task()
+    # There is no call yet if the log was turned on during it.
+    _add(_latest.get(caller_id() if task is None else id(task)) or begin_call(), text)
 
 
 cpdef note_for_client(str text):
@@ -96,7 +113,7 @@ cdef _add(tuple call, str text):
     global _dropped
     if _listener is not None:
         _listener(text)
-    elif _call.get() is not _MUTED:
+    elif not _muted.get():
         step = (PyTime_TimeRaw(), call, text)   # first, since an allocation may switch threads
         if len(_steps) < MAX_STEPS:
             _steps.append(step)
@@ -129,7 +146,7 @@ def write():
         if dropped:
             text = f"{dropped} steps were dropped here, because the handlers are too slow"
             steps.append((steps[-1][0], None, text))
-        context.run(_call.set, _MUTED)
+        context.run(_muted.set, True)
         for step in steps:
             if process == process_now():    # under gevent, a forked child inherits this loop
                 context.run(_handle, *step)

@@ -362,3 +362,49 @@ redlock_fast.Redlock(sys.argv[1]).acquire("res", 10_000).release()
     result = run_script(program, masters[0].url, str(tmp_path / "log"))
     assert (result.returncode, result.stderr) == (0, "")
     assert_in_order((tmp_path / "log").read_text(), "acquiring 'res' begins", "holding ends")
+
+
+FINALIZERS = """
+import contextvars, gc, logging, sys, redlock_fast
+logging.getLogger("redlock_fast.steps").setLevel("DEBUG")
+client, request_id = redlock_fast.Redlock(sys.argv[1]), contextvars.ContextVar("request_id")
+
+def rows(name):
+    with client.lock(name):
+        yield
+
+for i in range(300):
+    gc.disable()
+    cycle = [rows(f"res {i}")]
+    next(cycle[0])
+    cycle.append(cycle)
+    del cycle
+    gc.set_threshold(gc.get_count()[0] + i % 10 + 1)
+    gc.enable()
+    for _ in range(10):
+        request_id.set([])
+gc.collect()
+"""
+
+
+@pytest.mark.sync_only
+def test_a_finalizer_may_release_a_lock_while_a_context_variable_is_set(
+    masters: LocalMasters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONMALLOC", "debug")
+    result = run_script(FINALIZERS, masters[0].url)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert eventually(lambda: are_clean(masters))
+
+
+@pytest.mark.sync_only
+def test_the_log_can_be_turned_on_after_dictconfig(masters: LocalMasters) -> None:
+    program = """
+import logging.config, sys, redlock_fast
+logging.config.dictConfig({"version": 1})
+logger = logging.getLogger("redlock_fast.steps")
+logger.addHandler(logging.StreamHandler(sys.stdout))
+logger.setLevel("DEBUG")
+redlock_fast.Redlock(sys.argv[1]).acquire("res", 10_000).release()
+"""
+    assert "acquiring 'res' begins" in run_script(program, masters[0].url).stdout

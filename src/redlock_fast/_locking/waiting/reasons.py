@@ -62,7 +62,7 @@ def _why_asleep(caller: Contender, queue: WaitQueue, now: int) -> str:
         parts.append("the masters have denied the queue's commands, so the client does not queue")
     if not queues.servers.can_notify():
         polls = "polls" if caller.strict else "polls, and does not queue"
-        parts.append(f"the masters refuse notifications, so the client {polls}")
+        parts.append(f"a master has refused PUBLISH or SUBSCRIBE, so the client {polls}")
     elif any(watch.subscribed for watch in queue.watches):
         parts.append("it listens for a release, and polls")
     return "; ".join(parts)
@@ -81,4 +81,7 @@ def _why_trying(caller: Contender, queue: WaitQueue, now: int) -> str:
             return "the subscription has just begun, so a release may have been missed"
     if queue.has_key_to_try(now):
         return "the lock may have become free since the client last tried"
-    return "a poll is due, and no release was announced"
+    listens = any(watch.subscribed for watch in queue.watches)
+    if listens and caller.session.queues.servers.can_notify():
+        return "a poll is due, and no release was announced"
+    return "a poll is due"
