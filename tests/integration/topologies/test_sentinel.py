@@ -31,6 +31,8 @@ def running():
 @pytest.fixture
 def servers(running):
     yield running
+    for sentinel in running.sentinels:
+        sentinel.resume()
     running.heal()
     running.primary.flush()
 
