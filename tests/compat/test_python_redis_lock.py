@@ -390,9 +390,12 @@ def test_the_drop_ins_release_notifies_a_waiting_drop_in(
         # The holder sends one SET. A waiter sleeps after one, or three if it has to subscribe.
         sets = 2 if same_client else 4
         refresh_stats([master])
+        # Count before the waiter's own release, which may overtake its UNSUBSCRIBE.
+        calls, release = [], waiter.release
+        waiter.release = lambda: (calls.append(calls_of(master)), release())
         ms = _ms_to_pass_on(holder, waiter, lambda: calls_of(master)["set"] >= sets)
     assert ms < SLACK_MS
-    assert same_client or calls_of(master)["publish"] == 1
+    assert same_client or calls[0]["publish"] == 1
 
 
 def test_a_waiting_drop_in_sees_the_originals_release_at_its_next_poll(
