@@ -76,9 +76,13 @@ def install(name: str) -> ModuleType:
     if name not in _REPLACES:
         raise ValueError(f"no drop-in is called {name!r}; there is {', '.join(_REPLACES)}")
     replaced = _REPLACES[name]
-    # A test may have undone an earlier call, by restoring `sys.modules`.
-    if name not in _installed or _installed[name][1] is not sys.modules.get(replaced[0]):
-        package = replaced[0].partition(".")[0]
+    package, module = replaced[0].partition(".")[0], sys.modules.get(replaced[0])
+    # A test may have undone an earlier call by restoring `sys.modules`, and imported the original.
+    if (
+        name not in _installed
+        or module is None
+        or (package in _KEPT and module is not _installed[name][1])
+    ):
         kept = package in _KEPT and find_spec(package)
         install_into = _replace_names if kept else _replace_modules
         drop_in = install_into(replaced, f"{__name__}.{name}")

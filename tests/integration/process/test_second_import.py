@@ -147,8 +147,13 @@ class Mine(compat.install("redis_lock").Lock):
 redis.lock.Lock = Mine
 compat.install("redis_lock")
 assert redis.lock.Lock is Mine
+
+drop_in = compat.install("redlock_py")
+sys.modules["redlock"] = stub = types.ModuleType("redlock")
+assert compat.install("redlock_py") is drop_in
+assert sys.modules["redlock"] is stub
 """
 
 
-def test_a_second_install_leaves_the_programs_own_subclass_in_place():
+def test_a_second_install_leaves_the_programs_own_subclass_or_stub_in_place():
     check(PATCHED)
