@@ -51,6 +51,8 @@ cpdef bint refresh() except -1:
     """Read the logger's own level. Returns `is_on`."""
     global _on
     _on = _listener is not None or 0 < _logger.level <= DEBUG
+    if not _on:
+        _latest.clear()
     return is_on()
 
 
@@ -85,7 +87,8 @@ cpdef begin_call():
         caller = "background"
     else:
         # `current_thread` is Python code, where a signal handler could abort a release.
-        caller = getattr(threading, "_active", {}).get(key) or key
+        # Keep only the name, because the thread's object may refer to a lock that is renewed.
+        caller = getattr(getattr(threading, "_active", {}).get(key), "_name", key)
     if _muted.get():
         return None
     number = _calls = _calls + 1
@@ -157,7 +160,7 @@ def write():
 def _handle(at_ns, tuple call, str text):
     """Pass one step to the handlers, as a record with the time and the thread of the step."""
     number, caller = call or (None, "client")
-    name = f"thread {caller}" if type(caller) is int else getattr(caller, "name", caller)
+    name = f"thread {caller}" if type(caller) is int else caller
     message = f"{name}: {text}" if call is None else f"call {number} ({name}): {text}"
     try:
         if _logger.manager.disable < DEBUG:

@@ -10,6 +10,7 @@ import re
 import signal
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -408,3 +409,15 @@ logger.setLevel("DEBUG")
 redlock_fast.Redlock(sys.argv[1]).acquire("res", 10_000).release()
 """
     assert "acquiring 'res' begins" in run_script(program, masters[0].url).stdout
+
+
+@pytest.mark.sync_only
+def test_the_log_keeps_no_ended_thread_alive(client: Redlock, step_log: Steps) -> None:
+    """Its attributes may hold a lock, whose renewal ends only when the lock is dropped."""
+    thread = threading.Thread(target=pair, args=[client], name="worker")
+    thread.start()
+    thread.join()
+    reference = weakref.ref(thread)
+    del thread
+    eventually(lambda: "(worker): holding ends" in step_log.text)
+    assert reference() is None
