@@ -100,7 +100,8 @@ class Lock(BaseLock):
         """Wait until the lock is lost or released, or for `timeout` ms; return `lost`."""
         with closing(while_held([self], timeout)) as waits:
             for wait in waits:
-                _redlock(self._client)._driver.wait(wait)
+                driver = _redlock(self._client)._driver
+                driver.wait(wait)
         return self.lost
 
     def _exit(self, exc: BaseException | None) -> None:

@@ -181,6 +181,12 @@ cdef class Whole:
         self.part.inherited()
     def direct(self):
         self.final.releases()
+    cdef Whole itself(self):
+        return self
+    def result(self):
+        self.itself().part.releases()
+    def cast(self, other):
+        (<Whole> other).part.releases()
     def generator(self):
         yield self.part.releases()
     def atomic_call(self):
@@ -206,7 +212,16 @@ def test_each_kind_of_fault_is_found_in_the_output_of_this_cython(tmp_path):
     (tmp_path / "faulty.pyx").write_text(FAULTY)
     subprocess.run([sys.executable, "-m", "cython", "-3", "faulty.pyx"], cwd=tmp_path, check=True)
     graph = CallGraph([tmp_path / "faulty.c"])
-    borrowers = ["releases", "calls", "frees", "overridden", "direct", "generator"]
+    borrowers = [
+        "releases",
+        "calls",
+        "frees",
+        "overridden",
+        "direct",
+        "result",
+        "cast",
+        "generator",
+    ]
     assert {name for _, name, _ in borrowed_receivers(graph)} == {
         f"Whole.{name}" for name in borrowers
     }

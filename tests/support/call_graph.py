@@ -19,6 +19,8 @@ CALL = re.compile(
 )
 PATH = r"__pyx_\w+(?:->(?:__pyx_base\.)*\w+)+"
 STORE = re.compile(rf"DECREF_SET\(({PATH}),|^\s*({PATH}) = ", re.M)
+# A field of a call's result or of a cast, whose class no variable gives.
+CAST_OWNER = re.compile(r"\(\(struct __pyx_obj_(\w+) \*\)[^()]+\)->(?!(?:__pyx_base\.)*__pyx_vtab)")
 CAST = re.compile(r"\((?:struct )?\w+ ?\*\)|[()\s]")
 
 
@@ -98,7 +100,8 @@ class CallGraph:
 
     def _read_function(self, name, parameters, body):
         types = {variable: kind for kind, variable in VARIABLE.findall(parameters + body)}
-        head, *rest = SOURCE_COMMENT.split(body)
+        types |= {f"__pyx_cast_{kind}": kind for kind in CAST_OWNER.findall(body)}
+        head, *rest = SOURCE_COMMENT.split(CAST_OWNER.sub(r"__pyx_cast_\1->", body))
         lines = [Line("", 0, "", OVERRIDE_CHECK.sub("", head))]
         for file, number, comment, code in zip(*[iter(rest)] * 4, strict=True):
             source = re.search(r" \* (.*?) *# <{14}", comment)[1].strip()
