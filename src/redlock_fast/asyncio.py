@@ -18,13 +18,13 @@ import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import closing
 from functools import partial
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Self, TypeVar
 from weakref import ref
 
 from redlock_fast._api import kinds
 from redlock_fast._api.arguments import Milliseconds, resource_key, several
 from redlock_fast._api.async_group import AsyncLockGroup
-from redlock_fast._api.block import BaseContext, Name
+from redlock_fast._api.block import BaseContext, Name, no_attribute
 from redlock_fast._api.client import BaseClient
 from redlock_fast._api.decorator import wrapped_coroutine
 from redlock_fast._api.kinds import AsyncContext, AsyncReentrantContext
@@ -569,6 +569,11 @@ class LockGroup(AsyncLockGroup[Lock]):
 
 class TaskContext(BaseContext):
     """The base class of the context managers of `lock()` and `try_lock()`."""
+
+    if not TYPE_CHECKING:  # or type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise no_attribute(self, name)
 
     async def _enter(self, skips: bool) -> Any:
         """Acquire the lock. If it is held, return None if `skips`, else raise `NotAcquired`."""

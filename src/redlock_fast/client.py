@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import closing
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Self, TypeVar
 
 from redlock_fast._api import kinds
 from redlock_fast._api.arguments import Milliseconds, resource_key, several
-from redlock_fast._api.block import BaseContext, Name
+from redlock_fast._api.block import BaseContext, Name, no_attribute
 from redlock_fast._api.client import BaseClient
 from redlock_fast._api.decorator import wrapped
 from redlock_fast._api.group import ThreadGroup
@@ -585,6 +585,11 @@ class LockGroup(ThreadGroup[Lock]):
 
 class ThreadContext(BaseContext):
     """The base class of the context managers of `lock()` and `try_lock()`."""
+
+    if not TYPE_CHECKING:  # or type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise no_attribute(self, name)
 
     def _enter(self, skips: bool) -> object:
         """Acquire the lock. If it is held, return None if `skips`, else raise `NotAcquired`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from inspect import Parameter, Signature
-from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeAlias
+from typing import Any, Self, TypeAlias
 from warnings import warn
 
 from redlock_fast._api.arguments import resource_key
@@ -21,7 +21,10 @@ Name: TypeAlias = str | bytes | Callable[..., str | bytes]
 
 
 def no_attribute(context: object, name: str) -> AttributeError:
-    """Return the error for a missing attribute. For a method of a lock, it says what to write."""
+    """Return the error for a missing attribute. For a method of a lock, it says what to write.
+
+    Only public contexts have a `__getattr__`, because it slows their Python-level method calls.
+    """
     kind = type(context)
     text = f"{kind.__name__!r} object has no attribute {name!r}"
     if name in ("acquire", "extend", "release"):
@@ -77,11 +80,6 @@ class BaseContext:
         # No warning yet: the context may still be entered, as in `with guard or nullcontext()`.
         self._tested = True
         return True
-
-    if not TYPE_CHECKING:  # or type checkers would accept any attribute
-
-        def __getattr__(self, name: str) -> NoReturn:
-            raise no_attribute(self, name)
 
     def __dealloc__(self) -> None:  # cheaper than `__del__`
         if self._new and self._tested:
