@@ -30,3 +30,4 @@ cdef class TryContext(TaskContext):
 cdef _Redlock _redlock(object client)
 cdef Lock _lock(object lock)
 cdef LockContext _new_context()
+cdef TryContext _new_try_context()

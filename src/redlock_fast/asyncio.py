@@ -359,7 +359,7 @@ class _Redlock(BaseClient):
     ) -> TryContext:
         """A block that gives None if the lock is held; see `redlock_fast.Redlock.try_lock`."""
         request = self._request(ttl, wait, renew, max_hold, fence, fair=False)
-        context = TryContext.__new__(TryContext)
+        context = _new_try_context()
         context._set_up(self, resource, request, on_lost, cancel)
         return context
 
@@ -633,6 +633,10 @@ async def _nothing() -> None:
 
 def _new_context() -> LockContext:
     return LockContext.__new__(LockContext)
+
+
+def _new_try_context() -> TryContext:
+    return TryContext.__new__(TryContext)
 
 
 def _redlock(client: object) -> _Redlock:

@@ -283,7 +283,7 @@ class _Redlock(BaseClient):
         `NoQuorum`. Of several simultaneous callers, one wins.
         """
         request = self._request(ttl, wait, renew, max_hold, fence, fair=False)
-        context = TryContext.__new__(TryContext)
+        context = _new_try_context()
         context._set_up(self, resource, request, on_lost, cancel=False)
         return context
 
@@ -642,6 +642,10 @@ class TryContext(ThreadContext):
 
 def _new_context() -> LockContext:
     return LockContext.__new__(LockContext)
+
+
+def _new_try_context() -> TryContext:
+    return TryContext.__new__(TryContext)
 
 
 def _redlock(client: object) -> _Redlock:
