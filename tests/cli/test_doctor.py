@@ -550,13 +550,15 @@ def test_output_to_a_terminal_is_coloured_unless_no_color_is_set(
         "  cost  Without eviction, a full server refuses locks and all other writes, so a cache "
         "needs a server of its own.\n"
         "  do    CONFIG SET maxmemory-policy noeviction\n"
-        '  more  see eviction in the manual, under "Checking the servers"\n\n'
+        '  more  see "Checking the servers" in the manual (check: eviction)\n\n'
         "servers checked: 3; findings: 1\n"
     )
 
 
-def test_each_check_has_a_row_in_the_manual() -> None:
-    page = Path(__file__).resolve().parents[2] / "docs" / "operations/doctor.md"
-    cells = re.findall(r"^\| (`[a-z][a-z`, -]*`) \|", page.read_text(), re.MULTILINE)
-    names = re.findall(r"`(.+?)`", " ".join(cells))
-    assert sorted(names) == sorted(check.name for check in CHECKS)
+def test_each_check_has_a_row_in_the_manual_or_names_another_page() -> None:
+    docs = Path(__file__).resolve().parents[2] / "docs"
+    pages = {path.read_text().partition("\n")[0]: path for path in docs.rglob("*.md")}
+    own = docs / "operations/doctor.md"
+    rows = re.findall(r"^\| `([a-z][a-z-]*)` \|", own.read_text(), re.MULTILINE)
+    assert sorted(rows) == sorted(each.name for each in CHECKS if pages[f"# {each.page}"] == own)
+    assert [each.name for each in CHECKS if f"`{each.name}`" not in own.read_text()] == []

@@ -12,7 +12,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from inspect import signature
 from typing import TYPE_CHECKING
 
@@ -67,7 +67,7 @@ def main(options: argparse.Namespace) -> int:
         json.dump([finding._asdict() for finding in found], sys.stdout, indent=2)
         sys.stdout.write("\n")
     else:
-        _show(found, masters)
+        _show(found, masters, {check.name: check.page for check in checks.CHECKS})
     primaries = [master for master in masters if not master.primary]
     reached = {m.configured for m in primaries if m.answers or m.forbidden or not m.refusal}
     if len(reached) < quorum(len({m.configured for m in masters})):
@@ -75,7 +75,7 @@ def main(options: argparse.Namespace) -> int:
     return NO if any(finding.severity != checks.NOTE for finding in found) else DONE
 
 
-def _show(found: Sequence[Finding], servers: Sequence[Master]) -> None:
+def _show(found: Sequence[Finding], servers: Sequence[Master], pages: Mapping[str, str]) -> None:
     roles = {server.address: " (replica)" for server in servers if server.primary}
     colours = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     for finding in found:
@@ -89,7 +89,7 @@ def _show(found: Sequence[Finding], servers: Sequence[Master]) -> None:
             + f"  why   {finding.why}\n"
             f"  cost  {finding.cost}\n"
             f"  do    {remedy}\n"
-            f'  more  see {finding.check} in the manual, under "Checking the servers"\n\n'
+            f'  more  see "{pages[finding.check]}" in the manual (check: {finding.check})\n\n'
         )
     for reason in sorted({fallback_reason(tls) for each in servers if (tls := each.options.tls)}):
         path = f"fallback, because {reason}" if reason else "native"

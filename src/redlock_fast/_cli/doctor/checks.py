@@ -1,7 +1,7 @@
 """`doctor`'s checks: a function for each problem, with its severity, reason, remedy and cost.
 
-They turn the data from `facts` into findings, each of which has a section in
-`docs/operations/doctor.md`. Of a server's text, only numbers and known words are shown.
+They turn the data from `facts` into findings. A check that names no other page of the manual has a
+row in `docs/operations/doctor.md`. Of a server's text, only numbers and known words are shown.
 """
 
 from __future__ import annotations
@@ -76,6 +76,7 @@ def _with_quarantine(cost: str, case: Case) -> str:
     "leave one of them out",
     _NEW_LIST,
     replicas=False,
+    page="Setting up the servers",
 )
 def _same_server(case: Case) -> str:
     run = case.info.get("run_id")
@@ -92,6 +93,7 @@ def _same_server(case: Case) -> str:
     "With this URL the client does not follow a failover, and two servers can grant one lock.",
     "use redis+sentinel://SENTINEL,SENTINEL,SENTINEL/SERVICE",
     "Clients must be able to reach the Sentinels.",
+    page="Sentinel and Cluster",
 )
 def _sentinel(case: Case) -> str:
     if case.mode == "sentinel":
@@ -107,6 +109,7 @@ def _sentinel(case: Case) -> str:
     "use redis+cluster://NODE,NODE,NODE, without a quarantine",
     "Clients must be able to reach every node.",
     replicas=False,
+    page="Sentinel and Cluster",
 )
 def _cluster(case: Case) -> str:
     if case.mode != "cluster":
@@ -141,6 +144,7 @@ def _failover(case: Case) -> str:
     "While one shard is down or fails over, the others grant and renew no locks either.",
     "CONFIG SET cluster-require-full-coverage no",
     "While a shard is down, other applications keep running without its keys.",
+    page="Sentinel and Cluster",
 )
 def _full_coverage(case: Case) -> str:
     required = case.master.config.get("cluster-require-full-coverage") == "yes"
@@ -160,6 +164,7 @@ def _replica(case: Case) -> str:
     "Hosted services promote replicas automatically, and a replica may lack the latest locks.",
     f"{_INDEPENDENT}; or pass --ignore replicas if they are never promoted",
     _MORE_SERVERS,
+    page="Setting up the servers",
 )
 def _replicas(case: Case) -> str:
     count = 0 if case.master.configured.seeds else _number(case.info.get("connected_slaves"))
@@ -183,6 +188,7 @@ def _promoted(case: Case) -> str:
     "The library is tested from Redis 6.2 on.",
     "install a newer version",
     "The server has to restart.",
+    page="Platforms",
 )
 def _version(case: Case) -> str:
     version = str(case.info.get("redis_version"))  # Valkey reports 7.2.4 here
@@ -329,6 +335,7 @@ def _known_run(case: Case) -> tuple[str, int] | None:
     "give all clients the same quarantine and max_ttl",
     "A client with a quarantine rejects a ttl above max_ttl.",
     replicas=False,
+    page="Setting up the servers",
 )
 def _other_settings(case: Case) -> str:
     known = _known_run(case)
@@ -346,6 +353,7 @@ def _other_settings(case: Case) -> str:
     "wait; only if no client has ever held a lock on any of the servers, run redlock-fast enroll",
     "Waiting takes max_ttl and a tenth. Enrolling used servers can grant a held lock again.",
     replicas=False,
+    page="Setting up the servers",
 )
 def _quarantine(case: Case) -> str:
     if not case.settings["quarantine"] or MARKERS not in case.master.answers:
@@ -471,6 +479,7 @@ def _is_remote(case: Case) -> bool:
     "Any program that reaches it can delete locks.",
     "give every application a user with a password, and only then disable the default user",
     "Any client that still has no password is locked out.",
+    page="Permissions",
 )
 def _no_password(case: Case) -> str:
     config = case.master.config
@@ -486,6 +495,7 @@ def _no_password(case: Case) -> str:
     "Passwords and the tokens of locks can be read on the way.",
     "use rediss://, and have certificates checked, unless you trust the network",
     "The server needs a certificate, and connecting takes longer.",
+    page="Connections",
 )
 def _plain_text(case: Case) -> str:
     tls = case.master.options.tls
@@ -524,6 +534,7 @@ def _connections(case: Case) -> str:
     "It closes connections that are idle for so long: the next lock has to wait for a new one.",
     "CONFIG SET timeout 0",
     "Connections that other applications leak stay open, and count towards maxclients.",
+    page="Connections",
 )
 def _idle_timeout(case: Case) -> str:
     seconds = _number(case.master.config.get("timeout"))

@@ -67,6 +67,7 @@ class Check(NamedTuple):
     detect: Callable[[Case], str]
     together: bool  # the check concerns all masters, so it runs once
     replicas: bool  # also check replicas, since settings and ACLs are not replicated
+    page: str  # the title of the manual's page that says more
 
 
 CHECKS: list[Check] = []
@@ -81,12 +82,13 @@ def register(
     *,
     together: bool = False,
     replicas: bool = True,
+    page: str = "Checking the servers",
 ) -> Callable[[Detector], Detector]:
     """Return a decorator that adds a function to `CHECKS`, under the function's name."""
 
     def add(detect: Detector) -> Detector:
         name = detect.__name__.strip("_").replace("_", "-")
-        CHECKS.append(Check(name, severity, why, remedy, cost, detect, together, replicas))
+        CHECKS.append(Check(name, severity, why, remedy, cost, detect, together, replicas, page))
         return detect
 
     return add
