@@ -154,7 +154,7 @@ def must_survive(case):
         return not case.waits
     if (case.operation, case.transport) == ("short_wait", "tcp"):
         # Without TLS, an acquire replaces a silent connection only after 400 to 600 ms, which is
-        # too late for this 500 ms wait (rule 6 in docs/design.md).
+        # too late for this 500 ms wait (see docs/reference/limits.md).
         return False
     is_simple = (case.state, case.load, case.servers) == ("warm", "alone", "one")
     return is_simple and case.faults == (("silence", "idle"),)
