@@ -40,7 +40,7 @@ except ImportError as _error:
 
 _register_sources(__path__[0])
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 __all__ = [
     "ClosedError",
