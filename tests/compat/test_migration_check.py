@@ -223,7 +223,6 @@ class Unrelated:
     _expire = 5
 
     def stop(self, given):
-        given._stop_lock_renewer()  #: _stop_lock_renewer, if this is a redis_lock.Lock
         return self._expire, client._expire, given._expire, given._uuid
 """
 
@@ -358,6 +357,13 @@ def test_lock_calls_that_cannot_be_analysed_are_listed_as_unchecked(call, lines)
         lines,
         [],
     )
+
+
+def test_a_private_name_of_an_unknown_object_is_listed_as_unchecked():
+    source = check.read(b"import redis_lock\nredis_lock.Lock(a, b, 5)\ncache._expire(cache._uuid)")
+    [(line, text)] = check.unchecked(source)
+    assert (line, check.differences(source)) == (3, [])
+    assert text.startswith("not checked: _expire, if this is a redis_lock.Lock: private")
 
 
 def test_a_reported_difference_shows_no_password_from_the_source() -> None:

@@ -63,13 +63,13 @@ def differences(source: Source) -> list[Finding]:
             if difference.differs(use.value)
         }
         | set(_patched_texts(source))
-        | set(_private_names(source))
+        | set(_private_names(source, are_known=True))
     )
 
 
 def unchecked(source: Source) -> list[Finding]:
-    """Return the `.lock(...)` calls whose client or arguments cannot be determined statically."""
-    found = set()
+    """Return the `.lock(...)` calls and private names that cannot be judged statically."""
+    found = set(_private_names(source, are_known=False))
     for node, scope in source.nodes:
         match node:
             case ast.Call(func=ast.Attribute(attr="lock"), args=args, keywords=keywords):
@@ -181,18 +181,19 @@ def _patched_texts(source: Source) -> Iterator[Finding]:
                         yield Finding(node.lineno, f"{text!r}: {why}; name {_HOME}.{drop_in}")
 
 
-def _private_names(source: Source) -> Iterator[Finding]:
-    """Find the names in `PRIVATE`. An unknown object may be of any class that the file uses."""
+def _private_names(source: Source, *, are_known: bool) -> Iterator[Finding]:
+    """Find the names in `PRIVATE`, on the objects whose classes are known or on the others.
+
+    An unknown object may be of any class that the file uses.
+    """
     used = {_plain(source.name_of(node, scope)) for node, scope in source.nodes} & PRIVATE.keys()
-    members = list(_members(source))
-    others = {name for _, name, owners in members if owners is not None and not used & owners}
-    for line, name, owners in members:
-        if owners is None and name in others:  # the file uses this name for another class
+    why = "private, and missing or not the same in the drop-in; use public names"
+    for line, name, owners in _members(source):
+        if are_known != (owners is not None):
             continue
         for owner in used if owners is None else used & owners:
             if any(re.fullmatch(pattern, name) for pattern in PRIVATE[owner].split()):
-                shown = f"{name}, if this is a {owner}" if owners is None else name
-                why = "private, and missing or not the same in the drop-in; use public names"
+                shown = name if are_known else f"not checked: {name}, if this is a {owner}"
                 yield Finding(line, f"{shown}: {why}")
 
 
