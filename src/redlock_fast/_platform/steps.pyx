@@ -26,7 +26,8 @@ cdef Py_ssize_t MAX_KEY_BYTES = 200
 
 # C globals survive the interpreter's shutdown, when finalizers may still use a client.
 cdef object is_finalizing = sys.is_finalizing
-cdef object _logger = logging.getLogger("redlock_fast.steps")
+# Not through `logging.getLogger`, which a test may have replaced by a mock.
+cdef object _logger = logging.root.manager.getLogger("redlock_fast.steps")
 cdef int DEBUG = logging.DEBUG
 cdef bint _on = False
 cdef object _listener = None

@@ -365,6 +365,22 @@ redlock_fast.Redlock(sys.argv[1]).acquire("res", 10_000).release()
     assert_in_order((tmp_path / "log").read_text(), "acquiring 'res' begins", "holding ends")
 
 
+MOCKED_LOGGER = """
+from unittest import mock
+
+with mock.patch("logging.getLogger") as get_logger:
+    import redlock_fast
+
+    get_logger("app").setLevel("INFO")
+get_logger.return_value.setLevel.assert_called_once_with("INFO")
+"""
+
+
+def test_the_package_can_be_imported_while_a_test_mocks_the_loggers() -> None:
+    result = run_script(MOCKED_LOGGER)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
 FINALIZERS = """
 import contextvars, gc, logging, sys, redlock_fast
 logging.getLogger("redlock_fast.steps").setLevel("DEBUG")
