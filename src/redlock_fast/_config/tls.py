@@ -20,6 +20,7 @@ import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import IntFlag
 from operator import attrgetter
 
 from redlock_fast._config.tls_context import SharedContext, TlsSettings, shared_context
@@ -55,6 +56,9 @@ class TlsOptions:
 
     # The current `ssl.SSLContext`. The engine reads it, and `attrgetter` runs no Python code.
     context = property(attrgetter("shared.context"))
+    # The module of that context. After `sys.modules` was restored, an import would give another
+    # one, whose buffers and exceptions do not match it.
+    module = ssl
 
 
 def tls_options(given: Mapping[str, object], server_hostname: str | None) -> TlsOptions:
@@ -144,7 +148,7 @@ def _flags(name: str, given: Mapping[str, object]) -> ssl.VerifyFlags:
     value = given.get(name)
     if isinstance(value, str):
         value = [word for word in re.split(r"[\s,\[\]]+", value) if word]
-    elif value is None or isinstance(value, ssl.VerifyFlags):
+    elif value is None or isinstance(value, IntFlag):  # also the flags of a second `ssl`
         value = [value or 0]
     if not isinstance(value, (list, tuple, set, frozenset)):
         raise BadOption(f"{name} must be a list of ssl.VerifyFlags, not {type(value).__name__}")

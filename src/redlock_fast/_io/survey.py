@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 import select
 import socket
-import sys
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sequence
@@ -307,7 +306,7 @@ class _Link:
             raise OSError(error, os.strerror(error))
         if server.tls is not None:
             self._raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            ssl = self._ssl = sys.modules["ssl"]  # already imported when the TLS options were built
+            ssl = self._ssl = server.tls.module
             self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
             with _in_openssl.lock():
                 self._tls = server.tls.context.wrap_bio(

@@ -57,7 +57,7 @@ cdef str _python_hook(tls):
 
 cdef bint _is_bio_of(void* bio, memory_bio) except -1:
     """Is `bio` the buffer of this empty `ssl.MemoryBIO`?"""
-    if bio == NULL or type(memory_bio) is not _MemoryBIO or memory_bio.pending:
+    if bio == NULL or type(memory_bio).__module__ != "_ssl" or memory_bio.pending:
         return False
     memory_bio.write(b"?")
     cdef bint has_grown = BIO_ctrl_pending(bio) == 1

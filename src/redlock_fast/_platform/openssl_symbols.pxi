@@ -42,15 +42,13 @@ cdef const char* (*ERR_reason_error_string)(unsigned long) noexcept nogil
 cdef int (*CRYPTO_get_ex_new_index)(int, long, void*, ExDataHook, void*, ExDataHook) noexcept nogil
 
 cdef str _load_obstacle = None
-cdef object _MemoryBIO = None
 
 
 cdef str _load_once():
     """Look the functions up, once `ssl` has a context. Returns why they cannot be used, or ""."""
-    global _load_obstacle, _MemoryBIO
+    global _load_obstacle
     if _load_obstacle is None:
         import _ssl as module
-        _MemoryBIO = module.MemoryBIO
         version = module.OPENSSL_VERSION
         path = os.fsencode(getattr(module, "__file__", None) or "")
         if _load_obstacle is None:      # another thread may have run inside `fsencode`

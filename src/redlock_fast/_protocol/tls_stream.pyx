@@ -17,7 +17,7 @@ from redlock_fast._config.values import is_true
 cdef enum:
     READ_SIZE = 4096        # the most bytes per `SSLObject.read`
 
-cdef object ssl = None      # the module, imported with the first connection that needs it
+cdef object ssl = None      # the module, which is imported only if a master uses TLS
 
 _REFUSED = "the server's certificate was refused: "
 # The prefixes of the error messages for a certificate name mismatch, in the wording of `ssl`.
@@ -86,8 +86,7 @@ cdef class TlsStream:
 
     def __cinit__(self, options, str host=None):
         global ssl
-        if ssl is None:
-            import ssl
+        ssl = options.module
         self.options = options
         self.host = host or options.server_hostname
         self.due = True

@@ -78,10 +78,12 @@ def install(name: str) -> ModuleType:
     replaced = _REPLACES[name]
     package, module = replaced[0].partition(".")[0], sys.modules.get(replaced[0])
     # A test may have undone an earlier call by restoring `sys.modules`, and imported the original.
+    # A test's stub has no `__spec__`, and is left in place.
+    is_imported = getattr(module, "__spec__", None) is not None
     if (
         name not in _installed
-        or module is None
-        or (package in _KEPT and module is not _installed[name][1])
+        or sys.modules.keys().isdisjoint(replaced)
+        or (package in _KEPT and is_imported and module is not _installed[name][1])
     ):
         kept = package in _KEPT and find_spec(package)
         install_into = _replace_names if kept else _replace_modules

@@ -3,6 +3,8 @@
 import pytest
 from support.helpers import run_script
 
+from redlock_fast.testing import LocalSentinel
+
 # `forgotten()` removes the modules that its block imports, as `mock.patch.dict` and coverage.py do.
 PRELUDE = """
 import contextlib, importlib, pickle, pkgutil, sys, types
@@ -139,6 +141,7 @@ def test_the_first_importer_can_still_use_the_submodules_that_it_imported():
 
 PATCHED = """
 import redis
+from unittest import mock
 from redlock_fast import compat
 
 class Mine(compat.install("redis_lock").Lock):
@@ -148,12 +151,55 @@ redis.lock.Lock = Mine
 compat.install("redis_lock")
 assert redis.lock.Lock is Mine
 
-drop_in = compat.install("redlock_py")
-sys.modules["redlock"] = stub = types.ModuleType("redlock")
-assert compat.install("redlock_py") is drop_in
-assert sys.modules["redlock"] is stub
+replaced = {
+    "redlock_py": "redlock",
+    "aioredlock": "aioredlock",
+    "pottery": "pottery",
+    "python_redis_lock": "redis_lock",
+    "redis_lock": "redis.lock",
+}
+for name, module in replaced.items():
+    drop_in = compat.install(name)
+    for stub in (types.ModuleType(module), mock.MagicMock(), None):
+        with mock.patch.dict(sys.modules, {module: stub}):
+            assert compat.install(name) is drop_in
+            assert sys.modules[module] is stub
 """
 
 
 def test_a_second_install_leaves_the_programs_own_subclass_or_stub_in_place():
     check(PATCHED)
+
+
+# The first client is made at import time, and connects only after `ssl` has been imported again.
+OVER_TLS = """
+import os
+
+assert "ssl" not in sys.modules
+with forgotten():
+    from redlock_fast import Redlock
+
+    first = Redlock(sys.argv[1])
+import ssl
+from redlock_fast import Redlock
+from redlock_fast._config.tls import tls_options
+from redlock_fast._protocol.tls_stream import fallback_reason
+
+for client in (first, Redlock(sys.argv[1])):
+    with client, client.lock("res"):
+        pass
+reason = fallback_reason(tls_options({"ssl_exclude_verify_flags": ssl.VERIFY_X509_STRICT}, "host"))
+assert bool(reason) == (os.environ["REDLOCK_TLS_FALLBACK"] == "1"), reason
+"""
+
+
+def test_tls_works_and_keeps_its_path_after_a_second_import_of_ssl(masters, make_tls_front):
+    check(OVER_TLS, make_tls_front(masters[0]).url)
+
+
+@pytest.mark.extra
+def test_a_lookup_over_tls_works_after_a_second_import_of_ssl(make_tls_front, certs):
+    with LocalSentinel() as servers:
+        seed = f"localhost:{make_tls_front(servers.sentinels[0]).port}"
+        options = f"ssl=false&sentinel_ssl=true&ssl_ca_certs={certs.ca}"
+        check(OVER_TLS, f"redis+sentinel://{seed}/{servers.service}?{options}")
