@@ -100,6 +100,8 @@ def test_a_subclass_may_keep_its_own_held_flag(server: redis.Redis) -> None:
     lock = Flagged(server, "res", expire=60)
     lock.acquire()
     assert lock._held == "mine"
+    del lock._held
+    assert lock._held is True
     lock.release()
     assert not server.exists(KEY)
 
