@@ -51,7 +51,8 @@ cpdef bint is_on() noexcept:
 cpdef bint refresh() except -1:
     """Read the logger's own level. Returns `is_on`."""
     global _on
-    _on = _listener is not None or 0 < _logger.level <= DEBUG
+    level = _logger.level   # a mock, if a test has replaced `logging` or its root
+    _on = _listener is not None or isinstance(level, int) and 0 < level <= DEBUG
     if not _on:
         _latest.clear()
     return is_on()

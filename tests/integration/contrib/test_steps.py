@@ -366,18 +366,20 @@ redlock_fast.Redlock(sys.argv[1]).acquire("res", 10_000).release()
 
 
 MOCKED_LOGGER = """
+import sys
 from unittest import mock
 
-with mock.patch("logging.getLogger") as get_logger:
+with mock.patch(sys.argv[1]) as mocked:
     import redlock_fast
 
-    get_logger("app").setLevel("INFO")
-get_logger.return_value.setLevel.assert_called_once_with("INFO")
+    mocked("app").setLevel("INFO")
+mocked.return_value.setLevel.assert_called_once_with("INFO")
 """
 
 
-def test_the_package_can_be_imported_while_a_test_mocks_the_loggers() -> None:
-    result = run_script(MOCKED_LOGGER)
+@pytest.mark.parametrize("target", ["logging.getLogger", "logging.root", "logging.Logger.manager"])
+def test_the_package_can_be_imported_while_a_test_mocks_the_loggers(target: str) -> None:
+    result = run_script(MOCKED_LOGGER, target)
     assert (result.returncode, result.stderr) == (0, "")
 
 
