@@ -33,6 +33,10 @@ import redis.asyncio
 from caller import MAX_DEPTH, Caller, World, finish
 from members import AWAITED, BLOCKING
 
+# The first TLS client imports this. Under gevent, real threads that import any module together can
+# hang in its import lock, also without our package. docs/guides/processes.md states that limit.
+import redlock_fast._config.tls  # noqa: F401
+
 RESTING = 12
 STALLS = _queue.SimpleQueue()  # each item wakes a resting thread
 
