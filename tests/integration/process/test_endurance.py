@@ -254,13 +254,38 @@ def test_50_000_reconnections_leak_no_memory(
             eventually(lambda: _all_ready(client))
 
         # The client keeps bounded tables of the writes whose connection broke before the reply.
-        # Fill them before measuring: that takes DOUBTS writes, and at least every second
-        # reconnection adds one.
-        reconnect(2 * DOUBTS)
+        # Whether a reconnection adds one is a race, so fill the tables before measuring.
+        for turn in range(DOUBTS // 200):
+            _lose_releases(client, masters, [f"lost:{turn}:{i}" for i in range(200)], kill)
+        reconnect(2000)
         with _flat("50,000 reconnections"):
             reconnect(50_000)
     eventually(lambda: {clients_of(master) for master in masters} == {1})
     eventually(lambda: are_clean(masters), 10)
+
+
+def _lose_releases(
+    client: Any, masters: LocalMasters, names: list[str], kill: Callable[[], None]
+) -> None:
+    """Acquire these locks, and break every connection while it carries their releases."""
+    client.connect()
+    locks = client.acquire_many(names, HOUR)
+    assert all(locks)
+    eventually(lambda: all(master.command("DBSIZE") == len(names) for master in masters))
+    for master in masters:
+        master.command("CLIENT", "PAUSE", HOUR, "WRITE")
+
+    def cut() -> None:
+        eventually(lambda: all(b"flags=b" in each.command("CLIENT", "LIST") for each in masters))
+        kill()
+        for master in masters:
+            master.command("CLIENT", "UNPAUSE")
+
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(cut)
+        client.release_many(locks)
+        done.result()
+    eventually(lambda: _settled(client, masters), 10)
 
 
 @contextmanager
