@@ -18,7 +18,6 @@ try:
     from redlock_fast._api.kinds import Context
     from redlock_fast._locking.holder import Holder
     from redlock_fast._platform.imports import keep_modules as _keep_modules
-    from redlock_fast._platform.parking import gevent_support as _gevent_support
     from redlock_fast.client import Lock, LockContext, LockGroup, Redlock, TryContext
     from redlock_fast.errors import (
         ClosedError,
@@ -68,7 +67,4 @@ if not getattr(sys, "_is_gil_enabled", lambda: True)():
         "redlock_fast and hiredis need the GIL: run Python without PYTHON_GIL=0 and -X gil=0"
     )
 
-# If gevent has patched already, import its support now. In the first call, a finalizer that used a
-# client could find that module half loaded.
-_gevent_support()
 _keep_modules(sys.modules[__name__])  # last, so that a failed import is not kept

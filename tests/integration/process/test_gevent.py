@@ -216,17 +216,6 @@ def test_acquires_inherited_by_a_forked_child_raise_runtime_error(masters):
     check(masters, body)
 
 
-def test_the_first_call_imports_nothing_that_a_finalizer_could_find_half_loaded(masters):
-    body = """
-    imports = []
-    sys.addaudithook(lambda event, args: event == "import" and imports.append(args[0]))
-    with client.lock("res"):
-        pass
-    assert not [name for name in imports if name.startswith("redlock_fast")], imports
-    """
-    check(masters, body, "patch first")
-
-
 @pytest.mark.extra
 def test_a_call_in_the_hub_blocks_instead_of_failing(masters):
     """Signal handlers and finalizers may call the client from gevent's hub (its event loop).

@@ -35,7 +35,11 @@ from members import AWAITED, BLOCKING
 
 # The first TLS client imports this. Under gevent, real threads that import any module together can
 # hang in its import lock, also without our package. docs/guides/processes.md states that limit.
-import redlock_fast._config.tls  # noqa: F401
+import redlock_fast._config.tls
+
+if TRIAL.style == "gevent":
+    # The first call imports this, and a finalizer could find it half loaded. See "Known limits".
+    import redlock_fast._platform.green  # noqa: F401
 
 RESTING = 12
 STALLS = _queue.SimpleQueue()  # each item wakes a resting thread
