@@ -7,6 +7,8 @@ from pathlib import Path
 
 import psutil
 import pytest
+from support.guards import strays
+from support.helpers import eventually
 from support.pool import Pool
 
 SUITE = """
@@ -58,6 +60,14 @@ def test_a_test_that_hangs_or_leaks_a_process_fails_and_the_run_continues(tmp_pa
     pids = [int(pid) for pid in (tmp_path / "pids").read_text().split()]
     assert len(pids) == 2
     assert all(psutil.Process(pid).status() == "zombie" for pid in filter(psutil.pid_exists, pids))
+
+
+def test_a_child_without_a_command_line_counts_as_left_behind_until_it_ends():
+    with subprocess.Popen([""], executable="/bin/sh", stdin=subprocess.PIPE) as child:
+        assert [process.pid for process in strays({child.pid})] == [child.pid]
+        child.stdin.close()
+        eventually(lambda: psutil.Process(child.pid).status() == "zombie")
+        assert not strays({child.pid})
 
 
 @pytest.mark.extra

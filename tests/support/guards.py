@@ -41,10 +41,11 @@ def strays(pids):
     for pid in pids:
         with suppress(psutil.Error):
             process = psutil.Process(pid)
-            command = " ".join(process.cmdline())
+            # The command line can still be empty when Popen returns. A zombie raises psutil.Error.
+            command = " ".join(process.cmdline()) or process.name()
             is_server = re.search(r"/redlock-\w+/\d+(/data)?$", process.cwd())
             is_helper = "redlock-reaper" in command or "multiprocessing.resource_tracker" in command
-            if command and not is_server and not is_helper:
+            if not is_server and not is_helper:
                 found[process] = command[:200]
     return found
 
