@@ -20,7 +20,6 @@ import re
 import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import IntFlag
 from operator import attrgetter
 
 from redlock_fast._config.tls_context import SharedContext, TlsSettings, shared_context
@@ -148,7 +147,7 @@ def _flags(name: str, given: Mapping[str, object]) -> ssl.VerifyFlags:
     value = given.get(name)
     if isinstance(value, str):
         value = [word for word in re.split(r"[\s,\[\]]+", value) if word]
-    elif value is None or isinstance(value, IntFlag):  # also the flags of a second `ssl`
+    elif value is None or type(value).__name__ == "VerifyFlags":  # also those of a second `ssl`
         value = [value or 0]
     if not isinstance(value, (list, tuple, set, frozenset)):
         raise BadOption(f"{name} must be a list of ssl.VerifyFlags, not {type(value).__name__}")

@@ -7,7 +7,7 @@ from redlock_fast.testing import LocalSentinel
 
 # `forgotten()` removes the modules that its block imports, as `mock.patch.dict` and coverage.py do.
 PRELUDE = """
-import contextlib, importlib, pickle, pkgutil, sys, types
+import contextlib, importlib.util, pickle, pkgutil, sys, types
 
 @contextlib.contextmanager
 def forgotten(finders_too=False):
@@ -26,6 +26,7 @@ def import_all():
     import redlock_fast
     # These need packages that the tests lack, or run a program.
     left_out = ("__main__", "_pyinstaller", "contrib.opentelemetry", "contrib.prometheus")
+    left_out += () if importlib.util.find_spec("gevent") else ("_platform.green",)
     names = [each.name for each in pkgutil.walk_packages(redlock_fast.__path__, "redlock_fast.")]
     names = [name for name in names if not any(part in name for part in left_out)]
     return {name: importlib.import_module(name) for name in ["redlock_fast", *names]}
@@ -176,6 +177,8 @@ OVER_TLS = """
 import os
 
 assert "ssl" not in sys.modules
+for name in ("enum", "re"):  # whether the imports above load these depends on the version
+    sys.modules.pop(name, None)
 with forgotten():
     from redlock_fast import Redlock
 
