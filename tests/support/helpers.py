@@ -16,6 +16,7 @@ import socket
 import stat
 import subprocess
 import sys
+import sysconfig
 import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator
@@ -44,6 +45,10 @@ HOUR = 3_600_000
 _SCRIPTS = (scripts.RELEASE, scripts.EXTEND, scripts.LOOK)
 # The values of `Report.outcome` for a master that did not reply in time.
 LATE = {"timeout", "suspect"}
+
+needs_gevent = pytest.mark.skipif(
+    bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="gevent has no free-threaded wheels"
+)
 
 
 def ms(count: int) -> timedelta:

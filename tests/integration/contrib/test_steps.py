@@ -24,6 +24,7 @@ from support.helpers import (
     are_clean,
     eventually,
     in_child,
+    needs_gevent,
     occupy,
     pair,
     run_script,
@@ -348,7 +349,9 @@ def test_a_forked_child_logs_only_its_own_steps(client: Redlock, step_log: Steps
 
 
 @pytest.mark.sync_only
-@pytest.mark.parametrize("patch", ["", "from gevent import monkey; monkey.patch_all()"])
+@pytest.mark.parametrize(
+    "patch", ["", pytest.param("from gevent import monkey; monkey.patch_all()", marks=needs_gevent)]
+)
 def test_the_last_steps_are_written_before_the_process_exits(
     masters: LocalMasters, tmp_path: Path, patch: str
 ) -> None:

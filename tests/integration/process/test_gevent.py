@@ -1,21 +1,14 @@
 """The sync client under gevent. Each test is a script, since patching cannot be undone."""
 
-import sysconfig
 import textwrap
 from contextlib import ExitStack
 
 import pytest
-from support.helpers import are_clean, eventually, run_script
+from support.helpers import are_clean, eventually, needs_gevent, run_script
 
 from redlock_fast.testing import LocalCluster, LocalSentinel
 
-pytestmark = [
-    pytest.mark.case("C112"),
-    pytest.mark.skipif(
-        bool(sysconfig.get_config_var("Py_GIL_DISABLED")),
-        reason="gevent has no free-threaded wheels",
-    ),
-]
+pytestmark = [pytest.mark.case("C112"), needs_gevent]
 
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
 CLIENTS = """

@@ -6,13 +6,12 @@ The holder is a process of its own, since gevent's patching cannot be undone.
 import asyncio
 import subprocess
 import sys
-import sysconfig
 import textwrap
 import time
 from contextlib import contextmanager
 
 import pytest
-from support.helpers import HOUR, eventually, thread_count
+from support.helpers import HOUR, eventually, needs_gevent, thread_count
 
 from redlock_fast import asyncio as aio
 from redlock_fast.testing import LocalCluster, LocalSentinel
@@ -64,9 +63,6 @@ def main():
 main()
 """,
 }
-needs_gevent = pytest.mark.skipif(
-    bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="gevent has no free-threaded wheels"
-)
 
 
 @pytest.fixture(params=["asyncio", pytest.param("gevent", marks=needs_gevent)])
