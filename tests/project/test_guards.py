@@ -62,9 +62,11 @@ def test_a_test_that_hangs_or_leaks_a_process_fails_and_the_run_continues(tmp_pa
     assert all(psutil.Process(pid).status() == "zombie" for pid in filter(psutil.pid_exists, pids))
 
 
-def test_a_child_without_a_command_line_counts_as_left_behind_until_it_ends():
-    with subprocess.Popen([""], executable="/bin/sh", stdin=subprocess.PIPE) as child:
-        assert [process.pid for process in strays({child.pid})] == [child.pid]
+def test_a_child_without_a_command_line_counts_as_left_behind_until_it_ends(monkeypatch):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        with monkeypatch.context() as patch:
+            patch.setattr(psutil.Process, "cmdline", lambda _: [])  # as it is during exec
+            assert [process.pid for process in strays({child.pid})] == [child.pid]
         child.stdin.close()
         eventually(lambda: psutil.Process(child.pid).status() == "zombie")
         assert not strays({child.pid})
