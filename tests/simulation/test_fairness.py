@@ -74,6 +74,19 @@ def test_a_reader_goes_before_writers_that_came_later():
     assert served == [True]
 
 
+def test_the_waiting_readers_of_a_client_enter_together_when_the_writer_leaves():
+    world = healthy(2)
+    writer, readers = world.clients
+    start(writer, block(writer, "plain", FOREVER, 200 * MS))
+    world.run(20 * MS)
+    for link in readers.links.values():
+        link.slow_ns = 5 * MS  # a round trip of 10 ms
+    for _ in range(20):
+        start(readers, block(readers, "reader", FOREVER, 1000 * MS))
+    world.run(240 * MS)  # six round trips after the release
+    assert [lock.client for lock in world.history] == [writer] + [readers] * 20
+
+
 def test_a_fair_wait_that_times_out_during_another_local_callers_attempt_is_refused():
     world = healthy(2)
     world.slowest_ns = 10 * MS

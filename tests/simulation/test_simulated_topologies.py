@@ -13,7 +13,7 @@ from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._locking.request import Request
 from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.slots import slot_of
-from simulation import program
+from simulation import program, verbs
 from simulation.scenarios.topologies import (
     DisagreeingSentinels,
     Resharding,
@@ -77,6 +77,39 @@ def test_the_set_of_a_cancelled_acquire_does_not_follow_a_moved_redirect():
     assert world.counts["MOVED"]
     assert [key for key, _ in target.stored] == [b"b"]
     assert not client.engine.has_deletes()
+
+
+def test_an_extension_does_not_overtake_a_shorter_one_while_its_slot_moves_away_and_back():
+    world = Resharding(0, **CALM | {"n": 3})
+    client, (source, target, _) = world.clients[0], world.groups[0]
+
+    def move(old, new):
+        old.hand_over(new, slot_of(b"a"))
+        world.owners[0, slot_of(b"a")] = new
+
+    def extend(ttl_ms):
+        client.start(verbs.extend_locks([lock], ttl_ms))
+        client.turn()
+
+    world.owners[0, slot_of(b"b")] = target
+    acquire(client, b"b", 60_000)  # opens a connection to the target
+    acquire(client, b"a", 5000)
+    world.run(300 * MS)
+    (lock,) = [lock for lock in world.locks if lock.hold.key == b"a"]
+    (link,) = [link for link in client.links.values() if link.server is source]
+    move(source, target)
+    acquire(client, b"{a}other", 5000)  # its redirect shows the client that the slot has moved
+    link.slow_ns = 30 * MS
+    extend(300)
+    link.slow_ns = 0
+    world.run(10 * MS)
+    world.groups[2][0].stopped = True  # so the next extension needs the first Cluster
+    extend(5000)
+    world.run(10 * MS)
+    move(target, source)
+    world.run(2000 * MS)
+    assert lock.hold.deadline_ns > client.now()
+    assert source.get(b"a", source.now()) is not None
 
 
 class OneSlowSet(SentinelFailovers):

@@ -158,7 +158,9 @@ def test_a_release_by_another_library_is_told_from_an_announced_one(
             finally:
                 release()
             assert call.result()
-            assert re.findall("TRYING: (.*)", step_log.finish())[-1].startswith(why)
+            text = step_log.finish()
+            assert re.findall("TRYING: (.*)", text)[-1].startswith(why)
+            assert "JOINING: the lock is held" in text
 
 
 def test_a_round_with_a_silent_master_is_logged_before_it_ends(

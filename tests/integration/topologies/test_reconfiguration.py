@@ -177,6 +177,8 @@ def test_a_node_certificate_must_match_the_url_host_or_the_announced_host_name(
     client = make_client([url], warm=False)
     if works:
         pair(client)
+        proxy.reset()  # the next connection begins with the name that has matched
+        pair(client)
         assert ask({"masters": url}, redis.Redis.ping)[0].value is True
     else:
         with pytest.raises(NoQuorum, match="certificate was refused"):

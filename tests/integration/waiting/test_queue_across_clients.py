@@ -136,6 +136,16 @@ def test_a_client_that_releases_and_acquires_again_queues_behind_the_waiters(api
     assert waiters.served == [0, 1, 2]
 
 
+def test_a_waiter_that_got_the_lock_leaves_the_queue_while_it_still_holds_it(api, masters):
+    lock = hold(api, masters)
+    waiter = api.start(api.client(masters).acquire, NAME, HOUR, wait=math.inf)
+    await_entries(masters, 1)
+    api.call(lock.release)
+    granted = waiter.result(HANG_S)
+    await_entries(masters, 0, seconds=1)  # the entry would expire by itself after 2 s
+    assert api.call(granted.release)
+
+
 def test_acquiring_a_free_lock_with_a_wait_sends_only_one_set(api, masters):
     client = api.client(masters)
     with Monitor(masters[0]) as monitor:
