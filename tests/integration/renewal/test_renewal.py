@@ -267,6 +267,9 @@ def test_many_locks_stay_renewed_while_one_master_hangs(
     assert len(locks) == count
     for lock in locks:
         client.start_renewal(lock, on_lost=lambda *loss: lost.append(loss))
+    # A master that was slow during the batch lacks keys until their repair, and would be a second
+    # fault.
+    eventually(lambda: all(master.command("DBSIZE") == count for master in masters))
     masters.pause(2)
     time.sleep(4)
     masters.resume(2)
