@@ -36,6 +36,7 @@ from support.helpers import (
 
 from redlock_fast import ConfigurationError
 from redlock_fast.compat._shared import fast, pools
+from redlock_fast.compat._shared.timeouts import DEFAULT_MS
 from redlock_fast.compat.redlock import RedLock, RedLockError, RedLockFactory, ReentrantRedLock
 from redlock_fast.testing import LocalMasters
 
@@ -171,6 +172,8 @@ def test_a_failed_acquire_pauses_even_without_retries(
     factory, masters, monkeypatch, hooked, is_down
 ):
     monkeypatch.setattr("redlock_fast.compat.redlock.draw_jitter", lambda: 0.5)
+    # With a long timeout, each call would also wait for the next reconnect, for up to 500 ms.
+    monkeypatch.setattr(RedLock, "master_timeout", DEFAULT_MS)
     lock = _lock(factory, retry_delay=100)
     if hooked:
         lock.acquire_node = lambda node: RedLock.acquire_node(lock, node)

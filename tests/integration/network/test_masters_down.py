@@ -81,6 +81,23 @@ def test_acquire_raises_no_quorum_with_two_of_three_masters_down(
     eventually(lambda: are_clean(masters))
 
 
+@pytest.mark.extra
+@pytest.mark.parametrize(("timeout", "wait_ms"), [(None, 50), (5000, 500)])
+def test_calls_to_a_refusing_master_wait_at_most_for_the_next_reconnect(
+    make_local_masters, make_client, timeout, wait_ms
+):
+    masters = make_local_masters(1)
+    client = make_client(masters, master_timeout=timeout)
+    masters.kill(0)
+    times = []
+    for _ in range(13):  # the backoff reaches its maximum after seven failures
+        time.sleep(0.02)
+        with Stopwatch() as watch, pytest.raises(NoQuorum):
+            client.acquire("res", HOUR)
+        times.append(watch.ms)
+    assert sum(times[-6:]) < 6 * wait_ms + SLACK_MS
+
+
 def test_after_all_masters_restart_the_old_lock_is_lost_and_acquire_works(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:
