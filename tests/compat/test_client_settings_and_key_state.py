@@ -161,6 +161,28 @@ def test_the_failed_release_of_a_chosen_token_can_be_repeated(server, proxy, kin
         assert server.keys() == signals
 
 
+@pytest.mark.parametrize("kind", SINGLE)
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_a_repeated_release_without_the_key_fails_only_if_the_lock_had_expired(
+    server, proxy, kind, has_expired
+):
+    with scene_of(kind) as scene:
+        subject = scene.subject(scene.client(proxy), seconds=1 if has_expired else 100)
+        assert subject.acquire_as()
+        if has_expired:
+            eventually(lambda: not server.keys())
+        cut(proxy)
+        with pytest.raises(redis.ConnectionError):
+            subject.release()
+        server.command("SET", kind.key, "rival")
+        proxy.heal()
+        time.sleep(0.05)  # the drop-in does not reconnect within 10 ms of a failed attempt
+        lost = redis.exceptions.LockNotOwnedError, python_redis_lock.NotAcquired
+        with pytest.raises(lost) if has_expired else nullcontext():
+            subject.release()
+        assert server.command("GET", kind.key) == b"rival"
+
+
 @pytest.mark.parametrize("kind", RENEWED)
 @pytest.mark.parametrize("fault", ["cut", "stall"])
 def test_the_release_of_a_chosen_token_succeeds_by_retrying_after_a_disconnect_or_stall(

@@ -58,3 +58,42 @@ def test_owned_may_skip_the_server_in_an_outage_only_for_a_lock_that_is_not_held
     step = Step(0, 0, 0, "owned", [], "outage", 1, ("ConnectionError", result), keys, keys, "")
     setup = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=True)
     assert bool(permission("redis_py", setup, [step])) == permitted
+
+
+@pytest.mark.parametrize(
+    ("direct", "fault", "keys", "permitted"),
+    [
+        (True, "empty restart", "--c", True),
+        (True, "empty restart", "-cc", False),
+        (True, None, "--c", False),
+        (False, "empty restart", "--c", False),
+    ],
+)
+def test_only_the_direct_path_may_leave_a_key_on_a_late_server_as_pottery_does(
+    direct, fault, keys, permitted
+):
+    free = [(None, -2)] * 3
+    ours = [("p0o0", 99_000) if owner == "c" else (None, -2) for owner in keys]
+    step = Step(0, 0, 0, "block", [], fault, 3, ("None", "None"), [free] * 2, [free, ours], "owner")
+    setup = Setup([[(100, False)]], retries=20, decode=False, tls=False, direct=direct)
+    assert bool(permission("pottery", setup, [step])) == permitted
+
+
+@pytest.mark.parametrize(
+    ("owner", "first", "permitted"),
+    [
+        ("chosen", "ConnectionError", True),
+        (None, "ConnectionError", False),
+        ("chosen", "None", False),
+    ],
+)
+def test_a_release_may_succeed_without_the_key_only_after_a_failed_release_of_that_key(
+    owner, first, permitted
+):
+    held, free = [[(owner, 99_000 if owner else -2)]] * 2, [[(None, -2)]] * 2
+    steps = [
+        Step(0, 0, 0, "release", [], "empty restart", 1, (first, first), held, free, ""),
+        Step(0, 0, 0, "release", [], None, 1, ("NotAcquired", "None"), free, free, ""),
+    ]
+    setup = Setup([[(100, True)]], retries=0, decode=False, tls=False, direct=False)
+    assert bool(permission("python_redis_lock", setup, steps)) == permitted

@@ -83,10 +83,20 @@ class Case:
         changes = list(zip(before, after, strict=True))
         return self.ours in SUCCESS and 2 * changes.count(change) > len(changes)
 
-    def only_original_left_a_key(self):
-        """Whether the owners differ only by a key of the original's caller on one server."""
-        pairs = [(a, b) for (a, _), (b, _) in zip(*self.step.after, strict=True) if a != b]
-        return pairs == [(self.step.who, None)]
+    def differing_owners(self):
+        """Return the owners (original's, drop-in's) on each server on which they differ."""
+        return [(a, b) for (a, _), (b, _) in zip(*self.step.after, strict=True) if a != b]
+
+    def repeats_failed_release(self):
+        """Whether the object's last acquire or release was a release of its key, which raised."""
+        verbs = "acquire", "wait", "block", "release"
+        calls = [each for each in self.history if each.who == self.step.who and each.verb in verbs]
+        return any(
+            each.verb == "release"
+            and each.results[1] in ERRORS
+            and each.before[1][0][0] == "chosen"
+            for each in calls[-1:]
+        )
 
 
 PERMITTED = {
@@ -178,7 +188,19 @@ PERMITTED = {
         c.name.startswith("pottery")
         and c.verb == "block"
         and c.theirs == c.ours == "None"
-        and c.only_original_left_a_key()
+        and (
+            c.differing_owners() == [(c.step.who, None)]
+            # The direct path has the original's race, so either side can leave the key.
+            or (not c.fast and c.failing and c.differing_owners() == [(None, c.step.who)])
+        )
+    ),
+    "the repeated release succeeds even if the key is gone": lambda c: (
+        c.fast
+        and c.verb == "release"
+        and c.theirs in ("NotAcquired", "LockNotOwnedError")
+        and c.ours == "None"
+        and not c.step.keys_differ
+        and c.repeats_failed_release()
     ),
     "now expires if its process dies": lambda c: (
         c.leased and c.verb in ("exit", "fork", "freeze") and c.fewer_keys
