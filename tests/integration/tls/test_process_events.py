@@ -210,7 +210,10 @@ assert client.stats()["masters"][0]["reconnects"] == 0
     check(script, masters[0], [make_tls_front(masters[0])])
 
 
-@pytest.mark.parametrize("count", [30, pytest.param(10_000, marks=pytest.mark.slow)])
+# The long run needs about two minutes of CPU time, so it would run out of time beside other tests.
+@pytest.mark.parametrize(
+    "count", [30, pytest.param(10_000, marks=[pytest.mark.slow, pytest.mark.timing])]
+)
 def test_reconnects_leave_no_session_memory_or_descriptor(
     masters, make_tls_front, monkeypatch, count
 ):
