@@ -123,6 +123,15 @@ def test_no_atomic_section_can_release_the_gil(graph):
     assert not faults, "\n".join(faults)
 
 
+def test_the_locking_code_does_not_use_dict_copy(graph):
+    """On free-threaded CPython 3.14, that call makes later uses of the dict release the GIL."""
+    lines = [line for function in graph.functions.values() for line in function.lines]
+    lines = [line for line in lines if "_locking/" in line.file]
+    assert lines
+    faults = {f"{line.file}:{line.number}" for line in lines if "PyDict_Copy(" in line.code}
+    assert not faults, "copy these dicts by `{} | other`"
+
+
 def test_each_atomic_section_is_found_in_the_generated_code(graph):
     marks = atomic_marks(ROOT / "src")
     assert marks

@@ -64,7 +64,8 @@ class Repairs:
     def take_due(self, ready: int, now: int) -> list[Hold]:
         """Return the locks to repair on `ready` masters. Forget complete, old or expired locks."""
         due: list[Hold] = []
-        for hold in self.holds.copy().values():
+        # Not `dict.copy`, which can release the GIL on a free-threaded build.
+        for hold in ({} | self.holds).values():
             age_ns = now - hold.granted_ns
             if hold.reached == self.everyone or age_ns > _MAX_AGE_NS or now >= hold.deadline_ns:
                 self.discard(hold)

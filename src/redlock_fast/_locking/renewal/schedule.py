@@ -3,6 +3,8 @@
 Most locks are released before they are due, so new locks stay in the dict `young` until the first
 is due. Then they move to rows, one for each due time. Renewal times are rounded, so that many locks
 share a row. A lock that ends or is rescheduled leaves a stale entry in its old row.
+
+Dicts are copied by `{} | other`, because `dict.copy` can release the GIL on a free-threaded build.
 """
 
 from __future__ import annotations
@@ -151,7 +153,7 @@ class Schedule:
         """Renew early the locks that some masters lack. The caller reads pending replies first."""
         self._note_partial()
         self.repair_ns = FOREVER
-        for hold, due in self.partial.copy().items():
+        for hold, due in ({} | self.partial).items():
             if not _is_partial(hold):
                 self.partial.pop(hold, None)
                 continue
@@ -176,7 +178,7 @@ class Schedule:
         """Return the scheduled locks. Those that a renewal has taken are not among them."""
         row: Row
         holds = list(self.young)
-        for due, row in self.rows.copy().items():
+        for due, row in ({} | self.rows).items():
             holds += [hold for hold in row.holds.copy() if _is_valid(hold, due)]
         return list(dict.fromkeys(holds))
 
@@ -186,7 +188,7 @@ class Schedule:
             self._note_partial()
         self.young_ns = FOREVER
         # Iterate over a copy: each lock stays in `young` until `put` moves it to a row.
-        for hold, expiry in self.young.copy().items():
+        for hold, expiry in ({} | self.young).items():
             self._put_renewal(hold, expiry.due_ns, now)
         holds: dict[Hold, None] = {}  # an ordered set: a lock may be in its row twice
         while self.heap:
