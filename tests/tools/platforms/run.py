@@ -144,7 +144,11 @@ def free_threaded():
     said = run(python, "-Xgil=0", "-c", "import redlock_fast", check=False, PYTHONPATH=path)
     if "need the GIL" not in said:
         raise Failed(f"the import without the GIL was not refused\n{said}")
-    return suite(python, PYTHONPATH=path, PYTHON_GIL="1") + "; refused without the GIL"
+    env = {"PYTHONPATH": path, "PYTHON_GIL": "1"}
+    # This build can release the GIL at more points, which only concurrent calls reveal.
+    stress = ROOT / "tests/tools/stress/run.py", "--time", "60", "--styles", "threads", "asyncio"
+    trials = run(python, *stress, REDLOCK_SERVER=find_server(), **env).splitlines()[-1]
+    return f"{suite(python, **env)}; stress: {trials}; refused without the GIL"
 
 
 def musl():
