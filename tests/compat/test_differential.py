@@ -63,10 +63,11 @@ def test_owned_may_skip_the_server_in_an_outage_only_for_a_lock_that_is_not_held
 @pytest.mark.parametrize(
     ("direct", "fault", "keys", "permitted"),
     [
-        (True, "empty restart", "--c", True),
-        (True, "empty restart", "-cc", False),
-        (True, None, "--c", False),
-        (False, "empty restart", "--c", False),
+        (True, "empty restart", "-c-", True),
+        (True, "empty restart", "--c", False),  # the fault affects only the first two servers
+        (True, "empty restart", "cc-", False),
+        (True, None, "-c-", False),
+        (False, "empty restart", "-c-", False),
     ],
 )
 def test_only_the_direct_path_may_leave_a_key_on_a_late_server_as_pottery_does(
@@ -74,7 +75,7 @@ def test_only_the_direct_path_may_leave_a_key_on_a_late_server_as_pottery_does(
 ):
     free = [(None, -2)] * 3
     ours = [("p0o0", 99_000) if owner == "c" else (None, -2) for owner in keys]
-    step = Step(0, 0, 0, "block", [], fault, 3, ("None", "None"), [free] * 2, [free, ours], "owner")
+    step = Step(0, 0, 0, "block", [], fault, 2, ("None", "None"), [free] * 2, [free, ours], "owner")
     setup = Setup([[(100, False)]], retries=20, decode=False, tls=False, direct=direct)
     assert bool(permission("pottery", setup, [step])) == permitted
 

@@ -89,7 +89,7 @@ class Case:
 
     def repeats_failed_release(self):
         """Whether the object's last acquire or release was a release of its key, which raised."""
-        verbs = "acquire", "wait", "block", "release"
+        verbs = "acquire", "wait", "block", "inherit", "release"
         calls = [each for each in self.history if each.who == self.step.who and each.verb in verbs]
         return any(
             each.verb == "release"
@@ -191,7 +191,12 @@ PERMITTED = {
         and (
             c.differing_owners() == [(c.step.who, None)]
             # The direct path has the original's race, so either side can leave the key.
-            or (not c.fast and c.failing and c.differing_owners() == [(None, c.step.who)])
+            or (
+                not c.fast
+                and c.failing
+                and c.differing_owners() == [(None, c.step.who)]
+                and any(owner == c.step.who for owner, _ in c.step.after[1][: c.step.servers])
+            )
         )
     ),
     "the repeated release succeeds even if the key is gone": lambda c: (
