@@ -76,16 +76,24 @@ def _owns_nothing(client: Redlock, lock: Lock) -> None:
         pass
 
 
-def _sleeps(thread: threading.Thread) -> bool:
-    """Return whether `thread` goes 50 ms without a context switch."""
+def _sleeps(native_id: int) -> bool:
+    """Return whether a thread goes 50 ms without a context switch, and awaits no CPU then."""
 
     def runs() -> list[str]:
-        status = Path(f"/proc/self/task/{thread.native_id}/status").read_text()
-        return [line for line in status.splitlines() if "ctxt_switches" in line]
+        status = Path(f"/proc/self/task/{native_id}/status").read_text()
+        return [line for line in status.splitlines() if "ctxt_switches" in line or "State" in line]
 
     before = runs()
     time.sleep(0.05)
-    return runs() == before
+    return runs() == before and "sleeping" in before[0]
+
+
+def _others_sleep() -> bool:
+    others = set(map(int, os.listdir("/proc/self/task"))) - {threading.get_native_id()}
+    try:
+        return all(map(_sleeps, others))
+    except (FileNotFoundError, ProcessLookupError):  # a thread has just ended
+        return False
 
 
 @pytest.mark.parametrize("fork", FORKS)
@@ -164,13 +172,13 @@ def test_a_fork_while_other_threads_wait_leaves_parent_and_child_working(
 
     sleeper = threading.Thread(target=wait_for, args=("taken",))
     sleeper.start()
-    eventually(lambda: state_of(client, 0)["replies"] > replies and _sleeps(sleeper))
+    eventually(lambda: state_of(client, 0)["replies"] > replies and _sleeps(sleeper.native_id))
     for i in (0, 1):
         masters.pause(i)
     assert client.release(lock, confirm=False) is True
     waiter = threading.Thread(target=wait_for, args=("other",))
     waiter.start()
-    eventually(lambda: client._driver.engine.active_rounds == 1 and _sleeps(waiter))
+    eventually(lambda: client._driver.engine.active_rounds == 1 and _sleeps(waiter.native_id))
 
     def work() -> None:
         assert [row["in_flight"] for row in client.stats()["masters"]] == [0] * 3
@@ -214,6 +222,7 @@ def test_an_asyncio_client_works_in_a_child_and_holds_no_lock_of_the_parent(
     # Let the last master's reply be read. On the portable backend it wakes a Python thread, and a
     # child hangs if C code forks while a thread waits for the GIL (docs/reference/limits.md).
     loop.run_until_complete(asyncio.sleep(0.05))
+    eventually(_others_sleep)
     in_child(lambda: asyncio.run(child()), _c.fork)
 
     assert lock.held
