@@ -7,13 +7,14 @@ cdef enum:
     BUCKETS = 22        # the last bucket counts all durations above 65 s
     MAX_NAMES = 8       # the most statistics of each kind
 
+# The sums are doubles, because a thousand held locks would overflow an int64 in 107 days.
 cdef struct Total:
     uint64_t count
-    int64_t sum_ns
+    double sum_ns
 
 cdef struct Histogram:
     uint64_t counts[BUCKETS]    # per bucket, not cumulative
-    int64_t sum_ns
+    double sum_ns
 
 cdef class Counters:
     cdef uint64_t counts[MAX_NAMES]
