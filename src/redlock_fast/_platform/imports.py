@@ -43,7 +43,7 @@ def keep_modules(package: ModuleType) -> None:
 
 
 class _Finder:
-    """Finds and loads the modules that were imported before."""
+    """Finds the modules that were imported before."""
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
@@ -56,17 +56,26 @@ class _Finder:
             if module is None or _RUN_AGAIN.match(module.__name__):
                 return None
         spec: Any = copy(module.__spec__)
-        spec.loader, spec.loader_state = _Finder, (module, module.__spec__)
+        spec.loader = _Loader(module)
         return spec  # type: ignore[no-any-return]
 
-    @staticmethod
-    def create_module(spec: Any) -> Any:
-        return spec.loader_state[0]
 
-    @staticmethod
-    def exec_module(module: Any) -> None:
-        module.__spec__ = module.__spec__.loader_state[1]  # `import` has replaced it
+class _Loader:
+    """Loads a module that was imported before, without running it again."""
+
+    def __init__(self, module: Any) -> None:
+        self.module, self.spec = module, module.__spec__
+
+    def create_module(self, spec: ModuleSpec) -> Any:
+        return self.module
+
+    def exec_module(self, module: ModuleType) -> None:
+        # `import` has replaced the spec, and `importlib.util.LazyLoader` also the loader.
+        module.__spec__, module.__loader__ = self.spec, self.spec.loader
         _restore(module)
+
+    def get_data(self, path: str) -> Any:
+        return self.spec.loader.get_data(path)
 
 
 def _submodules(module: ModuleType) -> Iterator[tuple[str, ModuleType]]:

@@ -75,7 +75,7 @@ def install(name: str) -> ModuleType:
     """
     if name not in _REPLACES:
         raise ValueError(f"no drop-in is called {name!r}; there is {', '.join(_REPLACES)}")
-    replaced = _REPLACES[name]
+    replaced, ours = _REPLACES[name], f"{__name__}.{name}"
     package, module = replaced[0].partition(".")[0], sys.modules.get(replaced[0])
     # A test may have undone an earlier call by restoring `sys.modules`, and imported the original.
     # A test's stub has no `__spec__`, and is left in place.
@@ -87,9 +87,12 @@ def install(name: str) -> ModuleType:
     ):
         kept = package in _KEPT and find_spec(package)
         install_into = _replace_names if kept else _replace_modules
-        drop_in = install_into(replaced, f"{__name__}.{name}")
+        drop_in = install_into(replaced, ours)
         _installed[name] = drop_in, sys.modules[replaced[0]]
-    return _installed[name][0]
+    drop_in = _installed[name][0]
+    if ours not in sys.modules:  # an import would create classes that are not installed
+        sys.modules[ours] = globals()[name] = drop_in
+    return drop_in
 
 
 def _replace_modules(replaced: list[str], ours: str) -> ModuleType:

@@ -113,16 +113,38 @@ for _ in range(2):
 
         drop_in = compat.install("redis_lock")
         from redis.lock import Lock
-        from redlock_fast.compat import redis_lock  # runs again, on top of the installed class
+        from redlock_fast.compat import redis_lock
 
+        assert redis_lock is importlib.import_module(drop_in.__name__) is drop_in
         with redis.Redis.from_url(sys.argv[1]) as server, server.lock("res", timeout=10) as lock:
             assert type(lock) is drop_in.Lock is Lock
             assert server.exists("res")
+
+from redlock_fast.compat import redis_lock  # runs again, on top of the installed class
 """
 
 
 def test_a_drop_in_can_be_installed_again_in_the_same_redis_py(masters):
     check(INSTALLED_TWICE, masters.urls[0])
+
+
+THROUGH_THE_LOADER = """
+with forgotten():
+    from redlock_fast import NotAcquired
+with forgotten():
+    assert pkgutil.get_data("redlock_fast", "py.typed") is not None
+for _ in range(2):
+    with forgotten():
+        spec = importlib.util.find_spec("redlock_fast")
+        spec.loader = importlib.util.LazyLoader(spec.loader)
+        lazy = sys.modules["redlock_fast"] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(lazy)
+        assert lazy.NotAcquired is NotAcquired
+"""
+
+
+def test_a_second_import_can_be_lazy_or_read_the_packages_files():
+    check(THROUGH_THE_LOADER)
 
 
 STILL_IN_USE = """
