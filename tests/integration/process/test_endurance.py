@@ -285,7 +285,8 @@ def _lose_releases(
         done = pool.submit(cut)
         client.release_many(locks)
         done.result()
-    eventually(lambda: _settled(client, masters), 10)
+    # Not `_settled`: an idle sync client leaves the late reply to its release's query unread.
+    eventually(lambda: are_clean(masters), 10)
 
 
 @contextmanager
