@@ -162,15 +162,18 @@ def test_the_failed_release_of_a_chosen_token_can_be_repeated(server, proxy, kin
 
 
 @pytest.mark.parametrize("kind", SINGLE)
-@pytest.mark.parametrize("has_expired", [False, True])
-def test_a_repeated_release_without_the_key_fails_only_if_the_lock_had_expired(
-    server, proxy, kind, has_expired
+@pytest.mark.parametrize("state", ["held", "expired", "assigned"])
+def test_a_repeated_release_without_the_key_succeeds_only_if_that_object_held_the_lock(
+    server, proxy, kind, state
 ):
     with scene_of(kind) as scene:
-        subject = scene.subject(scene.client(proxy), seconds=1 if has_expired else 100)
+        subject = scene.subject(scene.client(proxy), seconds=1 if state == "expired" else 100)
         assert subject.acquire_as()
-        if has_expired:
+        if state == "expired":
             eventually(lambda: not server.keys())
+        elif state == "assigned":
+            holder, subject = subject, scene.subject(scene.client(proxy))
+            subject.inherit(holder)
         cut(proxy)
         with pytest.raises(redis.ConnectionError):
             subject.release()
@@ -178,7 +181,7 @@ def test_a_repeated_release_without_the_key_fails_only_if_the_lock_had_expired(
         proxy.heal()
         time.sleep(0.05)  # the drop-in does not reconnect within 10 ms of a failed attempt
         lost = redis.exceptions.LockNotOwnedError, python_redis_lock.NotAcquired
-        with pytest.raises(lost) if has_expired else nullcontext():
+        with nullcontext() if state == "held" else pytest.raises(lost):
             subject.release()
         assert server.command("GET", kind.key) == b"rival"
 
