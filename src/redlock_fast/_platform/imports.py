@@ -65,12 +65,15 @@ class _Loader:
 
     def __init__(self, module: Any) -> None:
         self.module, self.spec = module, module.__spec__
+        self.module_class = type(module)
 
     def create_module(self, spec: ModuleSpec) -> Any:
         return self.module
 
     def exec_module(self, module: ModuleType) -> None:
-        # `import` has replaced the spec, and `importlib.util.LazyLoader` also the loader.
+        # `import` has replaced the spec, and `importlib.util.LazyLoader` also the class and the
+        # loader. The class comes first, because the lazy one needs its own spec.
+        module.__class__ = self.module_class
         module.__spec__, module.__loader__ = self.spec, self.spec.loader
         _restore(module)
 
