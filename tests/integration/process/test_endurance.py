@@ -464,6 +464,7 @@ def test_repeated_failed_calls_leak_no_objects(
 
 
 @pytest.mark.slow
+@pytest.mark.timing  # if a server stalls during the batch, about 10 MB more stay resident
 def test_a_batch_of_200_000_locks_uses_bounded_memory_and_frees_it(
     make_local_masters: MakeLocalMasters, make_client: MakeClient
 ) -> None:
