@@ -437,6 +437,17 @@ def test_a_failed_spare_backs_off_without_a_failed_vote_or_log_entry() -> None:
     assert engine.events == []
 
 
+def test_a_connected_client_is_dialing_only_while_it_opens_a_spare():
+    """The maintenance thread polls while this is true, so an idle client would keep waking up."""
+    engine = ready_engine(3)
+    assert not engine.topology.dialing
+    silent(engine)
+    begin_dial(engine, 0, T0, spare=True)
+    assert engine.topology.dialing
+    lose(engine, 0, "refused", "no", T0, spare=True)
+    assert not engine.topology.dialing
+
+
 def test_after_a_spare_times_out_the_next_spare_is_delayed():
     engine = ready_engine(timeouts=Timeouts.adaptive())
     now = T0 + spare_after_ms(engine, T0) * MS
