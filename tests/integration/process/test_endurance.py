@@ -287,6 +287,7 @@ def _lose_releases(
         done.result()
     # Not `_settled`: an idle sync client leaves the late reply to its release's query unread.
     eventually(lambda: are_clean(masters), 10)
+    eventually(lambda: not any(row["pending_deletes"] for row in client.stats()["masters"]))
 
 
 @contextmanager
