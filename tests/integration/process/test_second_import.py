@@ -120,7 +120,8 @@ for _ in range(2):
             assert type(lock) is drop_in.Lock is Lock
             assert server.exists("res")
 
-from redlock_fast.compat import redis_lock  # runs again, on top of the installed class
+# Without another install, the module runs again, on top of the installed class.
+assert importlib.import_module(drop_in.__name__) is not drop_in
 """
 
 
