@@ -129,10 +129,11 @@ cdef class Daemon:
             is_stuck: a function whose true result ends the wait.
         """
         cdef int64_t until = clock_ns() + JOIN_NS
-        if self.ident == <unsigned long> PyThread_get_thread_ident():
+        # The ID of a thread that has exited earlier may belong to another one by now.
+        if not self.running or self.ident == <unsigned long> PyThread_get_thread_ident():
             return
         while (self.running or thread_exists(self.id)) and clock_ns() < until:
-            if self.id == thread_id() != 0 or is_finalizing():
+            if is_finalizing():
                 break
             if is_stuck is not None and self.running and is_stuck():
                 break

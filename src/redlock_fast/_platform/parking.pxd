@@ -9,6 +9,7 @@ cpdef object gevent_support()
 cpdef object current_hub()
 cdef object main_hub()
 cpdef object caller_id()
+cdef object thread_serial()
 
 cdef class Parker:
     cdef object hub

@@ -9,13 +9,18 @@ from sys import is_finalizing
 
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
+from cpython.pystate cimport PyThreadState, PyThreadState_Get
 from cpython.pythread cimport PyThread_get_thread_ident
+from libc.stdint cimport uint64_t
 
 from redlock_fast._platform.clock cimport clock_ns
 from redlock_fast._platform.forks cimport after_fork_in_child
 from redlock_fast._platform.threads cimport semaphore_init, semaphore_post, semaphore_wait
 
 from redlock_fast.errors import ConfigurationError
+
+cdef extern from "Python.h":
+    uint64_t PyThreadState_GetID(PyThreadState*)
 
 cdef dict _modules = sys.modules
 cdef object _green = None
@@ -81,7 +86,12 @@ cpdef object caller_id():
         # A root greenlet uses the ID of its thread, so that patching does not change the result.
         if current.parent is not None:
             return id(current)
-    return PyThread_get_thread_ident()
+    return thread_serial()
+
+
+cdef object thread_serial():
+    """A number of the running thread that, unlike its `get_ident`, no later thread inherits."""
+    return PyThreadState_GetID(PyThreadState_Get())
 
 
 @cython.final

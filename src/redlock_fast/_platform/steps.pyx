@@ -15,10 +15,11 @@ from contextlib import suppress
 from contextvars import Context, ContextVar
 from traceback import print_exc
 
+from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.time cimport PyTime_TimeRaw
 
 from redlock_fast._platform.forks cimport after_fork_in_child, process_now
-from redlock_fast._platform.parking cimport caller_id, is_own_thread
+from redlock_fast._platform.parking cimport caller_id, is_own_thread, thread_serial
 
 # The most steps to buffer. Further ones are only counted, which bounds memory if a handler is slow.
 MAX_STEPS = 10_000
@@ -90,7 +91,9 @@ cpdef begin_call():
     else:
         # `current_thread` is Python code, where a signal handler could abort a release.
         # Keep only the name, because the thread's object may refer to a lock that is renewed.
-        caller = getattr(getattr(threading, "_active", {}).get(key), "_name", key)
+        # The writer cannot look it up later, because some pools rename a thread for each job.
+        ident = <unsigned long> PyThread_get_thread_ident() if key == thread_serial() else key
+        caller = getattr(getattr(threading, "_active", {}).get(ident), "_name", ident)
     if _muted.get():
         return None
     number = _calls = _calls + 1
