@@ -16,7 +16,7 @@ from weakref import ref
 from cpython.pythread cimport PyThread_get_thread_ident
 from libc.stdint cimport int64_t
 
-from redlock_fast._platform.background cimport Daemon, has_ended, may_start
+from redlock_fast._platform.background cimport Daemon, has_ended, may_start, report_failure
 from redlock_fast._platform.clock cimport FOREVER, clock_ns, nap
 from redlock_fast._platform.forks cimport allow_forks, block_forks
 from redlock_fast._platform.parking cimport gevent_support, main_hub
@@ -211,7 +211,7 @@ cdef class MaintenanceThread:
             except ClosedError:
                 break
             except Exception:
-                log.exception("the background thread of a client failed, and goes on")
+                report_failure("the background thread of a client failed, and goes on")
                 pause = REST_NS
             if not driver.deleting or not driver.engine.has_deletes():
                 driver = None   # let the client be freed while this thread sleeps

@@ -1,5 +1,6 @@
 # See background.pyx for the contract.
 
+cpdef report_failure(str text)
 cpdef bint may_start(object owner) except -1
 cpdef has_ended(object owner)
 

@@ -39,6 +39,7 @@ from redlock_fast._platform.forks cimport after_fork_in_child, generation
 from redlock_fast._platform.parking cimport gevent_support, is_own_thread, own_threads
 from redlock_fast._platform.threads cimport thread_exists, thread_id
 
+from redlock_fast._platform import log
 from redlock_fast._platform.forks import register_at_fork
 from redlock_fast._platform.unpatched import original
 
@@ -139,6 +140,14 @@ cdef class Daemon:
                 break
             with nogil:
                 nap(50_000)
+
+
+cpdef report_failure(str text):
+    """Log the exception that a background thread is handling. Never raises."""
+    try:        # not `suppress`: without memory, any call of Python code can fail
+        log.exception(text)
+    except BaseException:
+        pass
 
 
 cdef bint _start_during_shutdown(object run, object error) except -1:

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from redlock_fast._platform import log
-from redlock_fast._platform.background import Daemon
+from redlock_fast._platform.background import Daemon, report_failure
 from redlock_fast._platform.forks import after_fork_in_child, generation
 from redlock_fast._platform.unpatched import start_in_program
 
@@ -74,8 +73,7 @@ class Workers:
             try:
                 job()
             except BaseException:  # noqa: BLE001 - it is logged
-                with suppress(BaseException):  # a failing log handler must not end this worker
-                    log.exception("a job in the background failed")
+                report_failure("a job in the background failed")
             del job  # free the job's references before the next job starts
             busy.remove(key)
 
