@@ -25,7 +25,7 @@ from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.forks cimport process_now
-from redlock_fast._platform.steps cimport begin_call, is_on, note_for_client
+from redlock_fast._platform.steps cimport begin_call, is_on, note_for_client, refresh
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport Round
 
@@ -265,6 +265,7 @@ cdef class TaskDriver(Driver):
                     if is_on():
                         wake_writer()
                     await self.wait(step)
+                    refresh()
                     if self.io.closed:
                         raise ClosedError("the client was closed while the call waited")
                 now = clock_ns()
@@ -276,7 +277,7 @@ cdef class TaskDriver(Driver):
 
     cdef inline int _begin_call(self) except -1:
         """Begin a call in the log of steps, if that is on."""
-        if is_on():
+        if refresh():
             begin_call()
             wake_writer()
         return 0
@@ -363,14 +364,14 @@ cdef class TaskDriver(Driver):
     def _maintain(self, Session session):
         cdef AnyRound step
         cdef bint ended = False
-        if is_on():
+        if refresh():
             begin_call()
         plan = maintain(session)
         try:
             step = advance(plan, None, &ended)
             while not ended and not session.closed:
                 self.maintenance.stepped_ns = clock_ns()
-                if is_on():
+                if refresh():
                     wake_writer()
                 if step is None:
                     self.io.catch_up()
@@ -404,7 +405,7 @@ cdef class TaskDriver(Driver):
 
     async def connect(self):
         """Open the connections."""
-        if is_on():
+        if refresh():
             wake_writer()
         self.io.warm_up()
         for pause_ns in connecting(self.engine):
@@ -432,7 +433,7 @@ cdef class TaskDriver(Driver):
             self._disconnect()
             self._set_timer(0 if self.waits else FOREVER)
             self.call_at(session.due_ns())      # lost locks are still reported after closing
-            if is_on():
+            if refresh():
                 note_for_client("closes its connections")
                 wake_writer()
 

@@ -28,7 +28,7 @@ cdef Py_ssize_t MAX_KEY_BYTES = 200
 # C globals survive the interpreter's shutdown, when finalizers may still use a client.
 cdef object is_finalizing = sys.is_finalizing
 # Not through `logging.getLogger`, which a test may have replaced by a mock.
-cdef object _logger = logging.root.manager.getLogger("redlock_fast.steps")
+_logger = logging.root.manager.getLogger("redlock_fast.steps")
 cdef int DEBUG = logging.DEBUG
 cdef bint _on = False
 cdef object _listener = None
@@ -45,25 +45,22 @@ cdef object _muted = ContextVar("redlock_fast.muted", default=False)
 
 
 cpdef bint is_on() noexcept:
-    """Should steps be noted?"""
+    """Should steps be noted, according to the last `refresh`?"""
     return _on and not is_finalizing()
 
 
 cpdef bint refresh() except -1:
-    """Read the logger's own level. Returns `is_on`."""
+    """Read the logger's own level, as each call does at its start and after a wait. See `is_on`."""
     global _on
-    level = _logger.level   # a mock, if a test has replaced `logging` or its root
+    cdef bint was_on = _on
+    # The logger is None at shutdown, and a mock if a test has replaced `logging` or its root.
+    level = getattr(_logger, "level", 0)
     _on = _listener is not None or isinstance(level, int) and 0 < level <= DEBUG
-    if not _on:
+    if _on and not was_on:
+        _logger.disabled = False    # `dictConfig` disables the loggers that exist already
+    elif was_on and not _on:
         _latest.clear()
     return is_on()
-
-
-def _set_level(level):
-    """The logger's `setLevel`. Reading the level in each call would cost 1% of its instructions."""
-    type(_logger).setLevel(_logger, level)
-    if refresh():
-        _logger.disabled = False    # `dictConfig` disables the loggers that exist already
 
 
 def divert(listener):
@@ -114,7 +111,8 @@ cpdef note(str text):
 
 cpdef note_for_client(str text):
     """Buffer a step that belongs to no call, such as the end of a connection."""
-    _add(None, text)
+    if refresh():   # no call may have run since the log was turned off
+        _add(None, text)
 
 
 cdef _add(tuple call, str text):
@@ -187,5 +185,4 @@ def _forget():
 
 
 after_fork_in_child(_forget)
-_logger.setLevel = _set_level
 refresh()
