@@ -15,9 +15,12 @@ import sys
 from redlock_fast._platform.sources import register_sources as _register_sources
 
 try:
+    from redlock_fast._platform.imports import reuse_internals as _reuse_internals
+
+    _reuse_internals(__name__)
+
     from redlock_fast._api.kinds import Context
     from redlock_fast._locking.holder import Holder
-    from redlock_fast._platform.imports import keep_modules as _keep_modules
     from redlock_fast.client import Lock, LockContext, LockGroup, Redlock, TryContext
     from redlock_fast.errors import (
         ClosedError,
@@ -66,5 +69,3 @@ if not getattr(sys, "_is_gil_enabled", lambda: True)():
     raise ImportError(
         "redlock_fast and hiredis need the GIL: run Python without PYTHON_GIL=0 and -X gil=0"
     )
-
-_keep_modules(sys.modules[__name__])  # last, so that a failed import is not kept

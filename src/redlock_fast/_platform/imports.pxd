@@ -1,2 +1,1 @@
-cdef object _package
-cdef set _forgotten
+cdef _restore(module)

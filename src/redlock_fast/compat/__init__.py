@@ -22,15 +22,18 @@ from importlib import import_module
 from importlib.util import find_spec
 from types import ModuleType
 
-from redlock_fast.compat._shared.paths import LockPath, path_of
+from redlock_fast._platform.imports import reuse_internals as _reuse_internals
 
-__all__ = ["LockPath", "install", "path_of"]
-
-bypass_tracers = False
+bypass_tracers: bool = getattr(_reuse_internals(__name__), "bypass_tracers", False)
 """Whether drop-ins keep the fast path when only Sentry, OpenTelemetry or ddtrace patches a client.
 
 Their commands then bypass the tracer, and have no Redis span.
 """
+
+# This follows `_reuse_internals`, or a second import would run `_shared` again.
+from redlock_fast.compat._shared.paths import LockPath, path_of  # noqa: E402
+
+__all__ = ["LockPath", "install", "path_of"]
 
 # Maps each drop-in to the modules that it replaces.
 _REPLACES = {
@@ -45,8 +48,7 @@ _REPLACES = {
 # These packages offer more than locks, so only their lock names are replaced.
 _KEPT = {"pottery", "redis", "redis_lock"}
 
-# Each installed drop-in, and the module that had the replaced name afterwards.
-_installed: dict[str, tuple[ModuleType, ModuleType]] = {}
+_installed: dict[str, ModuleType] = {}
 
 log = logging.getLogger("redlock_fast")
 
@@ -75,24 +77,13 @@ def install(name: str) -> ModuleType:
     """
     if name not in _REPLACES:
         raise ValueError(f"no drop-in is called {name!r}; there is {', '.join(_REPLACES)}")
-    replaced, ours = _REPLACES[name], f"{__name__}.{name}"
-    package, module = replaced[0].partition(".")[0], sys.modules.get(replaced[0])
-    # A test may have undone an earlier call by restoring `sys.modules`, and imported the original.
-    # A test's stub has no `__spec__`, and is left in place.
-    is_imported = getattr(module, "__spec__", None) is not None
-    if (
-        name not in _installed
-        or sys.modules.keys().isdisjoint(replaced)
-        or (package in _KEPT and is_imported and module is not _installed[name][1])
-    ):
+    if name not in _installed:
+        replaced = _REPLACES[name]
+        package = replaced[0].partition(".")[0]
         kept = package in _KEPT and find_spec(package)
         install_into = _replace_names if kept else _replace_modules
-        drop_in = install_into(replaced, ours)
-        _installed[name] = drop_in, sys.modules[replaced[0]]
-    drop_in = _installed[name][0]
-    if ours not in sys.modules:  # an import would create classes that are not installed
-        sys.modules[ours] = globals()[name] = drop_in
-    return drop_in
+        _installed[name] = install_into(replaced, f"{__name__}.{name}")
+    return _installed[name]
 
 
 def _replace_modules(replaced: list[str], ours: str) -> ModuleType:
@@ -130,7 +121,9 @@ def _replace_names(replaced: list[str], ours: str) -> ModuleType:
     ]
     package = replaced[0].partition(".")[0]
     for where, _, _, name in found:
-        if where.partition(".")[0] != package:
+        # After a second import, the "original" may be the first import's drop-in.
+        is_ours = getattr(getattr(original, name), "__module__", None) == ours
+        if where.partition(".")[0] != package and not is_ours:
             raise RuntimeError(f"cannot replace {replaced[0]}.{name}: {where} has it already")
     for _, module, attribute, name in found:
         setattr(module, attribute, getattr(drop_in, name))

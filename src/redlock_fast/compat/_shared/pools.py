@@ -15,8 +15,8 @@ from sys import is_finalizing
 from typing import Any, TypeVar
 from weakref import ref
 
-from redlock_fast import compat
 from redlock_fast._config.masters import MasterOptions, parse_masters
+from redlock_fast._platform.imports import current_package
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.eligibility import check_attributes, check_class, check_connections
 from redlock_fast.compat._shared.fast import AsyncFast, Fast, FastByLoop
@@ -60,7 +60,7 @@ def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[objec
         ids.append(id(attributes.get("connection_pool", client)))
     if len(ids) > 1:
         ids.sort()
-    if traced and not compat.bypass_tracers:
+    if traced and not current_package("redlock_fast.compat").bypass_tracers:
         make, settings = _refuse_traced, ()
     key = (make, settings, *ids)
     return _cached(key) or _add(key, list(clients))  # type: ignore[no-any-return]
