@@ -162,6 +162,10 @@ class BaseClient(ClientLifecycle):
         lock._client = self
         lock._session = session
         lock._hold = hold
+        name = lock._name = hold.name
+        # An enum's member leads to the program's globals, which a `Hold` would keep alive at exit.
+        if type(name) is not str and type(name) is not bytes:
+            hold.name = str.__str__(name) if isinstance(name, str) else bytes.__bytes__(name)
         return lock
 
     def _lock_of(self, hold: Hold | None) -> Any:

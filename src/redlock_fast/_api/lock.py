@@ -50,6 +50,7 @@ class BaseLock(Droppable):
     __signature__ = Signature()
 
     _client: object
+    _name: str | bytes
     _on_lost: OnLost | None
     _on_group_lost: OnLost | None  # the loss callback of `lock_all`; users cannot replace it
     _caller: object  # the thread or task that entered the lock's block or started its renewal
@@ -62,7 +63,7 @@ class BaseLock(Droppable):
     @property
     def resource(self) -> str | bytes:
         """The name of the lock, as it was passed to `acquire`: without the client's prefix."""
-        return self._hold.name
+        return self._name
 
     @property
     def token(self) -> str:

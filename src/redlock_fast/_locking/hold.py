@@ -70,7 +70,8 @@ class Hold:
 
     Attributes:
         request: the options of the acquisition.
-        name, key: the resource as the caller named it, and as bytes.
+        name, key: the resource as the caller named it, and as bytes. Once there is a `Lock`, the
+            name is a plain str or bytes.
         token: with its label, if any. Empty after a local hand-over, which passes it on.
         exposed: the program knows the token, so other clients may use it.
         state: see `State`.

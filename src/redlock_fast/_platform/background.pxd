@@ -2,6 +2,7 @@
 
 cpdef report_failure(str text)
 cpdef bint may_start(object owner) except -1
+cpdef register(object owner)
 cpdef has_ended(object owner)
 
 cdef class Daemon:

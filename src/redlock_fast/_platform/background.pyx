@@ -184,8 +184,13 @@ cpdef bint may_start(object owner) except -1:
     if _forks and _stops_for_fork(owner):
         _later.add(owner)
         return False
-    _owners.add(ref(owner, _owners.discard))
+    register(owner)
     return True
+
+
+cpdef register(object owner):
+    """Tell an owner of forks and of the exit, until `has_ended`."""
+    _owners.add(ref(owner, _owners.discard))
 
 
 cpdef has_ended(object owner):

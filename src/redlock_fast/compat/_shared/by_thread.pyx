@@ -13,7 +13,7 @@ from cpython.weakref cimport PyWeakref_NewRef
 from redlock_fast._api.lock cimport BaseLock
 
 # One shared instance per `threading.local` class, because gevent may replace the class at any time.
-cdef dict _shared = {}
+_shared = {}
 
 
 @cython.final

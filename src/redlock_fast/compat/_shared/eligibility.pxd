@@ -1,7 +1,6 @@
 cimport cython
 
 cdef tuple _COMMANDS
-cdef dict _checked
 
 cpdef str check_attributes(client, dict attributes)
 

@@ -3,8 +3,6 @@ cimport cython
 from redlock_fast._api.lock cimport BaseLock
 from redlock_fast.asyncio cimport Lock
 
-cdef set _kept
-
 cdef class AsyncLock(Lock):
     pass
 

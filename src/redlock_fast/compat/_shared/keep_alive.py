@@ -28,7 +28,8 @@ def forget(held: object) -> None:
     if isinstance(held, BaseLock):
         lock = held
         lock._on_group_lost = None
-        _kept.discard(lock)
+        if _kept:  # None at shutdown
+            _kept.discard(lock)
 
 
 def _on_lost(lock: BaseLock, reason: str) -> None:
