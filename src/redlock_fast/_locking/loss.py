@@ -15,25 +15,31 @@ _BLOCK_IS_OPEN = (
     "Close the client after its threads and tasks have ended"
 )
 
+# The causes of an expiry.
+_NOT_RENEWED = "it was not being renewed: use renew=True, or a longer ttl"
+_CLOSED = "its client was closed while it was held, which ended its renewal"
+_MAX_HOLD = "it reached its max_hold"
+_UNCONFIRMED = "no quorum of the masters confirmed its extension in time"
+_LATE = "its renewal was late, as when the process is paused or too busy"
+_LATE_ON_FALLBACK = (
+    "its renewal was late. Unless the process was paused, Python was busy, and "
+    "the TLS fallback cannot renew then: "
+    "use a longer ttl, or run `redlock-fast doctor` to see what prevents native TLS"
+)
+
 
 def loss_text(hold: Hold, reason: str) -> str:
     """Return the "was lost: ..." part of a message, for a `Hold.reason`."""
-    why = "its validity is over" if reason == "expired" else "its key was deleted or overwritten"
-    if reason == "expired" and hold.expiry is not None and hold.expiry.late_on_fallback:
-        why += (
-            "; its renewal was late. Unless the process was paused, Python was busy, and "
-            "the TLS fallback cannot renew then: "
-            "use a longer ttl, or run `redlock-fast doctor` to see what prevents native TLS"
-        )
-    elif reason == "expired" and hold.expiry is not None and hold.expiry.client_closed:
-        why += "; its client was closed while it was held, which ended its renewal"
-    return f"was lost: {why}"
+    if reason != "expired":
+        return "was lost: its key was deleted or overwritten"
+    cause = _NOT_RENEWED if hold.expiry is None else hold.expiry.cause
+    return "was lost: its validity is over" + (f"; {cause}" if cause else "")
 
 
 @cython.no_gc_clear  # the finalizer of a lock in the same garbage cycle still uses this object
 @cython.cclass
 class LossCauses:
-    """Finds out why a client's renewed locks expire, while the evidence is fresh.
+    """Finds out why a client's locks expire, while the evidence is fresh.
 
     Attributes:
         outage_ns: when an extension last had no quorum of replies.
@@ -49,8 +55,19 @@ class LossCauses:
         self.outage_ns = now
 
     def note_expiry(self, hold: Hold, expiry: Expiry, now: int) -> None:
-        """Record, for `loss_text`, the cause of a renewed lock's expiry."""
-        expiry.late_on_fallback = self._is_late_on_fallback(hold, expiry, now)
+        """Record, for `loss_text`, the cause of a lock's expiry, unless it is known."""
+        if expiry.cause is not None:
+            return
+        # The failure of any lock's round counts, because batches wait for one another.
+        had_outage = self.outage_ns > hold.deadline_ns - ns_of(hold.ttl_ms)
+        if not expiry.renewed:
+            expiry.cause = _UNCONFIRMED if expiry.unanswered and had_outage else _NOT_RENEWED
+        elif now >= expiry.latest_ns() or expiry.is_at_limit(hold.deadline_ns, hold.ttl_ms):
+            expiry.cause = _MAX_HOLD
+        elif not had_outage and self._is_late_on_fallback(hold, expiry, now):
+            expiry.cause = _LATE_ON_FALLBACK
+        else:
+            expiry.cause = _UNCONFIRMED if had_outage or expiry.unanswered else _LATE
 
     def note_close(self, holds: list[Hold], now: int) -> None:
         """Record that closing the client ends these locks' renewal, and log those in a block.
@@ -61,16 +78,13 @@ class LossCauses:
             expiry, reference = hold.expiry, hold.view_ref
             if expiry is None or not expiry.renewed or now >= hold.deadline_ns:
                 continue
-            cython.cast(Expiry, expiry).client_closed = True
+            cython.cast(Expiry, expiry).cause = _CLOSED
             holder = None if reference is None else reference()
             if holder is not None and holder._has_open_block():
                 log_lock(hold.name, _BLOCK_IS_OPEN)
 
     def _is_late_on_fallback(self, hold: Hold, expiry: Expiry, now: int) -> bool:
         """Did a renewed lock expire with a healthy quorum that only Python could have reached?"""
-        # The failure of any lock's round counts, because batches wait for one another.
-        if self.outage_ns > hold.deadline_ns - ns_of(hold.ttl_ms) or now >= expiry.latest_ns():
-            return False
         engine = self.engine
         fallback = native = 0
         usable = hold.voters() & engine.topology.ready(now)

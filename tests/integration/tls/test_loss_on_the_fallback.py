@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.tls_path("fallback"), pytest.mark.timing]
 
 TTL_MS = 1000
 PLAIN = "lock 'res' was lost: its validity is over"
+UNCONFIRMED = f"{PLAIN}; no quorum of the masters confirmed its extension in time"
 
 
 def keep_the_gil(ms=1.2 * TTL_MS):
@@ -95,7 +96,7 @@ def test_an_outage_is_not_blamed_on_the_fallback(servers, client, loss_of, outag
     OUTAGES[outage](servers)
     time.sleep(0.7 * TTL_MS / 1000)
     keep_the_gil(stall_ms)
-    assert loss_of(lock) == PLAIN
+    assert loss_of(lock) == UNCONFIRMED
 
 
 @pytest.mark.slow
@@ -127,7 +128,7 @@ def test_a_distant_server_is_not_blamed_on_the_fallback(
     # the whole ttl. So the lock expires before the paused server looks slow, and even then the
     # message must not blame the TLS fallback.
     servers.pause(0)
-    assert loss_of(lock) == PLAIN
+    assert loss_of(lock) == UNCONFIRMED
 
 
 @pytest.mark.slow
@@ -140,7 +141,8 @@ def test_a_lock_that_would_expire_anyway_does_not_name_the_fallback(client, loss
         client.start_renewal(lock)
         client.stop_renewal(lock)
     keep_the_gil()
-    assert loss_of(lock) == PLAIN
+    cause = "it reached its max_hold" if end == "max_hold" else "it was not being renewed"
+    assert loss_of(lock).startswith(f"{PLAIN}; {cause}")
 
 
 @pytest.mark.extra
@@ -149,4 +151,4 @@ def test_a_late_renewal_with_native_tls_does_not_name_the_fallback(servers, clie
     lock = client.acquire("res", TTL_MS, renew=True)
     servers.pause(0)
     keep_the_gil()
-    assert loss_of(lock) == PLAIN
+    assert loss_of(lock) == f"{PLAIN}; its renewal was late, as when the process is paused or too busy"

@@ -65,7 +65,7 @@ def test_a_lock_that_was_never_renewed_does_not_blame_the_closed_client(client: 
     lock = client.acquire("res", ms(800))
     client.close()
     eventually(lambda: lock.lost)
-    with pytest.raises(LockLost, match=r"its validity is over$"):
+    with pytest.raises(LockLost, match="its validity is over; it was not being renewed"):
         lock.raise_if_lost()
 
 

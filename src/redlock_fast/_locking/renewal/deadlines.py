@@ -90,7 +90,7 @@ class Deadlines:
             hold.deadline_ns = until
             return
         expiry.handle = None
-        if expiry.renewed and not self.closed:
+        if hold.state is HELD and not self.closed:
             self.loss_causes.note_expiry(hold, expiry, now)
 
     def adopted_until_ns(self, hold: Hold, now: int) -> int:

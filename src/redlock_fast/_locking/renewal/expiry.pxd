@@ -26,8 +26,8 @@ cdef class KeyRepair:
 @cython.final
 cdef class Expiry:
     cdef readonly int64_t ttl_ms, drift_ns, limit_ns, next_limit_ns, stale_ms, due_ns
-    cdef readonly bint sent, had_handle, unanswered, renewed, tracked, lapsed, late_on_fallback
-    cdef readonly bint client_closed
+    cdef readonly bint sent, had_handle, unanswered, renewed, tracked, lapsed
+    cdef readonly str cause
     cdef readonly list turns
     cdef readonly RenewalHandle handle
     cdef readonly KeyRepair repair
@@ -36,6 +36,7 @@ cdef class Expiry:
     cpdef int64_t command_ms(self, int64_t now) except -1
     cpdef int64_t latest_ns(self) noexcept
     cpdef int64_t bound_ns(self, int64_t start_ns) noexcept
+    cpdef bint is_at_limit(self, int64_t deadline_ns, int64_t ttl_ms) except -1
     cpdef KeyRepair key_repair(self)
     cpdef drop_handle(self)
 

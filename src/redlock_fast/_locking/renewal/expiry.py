@@ -105,8 +105,7 @@ class Expiry:
         lapsed: the lock has lapsed: it is past its deadline, but still renewed (see
             `Contract.servers_decide`). Until a quorum confirms it, it is not held, and
             `Hold.deadline_ns` only times renewals.
-        late_on_fallback: the lock expired because its renewal was late on the TLS fallback.
-        client_closed: closing the client has ended the renewal of the lock.
+        cause: why the lock has expired or will, once `LossCauses` knows that.
         due_ns: when the lock is next due in the `Schedule`.
     """
 
@@ -124,8 +123,7 @@ class Expiry:
     renewed: bool
     tracked: bool
     lapsed: bool
-    late_on_fallback: bool
-    client_closed: bool
+    cause: str | None
     due_ns: int
 
     def set_terms(self, ttl_ms: int, limit_ns: int, drift_factor: float) -> None:
@@ -150,6 +148,10 @@ class Expiry:
     def bound_ns(self, start_ns: int) -> int:
         """Return the latest deadline that is safe if an extension runs at or after `start_ns`."""
         return min(start_ns + ns_of(self.ttl_ms) - self.drift_ns, self.latest_ns())
+
+    def is_at_limit(self, deadline_ns: int, ttl_ms: int) -> bool:
+        """Is this deadline so near `max_hold` that a renewal would add under 1/16 of the ttl?"""
+        return self.next_limit_ns - self.drift_ns - deadline_ns < ns_of(ttl_ms) // 16
 
     def key_repair(self) -> KeyRepair:
         """Return the lock's `KeyRepair`, which is created on first use."""

@@ -21,8 +21,6 @@ from redlock_fast._protocol.rules import FOREVER, NS_PER_MS, ns_of
 
 # The most locks in one renewal batch, so that other callers' commands are not delayed for long.
 MAX_BATCH: Final = 128
-# Near `max_hold`, skip a renewal that would add less than ttl / `_GAIN`.
-_GAIN: Final = 16
 _DEADLINE: Final = attrgetter("deadline_ns")
 
 
@@ -166,8 +164,7 @@ def _is_to_renew(session: Session, hold: Hold, now: cython.longlong) -> bool:
     if expiry.renewed and holder is not None and holder._is_abandoned():
         session.deadlines.untrack_expiry(hold)
         session.deadlines.track_expiry(hold, holder, False, 0)
-    gain_ns = expiry.next_limit_ns - expiry.drift_ns - hold.deadline_ns
-    if session.closed or not expiry.renewed or gain_ns < ns_of(hold.ttl_ms) // _GAIN:
+    if session.closed or not expiry.renewed or expiry.is_at_limit(hold.deadline_ns, hold.ttl_ms):
         session.schedule.put(hold, hold.deadline_ns, hold.deadline_ns)
         return False
     # Skip a lock that is being extended, so that the batch does not wait for it. After half of the
