@@ -1,17 +1,24 @@
 """The commands of docs/operations/stuck.md find and end a worker that hangs under its lock."""
 
+import json
 import os
 import re
 import shlex
+import signal
 import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
+import redis
 from support.helpers import HOUR, eventually
+
+from redlock_fast import LockLost
+from redlock_fast.compat import redis_lock
 
 pytestmark = [pytest.mark.extra, pytest.mark.skipif(sys.platform == "win32", reason="needs sh")]
 
@@ -108,3 +115,83 @@ def test_the_documented_command_releases_the_lock_of_a_hung_holder(
     shell(RELEASE[0])
     assert client.acquire("import:north", 10_000, wait=0)
     assert worker.poll() is None
+
+
+def test_status_tells_a_renewed_lock_from_an_abandoned_and_a_busy_one(
+    hang, shell, server, make_client
+):
+    def status():
+        return json.loads(shell(f"{STATUS[0]} --json || true"))
+
+    def has_risen():
+        seen.append(status())
+        return seen[-1]["ms"] > seen[-2]["ms"]
+
+    worker = hang(6000)
+    seen = [status()]
+    eventually(has_risen, 25)
+    (token,) = {each["token"] for each in seen}
+
+    worker.send_signal(signal.SIGSTOP)
+    eventually(lambda: (status().get("ms") or 0) < seen[0]["ms"] / 2, 15)
+    assert make_client([server], prefix="lock:").acquire("import:north", HOUR, wait=20_000)
+    assert status()["token"] != token
+
+
+def test_kill_9_ends_a_stopped_holder_but_does_not_free_its_lock(hang, shell, server):
+    worker = hang(HOUR)
+    worker.send_signal(signal.SIGSTOP)
+    shell(f"kill -9 {worker.pid}")
+    assert worker.wait(10) == -signal.SIGKILL
+    assert server.command("EXISTS", "lock:import:north")
+
+
+def test_a_released_claim_can_be_claimed_again(shell, server, make_client):
+    client = make_client([server], prefix="lock:")
+    assert make_client([server], prefix="lock:").acquire("report:monday", HOUR)
+    assert not client.acquire("report:monday", HOUR)
+    shell(RELEASE[0].replace("import:north", "report:monday"))
+    assert client.acquire("report:monday", HOUR)
+
+
+def test_a_permit_is_released_by_its_name_and_its_holder_learns_that_only_later(
+    shell, server, make_client
+):
+    holder, other = (make_client([server], prefix="lock:") for _ in range(2))
+    block = ExitStack()
+    permit = block.enter_context(holder.semaphore("export", 1, ttl=HOUR))
+    shell(RELEASE[0].replace("import:north", "export:permit:0"))
+    with other.semaphore("export", 1):
+        assert permit.held
+    with pytest.raises(LockLost) as caught:
+        block.close()
+    assert caught.value.reason == "foreign"
+
+
+@pytest.mark.parametrize(
+    "lock_class", [redis.lock.Lock, redis_lock.Lock], ids=["original", "drop-in"]
+)
+def test_a_lock_without_a_ttl_is_not_listed_and_is_released_by_its_whole_key(
+    shell, server, monkeypatch, lock_class
+):
+    monkeypatch.setattr(redis_lock.Lock, "default_timeout", None)
+    release = re.sub("(lock:)?import:north", "job", RELEASE[0])
+    with redis.Redis(port=server.port) as connection:
+        assert lock_class(connection, "job").acquire()
+    assert "job" not in shell("redlock-fast list --prefix ''")
+    assert "without an end" in shell("redlock-fast status job --prefix ''")
+    with pytest.raises(subprocess.CalledProcessError):
+        shell(release)
+    shell(f"{release} --prefix ''")
+    assert server.keys() == []
+
+
+def test_the_value_from_one_server_releases_the_lock_on_all_that_have_it(
+    shell, server, make_local_masters, make_client
+):
+    full, empty = make_local_masters(2)
+    assert make_client([server, full]).acquire("lock:import:north", HOUR)
+    options = " ".join(f"--master {each.url}" for each in (empty, server, full))
+    assert f"{empty.address}  free" in shell(f"{STATUS[0]} {options}")
+    shell(f"{RELEASE[0]} {options}")
+    eventually(lambda: server.keys() == full.keys() == [])
