@@ -48,7 +48,7 @@ def run(tmp_path):
 
     def run(command, servers, max_ttl=TTL):
         config = tmp_path / "locks.toml"
-        config.write_text(f"masters = {servers.urls}\nquarantine = true\nmax_ttl = {max_ttl}")
+        config.write_text(f"masters = {servers.urls}\nmax_ttl = {max_ttl}")
         words = [sys.executable, "-m", "redlock_fast", command, "--config", config]
         env = os.environ | {"REDLOCK_MASTERS": ""}
         return subprocess.run(words, env=env, stdout=subprocess.PIPE, text=True, check=False).stdout
