@@ -234,6 +234,17 @@ def test_each_record_names_its_call_and_caller(
         assert_in_order("\n".join(lines), "begins: <Request", "begins to wait", "ends: taken")
 
 
+@pytest.mark.sync_only
+def test_a_thread_that_is_renamed_for_each_job_has_each_name(client: Redlock, step_log: Steps):
+    def work(job: str) -> None:
+        threading.current_thread().name = job
+        pair(client, job)
+
+    with ThreadPoolExecutor(1) as pool:
+        list(pool.map(work, ["first", "second"]))
+    assert_in_order(step_log.finish(), r"\(first\): ACQUIRE 'first", r"\(second\): ACQUIRE 'second")
+
+
 def test_names_are_escaped_and_shortened(client: Redlock, step_log: Steps) -> None:
     for name in "a\nb\x1b[2J %s \u202e", b"\xff\r", "x" * 60_000:
         assert client.acquire(name, HOUR).release()

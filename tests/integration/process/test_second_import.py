@@ -10,13 +10,11 @@ PRELUDE = """
 import contextlib, importlib.util, pickle, pkgutil, sys, types
 
 @contextlib.contextmanager
-def forgotten(finders_too=False):
-    modules, finders = set(sys.modules), sys.meta_path[:]
+def forgotten():
+    modules = set(sys.modules)
     yield
     for name in set(sys.modules) - modules:
         del sys.modules[name]
-    if finders_too:
-        sys.meta_path[:] = finders
 """
 
 EVERY_MODULE = """
@@ -35,11 +33,9 @@ def home(value):
     owner = value if isinstance(value, (type, types.FunctionType)) else type(value)
     return value.__name__ if isinstance(value, types.ModuleType) else str(owner.__module__)
 
-if sys.argv[1]:
-    importlib.import_module(sys.argv[1])
 rounds = []
 for _ in range(3):
-    with forgotten(finders_too=sys.argv[2] == "True"):
+    with forgotten():
         rounds.append(import_all())
 first, _, last = rounds
 assert len(last) > 150
@@ -65,13 +61,103 @@ def check(script, *args):
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_no_module_holds_an_object_of_a_module_that_ran_again():
+    check(EVERY_MODULE)
+
+
+EVERY_LOCK = """
+import asyncio, redis.asyncio
+
+async def use(url):
+    import redlock_fast.asyncio
+    from redlock_fast import compat
+
+    def drop_in(name):
+        return importlib.import_module(f"redlock_fast.compat.{name}")
+
+    async with redlock_fast.asyncio.Redlock(url) as client, client.lock_all(["a", "b"]):
+        with contextlib.suppress(redlock_fast.NotAcquired):
+            async with client.lock("a", wait=0):
+                sys.exit("two holders")
+    with redis.Redis.from_url(url) as server:
+        for lock in (
+            drop_in("redis_lock").Lock(server, "a"),
+            drop_in("python_redis_lock").Lock(server, "a", id="me"),
+            drop_in("pottery").Redlock(key="a", masters={server}),
+            drop_in("redlock").RedLock("a", [server]),
+        ):
+            with lock:
+                assert compat.path_of(lock).fast
+        manager = drop_in("redlock_py").Redlock([server])
+        manager.unlock(manager.lock("a", 10_000))
+    async with redis.asyncio.Redis.from_url(url) as server:
+        manager = drop_in("aioredlock").Aioredlock([server])
+        for lock in (
+            drop_in("redis_lock_asyncio").Lock(server, "a"),
+            drop_in("pottery").AIORedlock(key="a", masters={server}),
+            await manager.lock("b", lock_identifier="me"),
+        ):
+            async with lock:
+                # The release must be retried.
+                await server.client_kill_filter(_type="normal")
+        await manager.destroy()
+        assert not await server.exists("a", "b", "lock:a", "redlock:a")
+
+importlib.import_module(sys.argv[2])
+sys.modules["logging"].disable()
+for _ in range(2):
+    with forgotten():
+        asyncio.run(use(sys.argv[1]))
+"""
+
+
 @pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("earlier", "finders_too"),
-    [("", False), ("", True), ("redlock_fast", True), ("redlock_fast.compat", False)],
-)
-def test_no_module_holds_an_object_of_a_module_that_ran_again(earlier, finders_too):
-    check(EVERY_MODULE, earlier, str(finders_too))
+@pytest.mark.parametrize("earlier", ["redlock_fast.compat", "redlock_fast", "sys"])
+def test_every_kind_of_client_works_whichever_part_is_imported_again(masters, earlier):
+    check(EVERY_LOCK, masters[0].url, earlier)
+
+
+STUBBED = """
+with forgotten():
+    import redlock_fast.asyncio
+stub = sys.modules["redlock_fast.asyncio"] = types.ModuleType("stub")
+from redlock_fast import asyncio
+
+assert asyncio is stub
+"""
+
+
+def test_a_second_import_takes_a_stub_from_sys_modules():
+    check(STUBBED)
+
+
+TRACED = """
+import redis
+
+def wrap(method):
+    scope = {"__name__": "sentry_sdk.integrations.redis.patch"}
+    return eval("lambda method: lambda *args, **more: method(*args, **more)", scope)(method)
+
+redis.Redis.execute_command = wrap(redis.Redis.execute_command)
+expected = False
+for choice in (True, False, True):
+    with forgotten():
+        from redlock_fast import compat
+        from redlock_fast.compat.redis_lock import Lock
+
+        def is_fast():
+            return compat.path_of(Lock(redis.Redis.from_url(sys.argv[1]), "res")).fast
+
+        sys.modules["logging"].disable()
+        assert is_fast() is compat.bypass_tracers is expected
+        expected = compat.bypass_tracers = choice
+        assert is_fast() is choice
+    assert is_fast() is choice
+"""
+
+
+def test_bypass_tracers_keeps_its_value_and_its_effect(masters):
+    check(TRACED, masters[0].url)
 
 
 REFUSED = """
