@@ -1,4 +1,4 @@
-"""redlock_fast: Redlock locks on N independent Redis or Valkey masters, at high rates.
+"""Fast distributed locks for Python on Redis or Valkey, for threads, asyncio and gevent.
 
     from redlock_fast import Redlock
 

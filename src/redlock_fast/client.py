@@ -500,7 +500,8 @@ class _Redlock(BaseClient):
         """End the quarantine of new masters, on which no client has ever held a lock.
 
         Call this once when you set up masters, never at application startup. It also starts their
-        fencing counters, so call it again if a majority has lost them.
+        fencing counters, so call it again if a majority has lost them, but only after their
+        quarantine has ended.
 
         Raises:
             RuntimeError: only some masters are in quarantine, so they may have restarted. Nothing

@@ -1,7 +1,7 @@
 """Let new servers vote at once, for clients with a quarantine.
 
-Run it once, by hand. Never run it after servers have lost keys, as in a restart or a flush: it
-cannot tell them from new ones, and they would grant held locks again.
+Run it by hand: once on new servers, and again if fencing fails with UNCOUNTED. Never run it during
+the quarantine after a restart or a flush: the servers would grant held locks again.
 """
 
 from __future__ import annotations

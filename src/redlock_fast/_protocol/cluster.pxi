@@ -9,6 +9,7 @@ migration would grant a name that the source still holds.
 
 cdef enum:
     # The most redirects that a command follows in a row. A delete is then retried later.
+    # If a slot moves away and back during one command, its key can stay until the ttl ends.
     MAX_HOPS = 3
 
 # A slot table this old is looked up again before a command fails: its node may have been replaced.

@@ -1,7 +1,4 @@
-"""The states of a waiter, and the choice of the next one. No function here changes anything.
-
-"One wait" in docs/design.md has the same conditions as a table.
-"""
+"""The states of a waiter, and the choice of the next one. No function here changes anything."""
 
 from __future__ import annotations
 
