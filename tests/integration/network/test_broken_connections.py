@@ -97,6 +97,21 @@ def test_a_half_closed_connection_fails_the_call_at_once_without_a_busy_loop(
     assert time.process_time() - cpu < 0.5
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize("count", [1, 3])
+def test_each_closed_idle_connection_is_opened_again_at_once(api, masters, count):
+    client = api.client(list(masters)[:count])
+    waited_ms = 0
+    for _ in range(20):
+        masters[0].command("CLIENT", "KILL", "TYPE", "normal")
+        time.sleep(0.02)
+        with Stopwatch() as watch:
+            lock = api.call(client.acquire, "res", HOUR)
+        waited_ms += watch.ms
+        assert api.call(lock.release)
+    assert waited_ms < SLACK_MS
+
+
 # -- refused connections -------------------------------------------------------------------------
 
 
@@ -266,42 +281,3 @@ def test_a_batch_that_fills_the_socket_buffers_in_both_directions_does_not_deadl
         assert fake.keys == {name.encode() for name in names}
     # A master that was lagging when the quorum had granted all locks is not sent the last SETs.
     assert sum(fake.counts[b"SET"] == count for fake in fakes) >= 2
-
-
-# -- the server's script cache ---------------------------------------------------------------------
-
-
-@pytest.mark.case("C157")
-def test_varying_names_and_ttls_cache_only_three_scripts_on_the_server(
-    make_local_masters: MakeLocalMasters, make_client: MakeClient
-) -> None:
-    masters = make_local_masters(3)
-    client = make_client(masters)
-    for turn in range(50):
-        locks = client.acquire_many([f"res:{turn}:{i}" for i in range(100)], 60_000 + turn)
-        held = [lock for lock in locks if lock]
-        client.extend_many(held, 70_000 + turn)
-        assert client.owned(held[0])
-        client.release_many(held)
-    eventually(lambda: are_clean(masters))
-    assert [_scripts_of(master) for master in masters] == [3, 3, 3]
-
-
-def _scripts_of(master: LocalMaster) -> int:
-    info = master.command("INFO", "memory").decode()
-    return int(re.search(r"number_of_cached_scripts:(\d+)", info)[1])  # type: ignore[index]
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("count", [1, 3])
-def test_each_closed_idle_connection_is_opened_again_at_once(api, masters, count):
-    client = api.client(list(masters)[:count])
-    waited_ms = 0
-    for _ in range(20):
-        masters[0].command("CLIENT", "KILL", "TYPE", "normal")
-        time.sleep(0.02)
-        with Stopwatch() as watch:
-            lock = api.call(client.acquire, "res", HOUR)
-        waited_ms += watch.ms
-        assert api.call(lock.release)
-    assert waited_ms < SLACK_MS

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import random
 import signal
@@ -213,6 +212,14 @@ def test_an_interrupted_acquire_renews_nothing(
     before = signal.signal(signal.SIGALRM, ring)
     draw = random.Random(1)
     try:
+        # Paused servers make sure that one interrupt hits an acquire.
+        for i in range(3):
+            masters.pause(i)
+        signal.setitimer(signal.ITIMER_REAL, 0.2)
+        with pytest.raises(Rung), client.lock("res", HOUR, wait=30_000):
+            pytest.fail("granted by paused servers")
+        for i in range(3):
+            masters.resume(i)
         for _ in range(200):
             try:
                 signal.setitimer(signal.ITIMER_REAL, draw.uniform(0.00005, 0.0012))
@@ -411,52 +418,6 @@ def test_a_program_with_renewed_locks_exits_promptly_and_cleanly(
         assert (done.returncode, done.stderr) == (0, "")
         assert time.time() - float(done.stdout) < 2
     eventually(lambda: are_clean(masters))
-
-
-def test_a_reused_thread_id_is_not_mistaken_for_a_self_deadlock(client: Redlock) -> None:
-    """A new thread may wait for a lock that a finished thread with the same ID acquired."""
-    first: list[Any] = []
-    numbers: list[int] = []
-    got: list[Any] = []
-
-    def take() -> None:
-        numbers.append(threading.get_ident())
-        first.append(client.acquire("res", HOUR, renew=True))
-
-    def wait() -> None:
-        numbers.append(threading.get_ident())
-        if numbers[-1] == numbers[0]:
-            got.append(client.acquire("res", 1000, wait=math.inf))
-
-    # This lock starts the client's renewal threads now, so that they cannot take the finished
-    # thread's ID.
-    with client.lock("other"):
-        thread = threading.Thread(target=take)
-        thread.start()
-        thread.join()
-        while numbers[0] not in numbers[1:]:
-            assert len(numbers) < 1000
-            thread = threading.Thread(target=wait)
-            thread.start()
-            thread.join(0.1)
-        assert client.release(first[0])
-        thread.join()
-        assert got[0]
-
-
-def test_a_forked_child_can_wait_for_a_lock_that_its_parent_holds(client: Redlock) -> None:
-    lock = client.acquire("res", HOUR, renew=True)
-    assert lock
-    timer = threading.Timer(0.2, lock.release)
-    timer.start()
-
-    def work() -> None:
-        mine = client.acquire("res", 1000, wait=math.inf)
-        assert mine
-        assert client.release(mine)
-
-    in_child(work)
-    timer.join()
 
 
 @pytest.mark.timing

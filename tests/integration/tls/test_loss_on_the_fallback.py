@@ -151,4 +151,6 @@ def test_a_late_renewal_with_native_tls_does_not_name_the_fallback(servers, clie
     lock = client.acquire("res", TTL_MS, renew=True)
     servers.pause(0)
     keep_the_gil()
-    assert loss_of(lock) == f"{PLAIN}; its renewal was late, as when the process is paused or too busy"
+    assert (
+        loss_of(lock) == f"{PLAIN}; its renewal was late, as when the process is paused or too busy"
+    )

@@ -214,14 +214,7 @@ def test_one_command_sets_token_and_expiry(client: Redlock, masters: LocalMaster
             assert ours - {b"GET", b"PTTL", b"KEYS", b"ECHO"} <= allowed
 
 
-# -- after a refusal ---------------------------------------------------------------------------
-
-
-def test_a_rejected_argument_sends_nothing(masters: LocalMasters, make_client: MakeClient) -> None:
-    client = make_client(masters, warm=False)
-    with pytest.raises(ValueError):
-        client.acquire("", 1000)
-    assert [row["state"] for row in client.stats()["masters"]] == ["down"] * 3
+# -- after the grant ---------------------------------------------------------------------------
 
 
 def test_a_memory_error_after_the_grant_deletes_the_keys(

@@ -447,3 +447,10 @@ def test_constructing_a_lock_directly_raises_type_error() -> None:
         Lock()
     with pytest.raises(TypeError, match="acquire"):
         Lock("res", 1000)
+
+
+def test_a_rejected_argument_sends_nothing(masters: LocalMasters, make_client: MakeClient) -> None:
+    client = make_client(masters, warm=False)
+    with pytest.raises(ValueError):
+        client.acquire("", 1000)
+    assert [row["state"] for row in client.stats()["masters"]] == ["down"] * 3

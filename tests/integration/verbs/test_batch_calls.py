@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from support.fakes import RESET, MakeProxy
 from support.helpers import (
@@ -23,7 +25,7 @@ from support.helpers import (
 )
 
 from redlock_fast import Lock, NoQuorum, Redlock
-from redlock_fast.testing import LocalMasters
+from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 
 pytestmark = pytest.mark.both_facades
 
@@ -240,3 +242,27 @@ def test_no_quorum_from_extend_many_has_a_result_for_each_lock(
     masters.resume(0)
     masters.resume(1)
     eventually(lambda: are_clean(masters))
+
+
+# -- the server's script cache ---------------------------------------------------------------------
+
+
+@pytest.mark.case("C157")
+def test_varying_names_and_ttls_cache_only_three_scripts_on_the_server(
+    make_local_masters: MakeLocalMasters, make_client: MakeClient
+) -> None:
+    masters = make_local_masters(3)
+    client = make_client(masters)
+    for turn in range(50):
+        locks = client.acquire_many([f"res:{turn}:{i}" for i in range(100)], 60_000 + turn)
+        held = [lock for lock in locks if lock]
+        client.extend_many(held, 70_000 + turn)
+        assert client.owned(held[0])
+        client.release_many(held)
+    eventually(lambda: are_clean(masters))
+    assert [_scripts_of(master) for master in masters] == [3, 3, 3]
+
+
+def _scripts_of(master: LocalMaster) -> int:
+    info = master.command("INFO", "memory").decode()
+    return int(re.search(r"number_of_cached_scripts:(\d+)", info)[1])  # type: ignore[index]

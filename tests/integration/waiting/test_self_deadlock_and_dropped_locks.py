@@ -7,13 +7,15 @@ import asyncio
 import contextlib
 import gc
 import math
+import threading
+from typing import Any
 
 import pytest
 from support.bridge import ready, soon
 from support.facades import HANG_S, Threads
-from support.helpers import HOUR, are_clean, eventually, ms
+from support.helpers import HOUR, are_clean, eventually, in_child, ms
 
-from redlock_fast import LockLost
+from redlock_fast import LockLost, Redlock
 
 
 @pytest.fixture
@@ -190,3 +192,49 @@ def test_a_block_stays_renewed_after_the_task_that_entered_it_has_finished(run, 
             assert second.held
 
     run(main())
+
+
+def test_a_reused_thread_id_is_not_mistaken_for_a_self_deadlock(client: Redlock) -> None:
+    """A new thread may wait for a lock that a finished thread with the same ID acquired."""
+    first: list[Any] = []
+    numbers: list[int] = []
+    got: list[Any] = []
+
+    def take() -> None:
+        numbers.append(threading.get_ident())
+        first.append(client.acquire("res", HOUR, renew=True))
+
+    def wait() -> None:
+        numbers.append(threading.get_ident())
+        if numbers[-1] == numbers[0]:
+            got.append(client.acquire("res", 1000, wait=math.inf))
+
+    # This lock starts the client's renewal threads now, so that they cannot take the finished
+    # thread's ID.
+    with client.lock("other"):
+        thread = threading.Thread(target=take)
+        thread.start()
+        thread.join()
+        while numbers[0] not in numbers[1:]:
+            assert len(numbers) < 1000
+            thread = threading.Thread(target=wait)
+            thread.start()
+            thread.join(0.1)
+        assert client.release(first[0])
+        thread.join()
+        assert got[0]
+
+
+def test_a_forked_child_can_wait_for_a_lock_that_its_parent_holds(client: Redlock) -> None:
+    lock = client.acquire("res", HOUR, renew=True)
+    assert lock
+    timer = threading.Timer(0.2, lock.release)
+    timer.start()
+
+    def work() -> None:
+        mine = client.acquire("res", 1000, wait=math.inf)
+        assert mine
+        assert client.release(mine)
+
+    in_child(work)
+    timer.join()
