@@ -1,7 +1,9 @@
 """Drop-in replacements
 
 The same code runs on the original library and on its [drop-in](../guides/migrating.md), with one
-caller on loopback. Redlocks have five servers, and the others one. "Bypassed" means
+caller. The first table divides the drop-in's rate by the original's. On loopback, CPU time decides;
+at a distance, the number of round trips does. Redlocks have five servers, and the others one. With
+`token=` or `id=`, the caller chooses a new token for each lock. "Bypassed" means
 [`compat.bypass_tracers`](../guides/migrating.md#sentry-opentelemetry-and-ddtrace).
 
 In the second table, 8 threads hold one name for 1 ms and ask again at once, in rounds of 2 s. A
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -20,13 +23,16 @@ from bench.harness import aio, clients
 from bench.harness.clients import Contestant, Pottery, PythonRedisLock, RedisBlock, RedlockPy
 from bench.harness.compare import Row, compare
 from bench.harness.loads import Load, Threads, one_thread
-from bench.harness.section import Effort, Figure, Item, Table
+from bench.harness.measure import TTL, Result
+from bench.harness.section import Effort, Figure, Item, Omitted, Table, Unavailable
+from bench.harness.tls import NEAR_MS, hosted
 from redlock_fast import compat
 from redlock_fast.compat import python_redis_lock, redis_lock_asyncio
 from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.testing import LocalMasters
 
 ORDER = 43
+LOOPBACK, HOSTED = "Loopback", "TLS, 1 ms away"
 
 
 class NoTimeout(RedisBlock):
@@ -55,6 +61,24 @@ class AsyncNoTimeout(AsyncBlock):
     timeout = None
 
 
+class ChosenToken(RedisBlock):
+    name = "redis-py Lock, `token=`"
+
+    def pair(self, name: str) -> bool:
+        lock = self.client.lock(name, self.timeout, lock_class=self.lock_class)
+        granted = lock.acquire(token=f"token of {name}")
+        lock.release()
+        return granted
+
+
+class ChosenId(PythonRedisLock):
+    name = "python-redis-lock, `id=`"
+
+    def pair(self, name: str) -> bool:
+        with self.factory(self.client, name, expire=TTL // 1000, id=f"token of {name}"):
+            return True
+
+
 class CompatPythonRedisLock(PythonRedisLock):
     ours = True
 
@@ -63,22 +87,36 @@ class CompatPythonRedisLock(PythonRedisLock):
         self.factory = python_redis_lock.Lock
 
 
+class CompatChosenId(CompatPythonRedisLock, ChosenId):
+    pass
+
+
 def using(original: type[Contestant], lock_class: type) -> type[Contestant]:
     """The same client with a drop-in as its `lock_class`."""
     return type(original.__name__, (original,), {"lock_class": lock_class, "ours": True})
 
 
+def one_task(client: Any, seconds: float) -> Result:
+    """Measure one task after it has connected, which with TLS would take much of a round."""
+    client.loop.run_until_complete(client.pair(next(client.names)))
+    return aio.Tasks(1)(client, seconds)
+
+
 CASES = (
     (RedlockPy, clients.CompatRedlockPy, 5, one_thread),
     (Pottery, clients.CompatPottery, 5, one_thread),
-    (aio.AsyncPottery, aio.AsyncCompatPottery, 5, aio.Tasks(1)),
+    (aio.AsyncPottery, aio.AsyncCompatPottery, 5, one_task),
     (PythonRedisLock, CompatPythonRedisLock, 1, one_thread),
+    (ChosenId, CompatChosenId, 1, one_thread),
     (RedisBlock, clients.CompatRedisBlock, 1, one_thread),
     (NoTimeout, using(NoTimeout, Lock), 1, one_thread),
-    (AsyncBlock, using(AsyncBlock, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
-    (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, aio.Tasks(1)),
+    (ChosenToken, using(ChosenToken, Lock), 1, one_thread),
+    (AsyncBlock, using(AsyncBlock, redis_lock_asyncio.Lock), 1, one_task),
+    (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, one_task),
 )
 TARGETS = {PythonRedisLock: 1.7}
+HOSTED_TARGETS = {PythonRedisLock: 1.3}
+NOT_SLOWER = 0.97
 BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 
 
@@ -99,19 +137,29 @@ def run(effort: Effort) -> Iterator[Item]:
 
     def measure(
         label: str, original: type[Contestant], drop_in: type[Contestant], count: int, load: Load
-    ) -> list[float]:
+    ) -> dict[str, list[float]]:
         both = [Row(original, load, "original"), Row(drop_in, load, "drop-in")]
-        found = compare(servers, both, effort.fine, floor=None, urls=servers.urls[:count])
-        ratio = found.ratio("drop-in", "original")
-        rates.append([label, count, *map(found.median, found.results), ratio])
-        ratios.append([label, ratio])
+        ratio = {}
+        for where, (running, urls) in setups.items():
+            found = compare(running, both, effort.fine, floor=None, urls=urls[:count])
+            ratio[where] = found.ratio("drop-in", "original")
+            rates.append([label, where, count, *map(found.median, found.results)])
+        ratios.append([label, *ratio.values()])
         return ratio
 
-    with LocalMasters(5) as servers:
+    with LocalMasters(5) as servers, ExitStack() as stack:
+        setups = {LOOPBACK: (servers, servers.urls)}
+        try:
+            setups[HOSTED] = stack.enter_context(hosted(5 * NEAR_MS))
+        except Unavailable as reason:
+            yield Omitted(str(reason))
         for original, *case in CASES:
             ratio = measure(original.name, original, *case)
             if target := TARGETS.get(original):
-                yield Figure(f"{original.name}: ratio", ratio, at_least=target)
+                yield Figure(f"{original.name}: ratio", ratio[LOOPBACK], at_least=target)
+            if HOSTED in ratio:
+                target = HOSTED_TARGETS.get(original, NOT_SLOWER)
+                yield Figure(f"{original.name}, {HOSTED}: ratio", ratio[HOSTED], at_least=target)
         one_name = contended(servers, effort)
         # Sentry instruments redis-py until the process ends. With an empty DSN, it sends nothing.
         sentry_sdk.init(dsn="")
@@ -122,7 +170,7 @@ def run(effort: Effort) -> Iterator[Item]:
                     label = f"{original.name}, under Sentry{', bypassed' * bypass}"
                     ratio = measure(label, original, *case)
                     target = BYPASS_TARGETS[original] if bypass else 1
-                    yield Figure(f"{label}: ratio", ratio, at_least=target)
-    yield Table(["Library", "Servers", "Original", "Drop-in", "Ratio"], rates, published=False)
-    yield Table(["Library", "Rate of the drop-in / original"], ratios)
+                    yield Figure(f"{label}: ratio", ratio[LOOPBACK], at_least=target)
+    yield Table(["Library", "Setup", "Servers", "Original", "Drop-in"], rates, published=False)
+    yield Table(["Rate of the drop-in / original", *setups], ratios)
     yield one_name
