@@ -172,11 +172,11 @@ build/aioredlock: | $(VENV)/has-bench
 	$(PIP_INSTALL) --no-deps --target $@ aioredlock==0.7.3 aioredis==1.3.1 async-timeout==5.0.1
 
 # ARGS=--help lists the sections and options; ARGS=--quick leaves the documentation alone.
-bench: $(call has,bench) $(NODE_CLIENTS) build/aioredlock ## run the benchmarks, and rewrite their page and the README's table (about 12 minutes)
+bench: $(call has,bench) $(NODE_CLIENTS) build/aioredlock ## run the benchmarks, and rewrite their page and the README's table (about 13 minutes)
 	PYTHONPATH='$(CURDIR)/build/aioredlock' $(PY) -m bench $(ARGS)
 
 # ARGS go to pytest: --long, --benchmark-json=FILE, --benchmark-autosave, --benchmark-compare.
-compare: $(call has,bench) ## compare locks per second with other libraries, using pytest-benchmark (under a minute)
+compare: $(call has,bench) ## compare locks per second with other libraries, using pytest-benchmark (about a minute)
 	@$(PY) -m pytest -q bench $(ARGS)
 
 # stubtest checks that the stubs and annotations match the compiled modules.

@@ -62,10 +62,6 @@ class AsyncContestant(Contestant):
     async def pair(self, name: str) -> bool:  # type: ignore[override]
         raise NotImplementedError
 
-    def block(self, name: str) -> AbstractAsyncContextManager[Any]:
-        """A context manager that waits for lock `name`, with the library's default retry delay."""
-        raise NotImplementedError
-
     def close(self) -> None:
         self.loop.run_until_complete(self.end())
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())

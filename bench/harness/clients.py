@@ -42,6 +42,10 @@ class Contestant:
         """Acquire and release the lock `name`; True if it was granted and released."""
         raise NotImplementedError
 
+    def block(self, name: str) -> Any:
+        """A context manager that waits for lock `name`, with the library's default retry delay."""
+        raise NotImplementedError
+
     def blame(self, error: Exception) -> None:
         """Record the first error in `why`, for the report."""
         self.why = self.why or f"{type(error).__name__}: {error}"
@@ -89,6 +93,9 @@ class RedlockFast(Contestant):
     def pair(self, name: str) -> bool:
         lock = self.acquire(name, TTL)
         return lock is not None and self.release(lock)
+
+    def block(self, name: str) -> Any:
+        return self.client.lock(name, wait=60_000)
 
     def batch(self, names: Sequence[str]) -> int:
         """Acquire and release these locks together, and return how many succeeded."""
@@ -258,6 +265,9 @@ class RedisLock(Contestant):
         lock.release()  # raises unless the key was still ours
         return True
 
+    def block(self, name: str) -> Any:
+        return self.client.lock(name, TTL / 1000)
+
     def close(self) -> None:
         self.client.close()
 
@@ -316,6 +326,9 @@ class PythonRedisLock(Contestant):
             return False
         lock.release()  # raises unless the key was still ours
         return True
+
+    def block(self, name: str) -> Any:
+        return self.factory(self.client, name, expire=TTL // 1000)
 
     def close(self) -> None:
         self.client.close()

@@ -13,6 +13,7 @@ from bench.report import comparison
 from redlock_fast.testing import LocalMasters
 
 RESULTS = pytest.StashKey[list]()
+SKIPPED = pytest.StashKey[list]()
 
 
 def pytest_addoption(parser):
@@ -72,8 +73,14 @@ def pytest_benchmark_group_stats(config, benchmarks):
 @pytest.hookimpl(tryfirst=True)
 def pytest_terminal_summary(terminalreporter, config):
     if RESULTS in config.stash:
-        terminalreporter.write_line(comparison.table(config.stash[RESULTS]))
-        terminalreporter.write_line(f"TLS path of redlock_fast: {machine.tls_path()}.")
+        table = comparison.table(config.stash[RESULTS], config.stash.get(SKIPPED, []))
+        terminalreporter.write_line(f"\n{comparison.environment(machine.describe())}\n\n{table}")
+
+
+@pytest.fixture
+def skipped(pytestconfig) -> list[comparison.Skipped]:
+    """The rows that the table must show as skipped."""
+    return pytestconfig.stash.setdefault(SKIPPED, [])
 
 
 @pytest.fixture(scope="session")

@@ -42,6 +42,8 @@ from bench.harness.relay import delayed
 from bench.harness.section import Unavailable
 from bench.harness.servers import expect_no_keys
 from bench.harness.tls import UNEQUAL_MS, hosted
+from bench.harness.waiters import Waiters
+from bench.report.comparison import Skipped
 from redlock_fast.testing import LocalMasters
 
 ROUNDS, ROUND_S = 8, 0.1
@@ -51,6 +53,8 @@ HOSTED, ONE, FIVE = "1 server, TLS, 1 ms away", "1 server, loopback", "5 servers
 THREE, SEVEN, UNIX = "3 servers, loopback", "7 servers, loopback", "5 servers, Unix sockets"
 DISTANT, SLOW = "5 servers, 0.5 ms away", "5 servers, one 5 ms late"
 ZONES = "5 servers, TLS, 0.5-5 ms away"
+WAITERS = 8
+WAITING = f"{HOSTED}; {WAITERS} waiters"
 
 SINGLE = [WaitingBlock, RedisBlock, PythonRedisLock, Vcache]
 REDLOCKS = [WaitingBlock, RedlockPy, Pottery]
@@ -211,9 +215,10 @@ def cases(table, *marks):
 @pytest.mark.parametrize(
     ("setup", "where", "callers", "library"), [*cases(MAIN), *cases(LONG, pytest.mark.long)]
 )
-def test_locks(benchmark, capsys, connect, servers, setup, where, callers, library):
+def test_locks(benchmark, capsys, connect, servers, skipped, setup, where, callers, library):
     """Threads or tasks share one client, and lock different names."""
     if library.missing:
+        skipped.append(Skipped(setup, library.name, library.missing))
         pytest.skip(library.missing)
     with capsys.disabled():  # let the user see the notice if a TLS server must be downloaded
         running, urls = servers(where)
@@ -228,6 +233,26 @@ def test_locks(benchmark, capsys, connect, servers, setup, where, callers, libra
         measure(benchmark, setup, client.name, run, callers, peer=not client.ours)
     if client.ours:
         expect_no_keys(running, client.names.prefix)
+
+
+@pytest.mark.parametrize(
+    "library",
+    [WaitingBlock, PythonRedisLock, RedisBlock],
+    ids=lambda library: f"{WAITING}: {library.name}",
+)
+def test_waiting(benchmark, capsys, connect, servers, library):
+    """Threads wait for one name. They share no client, so each handover goes through the server."""
+    with capsys.disabled():
+        running, urls = servers(HOSTED)
+    clients = [connect(library, urls) for _ in range(WAITERS)]
+    assert all(pairs(client, 1) for client in clients)  # connects
+    with Waiters(clients) as waiters:
+        waiters.run(4 * WAITERS)  # opens any connections for notifications
+        waiters.waits.clear()
+        measure(benchmark, WAITING, library.name, waiters.run, peer=not library.ours)
+    benchmark.extra_info["longest_wait_ms"] = 1000 * max(waiters.waits)
+    if library.ours:
+        expect_no_keys(running, waiters.name)
 
 
 @pytest.mark.long

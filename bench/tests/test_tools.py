@@ -12,7 +12,7 @@ import ssl
 import subprocess
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from unittest.mock import Mock
 from urllib.parse import urlsplit
 
@@ -32,7 +32,8 @@ from bench.harness.relay import delayed
 from bench.harness.section import EFFORTS, Effort, Figure, Headline, Omitted, Unavailable
 from bench.harness.servers import info
 from bench.harness.tls import with_tls
-from bench.report import page, plots, readme
+from bench.harness.waiters import Waiters
+from bench.report import comparison, page, plots, readme
 from bench.report.results import ROOT, Section
 from bench.scenarios.hosted import with_fallback
 from bench.tests.test_comparison import ROUND_S
@@ -127,6 +128,39 @@ def test_the_comparison_reports_locks_per_second_and_the_change_from_a_saved_run
     assert result["stats"]["ops"] > 5 / ROUND_S
     rate = page.cell(result["stats"]["ops"])
     assert re.search(rf"drop-in for redis-py Lock +{rate} +\d+% +[+-]\d+%\n", output)
+
+
+@pytest.mark.parametrize(
+    ("ops", "q1", "q3", "cell"),
+    [
+        (2, 0.4, 0.6, "2.00"),
+        (0.5, 1.2, 3, "0.50"),
+        (1.25, 0.6, 0.95, "~1.25"),
+        (0.8, 1.05, 1.4, "~0.80"),
+        (0.5, 0.4, 0.6, "~0.50"),  # faster in most rounds, but one stall has lowered its rate
+    ],
+)
+def test_the_comparison_marks_a_ratio_within_the_spread(ops, q1, q3, cell):
+    peer = {"ops": 1, "q1": 0.9, "q3": 1.1}
+    assert comparison.relative({"ops": ops, "q1": q1, "q3": q3}, peer) == cell
+    assert comparison.relative(peer, peer) == "1.00"
+
+
+def test_the_comparison_prints_the_machine_the_versions_and_a_skipped_peer():
+    program = "import sys, pytest; sys.modules['django_vcache'] = None; sys.exit(pytest.main())"
+    chosen = "loopback and refused and (vcache or redis-py)"
+    environment = {name: text for name, text in os.environ.items() if "XDIST" not in name}
+    command = [sys.executable, "-c", program, "bench", "-k", chosen]
+    output = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
+    assert f"Machine: {machine.cores()} cores" in output
+    assert f" redis {redis.__version__}," in " ".join(output.split())
+    assert re.search(r"django-vcache +skipped\n-+\nSkipped: django-vcache is not installed", output)
+
+
+def test_the_waiters_raise_if_two_hold_the_lock_at_once():
+    client = Mock(names=iter(["name"]), block=nullcontext)
+    with pytest.raises(RuntimeError, match="two callers"), Waiters([client] * 2) as waiters:
+        waiters.run(1000)
 
 
 def test_a_benchmark_section_over_its_time_limit_is_reported_as_failed(tmp_path, monkeypatch):
@@ -255,6 +289,13 @@ def test_each_run_tries_one_download_for_all_sections_and_can_require_tls(offlin
     done = offline("-m", "bench", "--smoke", "zones", BENCH_REQUIRE_TLS="1")
     assert (done.returncode, (tmp_path / "attempts").read_text()) == (1, "\n\n")
     assert "Failed: RuntimeError: no server with TLS" in done.stdout
+
+
+def test_without_a_tls_server_the_drop_ins_are_still_measured_on_loopback(offline):
+    done = offline("-m", "bench", "--smoke", "dropins")
+    assert done.returncode == 0
+    assert re.search(r"original +\| +Loopback \|\n", done.stdout)
+    assert "Not measured: no server with TLS" in done.stdout
 
 
 def test_a_download_that_hangs_ends_at_its_time_limit(tmp_path, monkeypatch):
