@@ -1,4 +1,4 @@
-"""Builds the extension modules; the rest of the package's configuration is in pyproject.toml.
+"""Builds the extension modules and the stubs; the rest of the configuration is in pyproject.toml.
 
 Switches are read from the environment (make rebuilds everything when one of them changes):
 
@@ -9,11 +9,13 @@ REDLOCK_PORTABLE=1     use the polling and waiting code of macOS and Windows on 
 REDLOCK_SANITIZE=LIST  the value for gcc's -fsanitize, such as address,undefined
 """
 
+import ast
 import contextlib
 import gc
 import math
 import multiprocessing
 import os
+import re
 import subprocess
 import sys
 import sysconfig
@@ -24,6 +26,7 @@ from Cython.Compiler import Options
 from setuptools import Extension, setup
 from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 
 DEBUG = os.environ.get("REDLOCK_DEBUG", "0") == "1"
 TRACE = os.environ.get("REDLOCK_TRACE", "0") == "1"
@@ -42,6 +45,8 @@ SOURCES.sort(key=lambda source: -Path("src", source).stat().st_size)
 # Cython's support code, which each module would otherwise compile for itself.
 SHARED = "redlock_fast._cyutility"
 INCLUDE = Path("src/redlock_fast/_platform/include")
+# The compiled modules that define the public API. The wheel has a generated stub for each.
+API = re.compile(r"redlock_fast/(client|asyncio|_api/\w+)\.py")
 
 Options.closure_freelist_size = 1024  # reuse the frames of up to 1,024 concurrent coroutines
 
@@ -121,6 +126,38 @@ class Build(build):
     sub_commands = sorted(build.sub_commands, key=lambda command: command[0] != "build_ext")
 
 
+def stub(source: str) -> str:
+    """The stub of a module: its source, so that types, docstrings and line numbers are the same."""
+    # jedi finds the target of `async with` only if `__aenter__` is declared `async def`.
+    plain = r"def __aenter__\(self\) -> Coroutine\[Any, Any, (.+)\]:"
+    text = re.sub(plain, r"async def __aenter__(self) -> \1:", source)
+    # jedi ignores a stub's `__all__`, and exports an imported name only in the form `X as X`.
+    statements = ast.parse(source).body
+    origins = {
+        alias.name: node.module
+        for node in statements
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+    for node in statements:
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
+            for name in filter(origins.get, ast.literal_eval(node.value)):
+                text += f"from {origins[name]} import {name} as {name}\n"
+    return text
+
+
+class BuildPy(build_py):
+    """Adds stubs for editors that use jedi, for which an extension module hides its .py file."""
+
+    def run(self):
+        """Write no stub for an editable install, where it would hide changes to the source."""
+        super().run()
+        if not self.editable_mode:
+            for source in filter(API.fullmatch, SOURCES):
+                text = stub(Path("src", source).read_text("utf-8"))
+                Path(self.build_lib, source).with_suffix(".pyi").write_text(text, "utf-8")
+
+
 class BuildExt(build_ext):
     """Runs Cython when building only, so that an sdist lists sources and nothing generated."""
 
@@ -182,7 +219,7 @@ class BuildExt(build_ext):
 
 
 setup(
-    cmdclass={"build": Build, "build_ext": BuildExt},
+    cmdclass={"build": Build, "build_ext": BuildExt, "build_py": BuildPy},
     options={"build_ext": {"parallel": workers()}},
     ext_modules=[
         *[module(".".join(Path(path).with_suffix("").parts), [f"src/{path}"]) for path in SOURCES],

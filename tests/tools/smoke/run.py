@@ -5,8 +5,9 @@
     python tests/tools/smoke/run.py --all                  # with every CPython 3.11+ found here
 
 The sdist must contain the files that git tracks. The wheel must contain all sources except C
-files, and a binary for each compiled module. With each interpreter, `smoke.py` must pass, and
-`usage.py` must pass mypy and pyright. `--output FOLDER` keeps the sdist and the wheels.
+files, a binary for each compiled module, and the stubs of the API. With each interpreter,
+`smoke.py` and `editor.py` must pass, and `usage.py` must pass mypy and pyright. `--output FOLDER`
+keeps the sdist and the wheels.
 """
 
 from __future__ import annotations
@@ -88,6 +89,7 @@ def check_wheel(wheel: Path) -> None:
     """Check that the wheel has exactly the expected files.
 
     These are all sources except generated C files, and each compiled module's .pxd and binary.
+    The facades and the compiled modules of `_api` also have a generated stub.
     """
     with zipfile.ZipFile(wheel) as archive:
         names = [PurePosixPath(name) for name in archive.namelist()]
@@ -106,6 +108,8 @@ def check_wheel(wheel: Path) -> None:
                 other for other in held if other.startswith(f"{name.with_suffix('')}.cpython")
             ]
             wanted.add(binary[0] if binary else f"{name.with_suffix('')}.*.so")
+            if name.parent.name in ("redlock_fast", "_api"):
+                wanted.add(str(name.with_suffix(".pyi")))
     compare(wheel.name, held, wanted)
 
 
@@ -134,7 +138,8 @@ def try_package(python: str, sdist: Path, folder: Path) -> Path:
     tools = Path(sysconfig.get_path("scripts"))
     run(tools / "mypy", "--strict", "--python-executable", own, "usage.py", cwd=folder)
     run(tools / "pyright", "--pythonpath", own, "--warnings", "usage.py", cwd=folder)
-    print("mypy and pyright find the types of the installed package")
+    run(sys.executable, Path(__file__).with_name("editor.py"), own, cwd=folder)
+    print("mypy, pyright and jedi find the types of the installed package")
     return wheel
 
 
