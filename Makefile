@@ -270,10 +270,12 @@ pins-check: $(VENV)/has-pins ## check that requirements/ installs without Rust o
 	done; done; exit $$status
 	@echo 'All requirements install on CPython $(SUPPORTED_PYTHONS).'
 
+# The override lifts pyproject.toml's upper limit on Cython.
 canary: COPY = build/canary
 canary: ## run the quick tests with the newest versions of all dependencies
 	$(FRESH_COPY)
-	$(MAKE) -C $(COPY) pins
+	echo Cython >$(COPY)/overrides.txt
+	UV_OVERRIDE=overrides.txt $(MAKE) -C $(COPY) pins
 	diff -r requirements $(COPY)/requirements || true
 	$(MAKE) -C $(COPY) test
 

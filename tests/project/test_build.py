@@ -1,9 +1,11 @@
-"""How setup.py handles the machine's CPU limits and missing headers."""
+"""The build: its requirements, the machine's CPU limits, and the C headers."""
 
 import os
+import re
 import runpy
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -55,3 +57,12 @@ def test_the_requirements_of_the_tests_include_those_of_the_build():
     """
     build, test = ((ROOT / "requirements" / name).read_text() for name in ("build.txt", "test.txt"))
     assert set(build.splitlines()) <= set(test.splitlines())
+
+
+def test_users_build_with_the_minor_version_of_cython_that_the_tests_use():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    required = project["build-system"]["requires"]
+    assert required == project["dependency-groups"]["build"]
+    limits = re.search(r"Cython>=(\d+)\.(\d+)[.\d]*,<\1\.(\d+)", " ".join(required))
+    assert limits
+    assert int(limits[3]) == int(limits[2]) + 1
