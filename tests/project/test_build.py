@@ -3,8 +3,10 @@
 import os
 import re
 import runpy
+import shlex
 import subprocess
 import sys
+import sysconfig
 import tomllib
 from pathlib import Path
 
@@ -66,3 +68,21 @@ def test_users_build_with_the_minor_version_of_cython_that_the_tests_use():
     limits = re.search(r"Cython>=(\d+)\.(\d+)[.\d]*,<\1\.(\d+)", " ".join(required))
     assert limits
     assert int(limits[3]) == int(limits[2]) + 1
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("backend", ["-UREDLOCK_PORTABLE", "-DREDLOCK_PORTABLE"])
+def test_our_c_headers_compile_without_a_warning(backend, tmp_path):
+    """The build would show none: it turns warnings off, to save time on the generated C."""
+    folder = ROOT / "src/redlock_fast/_platform/include"
+    texts = {path.name: path.read_text() for path in sorted(folder.glob("*.h"))}
+    included = re.findall(r'#include "(.+)"', "".join(texts.values()))
+    names = ["Python.h", *(name for name in texts if name not in included)]
+    (tmp_path / "all.c").write_text("".join(f'#include "{name}"\n' for name in names))
+    command = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC"))
+    command += ["-Wall", "-Wextra", "-Werror", "-O2", backend, "-I", folder]
+    # gcc analyses the data flow only of functions that it emits. clang ignores this flag.
+    command += ["-fkeep-inline-functions", "-Wno-ignored-optimization-argument"]
+    command += ["-isystem", sysconfig.get_path("include"), "-c", "all.c"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr

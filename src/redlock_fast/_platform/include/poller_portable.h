@@ -26,6 +26,7 @@ static inline void rl_poller_init(rl_poller *poller)
 
 static inline int rl_poller_open(rl_poller *poller, int timed)
 {
+    (void)timed; /* only epoll needs a descriptor for its alarm */
     int ends[2] = {-1, -1}, error = rl_socket_pair(ends);
     if (error)
         return error;
