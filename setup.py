@@ -2,7 +2,7 @@
 
 Switches are read from the environment (make rebuilds everything when one of them changes):
 
-REDLOCK_DEBUG=1        no optimisation, debug symbols, C assertions, and the C macro REDLOCK_DEBUG
+REDLOCK_DEBUG=1        no optimisation, but debug symbols and C assertions
 REDLOCK_TRACE=1        line tracing for coverage. A traced line takes the GIL, in nogil code too, so
                        code that holds a C mutex must be marked @cython.linetrace(False)
 REDLOCK_PORTABLE=1     use the polling and waiting code of macOS and Windows on Linux, to test it
@@ -71,7 +71,6 @@ if not DEBUG and "gcc" in (sysconfig.get_config_var("CC") or ""):
     compile_args += ["-Wno-all"]
 if DEBUG:
     compile_args += ["-O0", "-g", "-UNDEBUG"]
-    macros += [("REDLOCK_DEBUG", "1")]
 if TRACE:
     # From 3.13 on Cython would report to sys.monitoring, which coverage's plugins do not use.
     compile_args += ["-O0"]
