@@ -339,7 +339,7 @@ $(VENV)/switches: FORCE | $(PY)
 
 # setuptools knows when sources have changed, but not when flags have.
 $(VENV)/built: $(VENV)/has-build $(VENV)/switches setup.py $(CYTHON_SOURCES)
-	@echo 'building the extension modules (all of them take two minutes on two cores)'
+	@echo 'building the extension modules (all of them take two to four minutes on two cores)'
 	@$(PY) setup.py -q build_ext --inplace $(if $(filter-out $(CYTHON_SOURCES),$?),--force)
 	@touch $@
 
