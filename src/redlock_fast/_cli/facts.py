@@ -18,17 +18,11 @@ from typing import Any
 import redis
 
 from redlock_fast import NoQuorum, Redlock
-from redlock_fast._cli.queries import (
-    Client,
-    Server,
-    ask,
-    cause_of,
-    disconnecting,
-    each,
-    keywords_of,
-    peer_certificate,
-    primaries,
-)
+from redlock_fast._cli.connections import keywords_of, peer_certificate
+from redlock_fast._cli.discovery import Server, primaries
+from redlock_fast._cli.error_texts import cause_of
+from redlock_fast._cli.queries import ask, each
+from redlock_fast._cli.redis_client import Client, disconnecting
 from redlock_fast._cli.replicas import replicas_of
 from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_masters
 from redlock_fast._io.endpoints import LookupFailed

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from redis import Redis, ResponseError
 
-from redlock_fast._cli.queries import Client
+from redlock_fast._cli.redis_client import Client
 from redlock_fast._cli.verdicts import MAX_READERS, Key
 
 Command = tuple[Any, ...]

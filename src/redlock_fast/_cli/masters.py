@@ -37,14 +37,14 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def main(options: argparse.Namespace) -> int:
     """Try a lock on each server, and print its state, latency and version."""
-    from redlock_fast._cli import facts, queries  # slow: they import redis-py
+    from redlock_fast._cli import discovery, facts, queries  # slow: they import redis-py
 
     settings = client_settings(options)
     prefix = probe_prefix(settings, options.prefix, "redlock-fast-masters:")
 
     def refusal(spec: Any, master: Any) -> Any:
         try:
-            servers = queries.primaries(master, majority=settings.get("quarantine", False))
+            servers = discovery.primaries(master, majority=settings.get("quarantine", False))
         except LookupFailed as failure:
             return failure
         names = [server.unused_name(prefix) for server in servers]

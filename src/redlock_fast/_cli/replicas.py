@@ -8,7 +8,8 @@ from __future__ import annotations
 from contextlib import closing, suppress
 from typing import Any
 
-from redlock_fast._cli.queries import LIMIT_S, announced, inet
+from redlock_fast._cli.connections import LIMIT_S, inet
+from redlock_fast._cli.discovery import announced
 from redlock_fast._config.masters import Endpoint, MasterOptions
 from redlock_fast._io.endpoints import LookupFailed, server_at
 from redlock_fast._io.survey import Survey

@@ -13,6 +13,9 @@ from typing import Any, Final
 
 import redis
 
+from redlock_fast._cli.connections import keywords_of
+from redlock_fast._cli.discovery import Server, primaries
+from redlock_fast._cli.error_texts import cause_of
 from redlock_fast._cli.keys import (
     Send,
     is_redirect,
@@ -23,15 +26,8 @@ from redlock_fast._cli.keys import (
     read_locks,
     read_values,
 )
-from redlock_fast._cli.queries import (
-    Client,
-    Server,
-    cause_of,
-    disconnecting,
-    each,
-    keywords_of,
-    primaries,
-)
+from redlock_fast._cli.queries import each
+from redlock_fast._cli.redis_client import Client, disconnecting
 from redlock_fast._cli.verdicts import TOKEN, Key
 from redlock_fast._config.masters import MasterOptions, MasterSpec
 from redlock_fast._io.endpoints import LookupFailed
