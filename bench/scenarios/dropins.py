@@ -99,7 +99,7 @@ def using(original: type[Contestant], lock_class: type) -> type[Contestant]:
 def one_task(client: Any, seconds: float) -> Result:
     """Measure one task after it has connected, which with TLS would take much of a round."""
     client.loop.run_until_complete(client.pair(next(client.names)))
-    return aio.Tasks(1)(client, seconds)
+    return client.loop.run_until_complete(aio.Tasks(1).stretch(client, seconds, timed=False))
 
 
 CASES = (
@@ -140,17 +140,18 @@ def run(effort: Effort) -> Iterator[Item]:
     ) -> dict[str, list[float]]:
         both = [Row(original, load, "original"), Row(drop_in, load, "drop-in")]
         ratio = {}
-        for where, (running, urls) in setups.items():
-            found = compare(running, both, effort.fine, floor=None, urls=urls[:count])
+        for where, (running, urls, rounds) in setups.items():
+            found = compare(running, both, rounds, floor=None, urls=urls[:count])
             ratio[where] = found.ratio("drop-in", "original")
             rates.append([label, where, count, *map(found.median, found.results)])
         ratios.append([label, *ratio.values()])
         return ratio
 
     with LocalMasters(5) as servers, ExitStack() as stack:
-        setups = {LOOPBACK: (servers, servers.urls)}
+        setups = {LOOPBACK: (servers, servers.urls, effort.fine)}
         try:
-            setups[HOSTED] = stack.enter_context(hosted(5 * NEAR_MS))
+            # Fewer rounds suffice, because these rates depend little on the machine's speed.
+            setups[HOSTED] = (*stack.enter_context(hosted(5 * NEAR_MS)), effort.brief.fine)
         except Unavailable as reason:
             yield Omitted(str(reason))
         for original, *case in CASES:
