@@ -7,6 +7,8 @@ cdef enum:
     DELETES_AT_ONCE = 256       # the most pending deletes in one ticket
     ROOM = 1024                 # in-flight capacity that pending deletes leave for other commands
 
+_Orphan = namedtuple("_Orphan", "client_id address run_id writes")
+
 
 @cython.final
 cdef class PendingDeletes:
@@ -145,13 +147,13 @@ cdef class Orphans:
         cdef Handshake handshake = connection.handshake
         if handshake.client_id is None or not connection.local or len(self.rows) == MAX_ORPHANS:
             return self.doubts.add(writes, now)
-        self.rows.append((handshake.client_id, connection.local, handshake.run_id, writes))
+        self.rows.append(_Orphan(handshake.client_id, connection.local, handshake.run_id, writes))
         return 0
 
     cdef int doubt_all(self, int64_t now) except -1:
         """Put the locks of all orphans in doubt, without waiting for CLIENT KILL."""
         for row in self.rows:
-            self.doubts.add(row[3], now)
+            self.doubts.add(row.writes, now)
         return 0
 
     cdef int kill_all(self, Connection connection, int64_t now) except -1:
@@ -159,11 +161,11 @@ cdef class Orphans:
         cdef str run_id = connection.handshake.run_id
         if not run_id:
             self.doubt_all(now)         # without a run ID, CLIENT KILL could hit another client
-        self.rows = [row for row in self.rows if run_id and row[2] == run_id]
-        for client_id, address, _, _ in self.rows:
-            connection.kill(client_id, address)
+        self.rows = [row for row in self.rows if run_id and row.run_id == run_id]
+        for row in self.rows:
+            connection.kill(row.client_id, row.address)
         return 0
 
     cdef int handle_kill_reply(self, bint killed, int64_t now) except -1:
-        writes = self.rows.pop(0)[3]
+        writes = self.rows.pop(0).writes
         return 0 if killed else self.doubts.add(writes, now)
