@@ -30,7 +30,6 @@ cdef enum Progress:     # how far a connection got, in ascending order
 cdef enum:
     MAX_IN_FLIGHT = 4096        # commands; beyond this no SET is queued (rule 6 of docs/design.md)
     MAX_UNSENT = 1024 * 1024    # bytes; beyond this no SET is queued
-    COUNT_BITS = 32             # the low bits of `Pipeline.queued`, which count its commands
 
 cdef enum Status:
     NOTHING = 0         # the reply was to a handshake step or a native renewal
@@ -93,10 +92,9 @@ cdef class Pipeline:
     cdef bint uses_quarantine
     cdef Buf out                        # bytes to send, in order
     cdef Tickets tickets
-    # Counts of commands and replies. Both start at the connection's serial number << COUNT_BITS, so
-    # that after a reconnect they exceed any count that a thread was waiting for.
-    cdef int64_t queued
-    cdef int64_t replied
+    cdef int64_t first_count            # where the next two start; see `Node.next_count`
+    cdef public int64_t queued          # the count of commands
+    cdef public int64_t replied         # the count of replies
     cdef int64_t folded                 # items in flight in combined commands, beyond each first
     cdef int64_t deletes                # the number of deletes in flight
     cdef int64_t renewals               # native renewals in flight
@@ -227,7 +225,7 @@ cdef inline int64_t replies_due(Connection connection) noexcept:
 
 cdef inline int64_t replies_of(Connection connection) noexcept:
     """How many replies this connection has handled."""
-    return connection.pipeline.replied & ((<int64_t> 1 << COUNT_BITS) - 1)
+    return connection.pipeline.replied - connection.pipeline.first_count
 
 
 cdef inline int64_t load_of(Connection connection) noexcept:

@@ -14,6 +14,8 @@ class Framer: ...
 @final
 class Pipeline:
     combines: bool
+    queued: int
+    replied: int
     @property
     def in_flight(self) -> int: ...
 

@@ -26,7 +26,7 @@ cdef class Health:
 
     cdef int fail(self) except -1:
         """Count and log the failure that `note` has recorded."""
-        self.failures += 1
+        self.failures += self.failures < INT_MAX
         return self.report(self.outcome, self.describe())
 
     cdef int back_off(self, bint refused_set, int64_t now) except -1:

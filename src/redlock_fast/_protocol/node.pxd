@@ -130,7 +130,7 @@ cdef class Node:
     cdef readonly NodeStats counts
     cdef readonly Connection connection     # None while disconnected
     cdef readonly Connection spare          # tried while `connection` is silent; or None
-    cdef int64_t serial                     # how many connections the node has made
+    cdef int64_t next_count                 # above any reply count that a thread may wait for
     cdef int64_t dialled_ns                 # when the last dial for `connection` began
     cdef SpareTimer spare_timer
     cdef Reporter reporter
@@ -160,6 +160,7 @@ cdef class Node:
     cdef bint is_unsettled(self) noexcept
     cdef Connection _new_connection(self, Dial dial)
     cdef int _begin(self, int64_t now) except -1
+    cdef void _retire(self, Connection connection) noexcept
     cdef int _count_end(self, Connection connection) except -1
 
 cdef dict stats_row(

@@ -19,14 +19,14 @@ cdef inline void start_clock(Pipeline pipeline, int64_t now) noexcept nogil:
 cdef class Pipeline:
     """The commands of one connection. Arguments are those of `Connection`."""
 
-    def __cinit__(self, int index, Replies replies, int64_t serial, Timeouts timeouts,
+    def __cinit__(self, int index, Replies replies, int64_t first_count, Timeouts timeouts,
                   bint uses_quarantine):
         cdef int i
         self.index = index
         self.replies = replies
         self.batch_step_ns = timeouts.slow_ns
         self.uses_quarantine = uses_quarantine
-        self.queued = self.replied = serial << COUNT_BITS
+        self.queued = self.replied = self.first_count = first_count
         for i in range(<int> SCRIPTS):
             self.text_sent[i] = -1
 
