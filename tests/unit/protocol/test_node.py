@@ -508,3 +508,25 @@ def test_repeated_failures_leak_no_memory(
         gc.enable()
     assert grown < 500  # leaking one block per failure would give at least 3000
     assert more < 100
+
+
+@pytest.mark.parametrize("count", [2**31, 2**32, 2**50])
+@pytest.mark.parametrize("spare", [False, True], ids=["reconnect", "spare"])
+def test_the_counts_of_replies_keep_growing_after_a_long_connection(count, spare) -> None:
+    engine = ready_engine()
+    node = engine.topology.nodes[0]
+    old = node.connection.pipeline
+    old.queued = old.replied = count
+    assert node.stats()["replies"] == count
+    engine.start(set_round(1), T0)
+    now = T0 + 1000 * MS
+    engine.tick(now)
+    if not spare:
+        lose(engine, 0, "closed", "reset", now)
+    begin_dial(engine, 0, now, spare)
+    opened(engine, 0, now, spare)
+    for reply in (b":7\r\n", NO_INFO):
+        receive(engine, 0, reply, now, spare)
+    assert node.stats()["replies"] == count + 2
+    # Otherwise a thread would spin, because the count that it waits for seems to be reached.
+    assert node.connection.pipeline.replied > old.queued
