@@ -25,17 +25,18 @@ from redlock_fast._io.endpoints import LookupFailed, credentials_of
 from redlock_fast._io.names import start_lookup
 from redlock_fast._platform.forks import ForkGuard
 from redlock_fast._platform.unpatched import original
-from redlock_fast._protocol.timeouts import SLOW_TCP_MS, TCP_MS
 from redlock_fast._protocol.tls_stream import describe_failure
 from redlock_fast._protocol.wire import error_kind, error_text
 
 Command = tuple[Any, ...]
 Login = tuple[str | None, Secret | None]
-# A generator that yields the (socket, event) that it waits for, or None while it waits for DNS.
-Exchange = Generator[tuple[socket.socket, int] | None, None, Any]
+# A generator that yields the event that it awaits on each socket; none while it waits for DNS.
+Exchange = Generator[dict[socket.socket, int], None, Any]
 
 # If a server or an address is silent for this long, the next one is queried in parallel.
 STAGGER_S = 0.1
+# An unanswered TCP connect gets a new spare this often, as the kernel repeats its SYN ever later.
+_SPARE_S = 2.0
 # A survey lasts at most this many timeouts, however slowly replies trickle in.
 _MAX_TIMEOUTS = 10
 # How many broken connections one survey retries.
@@ -61,8 +62,8 @@ class _Visit:
     place: Place | None  # None until the server's first address is known
     exchange: Exchange = field(init=False)
     active_s: float = field(default_factory=time.monotonic)  # the time of the last progress
-    link: tuple[socket.socket, int] | None = None  # the socket and the event to wait for
-    reconnect_s: float = SLOW_TCP_MS / 1000  # the silence after which its connect starts again
+    awaited: dict[socket.socket, int] = field(default_factory=dict)  # as `exchange` has yielded
+    spare_s: float = _SPARE_S  # the silence after which its connect gets the next spare
     started: bool = False  # the first step, which may wait for a credential provider, is done
     followed: bool = False  # the query to the server's next address has been started
 
@@ -126,10 +127,11 @@ class Survey:
                     if visit not in self._visits:
                         continue
                     silent_s = polled_s - visit.active_s
-                    if visit in ready or visit.link is None:
+                    if visit in ready or not visit.awaited:
                         yield from self._advance(visit)
-                    elif visit.link[1] == EVENT_WRITE and silent_s >= visit.reconnect_s:
-                        yield from self._advance(visit, reconnects=True)
+                    elif silent_s >= visit.spare_s:
+                        visit.spare_s = silent_s + _SPARE_S
+                        yield from self._advance(visit, is_progress=False)
                     if visit in self._visits:
                         self._check_silence(visit, polled_s - visit.active_s)
             self.fail("no reply in time (connect_timeout, in milliseconds)")
@@ -161,29 +163,22 @@ class Survey:
         for visit in self._visits:
             silent_s = now - visit.active_s
             wait_s = min(wait_s, (self._patience_s or self._timeout_s) - silent_s)
-            if visit.link is None:  # DNS runs in another thread, so poll for its result
+            if not visit.awaited:  # DNS runs in another thread, so poll for its result
                 wait_s = min(wait_s, silent_s / 4, 0.02)
             elif silent_s < STAGGER_S or (visit.untried and not visit.followed):
                 wait_s = min(wait_s, STAGGER_S - silent_s)
-            elif visit.link[1] == EVENT_WRITE:
-                wait_s = min(wait_s, visit.reconnect_s - silent_s)
-        ready = _wait(dict(visit.link for visit in self._visits if visit.link), max(wait_s, 0))
-        return [visit for visit in self._visits if visit.link and visit.link[0].fileno() in ready]
+            else:
+                wait_s = min(wait_s, visit.spare_s - silent_s)
+        events = dict(each for visit in self._visits for each in visit.awaited.items())
+        ready = _wait(events, max(wait_s, 0))
+        return [visit for visit in self._visits if visit.awaited.keys() & ready]
 
     def _advance(
-        self, visit: _Visit, *, reconnects: bool = False
+        self, visit: _Visit, *, is_progress: bool = True
     ) -> Generator[tuple[MasterOptions, list[Any]], None, None]:
-        """Resume a visit's generator. If it finishes, yield the server and its replies.
-
-        Args:
-            reconnects: start the unanswered TCP connect again, which does not count as progress.
-        """
-        if reconnects:
-            visit.reconnect_s = time.monotonic() - visit.active_s + TCP_MS / 1000
-            visit.exchange.close()
-            visit.exchange = _exchange(visit, self._login, self._commands)
+        """Resume a visit's generator. If it finishes, yield the server and its replies."""
         try:
-            awaited = next(visit.exchange)
+            visit.awaited = next(visit.exchange)
         except LookupFailed as failure:
             self.fail(failure.cause, failure.outcome)
             self._end(visit)
@@ -201,15 +196,14 @@ class Survey:
                 for other in [each for each in self._visits if each.server is visit.server]:
                     self._end(other)
         else:
-            visit.link = awaited
-            if (awaited is not None and not reconnects) or not visit.started:
+            if (visit.awaited and is_progress) or not visit.started:
                 visit.active_s, visit.started = time.monotonic(), True
 
     def _check_silence(self, visit: _Visit, silent_s: float) -> None:
-        if silent_s >= STAGGER_S and visit.link is not None:
+        if silent_s >= STAGGER_S and visit.awaited:
             self._follow(visit)
         if silent_s >= (self._patience_s or self._timeout_s):
-            what = "no reply" if visit.link else "the host name is not resolved"
+            what = "no reply" if visit.awaited else "the host name is not resolved"
             self.fail(f"{what} in time (connect_timeout, in milliseconds)")
             self._end(visit)
 
@@ -235,8 +229,8 @@ class Survey:
         return LookupFailed(text, "CONFIG" if lasting else "unresolved")
 
 
-def _wait(events: dict[socket.socket, int], seconds: float) -> list[int]:
-    """Return the descriptors that become ready. Avoids `selectors`, which gevent patches."""
+def _wait(events: dict[socket.socket, int], seconds: float) -> list[socket.socket]:
+    """Return the sockets that become ready. Avoids `selectors`, which gevent patches."""
     if not events:
         original(time, "sleep")(seconds)
         return []
@@ -244,11 +238,31 @@ def _wait(events: dict[socket.socket, int], seconds: float) -> list[int]:
         reads = [link for link, event in events.items() if event == EVENT_READ]
         writes = [link for link, event in events.items() if event == EVENT_WRITE]
         ready = original(select, "select")(reads, writes, writes, seconds)
-        return [link.fileno() for links in ready for link in links]
+        return [link for links in ready for link in links]
     poll = original(select, "poll")()
     for link, event in events.items():
         poll.register(link, select.POLLIN if event == EVENT_READ else select.POLLOUT)
-    return [fd for fd, _ in poll.poll(seconds * 1000)]
+    descriptors = dict(poll.poll(seconds * 1000))
+    return [link for link in events if link.fileno() in descriptors]
+
+
+def _connect(place: Place) -> Exchange:
+    """Return the first socket that gets an answer. Each resumption before that opens a spare."""
+    sockets: list[socket.socket] = []
+    try:
+        while True:
+            sockets.append(raw := original(socket, "socket")(place[0]))
+            raw.setblocking(False)
+            with suppress(BlockingIOError):
+                raw.connect(place[1])
+            yield (events := dict.fromkeys(sockets, EVENT_WRITE))
+            if ready := _wait(events, 0):
+                return sockets.pop(sockets.index(ready[0]))
+            if len(sockets) > 1:
+                sockets.pop().close()
+    finally:
+        for raw in sockets:
+            raw.close()
 
 
 def _exchange(
@@ -266,13 +280,13 @@ def _exchange(
     if visit.place is None:
         lookup = start_lookup(server)
         while not (places := lookup.poll()):
-            yield None
+            yield {}
         visit.untried.extend(places)
         visit.place = visit.untried.popleft()
     try:
-        with original(socket, "socket")(visit.place[0]) as raw:
+        with (yield from _connect(visit.place)) as raw:
             link = _Link(raw)
-            yield from link.connect(server, visit.place[1])
+            yield from link.open(server)
             if username or password:
                 secret = b"" if password is None else password.reveal()
                 login = ("AUTH", username, secret) if username else ("AUTH", secret)
@@ -297,11 +311,7 @@ class _Link:
         self._raw = raw
         self._tls: Any = None
 
-    def connect(self, server: MasterOptions, address: Any) -> Exchange:
-        self._raw.setblocking(False)
-        with suppress(BlockingIOError):
-            self._raw.connect(address)
-        yield self._raw, EVENT_WRITE
+    def open(self, server: MasterOptions) -> Exchange:
         if error := self._raw.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(error, os.strerror(error))
         if server.tls is not None:
@@ -338,11 +348,11 @@ class _Link:
             try:
                 data = data[self._raw.send(data) :]
             except BlockingIOError:
-                yield self._raw, EVENT_WRITE
+                yield {self._raw: EVENT_WRITE}
 
     def _receive(self) -> Exchange:
         while True:
-            yield self._raw, EVENT_READ
+            yield {self._raw: EVENT_READ}
             with suppress(BlockingIOError):
                 if data := self._raw.recv(_CHUNK):
                     return data

@@ -10,9 +10,6 @@ cdef enum:
     # primary's quarantine is longer by this time. Two majorities share a Sentinel, so no view of
     # the old primary begins after that quarantine has begun.
     VIEW_MS = 3000
-    # A spare gives up its TCP connect this much sooner than another dial. Its fourth connect then
-    # begins just after 6 s of silence, which leaves time to renew a lock with the default ttl.
-    SPARE_LEAD_NS = 100_000_000
 
 cdef class LookupRequest:
     cdef readonly object options
@@ -60,7 +57,6 @@ cdef class Dial:
     cdef int64_t tcp_ns         # the longest wait for the TCP connect to one address
     cdef int64_t step_ns        # the timeout of each handshake step, with `Timeouts.per_step`
     cdef int prolonged          # how often its handshake was given more time
-    cdef int64_t took_ns        # how long its TCP connect took
     cdef bint started           # an address has been tried
     cdef bint is_probe          # this dial is a probe, which only tests whether the server runs
     cdef list addresses         # the addresses left to try; None until the lookup is done
@@ -90,12 +86,9 @@ cdef class Locator:
     cdef int64_t lookup_ns      # when `lookup` began
     cdef tuple primary          # the last connection's (epoch, endpoint); only one dial may use it
     cdef object last_good       # the address of the last connection that became ready
-    cdef object last_failed     # the address of the last handshake that failed
-    cdef bint is_prompt         # the last TCP connect that succeeded took less than `TCP_MS`
-    cdef int64_t unanswered     # dials in a row whose TCP connects have timed out
+    cdef object last_failed     # the last address that failed or was silent
 
     cdef Dial new_dial(self, int64_t now)
-    cdef Dial start_over(self, Dial dial, int64_t now)
     cdef LookupRequest request(self, bint address, bint login)
     cpdef bint needs_lookup(self, Dial dial) noexcept
     cpdef int set_lookup(self, LookupResult result, int64_t now) except -1

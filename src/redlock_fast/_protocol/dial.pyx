@@ -13,18 +13,11 @@ cimport cython
 
 from redlock_fast._platform.clock cimport NEVER
 
-from redlock_fast._protocol.timeouts import SLOW_TCP_MS, TCP_MS
-
 # The result of a lookup that began this long ago is too old for a new dial.
 cdef int64_t STALE_NS = 60_000_000_000
 # The system's resolver repeats a lost query only after 5 s, which is longer than a call waits.
 cdef int64_t REPEAT_NS = 1_000_000_000
 cdef int64_t VIEW_NS = <int64_t> VIEW_MS * 1_000_000
-cdef int64_t TCP_NS = TCP_MS * 1_000_000
-cdef int64_t SLOW_TCP_NS = SLOW_TCP_MS * 1_000_000
-# One of this many unanswered connects gets `SLOW_TCP_NS`, in case the network has become slow. The
-# ones before it last as long as an outage that a lock with the default ttl survives.
-cdef int SLOW_TCP_EVERY = 4
 
 
 cdef str _label_of(str role, tuple endpoint):
@@ -94,6 +87,7 @@ cdef class Dial:
     def __cinit__(self, int64_t now, int64_t connect_ns):
         self.limit_ns = self.address_limit_ns = now + connect_ns
         self.step_ns = connect_ns
+        self.tcp_ns = NEVER
         self.view = View()
         self.view.until_ns = NEVER
 
@@ -133,8 +127,6 @@ cdef class Locator:
         cdef object options = self.options
         cdef Dial dial = Dial(now, self.timeouts.connect_ns)
         cdef bint has_login = options.credential_provider is None
-        cdef int slow_turn = SLOW_TCP_EVERY - 1 if self.is_prompt else 0
-        dial.tcp_ns = SLOW_TCP_NS if self.unanswered % SLOW_TCP_EVERY == slow_turn else TCP_NS
         if options.current_login is not None:
             dial.username, dial.password = options.current_login()
         elif has_login:
@@ -146,14 +138,6 @@ cdef class Locator:
             if now - self.lookup_ns > (VIEW_NS if options.service else STALE_NS):
                 self.lookup = None
         return dial
-
-    cdef Dial start_over(self, Dial dial, int64_t now):
-        """Replace an unanswered dial for the rest of its time. The server may have moved."""
-        cdef Dial fresh = self.new_dial(now)
-        fresh.limit_ns = fresh.address_limit_ns = dial.limit_ns
-        fresh.step_ns = dial.step_ns
-        fresh.started = True
-        return fresh
 
     cdef LookupRequest request(self, bint address, bint login):
         """Build the resolver request for the server's address, its credentials, or both."""
@@ -238,12 +222,10 @@ cdef class Locator:
         self.last_good = address
         self.tls_name = dial.host
         self.primary = dial.primary
-        self.is_prompt = dial.took_ns < TCP_NS - SPARE_LEAD_NS
-        self.unanswered = 0
         return 0
 
     cdef int note_failure(self, object address) except -1:
-        """Remember that the handshake at this address failed, so that it is tried last."""
+        """Remember that this address failed or is silent, so that it is tried last."""
         self.last_failed = address
         if self.last_good == address:
             self.last_good = None

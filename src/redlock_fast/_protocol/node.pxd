@@ -100,6 +100,7 @@ cdef class SpareTimer:
     cdef Health health
     cdef int64_t earliest_ns    # the earliest time for the next spare or probe
     cdef int64_t recheck_ns     # `Node.is_hung` waits until then for a spare that was opened late
+    cdef bint is_for_connect    # the last spare was opened beside an unanswered TCP connect
 
     cdef int64_t due_ns(self, Connection silent) noexcept
     cdef bint is_late(self, Connection silent, int64_t now) noexcept

@@ -16,6 +16,18 @@ cdef int PROBE_TRIPS = 2
 cdef int MAX_PROBES = 5
 # A spare's handshake timeout. Below `HANDSHAKE_NS`, because no probe detects a dropped spare.
 cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
+# An unanswered TCP connect gets a spare after this time, as the kernel repeats its SYN ever later.
+cdef int64_t TCP_NS = 2_000_000_000
+# The limit for a spare's TCP connect. The fourth then begins just after 6 s of silence, which
+# leaves time to renew a lock with the default ttl.
+cdef int64_t SPARE_TCP_NS = 1_900_000_000
+# After this much silence, an unanswered spare ends the connection: a new dial has the whole limit.
+# No sooner, because a paused server with a full backlog drops SYNs too.
+cdef int64_t GIVE_UP_NS = 30_000_000_000
+
+
+cdef inline bint _awaits_tcp(Connection connection) noexcept:
+    return connection is not None and connection.state == CONNECTING and connection.dial.started
 
 
 cdef inline bint _may_be_dropped(Connection connection) noexcept:
@@ -38,6 +50,8 @@ cdef class SpareTimer:
 
     cdef int64_t due_ns(self, Connection silent) noexcept:
         """Return when to open the next spare or probe."""
+        if _awaits_tcp(silent):
+            return max(self.earliest_ns, silent.pipeline.quiet_ns + TCP_NS)
         if not _may_be_dropped(silent):
             return NEVER
         cdef int64_t overdue_ns = silent.pipeline.quiet_ns + silent.latency.slow_ns
@@ -79,15 +93,18 @@ cdef class SpareTimer:
 
     cdef int begin(self, Connection silent, Dial dial, int64_t now) except -1:
         """Make a new dial that of the spare, or of the probe that precedes a spare."""
-        cdef int64_t probe_ns = self._probe_ns(silent)
+        self.is_for_connect = silent.state == CONNECTING
+        cdef int64_t probe_ns = 0 if self.is_for_connect else self._probe_ns(silent)
         if self.is_late(silent, now):
             self.recheck_ns = now + probe_ns + silent.latency.slow_ns
-        dial.tcp_ns -= SPARE_LEAD_NS
+        dial.tcp_ns = SPARE_TCP_NS
         dial.is_probe = probe_ns > 0 and silent.probes < MAX_PROBES
         silent.probes = silent.probes + 1 if dial.is_probe else 0
         self.earliest_ns = now + self.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
         if dial.is_probe:
             dial.step_ns = probe_ns + silent.latency.slow_ns
+        elif self.is_for_connect:
+            dial.step_ns = silent.dial.step_ns
         elif silent.options.tls is not None:
             dial.step_ns = max(dial.step_ns, SPARE_HANDSHAKE_NS)
         return 0
@@ -96,6 +113,7 @@ cdef class SpareTimer:
         """Schedule the next spare after one has ended. False: it was a probe that succeeded."""
         cdef bint was_open = spare.last_state == HANDSHAKE
         cdef bint is_probe = spare.dial is not None and spare.dial.is_probe
+        cdef int64_t connect_ns = spare.timeouts.connect_ns
         if was_open and is_probe and spare.outcome != "timeout":
             if silent is not None and silent.probes:        # the main connection is still silent
                 # Delay the spare: a server that has just resumed is about to reply without one.
@@ -105,7 +123,14 @@ cdef class SpareTimer:
             return False
         if was_open and spare.outcome == "timeout" and spare.options.tls is None:
             # The server is paused, and plain TCP has no probe, so delay the next spare.
-            self.earliest_ns = now + spare.timeouts.connect_ns + self.shared.jittered_ns(SILENCE_NS)
+            self.earliest_ns = now + connect_ns + self.shared.jittered_ns(SILENCE_NS)
+        elif (
+            not was_open and spare.outcome == "timeout" and spare.address and connect_ns > TCP_NS
+            and silent is not None and silent.suspect
+            and now - silent.pipeline.quiet_ns >= max(GIVE_UP_NS, spare.timeouts.patience_ns)
+        ):
+            silent.end("closed", "silent, and so are new connections to it")
+            self.earliest_ns = now + SILENCE_NS
         elif spare.dial is not None:
             # The next spare was not due while this one was connecting, so it is not late.
             self.earliest_ns = max(self.earliest_ns, min(now, spare.dial.limit_ns))

@@ -3,8 +3,6 @@ from typing import final
 SLOW_MS: int
 PATIENCE_MS: int
 FIXED_CONNECT_MS: int
-TCP_MS: int
-SLOW_TCP_MS: int
 
 @final
 class Timeouts:

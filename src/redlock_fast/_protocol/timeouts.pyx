@@ -5,10 +5,6 @@ cimport cython
 SLOW_MS = 50
 PATIENCE_MS = 2000
 FIXED_CONNECT_MS = 1000
-# An unanswered TCP connect starts again after this time, whatever the limit for connecting, because
-# the kernel doubles its pause after each lost SYN. A server that may be slow gets `SLOW_TCP_MS`.
-TCP_MS = 2000
-SLOW_TCP_MS = 4000
 
 
 @cython.final

@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -28,12 +28,12 @@ sys.path.insert(1, str(Path(__file__).parents[2]))
 from support import lossy_network
 from support.certs import Certs
 from support.fakes import Net, Proxy
-from support.helpers import SLACK_MS
+from support.helpers import SLACK_MS, eventually
 from support.tls_front import TlsFront
 
-from redlock_fast import Redlock
+from redlock_fast import NoQuorum, Redlock
 from redlock_fast.compat.redis_lock import Lock
-from redlock_fast.testing import LocalMasters, LocalSentinel
+from redlock_fast.testing import LocalCluster, LocalMasters, LocalSentinel
 
 CLIENTS = ("native", "long connect_timeout", "drop-in")
 TTL_MS = 10_000  # the default
@@ -63,7 +63,7 @@ class Case:
 
     def __init__(self, name: str, client: str, url: str, port: int, proxy: Any = None) -> None:
         self.name, self.port, self.proxy = name, port, proxy
-        self.lock: Callable[[str], AbstractContextManager[Any]]
+        self.lock: Callable[..., AbstractContextManager[Any]]
         if client == "drop-in":
             theirs = redis.Redis.from_url(url, socket_timeout=None, socket_connect_timeout=None)
             self.lock = lambda name: theirs.lock(name, lock_class=Lock)
@@ -159,6 +159,65 @@ def random_loss(stage: Stage, length_ms: int) -> dict[str, str]:
     faults = faults_of(cases, work)
     keys = stage.server.command("DBSIZE")
     return faults | ({"server": f"{keys} keys are left"} if keys else {})
+
+
+def delay_connects(ports: Iterable[int], delay_ms: int, *, drops_open: bool = False) -> None:
+    """Drop the SYNs of each new connection's first `delay_ms`, so that a repeated one opens it."""
+    pair = "tcp sport . tcp dport"
+    unseen = f"tcp dport {{ {', '.join(map(str, ports))} }} {pair} != @seen"
+    kind = "type inet_service . inet_service; flags dynamic"
+    rules = f"""table inet loss {{
+        set seen {{ {kind}; }}
+        set young {{ {kind}, timeout; timeout {delay_ms}ms; }}
+        chain slow {{
+            type filter hook input priority 0;
+            {unseen} tcp flags == syn add @seen {{ {pair} }} add @young {{ {pair} }}
+            {pair} @young counter drop
+            {f"{unseen} drop" if drops_open else ""}
+        }}
+    }}"""
+    lossy_network._run(lossy_network._find("nft", "nftables"), rules)
+
+
+def slow_connects(stage: Stage, delay_ms: int) -> dict[str, str]:
+    """Make a first call, or wait for a lock, while each new connection takes seconds."""
+    cases = [stage.case(*each) for each in product(CLIENTS[1:], ("tcp", "tls"))]
+    group = stage.enter_context(LocalSentinel(replicas=0, sentinels=1))
+    cluster = stage.enter_context(LocalCluster(1))
+    cases.append(Case("Sentinel", CLIENTS[1], group.url, group.sentinels[0].port))
+    cases.append(Case("Cluster", CLIENTS[1], cluster.url, cluster.nodes[0].port))
+    cases.append(waiter := stage.case(CLIENTS[1], "tcp", ", waiting"))
+    waiter.use()
+    stage.server.command("SET", waiter.name, "another holder")
+    delay_connects([case.port for case in cases], delay_ms)
+
+    def call(case: Case) -> None:
+        with case.lock(case.name, **({"wait": 30_000} if case is waiter else {})):
+            assert getattr(case.proxy, "handshakes", 0) <= 1
+
+    def release_once_subscribed() -> None:
+        eventually(lambda: stage.server.command("PUBSUB", "CHANNELS"), 15)
+        stage.server.command("DEL", waiter.name)
+
+    return faults_of(cases, call, release_once_subscribed)
+
+
+def slow_connects_after_a_drop(stage: Stage, delay_ms: int, within_ms: int) -> dict[str, str]:
+    """Keep calling after the open connection was dropped, while each new one takes seconds."""
+    cases = [stage.case(CLIENTS[1], transport) for transport in ("tcp", "tls")]
+    for case in cases:
+        case.use()
+    delay_connects([case.port for case in cases], delay_ms, drops_open=True)
+    end = time.monotonic() + (within_ms + SLACK_MS) / 1000
+
+    def call(case: Case) -> None:
+        while time.monotonic() < end:
+            with suppress(NoQuorum):
+                case.use()
+                break
+        assert time.monotonic() < end, "not reached in time"
+
+    return faults_of(cases, call)
 
 
 def main(function: str, backoff: str, keywords: str) -> dict[str, Any]:

@@ -57,8 +57,7 @@ def test_a_lock_survives_the_outages_of_the_manual_at_any_moment_of_its_renewal_
     check("outages", backoff, transports=[transport], lengths_ms=lengths_ms, ages_ms=ages_ms)
 
 
-# The kernel alone would send SYNs after 3, 7 and 15 s. The client leaves a second between two,
-# and two seconds in the longer connect that it tries after 6 s.
+# The kernel alone would send SYNs after 3, 7 and 15 s. The client leaves a second between two.
 @pytest.mark.slow
 @pytest.mark.parametrize(("length_ms", "within_ms"), [(3500, 1000), (7500, 2000)])
 def test_a_call_that_waits_through_an_outage_ends_soon_after_it(
@@ -71,3 +70,13 @@ def test_a_call_that_waits_through_an_outage_ends_soon_after_it(
 @pytest.mark.parametrize("backoff", BACKOFFS)
 def test_one_percent_of_random_loss_fails_no_call_and_loses_no_lock(backoff: str) -> None:
     check("random_loss", backoff, length_ms=11_000)  # longer than the ttl
+
+
+@pytest.mark.extra
+def test_a_slow_connect_succeeds_within_its_limit() -> None:
+    check("slow_connects", "default", delay_ms=4500)
+
+
+@pytest.mark.slow
+def test_a_server_that_is_slow_to_connect_is_reached_after_a_silent_drop() -> None:
+    check("slow_connects_after_a_drop", "default", delay_ms=4500, within_ms=40_000)
