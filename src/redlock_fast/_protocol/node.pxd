@@ -88,7 +88,7 @@ cdef class Doubts:
 
 cdef class Orphans:
     cdef Doubts doubts
-    cdef list rows                      # `_Orphan` tuples, oldest first
+    cdef list rows                      # `_Orphan` objects, oldest first
 
     cdef int add(self, Connection connection, dict writes, int64_t now) except -1
     cdef int doubt_all(self, int64_t now) except -1

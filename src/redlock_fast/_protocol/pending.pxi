@@ -7,7 +7,15 @@ cdef enum:
     DELETES_AT_ONCE = 256       # the most pending deletes in one ticket
     ROOM = 1024                 # in-flight capacity that pending deletes leave for other commands
 
-_Orphan = namedtuple("_Orphan", "client_id address run_id writes")
+
+# Not a named tuple, whose constructor is Python code: that must not run under the client's lock.
+@cython.final
+cdef class _Orphan:
+    cdef readonly object client_id, address, run_id, writes
+
+    def __cinit__(self, Connection connection, dict writes):
+        self.client_id, self.run_id = connection.handshake.client_id, connection.handshake.run_id
+        self.address, self.writes = connection.local, writes
 
 
 @cython.final
@@ -147,7 +155,7 @@ cdef class Orphans:
         cdef Handshake handshake = connection.handshake
         if handshake.client_id is None or not connection.local or len(self.rows) == MAX_ORPHANS:
             return self.doubts.add(writes, now)
-        self.rows.append(_Orphan(handshake.client_id, connection.local, handshake.run_id, writes))
+        self.rows.append(_Orphan(connection, writes))
         return 0
 
     cdef int doubt_all(self, int64_t now) except -1:
