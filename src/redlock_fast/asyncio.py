@@ -260,8 +260,8 @@ class _Redlock(BaseClient):
             ValueError: the lock is another client's, or the ttl is invalid.
             ClosedError: the client is closed.
         """
-        steps = self._plan_extend(lock, ttl)
-        return steps is not None and await self._driver.drive(steps)
+        plan = self._plan_extend(lock, ttl)
+        return plan is not None and await self._driver.drive(plan)
 
     async def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
         """Release a lock on every master.
@@ -443,8 +443,8 @@ class _Redlock(BaseClient):
 
         Arguments and errors: see `redlock_fast.Redlock.acquire_many`.
         """
-        steps = self._plan_acquire(resources, ttl, wait, fence)
-        return [] if steps is None else self._locks_of(await self._driver.drive(steps))
+        plan = self._plan_acquire(resources, ttl, wait, fence)
+        return [] if plan is None else self._locks_of(await self._driver.drive(plan))
 
     async def extend_many(
         self, locks: Iterable[Lock], ttl: Milliseconds | None = None
@@ -454,8 +454,8 @@ class _Redlock(BaseClient):
         Results and errors: see `redlock_fast.Redlock.extend_many`.
         """
         batch: list[BaseLock] = several("locks", locks)
-        steps = self._plan_extend_many(batch, ttl)
-        return [False] * len(batch) if steps is None else await self._driver.drive(steps)
+        plan = self._plan_extend_many(batch, ttl)
+        return [False] * len(batch) if plan is None else await self._driver.drive(plan)
 
     async def release_many(
         self, locks: Iterable[Lock], *, confirm: bool | None = None
@@ -465,25 +465,25 @@ class _Redlock(BaseClient):
         Results and errors: see `redlock_fast.Redlock.release_many`.
         """
         batch: list[BaseLock] = several("locks", locks)
-        steps = self._plan_release(batch, confirm)
-        return [False] * len(batch) if steps is None else await self._driver.drive(steps)
+        plan = self._plan_release(batch, confirm)
+        return [False] * len(batch) if plan is None else await self._driver.drive(plan)
 
     # -- queries and transfers by token -----------------------------------------------------------
 
     async def locked(self, resource: str | bytes) -> bool:
         """Return whether a quorum of masters has the key, with any token. May raise `NoQuorum`."""
-        steps = self._plan_locked(resource)
-        return await self._driver.drive(steps)
+        plan = self._plan_locked(resource)
+        return await self._driver.drive(plan)
 
     async def holder(self, resource: str | bytes) -> Holder | None:
         """Return a lock's holder, or None; see `redlock_fast.Redlock.holder`."""
-        steps = self._plan_holder(resource)
-        return await self._driver.drive(steps)
+        plan = self._plan_holder(resource)
+        return await self._driver.drive(plan)
 
     async def owned(self, lock: Lock) -> bool:
         """Ask whether a quorum of masters still has this lock's token. `Lock.held` needs no I/O."""
-        steps = self._plan_owned(lock)
-        return steps is not None and await self._driver.drive(steps)
+        plan = self._plan_owned(lock)
+        return plan is not None and await self._driver.drive(plan)
 
     async def adopt(
         self,
@@ -494,14 +494,14 @@ class _Redlock(BaseClient):
         fence: bool = False,
     ) -> Lock | None:
         """Take over a detached lock by its token. Return None if no quorum has that token."""
-        steps = self._plan_adopt(resource, token, ttl, fence)
-        lock: Lock | None = self._lock_of(await self._driver.drive(steps))
+        plan = self._plan_adopt(resource, token, ttl, fence)
+        lock: Lock | None = self._lock_of(await self._driver.drive(plan))
         return lock
 
     async def release_token(self, resource: str | bytes, token: str | bytes) -> bool:
         """Release a lock by its token alone. Return whether a quorum had that token."""
-        steps = self._plan_release_token(resource, token)
-        return await self._driver.drive(steps)
+        plan = self._plan_release_token(resource, token)
+        return await self._driver.drive(plan)
 
     # -- the client ------------------------------------------------------------------------------
 

@@ -198,8 +198,8 @@ class _Redlock(BaseClient):
             ClosedError: the client is closed.
             RuntimeError: called by a signal handler in the middle of an extension of this lock.
         """
-        steps = self._plan_extend(lock, ttl)
-        return steps is not None and self._drive(steps)
+        plan = self._plan_extend(lock, ttl)
+        return plan is not None and self._drive(plan)
 
     def release(self, lock: Lock, *, confirm: bool | None = None) -> bool:
         """Release a lock on every master.
@@ -393,11 +393,11 @@ class _Redlock(BaseClient):
             NoQuorum: some resource had no quorum of replies; the acquired locks were released.
             ValueError: a resource is named twice; and as `acquire`.
         """
-        steps = self._plan_acquire(resources, ttl, wait, fence)
-        if steps is None:
+        plan = self._plan_acquire(resources, ttl, wait, fence)
+        if plan is None:
             return []
         driver = self._driver
-        holds = driver.drive(steps)
+        holds = driver.drive(plan)
         locks = self._locks_of(holds)
         driver.check_signals(holds)
         return locks
@@ -413,8 +413,8 @@ class _Redlock(BaseClient):
             ValueError: a lock is another client's.
         """
         batch: list[BaseLock] = several("locks", locks)
-        steps = self._plan_extend_many(batch, ttl)
-        return [False] * len(batch) if steps is None else self._drive(steps)
+        plan = self._plan_extend_many(batch, ttl)
+        return [False] * len(batch) if plan is None else self._drive(plan)
 
     def release_many(self, locks: Iterable[Lock], *, confirm: bool | None = None) -> list[bool]:
         """Release many locks, pipelined. Per lock, in order, the result is that of `release`.
@@ -424,8 +424,8 @@ class _Redlock(BaseClient):
             ClosedError: the client was closed before.
         """
         batch: list[BaseLock] = several("locks", locks)
-        steps = self._plan_release(batch, confirm)
-        return [False] * len(batch) if steps is None else self._drive(steps)
+        plan = self._plan_release(batch, confirm)
+        return [False] * len(batch) if plan is None else self._drive(plan)
 
     # -- queries and transfers by token -----------------------------------------------------------
 
@@ -435,8 +435,8 @@ class _Redlock(BaseClient):
         Raises:
             NoQuorum: no quorum of replies.
         """
-        steps = self._plan_locked(resource)
-        return self._drive(steps)
+        plan = self._plan_locked(resource)
+        return self._drive(plan)
 
     def holder(self, resource: str | bytes) -> Holder | None:
         """Return who holds a lock, since when and for how much longer; None if it is free.
@@ -444,8 +444,8 @@ class _Redlock(BaseClient):
         Raises:
             NoQuorum: no quorum of replies.
         """
-        steps = self._plan_holder(resource)
-        return self._drive(steps)
+        plan = self._plan_holder(resource)
+        return self._drive(plan)
 
     def owned(self, lock: Lock) -> bool:
         """Ask whether a quorum of masters still has this lock's token. `Lock.held` needs no I/O.
@@ -454,8 +454,8 @@ class _Redlock(BaseClient):
             NoQuorum: no quorum of replies.
             ValueError: the lock is another client's.
         """
-        steps = self._plan_owned(lock)
-        return steps is not None and self._drive(steps)
+        plan = self._plan_owned(lock)
+        return plan is not None and self._drive(plan)
 
     def adopt(
         self,
@@ -477,8 +477,8 @@ class _Redlock(BaseClient):
             NoQuorum: no quorum of replies.
             TypeError, ValueError: an argument is invalid.
         """
-        steps = self._plan_adopt(resource, token, ttl, fence)
-        lock: Lock | None = self._lock_of(self._drive(steps))
+        plan = self._plan_adopt(resource, token, ttl, fence)
+        lock: Lock | None = self._lock_of(self._drive(plan))
         return lock
 
     def release_token(self, resource: str | bytes, token: str | bytes) -> bool:
@@ -491,8 +491,8 @@ class _Redlock(BaseClient):
             NoQuorum: no quorum of replies.
             TypeError, ValueError: an argument is invalid.
         """
-        steps = self._plan_release_token(resource, token)
-        return self._drive(steps)
+        plan = self._plan_release_token(resource, token)
+        return self._drive(plan)
 
     # -- the client ------------------------------------------------------------------------------
 

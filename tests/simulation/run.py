@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from support.world import MS
 
-from redlock_fast._platform.steps import divert
+from redlock_fast._platform.step_log import divert
 from simulation import scenarios
 from simulation.world import Broken
 

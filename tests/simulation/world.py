@@ -10,7 +10,7 @@ from support.world import MS, make_engine
 
 from redlock_fast._locking.hold import HELD, LOST
 from redlock_fast._locking.request import BY_RETRIES, Request
-from redlock_fast._platform import steps
+from redlock_fast._platform import step_log
 from redlock_fast._protocol.timeouts import Timeouts
 from simulation import invariants, program
 from simulation.client import Client
@@ -84,7 +84,7 @@ class World:
         self.fences = {}
         self.repeatable, self.orphans = set(), set()
         self.askers, self.stored = Counter(), set()
-        steps.divert(self.note_step if self.verbose else None)
+        step_log.divert(self.note_step if self.verbose else None)
         self.servers = self.make_servers(random)
         self.clients = [Client(self, name, random) for name in "ABCDEFGH"[: self.processes]]
         for client in self.clients:

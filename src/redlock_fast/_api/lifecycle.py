@@ -64,7 +64,7 @@ class ClientLifecycle:
     _confirm: bool
     _keep_gil: bool
     _entries: int  # the number of open `with client:` blocks
-    # The `Quarantine` settings: max_ttl (ms), duration (ms), and the first fencing count.
+    # The arguments of the quarantine's script; see `Quarantine`.
     _quarantine: tuple[bytes, bytes, bytes] | None
     _fence_from_clock: bool
 

@@ -11,7 +11,7 @@ import atexit
 from typing import Final
 
 from redlock_fast._drivers.maintenance import MaintenanceThread
-from redlock_fast._platform import steps
+from redlock_fast._platform import step_log
 from redlock_fast._platform.clock import now_ns
 from redlock_fast._platform.unpatched import start_in_program
 
@@ -30,13 +30,13 @@ class _Writer:
 
     def run_maintenance(self) -> int:
         """Write the steps. Returns how long the thread may sleep in ns; -1 to exit."""
-        if steps.is_pending():
-            start_in_program(steps.write)
-        return _POLL_NS if now_ns() < _until_ns or steps.is_pending() else -1
+        if step_log.is_pending():
+            start_in_program(step_log.write)
+        return _POLL_NS if now_ns() < _until_ns or step_log.is_pending() else -1
 
     def at_exit(self) -> None:
         """Write the steps that the thread has left."""
-        steps.write()
+        step_log.write()
 
 
 _writer: Final = _Writer()
@@ -55,4 +55,4 @@ def wake_writer() -> None:
 def finish() -> None:
     """Stop the thread until it is next needed, and write the remaining steps."""
     _thread.join()
-    steps.write()
+    step_log.write()

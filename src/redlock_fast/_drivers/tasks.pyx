@@ -25,7 +25,7 @@ from redlock_fast._locking.request cimport Request
 from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.forks cimport process_now
-from redlock_fast._platform.steps cimport begin_call, is_on, note_for_client, refresh
+from redlock_fast._platform.step_log cimport begin_call, is_on, note_for_client, refresh
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport Round
 
@@ -39,7 +39,7 @@ from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.telemetry import log_events
 from redlock_fast._locking.renewal.maintenance import maintain
 from redlock_fast._platform import log
-from redlock_fast._platform.steps import find_tasks_with
+from redlock_fast._platform.step_log import find_tasks_with
 from redlock_fast.errors import ClosedError
 
 # The longest delay of the loop's timer. For a later time, it is set again when it fires.

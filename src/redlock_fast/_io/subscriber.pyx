@@ -16,7 +16,7 @@ from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._io.thread_runner cimport wait_for_events
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
 from redlock_fast._platform.parking cimport caller_id
-from redlock_fast._platform.steps cimport is_on, note_for_client
+from redlock_fast._platform.step_log cimport is_on, note_for_client
 from redlock_fast._protocol.connection cimport READY, Connection
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.node cimport Node, is_ready

@@ -1,6 +1,6 @@
 """Words the events of a connection for the log of steps."""
 
-from redlock_fast._platform.steps cimport is_on, note_for_client
+from redlock_fast._platform.step_log cimport is_on, note_for_client
 
 
 cdef int _note_step(Connection connection, str what) except -1:

@@ -19,6 +19,7 @@ cdef enum Readiness:
 
 cdef class Quarantine:
     cdef tuple settings                     # None: the client has no quarantine
+    cdef bint restarts_counter              # a quarantine's end gives a master a new fence counter
     cdef int n
     cdef uint32_t quarantined               # bits of the masters last known to be in quarantine
     cdef int64_t ends[MAX_MASTERS]          # when each master's quarantine ends; 0: unknown

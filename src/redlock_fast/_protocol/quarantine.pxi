@@ -17,6 +17,8 @@ cdef class Quarantine:
     def __cinit__(self, int n, tuple settings):
         self.n = n
         self.settings = settings
+        _, _, first_count = settings or (None, None, None)
+        self.restarts_counter = bool(first_count)
 
     cdef tuple arguments(self, Locator locator):
         """Return one server's quarantine settings. A Sentinel set's quarantine outlasts a view."""
@@ -47,7 +49,7 @@ cdef class Quarantine:
         """
         if has_counter:
             self.uncounted_ns[i] = 0
-        elif self.quarantined >> i & 1 and not self.settings[2]:
+        elif self.quarantined >> i & 1 and not self.restarts_counter:
             self.uncounted_ns[i] = now
         self._lift(i)
         return 0

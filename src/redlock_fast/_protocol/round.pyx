@@ -12,7 +12,7 @@ from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
 from redlock_fast._platform.clock cimport NEVER
-from redlock_fast._platform.steps cimport quoted
+from redlock_fast._platform.step_log cimport quoted
 from redlock_fast._protocol.commands cimport (
     FAIL, NO, NO_SCRIPT, NOTHING, UNASKED, YES, call_of, meaning_of, row_of,
 )

@@ -1,4 +1,4 @@
-# The log of steps. See steps.pyx for the contract.
+# The log of steps. See step_log.pyx for the contract.
 
 cpdef bint is_on() noexcept
 cpdef bint refresh() except -1
