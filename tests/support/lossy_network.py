@@ -56,6 +56,25 @@ class LossyNetwork:
         """Drop 1% of these ports' packets from now on, at random."""
         _run(self._nft, f"add element inet loss lossy {{ {', '.join(map(str, ports))} }}")
 
+    def delay_connects(
+        self, ports: Iterable[int], delay_ms: int, *, drops_open: bool = False
+    ) -> None:
+        """Drop the SYNs of each new connection's first `delay_ms`, so a later one opens it."""
+        pair = "tcp sport . tcp dport"
+        unseen = f"tcp dport {{ {', '.join(map(str, ports))} }} {pair} != @seen"
+        kind = "type inet_service . inet_service; flags dynamic"
+        rules = f"""table inet loss {{
+            set seen {{ {kind}; }}
+            set young {{ {kind}, timeout; timeout {delay_ms}ms; }}
+            chain slow {{
+                type filter hook input priority 0;
+                {unseen} tcp flags == syn add @seen {{ {pair} }} add @young {{ {pair} }}
+                {pair} @young counter drop
+                {f"{unseen} drop" if drops_open else ""}
+            }}
+        }}"""
+        _run(self._nft, rules)
+
     def dropped(self) -> int:
         """Return how many packets were dropped."""
         return sum(map(int, re.findall(r"packets (\d+)", _run(self._nft, "list table inet loss"))))

@@ -161,24 +161,6 @@ def random_loss(stage: Stage, length_ms: int) -> dict[str, str]:
     return faults | ({"server": f"{keys} keys are left"} if keys else {})
 
 
-def delay_connects(ports: Iterable[int], delay_ms: int, *, drops_open: bool = False) -> None:
-    """Drop the SYNs of each new connection's first `delay_ms`, so that a repeated one opens it."""
-    pair = "tcp sport . tcp dport"
-    unseen = f"tcp dport {{ {', '.join(map(str, ports))} }} {pair} != @seen"
-    kind = "type inet_service . inet_service; flags dynamic"
-    rules = f"""table inet loss {{
-        set seen {{ {kind}; }}
-        set young {{ {kind}, timeout; timeout {delay_ms}ms; }}
-        chain slow {{
-            type filter hook input priority 0;
-            {unseen} tcp flags == syn add @seen {{ {pair} }} add @young {{ {pair} }}
-            {pair} @young counter drop
-            {f"{unseen} drop" if drops_open else ""}
-        }}
-    }}"""
-    lossy_network._run(lossy_network._find("nft", "nftables"), rules)
-
-
 def slow_connects(stage: Stage, delay_ms: int) -> dict[str, str]:
     """Make a first call, or wait for a lock, while each new connection takes seconds."""
     cases = [stage.case(*each) for each in product(CLIENTS[1:], ("tcp", "tls"))]
@@ -189,7 +171,7 @@ def slow_connects(stage: Stage, delay_ms: int) -> dict[str, str]:
     cases.append(waiter := stage.case(CLIENTS[1], "tcp", ", waiting"))
     waiter.use()
     stage.server.command("SET", waiter.name, "another holder")
-    delay_connects([case.port for case in cases], delay_ms)
+    stage.network.delay_connects([case.port for case in cases], delay_ms)
 
     def call(case: Case) -> None:
         with case.lock(case.name, **({"wait": 30_000} if case is waiter else {})):
@@ -207,7 +189,7 @@ def slow_connects_after_a_drop(stage: Stage, delay_ms: int, within_ms: int) -> d
     cases = [stage.case(CLIENTS[1], transport) for transport in ("tcp", "tls")]
     for case in cases:
         case.use()
-    delay_connects([case.port for case in cases], delay_ms, drops_open=True)
+    stage.network.delay_connects([case.port for case in cases], delay_ms, drops_open=True)
     end = time.monotonic() + (within_ms + SLACK_MS) / 1000
 
     def call(case: Case) -> None:
