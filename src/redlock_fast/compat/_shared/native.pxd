@@ -11,6 +11,7 @@ from redlock_fast.client cimport _Redlock
 
 # A C variable, because finalizers call it after the interpreter has cleared the module's globals.
 cdef object is_finalizing
+cdef int ACQUIRE
 
 
 @cython.locals(checked=Request, request=Request, seconds=double)

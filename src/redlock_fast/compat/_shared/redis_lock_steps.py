@@ -143,14 +143,12 @@ def poll(
 
 
 def do_acquire(lock: BaseLock, token: object) -> Steps[bool]:
-    """Set the key through the user's client. The native client, if any, then adopts the lock."""
+    """Try once to set the key to this token."""
     client = fast_of(lock)
-    if not (yield lock._rf_set(token, client)):
-        return False
     if client is None:
-        return True
-    adopt = partial(client.extend_as, key_of(lock), lock._rf_encode(token), ttl_of(lock))
-    hold = yield from call(lock, client, adopt)
+        return bool((yield lock._rf_set(token)))
+    claim = partial(native.claim, client, key_of(lock), bytes(lock._rf_encode(token)), ttl_of(lock))
+    hold = yield from call(lock, client, claim)
     if keep(lock, hold) and is_renewed(lock):
         client.start_renewal(hold)
     return hold is not None
