@@ -11,7 +11,7 @@ from redlock_fast._locking.plan import ALL_MASTERS, Plan, Wait
 from redlock_fast._locking.request import PLAIN, LockKind
 from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
-from redlock_fast._protocol.commands import RELEASE
+from redlock_fast._protocol.commands import ANNOUNCE, RELEASE
 from redlock_fast._protocol.round import Round, single_round
 from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO, NO_QUORUM, NS_PER_MS, YES
 from redlock_fast._protocol.stats import RELEASES
@@ -90,6 +90,19 @@ def release_as_holder(session: Session, round: Round, name: str | bytes) -> Plan
         session.detached(
             hold, loss_reason(hold, round.started_at) if round.verdict(0) == NO else ""
         )
+
+
+def announce_release(session: Session, hold: Hold) -> Plan[None]:
+    """End a lock that the program's own code has released, and wake the waiters of all clients.
+
+    No delete is sent, because that code may have kept the key on purpose. No reply is awaited.
+    """
+    session.expose(hold)  # so that `detach` does not replace the token
+    if session.detach(hold) is not None:
+        session.detached(hold, "")
+        round = single_round(ANNOUNCE, session.engine.n, hold.key, b"", -1, ALL_MASTERS)
+        session.engine.clean_up(round)
+        session.queues.released(hold.key, round, (yield None), False)
 
 
 def hold_with(session: Session, key: bytes, token: bytes) -> Hold | None:

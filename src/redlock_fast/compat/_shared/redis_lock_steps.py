@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -207,7 +208,7 @@ def released_at_once(lock: BaseLock) -> bool:
     return True
 
 
-def _release_by_hook(lock: BaseLock, held: object) -> Steps[None]:
+def _release_by_hook(lock: BaseLock, held: Any) -> Steps[None]:
     releases.stop_background(held)
     try:
         yield lock.do_release(held_token(held))
@@ -215,6 +216,10 @@ def _release_by_hook(lock: BaseLock, held: object) -> Steps[None]:
         drop(lock, held)
         raise
     drop(lock, held)
+    if native.is_open(held):  # the hook has not called our `do_release`
+        # Raised in a finalizer that interrupts a call of the same client. Waiters also poll.
+        with suppress(RuntimeError):
+            yield native.announce_release(held)
 
 
 def do_release(lock: BaseLock, token: object) -> Steps[None]:
