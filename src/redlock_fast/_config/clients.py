@@ -5,6 +5,7 @@ Clients are never modified. Neither library is imported: classes are recognized 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from functools import cache
 from typing import Any
@@ -96,6 +97,15 @@ def keywords_of_client(client: object) -> tuple[dict[str, object], frozenset[str
     if kind.__module__ not in _CONNECTIONS:
         raise BadOption(f"connections of class {_name(kind)} are not supported")
     return _keywords_of_connections(kind, keywords)
+
+
+def uses_resp3(client: Any) -> bool:
+    """Whether a client asks for RESP3, by its own option or by its library's default."""
+    library = next(filter(_LIBRARIES.__contains__, map(_root, type(client).__mro__)), "redis")
+    default = getattr(sys.modules.get(f"{library}.connection"), "DEFAULT_RESP_VERSION", 2)
+    pool = getattr(client, "connection_pool", None)
+    keywords = client.get_connection_kwargs() if pool is None else pool.connection_kwargs
+    return str(keywords.get("protocol") or default) == "3"
 
 
 def _keywords_of_connections(

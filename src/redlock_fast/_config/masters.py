@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redlock_fast._config.addresses import Place, SockAddr, Where, inet_where, unix_where
-from redlock_fast._config.clients import group_of_client, keywords_of_client
+from redlock_fast._config.clients import group_of_client, keywords_of_client, uses_resp3
 from redlock_fast._config.keywords import KNOWN, UNSUPPORTED, Group, check_names, trim_values
 from redlock_fast._config.urls import group_of_url, keywords_of_url
 from redlock_fast._config.values import (
@@ -100,6 +100,9 @@ class MasterOptions:
         hints: returns the addresses of the nodes that a Cluster's client object knows now.
         seeds_vote: False if the client object has lost the user's seeds, so `seeds` are only hints.
         sync_client: whether the settings were copied from a client that does not use asyncio.
+        optional_password: a server that needs no password is accepted although one is given. A
+            RESP3 client does so, because it logs in as `default`. We do not send that name, which
+            some proxies refuse.
         current_login: returns the username and password to use for a new connection. It is called
             under the client's lock, so it must run no Python code.
     """
@@ -122,6 +125,7 @@ class MasterOptions:
     hints: Callable[[], list[Endpoint]] | None = field(default=None, repr=False, compare=False)
     seeds_vote: bool = True
     sync_client: bool = field(default=False, compare=False)
+    optional_password: bool = field(default=False, compare=False)
     current_login: Callable[[], tuple[str | None, Secret | None]] | None = field(
         default=None, repr=False, compare=False
     )
@@ -201,6 +205,9 @@ def _parse(master: object) -> MasterOptions:
         return _options(keywords_of_url(master), KNOWN) if group is None else _group_options(group)
     group = group_of_client(master)
     options = _options(*keywords_of_client(master)) if group is None else _group_options(group)
+    if uses_resp3(master):
+        seeds = tuple(replace(seed, optional_password=True) for seed in options.seeds)
+        options = replace(options, optional_password=True, seeds=seeds)
     return replace(options, sync_client=not hasattr(master, "__aenter__"))
 
 
