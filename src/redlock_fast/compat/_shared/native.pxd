@@ -9,8 +9,6 @@ from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.forks cimport generation
 from redlock_fast.client cimport _Redlock
 
-# A C variable, because finalizers call it after the interpreter has cleared the module's globals.
-cdef object is_finalizing
 cdef int ACQUIRE
 
 
@@ -24,7 +22,7 @@ cpdef acquire_with(_Redlock client, name, ttl, Settings own)
 
 @cython.locals(own=_Redlock)
 cpdef acquire(client, name, ttl, wait_ms, bint renew, poll_s)
-cdef Session _session(BaseClient client)
+cpdef Session session_of(BaseClient client)
 cdef _lock_of(BaseClient client, Hold hold)
 cpdef client_of(BaseLock lock)
 

@@ -17,7 +17,7 @@ from weakref import ref
 
 from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast._platform.imports import current_package
-from redlock_fast.compat._shared import native
+from redlock_fast.compat._shared import shutdown
 from redlock_fast.compat._shared.eligibility import check_attributes, check_class, check_connections
 from redlock_fast.compat._shared.fast import AsyncFast, Fast, FastByLoop
 from redlock_fast.compat._shared.logins import options_of
@@ -188,11 +188,11 @@ def _evict(pool_id: int) -> None:
         if isinstance(client, Fast):
             # Raised in a finalizer that interrupts a call of the same client.
             with suppress(RuntimeError):
-                native.settle(client)
+                shutdown.settle(client)
         # After `settle`, which would otherwise wait for the replies.
         for made in list(client.by_loop.values()) if isinstance(client, FastByLoop) else [client]:
             if isinstance(made, (Fast, AsyncFast)):
-                native.leave_queues(made)
+                shutdown.leave_queues(made)
 
 
 def _collected(pool_id: int, _: object) -> None:
