@@ -580,14 +580,14 @@ def test_unlock_with_a_majority_down_logs_and_does_not_raise(
         master_timeout = SLACK_MS
 
     dlm = make_dlm(masters, 1, kind=Usual)
-    lock, foreign = _locked(dlm, masters), Lock(1, "other", b"key")
+    lock, foreign = _locked(dlm, masters), Lock(1, "other", b"S3cr3tT0ken")
     masters.kill(0)
     masters.pause(1)
     for each in (lock, foreign):
         caplog.clear()
         assert dlm.unlock(each) is None  # type: ignore[func-returns-value]
         assert "quorum" in caplog.text
-        assert str(lock.key) not in caplog.text
+        assert each.key.decode() not in caplog.text
     masters.resume(1)
     eventually(lambda: not values_of([masters[1]], "res")[0])
     dlm.unlock(lock)
