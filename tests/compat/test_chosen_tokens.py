@@ -1,0 +1,128 @@
+"""A token that the caller has chosen: lost and late replies to its SET, and its late deletes."""
+
+import asyncio
+import threading
+from ctypes import PyDLL
+
+import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+from support.dropins import RedisPy, RedisPyAsyncio, scene_of
+from support.fakes import RESET
+from support.helpers import eventually, occupy
+
+from redlock_fast.compat.redis_lock import Lock
+
+
+@pytest.fixture
+def master(make_local_masters):
+    return make_local_masters(1)[0]
+
+
+@pytest.fixture
+def proxy(master, make_proxy):
+    return make_proxy(master)
+
+
+@pytest.fixture(params=[RedisPy, RedisPyAsyncio])
+def scene(request, proxy):
+    with scene_of(request.param) as scene:
+        yield scene
+
+
+@pytest.fixture
+def subject(scene, proxy):
+    subject = scene.subject(scene.client(proxy))
+    assert not subject.locked()  # connects
+    yield subject
+    del subject.lock  # a held lock would keep its connection open
+
+
+def reset_once(way):
+    way.change = lambda data: way.heal() or RESET
+
+
+@pytest.mark.parametrize("is_free", [True, False])
+def test_a_set_that_a_broken_connection_has_dropped_is_repeated(subject, master, proxy, is_free):
+    if not is_free:
+        occupy([master], "res")
+    reset_once(proxy.up)
+    assert subject.acquire_as() is is_free
+
+
+@pytest.mark.parametrize("is_free", [True, False])
+def test_a_lost_reply_neither_grants_nor_deletes_a_key_with_the_token(
+    subject, master, proxy, is_free
+):
+    if not is_free:
+        master.command("SET", "res", "chosen")
+    reset_once(proxy.down)
+    with pytest.raises(redis.ConnectionError):
+        subject.acquire_as()
+    assert subject.locked()
+    assert master.command("GET", "res") == b"chosen"
+
+
+@pytest.mark.parametrize("scene", [RedisPyAsyncio], indirect=True)
+def test_a_cancelled_attempt_keeps_another_callers_lock_with_the_token(subject, master, proxy):
+    master.command("SET", "res", "chosen")
+    proxy.down.holding = True
+    with pytest.raises(TimeoutError):
+        subject.call(asyncio.wait_for, subject.lock.acquire(token="chosen"), 0.02)
+    proxy.heal()
+    assert subject.locked()
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+@pytest.mark.parametrize("late", ["up", "down"])
+def test_a_reply_after_the_timeout_grants_the_lock_only_if_its_key_is_there(subject, proxy, late):
+    subject.lock.timeout = 0.5
+    proxy.refusing = getattr(proxy, late).holding = True
+    timer = threading.Timer(0.8, proxy.heal)
+    timer.start()
+    assert subject.acquire_as() is (late == "up")
+    timer.join()
+    assert subject.locked() is (late == "up")
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+@pytest.mark.parametrize("flushes", [False, True])
+def test_the_delete_of_a_failed_release_does_not_end_the_next_lock(master, proxy, flushes):
+    with redis.Redis(port=proxy.port, socket_timeout=0.5, retry=Retry(NoBackoff(), 0)) as client:
+        lock = Lock(client, "res", 100, blocking=False)
+        assert lock.acquire(token="chosen")
+        lock.release()
+        assert lock.acquire(token="chosen")
+        proxy.up.holding = True
+        with pytest.raises(redis.TimeoutError):
+            lock.release()
+        master.command("DEL", "res")  # as if it had expired
+        if flushes:
+            master.command("SCRIPT", "FLUSH")
+        timer = threading.Timer(0.05, proxy.heal)
+        timer.start()
+        assert lock.acquire(token="chosen")
+        timer.join()
+        assert lock.owned()
+        proxy.reset()
+        assert lock.owned()
+        lock.release()
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_the_first_lock_of_a_connection_outlasts_a_long_c_call(scene, master, reconnects):
+    subject = scene.subject(scene.client(master), seconds=None)
+    subject.lock.default_timeout = 0.8
+    if reconnects:
+        subject.locked()
+        master.command("CLIENT", "KILL", "TYPE", "normal")
+    assert subject.acquire_as()
+    PyDLL(None).usleep(1_200_000)
+    assert master.command("GET", "res") == b"chosen"
+    subject.release()
+    eventually(lambda: not master.keys())
