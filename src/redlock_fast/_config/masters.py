@@ -103,6 +103,8 @@ class MasterOptions:
         optional_password: a server that needs no password is accepted although one is given. A
             RESP3 client does so, because it logs in as `default`. We do not send that name, which
             some proxies refuse.
+        checks_scripting: each handshake finds out whether the server refuses EVAL or EVALSHA, so
+            that the connection can use the other one. Each drop-in's original needs only one.
         current_login: returns the username and password to use for a new connection. It is called
             under the client's lock, so it must run no Python code.
     """
@@ -126,6 +128,7 @@ class MasterOptions:
     seeds_vote: bool = True
     sync_client: bool = field(default=False, compare=False)
     optional_password: bool = field(default=False, compare=False)
+    checks_scripting: bool = field(default=False, compare=False)
     current_login: Callable[[], tuple[str | None, Secret | None]] | None = field(
         default=None, repr=False, compare=False
     )

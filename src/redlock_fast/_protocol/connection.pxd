@@ -79,10 +79,12 @@ cdef class Framer:
     cdef Replies replies
     cdef Buf part       # the received start of an incomplete reply
     cdef int lines      # whole lines given to the parser, and not handled yet
+    cdef bint reads_hashes      # the bulk replies to SCRIPT LOAD are accepted
 
     cdef inline str feed(self, const char* p, size_t n, int64_t due)
     cdef int keep(self, const char* p, size_t n) except -1
     cdef inline str _add_lines(self, const char* p, size_t n, int64_t due)
+    cdef str _feed_hashes(self, const char* p, size_t n, int64_t due)
     cdef str _feed_part(self, const char* p, size_t n, int64_t due)
 
 cdef class Pipeline:
@@ -101,6 +103,8 @@ cdef class Pipeline:
     cdef int64_t quiet_ns               # when the wait for the next complete reply began
     cdef bint served                    # a command has had a usable reply
     cdef int64_t text_sent[SCRIPTS]     # per script: `queued` at its last EVAL; -1: not loaded
+    cdef bint only_eval                 # the server refuses EVALSHA, so each command has its text
+    cdef bint only_evalsha              # the server refuses EVAL, so SCRIPT LOAD sends the texts
     cdef int64_t renewed_ns             # when the last native renewal was queued
     cdef int renewed_by                 # the script number of the last native renewal
     cdef Group group
@@ -112,6 +116,7 @@ cdef class Pipeline:
     cdef int queue(self, Round round, int item, int count, Buf* commands, int64_t now) except -1
     cdef int queue_step(self, int step, tuple words) except -1
     cdef bint queue_renewal(self, Lease* lease, int64_t ttl_ms, int64_t now) noexcept nogil
+    cdef bint queue_load(self, int script) noexcept nogil
     cdef void forget_script(self, int script) noexcept
     cdef Status handle_reply(
         self, Round round, Reply reply, int64_t now, bint resend, bint fragment, Result* result
@@ -122,6 +127,7 @@ cdef class Pipeline:
     cdef list take_in_flight(self)
     cdef inline void _note_queued(self, Round round, int item, int count, int64_t line) noexcept
     cdef inline int _append(self, Round round, int item, int count, Buf* commands) except -1
+    cdef bint _send_text(self, int script) except -1
     cdef int _append_own(self, Round round, int item, int count, bint full) except -1
     cdef inline Meaning* _meaning(self, Round round, int item, Reply reply) except? NULL
     cdef void _learn_notify_mode(self, int refusals, bint had_subscriber) noexcept

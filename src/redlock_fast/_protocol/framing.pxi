@@ -4,6 +4,7 @@ cdef enum:
     MAX_PART = 64 * 1024    # the most bytes of an incomplete reply line
 
 cdef str UNSOLICITED = "a reply to no command"
+cdef bytes _HASH_HEADER = b"\n$40\r\n"      # with the end of the previous line
 
 
 @cython.final
@@ -23,6 +24,8 @@ cdef class Framer:
         Args:
             due: how many replies are outstanding.
         """
+        if self.reads_hashes:
+            return self._feed_hashes(p, n, due)
         if not self.part.n and p[n - 1] == c'\n':
             return self._add_lines(p, n, due)
         return self._feed_part(p, n, due)
@@ -39,6 +42,21 @@ cdef class Framer:
         if lines > due:
             return UNSOLICITED      # so the other lines cannot be trusted either
         return self.replies.text if lines < 0 else None
+
+    cdef str _feed_hashes(self, const char* p, size_t n, int64_t due):
+        """Turn the two lines of each reply to SCRIPT LOAD into two status replies.
+
+        The number of lines must stay, because waiting threads are woken by it.
+        """
+        self.keep(p, n)
+        cdef bytes data = (b"\n" + self.part.p[:self.part.n]).replace(_HASH_HEADER, b"\n+\r\n+")
+        cdef Py_ssize_t last = data.rfind(b"\n")
+        cdef bint is_split = due and _HASH_HEADER.startswith(data[last:])
+        cdef Py_ssize_t end = last + 1 if is_split else len(data)
+        self.part.n = 0
+        fault = self._feed_part(<const char*> data + 1, end - 1, due) if end > 1 else None
+        self.keep(<const char*> data + end, len(data) - end)    # the start of a header
+        return fault
 
     cdef str _feed_part(self, const char* p, size_t n, int64_t due):
         cdef bint joined = self.part.n > 0

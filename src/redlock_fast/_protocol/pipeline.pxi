@@ -43,16 +43,17 @@ cdef class Pipeline:
         """Queue `count` items from `item` as single commands, whose bytes are in `commands`."""
         # A command carries its script's text if a resend after NOSCRIPT would come too late: at the
         # first use, since later commands could overtake it; in a key repair, whose round has ended
-        # already; and in a change of token, which the release of the new token must not overtake.
+        # already; in a change of token, which the release of the new token must not overtake; and
+        # in a signal, after which the process may exit.
         cdef bint full = round.script != NO_SCRIPT and (
             self.text_sent[round.script] < 0 or round.creates and round.ended
-            or round.command == RETOKEN
+            or round.command in (RETOKEN, SIGNAL) or self.only_eval
         )
+        start_clock(self, now)
         if full or self.notify_mode and round.row.notifies:
             self._append_own(round, item, count, full)
         else:
             self._append(round, item, count, commands)
-        start_clock(self, now)
         self.queued += count
         self._note_queued(round, item, count, self.queued)
         return 0
@@ -80,14 +81,38 @@ cdef class Pipeline:
         """Encode and append commands for this connection alone. `full`: the first one uses EVAL."""
         cdef Buf own = Buf(NULL, 0, 0)
         cdef int j
-        if full:
-            self.text_sent[round.script] = self.queued
+        full = full and self._send_text(round.script)
         try:
             for j in range(item, item + count):
-                round.put(&own, j, full and j == item, self.notify_mode)
+                round.put(&own, j, full and j == item or self.only_eval, self.notify_mode)
             return self._append(round, item, count, &own)
         finally:
             buf_free(&own)
+
+    cdef bint _send_text(self, int script) except -1:
+        """Have the server get a script's text. Returns whether the next command must carry it."""
+        if not self.only_evalsha:
+            self.text_sent[script] = self.queued
+        elif not self.queue_load(script):
+            raise MemoryError("no memory for a command")
+        return not self.only_evalsha
+
+    @cython.linetrace(False)
+    cdef bint queue_load(self, int script) noexcept nogil:
+        """Queue SCRIPT LOAD, with a ticket for each line of its reply. False: no memory."""
+        cdef Buf* command = load_command(script)
+        cdef uint64_t tail = self.tickets.tail
+        if (
+            new_ticket(&self.tickets) == NULL or new_ticket(&self.tickets) == NULL
+            or buf_put(&self.out, command.p, command.n) != 0
+        ):
+            self.tickets.tail = tail
+            return False
+        ticket_at(&self.tickets, tail).item = LOAD
+        ticket_at(&self.tickets, tail + 1).item = LOAD
+        self.text_sent[script] = self.queued
+        self.queued += 2
+        return True
 
     cdef int queue_step(self, int step, tuple words) except -1:
         """Queue the command of a step in `handshake.STEPS`."""
@@ -102,8 +127,13 @@ cdef class Pipeline:
         """Queue a native renewal. False: there is no memory."""
         cdef int script = lease.row.guarded if self.uses_quarantine else lease.row.script
         # The server can evict a script at any time, and a NOSCRIPT reply may stay unread for long.
-        # So the first renewal of each pass uses EVAL.
-        cdef bint full = now != self.renewed_ns or script != self.renewed_by
+        # So the first renewal of each pass sends its text.
+        cdef bint full = now != self.renewed_ns or script != self.renewed_by or self.only_eval
+        start_clock(self, now)
+        if full and self.only_evalsha:
+            if not self.queue_load(script):
+                return False
+            full = False
         cdef Ticket* t = new_ticket(&self.tickets)
         if t == NULL:
             return False
@@ -119,7 +149,6 @@ cdef class Pipeline:
         t.item = min(ttl_ms, INT_MAX)
         t.until_ns = lease.last_ns
         lease.refs += 1
-        start_clock(self, now)
         self.queued += 1
         self.renewals += 1
         return True
@@ -242,8 +271,7 @@ cdef class Pipeline:
         """Queue an item again. Of several that got NOSCRIPT together, only the first uses EVAL."""
         cdef Buf b = Buf(NULL, 0, 0)
         cdef bint full = self.text_sent[round.script] < self.replied or resends == MAX_RESENDS
-        if full:
-            self.text_sent[round.script] = self.queued
+        full = full and self._send_text(round.script)
         try:
             round.put(&b, item, full, self.notify_mode)
             if buf_put(&self.out, b.p, b.n) != 0:

@@ -457,10 +457,10 @@ def test_connection_state_transitions_match_the_transition_table(state: int) -> 
     assert seen - {state} == set(FOLLOWS[state])
 
 
-# The handshake steps for a standalone server. tests/integration/topologies covers the other steps.
-USUAL = [
-    step for step in STEPS.values() if step.words and step.name not in ("PING", "CLUSTER SLOTS")
-]
+# The handshake steps for a standalone server. tests/integration/topologies and tests/compat cover
+# the other steps.
+OTHER = ("PING", "CLUSTER SLOTS", "EVAL check", "EVALSHA check")
+USUAL = [step for step in STEPS.values() if step.words and step.name not in OTHER]
 
 
 def greet_until(part: int) -> Engine:

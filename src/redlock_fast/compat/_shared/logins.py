@@ -19,8 +19,8 @@ __all__ = ["PoolLogin", "options_of"]
 
 
 def options_of(masters: Sequence[Any]) -> list[MasterOptions]:
-    """Parse masters into options that track later changes to the credentials in clients' pools."""
-    options = list(parse_masters(masters))
+    """Parse a drop-in's masters. The options track later changes to the credentials in pools."""
+    options = [replace(each, checks_scripting=True) for each in parse_masters(masters)]
     for i, each in enumerate(options):
         pool = getattr(masters[i], "connection_pool", None)
         if pool is not None and each.credential_provider is None:
