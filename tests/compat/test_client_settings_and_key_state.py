@@ -157,6 +157,7 @@ def test_the_failed_release_of_a_chosen_token_can_be_repeated(server, proxy, kin
         # The drop-in does not reconnect within 10 ms of a failed attempt, so wait for longer.
         time.sleep(0.05)
         subject.release()
+        assert not subject.locked()  # this follows the signal on its connection
         signals = [b"lock-signal:res"] if kind is dropins.PythonRedisLock else []
         assert server.keys() == signals
 

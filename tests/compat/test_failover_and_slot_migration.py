@@ -197,7 +197,7 @@ def test_python_redis_lock_acquires_signals_and_resets_in_a_cluster(
     lock = python_redis_lock.Lock(cluster, "res", expire=60, strict=False)
     with lock:
         assert lock.get_owner_id() == lock.id
-    assert sorted(keys_of(servers.nodes)) == [[], [], [b"lock-signal:res"]]
+    eventually(lambda: sorted(keys_of(servers.nodes)) == [[], [], [b"lock-signal:res"]])
     assert lock.acquire()
     python_redis_lock.reset_all(cluster)
     assert not lock.locked()

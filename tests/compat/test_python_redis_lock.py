@@ -23,12 +23,14 @@ from support.fakes import RESET
 from support.helpers import (
     HOUR,
     SLACK_MS,
+    Monitor,
     Stopwatch,
     calls_of,
     eventually,
     is_renewed,
     occupy,
     refresh_stats,
+    run_script,
     with_scripts_loaded,
 )
 
@@ -147,6 +149,7 @@ def test_acquire_extend_and_release_change_the_keys_like_the_original(
     assert lock.extend() is None
     assert _is_lasting(master, 9000)
     assert lock.release() is None
+    assert not lock.locked()  # this follows the signal on its connection
     assert master.keys() == [SIGNAL.encode()]
     assert 0 < master.command("PTTL", SIGNAL) <= 1000
     assert master.command("LRANGE", SIGNAL, 0, -1) == [b"1"]
@@ -437,6 +440,7 @@ def test_a_release_succeeds_and_writes_the_signal_key_only_if_the_acl_allows_it(
             if how == "another object":
                 lock = Lock(client, "res", id="mine", signal_expire=60_000)
             lock.release()
+            assert not lock.locked()  # this follows the signal on its connection
             assert master.keys() == [b"lock-signal:res"] * signals
             assert master.command("LRANGE", "lock-signal:res", 0, -1) == [b"1"] * signals
             assert not signals or 0 < master.command("PTTL", "lock-signal:res") <= 60_000
@@ -454,6 +458,40 @@ def test_the_release_signal_is_resent_if_its_connection_breaks(master, make_prox
 
     with redis.Redis(port=proxy.port) as client, Lock(client, "res", 10, signal_expire=60_000):
         proxy.up.change = reset_once
+    assert master.keys() == [SIGNAL.encode()]
+
+
+_EXIT_AFTER_RELEASE = """
+import os, sys, redis
+from redlock_fast.compat.python_redis_lock import Lock
+
+client = redis.Redis.from_url(sys.argv[1])
+for name in ("first", "res"):
+    with Lock(client, name, 60, id=sys.argv[2] or None, signal_expire=60_000):
+        client.script_flush()
+os._exit(0)
+"""
+
+
+@pytest.mark.parametrize("chosen", ["", "mine"])
+@pytest.mark.parametrize("tls", [False, True])
+def test_the_signal_follows_the_delete_despite_flushed_scripts_and_an_immediate_exit(
+    master, make_proxy, make_tls_front, chosen, tls
+):
+    proxy = (make_tls_front if tls else make_proxy)(master)
+    proxy.up.delay_ms = 10
+    with Monitor(master) as monitor:
+        assert run_script(_EXIT_AFTER_RELEASE, proxy.url, chosen).returncode == 0
+        eventually(lambda: master.command("EXISTS", SIGNAL))
+        assert [words[1].decode() for words in monitor.inner("DEL")[-2:]] == [KEY, SIGNAL]
+
+
+def test_reset_needs_no_permission_to_load_scripts(master):
+    master.command("ACL", "SETUSER", "locks", "on", ">secret", "~*", "&*", "+@all", "-script")
+    master.command("SCRIPT", "FLUSH")
+    occupy([master], KEY)
+    with redis.Redis(port=master.port, username="locks", password="secret") as client:
+        Lock(client, "res", signal_expire=60_000).reset()
     assert master.keys() == [SIGNAL.encode()]
 
 
