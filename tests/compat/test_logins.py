@@ -4,6 +4,9 @@ import pytest
 import redis
 from support.dropins import SEVERAL, SINGLE, RedisPy, scene_of
 
+from redlock_fast.compat.redis_lock import Lock
+from redlock_fast.testing import LocalCluster, LocalSentinel
+
 
 def works(call):
     try:
@@ -31,3 +34,22 @@ def test_a_password_is_accepted_exactly_if_the_clients_is(masters, options, rule
             assert works(scene.subject(client).acquire) == works(client.ping)
         finally:
             admin.execute_command("ACL", "SETUSER", "default", "on", "nopass")
+
+
+@pytest.mark.extra
+def test_a_needless_password_is_accepted_by_a_cluster():
+    with LocalCluster() as servers:
+        client = redis.RedisCluster("127.0.0.1", servers.nodes[0].port, password="x", protocol=3)
+        with client, Lock(client, "res", 100):
+            assert client.exists("res")
+
+
+@pytest.mark.extra
+def test_a_needless_password_is_accepted_by_sentinels():
+    login = {"password": "x", "protocol": 3}
+    with LocalSentinel(sentinels=1) as servers:
+        seeds = [("127.0.0.1", servers.sentinels[0].port)]
+        manager = redis.Sentinel(seeds, sentinel_kwargs=login, **login)
+        client = manager.master_for(servers.service)
+        with manager.sentinels[0], client, Lock(client, "res", 100):
+            assert client.exists("res")

@@ -25,6 +25,7 @@ from redlock_fast._io.endpoints import LookupFailed, credentials_of
 from redlock_fast._io.names import start_lookup
 from redlock_fast._platform.forks import ForkGuard
 from redlock_fast._platform.unpatched import original
+from redlock_fast._protocol.handshake import NEEDLESS_PASSWORD
 from redlock_fast._protocol.tls_stream import describe_failure
 from redlock_fast._protocol.wire import error_kind, error_text
 
@@ -290,7 +291,11 @@ def _exchange(
             if username or password:
                 secret = b"" if password is None else password.reveal()
                 login = ("AUTH", username, secret) if username else ("AUTH", secret)
-                yield from _request(link, [login])
+                try:
+                    yield from _request(link, [login])
+                except LookupFailed as error:
+                    if not (server.optional_password and NEEDLESS_PASSWORD in error.cause):
+                        raise
             return (yield from _request(link, commands))
     except (ConnectionResetError, ConnectionAbortedError, BrokenPipeError) as error:
         raise _Broken(error.strerror or "closed by the server") from None
