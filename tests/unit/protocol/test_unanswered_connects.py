@@ -41,6 +41,7 @@ class Dialler:
         self.node = self.engine.topology.nodes[0]
         self.places = places
         self.now = T0
+        self.wanted = True  # a round waits for the master
         self.sockets: list[tuple[int, Any]] = []
         self._pending: dict[Any, float] = {}
 
@@ -56,7 +57,7 @@ class Dialler:
         while self.now < start + for_ms * MS:
             self.engine.tick(self.now)
             for spare in (False, True):
-                while (connection := topology.to_open(0, spare, True, self.now)) is not None:
+                while (connection := topology.to_open(0, spare, self.wanted, self.now)) is not None:
                     address = topology.address_for(connection, self.now)
                     self.sockets.append(((self.now - start) // MS, address))
                     pending[connection] = self.now + takes_ms(address) * MS
@@ -105,6 +106,21 @@ def test_a_reconnect_gets_a_new_spare_every_two_seconds(timeouts) -> None:
     assert dialler.run(15_000) is None
     assert dialler.times() == [0, *range(2000, 15_000, 1900)]
     assert dialler.node.health.outcome == "closed"  # no spare counts as a failure
+
+
+def test_a_connect_finds_a_new_primary_although_no_call_waits() -> None:
+    dialler = patient(A)
+    dialler.run(10, lambda _: 3000)
+    dialler.wanted, dialler.places = False, (B,)
+    assert dialler.run(5000, lambda _: 0).address == B
+
+
+def test_without_a_call_the_spares_end_with_their_dial() -> None:
+    dialler = Dialler(Timeouts.adaptive(5000), A)
+    dialler.run(1000)
+    dialler.wanted = False
+    dialler.run(30_000)
+    assert dialler.times() == [1000, 2900]
 
 
 def test_a_call_waits_until_the_limit_for_connecting() -> None:
