@@ -77,19 +77,21 @@ def install(name: str) -> ModuleType:
     """
     if name not in _REPLACES:
         raise ValueError(f"no drop-in is called {name!r}; there is {', '.join(_REPLACES)}")
-    if name not in _installed:
-        replaced = _REPLACES[name]
+    replaced, ours = _REPLACES[name], f"{__name__}.{name}"
+    # A test may have undone an earlier call by restoring `sys.modules`.
+    is_current = name in _installed and sys.modules.get(ours) is _installed[name]
+    if not is_current or sys.modules.keys().isdisjoint(replaced):
         package = replaced[0].partition(".")[0]
         kept = package in _KEPT and find_spec(package)
         install_into = _replace_names if kept else _replace_modules
-        _installed[name] = install_into(replaced, f"{__name__}.{name}")
+        _installed[name] = install_into(replaced, ours)
     return _installed[name]
 
 
 def _replace_modules(replaced: list[str], ours: str) -> ModuleType:
     """Put the drop-in into `sys.modules` under each replaced name, installed or not."""
     for module in replaced:
-        if module in sys.modules:
+        if module in sys.modules and getattr(sys.modules[module], "__name__", "") != ours:
             raise RuntimeError(f"cannot replace {module}: it is imported already")
     package = find_spec(replaced[0])
     drop_in = import_module(ours)

@@ -215,6 +215,29 @@ def test_a_drop_in_can_be_installed_again_in_the_same_redis_py(masters):
     check(INSTALLED_TWICE, masters.urls[0])
 
 
+INSTALLED_IN_EACH_TEST = """
+for name in sys.argv[1:]:
+    importlib.import_module(name)
+for _ in range(2):
+    with forgotten():
+        from redlock_fast import compat
+
+        drop_ins = compat.install("redis_lock"), compat.install("redlock_py")
+        import redis.lock, redlock
+
+        assert (redis.lock.Lock, redlock) == (drop_ins[0].Lock, drop_ins[1])
+        pickle.dumps(redis.lock.Lock)
+"""
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "earlier", ["redlock_fast", "redis redlock_fast.compat", "redlock_fast.compat.redlock_py"]
+)
+def test_each_test_can_install_a_drop_in_whatever_stays_imported(earlier):
+    check(INSTALLED_IN_EACH_TEST, *earlier.split())
+
+
 THROUGH_THE_LOADER = """
 with forgotten():
     from redlock_fast import NotAcquired
