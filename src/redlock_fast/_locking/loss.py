@@ -16,7 +16,7 @@ _BLOCK_IS_OPEN = (
 )
 
 # The causes of an expiry.
-_NOT_RENEWED = "it was not being renewed: use renew=True, or a longer ttl"
+_NOT_RENEWED = "it was not being renewed"
 _CLOSED = "its client was closed while it was held, which ended its renewal"
 _MAX_HOLD = "it reached its max_hold"
 _UNCONFIRMED = "no quorum of the masters confirmed its extension in time"
@@ -62,7 +62,7 @@ class LossCauses:
         had_outage = self.outage_ns > hold.deadline_ns - ns_of(hold.ttl_ms)
         if not expiry.renewed:
             expiry.cause = _UNCONFIRMED if expiry.unanswered and had_outage else _NOT_RENEWED
-        elif now >= expiry.latest_ns() or expiry.is_at_limit(hold.deadline_ns, hold.ttl_ms):
+        elif expiry.is_at_limit(hold.deadline_ns, hold.ttl_ms):
             expiry.cause = _MAX_HOLD
         elif not had_outage and self._is_late_on_fallback(hold, expiry, now):
             expiry.cause = _LATE_ON_FALLBACK
@@ -85,6 +85,8 @@ class LossCauses:
 
     def _is_late_on_fallback(self, hold: Hold, expiry: Expiry, now: int) -> bool:
         """Did a renewed lock expire with a healthy quorum that only Python could have reached?"""
+        if now >= expiry.latest_ns():  # native TLS would not have kept it until now either
+            return False
         engine = self.engine
         fallback = native = 0
         usable = hold.voters() & engine.topology.ready(now)

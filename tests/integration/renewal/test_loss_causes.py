@@ -55,16 +55,16 @@ def test_servers_that_do_not_reply(client, masters, outage):
 
 PAUSED = """
 import os, signal, sys, redlock_fast
-with redlock_fast.Redlock(sys.argv[1]).lock("res", 1000):
+with redlock_fast.Redlock(sys.argv[1]).lock("res", 1000, max_hold=1500):
     os.kill(os.getpid(), signal.SIGSTOP)
 """
 
 
 @pytest.mark.sync_only
-def test_a_paused_process_does_not_blame_the_servers(masters):
+def test_a_paused_process_blames_neither_the_servers_nor_max_hold(masters):
     command = [sys.executable, "-c", PAUSED, masters[0].url]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         os.waitpid(process.pid, os.WUNTRACED)
-        time.sleep(1.1)
+        time.sleep(1.6)
         process.send_signal(signal.SIGCONT)
         assert f"LockLost: {OVER}its renewal was late" in process.stderr.read()

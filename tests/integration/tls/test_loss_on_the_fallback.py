@@ -141,7 +141,7 @@ def test_a_lock_that_would_expire_anyway_does_not_name_the_fallback(client, loss
         client.start_renewal(lock)
         client.stop_renewal(lock)
     keep_the_gil()
-    cause = "it reached its max_hold" if end == "max_hold" else "it was not being renewed"
+    cause = "its renewal was late, as" if end == "max_hold" else "it was not being renewed"
     assert loss_of(lock).startswith(f"{PLAIN}; {cause}")
 
 
