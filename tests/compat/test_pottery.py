@@ -118,7 +118,7 @@ def test_acquire_excludes_others_release_frees_and_a_second_release_raises(
     assert 1.5 - SLACK_MS / 1000 < lock.locked() <= 1.5 * 0.99 - 0.002
     assert other.acquire(blocking=False) is False
     assert other.locked() == 0  # pottery's `locked` reports only this object's own lock
-    assert lock.release() is None  # type: ignore[func-returns-value]
+    assert lock.release() is None
     eventually(lambda: are_clean(masters))
     assert lock.locked() == 0
     for odd in (lock, other):

@@ -56,7 +56,7 @@ def test_a_lock_prefixes_its_key_validates_masters_and_can_be_subclassed_or_patc
     lock.key = 17
     assert lock.key == "redlock:17"
 
-    class Prefixed(kind):  # type: ignore[misc]
+    class Prefixed(kind):
         _KEY_PREFIX = "other"
 
     assert repr(Prefixed(key="x", masters=ONE)).endswith("Prefixed key=other:x>")

@@ -113,9 +113,9 @@ def test_lock_sets_the_keys_and_excludes_others_until_unlock(
     assert type(lock.key) is bytes
     assert dlm.lock("res", 1000) is False
 
-    assert dlm.unlock(lock) is None  # type: ignore[func-returns-value]
+    assert dlm.unlock(lock) is None
     eventually(lambda: are_clean(masters))
-    assert dlm.unlock(lock) is None  # type: ignore[func-returns-value]
+    assert dlm.unlock(lock) is None
     assert dlm.lock("res", 1000)
 
 
@@ -156,12 +156,12 @@ def test_an_invalid_ttl_raises_value_error_before_any_command_is_sent(
     for odd in ("1000", 1000.0, None, True, 0, -1, 2, 2**63):
         for name in ("other", "res"):
             with pytest.raises(ValueError, match="ttl"):
-                dlm.lock(name, odd)  # type: ignore[arg-type]
+                dlm.lock(name, odd)
         with pytest.raises(ValueError, match="ttl"):
-            dlm.extend(lock, odd)  # type: ignore[arg-type]
+            dlm.extend(lock, odd)
         for server in dlm.servers[:1] if type(odd) is not int else []:
             with pytest.raises(ValueError, match="ttl"):
-                dlm.lock_instance(server, "other", b"key", odd)  # type: ignore[arg-type]
+                dlm.lock_instance(server, "other", b"key", odd)
     assert [calls_of(master).get("set", 0) for master in masters] == before
     assert min(pttls_of(masters, "res")) > HOUR - 60_000
     assert dlm.lock("enum", Ttl.LONG)
@@ -206,7 +206,7 @@ def test_names_are_encoded_as_the_original_does(
 def test_a_none_bool_or_empty_lock_name_raises(dlm: Redlock) -> None:
     for name, error in ((None, TypeError), (True, TypeError), ("", ValueError)):
         with pytest.raises(error, match="resource"):
-            dlm.lock(name, HOUR)  # type: ignore[arg-type]
+            dlm.lock(name, HOUR)
 
 
 @pytest.mark.case("C164")
@@ -585,7 +585,7 @@ def test_unlock_with_a_majority_down_logs_and_does_not_raise(
     masters.pause(1)
     for each in (lock, foreign):
         caplog.clear()
-        assert dlm.unlock(each) is None  # type: ignore[func-returns-value]
+        assert dlm.unlock(each) is None
         assert "quorum" in caplog.text
         assert each.key.decode() not in caplog.text
     masters.resume(1)
@@ -755,7 +755,7 @@ def test_a_slow_or_interrupted_lock_instance_override_leaves_no_key(
     assert dlm.lock("res", 200) is False
     assert are_clean(masters)
 
-    def slow() -> None:  # type: ignore[no-redef]  # noqa: F811
+    def slow() -> None:  # noqa: F811
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):

@@ -276,7 +276,7 @@ def test_an_error_from_the_redis_py_constructor_is_reported_without_the_password
 def test_one_master_needs_no_list() -> None:
     server = redis.Redis("127.0.0.1")
     for master in ("redis://127.0.0.1", {"host": "127.0.0.1"}, server):
-        with Redlock(master) as dlm:  # type: ignore[arg-type]
+        with Redlock(master) as dlm:
             assert dlm.quorum == 1
             (client,) = dlm.servers
             assert client.connection_pool.connection_kwargs["host"] == "127.0.0.1"
@@ -308,13 +308,13 @@ def test_valid_retry_count_and_delay_are_applied_and_invalid_ones_raise() -> Non
             Redlock(ONE, count)
     for odd in (1.5, -math.inf, math.nan, True, "3"):
         with pytest.raises(TypeError, match="retry_count"):
-            Redlock(ONE, odd)  # type: ignore[arg-type]
+            Redlock(ONE, odd)
     for delay in (-1, -0.1, math.nan, math.inf, 1e30):
         with pytest.raises(ValueError, match="retry_delay"):
             Redlock(ONE, 1, delay)
     for odd in (True, "0.2"):
         with pytest.raises(TypeError, match="retry_delay"):
-            Redlock(ONE, 1, odd)  # type: ignore[arg-type]
+            Redlock(ONE, 1, odd)
     assert dlm.retry_delay == 0.5
 
 
@@ -399,7 +399,7 @@ def test_names_signatures_and_defaults_match_the_redis_py_lock(
 def test_a_lock_subclass_with_its_own_attributes_works_as_lock_class(
     ours: Any, theirs: Any, client: Any
 ) -> None:
-    class Named(ours):  # type: ignore[misc]
+    class Named(ours):
         def __init__(self, *args: Any, **keywords: Any) -> None:
             super().__init__(*args, **keywords)
             self.prefixed = f"app:{args[1]}"

@@ -203,7 +203,7 @@ def calls_of(master: LocalMaster) -> dict[str, int]:
 def clients_of(master: LocalMaster) -> int:
     """Return the number of a master's connections, excluding the one used for this query."""
     info = ask(master, "INFO", "clients").decode()
-    return int(re.search(r"connected_clients:(\d+)", info)[1]) - 1  # type: ignore[index]
+    return int(re.search(r"connected_clients:(\d+)", info)[1]) - 1
 
 
 def refresh_stats(masters: Iterable[LocalMaster]) -> None:

@@ -218,7 +218,7 @@ def test_a_task_pending_in_a_closed_loop_is_collected_without_a_warning_or_a_key
     loop.close()
     for master in masters:
         master.resume()
-    task._log_destroy_pending = False  # type: ignore[attr-defined]
+    task._log_destroy_pending = False
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         del task

@@ -31,7 +31,7 @@ TASKS = 600
 
 def task_of_python(loop: asyncio.AbstractEventLoop, coroutine: Any, **keywords: Any) -> Any:
     """Create a task of asyncio's pure-Python class instead of the C class."""
-    return asyncio.tasks._PyTask(coroutine, loop=loop, **keywords)  # type: ignore[attr-defined]
+    return asyncio.tasks._PyTask(coroutine, loop=loop, **keywords)
 
 
 FACTORIES = [None, task_of_python]

@@ -146,7 +146,7 @@ def test_cancelling_half_of_2000_queued_acquires_lets_the_rest_succeed(
             locks = await asyncio.gather(*tasks, return_exceptions=True)
             assert all(isinstance(lock, aio.Lock) for lock in locks[::2])
             assert all(isinstance(lock, asyncio.CancelledError) for lock in locks[1::2])
-            assert all(await client.release_many(locks[::2]))  # type: ignore[arg-type]
+            assert all(await client.release_many(locks[::2]))
             await soon(lambda: are_clean(masters))
             assert client._driver.io.running_rounds == 0
 
@@ -313,7 +313,7 @@ def test_a_block_releases_its_lock_when_cancelled_or_when_its_coroutine_is_close
             generator = numbers()
             assert await anext(generator) == 1
             await soon(lambda: keys_of(masters) == [[b"res"]] * 3)
-            await generator.aclose()  # type: ignore[attr-defined]
+            await generator.aclose()
             await soon(lambda: are_clean(masters))
 
             # Closing a coroutine raises GeneratorExit, so the block must release without awaiting.

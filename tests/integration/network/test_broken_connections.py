@@ -132,7 +132,7 @@ def _full(master: LocalMaster) -> Iterator[Callable[[str], int]]:
         def info(field: str) -> int:
             sock.sendall(b"INFO\r\n")
             text = stream.read(int(stream.readline()[1:]) + 2).decode()
-            return int(re.search(rf"\b{field}:(\d+)", text)[1])  # type: ignore[index]
+            return int(re.search(rf"\b{field}:(\d+)", text)[1])
 
         yield info
         sock.sendall(b"CONFIG SET maxclients 1000\r\n")

@@ -254,7 +254,7 @@ def test_200_failures_leave_no_descriptor(
         client.close()
     eventually(lambda: len(_sockets(descriptors())) <= len(_sockets(before)))
     for place in places:
-        eventually(lambda place=place: getattr(place, "open", 0) == 0)  # type: ignore[misc]
+        eventually(lambda place=place: getattr(place, "open", 0) == 0)
 
 
 def _sockets(found: dict[str, str]) -> list[str]:

@@ -80,7 +80,7 @@ def test_acquire_waits_for_slow_reconnects_after_a_fork_or_an_idle_disconnect(
     for proxy in proxies:
         delay_handshakes(proxy)
     client = make_client(proxies, master_timeout=TIMEOUT)
-    assert client.release(client.acquire("res", HOUR, wait=0))  # type: ignore[arg-type]
+    assert client.release(client.acquire("res", HOUR, wait=0))
 
     def work() -> None:
         lock = client.acquire("child", HOUR, wait=0)

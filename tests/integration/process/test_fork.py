@@ -563,8 +563,8 @@ def test_multiprocessing_children_can_lock_with_each_start_method(
         process.join(LIMIT_S)
         assert process.exitcode == 0
         process.close()
-    multiprocessing.forkserver._forkserver._stop()  # type: ignore[attr-defined]
-    multiprocessing.resource_tracker._resource_tracker._stop()  # type: ignore[attr-defined]
+    multiprocessing.forkserver._forkserver._stop()
+    multiprocessing.resource_tracker._resource_tracker._stop()
     assert lock.held
     _unharmed(client, masters)
     assert client.release(lock) is True

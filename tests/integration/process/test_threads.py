@@ -134,7 +134,7 @@ def test_mixed_operations_in_concurrent_threads_succeed_and_leave_no_key(
                     assert client.owned(lock)
                     assert client.locked(f"c:{i}")
             else:
-                lock = client.acquire(f"d:{i}", HOUR)  # type: ignore[assignment]
+                lock = client.acquire(f"d:{i}", HOUR)
                 assert lock
                 adopted = client.adopt(f"d:{i}", lock.token, HOUR)
                 assert adopted
@@ -205,7 +205,7 @@ def test_200_threads_share_one_connection(masters: LocalMasters, make_client: Ma
     assert all(locks)
     assert [clients_of(master) for master in masters] == [1] * 3
     assert all(row["reconnects"] == 0 for row in client.stats()["masters"])
-    _in_threads(200, lambda i: locks[i].release() or pytest.fail("lost"))  # type: ignore[union-attr]
+    _in_threads(200, lambda i: locks[i].release() or pytest.fail("lost"))
     eventually(lambda: are_clean(masters))
 
 
@@ -273,7 +273,7 @@ def test_waiters_are_all_served_while_short_lived_threads_use_the_client(
     eventually(lambda: got, 10)
     assert got[0].release()
     for turn in range(1, 4):
-        eventually(lambda turn=turn: len(got) > turn, 10)  # type: ignore[misc]
+        eventually(lambda turn=turn: len(got) > turn, 10)
         assert got[turn].release()
     for thread in stay:
         thread.join(10)

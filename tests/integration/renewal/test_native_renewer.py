@@ -427,7 +427,7 @@ def test_the_renewer_thread_ends_when_its_client_is_garbage_collected(
         assert lock
         assert thread_count() > before
         vacate(masters, "res")
-        client.lock = (client, lock)  # type: ignore[assignment, method-assign]
+        client.lock = (client, lock)
         del client, lock
         gc.collect()
         eventually(lambda: thread_count() == before)

@@ -104,7 +104,7 @@ class Call(threading.Thread):
             front.down.holding = True
         self.start()
         for front, passed in zip(fronts, before, strict=True):
-            eventually(lambda f=front, p=passed: f.up.passed > p)  # type: ignore[misc]
+            eventually(lambda f=front, p=passed: f.up.passed > p)
 
     def run(self) -> None:
         try:

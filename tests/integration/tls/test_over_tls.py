@@ -218,7 +218,7 @@ def test_an_invalid_server_certificate_is_refused_unless_checks_are_off(
         for off in ("false", "0", "no"):
             url = certs.url(front.port, ssl_check_hostname=off)
             careless = make_client([*masters.urls[:2], url])
-            eventually(lambda c=careless: ready(c, 2))  # type: ignore[misc]
+            eventually(lambda c=careless: ready(c, 2))
 
 
 @VERSIONS

@@ -164,7 +164,7 @@ def test_a_grant_that_arrives_after_its_ttl_raises_no_quorum_and_is_deleted(
         with pytest.raises(NoQuorum, match="too late"):
             client.acquire("res", ms(300))
         for monitor in (first, second, third):
-            eventually(lambda m=monitor: m.commands("EVAL", "EVALSHA"))  # type: ignore[misc]
+            eventually(lambda m=monitor: m.commands("EVAL", "EVALSHA"))
             assert len(monitor.commands("SET")) == 1
             assert monitor.commands("EVAL", "EVALSHA")[0][3] == b"res"
     stats = client.stats()

@@ -265,4 +265,4 @@ def test_varying_names_and_ttls_cache_only_three_scripts_on_the_server(
 
 def _scripts_of(master: LocalMaster) -> int:
     info = master.command("INFO", "memory").decode()
-    return int(re.search(r"number_of_cached_scripts:(\d+)", info)[1])  # type: ignore[index]
+    return int(re.search(r"number_of_cached_scripts:(\d+)", info)[1])

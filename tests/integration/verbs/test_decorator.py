@@ -326,7 +326,7 @@ def test_a_failing_name_function_raises_before_anything_is_sent(
         with pytest.raises(error, match=match):
             decorated("x")
     with pytest.raises(TypeError, match="order"):
-        decorated()  # type: ignore[call-arg]
+        decorated()
     assert not ran
     assert not any("set" in calls_of(master) for master in masters)
 

@@ -175,4 +175,4 @@ def test_an_extend_without_a_quorum_is_still_sent_to_the_live_master(
             client.extend(lock, HOUR + i * 1_000_000)
         if i < 5:
             continue  # the first calls still wait for the dead masters to reconnect
-        eventually(lambda i=i: pttls_of([masters[0]], "res")[0] > HOUR + (i - 1) * 1_000_000)  # type: ignore[misc]
+        eventually(lambda i=i: pttls_of([masters[0]], "res")[0] > HOUR + (i - 1) * 1_000_000)

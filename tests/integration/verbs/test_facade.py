@@ -156,7 +156,7 @@ def test_passing_the_lock_of_another_client_raises_value_error(
 def test_setting_a_new_attribute_on_a_lock_raises_attribute_error(client: Redlock) -> None:
     lock = client.acquire("res", HOUR)
     with pytest.raises(AttributeError):
-        lock.comment = "mine"  # type: ignore[union-attr]
+        lock.comment = "mine"
 
 
 def test_locks_can_be_referred_to_weakly_and_collected(masters: LocalMasters) -> None:
@@ -177,7 +177,7 @@ def test_locks_can_be_referred_to_weakly_and_collected(masters: LocalMasters) ->
     assert lock.extend()
     assert lock.token not in tokens
     assert lock.release()
-    client.mine = lock  # type: ignore[attr-defined]
+    client.mine = lock
     client.close()
     left = [weakref.ref(lock)]
     del lock, client

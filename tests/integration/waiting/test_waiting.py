@@ -97,7 +97,7 @@ def test_the_pause_is_drawn_from_zero_to_retry_delay(
 ) -> None:
     draws = []
     client = make_client(masters, retries=4, retry_delay=100)
-    client._settings.jitter = lambda: draws.append(0.5) or 0.5  # type: ignore[func-returns-value]
+    client._settings.jitter = lambda: draws.append(0.5) or 0.5
     occupy(masters, "res")
 
     with Stopwatch() as watch:

@@ -49,7 +49,7 @@ def imitate_dns(directory: str) -> None:
                 raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         return resolve("127.0.0.1", *args, **keywords)
 
-    socket.getaddrinfo = getaddrinfo  # type: ignore[assignment]
+    socket.getaddrinfo = getaddrinfo
 
 
 class Topology:

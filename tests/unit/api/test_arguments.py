@@ -209,7 +209,7 @@ def test_an_invalid_duration_raises_an_error_that_names_the_argument(
 @pytest.mark.case("C123")
 def test_a_float_ttl_raises_a_type_error_that_mentions_seconds() -> None:
     with pytest.raises(TypeError, match="seconds"):
-        arguments.milliseconds("ttl", 0.5)  # type: ignore[arg-type]
+        arguments.milliseconds("ttl", 0.5)
 
 
 @pytest.mark.parametrize(

@@ -514,7 +514,7 @@ class Provider:
 
 
 class Unhashable(Provider):
-    __hash__ = None  # type: ignore[assignment]
+    __hash__ = None
 
 
 class Async:
@@ -724,19 +724,19 @@ def test_a_secret_is_masked_when_formatted_and_cannot_be_copied_or_serialized() 
         with pytest.raises(TypeError, match="copied"):
             copier(secret)
     with pytest.raises(TypeError):
-        bytes(secret)  # type: ignore[call-overload]
+        bytes(secret)
     with pytest.raises(TypeError):
         json.dumps(secret)
     for value in ("S3cr3t!", None, 5, bytearray(b"S3cr3t!")):
         with pytest.raises(TypeError) as info:
-            Secret(value)  # type: ignore[arg-type]
+            Secret(value)
         assert "S3cr3t!" not in str(info.value)
 
 
 def test_parsed_options_are_immutable_and_compare_by_value() -> None:
     options = one("redis://:p@127.0.0.1")
     with pytest.raises(dataclasses.FrozenInstanceError):
-        options.db = 1  # type: ignore[misc]
+        options.db = 1
     assert not hasattr(options, "__dict__")
     assert options == one("redis://:p@127.0.0.1")
     assert options != one("redis://:q@127.0.0.1")
@@ -1215,11 +1215,11 @@ def test_a_client_object_as_master_gives_its_address_credentials_db_and_tls(
     assert one(make.from_url("rediss://10.0.0.7")).tls is not None
 
 
-class MyRedis(redis.Redis):  # type: ignore[misc, name-defined]
+class MyRedis(redis.Redis):
     pass
 
 
-class MyConnection(redis.Connection):  # type: ignore[misc, name-defined]
+class MyConnection(redis.Connection):
     pass
 
 
@@ -1234,7 +1234,7 @@ def test_an_unknown_option_is_accepted_only_if_the_redis_py_connection_declares_
     """Simulates a future redis-py whose connection class has a new parameter."""
     client = redis.Redis(host="10.0.0.7")
     base = type("Base", (redis.connection.Connection,), {"__module__": "redis.connection"})
-    base.__init__ = lambda self, *, some_new_thing=None, **kwargs: None  # type: ignore[misc]
+    base.__init__ = lambda self, *, some_new_thing=None, **kwargs: None
     client.connection_pool.connection_class = base
     client.connection_pool.connection_kwargs["some_new_thing"] = 1
     assert one(client).address == "10.0.0.7:6379"

@@ -267,7 +267,7 @@ def test_an_unknown_tls_option_of_a_client_object_is_rejected_unless_none(
     client = getattr(module, name)(ssl=True)
     kind = client.connection_pool.connection_class
     newer = type("SSLConnection", (kind,), {"__module__": kind.__module__})
-    newer.__init__ = lambda self, *, ssl_pins=None, pin=None, **kwargs: None  # type: ignore[misc]
+    newer.__init__ = lambda self, *, ssl_pins=None, pin=None, **kwargs: None
     client.connection_pool.connection_class = newer
     client.connection_pool.connection_kwargs.update(ssl_pins=None, pin=1)
     assert one(client).tls is not None
@@ -339,7 +339,7 @@ def test_a_configured_client_certificate_is_presented_to_the_server(certs: Certs
         f"{certs.url(1, 'localhost')}&{query}&ssl_password={quote(KEY_PASSWORD)}",
     ):
         _, end = shake(one(master), server)
-        assert end.getpeercert()["subjectAltName"]  # type: ignore[index]
+        assert end.getpeercert()["subjectAltName"]
 
 
 def keypair(identity: Identity, **changes: Any) -> dict[str, Any]:
@@ -474,7 +474,7 @@ def test_ssl_ciphers_determines_the_negotiated_cipher(certs: Certs) -> None:
     server = certs.server_context(version=ssl.TLSVersion.TLSv1_2)
     for text in (wanted, f"nonesuch:{wanted}", wanted.encode()):
         options = one({"ssl": True, "ssl_ca_certs": certs.ca, "ssl_ciphers": text})
-        assert shake(options, server)[0].cipher()[0] == wanted  # type: ignore[index]
+        assert shake(options, server)[0].cipher()[0] == wanted
     assert context_of(ssl_ciphers="").get_ciphers() == context_of().get_ciphers()
 
 
