@@ -10,7 +10,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from support.dropins import RedisPy, RedisPyAsyncio, scene_of
 from support.fakes import RESET
-from support.helpers import eventually, occupy
+from support.helpers import eventually
 
 from redlock_fast.compat.redis_lock import Lock
 
@@ -35,6 +35,7 @@ def scene(request, proxy):
 def subject(scene, proxy):
     subject = scene.subject(scene.client(proxy))
     assert not subject.locked()  # connects
+    subject.call(subject.lock.redis.ping)
     yield subject
     del subject.lock  # a held lock would keep its connection open
 
@@ -43,12 +44,28 @@ def reset_once(way):
     way.change = lambda data: way.heal() or RESET
 
 
-@pytest.mark.parametrize("is_free", [True, False])
-def test_a_set_that_a_broken_connection_has_dropped_is_repeated(subject, master, proxy, is_free):
-    if not is_free:
-        occupy([master], "res")
-    reset_once(proxy.up)
-    assert subject.acquire_as() is is_free
+@pytest.mark.extra
+@pytest.mark.parametrize("late", ["up", "down"])
+def test_a_slow_set_is_sent_once_and_grants_the_lock(subject, master, proxy, late):
+    master.command("CONFIG", "RESETSTAT")
+    getattr(proxy, late).holding = True
+    timer = threading.Timer(1, proxy.heal)
+    timer.start()
+    assert subject.acquire_as()
+    timer.join()
+    subject.release()
+    assert b"cmdstat_set:calls=1," in master.command("INFO", "commandstats")
+    assert not master.keys()
+
+
+def test_the_set_uses_the_clients_connection_so_that_wait_covers_it(master):
+    with redis.Redis(port=master.port) as client:
+        lock = Lock(client, "res", 100)
+        number = client.client_id()
+        assert not lock.locked()
+        assert lock.acquire(token="chosen")
+        assert b" cmd=set " in master.command("CLIENT", "LIST", "ID", number)
+        lock.release()
 
 
 @pytest.mark.parametrize("is_free", [True, False])
@@ -104,7 +121,8 @@ def test_the_delete_of_a_failed_release_does_not_end_the_next_lock(master, proxy
             master.command("SCRIPT", "FLUSH")
         timer = threading.Timer(0.05, proxy.heal)
         timer.start()
-        assert lock.acquire(token="chosen")
+        # The delete may overtake the new SET. That attempt is then refused.
+        assert lock.acquire(token="chosen", blocking=True)
         timer.join()
         assert lock.owned()
         proxy.reset()

@@ -1,10 +1,9 @@
-"""Plans that acquire a lock with a token that the caller has chosen."""
+"""Acquires a lock with a token that the caller has chosen."""
 
 from __future__ import annotations
 
 from functools import partial
 
-from redlock_fast._locking.by_token import query
 from redlock_fast._locking.hold import Hold, new_hold
 from redlock_fast._locking.plan import ALL_MASTERS, STRAY_NS, Plan, Wait
 from redlock_fast._locking.request import Request
@@ -12,46 +11,37 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum, shown, unusable
 from redlock_fast._locking.transfer import adopt
 from redlock_fast._locking.waiting.contend import give_up
-from redlock_fast._protocol.commands import ACQUIRE, CLAIM, OWNED, RELEASE
-from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import FOREVER, NO_QUORUM, ROUND_SHARE, YES, is_quorum, ns_of
+from redlock_fast._protocol.commands import ACQUIRE, ADOPT, OWNED, RELEASE
+from redlock_fast._protocol.round import Round, granted_round, single_round
+from redlock_fast._protocol.rules import FOREVER, ROUND_SHARE, YES, is_quorum, ns_of
 
 
-def claim(
-    session: Session, request: Request, name: str | bytes, key: bytes, token: bytes
-) -> Plan[Hold | None]:
-    """Try once to acquire a lock on a single master. None if it is taken, even with this token.
+def before_set(session: Session, key: bytes, token: bytes) -> int:
+    """Return the time, before another client sends this token's SET to our only master.
 
-    The SET follows this client's earlier deletes of the token on their connection, or follows the
-    CLIENT KILL of that connection (rule 3). A failed SET is never undone, because another caller's
-    lock may have the same token.
-
-    Raises:
-        NoQuorum: the master has not replied, or the reply to a SET that may have succeeded is lost.
+    Returns 0 if a late delete or extension of ours could follow that SET. The lock must then be
+    adopted, because an adoption runs after those commands (rule 3).
     """
-    engine, call = session.engine, session.call()
-    lost = None
-    while True:
-        round = call.limit(single_round(CLAIM, engine.n, key, token, request.ttl_ms, ALL_MASTERS))
-        if not call.repeats(round, (yield round)):
-            break
-        if round.reached(0):
-            lost = round
-    if round.verdict(0) == NO_QUORUM:
-        raise no_quorum(engine, round, "cannot acquire", name)
-    if round.verdict(0) != YES:
-        # A key with our token may come from the lost SET, or be another caller's lock.
-        if lost is not None and (yield from query(session, OWNED, key, token, ALL_MASTERS, name)):
-            raise no_quorum(engine, lost, "cannot acquire", name)
+    topology, now = session.engine.topology, session.driver.now()
+    in_doubt = topology.in_doubt(key, token, now - STRAY_NS, FOREVER)
+    return now if topology.ready_for(key, now) and not in_doubt else 0
+
+
+def after_set(
+    session: Session, request: Request, name: str | bytes, key: bytes, token: bytes, sent_ns: int
+) -> Hold | None:
+    """Hold the lock that this SET has granted. Its validity counts from `sent_ns` (rule 2).
+
+    Returns None if the reply has used up much of the validity, which an adoption restores.
+    """
+    now = session.driver.now()
+    if now - sent_ns >= ns_of(request.ttl_ms) // ROUND_SHARE:
         return None
-    round.note_request(call.since_ns - STRAY_NS)  # count the token's earlier doubts, like `adopt`
-    hold, now = new_hold(request, name, round, 0), session.driver.now()
-    is_prompt = now - round.started_at < ns_of(request.ttl_ms) // ROUND_SHARE
-    if is_prompt and session.grant_adopted(hold, now):
-        session.expose(hold)
-        return hold
-    # The reply has used up much of the validity, which an extension restores.
-    return (yield from adopt(session, request, name, key, token))
+    hold = new_hold(request, name, granted_round(ADOPT, key, token, sent_ns, now), 0)
+    if not session.grant_adopted(hold, now):
+        return None
+    session.expose(hold)
+    return hold
 
 
 def acquire_as(

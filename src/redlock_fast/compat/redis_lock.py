@@ -137,8 +137,9 @@ class Lock(BaseLock, redis.lock.Lock):
     def do_acquire(self, token: Any) -> bool:
         """Try once to acquire the lock with this token.
 
-        Like redis-py, this sends one SET, and deletes nothing if that fails, because another
-        caller's lock may have the same token. A key left behind expires with its ttl.
+        Like redis-py, this sends one SET through the user's client, and deletes nothing if that
+        fails, because another caller's lock may have the same token. A key left behind expires with
+        its ttl.
         """
         return run(steps.do_acquire(self, token))
 

@@ -9,8 +9,6 @@ from redlock_fast._locking.session cimport Session
 from redlock_fast._platform.forks cimport generation
 from redlock_fast.client cimport _Redlock
 
-cdef int ACQUIRE
-
 
 @cython.locals(checked=Request, request=Request, seconds=double)
 cdef Request _polling(BaseClient client, ttl, wait_ms, bint renew, poll_s)

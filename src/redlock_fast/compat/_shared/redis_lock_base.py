@@ -21,7 +21,12 @@ from redlock_fast.compat._shared.fast import AsyncFast, Fast
 from redlock_fast.compat._shared.old_pickles import pickled_as
 from redlock_fast.compat._shared.paths import DropIn
 from redlock_fast.compat._shared.redis_errors import exceptions_of, redis_error
-from redlock_fast.compat._shared.redis_lock_state import Held, held_of, route_of
+from redlock_fast.compat._shared.redis_lock_state import (
+    Held,
+    held_of,
+    route_of,
+    ttl_of,
+)
 from redlock_fast.compat._shared.scripts import LazyScript
 from redlock_fast.compat._shared.values import ms_of
 from redlock_fast.errors import ConfigurationError, NoQuorum
@@ -156,20 +161,22 @@ class BaseLock(DropIn):
             return run_script(self.redis, getattr(self, _SOURCES[name]), (self.name,), args)
         return getattr(self, name)(keys=[self.name], args=list(args), client=self.redis)
 
-    def _rf_set(self, token: Any) -> Any:
-        """Send SET NX through the user's client."""
-        return set_if_free(self.redis, self.name, token, self._rf_expiry_ms())
+    def _rf_set(self, token: Any, client: native.Client | None = None) -> Any:
+        """Send SET NX through the user's client. `client` is the native one that may renew it."""
+        return set_if_free(self.redis, self.name, token, self._rf_expiry_ms(client))
 
     # -- arguments -------------------------------------------------------------------------------
 
     def _rf_encode(self, value: Any) -> Any:
         return value if isinstance(value, bytes) else self.redis.get_encoder().encode(value)
 
-    def _rf_expiry_ms(self) -> int | None:
+    def _rf_expiry_ms(self, client: native.Client | None) -> int | None:
         """Return the PX for a SET through the user's client, or None for no expiry.
 
-        `default_timeout` does not apply, since nothing would renew the key.
+        `default_timeout` applies only with a native `client`, since nothing else renews the key.
         """
+        if client is not None:
+            return native.ttl_ms(client, ttl_of(self))
         if not (seconds := self.timeout):
             return None
         return seconds * 1000 if type(seconds) is int else ms_of("timeout", seconds)

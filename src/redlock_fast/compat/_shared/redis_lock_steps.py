@@ -144,12 +144,18 @@ def poll(
 
 
 def do_acquire(lock: BaseLock, token: object) -> Steps[bool]:
-    """Try once to set the key to this token."""
+    """Set the key through the user's client. The native client, if any, then holds the lock."""
     client = fast_of(lock)
     if client is None:
         return bool((yield lock._rf_set(token)))
-    claim = partial(native.claim, client, key_of(lock), bytes(lock._rf_encode(token)), ttl_of(lock))
-    hold = yield from call(lock, client, claim)
+    key, value, ttl = key_of(lock), bytes(lock._rf_encode(token)), ttl_of(lock)
+    # Renewal needs the adoption's proof that our connection is open, and can extend the key.
+    sent_ns = 0 if is_renewed(lock) else native.before_set(client, key, value)
+    if not (yield lock._rf_set(token, client)):
+        return False
+    hold = native.after_set(client, key, value, ttl, sent_ns) if sent_ns else None
+    if hold is None:
+        hold = yield from call(lock, client, partial(client.extend_as, key, value, ttl))
     if keep(lock, hold) and is_renewed(lock):
         client.start_renewal(hold)
     return hold is not None
