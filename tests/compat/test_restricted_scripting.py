@@ -131,6 +131,23 @@ def test_a_refusal_of_script_load_is_raised(master):
         Lock(client, "res", 100).locked()
 
 
+@pytest.mark.parametrize("renames", [False, True])
+def test_a_subclass_that_needs_no_script_keeps_its_connection(make_local_masters, renames):
+    class WithoutScripts(Lock):
+        def do_release(self, token):
+            self.redis.delete(self.name)
+
+    args = ["--rename-command", "eval", "", "--rename-command", "script", ""]
+    master = make_local_masters(1, args=args)[0] if renames else make_local_masters(1)[0]
+    restrict(master, *([] if renames else ["-eval", "-script"]))
+    with redis.Redis(port=master.port, **USER) as client:
+        before = client.info()["total_connections_received"]
+        for _ in range(10):
+            with WithoutScripts(client, "res", 100):
+                pass
+        assert client.info()["total_connections_received"] == before + 1
+
+
 @pytest.mark.extra
 def test_a_lock_follows_its_slot_in_a_cluster(refused):
     with LocalCluster() as servers:

@@ -19,6 +19,7 @@ cdef enum StepId:   # the keys of `STEPS`
     NEW_LOGIN
     TRY_EVAL
     TRY_EVALSHA
+    TRY_LOAD
     LOAD
 
 cdef class Handshake:
