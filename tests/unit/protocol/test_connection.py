@@ -459,7 +459,7 @@ def test_connection_state_transitions_match_the_transition_table(state: int) -> 
 
 # The handshake steps for a standalone server. tests/integration/topologies and tests/compat cover
 # the other steps.
-OTHER = ("PING", "CLUSTER SLOTS", "EVAL check", "EVALSHA check")
+OTHER = ("PING", "CLUSTER SLOTS", "EVAL check", "EVALSHA check", "SCRIPT check")
 USUAL = [step for step in STEPS.values() if step.words and step.name not in OTHER]
 
 
@@ -469,7 +469,7 @@ def greet_until(part: int) -> Engine:
     The handshake sends each group only after all replies to the previous one.
     """
     engine = greet((b"60000", b"66000", b""), **SETTINGS)
-    for before in range(part + 1):
+    for before in sorted({step.part for step in USUAL if step.part <= part}):
         steps = [step for step in USUAL if step.part == before]
         connection = connection_of(engine, 0)
         assert commands(take(engine, 0)) == [
