@@ -170,6 +170,7 @@ def main():
                 break
         world.over = True
 
+    random.Random("text")  # imports a module; under gevent, threads that do so together can hang
     gc.freeze()
     gc.set_threshold(100, 3, 3)
     sys.setswitchinterval(TRIAL.switch_s)
