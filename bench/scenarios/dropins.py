@@ -115,7 +115,8 @@ CASES = (
     (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, one_task),
 )
 TARGETS = {PythonRedisLock: 1.7}
-HOSTED_TARGETS = {PythonRedisLock: 1.3}
+# A chosen token is adopted, which makes three round trips of redis-py's two.
+HOSTED_TARGETS = {PythonRedisLock: 1.3, ChosenToken: 0.65}
 NOT_SLOWER = 0.97
 BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 

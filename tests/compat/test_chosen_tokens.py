@@ -58,6 +58,13 @@ def test_a_slow_set_is_sent_once_and_grants_the_lock(subject, master, proxy, lat
     assert not master.keys()
 
 
+def test_a_set_that_the_drop_ins_connection_cannot_see_grants_nothing(master):
+    """Another database stands in for the old primary, on which a pool stays after a failover."""
+    with redis.Redis(port=master.port) as client, Lock(client, "res", 100):
+        client.select(1)
+        assert not Lock(client, "res", 100).acquire(token="chosen", blocking=False)
+
+
 def test_the_set_uses_the_clients_connection_so_that_wait_covers_it(master):
     with redis.Redis(port=master.port) as client:
         lock = Lock(client, "res", 100)

@@ -28,10 +28,12 @@ MORE = {
     # A query first shows which servers have run all earlier deletes of the token (rule 3).
     ("aioredlock", "chosen", "acquire"),
     ("aioredlock", "chosen", "refused"),
-    # An extension proves that the drop-in's own connection can renew the key.
-    ("redis_lock", "chosen_and_renewed", "acquire"),
-    ("redis_lock_asyncio", "chosen_and_renewed", "acquire"),
-    ("python_redis_lock", "chosen_and_renewed", "acquire"),
+    # An adoption proves that the drop-in's own connection sees the key; see test_chosen_tokens.py.
+    *[
+        (drop_in, form, "acquire")
+        for drop_in in ("redis_lock", "redis_lock_asyncio")
+        for form in ("chosen", "chosen_and_renewed", "hooks_that_call_super")
+    ],
     # SCAN does not block the server as KEYS does. Each lock that it finds is reset by itself.
     ("python_redis_lock", "plain", "reset_all"),
 }

@@ -1,4 +1,4 @@
-"""Acquires a lock with a token that the caller has chosen."""
+"""The plan that acquires a lock with a token that the caller has chosen."""
 
 from __future__ import annotations
 
@@ -11,37 +11,9 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum, shown, unusable
 from redlock_fast._locking.transfer import adopt
 from redlock_fast._locking.waiting.contend import give_up
-from redlock_fast._protocol.commands import ACQUIRE, ADOPT, OWNED, RELEASE
-from redlock_fast._protocol.round import Round, granted_round, single_round
-from redlock_fast._protocol.rules import FOREVER, ROUND_SHARE, YES, is_quorum, ns_of
-
-
-def before_set(session: Session, key: bytes, token: bytes) -> int:
-    """Return the time, before another client sends this token's SET to our only master.
-
-    Returns 0 if a late delete or extension of ours could follow that SET. The lock must then be
-    adopted, because an adoption runs after those commands (rule 3).
-    """
-    topology, now = session.engine.topology, session.driver.now()
-    in_doubt = topology.in_doubt(key, token, now - STRAY_NS, FOREVER)
-    return now if topology.ready_for(key, now) and not in_doubt else 0
-
-
-def after_set(
-    session: Session, request: Request, name: str | bytes, key: bytes, token: bytes, sent_ns: int
-) -> Hold | None:
-    """Hold the lock that this SET has granted. Its validity counts from `sent_ns` (rule 2).
-
-    Returns None if the reply has used up much of the validity, which an adoption restores.
-    """
-    now = session.driver.now()
-    if now - sent_ns >= ns_of(request.ttl_ms) // ROUND_SHARE:
-        return None
-    hold = new_hold(request, name, granted_round(ADOPT, key, token, sent_ns, now), 0)
-    if not session.grant_adopted(hold, now):
-        return None
-    session.expose(hold)
-    return hold
+from redlock_fast._protocol.commands import ACQUIRE, OWNED, RELEASE
+from redlock_fast._protocol.round import Round, single_round
+from redlock_fast._protocol.rules import FOREVER, YES, is_quorum
 
 
 def acquire_as(

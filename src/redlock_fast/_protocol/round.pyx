@@ -12,10 +12,9 @@ from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 
 from redlock_fast._platform.clock cimport NEVER
-from redlock_fast._platform.forks cimport process_now
 from redlock_fast._platform.step_log cimport quoted
 from redlock_fast._protocol.commands cimport (
-    FAIL, NO, NO_SCRIPT, NOTHING, OURS, UNASKED, YES, call_of, meaning_of, row_of,
+    FAIL, NO, NO_SCRIPT, NOTHING, UNASKED, YES, call_of, meaning_of, row_of,
 )
 from redlock_fast._protocol.delete_result cimport absent_before
 from redlock_fast._protocol.rules cimport acquire_verdict, holder_verdict, is_quorum, quorum
@@ -501,15 +500,6 @@ cpdef Round single_round(
     round.key = key
     round.token = token
     round._begin(command, n, ttl_ms, asked)
-    return round
-
-
-def granted_round(int command, bytes key, bytes token, int64_t sent_ns, int64_t now):
-    """The record of a grant that another client of this process got from the only master."""
-    cdef Round round = single_round(command, 1, key, token, -1, 1)
-    round.started_at, round.process = sent_ns, process_now()
-    round.parts[0].queued, round.parts[0].outcome = 1, OURS
-    round.vote(0, 0, YES, now)
     return round
 
 

@@ -144,18 +144,14 @@ def poll(
 
 
 def do_acquire(lock: BaseLock, token: object) -> Steps[bool]:
-    """Set the key through the user's client. The native client, if any, then holds the lock."""
+    """Set the key through the user's client. The native client, if any, then adopts the lock."""
     client = fast_of(lock)
-    if client is None:
-        return bool((yield lock._rf_set(token)))
-    key, value, ttl = key_of(lock), bytes(lock._rf_encode(token)), ttl_of(lock)
-    # Renewal needs the adoption's proof that our connection is open, and can extend the key.
-    sent_ns = 0 if is_renewed(lock) else native.before_set(client, key, value)
     if not (yield lock._rf_set(token, client)):
         return False
-    hold = native.after_set(client, key, value, ttl, sent_ns) if sent_ns else None
-    if hold is None:
-        hold = yield from call(lock, client, partial(client.extend_as, key, value, ttl))
+    if client is None:
+        return True
+    adopt = partial(client.extend_as, key_of(lock), lock._rf_encode(token), ttl_of(lock))
+    hold = yield from call(lock, client, adopt)
     if keep(lock, hold) and is_renewed(lock):
         client.start_renewal(hold)
     return hold is not None
