@@ -14,7 +14,7 @@ cdef class LossCauses:
     cdef int64_t outage_ns
 
     cpdef note_outage(self, int64_t now)
-    cpdef note_expiry(self, Hold hold, Expiry expiry, int64_t now)
+    cpdef note_expiry(self, Hold hold, Expiry expiry, int64_t ended_ns, int64_t now)
 
     @cython.locals(fallback=uint32_t, native=uint32_t, usable=uint32_t, bit=uint32_t, master=Master)
     cdef bint _is_late_on_fallback(self, Hold hold, Expiry expiry, int64_t now) except -1

@@ -54,15 +54,15 @@ class LossCauses:
         """Record that an extension had no quorum of replies."""
         self.outage_ns = now
 
-    def note_expiry(self, hold: Hold, expiry: Expiry, now: int) -> None:
-        """Record, for `loss_text`, the cause of a lock's expiry, unless it is known."""
+    def note_expiry(self, hold: Hold, expiry: Expiry, ended_ns: int, now: int) -> None:
+        """Record, for `loss_text`, why a lock has expired at `ended_ns`, unless that is known."""
         if expiry.cause is not None:
             return
         # The failure of any lock's round counts, because batches wait for one another.
         had_outage = self.outage_ns > hold.deadline_ns - ns_of(hold.ttl_ms)
         if not expiry.renewed:
             expiry.cause = _UNCONFIRMED if expiry.unanswered and had_outage else _NOT_RENEWED
-        elif expiry.is_at_limit(hold.deadline_ns, hold.ttl_ms):
+        elif expiry.is_at_limit(ended_ns, hold.ttl_ms):
             expiry.cause = _MAX_HOLD
         elif not had_outage and self._is_late_on_fallback(hold, expiry, now):
             expiry.cause = _LATE_ON_FALLBACK

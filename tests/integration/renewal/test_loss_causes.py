@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from ctypes import PyDLL
 
 import pytest
 from support.helpers import eventually, ms
@@ -51,6 +52,11 @@ def test_servers_that_do_not_reply(client, masters, outage):
     assert cause_of(lock) == "no quorum of the masters confirmed its extension in time"
     for i in (0, 1):
         masters.resume(i) if outage == "pause" else masters.restart(i)
+
+
+def test_a_c_call_that_outlasts_max_hold(client):
+    with pytest.raises(LockLost, match="its max_hold"), client.lock("res", 1000, max_hold=1300):
+        PyDLL(None).usleep(1_400_000)
 
 
 PAUSED = """

@@ -91,7 +91,7 @@ class Deadlines:
             return
         expiry.handle = None
         if hold.state is HELD and not self.closed:
-            self.loss_causes.note_expiry(hold, expiry, now)
+            self.loss_causes.note_expiry(hold, expiry, max(until, hold.deadline_ns), now)
 
     def adopted_until_ns(self, hold: Hold, now: int) -> int:
         """Return the latest safe deadline of an adopted lock, given its token's lost extensions."""
