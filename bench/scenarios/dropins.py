@@ -115,8 +115,8 @@ CASES = (
     (AsyncNoTimeout, using(AsyncNoTimeout, redis_lock_asyncio.Lock), 1, one_task),
 )
 TARGETS = {PythonRedisLock: 1.7}
-# A chosen token is adopted, which makes three round trips of redis-py's two.
-HOSTED_TARGETS = {PythonRedisLock: 1.3, ChosenToken: 0.65}
+# A chosen token is adopted, which takes one round trip more than the originals' two or three.
+HOSTED_TARGETS = {PythonRedisLock: 1.3, ChosenToken: 0.65, ChosenId: 0.73}
 NOT_SLOWER = 0.97
 BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 

@@ -12,6 +12,7 @@ from support.dropins import RedisPy, RedisPyAsyncio, scene_of
 from support.fakes import RESET
 from support.helpers import eventually
 
+from redlock_fast.compat import python_redis_lock
 from redlock_fast.compat.redis_lock import Lock
 
 
@@ -63,6 +64,19 @@ def test_a_set_that_the_drop_ins_connection_cannot_see_grants_nothing(master):
     with redis.Redis(port=master.port) as client, Lock(client, "res", 100):
         client.select(1)
         assert not Lock(client, "res", 100).acquire(token="chosen", blocking=False)
+
+
+def test_a_repeated_set_that_finds_its_own_key_is_not_already_acquired(master, proxy):
+    def lose_reply_to_set(data):
+        if b"\r\nNX\r\n" in data:
+            proxy.up.heal()
+            reset_once(proxy.down)
+        return data
+
+    with redis.Redis(port=proxy.port, retry=Retry(NoBackoff(), 1)) as client:
+        proxy.up.change = lose_reply_to_set
+        assert not python_redis_lock.Lock(client, "res", 100, "chosen").acquire(blocking=False)
+    assert master.command("GET", "lock:res") == b"chosen"
 
 
 def test_the_set_uses_the_clients_connection_so_that_wait_covers_it(master):

@@ -34,6 +34,10 @@ MORE = {
         for drop_in in ("redis_lock", "redis_lock_asyncio")
         for form in ("chosen", "chosen_and_renewed", "hooks_that_call_super")
     ],
+    *[
+        ("python_redis_lock", form, "acquire")
+        for form in ("chosen", "chosen_and_renewed", "id_read_first")
+    ],
     # SCAN does not block the server as KEYS does. Each lock that it finds is reset by itself.
     ("python_redis_lock", "plain", "reset_all"),
 }
