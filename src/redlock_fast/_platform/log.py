@@ -39,6 +39,8 @@ def _handle(level: str, args: tuple[object, ...], options: dict[str, Any]) -> No
     try:
         getattr(_logger, level)(*args, stacklevel=4, **options)
     except BaseException:
+        if sys.is_finalizing():
+            return  # under gevent, `logging` no longer works, which must not abort a release
         if not is_own_thread():
             raise  # the exception may come from a signal handler, so the caller must get it
         if logging.raiseExceptions:  # print the error, as `logging` does for its own handlers

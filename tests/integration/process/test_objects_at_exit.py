@@ -253,3 +253,22 @@ GUARDED = {
 def test_a_guard_among_those_objects_releases_its_lock(check, masters, kind):
     check(f"{GUARD}{GUARDED[kind]}\nguard = Guard(lock)")
     assert not masters[0].command("EXISTS", "job")
+
+
+@needs_gevent
+@pytest.mark.extra
+def test_a_release_at_exit_does_not_raise_because_gevent_can_no_longer_log(masters):
+    program = f"""
+from gevent import monkey; monkey.patch_all()
+import os, redlock_fast
+
+class Guard:
+    def __del__(self):
+        os.write(1, b"%r" % self.lock.release())
+
+guard, client = Guard(), redlock_fast.Redlock({masters[0].url!r})
+guard.lock = client.acquire("job", 60_000)
+assert redlock_fast.Redlock({masters[0].url!r}).release_token("job", guard.lock.token)
+"""
+    done = run_script(program)
+    assert (done.stdout, done.stderr) == ("False", "")
