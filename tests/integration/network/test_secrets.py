@@ -15,6 +15,7 @@ from support.steps import Steps
 from support.tls_front import MakeTlsFront
 
 from redlock_fast import NoQuorum
+from redlock_fast._protocol.scripts import EMPTY
 from redlock_fast.compat import redlock_py
 
 pytestmark = [pytest.mark.both_facades, pytest.mark.case("C178")]
@@ -55,8 +56,12 @@ def _echoes(make_fake: MakeFake, names: str) -> list[FakeMaster]:
     """Return one fake master per format in `ECHOES`, which echoes the commands in `names`."""
     wanted = names.encode().split()
 
+    def is_echoed(words: list[bytes]) -> bool:
+        # A drop-in must get past its handshake's check of scripting, so that it sends a token.
+        return words[0] in wanted and words[1] not in EMPTY
+
     def make(change: Callable[[list[bytes]], bytes]) -> FakeMaster:
-        return make_fake(lambda words, _: change(words) if words[0] in wanted else PASS)
+        return make_fake(lambda words, _: change(words) if is_echoed(words) else PASS)
 
     return [make(change) for change in ECHOES.values()]
 
@@ -70,7 +75,7 @@ def _assert_silent(texts: list[str], fakes: list[FakeMaster]) -> None:
     secrets = [USER.encode(), PASSWORD.encode()]
     for fake in fakes:
         secrets += [words[2] for words in fake.named("SET")]
-        secrets += [words[4] for words in fake.named("EVAL", "EVALSHA")]
+        secrets += [words[4] for words in fake.named("EVAL", "EVALSHA") if words[1] not in EMPTY]
         assert fake.named("AUTH")
     text = "\n".join(texts)
     for secret in set(secrets):

@@ -105,7 +105,7 @@ result["import"] = changes(*before)
 
 before = state(), attributes()
 with package.Redlock(sys.argv[1]) as client, client.lock("res"):
-    await_threads(3)
+    await_threads(2 if os.environ["REDLOCK_TLS_FALLBACK"] == "1" else 3)
     result["lock"] = changes(*before)
 await_threads(1)
 result["closed"] = changes(*before)

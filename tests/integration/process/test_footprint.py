@@ -16,18 +16,21 @@ def footprint(*args):
 
 
 @pytest.mark.linux("/proc")
-def test_the_import_and_a_first_tls_lock_change_only_what_the_manual_lists(masters, make_tls_front):
+def test_the_import_and_a_first_tls_lock_change_only_what_the_manual_lists(
+    masters, make_tls_front, tls_path
+):
     url = make_tls_front(masters[0]).url
     found = footprint(url, *footprint(url)["modules"])
     del found["modules"]
     descriptors = {"socket": 1, "[eventpoll]": 1, "[eventfd]": 1} if SELECTABLE else {"socket": 2}
+    threads = {"thread": 2 if tls_path.expected == "native" else 1}
     assert found == {
         "import": {
             "hooks": {"fork hooks": 5, "exit hooks": 2},
             "loggers": {"redlock_fast": 1, "redlock_fast.steps": 1},
             "linecache": {"redlock_fast": 1},
         },
-        "lock": {"hooks": {"fork hooks": 1}, "threads": {"thread": 2}, "descriptors": descriptors},
+        "lock": {"hooks": {"fork hooks": 1}, "threads": threads, "descriptors": descriptors},
         "closed": {"hooks": {"fork hooks": 1}},
         "drop-in": {"hooks": {"exit hooks": 1}},
     }
