@@ -15,7 +15,7 @@ from support.helpers import HOUR, closed_port, eventually, occupy, outcomes
 from redlock_fast import LockLost, NoQuorum, NotAcquired
 from redlock_fast.testing import LocalCluster
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from support.helpers import eventually, outcomes
 
 from redlock_fast import NoQuorum
 
-pytestmark = pytest.mark.extra
+pytestmark = pytest.mark.slow
 
 TTL = 1000
 
