@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import logging
 import threading
 
 import pytest
@@ -161,6 +162,31 @@ def test_renewal_continues_with_the_new_ttl_after_a_late_extension_reply(server,
         heal.join()
         server.command("PEXPIRE", "lock:name", 2000)
         eventually(lambda: 2000 < server.command("PTTL", "lock:name") <= 3000)
+        lock.release()
+
+
+def test_renewal_through_the_users_client_continues_if_its_warning_raises(server, monkeypatch):
+    records = []
+
+    def fail(record):
+        records.append(record)
+        raise LookupError("no request is active in this thread")
+
+    class Connection(redis.Connection):
+        def send_command(self, *args, **options):  # an override selects the direct path
+            super().send_command(*args, **options)
+
+    pool = redis.ConnectionPool(connection_class=Connection, port=server.port)
+    with redis.Redis.from_pool(pool) as client:
+        lock = python_redis_lock.Lock(client, "name", expire=1, auto_renewal=True)
+        assert lock.acquire()
+        monkeypatch.setattr(logging.getLogger("redlock_fast"), "filters", [fail])
+        server.command("ACL", "SETUSER", "default", "-@scripting")
+        server.command("EXPIRE", "lock:name", LONG)
+        eventually(lambda: records)
+        assert records[0].threadName == "redlock_fast renewal"
+        server.command("ACL", "SETUSER", "default", "+@all")
+        eventually(lambda: 0 < server.command("PTTL", "lock:name") <= 1000)
         lock.release()
 
 
