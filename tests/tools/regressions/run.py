@@ -14,7 +14,7 @@ fault sweep in `tools/sweep`. The sample omits the heavy loads, and begins with 
 each operation after an idle connection was closed, dropped or paused. A failed call counts here
 even if the sweep would tolerate it. A case runs on the old build only if it fails on the new one,
 and a difference is repeated on both. A case that fails on both is listed unless the sweep would
-tolerate the failure.
+tolerate the failure; `--tolerated` lists those cases too.
 
 The exit status is 1 if there is a regression. A difference that may be chance is listed as
 intermittent, but two holders, a hang or a crash in the sweep count even once.
@@ -131,8 +131,9 @@ def run_fleets(scene, *libraries):
 
 
 class Comparison:
-    def __init__(self, old, new):
+    def __init__(self, old, new, lists_tolerated):
         self.old, self.new = old, new
+        self.lists_tolerated = lists_tolerated
         self.counts = defaultdict(Counter)  # outcome counts for "fleet", "calls" and "sweep"
         self._lock = threading.Lock()
 
@@ -182,7 +183,8 @@ class Comparison:
 
     def compare_case(self, stage, case):
         builds = (partial(problems, stage, case, library) for library in (self.old, self.new))
-        outcome, lines = repeat_case(*builds, judge.CERTAIN, partial(unexcused, stage, case))
+        listed = set if self.lists_tolerated else partial(unexcused, stage, case)
+        outcome, lines = repeat_case(*builds, judge.CERTAIN, listed)
         with self._lock:
             self.counts["sweep"][outcome] += 1
             if lines:
@@ -197,6 +199,9 @@ def main():
     parser.add_argument("cases", nargs="*", help="names of cases of the sweep, with * for any text")
     parser.add_argument("--new", default=ROOT, help="a commit or built tree (default: this tree)")
     parser.add_argument("--fleet", action="store_true", help="run only the fleet")
+    parser.add_argument(
+        "--tolerated", action="store_true", help="list every case that fails on both builds"
+    )
     parser.add_argument(
         "--time",
         type=float,
@@ -216,7 +221,7 @@ def main():
         basic, others = [], spread(cases, options.seed)
     else:
         parser.error("no case has such a name")
-    comparison = Comparison(library_of(options.old), library_of(options.new))
+    comparison = Comparison(library_of(options.old), library_of(options.new), options.tolerated)
     start = time.monotonic()
     if not options.cases:
         for scene in "few", "jobs":  # one at a time, because they measure delays of a few ms
