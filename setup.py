@@ -130,19 +130,15 @@ def stub(source: str) -> str:
     # jedi finds the target of `async with` only if `__aenter__` is declared `async def`.
     plain = r"def __aenter__\(self\) -> Coroutine\[Any, Any, (.+)\]:"
     text = re.sub(plain, r"async def __aenter__(self) -> \1:", source)
-    # jedi ignores a stub's `__all__`, and exports an imported name only in the form `X as X`.
-    statements = ast.parse(source).body
-    origins = {
-        alias.name: node.module
-        for node in statements
-        if isinstance(node, ast.ImportFrom)
-        for alias in node.names
-    }
-    for node in statements:
-        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "__all__":
-            for name in filter(origins.get, ast.literal_eval(node.value)):
-                text += f"from {origins[name]} import {name} as {name}\n"
-    return text
+    # A stub exports an imported name only in the form `X as X`, while its source exports them all.
+    lines = text.splitlines(keepends=True)
+    for node in ast.parse(text).body:
+        if isinstance(node, ast.ImportFrom) and node.module.startswith("redlock_fast"):
+            for alias in reversed(node.names):
+                line, end = lines[alias.lineno - 1], alias.end_col_offset
+                if not alias.asname:
+                    lines[alias.lineno - 1] = f"{line[:end]} as {alias.name}{line[end:]}"
+    return "".join(lines)
 
 
 class BuildPy(build_py):
