@@ -6,11 +6,22 @@ import socket
 import subprocess
 import sys
 import time
+from concurrent.futures import wait
 from contextlib import closing, contextmanager
 
 import pytest
 import redis
-from support.helpers import HOUR, closed_port, eventually, occupy, outcomes
+from support.fakes import PASS
+from support.helpers import (
+    HOUR,
+    clients_of,
+    closed_port,
+    eventually,
+    occupy,
+    outcomes,
+    run_script,
+    state_of,
+)
 
 from redlock_fast import LockLost, NoQuorum, NotAcquired
 from redlock_fast.testing import LocalCluster
@@ -90,6 +101,97 @@ def test_refused_is_cured_by_starting_the_server(api, server):
     await_outcome(api, client, "granted")
 
 
+PROTECTED_MODE = """
+import subprocess
+
+import pytest
+from support import lossy_network
+
+from redlock_fast import NoQuorum, Redlock
+from redlock_fast.testing import LocalMasters
+
+# Protected mode admits loopback addresses, so use another one, in a private network.
+try:
+    lossy_network.enter(old_backoff=False)
+except lossy_network.Unavailable as error:
+    raise SystemExit(f"unavailable: {error}")
+subprocess.run(["ip", "address", "add", "192.0.2.1/32", "dev", "lo"], check=True)
+
+with LocalMasters(1, args=["--bind", "127.0.0.1", "192.0.2.1"]) as (server,):
+    server.command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all")
+    with Redlock(f"redis://app:secret@192.0.2.1:{server.port}") as client:
+        with pytest.raises(NoQuorum, match="CONFIG.*DENIED"):
+            client.acquire("res", 30_000)
+        server.command("CONFIG", "SET", "requirepass", "another")
+        assert client.acquire("res", 30_000, wait=15_000)
+"""
+
+
+@pytest.mark.linux("network namespaces")
+def test_denied_is_cured_by_requirepass_and_not_by_valid_credentials(monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    monkeypatch.setenv("PATH", "/usr/sbin:/sbin", prepend=os.pathsep)
+    done = run_script(PROTECTED_MODE)
+    if done.stderr.startswith("unavailable"):
+        pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stderr
+
+
+def test_proto_is_cured_by_the_right_port(api, server, make_fake):
+    web = make_fake(lambda *_: b"HTTP/1.1 400 Bad Request\r\n\r\n")
+    await_outcome(api, api.client([web], connect=False), "PROTO")
+    await_outcome(api, api.client([server]), "granted")
+
+
+def test_closed_on_a_tls_port_is_cured_by_rediss(api, server, make_tls_front):
+    front = make_tls_front(server)
+    await_outcome(api, api.client([f"redis://127.0.0.1:{front.port}"], connect=False), "closed")
+    await_outcome(api, api.client([front]), "granted")
+
+
+def test_the_servers_idle_timeout_fails_no_call(api, server):
+    client = api.client([server])
+    server.command("CONFIG", "SET", "timeout", 1)
+    eventually(lambda: clients_of(server) == 0)
+    assert outcome_of(api, client) == "granted"
+
+
+def test_connecting_to_a_plain_port_is_cured_by_the_scheme(api, server, certs):
+    # The outcome is `PROTO` instead if the server takes a part of the handshake for a command.
+    client = api.client([certs.url(server.port)], connect=False)
+    with pytest.raises(NoQuorum, match=r"use redis://|does the port speak TLS"):
+        api.call(client.acquire, "res", HOUR)
+    await_outcome(api, api.client([server]), "granted")
+
+
+def test_connecting_is_cured_by_a_longer_wait_and_not_by_connect_timeout(api, server):
+    server.pause()
+    client = api.client([server], connect=False, connect_timeout=30_000)
+    with pytest.raises(NoQuorum) as caught:
+        api.call(client.acquire, "res", HOUR, wait=100)
+    assert outcomes(caught.value) == ["connecting"]
+    patient = api.start(client.acquire, "res", HOUR, wait=20_000)
+    time.sleep(0.5)
+    server.resume()
+    assert patient.result()
+
+
+def test_busy_ends_when_the_server_catches_up(api, server, make_tls_front):
+    front = make_tls_front(server)
+    client = api.client([front])
+    # Let the replies arrive slowly. A silent server would be `suspect` instead.
+    front.record_size, front.piece_size, front.piece_pause_ms = 5, 30, 5
+    batches = [
+        api.start(client.acquire_many, [f"res:{i}:{j}" for j in range(1000)], HOUR)
+        for i in range(8)
+    ]
+    eventually(lambda: state_of(client, 0)["in_flight"] >= 4096)
+    await_outcome(api, client, "busy")
+    front.record_size = front.piece_size = front.piece_pause_ms = 0
+    wait(batches)
+    await_outcome(api, client, "granted")
+
+
 def test_misconf_is_cured_by_a_successful_save(api, make_local_masters, tmp_path):
     disk = tmp_path / "disk"
     disk.mkdir()
@@ -127,6 +229,15 @@ def test_clusterdown_is_cured_by_assigning_the_slots(api):
         node.command("CLUSTER", "ADDSLOTS", 0)
         await_outcome(api, client, "granted")
         api.close(client)
+
+
+def test_tryagain_ends_when_the_server_serves_the_slot(api, make_fake):
+    # A real node sends it only for a command with several keys, and a Cluster gets none of those.
+    reply = b"-TRYAGAIN Multiple keys request during rehashing of slot\r\n"
+    client = api.client([make_fake(lambda command, _: reply if command[0] == b"SET" else PASS)])
+    await_outcome(api, client, "TRYAGAIN")
+    reply = PASS
+    await_outcome(api, client, "granted")
 
 
 @pytest.mark.parametrize("has_written", [False, True])
