@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import tempfile
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -82,3 +83,35 @@ def test_each_documented_store_refuses_a_write_with_a_stale_fencing_token(
     assert save(5, third)  # a newer holder may write without reading first
     assert not save(50, second)
     assert load(third) == 5
+
+
+@pytest.mark.slow
+@pytest.mark.linux("flock")
+@pytest.mark.parametrize(("locked", "survivor"), [("data", "2"), ("data.lock", "3")])
+def test_flock_keeps_writes_in_order_only_on_a_file_that_is_never_replaced(
+    tmp_path, locked, survivor
+):
+    import fcntl
+
+    data = tmp_path / "data"
+    data.write_text("0")
+
+    def save(file, fence, pause=lambda: None):
+        with file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            if int(data.read_text()) <= fence:
+                pause()
+                draft = tmp_path / f"draft{fence}"
+                draft.write_text(str(fence))
+                draft.replace(data)
+
+    def let_the_third_holder_save():
+        saving = pool.submit(save, opened(), 3)
+        wait([saving], 30 if locked == "data" else 0.5)  # the lock file makes it wait for us
+
+    opened = partial((tmp_path / locked).open, "a")
+    first, second = opened(), opened()
+    with ThreadPoolExecutor(1) as pool:
+        save(first, 1)
+        save(second, 2, pause=let_the_third_holder_save)
+    assert data.read_text() == survivor
