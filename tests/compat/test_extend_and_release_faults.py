@@ -153,7 +153,8 @@ def test_a_release_is_retried_according_to_the_clients_retry_policy(
 def test_renewal_continues_with_the_new_ttl_after_a_late_extension_reply(server, make_proxy):
     proxy = make_proxy(server)
     with redis.Redis.from_url(proxy.url) as client:
-        lock = python_redis_lock.Lock(client, "name", expire=1, auto_renewal=True)
+        # No signal: one that is in flight when the proxy stops would be retried for a minute.
+        lock = python_redis_lock.Lock(client, "name", expire=1, auto_renewal=True, signal_expire=0)
         assert lock.acquire()
         proxy.down.holding = True
         heal = threading.Timer(1.1, proxy.heal)
@@ -165,7 +166,9 @@ def test_renewal_continues_with_the_new_ttl_after_a_late_extension_reply(server,
         lock.release()
 
 
-def test_renewal_through_the_users_client_continues_if_its_warning_raises(server, monkeypatch):
+def test_renewal_through_the_users_client_continues_if_its_warning_raises(
+    server, monkeypatch, request
+):
     records = []
 
     def fail(record):
@@ -177,7 +180,8 @@ def test_renewal_through_the_users_client_continues_if_its_warning_raises(server
             super().send_command(*args, **options)
 
     pool = redis.ConnectionPool(connection_class=Connection, port=server.port)
-    with redis.Redis.from_pool(pool) as client:
+    request.addfinalizer(pool.disconnect)
+    with redis.Redis(connection_pool=pool) as client:
         lock = python_redis_lock.Lock(client, "name", expire=1, auto_renewal=True)
         assert lock.acquire()
         monkeypatch.setattr(logging.getLogger("redlock_fast"), "filters", [fail])
