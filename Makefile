@@ -54,7 +54,7 @@ test: setup $(VENV)/collected ## run the quick tests; MARKS='...' selects others
 	@$(if $(MARKS),,echo 'These were the quick tests; "make test-all" runs all, also on the other loops.')
 	@$(PY) tests/tools/total.py build/tests.xml build/timing.xml
 
-ci: ## run the checks that a change must pass, on the last commit in a fresh clone (about 14 minutes)
+ci: ## run the checks that a change must pass, on the last commit in a fresh clone (12 to 20 minutes)
 	bash .ci/run
 
 test-all: $(call has,test slow recipes) ## run all tests, then a minute of sweep, the portable backend, peer-suites, test-lowest, sanitize and test-long

@@ -73,7 +73,7 @@ def test_two_holders_in_a_single_run_are_a_regression():
     assert outcomes(run) == {"the new build broke the run": "regressed"}
 
 
-@pytest.mark.extra
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "least", "most"),
     [

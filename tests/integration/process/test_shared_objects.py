@@ -50,6 +50,7 @@ def test_no_call_crashes_hangs_or_raises_an_undocumented_error_on_any_transport(
     ],
     ids=["crash", "undocumented error"],
 )
+@pytest.mark.slow
 def test_a_new_method_is_called_and_its_failure_names_the_seed(tmp_path, bug, report):
     status, output = run_with(tmp_path, "program.py", bug)
     assert status == 1
