@@ -87,6 +87,34 @@ def test_the_waiting_readers_of_a_client_enter_together_when_the_writer_leaves()
     assert [lock.client for lock in world.history] == [writer] + [readers] * 20
 
 
+def test_readers_behind_a_waiting_reader_of_their_client_send_no_commands():
+    world = healthy(2)
+    writer, readers = world.clients
+    start(writer, block(writer, "plain", FOREVER, 200 * MS))
+    world.run(20 * MS)
+    start(readers, block(readers, "reader", FOREVER, 0))
+    world.run(20 * MS)
+    world.counts.clear()
+    served = [start(readers, block(readers, "reader", FOREVER, 0)) for _ in range(5)]
+    world.run(5 * MS)
+    assert world.counts["commands"] == 0
+    world.run(200 * MS)
+    assert served == [[True]] * 5
+
+
+def test_the_first_fair_waiter_keeps_its_place_for_its_last_attempt():
+    world = healthy(2)
+    (first, second), (server,) = world.clients, world.servers
+    server.keys[b"a"] = (b"rival", FOREVER)
+    served = start(first, block(first, "fair", 50 * MS, 0))
+    world.run(20 * MS)
+    start(second, block(second, "fair", FOREVER, 20 * MS))
+    world.run(25 * MS)
+    del server.keys[b"a"]  # like an expiry, this notifies no waiter
+    world.run(10 * MS)
+    assert served == [True]
+
+
 def test_a_fair_wait_that_times_out_during_another_local_callers_attempt_is_refused():
     world = healthy(2)
     world.slowest_ns = 10 * MS

@@ -21,8 +21,9 @@ from support.world import (
 
 from redlock_fast._locking.by_token import await_minority, query, release_token
 from redlock_fast._locking.chosen_token import acquire_as
+from redlock_fast._locking.holder import find_holder
 from redlock_fast._locking.plan import ALL_MASTERS
-from redlock_fast._locking.request import Request
+from redlock_fast._locking.request import Contract, Request
 from redlock_fast._locking.transfer import adopt
 from redlock_fast._protocol.commands import LOCKED, OWNED
 from redlock_fast.errors import NoQuorum
@@ -60,6 +61,25 @@ def test_adopt_of_a_lost_lock_deletes_its_remaining_keys() -> None:
     assert other.run(steps) is None
     other.settle()
     assert other.values() == [None] * 5
+
+
+def test_a_drop_ins_adopt_deletes_a_minority_of_keys() -> None:
+    world = taken(3, held=1)
+    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    assert world.run(adopt(world.session, Request(600_000), b"k", b"k", RIVAL)) is None
+    world.settle()
+    assert world.values() == [None] * 3
+
+
+@pytest.mark.parametrize("n", [1, 3])
+def test_a_drop_ins_adopt_that_is_confirmed_too_late_leaves_the_keys(n: int) -> None:
+    """Other code may still be working under this token."""
+    world = taken(n, held=n, patience_ms=2000)
+    world.settings.contract = Contract(shares_keys=True, servers_decide=True)
+    slow(world, 995 * MS)  # longer than the validity, but shorter than the ttl
+    assert world.run(adopt(world.session, Request(1000), b"k", b"k", RIVAL)) is None
+    world.settle(1)
+    assert world.values() == [RIVAL] * n
 
 
 def test_adopt_returns_none_if_confirmed_too_late_and_raises_without_a_quorum() -> None:
@@ -163,6 +183,17 @@ def test_locked_is_true_if_a_majority_has_the_key_with_any_token(held: int, expe
     away(world, 0, 1)
     with pytest.raises(NoQuorum, match="cannot tell who holds lock b'k'"):
         world.run(query(world.session, LOCKED, b"k", b"", ALL_MASTERS))
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+def test_holder_waits_for_the_last_master_only_if_the_first_quorum_disagrees(is_split) -> None:
+    world = taken(3)
+    if is_split:
+        world.plant(0, value=b"a" * 40)  # left by a failed attempt
+    world.masters[2].delay_ns = 20 * MS
+    began = world.now
+    assert world.run(find_holder(world.session, b"k", b"k")).remaining == 60_000
+    assert (world.now - began >= 20 * MS) == is_split
 
 
 def test_owned_is_true_only_while_a_majority_has_the_holders_token() -> None:

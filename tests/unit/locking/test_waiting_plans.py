@@ -7,6 +7,7 @@ import pytest
 from support.world import MS, Queue, World
 
 from redlock_fast._locking.hold import HELD
+from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.waiting.position import UNKNOWN, Position
@@ -42,6 +43,14 @@ def test_a_semaphore_acquire_with_zero_wait_retries_while_a_permit_is_free():
     master.answers["SET"] = rival
     assert world.run(acquire_permit(world.session, Request(1000, 0), "s", b"s", 2)).state is HELD
     assert master.count("SET") == 6
+
+
+@pytest.mark.parametrize(("wait_ms", "is_granted"), [(50, False), (500, True)])
+def test_a_refused_nested_reader_retries_until_its_wait_ends(wait_ms, is_granted):
+    world = World(1, retry_delay_ms=20)
+    world.plant(0, ms=100)
+    plan = acquire_read(world.session, Request(1000, wait_ms * MS), "k", b"k", nested=True)
+    assert (world.run(plan).state is HELD) == is_granted
 
 
 def test_memory_per_semaphore_waiter_does_not_grow_with_the_permit_limit():

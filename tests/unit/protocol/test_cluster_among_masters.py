@@ -3,8 +3,12 @@
 See rule 6 in docs/design.md.
 """
 
+import ctypes
+import gc
 import socket
+import statistics
 
+import pytest
 from support.world import (
     MS,
     OK,
@@ -24,7 +28,7 @@ from support.world import (
     verbs,
 )
 
-from redlock_fast._protocol.commands import RELEASE
+from redlock_fast._protocol.commands import LOCKED, RELEASE
 from redlock_fast._protocol.dial import LookupResult
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
@@ -166,3 +170,34 @@ def test_a_release_of_a_slot_without_a_node_is_sent_once_the_slot_has_one():
     engine.tick(now)  # the first tick starts the lookup, and the second applies its result
     connect_shard(engine, 3, now)
     assert forms(take(engine, 3)) == ["release!"]
+
+
+class Mallinfo2(ctypes.Structure):
+    """glibc's malloc statistics, of which `uordblks` is the bytes in use."""
+
+    _fields_ = (
+        ("before", ctypes.c_size_t * 7),
+        ("uordblks", ctypes.c_size_t),
+        ("after", ctypes.c_size_t * 2),
+    )
+
+
+@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="needs glibc 2.33")
+def test_batches_that_fail_on_a_shard_leak_no_memory():
+    mallinfo2 = ctypes.CDLL(None).mallinfo2
+    mallinfo2.restype = Mallinfo2
+    keys = [b"{%s}%d" % (ON_3, i) for i in range(500)]
+    growth = []
+    for _ in range(21):
+        before = mallinfo2().uordblks
+        engine = engine_without_node_3()
+        connect_shard(engine, 3, T0)
+        engine.start(round := Round(LOCKED, 3, keys, [b""] * len(keys)), T0)
+        for i in (3, 2, 1, 0):
+            lose(engine, i, "closed", "reset", T0)
+        engine.finish(round)
+        del engine, round
+        gc.collect(1)
+        growth.append(mallinfo2().uordblks - before)
+    # The median ignores caches that fill once, and the allocations of other threads.
+    assert statistics.median(growth) < len(keys)

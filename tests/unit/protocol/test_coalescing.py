@@ -146,6 +146,16 @@ def test_combining_stops_after_a_bulk_reply_that_arrives_behind_another_reply():
     assert sum(len(words) > 1 and is_combined(words) for words in master.seen) == 1
 
 
+def test_stats_count_a_reply_for_each_lock_of_a_combined_call():
+    world = make_world()
+    (node,) = world.engine.topology.nodes
+    run(world, ACQUIRE, 5)
+    before = node.stats()["replies"]
+    run(world, RELEASE, 5)
+    assert is_combined(world.masters[0].seen[-1])
+    assert node.stats()["replies"] == before + 5
+
+
 def test_pending_deletes_are_combined():
     world = make_world()
     world.begin(many(RELEASE, 1, 5))

@@ -294,6 +294,20 @@ def test_a_split_vote_ends_as_refused_when_the_last_master_fails_to_connect() ->
     assert round.outcomes()[2] == ("refused", "connection refused", None)
 
 
+def test_a_late_send_restarts_the_reply_timer_only_of_masters_that_owed_no_reply() -> None:
+    engine = ready_engine(3)
+    earlier = set_round(3)
+    engine.start(earlier, T0)
+    engine.sent(T0)
+    for i in (0, 1):
+        receive(engine, i, OK, T0)
+    engine.finish(earlier)
+    engine.start(set_round(3), T0 + MS)
+    engine.sent(T0 + 40 * MS)
+    engine.tick(LIMIT + 10 * MS)
+    assert [connection_of(engine, i).suspect for i in range(3)] == [False, False, True]
+
+
 @pytest.mark.case("C38")
 @pytest.mark.case("C40")
 def test_a_suspect_master_is_sent_deletes_but_no_set() -> None:
