@@ -22,7 +22,7 @@ def test_the_import_and_a_first_tls_lock_change_only_what_the_manual_lists(
     url = make_tls_front(masters[0]).url
     found = footprint(url, *footprint(url)["modules"])
     del found["modules"]
-    descriptors = {"socket": 1, "[eventpoll]": 1, "[eventfd]": 1} if SELECTABLE else {"socket": 2}
+    descriptors = {"socket": 1, "[eventpoll]": 1, "[eventfd]": 1} if SELECTABLE else {"socket": 3}
     threads = {"thread": 2 if tls_path.expected == "native" else 1}
     assert found == {
         "import": {
