@@ -133,10 +133,10 @@ def stub(source: str) -> str:
     # A stub exports an imported name only in the form `X as X`, while its source exports them all.
     lines = text.splitlines(keepends=True)
     for node in ast.parse(text).body:
-        if isinstance(node, ast.ImportFrom) and node.module.startswith("redlock_fast"):
+        if isinstance(node, ast.Import | ast.ImportFrom):
             for alias in reversed(node.names):
                 line, end = lines[alias.lineno - 1], alias.end_col_offset
-                if not alias.asname:
+                if alias.name.isidentifier() and not alias.asname:
                     lines[alias.lineno - 1] = f"{line[:end]} as {alias.name}{line[end:]}"
     return "".join(lines)
 
