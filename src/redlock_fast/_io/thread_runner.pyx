@@ -9,7 +9,8 @@ CPU-bound threads make reacquiring it slow. So other callers do not wait for the
 delegate their work to the owner.
 
 Signal handlers run between waits, when their thread has no lock and is not the leader. They also
-run inside `ssl`, with the client's lock held; calls of the client are then refused.
+run inside `ssl` and during a reconnect, with the client's lock held; calls of the client are then
+refused.
 """
 
 import sys
