@@ -154,6 +154,7 @@ def test_cancelling_half_of_2000_queued_acquires_lets_the_rest_succeed(
 
 
 @pytest.mark.extra
+@pytest.mark.timing
 @pytest.mark.parametrize("connected", [False, True])
 def test_queued_tasks_raise_no_quorum_within_their_own_time_limits_in_an_outage(
     run, make_local_masters, connected
