@@ -187,17 +187,22 @@ def test_batches_that_fail_on_a_shard_leak_no_memory():
     mallinfo2 = ctypes.CDLL(None).mallinfo2
     mallinfo2.restype = Mallinfo2
     keys = [b"{%s}%d" % (ON_3, i) for i in range(500)]
-    growth = []
-    for _ in range(21):
-        before = mallinfo2().uordblks
+    batches = 50  # enough to outweigh malloc's own caches, which vary by a few KB
+
+    def fail_a_batch():
         engine = engine_without_node_3()
         connect_shard(engine, 3, T0)
         engine.start(round := Round(LOCKED, 3, keys, [b""] * len(keys)), T0)
         for i in (3, 2, 1, 0):
             lose(engine, i, "closed", "reset", T0)
         engine.finish(round)
-        del engine, round
-        gc.collect(1)
-        growth.append(mallinfo2().uordblks - before)
+
+    growth = []
+    for _ in range(5):
+        before = mallinfo2().uordblks
+        for _ in range(batches):
+            fail_a_batch()
+        gc.collect()
+        growth.append((mallinfo2().uordblks - before) / batches)
     # The median ignores caches that fill once, and the allocations of other threads.
     assert statistics.median(growth) < len(keys)
