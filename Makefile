@@ -54,7 +54,7 @@ test: setup $(VENV)/collected ## run the quick tests; MARKS='...' selects others
 	@$(if $(MARKS),,echo 'These were the quick tests; "make test-all" runs all, also on the other loops.')
 	@$(PY) tests/tools/total.py build/tests.xml build/timing.xml
 
-ci: ## run the checks that a change must pass, on the last commit in a fresh clone (12 to 20 minutes)
+ci: ## run the checks that a change must pass, on the last commit in a fresh clone (up to 40 minutes)
 	bash .ci/run
 
 test-all: $(call has,test slow recipes) ## run all tests, then a minute of sweep, the portable backend, peer-suites, test-lowest, sanitize and test-long
@@ -252,7 +252,7 @@ COMPILE := $(VENV)/bin/uv pip compile -q --universal --python-version 3.11 --no-
     --custom-compile-command 'make pins' pyproject.toml
 pins: $(VENV)/has-pins ## upgrade all pinned versions in requirements/
 	@mkdir -p build
-	$(COMPILE) --upgrade $(addprefix --group=,$(PURPOSES)) -o build/pins.txt
+	$(COMPILE) --upgrade -c requirements/constraints.in $(addprefix --group=,$(PURPOSES)) -o build/pins.txt
 	@for purpose in $(PURPOSES); do \
 	    $(COMPILE) -c build/pins.txt --group=$$purpose -o requirements/$$purpose.txt || exit 1; \
 	done
@@ -339,7 +339,6 @@ $(VENV)/switches: FORCE | $(PY)
 
 # setuptools knows when sources have changed, but not when flags have.
 $(VENV)/built: $(VENV)/has-build $(VENV)/switches setup.py $(CYTHON_SOURCES)
-	@echo 'building the extension modules (all of them take two to four minutes on two cores)'
 	@$(PY) setup.py -q build_ext --inplace $(if $(filter-out $(CYTHON_SOURCES),$?),--force)
 	@touch $@
 

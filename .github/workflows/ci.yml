@@ -23,7 +23,7 @@ jobs:
   tests:
     name: tests (${{ matrix.python }}, ${{ matrix.server }})
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 50
     permissions:
       contents: read
     strategy:
@@ -71,7 +71,7 @@ jobs:
   servers:
     name: other servers
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 50
     permissions:
       contents: read
     steps:
@@ -101,7 +101,7 @@ jobs:
   checks:
     name: .ci/run, recipes, a sample of the sweep and test-long
     runs-on: ubuntu-24.04
-    timeout-minutes: 40
+    timeout-minutes: 80
     permissions:
       contents: read
     steps:

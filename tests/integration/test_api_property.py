@@ -34,8 +34,6 @@ from support.helpers import eventually, ms
 
 from redlock_fast import ClosedError, LockLost, NoQuorum, NotAcquired
 
-pytestmark = pytest.mark.promise
-
 SERVERS, QUORUM = 3, 2
 LIMIT = 2
 

@@ -35,8 +35,6 @@ from support.tls_front import MakeTlsFront
 from redlock_fast.asyncio import Redlock
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
-pytestmark = pytest.mark.promise
-
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 # test_recipes.py tests this page, which needs extra packages.

@@ -21,8 +21,6 @@ from support.helpers import HOUR, occupy
 
 import redlock_fast
 
-pytestmark = pytest.mark.promise
-
 ROOT = Path(__file__).parents[2]
 PUBLISHED = {
     path.stem: json.loads(path.read_text())
