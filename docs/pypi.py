@@ -1,7 +1,8 @@
-"""Prepare the package's page on PyPI, where relative links do not work.
+"""Prepare the package's page on PyPI, whose readers have no clone.
 
 Run this in a disposable checkout, before the sdist is built. It writes a copy of the README with
-absolute links, and changes pyproject.toml to name that copy and the project's URLs.
+absolute links and with the command that installs from PyPI, and changes pyproject.toml to name that
+copy and the project's URLs.
 """
 
 import argparse
@@ -9,6 +10,13 @@ import re
 from pathlib import Path
 
 COPY = "README-PyPI.md"
+FROM_A_CLONE = re.compile(r"<!-- install\b.*?<!-- end of install -->", re.DOTALL)
+FROM_PYPI = """\
+It needs CPython 3.11 to 3.15. On a platform without a wheel, it also needs a C compiler.
+
+```sh
+pip install redlock-fast  # or: uv add redlock-fast
+```"""
 CODE_OR_RELATIVE_LINK = re.compile(
     r"```.*?```|`[^`]*`|(?P<text>!?\[[^\]]*\])\((?!\w+:|#)(?P<path>[^)]+)\)", re.DOTALL
 )
@@ -32,7 +40,7 @@ def main() -> None:
     parser.add_argument("repository", help="the URL of the repository on GitHub")
     parser.add_argument("commit", help="the commit whose files the links show")
     args = parser.parse_args()
-    readme = Path("README.md").read_text("utf-8")
+    readme = FROM_A_CLONE.sub(FROM_PYPI, Path("README.md").read_text("utf-8"))
     Path(COPY).write_text(with_absolute_links(readme, args.repository, args.commit), "utf-8")
     project = Path("pyproject.toml")
     text = project.read_text("utf-8").replace('readme = "README.md"', f'readme = "{COPY}"')

@@ -1,4 +1,4 @@
-"""docs/pypi.py turns the README's relative links into repository URLs, for the page on PyPI."""
+"""docs/pypi.py turns the README into a page for PyPI, whose readers have no clone."""
 
 import re
 import subprocess
@@ -11,7 +11,7 @@ REPOSITORY = "https://example.org/owner/name"
 UNCHANGED = "[a](https://example.com) [b](#speed) `c[0](d)`\n```python\ne[0](f)\n```\n"
 
 
-def test_each_link_on_pypi_is_absolute_and_names_a_file_of_the_repository(tmp_path):
+def test_the_page_installs_from_pypi_and_links_to_files_of_the_repository(tmp_path):
     readme = (ROOT / "README.md").read_text("utf-8")
     (tmp_path / "README.md").write_text(readme + UNCHANGED, "utf-8")
     # docs/pypi.py adds [project.urls]. A released sdist already has that table, so remove it first.
@@ -21,6 +21,10 @@ def test_each_link_on_pypi_is_absolute_and_names_a_file_of_the_repository(tmp_pa
     project = tomllib.loads((tmp_path / "pyproject.toml").read_text("utf-8"))["project"]
     page = (tmp_path / project["readme"]).read_text("utf-8")
 
+    assert "pip install redlock-fast" in page
+    assert not re.search(
+        r"not (yet )?on PyPI|need a clone|pip install (-v )?\.|<!-- (end|inst)", page
+    )
     assert page.endswith(UNCHANGED)
     assert project["urls"].pop("Source") == REPOSITORY
     links = re.findall(r"\]\((.*?)\)", page.removesuffix(UNCHANGED))
