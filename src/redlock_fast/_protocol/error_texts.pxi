@@ -23,7 +23,7 @@ _PHRASES = {
         "unknown command", "wrong number of arguments", "DB index is out of range",
         "invalid DB index", "without any password configured",
         "SELECT is not allowed in cluster mode", "cluster support disabled",
-        "No such master with that name",
+        "No such master with that name", "unexpected symbol",
         # phrases of hosted services
         "limit exceeded", "quota exceeded", "rate limit",
     ),

@@ -111,7 +111,7 @@ class Native:
 class RedisPy:
     """A client of redis-py, with default settings, and its own `Lock` or the drop-in."""
 
-    def __init__(self, urls, asynchronous, dropin):
+    def __init__(self, urls, asynchronous, dropin, **options):
         import redis.asyncio
 
         self._lock_class = None
@@ -120,8 +120,9 @@ class RedisPy:
 
             self._lock_class = Lock
         url = urlsplit(urls[0])
+        options["ssl"] = url.scheme == "rediss"
         self._client = (redis.asyncio if asynchronous else redis).Redis(
-            host=url.hostname, port=url.port, password=url.password, ssl=url.scheme == "rediss"
+            host=url.hostname, port=url.port, password=url.password, **options
         )
         self.close = self._client.aclose if asynchronous else self._client.close
 

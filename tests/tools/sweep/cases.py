@@ -21,10 +21,11 @@ CONNECTING = ("dns", "connect", "handshake", "login")
 CONNECTED = ("handshake", "login", "sent", "reply")
 MOMENTS = ("idle", *CONNECTING, "sent", "reply", "subscribed")
 # How many seconds each fault lasts. Both `refuse` and `outage` reject new connections, and `outage`
-# also resets the open ones.
+# also resets the open ones. `write_pause` is the server's own, with which a planned failover begins.
 FAULTS = {
     **dict.fromkeys(("none", "reset", "close", "silence", "interrupt"), 0),
     **{f"pause{seconds}": seconds for seconds in (0.1, 0.3, 1, 3)},
+    "write_pause": 3,
     "refuse": 3,
     "outage": 0.5,
 }
@@ -110,6 +111,10 @@ class Case(NamedTuple):
     def loses_connection(self):
         return self.reconnects or any(fault in CUTS for fault, _ in self.faults)
 
+    @property
+    def pauses_writes(self):
+        return any(fault == "write_pause" for fault, _ in self.faults)
+
     def crowds(self, fault):
         """Return whether this fault coincides with, or causes, handshakes by many clients."""
         return self.load == "clients" and (self.reconnects or fault in CUTS)
@@ -135,10 +140,13 @@ def why_no_program(operation, caller, state, load, servers, transport):
 
 def why_not(case):
     """Return why a case's last fault is left out, or None."""
-    operation, _, state, load, _, transport, faults = case
+    operation, _, state, load, servers, transport, faults = case
     fault, moment = faults[-1]
     if state == "cold" and (load != "alone" or moment != "idle" or operation == "short_wait"):
         return "a cold process differs only in how its first call starts"
+    is_first_login = (moment, load, servers) == ("login", "alone", "one") and len(faults) == 1
+    if fault == "write_pause" and not (is_first_login and operation in FIRST_CALLS):
+        return "a pause of writes differs from other pauses only for a new connection"
     if (transport, moment) == ("tcp", "handshake"):
         return "only TLS has that handshake"
     if (fault == "none" and moment != "idle") or (fault == "refuse" and moment in CONNECTED):

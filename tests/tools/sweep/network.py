@@ -50,7 +50,7 @@ class Link:
 class Path:
     """The faults and connections that `Front` proxies share. Runs in the proxies' event loop."""
 
-    def __init__(self, case, key=b"", interrupt=None):
+    def __init__(self, case, key=b"", interrupt=None, pause_writes=None):
         self.case = case
         self.key = key
         self.links = []
@@ -60,7 +60,7 @@ class Path:
         self.refused = []
         self.armed = []
         self.paused_until = self.refusing_until = 0
-        self._interrupt = interrupt
+        self._interrupt, self._pause_writes = interrupt, pause_writes
 
     async def arm(self, faults, reconnect):
         """Schedule the faults, in order. With `reconnect`, first close the open connections."""
@@ -100,6 +100,8 @@ class Path:
             self.refusing_until = max(self.refusing_until, end)
         elif fault.startswith("pause"):
             self.paused_until = max(self.paused_until, end)
+        elif fault == "write_pause":
+            self._pause_writes(FAULTS[fault])
         elif fault == "silence":
             for link in self.links:
                 link.silent = True

@@ -433,7 +433,9 @@ def main():
 
     def connect(urls):
         if SETUP["reference"] or case.caller == "dropin":
-            return callers.RedisPy(urls, asynchronous, dropin=not SETUP["reference"])
+            # A pause of writes must not count against a limit that is only for connecting.
+            options = {"socket_connect_timeout": 1} if case.pauses_writes else {}
+            return callers.RedisPy(urls, asynchronous, not SETUP["reference"], **options)
         return callers.Native(urls, asynchronous)
 
     kind = {"asyncio": callers.Tasks, "gevent": callers.Greenlets}.get(case.caller, callers.Threads)

@@ -112,7 +112,8 @@ class Trial:
         self._prefix = f"{next(stage.numbers)}:"
         self._detached = False
         self._net = Net()
-        self.path = Path(case, f"{self._prefix}subject".encode(), self._interrupt)
+        self.path = Path(case, f"{self._prefix}subject".encode(), self._interrupt, self._pause)
+        self._own_server = contextlib.ExitStack()
         start = time.monotonic()
         try:
             self._run({**self._addresses(), "reference": reference})
@@ -123,6 +124,7 @@ class Trial:
         finally:
             self._net.close()
             self.on_stop_rival()
+            self._own_server.close()
         self.stall_s = stage.stall_since(start)
 
     def _addresses(self):
@@ -150,6 +152,8 @@ class Trial:
             urls = [url(seed.port, f"{scheme}+{servers}", rest)]
             return {"urls": urls, "direct_urls": [deployment.url]}
         self._servers = list(stage.plain)[: len(round_trips)]
+        if self.case.pauses_writes:  # which would also hit the other cases on a shared server
+            self._servers = list(self._own_server.enter_context(LocalMasters(1, password=PASSWORD)))
         ports = [front(server, i).port for i, server in enumerate(self._servers)]
         direct = [server.port for server in self._servers]
         if servers in ONE_DOWN:
@@ -212,6 +216,9 @@ class Trial:
                 with contextlib.suppress(BrokenPipeError):
                     os.write(self._process.stdin.fileno(), answer.encode())
         return False
+
+    def _pause(self, seconds):
+        self._servers[0].command("CLIENT", "PAUSE", seconds * 1000, "WRITE")
 
     def _interrupt(self):
         with self._reporting:
