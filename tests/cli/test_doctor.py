@@ -555,10 +555,11 @@ def test_output_to_a_terminal_is_coloured_unless_no_color_is_set(
     )
 
 
-def test_each_check_has_a_row_in_the_manual_or_names_another_page() -> None:
+def test_each_check_is_listed_once_in_the_manual_and_names_a_page_that_exists() -> None:
     docs = Path(__file__).resolve().parents[2] / "docs"
-    pages = {path.read_text().partition("\n")[0]: path for path in docs.rglob("*.md")}
-    own = docs / "operations/doctor.md"
-    rows = re.findall(r"^\| `([a-z][a-z-]*)` \|", own.read_text(), re.MULTILINE)
-    assert sorted(rows) == sorted(each.name for each in CHECKS if pages[f"# {each.page}"] == own)
-    assert [each.name for each in CHECKS if f"`{each.name}`" not in own.read_text()] == []
+    titles = {path.read_text().partition("\n")[0] for path in docs.rglob("*.md")}
+    page = (docs / "operations/doctor.md").read_text()
+    cells = re.findall(r"^\| (`[a-z].*?`) \|", page, re.MULTILINE)
+    listed = re.findall(r"`(.+?)`", " ".join(cells))
+    assert sorted(listed) == sorted(each.name for each in CHECKS)
+    assert [each.name for each in CHECKS if f"# {each.page}" not in titles] == []

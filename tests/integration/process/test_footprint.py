@@ -1,4 +1,4 @@
-"""Pins all that the library changes in its process. docs/guides/processes.md has the same list."""
+"""Pins all that the library changes in its process, as docs/reference/platforms.md lists it."""
 
 import json
 import subprocess

@@ -1,7 +1,7 @@
 """Check a client's log against what really happened to its masters.
 
 A healthy phase must log no failure, and each outage and each recovery must be logged. The rules are
-those of "Logging" in docs/operations/monitoring.md. All times are seconds of `time.monotonic`.
+those of "Log messages" in docs/reference/statistics.md. Times are seconds of `time.monotonic`.
 """
 
 import logging

@@ -34,7 +34,7 @@ from caller import MAX_DEPTH, Caller, World, finish
 from members import AWAITED, BLOCKING
 
 # The first TLS client imports this. Under gevent, real threads that import any module together can
-# hang in its import lock, also without our package. docs/guides/processes.md states that limit.
+# hang in its import lock, also without our package. docs/reference/limits.md states that limit.
 import redlock_fast._config.tls
 
 if TRIAL.style == "gevent":
