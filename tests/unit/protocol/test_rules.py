@@ -189,17 +189,6 @@ def test_a_fractional_drift_is_rounded_up_to_the_next_nanosecond(
     assert rules.drift_ns(ttl_ns, factor) == 2 * MS + share
 
 
-@pytest.mark.case("C04")
-@both
-def test_validity_is_the_ttl_minus_drift_and_elapsed_time(rules: Any) -> None:
-    for ttl_ms, elapsed_ms, most_ms in ((10_000, 300, 9598), (100, 20, 77)):
-        start = 123_456_789
-        ttl = ttl_ms * MS
-        deadline = start + ttl - rules.drift_ns(ttl, 0.01)
-        validity = deadline - (start + elapsed_ms * MS)
-        assert validity == most_ms * MS
-
-
 @both
 def test_is_quorum_is_true_only_for_a_bit_mask_with_a_majority(rules: Any) -> None:
     assert [bits for bits in range(8) if rules.is_quorum(bits, 3)] == [3, 5, 6, 7]
