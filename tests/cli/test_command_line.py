@@ -429,42 +429,61 @@ def test_when_masters_hang_run_kills_all_processes_of_the_job_before_the_keys_ex
 # -- status, release, masters ------------------------------------------------------------------
 
 
-def test_status_reports_a_lock_as_free_contended_held_or_without_quorum(
-    cli: Any, masters: LocalMasters
-) -> None:
+@pytest.fixture
+def token(masters: LocalMasters) -> str:
+    """The token of a lock named "job", which all servers hold for an hour."""
+    with Redlock(masters.urls) as client:
+        client.connect()
+        lock = client.acquire("job", HOUR)
+        assert lock
+        all_have(masters, "job", lock.token)
+    return lock.token
+
+
+def test_status_reports_a_free_lock(cli: Any, masters: LocalMasters) -> None:
     free = ["job: free", *(f"  {address}  free" for address in masters.addresses)]
     status, out, _ = cli(masters.urls, "status", "job")
     assert (status, out.splitlines()) == (1, free)
+
+
+def test_status_reports_a_contended_lock(cli: Any, masters: LocalMasters) -> None:
     # Each rival has one of the three keys, so neither has a majority.
     for master, rival in zip(masters, ("one", "two"), strict=False):
         master.command("SET", "job", rival, "PX", HOUR)
     status, out, _ = cli(masters.urls, "status", "job")
     assert (status, out.splitlines()[0]) == (0, "job: contended")
     assert "two" not in out
-    masters.flush_all()
+
+
+def test_status_reports_a_key_of_another_type_as_held(cli: Any, masters: LocalMasters) -> None:
     for master in masters:
         master.command("RPUSH", "job", "other")
     status, out, _ = cli(masters.urls, "status", "job")
     assert status == 0
     assert out.startswith("job: held by another kind of client, without an end")
-    masters.flush_all()
-    with Redlock(masters.urls) as client:
-        client.connect()
-        lock = client.acquire("job", HOUR)
-        assert lock
-        all_have(masters, "job", lock.token)
+
+
+def test_status_reports_a_held_lock_while_a_server_is_down(
+    cli: Any, masters: LocalMasters, token: str
+) -> None:
     masters.kill(0)
     status, out, _ = cli(masters.urls, "status", "job")
     first, second, third, _ = out.splitlines()
     assert status == 0
     assert second == f"  {masters.addresses[0]}  no usable answer (Connection refused)"
-    assert first.startswith(f"job: held by {lock.token[:6]}, 59m")
-    assert third.startswith(f"  {masters.addresses[1]}  held by {lock.token[:6]}, 59m")
-    assert lock.token not in out
+    assert first.startswith(f"job: held by {token[:6]}, 59m")
+    assert third.startswith(f"  {masters.addresses[1]}  held by {token[:6]}, 59m")
+    assert token not in out
+
+
+def test_status_reports_no_quorum_while_a_majority_is_down(
+    cli: Any, masters: LocalMasters, token: str
+) -> None:
+    masters.kill(0)
     masters.kill(1)  # one reachable master cannot show whether the lock is held
     status, found, _ = cli(masters.urls, "status", "job", "--json")
     assert (status, found["verdict"], found["token"]) == (69, "no quorum", None)
-    assert [row["token"] for row in found["masters"]] == [None, None, lock.token[:6]]
+    assert [row["token"] for row in found["masters"]] == [None, None, token[:6]]
 
 
 @pytest.mark.extra

@@ -161,8 +161,7 @@ def test_time_queued_before_the_first_attempt_counts_against_the_wait() -> None:
 
 
 @pytest.mark.case("C37")
-def test_the_last_attempt_decides_between_returning_none_and_raising_noquorum() -> None:
-    """An outage followed by a held lock returns None. The reverse order raises `NoQuorum`."""
+def test_an_outage_followed_by_a_held_lock_returns_none() -> None:
     world = taken(3, retries=1, retry_delay_ms=100, jitter=0.5)
     for master in world.masters:
         master.up = False
@@ -185,6 +184,9 @@ def test_the_last_attempt_decides_between_returning_none_and_raising_noquorum() 
     assert counted(world) == {"contended": 1}
     assert world.values() == [RIVAL] * 3
 
+
+@pytest.mark.case("C37")
+def test_a_held_lock_followed_by_an_outage_raises_noquorum() -> None:
     world = taken(3, retries=1, retry_delay_ms=100)
     steps = acquire(world.session, Request(1000), b"k")
     world.run_round(next(steps))
@@ -340,10 +342,9 @@ def test_a_retry_after_connections_break_leaves_no_key_of_the_first_attempt() ->
         steps.send(world.now)
     hold = stop.value.value
     world.settle()
-    if hold is None:
-        assert world.clean()
-    else:
-        assert world.values() == [hold.token] * 3
+    assert hold is not None
+    assert hold.token != round.tokens[0]
+    assert world.values() == [hold.token] * 3
     assert [master.count("SET") for master in world.masters] == [2, 2, 2]
 
 
