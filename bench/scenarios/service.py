@@ -1,14 +1,20 @@
 """A web service
 
-One uvicorn worker runs a FastAPI application for 32 connections. Each request locks a name of its
-own and does no other work, so this is the most that an uncontended lock can cost a service. The
-servers use TLS, and are 1 ms away. FastAPI runs sync handlers in a pool of threads.
+One uvicorn worker runs a FastAPI application, and each request locks a name of its own. The servers
+use TLS, and are 1 ms away. There are 32 connections unless the table says otherwise. FastAPI runs
+sync handlers in a pool of threads.
+
+In the first three services, the handlers do no other work. They show the largest share of its rate
+that a service can lose to an uncontended lock. In the last two, an async handler computes for
+0.5 ms before it locks. That favours django-vcache if a core is spare, because it does its I/O in a
+thread of its own. "CPU" is the worker's time per request, over all its threads.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 import socket
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -27,7 +33,7 @@ import redlock_fast.asyncio
 from bench.harness import peers
 from bench.harness.clients import Vcache, vcache_backend
 from bench.harness.compare import Comparison, interleave
-from bench.harness.measure import TTL, Result, quantile
+from bench.harness.measure import TTL, Result, cpu_seconds, quantile
 from bench.harness.processes import FORK
 from bench.harness.section import Effort, Figure, Item, Table
 from bench.harness.servers import expect_no_keys
@@ -52,6 +58,11 @@ class Setup(NamedTuple):
     locks: Sequence[str]
     fastest: str
     target: float
+    connections: int = 32
+    work_us: int = 0
+    """CPU time that each handler uses before it locks."""
+    headline: str = ""
+    """The label of its row in the README, if it has one."""
 
 
 SETUPS = {
@@ -60,6 +71,19 @@ SETUPS = {
     ),
     "sync handlers": Setup(1, "sync", (NONE, OURS, Vcache.name, REDIS_PY), Vcache.name, 0.9),
     "async handlers, three servers": Setup(3, "async", (OURS, POTTERY), POTTERY, 3),
+    "0.5 ms of work, 8 connections": Setup(
+        1,
+        "async",
+        (NONE, OURS, Vcache.name, REDIS_ASYNCIO),
+        Vcache.name,
+        1,
+        connections=8,
+        work_us=500,
+        headline="FastAPI, 0.5 ms of work a request",
+    ),
+    "0.5 ms of work, 32 connections": Setup(
+        1, "async", (NONE, OURS, Vcache.name), Vcache.name, 1, work_us=500
+    ),
 }
 
 
@@ -88,23 +112,40 @@ def sync_lock(library: str, urls: Sequence[str], effort: Effort) -> Callable[[st
     return partial(client.lock, timeout=TTL_S)
 
 
+def compute(us: int) -> None:
+    """Keep this thread busy in Python until it has used `us` microseconds of CPU time."""
+    if us:
+        end = time.thread_time() + us / 1e6
+        while time.thread_time() < end:
+            pass
+
+
 async def serve(listener: socket.socket, setup: Setup, urls: Sequence[str], effort: Effort) -> None:
-    """Answer `GET /INDEX/NAME` under the lock NAME of the library `setup.locks[INDEX]`."""
+    """Answer `GET /INDEX/NAME` under the lock NAME of the library `setup.locks[INDEX]`.
+
+    `GET /cpu` reports the CPU time that all threads of this process have used.
+    """
     import fastapi
 
     is_async = setup.handler == "async"
     locks = [(async_lock if is_async else sync_lock)(each, urls, effort) for each in setup.locks]
 
     async def in_task(index: int, name: str) -> Any:
+        compute(setup.work_us)
         async with locks[index](name):
             return fastapi.Response(status_code=204)
 
     def in_thread(index: int, name: str) -> Any:
+        compute(setup.work_us)
         with locks[index](name):
             return fastapi.Response(status_code=204)
 
+    async def cpu() -> Any:
+        return fastapi.Response(status_code=204, headers={"cpu-seconds": f"{cpu_seconds():f}"})
+
     app = fastapi.FastAPI()
     app.get("/{index}/{name}")(in_task if is_async else in_thread)
+    app.get("/cpu")(cpu)
     await uvicorn.Server(uvicorn.Config(app, lifespan="off", log_level="warning")).serve([listener])
 
 
@@ -122,6 +163,13 @@ def service(setup: Setup, urls: Sequence[str], effort: Effort) -> Iterator[int]:
     finally:
         process.kill()
         process.join()
+
+
+async def worker_cpu(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> float:
+    """Ask the service how many seconds of CPU time it has used."""
+    writer.write(b"GET /cpu HTTP/1.1\r\nHost: a\r\n\r\n")
+    (seconds,) = re.findall(rb"cpu-seconds: (\S+)", await reader.readuntil(b"\r\n\r\n"))
+    return float(seconds)
 
 
 async def requests(port: int, route: int, connections: int, seconds: float) -> Result:
@@ -143,21 +191,23 @@ async def requests(port: int, route: int, connections: int, seconds: float) -> R
         streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(connections)]
         await asyncio.gather(*(work(*stream, 0) for stream in streams))
         took.clear()
+        cpu_before = await worker_cpu(*streams[0])
         start = time.perf_counter()
         await asyncio.gather(*(work(*stream, start + seconds) for stream in streams))
         rate = len(took) / (time.perf_counter() - start)
+        cpu_us = (await worker_cpu(*streams[0]) - cpu_before) / len(took) * 1e6
     for _, writer in streams:
         writer.close()
     took.sort()
     p50, p99 = (quantile(took, share) * 1e6 for share in (0.5, 0.99))
-    return Result(len(took), 0, rate, p50, p99, took[-1] * 1e3, cpu_us=0)
+    return Result(len(took), 0, rate, p50, p99, took[-1] * 1e3, cpu_us)
 
 
 def measure(setup: Setup, effort: Effort) -> Comparison:
     """Start the setup's servers and its service, and let its libraries take turns."""
 
     def load(route: int, seconds: float) -> Result:
-        return asyncio.run(requests(port, route, 2 if effort.smoke else 32, seconds))
+        return asyncio.run(requests(port, route, 2 if effort.smoke else setup.connections, seconds))
 
     with hosted([1] * setup.servers) as (servers, urls), service(setup, urls, effort) as port:
         runs = {library: partial(load, route) for route, library in enumerate(setup.locks)}
@@ -175,11 +225,13 @@ def run(effort: Effort) -> Iterator[Item]:
         found = measure(setup, effort)
         for i, library in enumerate(setup.locks):
             p99_ms = found.median(library, "p99_us") / 1000
-            rows.append(["" if i else label, library, found.values(library), p99_ms])
-        if label == "async handlers":
-            yield from found.headline(OURS, REDIS_ASYNCIO, README, "FastAPI, 32 connections")
+            cpu_us = found.median(library, "cpu_us")
+            rows.append(["" if i else label, library, found.values(library), p99_ms, cpu_us])
+        if setup.headline:
+            yield from found.headline(OURS, REDIS_ASYNCIO, README, setup.headline)
         if setup.fastest in setup.locks:
-            ratios = found.ratio(OURS, setup.fastest)
-            yield Figure(f"{label}: rate / {setup.fastest}", ratios, at_least=setup.target)
-    yield Table(["Service", "Lock", "Requests/s", "p99 (ms)"], rows)
+            name, ratios = f"{label}: our rate / {setup.fastest}", found.ratio(OURS, setup.fastest)
+            # With work, the rates differ by less than their ranges. The ratios show which is ahead.
+            yield Figure(name, ratios, at_least=setup.target, published=setup.work_us > 0)
+    yield Table(["Service", "Lock", "Requests/s", "p99 (ms)", "CPU (µs)"], rows)
     yield from peers.omitted([Vcache])

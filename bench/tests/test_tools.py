@@ -1,5 +1,6 @@
 """Tests of `python -m bench`: every scenario in miniature, the harness and the page."""
 
+import asyncio
 import itertools
 import json
 import os
@@ -12,7 +13,7 @@ import ssl
 import subprocess
 import sys
 import time
-from contextlib import closing, nullcontext
+from contextlib import asynccontextmanager, closing, nullcontext
 from unittest.mock import Mock
 from urllib.parse import urlsplit
 
@@ -35,6 +36,7 @@ from bench.harness.tls import with_tls
 from bench.harness.waiters import Waiters
 from bench.report import comparison, page, plots, readme
 from bench.report.results import ROOT, Section
+from bench.scenarios import service
 from bench.scenarios.hosted import with_fallback
 from bench.tests.test_comparison import ROUND_S
 from redlock_fast.testing import LocalMasters, find_server
@@ -383,6 +385,22 @@ def test_a_rate_limited_load_acquires_the_planned_number_of_locks_within_its_rat
     found = compare(masters, [Row(RedlockFast, Paced(100))], Effort(0.1, 1, True), floor=None)
     assert found.values(RedlockFast.name, "pairs") == [10]
     assert found.median(RedlockFast.name) <= 100
+
+
+def test_the_cpu_time_of_a_request_includes_its_work_and_the_workers_other_threads(monkeypatch):
+    @asynccontextmanager
+    async def lock_with_a_thread(name):
+        await asyncio.to_thread(service.compute, 30_000)
+        await asyncio.sleep(0.1)
+        yield
+
+    monkeypatch.setattr(service, "async_lock", lambda *_: lock_with_a_thread)
+    setup = service.Setup(0, "async", ["any"], "any", 1, work_us=20_000)
+    with service.service(setup, [], EFFORTS["smoke"]) as port:
+        result = asyncio.run(service.requests(port, 0, 2, 0))
+    assert result.pairs == 2
+    # Counting the sleep, or the untimed requests, would at least double the result.
+    assert 50_000 <= result.cpu_us < 100_000
 
 
 def test_a_plot_has_its_longest_bar_first():
