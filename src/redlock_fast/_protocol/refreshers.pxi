@@ -7,6 +7,12 @@ A deposed primary, or a token that is about to expire, causes no error until it 
 cdef int64_t SENTINEL_NS = 1_000_000_000
 cdef int64_t ROUTINE_NS = 5_000_000_000
 cdef int64_t URGENT_NS = 100_000_000
+# While a Cluster is in trouble, the interval of its lookups grows to this many times `URGENT_NS`.
+# A long outage then costs two lookups a second, and a failover is still noticed in half a second.
+cdef int MAX_URGENT = 5
+# This many lookups after a failure do not ask the seeds to confirm the Cluster. The seeds may be
+# slow, and calls are waiting for the new slot table.
+cdef int UNCONFIRMED_LOOKUPS = 2
 # How long a lookup result must persist if one stale or unrelated server could have caused it.
 cdef int64_t LASTING_NS = 2_000_000_000
 
@@ -137,7 +143,7 @@ cdef class SlotsRefresher(Refresher):
     """Keeps the slot table of a Cluster up to date, and checks that the seeds still lead to it."""
 
     cdef Cluster cluster
-    cdef int urgent             # consecutive lookups after failures, up to 5; scales their interval
+    cdef int urgent             # consecutive lookups after failures; scales their interval
     cdef int64_t verified_ns    # when the seeds were last asked to confirm the Cluster
     cdef LookupResult last
 
@@ -153,11 +159,11 @@ cdef class SlotsRefresher(Refresher):
 
     cdef LookupRequest _request(self):
         cdef LookupRequest request
-        most = 5 if self.cluster.by_endpoint else 1     # retry fast until a table is known
+        most = MAX_URGENT if self.cluster.by_endpoint else 1    # retry fast until a table is known
         self.urgent = min(self.urgent + 1, most) if self.cluster.in_trouble() else 0
         request = self.cluster.begin_lookup()
-        # The seeds may be slow, so the first two lookups after a failure skip their confirmation.
-        if self.began_ns - self.verified_ns >= ROUTINE_NS and not 0 < self.urgent < 3:
+        is_hurried = 0 < self.urgent <= UNCONFIRMED_LOOKUPS
+        if self.began_ns - self.verified_ns >= ROUTINE_NS and not is_hurried:
             request.majority = True
             self.verified_ns = self.began_ns
         if not self.urgent and not self.cluster.health.failures:
