@@ -5,6 +5,31 @@ each item, and ends when `rules` gives every item a verdict. `_locking` creates 
 its result, the engine supplies the votes, and a thread or a task waits for it.
 
 Votes are counted under the client's lock. A round does no I/O, and uses no clock or connection.
+
+No single field holds a round's phase. It follows from four of them:
+
+    Phase       started_at   is_connecting  ended  ends  Entered by
+    new         0            False          False  NULL  `new_round`, `single_round`
+    connecting  provisional  True           False  set   `Engine.start`, if it must wait for masters
+    sending     set          False          False  set   `Engine._begin`
+    ended       kept         kept           True   set   `Round.vote`, `Round.give_up`
+    finished    kept         kept           kept   NULL  `Engine.finish`
+    clean-up    set          False          True   NULL  `Engine._delete`
+
+Most rounds skip "connecting". One that ends there keeps `is_connecting`, which then means that it
+has sent nothing. An abandoned round is finished at any phase, so it may not have ended. A new round
+can also end without `Engine.start`, and then `ends` stays NULL: `Engine.fail_unsent` sets its
+`started_at`, and `give_up(BLOCKED)` does not. A clean-up is a delete for which no caller waits.
+
+Only `_protocol` writes those four fields. Two more belong to other layers:
+
+    Field      Written by                     Meaning
+    waiter     the runners in `_io`           Whom to wake when the round ends. It is NULL for a
+                                              background round, and once the caller has left early.
+                                              After `Engine.finish` it may be stale.
+    withdrawn  `_locking/chosen_token.py`,    This delete must not be sent again, because its token
+               `compat/_shared/releases.py`   may be reused. It is never cleared, and can be set
+                                              while a finished round's deletes are being retried.
 """
 
 cimport cython
