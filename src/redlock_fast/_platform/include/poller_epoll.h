@@ -51,11 +51,15 @@ static inline int rl_poller_open(rl_poller *poller, int timed)
     return failed ? errno : 0;
 }
 
+/* This fails if the kernel is out of memory, or at the limit fs.epoll.max_user_watches. The socket
+ * then reports no event, so its connect times out and is retried, as with a silent server. */
 static inline void rl_poller_add(rl_poller *poller, int fd, uint64_t name)
 {
     rl_epoll_set(poller, EPOLL_CTL_ADD, fd, EPOLLOUT | EPOLLONESHOT, name);
 }
 
+/* If this fails, the socket keeps its old events. Its replies or its unsent output may then stall
+ * until the connection times out and is replaced. */
 static inline void rl_poller_change(rl_poller *poller, int fd, uint64_t name, int writable)
 {
     rl_epoll_set(poller, EPOLL_CTL_MOD, fd, writable ? EPOLLIN | EPOLLOUT : EPOLLIN, name);
