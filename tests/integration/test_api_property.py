@@ -10,6 +10,7 @@ the test.
 
 import contextlib
 import inspect
+import json
 import math
 import os
 import socket
@@ -61,7 +62,7 @@ VALUES = {
     "lock": PICK,
     "locks": st.lists(PICK, max_size=3),
     "token": st.tuples(st.just(False), st.integers(0, 3)),
-    "ttl": one_of(ms(200), ms(300), ms(20_000), ms(200), ms(300), ms(60)),
+    "ttl": one_of(ms(200), ms(300), ms(90_000), ms(200), ms(300), ms(60)),
     "wait": one_of(0, None, 40, math.inf),
     "timeout": one_of(0, 20),
     "renew": one_of(True, True, False),
@@ -689,6 +690,15 @@ class Machine(RuleBasedStateMachine):
             if holder.token:
                 first = grants.setdefault(holder.token, holder.grant)
                 assert first is holder.grant, "a released lock shows the next holder's token"
+
+    @invariant()
+    def stats_are_strict_json(self):
+        for stats in map(self.stats, self.clients):
+            json.dumps(stats, allow_nan=False)
+            for row in (stats, *stats["masters"]):
+                for times in row.values():
+                    if isinstance(times, dict) and "buckets" in times:
+                        assert max(times["buckets"].values(), default=0) == times["count"]
 
     @invariant()
     def losses_are_reported_once(self):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import math
 import sys
 
 import pytest
@@ -1188,7 +1187,7 @@ def test_latency_histogram_buckets_are_cumulative_and_include_their_upper_bound(
     assert engine.counters.times()["acquire_ms"] == {
         "count": 6,
         "sum": 131_072.250002,
-        "buckets": {0.0625: 2, 0.125: 4, 65_536: 5, math.inf: 6},
+        "buckets": {0.0625: 2, 0.125: 4, 65_536: 5, 1e13: 6},
     }
 
 
