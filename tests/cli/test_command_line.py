@@ -246,7 +246,7 @@ def test_run_exits_69_for_a_missing_password_but_waits_for_servers_that_are_down
         master.command("CONFIG", "SET", "requirepass", "secret")
     status, out, errors = call("run", "job", "--", "echo")
     assert (status, out) == (69, "")
-    assert "CONFIG" in errors
+    assert "the server requires a password" in errors
     for master in masters:
         master.kill()
     process = start("run", "job", "--", "echo", "done")

@@ -120,7 +120,7 @@ subprocess.run(["ip", "address", "add", "192.0.2.1/32", "dev", "lo"], check=True
 with LocalMasters(1, args=["--bind", "127.0.0.1", "192.0.2.1"]) as (server,):
     server.command("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all")
     with Redlock(f"redis://app:secret@192.0.2.1:{server.port}") as client:
-        with pytest.raises(NoQuorum, match="CONFIG.*DENIED"):
+        with pytest.raises(NoQuorum, match="in protected mode.*DENIED"):
             client.acquire("res", 30_000)
         server.command("CONFIG", "SET", "requirepass", "another")
         assert client.acquire("res", 30_000, wait=15_000)

@@ -91,7 +91,9 @@ def test_a_wrong_certificate_is_refused_with_its_cause(
     api, master, make_tls_front, certs, identity, cause
 ):
     client = api.client([make_tls_front(master, identity=getattr(certs, identity))], connect=False)
-    assert f"the server's certificate was refused: {cause}" in failure_of(api, client)
+    text = failure_of(api, client)
+    assert text.startswith("cannot acquire lock 'res': the certificate was not accepted: ")
+    assert f"the server's certificate was refused: {cause}" in text
 
 
 @pytest.mark.parametrize(

@@ -124,10 +124,13 @@ def test_not_acquired_shows_the_wait_with_its_unit(api, masters, kind):
 
 
 def test_errors_with_a_single_master_speak_of_the_server_instead_of_a_quorum(api, masters):
-    with closed_port() as port, pytest.raises(NoQuorum, match="the server did not reply"):
+    with (
+        closed_port() as port,
+        pytest.raises(NoQuorum, match="'res': the connection was refused: "),
+    ):
         api.call(api.client([f"redis://127.0.0.1:{port}"]).locked, "res")
     masters[0].command("CONFIG", "SET", "maxmemory", "1")
-    with pytest.raises(NoQuorum, match=r"the server gave no usable answers: \S+ OOM"):
+    with pytest.raises(NoQuorum, match=r"the server is out of memory: \S+ OOM"):
         api.call(api.client(masters[:1]).acquire, "res", HOUR, wait=0)
 
 

@@ -100,7 +100,7 @@ def test_acquire_many_without_a_quorum_releases_everything(when: str) -> None:
     for master in world.masters[:2]:
         master.answers["SET"] = odd
     wait_ns = 0 if when == "first round" else 30 * MS
-    with pytest.raises(NoQuorum, match="cannot acquire lock b'.': no quorum of answers"):
+    with pytest.raises(NoQuorum, match="cannot acquire lock b'.': the .*, so there is no quorum"):
         world.acquire_many([b"a", b"b", b"c"], ttl_ms=10_000, wait_ns=wait_ns)
     world.settle()
     assert world.clean()
