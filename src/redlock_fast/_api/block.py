@@ -11,9 +11,10 @@ from redlock_fast._api.arguments import resource_key
 from redlock_fast._api.client import BaseClient
 from redlock_fast._api.decorator import check_name, namer
 from redlock_fast._api.lock import BaseLock, OnLost
+from redlock_fast._drivers.threads import ThreadDriver
 from redlock_fast._locking.hold import HELD, Hold
 from redlock_fast._locking.request import Request
-from redlock_fast._locking.telemetry import not_acquired
+from redlock_fast._locking.telemetry import not_acquired, note_blocked_loop
 from redlock_fast._platform.frames import call_site
 
 # The name passed to `lock()`. A decorator also accepts a function that computes it for each call.
@@ -124,7 +125,11 @@ class BaseContext:
         if hold is None or hold.state is not HELD:
             round = None if hold is None else hold.acquire_round
             wait_ns = self._client._settings.longest_wait_ns(self._request.wait_ns)
-            raise not_acquired(self._client._session.engine, round, name, wait_ns, self._permits())
+            session = self._client._session
+            error = not_acquired(session.engine, round, name, wait_ns, self._permits())
+            if isinstance(session.driver, ThreadDriver):
+                note_blocked_loop(error, wait_ns > 0)
+            raise error
         lock = self._client._wrap(hold)
         lock._on_lost = self._on_lost
         lock._site = call_site()

@@ -1,12 +1,13 @@
 """Idioms of other lock libraries must never silently fail to lock. Warnings are errors here."""
 
+import asyncio
 import dataclasses
 import warnings
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
 import pytest
-from support.facades import Threads
-from support.helpers import HOUR, closed_port, eventually, occupy, vacate
+from support.facades import Tasks, Threads
+from support.helpers import HOUR, closed_port, eventually, occupy, run_script, vacate
 
 from redlock_fast import NoQuorum, NotAcquired
 
@@ -121,6 +122,87 @@ def test_not_acquired_shows_the_wait_with_its_unit(api, masters, kind):
     occupy(masters, "res")
     with pytest.raises(NotAcquired, match="waited up to 30 ms"):
         api.call(api.within, KINDS[kind](api.client(masters), wait=30), pytest.fail)
+
+
+def notes_of(call, kind, where="coroutine"):
+    """Return the notes of the error that a sync `call` raises, in or beside an event loop."""
+
+    def notes():
+        with pytest.raises(kind) as caught:
+            call()
+        return getattr(caught.value, "__notes__", [])
+
+    async def main():
+        return notes() if where == "coroutine" else await asyncio.to_thread(notes)
+
+    return asyncio.run(main())
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "try"])
+def test_not_acquired_names_the_asyncio_client_only_after_a_wait_in_a_coroutine(
+    masters, client, kind
+):
+    occupy(masters, "res")
+    occupy(masters, "res:permit:0")
+    waits, tries = (KINDS[kind](client, wait=wait).__enter__ for wait in (250, 0))
+    (note,) = notes_of(waits, NotAcquired)
+    assert "redlock_fast.asyncio" in note
+    assert not notes_of(waits, NotAcquired, "thread")
+    assert not notes_of(tries, NotAcquired)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("kind", [*KINDS, "acquire", "acquire_many"])
+def test_no_quorum_names_the_asyncio_client_only_after_a_wait_in_a_coroutine(make_client, kind):
+    def call(wait):
+        if kind in KINDS:
+            return KINDS[kind](client, wait=wait).__enter__()
+        return getattr(client, kind)("res" if kind == "acquire" else ["res"], HOUR, wait=wait)
+
+    with closed_port() as port:
+        client = make_client([f"redis://127.0.0.1:{port}"], warm=False)
+        assert not notes_of(lambda: call(0), NoQuorum)
+        (note,) = notes_of(lambda: call(250), NoQuorum)
+    assert "redlock_fast.asyncio" in note
+
+
+def test_a_wait_for_a_silent_server_in_a_coroutine_names_the_asyncio_client(
+    make_local_masters, make_client
+):
+    masters = make_local_masters(1)
+    client = make_client(masters, master_timeout=50)
+    masters.pause(0)
+    (note,) = notes_of(lambda: client.locked("res"), NoQuorum)
+    masters.resume(0)
+    assert "redlock_fast.asyncio" in note
+
+
+@pytest.mark.parametrize("kind", ["lock", "group", "reader"])
+def test_an_error_of_the_asyncio_client_gets_no_note(masters, kind):
+    occupy(masters, "res")
+    with Tasks() as api, pytest.raises(NotAcquired) as caught:
+        api.call(api.within, KINDS[kind](api.client(masters), wait=30), pytest.fail)
+    assert not hasattr(caught.value, "__notes__")
+
+
+WITHOUT_ASYNCIO = """
+import sys
+
+from redlock_fast import NotAcquired, Redlock
+
+try:
+    with Redlock(sys.argv[1]) as client, client.lock("res", wait=30):
+        pass
+except NotAcquired as error:
+    print("asyncio" in sys.modules, hasattr(error, "__notes__"))
+"""
+
+
+@pytest.mark.extra
+def test_an_error_after_a_wait_does_not_import_asyncio(masters):
+    occupy(masters, "res")
+    assert run_script(WITHOUT_ASYNCIO, masters.urls[0]).stdout == "False False\n"
 
 
 def test_errors_with_a_single_master_speak_of_the_server_instead_of_a_quorum(api, masters):
