@@ -193,7 +193,7 @@ def count(name: str, value: SupportsIndex) -> int:
     except TypeError:
         raise TypeError(f"{name}: expected an int, not {_kind(value)}") from None
     if not 0 <= number < 2**31:
-        raise ValueError(f"{name}: expected 0 or more, not {_number(number)}")
+        raise ValueError(f"{name}: expected 0 to 2**31 - 1, not {_number(number)}")
     return number
 
 

@@ -449,6 +449,11 @@ def test_an_invalid_retry_count_raises_a_short_error_that_names_the_argument(
     assert len(str(info.value)) < 100
 
 
+def test_the_error_for_too_many_retries_names_the_upper_limit() -> None:
+    with pytest.raises(ValueError, match=r"^retries: expected 0 to 2\*\*31 - 1, not 2147483648$"):
+        arguments.count("retries", 2**31)
+
+
 @pytest.mark.parametrize("value", [0, 0.0, 0.01, 0.5, 0.999999, -0.0])
 def test_a_drift_factor_from_zero_to_below_one_is_converted_to_float(value: float) -> None:
     found = arguments.drift_factor(value)
