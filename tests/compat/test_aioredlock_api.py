@@ -46,7 +46,7 @@ def test_invalid_retry_settings_raise_and_valid_ones_set_retries_and_pauses() ->
 @pytest.mark.case("C125")
 def test_an_invalid_lock_timeout_raises_before_anything_is_awaited() -> None:
     manager = Aioredlock(ONE)
-    odd: list[Any] = [0, -1, 0.0005, 0.002, "10", True, math.nan, math.inf, 2**53, 10**30]
+    odd: list[Any] = [0, -1, 0.0005, 0.002, "10", True, math.nan, math.inf]
     for value in odd:
         for identifier in (None, "id"):
             with pytest.raises((TypeError, ValueError)):

@@ -80,7 +80,7 @@ def test_auto_release_time_accepts_positive_numbers_and_rejects_invalid_values(k
     for wrong in ("10", None, True, Decimal(1)):
         with pytest.raises(TypeError, match="auto_release_time"):
             lock.auto_release_time = wrong
-    for odd in (0, -1, 0.0009, math.nan, math.inf, 2**53, 10**30):
+    for odd in (0, -1, 0.0009, math.nan, math.inf):
         with pytest.raises(ValueError, match="auto_release_time"):
             lock.auto_release_time = odd
         with pytest.raises(ValueError, match="auto_release_time"):

@@ -309,7 +309,7 @@ def test_an_invalid_expire_raises_before_any_command_is_sent(
     lock = Lock(server, "res", 10)
     assert lock.acquire()
     refresh_stats([master])
-    odds: list[Any] = [-1, "ten", True, 2.0**53, 2**63, 10**30, math.inf, math.nan]
+    odds: list[Any] = [-1, "ten", True, math.inf, math.nan]
     for odd in odds:
         with pytest.raises((TypeError, ValueError)):
             Lock(server, "other", odd).acquire()

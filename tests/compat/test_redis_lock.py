@@ -417,8 +417,7 @@ def test_an_invalid_timeout_raises_before_any_command_is_sent(
     lock = Lock(server, "res", 10)
     assert lock.acquire()
     refresh_stats([master])
-    huge: list[Any] = [2.0**53, 2**63, 10**30, math.inf, math.nan]
-    odds: list[Any] = ["10", True, *huge]
+    odds: list[Any] = ["10", True, math.inf, math.nan]
     for odd in (-1, 0.0005, *odds):
         with pytest.raises((TypeError, ValueError)):
             Lock(server, "other", odd).acquire()

@@ -47,7 +47,7 @@ def test_an_invalid_ttl_makes_acquire_raise() -> None:
     lock = RedLock("name", ONE, retry_times=0)
     # 2 is invalid because the clock drift allowance (1% + 2 ms) uses up a ttl of 2 ms. The original
     # never grants such a lock either.
-    odd: list[Any] = ["1000", 1000.5, None, True, 0, -1, 2, math.nan, 2**53, 2**63, 10**30]
+    odd: list[Any] = ["1000", 1000.5, None, True, 0, -1, 2, math.nan, math.inf]
     for lock.ttl in odd:
         with pytest.raises((TypeError, ValueError)):
             lock.acquire()

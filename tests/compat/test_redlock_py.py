@@ -153,7 +153,7 @@ def test_an_invalid_ttl_raises_value_error_before_any_command_is_sent(
     before = [calls_of(master).get("set", 0) for master in masters]
     # 2 is invalid because the clock drift allowance (1% + 2 ms) uses up a ttl of 2 ms. The original
     # never grants such a lock either.
-    for odd in ("1000", 1000.0, None, True, 0, -1, 2, 2**63):
+    for odd in ("1000", 1000.0, None, True, 0, -1, 2):
         for name in ("other", "res"):
             with pytest.raises(ValueError, match="ttl"):
                 dlm.lock(name, odd)

@@ -309,7 +309,7 @@ def test_valid_retry_count_and_delay_are_applied_and_invalid_ones_raise() -> Non
     for odd in (1.5, -math.inf, math.nan, True, "3"):
         with pytest.raises(TypeError, match="retry_count"):
             Redlock(ONE, odd)
-    for delay in (-1, -0.1, math.nan, math.inf, 1e30):
+    for delay in (-1, -0.1, math.nan, math.inf):
         with pytest.raises(ValueError, match="retry_delay"):
             Redlock(ONE, 1, delay)
     for odd in (True, "0.2"):

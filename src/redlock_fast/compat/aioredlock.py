@@ -42,7 +42,7 @@ from redlock_fast.compat._shared.pools import why_not_plain
 from redlock_fast.compat._shared.releases import release, stop_background
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, retrying, timeouts_of
-from redlock_fast.compat._shared.values import ms_of, span
+from redlock_fast.compat._shared.values import MAX_COUNT, clamped, ms_of, span
 from redlock_fast.errors import ConfigurationError, LockLost, NoQuorum
 
 if TYPE_CHECKING:
@@ -259,7 +259,7 @@ class Aioredlock(DropIn):
     def _rf_apply_retries(self) -> None:
         """Hand the retry settings to the client; programs assign them at any time."""
         self._rf_applied = self.retry_count, self.retry_delay_min, self.retry_delay_max
-        retries = arguments.count("retry_count", self.retry_count - 1)
+        retries = arguments.count("retry_count", clamped(self.retry_count - 1, MAX_COUNT))
         if isinstance(self._rf_client, AsyncDirect):
             self._rf_client.retries = retries
             return

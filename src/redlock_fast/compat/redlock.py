@@ -50,7 +50,7 @@ from redlock_fast.compat._shared.releases import release, release_now, stop_back
 from redlock_fast.compat._shared.retries import acquire, retried
 from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.timeouts import DEFAULT_MS, assigned, retrying, timeouts_of
-from redlock_fast.compat._shared.values import name_of, span
+from redlock_fast.compat._shared.values import MAX_COUNT, clamped, name_of, span
 from redlock_fast.errors import ConfigurationError, NoQuorum
 
 __all__ = [
@@ -287,9 +287,12 @@ class RedLock(DropIn):
         return retrying(self.redis_nodes, self.master_timeout)
 
     def _rf_call_settings(self) -> Settings:
-        retries = arguments.count("retry_times", self.retry_times)
-        delay = arguments.milliseconds("retry_delay", self.retry_delay)
-        return Settings(retries, delay * rules.NS_PER_MS, 0, draw_tokens, draw_jitter)
+        retries = arguments.count("retry_times", clamped(self.retry_times, MAX_COUNT))
+        delay_ns = self._rf_retry_delay_ms() * rules.NS_PER_MS
+        return Settings(retries, delay_ns, 0, draw_tokens, draw_jitter)
+
+    def _rf_retry_delay_ms(self) -> int:
+        return arguments.milliseconds("retry_delay", clamped(self.retry_delay, rules.MAX_MS))
 
     def _rf_route(self) -> Fast | str:
         if is_overridden(self.acquire_node, _ACQUIRE_NODE):
@@ -318,7 +321,7 @@ class RedLock(DropIn):
         return grant and Grant(name, grant[0], ttl, grant[1])
 
     def _rf_retry_pause(self) -> float:
-        return arguments.milliseconds("retry_delay", self.retry_delay) / 1000 * draw_jitter()
+        return self._rf_retry_delay_ms() / 1000 * draw_jitter()
 
     def _rf_deleter(self) -> Callable[[Any, Name, Token], object]:
         return (

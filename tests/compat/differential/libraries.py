@@ -4,6 +4,9 @@ A call is a tuple of a method name and its arguments. Methods that an adapter do
 forwarded to its lock.
 """
 
+import sys
+
+NEVER_S = 10**10  # a duration that stands for "never", and is above the native limit
 _BASIC = [("acquire",)] * 5 + [("release",)] * 4
 
 
@@ -12,7 +15,8 @@ class Library:
 
     The constructors' `variant` flag toggles one library-specific option, such as `thread_local`.
     `refusals` lists calls to measure while a rival holds the lock, as (repetitions, method, *args).
-    `long_waits` lists calls that wait a minute for such a lock.
+    `long_waits` lists calls that wait a minute for such a lock. `insist` is a call with a huge
+    limit on its wait or its retries.
     """
 
     servers, prefix, is_async = 3, "", False
@@ -20,6 +24,7 @@ class Library:
     refusals = ((5, "acquire"), (1, "wait", 1))
     without_delay = ("acquire",)  # the call of `refusals` in which the original never sleeps
     long_waits = ()
+    insist = ("wait", NEVER_S)
 
     def __getattr__(self, verb):
         return getattr(self.lock, verb)
@@ -100,6 +105,7 @@ class RedlockPy(Library):
     original, drop_in = "redlock.Redlock", "redlock_py"
     calls = (*_BASIC, ("inherit",))
     refusals = ((4, "tries", 1), (2, "tries", 3))
+    insist = ("tries", sys.maxsize)
 
     def __init__(self, module, clients, name, timeout, variant):
         self.lock, self.module = module.Redlock(clients, 1 + variant, 0.005), module
@@ -157,6 +163,7 @@ class Glasslion(Library):
     original, drop_in = "redlock.RedLock", "redlock"
     calls = (*_BASIC, ("block",), ("inherit",))
     refusals = ((24, "tries", 1), (8, "tries", 3))
+    insist = ("tries", sys.maxsize)
 
     def __init__(self, module, clients, name, timeout, variant):
         self.lock = module.RedLock(name, clients, 1, 5, int(timeout * 1000))
@@ -183,6 +190,7 @@ class Aioredlock(Library):
     calls = (*_BASIC, ("acquire", "chosen"), ("extend",), ("locked",))
     refusals = ((4, "tries", 1), (2, "tries", 3))
     without_delay = ("tries", 1)
+    insist = ("tries", sys.maxsize)
 
     def __init__(self, module, clients, name, timeout, variant):
         self.lock = module.Aioredlock(clients, 1, 0.001, 0.002, 300)

@@ -37,7 +37,14 @@ from compat.differential import restarts
 from compat.differential.libraries import LIBRARIES
 from compat.differential.permitted import permission
 from compat.differential.refusals import is_alike, late_commands, measure
-from compat.differential.sequences import LEASE_S, Play, Side, draw_sequence
+from compat.differential.sequences import (
+    CENTURY_MS,
+    LEASE_S,
+    Play,
+    Side,
+    draw_sequence,
+    endless_sequence,
+)
 from compat.differential.workers import Process, end_tls
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
@@ -115,6 +122,24 @@ class Comparison:
         for kind, count in kinds.most_common():
             print(f"  {count:4} {kind or 'NOT PERMITTED'}", flush=True)
         return counts["held"] > 0 and not counts["failed"]
+
+    def check_endless(self, trace):
+        """Return whether both libraries agree on values that stand for "never".
+
+        A sequence fails, and is printed, only if it differs in three runs.
+        """
+        passed = True
+        for direct in (False, True):
+            for _ in range(3):
+                setup, steps, found = self.play(*endless_sequence(self.library, direct))
+                # Both sides may be the drop-in, and then would fail alike.
+                if alike := not found and any(step.after[1][0][1] > CENTURY_MS for step in steps):
+                    break
+            passed &= alike
+            if trace or not alike:
+                verdict = "alike" if alike else "NOT ALIKE"
+                print(f"{self.name}, {setup}: {verdict}", *steps, sep="\n    ")
+        return passed
 
     def check_refusals(self, trace):
         """Return whether both libraries spend similar time and attempts on a held lock.
@@ -202,6 +227,7 @@ def main():
                     passed &= comparison.check_long_waits(args.trace)
                 else:
                     passed &= comparison.check(seeds, args.trace)
+                    passed &= comparison.check_endless(args.trace)
                     passed &= comparison.check_refusals(args.trace)
     return not passed
 

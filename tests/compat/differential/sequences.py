@@ -11,6 +11,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from compat.differential.libraries import NEVER_S
 from compat.differential.workers import Process, call_locks
 from support.dropins import PREFIX
 
@@ -19,6 +20,7 @@ STEPS = 25
 # ttl to LEASE_S, so that renewal and expiry happen within a step.
 LEASE_S = 0.6
 SHORT_S = 0.5  # a lock timeout that is short enough to expire during a sequence
+CENTURY_MS = 100 * 365 * 86_400_000
 OUTSIDE = {
     "delete": ("DEL",),
     "expire": ("PEXPIREAT", 1),
@@ -82,7 +84,7 @@ def draw_sequence(library, seed):
     draw, rough = random.Random(f"{library.__name__} {seed}"), seed % 5 != 4
     # TLS runs get no short lock timeout: on a busy machine, the original's handshakes outlast it.
     tls = seed % 4 == 1
-    timeouts = [*library.timeouts, *[SHORT_S] * (rough and not tls)]
+    timeouts = [*library.timeouts, NEVER_S, *[SHORT_S] * (rough and not tls)]
     objects = [[(draw.choice(timeouts), draw.random() < 0.5) for _ in "ab"] for _ in "ab"]
     setup = Setup(objects, draw.choice([0, 20]), draw.random() < 0.5, tls, seed % 4 == 2)
     callers, who, steps = draw.choice([1, 1, 2]), (0, 0), []
@@ -102,6 +104,16 @@ def draw_sequence(library, seed):
         hit = draw.choice([1, library.servers, library.servers])
         steps.append(Step(*who, draw.randrange(callers), verb, args, fault, hit))
     return setup, steps
+
+
+def endless_sequence(library, direct):
+    """Return a setup and steps whose ttl, wait and retry count stand for "never"."""
+    setup = Setup([[(NEVER_S, False)], [(SHORT_S, False)]], 0, False, False, direct)
+    uses = [call for call in library.calls if call[0] in ("extend", "reacquire", "locked")]
+    # Process 0 first waits for a lock of process 1 to expire, if the original notices an expiry.
+    calls = [(1, "acquire")] * (library.drop_in != "python_redis_lock")
+    calls += [(0, *library.insist), (1, "acquire"), *((0, *call) for call in uses), (0, "release")]
+    return setup, [Step(who, 0, 0, verb, args, None, 1) for who, verb, *args in calls]
 
 
 class Play:
@@ -239,10 +251,12 @@ def _compare(theirs, ours):
     """Return how the two sides' keys differ: "owner", "ttl", or "" if they match.
 
     Where the original's key has no ttl, the drop-in's may have a renewed ttl of up to `LEASE_S`.
+    All ttls above a century match, because the drop-in clamps them.
     """
     if [owner for owner, _ in theirs] != [owner for owner, _ in ours]:
         return "owner"
     for (_, a), (_, b) in zip(theirs, ours, strict=True):
-        if b > LEASE_S * 1000 if a == -1 else b == -1 or abs(a - b) > 2500:
+        apart_ms = abs(min(a, CENTURY_MS) - min(b, CENTURY_MS))
+        if b > LEASE_S * 1000 if a == -1 else b == -1 or apart_ms > 2500:
             return "ttl"
     return ""

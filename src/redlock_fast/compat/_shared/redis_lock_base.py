@@ -13,7 +13,6 @@ from types import ModuleType
 from typing import Any
 from weakref import ref
 
-from redlock_fast._protocol import rules
 from redlock_fast.compat._shared import native
 from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.eligibility import is_client
@@ -28,7 +27,7 @@ from redlock_fast.compat._shared.redis_lock_state import (
     ttl_of,
 )
 from redlock_fast.compat._shared.scripts import LazyScript
-from redlock_fast.compat._shared.values import ms_of
+from redlock_fast.compat._shared.values import MAX_SECONDS, ms_of
 from redlock_fast.errors import ConfigurationError, NoQuorum
 
 __all__ = ["BaseLock", "HeldBy"]
@@ -179,13 +178,9 @@ class BaseLock(DropIn):
             return native.ttl_ms(client, ttl_of(self))
         if not (seconds := self.timeout):
             return None
-        return seconds * 1000 if type(seconds) is int else ms_of("timeout", seconds)
-
-    def _rf_extension_ms(self, seconds: float) -> int:
-        ms = ms_of("additional_time", seconds)
-        if ms > rules.MAX_MS:
-            raise ValueError("additional_time: expected at most 2**42 ms")
-        return ms
+        if type(seconds) is int and seconds <= MAX_SECONDS:
+            return seconds * 1000
+        return ms_of("timeout", seconds)
 
     def _rf_token(self, token: Any) -> Any:
         return os.urandom(16).hex().encode() if token is None else self._rf_encode(token)

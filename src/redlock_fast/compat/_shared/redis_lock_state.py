@@ -19,7 +19,7 @@ from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.paths import NotPlain, log_path
 from redlock_fast.compat._shared.pools import shared
 from redlock_fast.compat._shared.timeouts import timeouts_of
-from redlock_fast.compat._shared.values import ms_of, span
+from redlock_fast.compat._shared.values import MAX_SECONDS, ms_of, span
 from redlock_fast.errors import ConfigurationError
 
 BaseLock: TypeAlias = Any  # importing `redis_lock_base.BaseLock` would be circular
@@ -118,7 +118,9 @@ def key_of(lock: BaseLock) -> bytes:
 def ttl_of(lock: BaseLock) -> Milliseconds:
     """Return the key's ttl: the lock's `timeout`, or else `default_timeout`."""
     seconds = lock.timeout or lock.default_timeout
-    return seconds * 1000 if type(seconds) is int else span(ms_of("timeout", seconds))
+    if type(seconds) is int and seconds <= MAX_SECONDS:
+        return seconds * 1000
+    return span(ms_of("timeout", seconds))
 
 
 def is_renewed(lock: BaseLock) -> bool:
@@ -131,7 +133,7 @@ def wait_ms_of(lock: BaseLock, blocking: bool | None, blocking_timeout: float | 
     if not (lock.blocking if blocking is None else blocking):
         return 0
     limit = lock.blocking_timeout if blocking_timeout is None else blocking_timeout
-    if limit is None or limit == inf:
+    if limit is None or limit == inf or (isinstance(limit, float) and limit > MAX_SECONDS):
         return inf
     return max(ms_of("blocking_timeout", limit), 0)
 

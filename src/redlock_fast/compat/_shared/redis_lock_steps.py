@@ -31,7 +31,7 @@ from redlock_fast.compat._shared.redis_lock_state import (
 from redlock_fast.compat._shared.releases import release_now
 from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import Steps
-from redlock_fast.compat._shared.values import span
+from redlock_fast.compat._shared.values import ms_of, span
 from redlock_fast.errors import NoQuorum
 
 if TYPE_CHECKING:  # a second import runs that module again, but not this one
@@ -292,7 +292,7 @@ def extend_natively(lock: BaseLock, held: Any, ttl_ms: int) -> Steps[bool | None
 
 def do_extend(lock: BaseLock, seconds: float, replace_ttl: bool) -> Steps[Literal[True]]:
     """Add to the ttl of the caller's lock, or replace it."""
-    held, ms = held_of(lock), lock._rf_extension_ms(seconds)
+    held, ms = held_of(lock), ms_of("additional_time", seconds)
     extended = (yield from extend_natively(lock, held, ms)) if replace_ttl else None
     if extended is None:
         extended = yield from _extend_by_script(lock, held, ms, replace_ttl)
@@ -311,7 +311,7 @@ def _extend_by_script(lock: BaseLock, held: object, ms: int, replace_ttl: bool) 
 
 def do_reacquire(lock: BaseLock) -> Steps[Literal[True]]:
     """Reset the ttl of the caller's lock to its timeout."""
-    held, ms = held_of(lock), lock._rf_extension_ms(lock.timeout or 0)
+    held, ms = held_of(lock), ms_of("timeout", lock.timeout or 0)
     extended = yield from extend_natively(lock, held, ms)
     if extended is None:
         extended = yield lock._rf_script("lua_reacquire", held_token(held), ms)

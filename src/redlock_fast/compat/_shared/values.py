@@ -1,23 +1,41 @@
-"""Converts other packages' lock names and durations to the native client's types."""
+"""Converts other packages' lock names, durations and counts to the native client's types.
+
+Programs write huge numbers for "never", and the originals accept them. So durations and counts are
+clamped to the native limits, of 139 years and 2**31 - 1.
+"""
 
 from __future__ import annotations
 
 from datetime import timedelta
+from math import inf
+from numbers import Integral, Real
 from types import CoroutineType
 from typing import Any
 
 from redlock_fast._api.arguments import Milliseconds
+from redlock_fast._protocol.rules import MAX_MS
 
-__all__ = ["ms_of", "name_of", "not_awaitable", "span"]
+__all__ = ["MAX_COUNT", "MAX_SECONDS", "clamped", "ms_of", "name_of", "not_awaitable", "span"]
+
+MAX_COUNT = 2**31 - 1
+MAX_SECONDS = MAX_MS // 1000
+
+
+def clamped(value: Any, most: int) -> Any:
+    """Return `most` for a finite number above it. Other values are left for the caller to check."""
+    is_number = type(value) is int or isinstance(value, Real)  # the check against `Real` is slow
+    return most if is_number and most < value < inf else value
 
 
 def span(ms: int) -> Milliseconds:
     """Return `ms` as a native ttl: a timedelta if it is below 1000, to avoid `ShortTTLWarning`."""
+    if ms > MAX_MS and isinstance(ms, Integral):
+        return MAX_MS
     return timedelta(milliseconds=ms) if 0 < ms < 1000 else ms
 
 
 def ms_of(name: str, seconds: Any) -> int:
-    """Convert seconds to whole milliseconds, rounded down.
+    """Convert seconds to whole milliseconds, rounded down, and at most `MAX_MS`.
 
     Raises:
         TypeError, ValueError: `seconds` is not a finite number. The message includes `name`.
@@ -25,9 +43,10 @@ def ms_of(name: str, seconds: Any) -> int:
     if isinstance(seconds, bool) or not hasattr(seconds, "__float__"):
         raise TypeError(f"{name}: expected seconds, not {type(seconds).__name__}")
     try:
-        return int(seconds * 1000)
+        ms = int(seconds * 1000)
     except (OverflowError, ValueError):
         raise ValueError(f"{name}: expected a finite number of seconds") from None
+    return ms if ms < MAX_MS else MAX_MS
 
 
 def name_of(resource: Any) -> str | bytes:
