@@ -43,6 +43,7 @@ from redlock_fast.compat._shared.releases import release, stop_background
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, retrying, timeouts_of
 from redlock_fast.compat._shared.values import MAX_COUNT, clamped, ms_of, span
+from redlock_fast.compat._shared.versions import warn_of_mismatch
 from redlock_fast.errors import ConfigurationError, LockLost, NoQuorum
 
 if TYPE_CHECKING:
@@ -79,6 +80,8 @@ __all__ = [
 ]
 
 log = logging.getLogger("redlock_fast")
+
+warn_of_mismatch("aioredlock")
 
 # This module also serves as the original's submodule, for `import aioredlock.errors`.
 errors = sys.modules[__name__]
