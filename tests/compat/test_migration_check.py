@@ -280,6 +280,11 @@ def _new(text: str) -> list[str]:
         ("import pottery\npottery.Redlock", "from {}.pottery import Redlock, for pottery.Redlock"),
         ("import redis_lock\nredis_lock.Lock", "from {} import python_redis_lock as redis_lock"),
         ("from redis.lock import Lock", "from {}.redis_lock import Lock"),
+        ("from redis.lock import Lock, LockError", "from {}.redis_lock import Lock, LockError"),
+        (
+            "from pottery import PotteryError, Redlock",
+            "from {}.pottery import PotteryError, Redlock",
+        ),
         ("from redis.asyncio.lock import Lock", "from {}.redis_lock_asyncio import Lock"),
         (
             "from redis.asyncio import Redis\nRedis().lock(a, 5)",

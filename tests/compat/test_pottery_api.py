@@ -121,11 +121,14 @@ def test_the_original_exception_classes_are_used_if_pottery_is_installed() -> No
             theirs, ours = getattr(original, name), getattr(pottery_errors, name)
             assert getattr(pottery, name) is theirs
             assert [base.__name__ for base in ours.__mro__] == [b.__name__ for b in theirs.__mro__]
-            errors = [kind("key", frozenset(ONE), redis_errors=[]) for kind in (ours, theirs)]
+            is_of_containers = name == "PotteryError"
+            args = (None, "key") if is_of_containers else ("key", frozenset())
+            keywords: Any = {} if is_of_containers else {"redis_errors": []}
+            errors = [kind(*args, **keywords) for kind in (ours, theirs)]
             assert repr(errors[0]) == repr(errors[1])
             assert str(errors[0]) == str(errors[1])
             assert hash(errors[0])
-            assert pickle.loads(pickle.dumps(ours("key", ()))).key == "key"
+            assert pickle.loads(pickle.dumps(ours(*args))).key == "key"
 
 
 @pytest.mark.extra

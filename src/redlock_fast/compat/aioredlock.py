@@ -192,6 +192,8 @@ class Aioredlock(DropIn):
             died.
 
     Attributes:
+        redis_connections: the constructor's argument. Assigning it changes nothing.
+        log: aioredlock's logger, for the program's own messages. The drop-in does not write to it.
         master_timeout: if assigned, an attempt waits at most this many seconds for replies,
             instead of the servers' `socket_timeout` (class attribute, not in the original).
 
@@ -200,6 +202,7 @@ class Aioredlock(DropIn):
         TypeError, ValueError: another argument of the wrong type or out of range.
     """
 
+    log = logging.getLogger("aioredlock.algorithm")
     master_timeout = DEFAULT_SECONDS
 
     def __init__(
@@ -227,6 +230,8 @@ class Aioredlock(DropIn):
         if problem:
             del redis_connections  # keep passwords out of the traceback's local variables
             raise ConfigurationError(problem)
+        with suppress(AttributeError):  # a subclass may have a read-only property of this name
+            self.redis_connections = redis_connections
         self._rf_apply_retries()
         # Keeps each resource's lock alive, even if the program drops it. Ended locks are pruned
         # when the dict reaches `_rf_prune_size` entries.

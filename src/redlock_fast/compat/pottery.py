@@ -37,6 +37,7 @@ from redlock_fast.compat._shared.fast import Fast, FastByLoop
 from redlock_fast.compat._shared.pottery_base import (
     BaseLock,
     ExtendUnlockedLock,
+    PotteryError,
     PrimitiveError,
     QuorumIsImpossible,
     QuorumNotAchieved,
@@ -50,6 +51,7 @@ __all__ = [
     "AIORedlock",
     "ContextTimer",
     "ExtendUnlockedLock",
+    "PotteryError",
     "PrimitiveError",
     "QuorumIsImpossible",
     "QuorumNotAchieved",

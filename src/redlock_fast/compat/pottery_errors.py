@@ -8,6 +8,14 @@ from typing import Any
 
 
 @dataclass(eq=False)  # keeps the exceptions hashable, which loggers and error reporters need
+class PotteryError(Exception):
+    """The base class of the errors of pottery's containers. No lock raises it."""
+
+    redis: Any
+    key: str | None = None
+
+
+@dataclass(eq=False)
 class PrimitiveError(Exception):
     """The base class of the locks' errors.
 

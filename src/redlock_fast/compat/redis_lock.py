@@ -21,6 +21,7 @@ import time as mod_time  # redis-py's name for the module, which users' tests pa
 from typing import Any, Literal, Self
 
 import redis.lock
+from redis.exceptions import LockError, LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
 from redlock_fast.compat._shared import keep_alive
@@ -39,7 +40,7 @@ from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.values import not_awaitable
 from redlock_fast.errors import NoQuorum
 
-__all__ = ["Lock"]
+__all__ = ["Lock", "LockError", "LockNotOwnedError"]
 
 
 class Lock(BaseLock, redis.lock.Lock):

@@ -22,6 +22,7 @@ from functools import cache
 from typing import Any, Literal, Self
 
 import redis.asyncio.lock
+from redis.exceptions import LockError, LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
 from redlock_fast.compat._shared import keep_alive
@@ -38,7 +39,7 @@ from redlock_fast.compat._shared.redis_lock_state import (
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.errors import NoQuorum
 
-__all__ = ["Lock"]
+__all__ = ["Lock", "LockError", "LockNotOwnedError"]
 
 
 class _HeldByTask(HeldBy):

@@ -39,10 +39,12 @@ REPLACED = {
     "aioredlock": """aioredlock.Aioredlock aioredlock.Lock aioredlock.AioredlockError
         aioredlock.LockError aioredlock.LockAcquiringError aioredlock.LockRuntimeError""",
     "pottery": """pottery.Redlock pottery.AIORedlock pottery.synchronize pottery.ContextTimer
-        pottery.PrimitiveError pottery.QuorumNotAchieved pottery.QuorumIsImpossible
-        pottery.TooManyExtensions pottery.ExtendUnlockedLock pottery.ReleaseUnlockedLock""",
-    "redis_lock": "redis.lock.Lock",
-    "redis_lock_asyncio": "redis.asyncio.lock.Lock",
+        pottery.PotteryError pottery.PrimitiveError pottery.QuorumNotAchieved
+        pottery.QuorumIsImpossible pottery.TooManyExtensions pottery.ExtendUnlockedLock
+        pottery.ReleaseUnlockedLock""",
+    "redis_lock": "redis.lock.Lock redis.lock.LockError redis.lock.LockNotOwnedError",
+    "redis_lock_asyncio": """redis.asyncio.lock.Lock redis.asyncio.lock.LockError
+        redis.asyncio.lock.LockNotOwnedError""",
     "python_redis_lock": """redis_lock.Lock redis_lock.reset_all redis_lock.AlreadyAcquired
         redis_lock.NotAcquired redis_lock.AlreadyStarted redis_lock.TimeoutNotUsable
         redis_lock.InvalidTimeout redis_lock.TimeoutTooLarge redis_lock.NotExpirable""",

@@ -1,0 +1,138 @@
+"""A drop-in has the public attributes of its original's objects, and its module's exceptions."""
+
+import inspect
+import logging
+from importlib import import_module
+
+import pytest
+import redis
+import redis.asyncio
+
+from redlock_fast.compat.aioredlock import Aioredlock
+
+SYNC, ASYNC = redis.Redis("127.0.0.1", 7001), redis.asyncio.Redis(host="127.0.0.1", port=7001)
+SERVERS = [("127.0.0.1", 7001)]
+
+# Maps each drop-in to its original's module, and the keyword arguments for each class.
+LIBRARIES = {
+    "redis_lock": ("redis.lock", {"Lock": {"redis": SYNC, "name": "a"}}),
+    "redis_lock_asyncio": ("redis.asyncio.lock", {"Lock": {"redis": ASYNC, "name": "a"}}),
+    "python_redis_lock": ("redis_lock", {"Lock": {"redis_client": SYNC, "name": "a"}}),
+    "redlock_py": (
+        "redlock",
+        {
+            "Redlock": {"connection_list": [SYNC]},
+            "Lock": {"validity": 1, "resource": "a", "key": b"b"},
+            "MultipleRedlockException": {"errors": []},
+        },
+    ),
+    "pottery": (
+        "pottery",
+        {
+            "Redlock": {"key": "a", "masters": {SYNC}},
+            "AIORedlock": {"key": "a", "masters": {ASYNC}},
+            "ContextTimer": {},
+        },
+    ),
+    "redlock": (
+        None,
+        {
+            "RedLock": {"resource": "a", "connection_details": [SYNC]},
+            "ReentrantRedLock": {"resource": "a", "connection_details": [SYNC]},
+            "RedLockFactory": {"connection_details": [SYNC]},
+        },
+    ),
+    "aioredlock": (
+        None,
+        {
+            "Aioredlock": {"redis_connections": SERVERS},
+            "Lock": {"lock_manager": None, "resource": "a", "id": "b"},
+        },
+    ),
+}
+
+# The names of redlock 1.2.0 and aioredlock 0.7.3, which the test environment cannot have.
+_RED_LOCK = """acquire acquire_node factory lock_key quorum redis_nodes release release_node
+    resource retry_delay retry_times ttl"""
+RECORDED = {
+    "redlock": {
+        "": "RedLockError",
+        "RedLock": _RED_LOCK,
+        "ReentrantRedLock": _RED_LOCK,
+        "RedLockFactory": "create_lock quorum redis_nodes",
+    },
+    "aioredlock": {
+        "": "AioredlockError LockAcquiringError LockError LockRuntimeError",
+        "Aioredlock": """destroy extend get_active_locks get_lock internal_lock_timeout is_locked
+            lock log redis redis_connections retry_count retry_delay_max retry_delay_min unlock""",
+        "Lock": "extend id is_locked lock_manager lock_timeout release resource valid",
+    },
+}
+
+_OF_CONTAINERS = "only pottery's containers use it, and a program with those still imports pottery"
+OMITTED = {
+    "python_redis_lock": {
+        "Lock.reset_all_script": "reset_all uses SCAN, because that script's KEYS blocks a server",
+    },
+    "redlock_py": {
+        "RedisError": "redis-py's class; exporting it would make importing the drop-in slower",
+    },
+    "pottery": {
+        "InefficientAccessWarning": _OF_CONTAINERS,
+        "KeyExistsError": _OF_CONTAINERS,
+        "PotteryWarning": _OF_CONTAINERS,
+        "QueueEmptyError": _OF_CONTAINERS,
+        "RandomKeyError": _OF_CONTAINERS,
+    },
+    "aioredlock": {
+        "Aioredlock.redis": "it holds the connection pools of aioredis, which is unused"
+    },
+}
+
+
+def names_of(module, classes):
+    """Return a module's exceptions, and `Class.attribute` for an instance of each of `classes`."""
+    kinds = inspect.getmembers(module, inspect.isclass)
+    names = {name for name, kind in kinds if issubclass(kind, Exception)}
+    for name, keywords in classes.items():
+        kind = getattr(module, name)
+        if module.__name__ in ("redis.lock", "redis.asyncio.lock", "pottery"):
+            kind = type(name, (kind,), {})  # these originals store scripts on the class
+        names.update(f"{name}.{each}" for each in dir(kind(**keywords)) if each[0] != "_")
+    return names
+
+
+@pytest.mark.parametrize("drop_in", LIBRARIES)
+def test_a_drop_in_lacks_only_the_listed_names_of_its_original(drop_in):
+    original, classes = LIBRARIES[drop_in]
+    if original:
+        theirs = names_of(import_module(original), classes)
+    else:
+        recorded = RECORDED[drop_in].items()
+        theirs = {f"{kind}.{each}".lstrip(".") for kind, text in recorded for each in text.split()}
+    ours = names_of(import_module(f"redlock_fast.compat.{drop_in}"), classes)
+    assert theirs - ours == OMITTED.get(drop_in, {}).keys()
+
+
+@pytest.mark.parametrize("drop_in", ["redis_lock", "redis_lock_asyncio"])
+def test_the_lock_errors_are_those_of_redis_py(drop_in):
+    module = import_module(f"redlock_fast.compat.{drop_in}")
+    assert module.LockError is redis.exceptions.LockError
+    assert module.LockNotOwnedError is redis.exceptions.LockNotOwnedError
+
+
+def test_an_aioredlock_manager_shows_its_servers_and_the_original_logger():
+    manager = Aioredlock(SERVERS)
+    assert manager.redis_connections is SERVERS
+    assert manager.log is logging.getLogger("aioredlock.algorithm")
+
+
+def test_an_aioredlock_subclass_may_define_those_attributes_itself():
+    class Manager(Aioredlock):
+        redis_connections = property(lambda self: "mine")
+
+        def __init__(self):
+            self.log = "mine"
+            super().__init__(SERVERS)
+
+    assert (Manager().redis_connections, Manager().log) == ("mine", "mine")
