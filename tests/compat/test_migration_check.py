@@ -421,7 +421,7 @@ def test_checking_a_folder_reports_its_python_files_and_skips_hidden_dirs_and_ve
     status, lines, errors = _run("check", ".", cwd=tmp_path)
     assert (status, errors) == (1, "")
     new = "import can be changed: from redlock_fast.compat.redlock_py import Redlock"
-    assert [line for line in lines if "not read" not in line] == [
+    assert [line for line in lines if re.match(r"\S+:\d", line) and "not read" not in line] == [
         f"escape.py:1: {new}",
         f"latin.py:3: {new}",
         next(line for line in lines if line.startswith("mark.py:2: retry_count=0: ")),
@@ -431,6 +431,41 @@ def test_checking_a_folder_reports_its_python_files_and_skips_hidden_dirs_and_ve
     unread = [line.partition(":")[0] for line in lines[:-1] if ": not read: " in line]
     assert unread == ["deep.py", "gone.py", "null.py", "old.py", "pipe.py", "wrong.py"]
     assert lines[-1] == "files: 12, with differences: 2, not read: 6"
+
+
+def test_the_main_differences_of_a_library_are_named_once_and_the_exit_status_stays_0(tmp_path):
+    for name in ("a.py", "b.py"):
+        (tmp_path / name).write_text("from redlock import Redlock\nRedlock(a).lock(b, 1000)")
+    status, lines, _ = _run("check", ".", cwd=tmp_path)
+    assert (status, lines[-1]) == (0, "files: 2, with differences: 0, not read: 0")
+    assert lines[2] == "main differences from redlock-py (docs/guides/migrating/redlock-py.md):"
+    assert "in an outage, lock() raises MultipleRedlockException" in lines[3]
+    assert all(line.startswith("  - ") for line in lines[3:-1])
+    assert len(set(lines)) == len(lines)
+
+
+@pytest.mark.parametrize(
+    ("text", "pages"),
+    [
+        *((text, [f"{name}.md"]) for name, text in SAMPLES.items()),
+        *(
+            (f"import redis\nredis.{client}.lock(a, 5)", ["redis-py.md"])
+            for client in ("Redis()", "RedisCluster()", "Sentinel(a).master_for(b)")
+        ),
+        ("from pottery import RedisDict\nimport redis\nredis.Redis().get(a)", []),
+        ("from redlock_fast.compat.pottery import Redlock\nmanager.lock(a, 5)", []),
+    ],
+    ids=lambda value: value[-20:] if isinstance(value, str) else "",
+)
+def test_a_library_is_found_by_its_locks_and_its_page_exists(text, pages):
+    assert [each.page for each in check.libraries(check.read(text.encode()))] == pages
+    for page in pages:
+        assert (Path(__file__).parents[2] / "docs/guides/migrating" / page).is_file()
+
+
+def test_the_main_differences_of_pottery_name_the_unit_of_its_old_versions():
+    [pottery] = check.libraries(check.read(b"from pottery import Redlock"))
+    assert "before pottery 3, milliseconds" in pottery.differences[0]
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root can read all")

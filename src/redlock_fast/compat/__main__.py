@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from redlock_fast.compat._check import check
+from redlock_fast.compat._check.differences import Library
 
 _ABOUT = """\
 Say which uses of other lock packages would behave differently with the drop-ins of redlock_fast,
@@ -26,7 +27,8 @@ runs nothing of them.
 
 A call of .lock(...) on a client from another file is compared with redis-py's, and is listed as
 "not checked". It cannot see values that are computed at run time, or what a program does when
-servers fail. The page "Migrating" lists the differences.
+servers fail. So it also names the main differences of each package that it finds. Those do not
+affect the exit status.
 """
 _STATUS = "exit status: 0: no difference found, 1: some, or a file could not be read, 2: wrong use"
 
@@ -51,8 +53,11 @@ def _files(paths: list[Path], unread: list[OSError]) -> Iterator[Path]:
                     yield Path(folder, name)
 
 
-def _check_file(path: Path) -> tuple[str, list[str]]:
-    """Check a file. Return "differs", "same", "unchecked" or "not read", and the lines to print."""
+def _check_file(path: Path, libraries: set[Library]) -> tuple[str, list[str]]:
+    """Check a file. Return "differs", "same", "unchecked" or "not read", and the lines to print.
+
+    The packages whose locks the file uses are added to `libraries`.
+    """
     try:
         if not stat.S_ISREG(path.stat().st_mode):
             return "not read", [f"{path}: not read: it is no regular file"]
@@ -62,6 +67,7 @@ def _check_file(path: Path) -> tuple[str, list[str]]:
         source = check.read(text)
         differences = check.differences(source)
         unchecked = check.unchecked(source)
+        libraries.update(check.libraries(source))
         found = sorted((differences or check.new_imports(source)) + unchecked)
         lines = [f"{path}:{line}: {what}" for line, what in found]
         return "differs" if differences else "unchecked" if unchecked else "same", lines
@@ -96,12 +102,16 @@ def main() -> int:
 
     kinds: Counter[str] = Counter()
     folders: list[OSError] = []  # the errors of unreadable folders
+    libraries: set[Library] = set()
     for path in _files(paths, folders):
-        kind, lines = _check_file(path)
+        kind, lines = _check_file(path, libraries)
         kinds[kind] += 1
         sys.stdout.write("".join(f"{line}\n" for line in lines))
     for error in folders:
         sys.stdout.write(f"{error.filename}: not read: {error.strerror}\n")
+    for name, page, differences in sorted(libraries):
+        sys.stdout.write(f"main differences from {name} (docs/guides/migrating/{page}):\n")
+        sys.stdout.write("".join(f"  - {each}\n" for each in differences))
     differ, unread = kinds["differs"], kinds["not read"] + len(folders)
     sys.stdout.write(f"files: {kinds.total()}, with differences: {differ}, not read: {unread}\n")
     if kinds["unchecked"]:

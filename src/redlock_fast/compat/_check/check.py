@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from redlock_fast.compat._check.differences import (
     ALIKE,
     DIFFERENCES,
+    LIBRARIES,
     MISSING,
     PACKAGES,
     PRIVATE,
@@ -19,13 +20,15 @@ from redlock_fast.compat._check.differences import (
     REPLACED,
     SIGNATURES,
     WHOLE,
+    Library,
 )
 from redlock_fast.compat._check.sources import Source
 
-__all__ = ["Finding", "differences", "new_imports", "read", "unchecked"]
+__all__ = ["Finding", "differences", "libraries", "new_imports", "read", "unchecked"]
 
 _DROP_INS = {name: drop_in for drop_in, names in REPLACED.items() for name in names.split()}
 _HOME = "redlock_fast.compat"
+_OTHER_LOCKS = {"redis.Cluster().lock()", "redis.Sentinel().lock()"}  # sync or asyncio
 _BY_USE = defaultdict(list)
 for _difference in DIFFERENCES:
     for _use in _difference.uses.split():
@@ -80,6 +83,19 @@ def unchecked(source: Source) -> list[Finding]:
                 elif hidden and _plain(source.name_of(node.func, scope)) in SIGNATURES:
                     found.add(Finding(node.lineno, "not checked: lock() with * or ** arguments"))
     return sorted(found)
+
+
+def libraries(source: Source) -> set[Library]:
+    """Return the replaced packages whose locks the source imports or uses."""
+    names: set[str] = set()
+    for node, scope in source.nodes:
+        match node:
+            case ast.ImportFrom(module=str(module), names=imported, level=0):
+                names.update(source.renamed(f"{module}.{each.name}") for each in imported)
+            case ast.Attribute() | ast.Call():
+                name = source.name_of(node, scope) or ""
+                names.add("redis.lock.Lock" if name in _OTHER_LOCKS else name.removesuffix("()"))
+    return {LIBRARIES[_DROP_INS[name]] for name in names & _DROP_INS.keys()}
 
 
 def _is_unknown_lock(source: Source, call: ast.Call, scope: Any) -> bool:

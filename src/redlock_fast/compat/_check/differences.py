@@ -2,7 +2,7 @@
 
 Data for `python -m redlock_fast.compat check`; see docs/guides/migrating.md. To add a
 package, name what its drop-in replaces (`REPLACED`), the arguments to look at (`SIGNATURES`), and
-what differs (`DIFFERENCES`).
+what differs (`DIFFERENCES` and `LIBRARIES`).
 
 Names are dotted, without the `()` of calls: `redlock.Redlock.lock` is the method. A use is one of
 
@@ -21,6 +21,7 @@ from redlock_fast.compat._check.sources import Made
 __all__ = [
     "ALIKE",
     "DIFFERENCES",
+    "LIBRARIES",
     "MISSING",
     "PACKAGES",
     "PRIVATE",
@@ -29,6 +30,7 @@ __all__ = [
     "SIGNATURES",
     "WHOLE",
     "Difference",
+    "Library",
 ]
 
 REPLACED = {
@@ -337,3 +339,77 @@ DIFFERENCES = [
     *_PYTHON_REDIS_LOCK,
 ]
 """The differences of all packages."""
+
+
+# -- differences that no line of source shows ------------------------------------------------------
+
+
+class Library(NamedTuple):
+    """A replaced package, with the main differences of its page in docs/guides/migrating."""
+
+    name: str
+    page: str
+    differences: tuple[str, ...]
+
+
+_REDIS_PY_LIBRARY = Library(
+    "redis-py",
+    "redis-py.md",
+    (
+        "a lock without a timeout expires 10 s after its process dies or loses the server",
+        "a short outage no longer ends a wait with an error",
+        "a token that you choose costs one more round trip",
+    ),
+)
+
+LIBRARIES = {
+    "redlock_py": Library(
+        "redlock-py",
+        "redlock-py.md",
+        (
+            "in an outage, lock() raises MultipleRedlockException instead of returning False",
+            "a retry_count or retry_delay of 0 no longer means the default",
+            "to undo both, set redlock_py.strict = True",
+        ),
+    ),
+    "redlock": Library(
+        "glasslion's redlock",
+        "redlock.md",
+        (
+            "in an outage, acquire() returns False instead of raising",
+            "a ReentrantRedLock belongs to the thread that acquired it",
+            "retry_times counts the retries after the first attempt, not all attempts",
+        ),
+    ),
+    "aioredlock": Library(
+        "aioredlock",
+        "aioredlock.md",
+        (
+            "a Sentinel, an SSLContext or a pool of aioredis is refused",
+            "an expired lock stays lost: valid becomes false, and extend() raises",
+            "a lock without lock_timeout is renewed; before aioredlock 0.4, it expired",
+        ),
+    ),
+    "pottery": Library(
+        "pottery",
+        "pottery.md",
+        (
+            "auto_release_time and locked() count seconds; before pottery 3, milliseconds",
+            "synchronize holds the lock while a coroutine runs, and refuses a generator function",
+            "timeout=0 makes one attempt",
+            "an exception of a with-block propagates, even if the lock was lost",
+        ),
+    ),
+    "redis_lock": _REDIS_PY_LIBRARY,
+    "redis_lock_asyncio": _REDIS_PY_LIBRARY,
+    "python_redis_lock": Library(
+        "python-redis-lock",
+        "python-redis-lock.md",
+        (
+            "a lock without expire expires 10 s after its process dies or loses the server",
+            "acquire(timeout=...) limits the whole call, and timeout=0 makes one attempt",
+            "an id that you choose costs one more round trip",
+        ),
+    ),
+}
+"""Maps each drop-in to the package that it replaces."""
