@@ -8,7 +8,7 @@
         ...
 
 Same keys and values on the server, so both may run side by side. Clients are those of redis-py and
-valkey-py; their errors are raised. What differs on purpose (docs/guides/migrating.md):
+valkey-py; their errors are raised. What differs on purpose (docs/guides/migrating/redis-py.md):
 
 - A lock without a timeout is renewed while it is held, and ends 10 seconds after its process died.
 - A caller that waits gets the lock as soon as it is released, not at its next poll.

@@ -9,7 +9,8 @@
         ...
 
 Arguments, results, errors and differences are those of `redlock_fast.compat.redis_lock`; the
-methods are awaited. Tasks that share a lock object each release their own lock.
+methods are awaited. Tasks that share a lock object each release their own lock. What differs from
+redis-py on purpose: docs/guides/migrating/redis-py.md.
 """
 
 from __future__ import annotations
