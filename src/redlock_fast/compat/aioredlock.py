@@ -10,7 +10,7 @@
 
 Same names, seconds, results, errors, and keys on the masters, so both may run side by side. The
 errors are aioredlock's own classes where it can be imported. What differs on purpose:
-docs/guides/migrating.md.
+docs/guides/migrating/aioredlock.md.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ from redlock_fast.compat._shared.pools import why_not_plain
 from redlock_fast.compat._shared.releases import release, stop_background
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.compat._shared.timeouts import DEFAULT_SECONDS, assigned, retrying, timeouts_of
-from redlock_fast.compat._shared.values import ms_of, span
+from redlock_fast.compat._shared.values import MAX_COUNT, clamped, ms_of, span
+from redlock_fast.compat._shared.versions import warn_of_mismatch
 from redlock_fast.errors import ConfigurationError, LockLost, NoQuorum
 
 if TYPE_CHECKING:
@@ -79,6 +80,8 @@ __all__ = [
 ]
 
 log = logging.getLogger("redlock_fast")
+
+warn_of_mismatch("aioredlock")
 
 # This module also serves as the original's submodule, for `import aioredlock.errors`.
 errors = sys.modules[__name__]
@@ -189,6 +192,8 @@ class Aioredlock(DropIn):
             died.
 
     Attributes:
+        redis_connections: the constructor's argument. Assigning it changes nothing.
+        log: aioredlock's logger, for the program's own messages. The drop-in does not write to it.
         master_timeout: if assigned, an attempt waits at most this many seconds for replies,
             instead of the servers' `socket_timeout` (class attribute, not in the original).
 
@@ -197,6 +202,7 @@ class Aioredlock(DropIn):
         TypeError, ValueError: another argument of the wrong type or out of range.
     """
 
+    log = logging.getLogger("aioredlock.algorithm")
     master_timeout = DEFAULT_SECONDS
 
     def __init__(
@@ -224,6 +230,8 @@ class Aioredlock(DropIn):
         if problem:
             del redis_connections  # keep passwords out of the traceback's local variables
             raise ConfigurationError(problem)
+        with suppress(AttributeError):  # a subclass may have a read-only property of this name
+            self.redis_connections = redis_connections
         self._rf_apply_retries()
         # Keeps each resource's lock alive, even if the program drops it. Ended locks are pruned
         # when the dict reaches `_rf_prune_size` entries.
@@ -259,7 +267,7 @@ class Aioredlock(DropIn):
     def _rf_apply_retries(self) -> None:
         """Hand the retry settings to the client; programs assign them at any time."""
         self._rf_applied = self.retry_count, self.retry_delay_min, self.retry_delay_max
-        retries = arguments.count("retry_count", self.retry_count - 1)
+        retries = arguments.count("retry_count", clamped(self.retry_count - 1, MAX_COUNT))
         if isinstance(self._rf_client, AsyncDirect):
             self._rf_client.retries = retries
             return

@@ -6,7 +6,8 @@
         ...
 
 Same names, seconds, results, errors, and keys on the masters, so both may run side by side. The
-errors are pottery's own classes where it is installed. Differences: docs/guides/migrating.md.
+errors are pottery's own classes where it is installed. What differs on purpose:
+docs/guides/migrating/pottery.md.
 
 Locks on the same plain redis-py clients share one native client. With customized clients, commands
 are sent through those clients; see `compat.path_of`.
@@ -37,6 +38,7 @@ from redlock_fast.compat._shared.fast import Fast, FastByLoop
 from redlock_fast.compat._shared.pottery_base import (
     BaseLock,
     ExtendUnlockedLock,
+    PotteryError,
     PrimitiveError,
     QuorumIsImpossible,
     QuorumNotAchieved,
@@ -50,6 +52,7 @@ __all__ = [
     "AIORedlock",
     "ContextTimer",
     "ExtendUnlockedLock",
+    "PotteryError",
     "PrimitiveError",
     "QuorumIsImpossible",
     "QuorumNotAchieved",

@@ -8,7 +8,7 @@
         ...
 
 Same keys and values on the server, so both may run side by side. Clients are those of redis-py and
-valkey-py; their errors are raised. What differs on purpose (docs/guides/migrating.md):
+valkey-py; their errors are raised. What differs on purpose (docs/guides/migrating/redis-py.md):
 
 - A lock without a timeout is renewed while it is held, and ends 10 seconds after its process died.
 - A caller that waits gets the lock as soon as it is released, not at its next poll.
@@ -21,6 +21,7 @@ import time as mod_time  # redis-py's name for the module, which users' tests pa
 from typing import Any, Literal, Self
 
 import redis.lock
+from redis.exceptions import LockError, LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
 from redlock_fast.compat._shared import keep_alive
@@ -39,7 +40,7 @@ from redlock_fast.compat._shared.steps import run
 from redlock_fast.compat._shared.values import not_awaitable
 from redlock_fast.errors import NoQuorum
 
-__all__ = ["Lock"]
+__all__ = ["Lock", "LockError", "LockNotOwnedError"]
 
 
 class Lock(BaseLock, redis.lock.Lock):

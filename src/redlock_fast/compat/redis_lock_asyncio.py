@@ -9,7 +9,8 @@
         ...
 
 Arguments, results, errors and differences are those of `redlock_fast.compat.redis_lock`; the
-methods are awaited. Tasks that share a lock object each release their own lock.
+methods are awaited. Tasks that share a lock object each release their own lock. What differs from
+redis-py on purpose: docs/guides/migrating/redis-py.md.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from functools import cache
 from typing import Any, Literal, Self
 
 import redis.asyncio.lock
+from redis.exceptions import LockError, LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
 from redlock_fast.compat._shared import keep_alive
@@ -38,7 +40,7 @@ from redlock_fast.compat._shared.redis_lock_state import (
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.errors import NoQuorum
 
-__all__ = ["Lock"]
+__all__ = ["Lock", "LockError", "LockNotOwnedError"]
 
 
 class _HeldByTask(HeldBy):
