@@ -486,6 +486,23 @@ def test_the_signal_follows_the_delete_despite_flushed_scripts_and_an_immediate_
         assert [words[1].decode() for words in monitor.inner("DEL")[-2:]] == [KEY, SIGNAL]
 
 
+@pytest.mark.timing
+def test_closing_the_client_does_not_wait_once_the_signal_has_its_reply(master):
+    """A needless wait takes 5 ms each time, whereas a stall of the machine hits only some."""
+
+    def seconds_to_close():
+        master.command("DEL", SIGNAL)
+        client = redis.Redis(port=master.port)
+        with Lock(client, "res", 60, signal_expire=HOUR):
+            pass
+        eventually(lambda: master.command("EXISTS", SIGNAL))
+        began = time.monotonic()
+        client.close()
+        return time.monotonic() - began
+
+    assert min(seconds_to_close() for _ in range(30)) < 0.005
+
+
 def test_reset_needs_no_permission_to_load_scripts(master):
     master.command("ACL", "SETUSER", "locks", "on", ">secret", "~*", "&*", "+@all", "-script")
     master.command("SCRIPT", "FLUSH")

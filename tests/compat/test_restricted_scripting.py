@@ -9,7 +9,7 @@ import pytest
 import redis
 from support.dropins import SEVERAL, SINGLE, PythonRedisLock, RedisPy, RedisPyAsyncio, scene_of
 from support.fakes import RESET, Proxy
-from support.helpers import keys_of
+from support.helpers import calls_of, keys_of, refresh_stats
 
 from redlock_fast.compat import path_of
 from redlock_fast.compat.redis_lock import Lock
@@ -178,3 +178,43 @@ def test_locks_work_behind_a_proxy_that_closes_at_a_script_without_keys(
     with redis.Redis.from_url(proxy.url) as client, Lock(client, "res", 100):
         pass
     assert not master.keys()
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("kind", [RedisPy, RedisPyAsyncio, PythonRedisLock])
+def test_a_first_lock_outlasts_a_pause_of_writes_that_is_longer_than_the_connect_timeout(
+    kind, make_local_masters
+):
+    master = make_local_masters(1)[0]
+    if b"redis_version:6." in master.command("INFO", "server"):
+        pytest.skip("needs the script flags of Redis 7; see Known limits")
+    with scene_of(kind) as scene:
+        subject = scene.subject(scene.client(master, socket_connect_timeout=1, socket_timeout=30))
+        refresh_stats([master])
+        master.command("CLIENT", "PAUSE", 2500, "WRITE")
+        assert subject.acquire()
+        subject.release()
+        assert calls_of(master)["client|id"] == 1  # no handshake has timed out
+
+
+@pytest.mark.parametrize(
+    "reply",
+    [
+        b"-ERR Error compiling script (new function): user_script:1: unexpected symbol near '#'",
+        b"-ERR Compilation error: user_script:1: unexpected symbol near '#'",
+    ],
+)
+def test_a_server_without_script_flags_is_not_taken_to_refuse_eval(
+    make_local_masters, make_proxy, reply
+):
+    master = make_local_masters(1)[0]
+    master.command("SCRIPT", "FLUSH")
+    proxy = make_proxy(master)
+    # The replies to EVAL and EVALSHA follow that to CLIENT ID.
+    errors = b"\r\n" + reply + b"\r\n-NOSCRIPT No matching script\r\n"
+    proxy.down.change = lambda data: data.replace(b"\r\n:1\r\n:1\r\n", errors)
+    refresh_stats([master])
+    with redis.Redis(port=proxy.port) as client, Lock(client, "res", 100):
+        pass
+    assert not master.keys()
+    assert not [name for name in calls_of(master) if name.startswith("script")]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from contextlib import AsyncExitStack
 from datetime import timedelta
 from typing import Any, assert_type
 
@@ -154,6 +155,12 @@ async def lost_there(lock: aio.Lock, reason: str) -> None: ...
 async def coroutine_contexts(client: aio.Redlock) -> int:
     async with client.lock("name", ttl=10_000, cancel=False) as held:
         assert_type(held, aio.Lock)
+    async with AsyncExitStack() as stack:
+        assert_type(await stack.enter_async_context(client.lock("name")), aio.Lock)
+        assert_type(await stack.enter_async_context(client.try_lock("name")), aio.Lock | None)
+        await stack.enter_async_context(client.lock_all(["a", "b"]))
+        await stack.enter_async_context(client.semaphore("name", 2))
+        await stack.enter_async_context(client.read_lock("name"))
 
     @client.lock(name_of)
     async def work(order: int) -> int:

@@ -320,7 +320,7 @@ _PYTHON_REDIS_LOCK = [
     Difference(
         "redis_lock.Lock(id)",
         _any,
-        "callers of the drop-in that wait ask every 0.1 s then; drop it if you can",
+        "the drop-in then needs two more round trips for each lock; drop it if you can",
     ),
     Difference(
         "redis_lock.Lock.acquire(timeout)",
