@@ -230,7 +230,7 @@ class BaseClient(ClientLifecycle):
         Returns:
             A plain dict of counters (such as `acquired`, `contended` and `lost`), histograms (such
             as `acquire_ms`), and `masters`, a list with one dict for each master. All keys are
-            described in docs/operations/monitoring.md.
+            described in docs/reference/statistics.md.
         """
         session = self._current()
         masters = [master.stats() for master in session.engine.topology.masters]

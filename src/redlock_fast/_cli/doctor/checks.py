@@ -1,7 +1,7 @@
 """`doctor`'s checks: a function for each problem, with its severity, reason, remedy and cost.
 
-They turn the data from `facts` into findings. A check that names no other page of the manual has a
-row in `docs/operations/doctor.md`. Of a server's text, only numbers and known words are shown.
+They turn the data from `facts` into findings. `docs/operations/doctor.md` lists the name of each
+check. Of a server's text, only numbers and known words are shown.
 """
 
 from __future__ import annotations
