@@ -444,6 +444,7 @@ def test_a_server_that_disconnects_during_the_checks_is_reported_as_not_checked(
     assert findings["not-checked"]["found"] == "not checked: slow commands"
 
 
+@pytest.mark.extra
 @pytest.mark.timing
 def test_high_latency_to_a_server_is_reported(
     doctor: Doctor, diskless: LocalMasters, make_proxy: MakeProxy

@@ -49,8 +49,6 @@ from redlock_fast.compat import path_of, redlock_py
 from redlock_fast.compat.redlock_py import Lock, MultipleRedlockException, Redlock
 from redlock_fast.testing import LocalMasters
 
-pytestmark = pytest.mark.extra
-
 MakeDlm = Callable[..., Redlock]  # the type of the fixture `make_dlm`
 
 
@@ -229,6 +227,7 @@ with Redlock(sys.argv[2:]) as dlm:
 """
 
 
+@pytest.mark.extra
 @pytest.mark.case("C164")
 @pytest.mark.case("C99")
 def test_another_process_can_unlock_a_pickled_lock(dlm: Redlock, masters: LocalMasters) -> None:
@@ -312,6 +311,7 @@ dlm.unlock(Lock(1, "res", b"key"))
 """
 
 
+@pytest.mark.extra
 def test_an_unlock_just_before_process_exit_reaches_every_master(make_fake: MakeFake) -> None:
     """The process does not call `close`, because programs written for redlock-py never do."""
 
@@ -335,6 +335,7 @@ time.sleep(0.3)
 """
 
 
+@pytest.mark.extra
 def test_a_daemon_thread_in_a_call_prints_nothing_at_exit(masters: LocalMasters) -> None:
     occupy(masters, "res")
     done = subprocess.run(
@@ -350,6 +351,7 @@ def test_a_daemon_thread_in_a_call_prints_nothing_at_exit(masters: LocalMasters)
 # -- retries and their delays ------------------------------------------------------------------
 
 
+@pytest.mark.extra
 @pytest.mark.case("C126")
 @pytest.mark.case("C135")
 @pytest.mark.parametrize(("count", "delay"), [(0, 0.2), (1, 0.2), (0, 0)])
@@ -372,6 +374,7 @@ def test_a_refused_lock_without_retries_makes_one_attempt_and_one_pause(
     assert dlm.lock("res", HOUR)
 
 
+@pytest.mark.extra
 def test_pauses_are_not_shorter_than_the_retry_delay(
     make_dlm: MakeDlm, masters: LocalMasters
 ) -> None:
@@ -388,6 +391,7 @@ def test_pauses_are_not_shorter_than_the_retry_delay(
     assert {calls_of(master)["set"] for master in masters} <= {4, 5, 6}
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize("hooked", [False, True])
 @pytest.mark.parametrize("why", ["held", "outage", "strict outage"])
 def test_a_failed_lock_call_pauses_even_without_retries(
@@ -406,6 +410,7 @@ def test_a_failed_lock_call_pauses_even_without_retries(
     assert watch.ms >= 300
 
 
+@pytest.mark.extra
 def test_polling_slows_again_when_the_waiter_with_the_shorter_retry_delay_gives_up(masters):
     clients = [redis.from_url(url) for url in masters.urls]
     occupy(masters, "res")
@@ -425,6 +430,7 @@ def test_polling_slows_again_when_the_waiter_with_the_shorter_retry_delay_gives_
         client.close()
 
 
+@pytest.mark.extra
 def test_a_waiter_keeps_its_short_retry_delay_when_queued_behind_a_slower_waiter(masters):
     clients = [redis.from_url(url) for url in masters.urls]
     occupy(masters, "res")
@@ -476,6 +482,7 @@ def test_lock_succeeds_with_one_of_three_masters_down_unlike_the_original(
     eventually(lambda: values_of(live, "res") == [None, None])
 
 
+@pytest.mark.extra
 def test_a_dead_master_accumulates_no_pending_deletes_for_locks_it_was_not_sent(
     dlm: Redlock, masters: LocalMasters
 ) -> None:
@@ -515,6 +522,7 @@ def test_lock_without_a_quorum_raises_with_the_error_of_each_failed_master(
     assert original.lock("res", HOUR) is False  # the original does not report the outage
 
 
+@pytest.mark.extra
 def test_lock_without_a_quorum_returns_false_in_strict_mode(
     dlm: Redlock, masters: LocalMasters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -573,6 +581,7 @@ def test_lock_returns_false_and_leaves_no_key_if_granted_after_the_ttl(
     eventually(lambda: not any(fake.data for fake in fakes))
 
 
+@pytest.mark.extra
 def test_unlock_with_a_majority_down_logs_and_does_not_raise(
     make_dlm: MakeDlm, masters: LocalMasters, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -626,6 +635,7 @@ def test_extend_of_a_lost_lock_returns_false_and_deletes_the_remaining_keys(
     eventually(lambda: are_clean(masters))
 
 
+@pytest.mark.extra
 def test_extend_without_a_quorum_raises_multiple_redlock_exception(
     dlm: Redlock, masters: LocalMasters
 ) -> None:
@@ -719,6 +729,7 @@ def test_overridden_lock_instance_and_unlock_instance_are_called_for_each_server
     assert values_of(masters, "res") == [b"rival", b"rival", None]
 
 
+@pytest.mark.extra
 def test_with_overridden_hooks_lock_survives_one_dead_master_and_raises_with_two(
     make_dlm: MakeDlm, masters: LocalMasters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -737,6 +748,7 @@ def test_with_overridden_hooks_lock_survives_one_dead_master_and_raises_with_two
     assert dlm.lock("res", HOUR) is False
 
 
+@pytest.mark.extra
 def test_a_slow_or_interrupted_lock_instance_override_leaves_no_key(
     make_dlm: MakeDlm, masters: LocalMasters
 ) -> None:

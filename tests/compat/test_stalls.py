@@ -15,6 +15,7 @@ from redlock_fast.compat.redis_lock import Lock
 pytestmark = [pytest.mark.timing, pytest.mark.linux("usleep")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_connected", [True, False], ids=["late grant", "handshake"])
 @pytest.mark.parametrize(
     ("kind", "options"),

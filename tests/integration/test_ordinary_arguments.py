@@ -26,6 +26,7 @@ def run(*words):
     return done.returncode, done.stdout + done.stderr
 
 
+@pytest.mark.extra
 def test_each_parameter_works_by_keyword_and_by_position():
     status, output = run(RUN, "--brief")
     assert status == 0, output

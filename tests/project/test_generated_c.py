@@ -216,6 +216,7 @@ cdef class Whole:
 """
 
 
+@pytest.mark.extra
 def test_each_kind_of_fault_is_found_in_the_output_of_this_cython(tmp_path):
     """Without this, a change of Cython's output could leave the tests above nothing to find."""
     (tmp_path / "faulty.pyx").write_text(FAULTY)

@@ -32,6 +32,7 @@ def found():
     return find_all(SOURCES)
 
 
+@pytest.mark.extra
 def test_the_comparisons_of_python_files_are_those_that_the_parser_sees(found):
     assert {each.file.rpartition(".")[2] for each in found} == {"py", "pyx", "pxi", "pxd"}
     for path in (SOURCES / "_locking").rglob("*.py"):

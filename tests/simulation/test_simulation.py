@@ -58,9 +58,16 @@ def first_seeds(name):
     pytest.fail(f"{name} never reaches {missing}")
 
 
+# These scenarios take half of the time.
+LONG = ("DataLoss", "Kinds", "KindsWithDataLoss", "Outage", "Tokens", "Unavailable")
+
+
 @pytest.mark.case("C70")
 @pytest.mark.case("C100")
-@pytest.mark.parametrize("name", run.SCENARIOS)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=[pytest.mark.extra] * (name in LONG)) for name in run.SCENARIOS],
+)
 def test_the_first_seeds_of_each_scenario_grant_locks_and_break_no_invariant(name):
     counts, _ = first_seeds(name)
     assert counts["locks"]
@@ -82,6 +89,7 @@ def test_races_of_lock_all_rarely_have_no_winner():
     assert races.judge_totals(counts + Counter({"no group": counts["group race"] // 10}))
 
 
+@pytest.mark.extra
 def test_the_scenarios_exercise_every_option_and_every_simulated_public_method():
     counts, options = zip(*map(first_seeds, run.SCENARIOS), strict=True)
     values = Counter(name for name, _ in set().union(*options))

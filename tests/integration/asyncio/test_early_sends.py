@@ -127,6 +127,7 @@ def test_ctrl_c_in_the_iteration_of_a_send_leaves_no_key(server, front, kind):
     eventually(lambda: are_clean(server))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", LOOPS)
 @pytest.mark.parametrize("ending", ["next loop", "closed coroutines"])
 def test_a_loop_closed_after_the_iteration_of_a_send_leaves_no_key(server, front, kind, ending):

@@ -127,6 +127,7 @@ assert asyncio is stub
 """
 
 
+@pytest.mark.extra
 def test_a_second_import_takes_a_stub_from_sys_modules():
     check(STUBBED)
 
@@ -156,6 +157,7 @@ for choice in (True, False, True):
 """
 
 
+@pytest.mark.extra
 def test_bypass_tracers_keeps_its_value_and_its_effect(masters):
     check(TRACED, masters[0].url)
 
@@ -211,6 +213,7 @@ assert importlib.import_module(drop_in.__name__) is not drop_in
 """
 
 
+@pytest.mark.extra
 def test_a_drop_in_can_be_installed_again_in_the_same_redis_py(masters):
     check(INSTALLED_TWICE, masters.urls[0])
 
@@ -253,6 +256,7 @@ for _ in range(2):
 """
 
 
+@pytest.mark.extra
 def test_a_second_import_can_be_lazy_or_read_the_packages_files():
     check(THROUGH_THE_LOADER)
 
@@ -268,6 +272,7 @@ assert not hasattr(redlock_fast.compat, "other")
 """
 
 
+@pytest.mark.extra
 def test_the_first_importer_can_still_use_the_submodules_that_it_imported():
     check(STILL_IN_USE)
 
@@ -300,6 +305,7 @@ for name, module in replaced.items():
 """
 
 
+@pytest.mark.extra
 def test_a_second_install_leaves_the_programs_own_subclass_or_stub_in_place():
     check(PATCHED)
 
@@ -328,6 +334,7 @@ assert bool(reason) == (os.environ["REDLOCK_TLS_FALLBACK"] == "1"), reason
 """
 
 
+@pytest.mark.extra
 def test_tls_works_and_keeps_its_path_after_a_second_import_of_ssl(masters, make_tls_front):
     check(OVER_TLS, make_tls_front(masters[0]).url)
 

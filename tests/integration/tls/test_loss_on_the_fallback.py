@@ -51,6 +51,7 @@ def loss_of(caplog):
     return wait
 
 
+@pytest.mark.extra
 @pytest.mark.both_facades
 def test_a_call_that_keeps_the_gil_names_the_fallback_and_the_remedy(client, loss_of):
     lock = client.acquire("res", TTL_MS, renew=True)

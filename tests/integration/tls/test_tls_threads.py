@@ -207,6 +207,7 @@ def test_replies_are_still_decrypted_after_a_caller_is_interrupted(
         signal.signal(signal.SIGUSR1, previous)
 
 
+@pytest.mark.sampled
 @pytest.mark.timing
 @pytest.mark.parametrize("connected", [False, True])
 def test_renewal_works_after_the_start_of_a_background_thread_was_interrupted(

@@ -147,6 +147,7 @@ def test_with_quarantine_and_no_sentinel_majority_only_release_succeeds(
     assert idle.acquire("res", 1000, fence=True).fence > lock.fence
 
 
+@pytest.mark.extra
 @pytest.mark.timing
 def test_an_idle_client_waits_for_a_new_view_so_that_its_lock_reaches_the_primary(
     servers, make_client, make_local_masters, make_proxy

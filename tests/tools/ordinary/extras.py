@@ -32,7 +32,7 @@ RECORDS = module(
     results=(None, [True, None]),
 )
 REDLOCK_PY = module("compat.redlock_py", validity=[900], resource=["job"], key=[b"a"], errors=[[]])
-POTTERY = module("compat.pottery", key=["job"], masters=[()], redis_errors=[(), []])
+POTTERY = module("compat.pottery", key=["job"], masters=[()], redis_errors=[(), []], redis=[None])
 COMPAT = module("compat", name=["aioredlock"], lock=[v.LOCK], fast=BOOLS, reason=["text"])
 
 
@@ -40,7 +40,7 @@ COMPAT = module("compat", name=["aioredlock"], lock=[v.LOCK], fast=BOOLS, reason
 @scenario(RECORDS, "Report Holder")
 @scenario(REDLOCK_PY, "Lock MultipleRedlockException")
 @scenario(POTTERY, "PrimitiveError QuorumIsImpossible QuorumNotAchieved TooManyExtensions")
-@scenario(POTTERY, "ExtendUnlockedLock ReleaseUnlockedLock")
+@scenario(POTTERY, "ExtendUnlockedLock PotteryError ReleaseUnlockedLock")
 @scenario(COMPAT, "LockPath")
 async def record(t):
     made = t.start()
