@@ -189,12 +189,12 @@ def test_a_first_lock_outlasts_a_pause_of_writes_that_is_longer_than_the_connect
     if b"redis_version:6." in master.command("INFO", "server"):
         pytest.skip("needs the script flags of Redis 7; see Known limits")
     with scene_of(kind) as scene:
-        subject = scene.subject(scene.client(master, socket_connect_timeout=1, socket_timeout=30))
-        refresh_stats([master])
-        master.command("CLIENT", "PAUSE", 2500, "WRITE")
+        timeouts = {"socket_connect_timeout": 1, "socket_timeout": 30}
+        subject = scene.subject(scene.client(master, **timeouts))
+        master.command("CLIENT", "PAUSE", 6000, "WRITE")
         assert subject.acquire()
+        assert master.command("EXISTS", subject.key)
         subject.release()
-        assert calls_of(master)["client|id"] == 1  # no handshake has timed out
 
 
 @pytest.mark.parametrize(

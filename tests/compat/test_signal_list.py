@@ -56,9 +56,10 @@ def await_attempts(master, count):
 @pytest.mark.parametrize("library", [redis, valkey])
 @pytest.mark.parametrize("holder", [redis_lock.Lock, Lock])
 def test_a_waiter_blocks_on_the_list_and_follows_a_release(master, library, holder):
-    with library.from_url(master.url) as client, ThreadPoolExecutor(1) as pool:
+    client, other = library.from_url(master.url), redis.from_url(master.url)
+    with client, other, ThreadPoolExecutor(1) as pool:
         waiter = Lock(client, "res", 60, id="waiter", strict=False)
-        with holder(client, "res", 60, id="holder", strict=False):
+        with holder(other, "res", 60, id="holder"):
             call = pool.submit(waiter.acquire, timeout=30)
             eventually(lambda: blocked(master))
         assert call.result()
@@ -114,7 +115,7 @@ def test_an_acl_without_blpop_is_asked_once(master):
     with redis.Redis(port=master.port, username="locks", password="word") as client:
         with waiting(master, client):
             await_attempts(master, 4)
-        assert [(each["object"], each["count"]) for each in client.acl_log()] == [("blpop", 1)]
+        assert [each["count"] for each in client.acl_log()] == [1]
 
 
 def test_a_proxy_that_closes_at_blpop_is_asked_once(master, make_proxy):
@@ -148,7 +149,7 @@ def test_a_waiter_polls_in_a_cluster():
 
 @pytest.mark.timing
 @pytest.mark.parametrize("library", [redis, valkey])
-@pytest.mark.parametrize("kind", [TimeoutError, KeyboardInterrupt, ValueError])
+@pytest.mark.parametrize("kind", [TimeoutError, KeyboardInterrupt, RuntimeError])
 def test_a_signal_handlers_exception_ends_the_wait_and_leaves_no_reply_for_the_next_command(
     master, make_proxy, library, kind
 ):

@@ -112,6 +112,7 @@ def small_project(tmp_path):
     package = tmp_path / "src/redlock_fast"
     package.mkdir(parents=True)
     shutil.copy(ROOT / "setup.py", tmp_path)
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "small"\nversion = "1"\n')
     compiler = tmp_path / "cc"
     compiler.write_text(QUICK_COMPILER)
     compiler.chmod(0o755)

@@ -21,11 +21,11 @@ CONNECTING = ("dns", "connect", "handshake", "login")
 CONNECTED = ("handshake", "login", "sent", "reply")
 MOMENTS = ("idle", *CONNECTING, "sent", "reply", "subscribed")
 # How many seconds each fault lasts. Both `refuse` and `outage` reject new connections, and `outage`
-# also resets the open ones. `write_pause` is the server's own, with which a planned failover begins.
+# also resets the open ones. `write_pause` is the pause with which a planned failover begins.
 FAULTS = {
     **dict.fromkeys(("none", "reset", "close", "silence", "interrupt"), 0),
     **{f"pause{seconds}": seconds for seconds in (0.1, 0.3, 1, 3)},
-    "write_pause": 3,
+    "write_pause": 6,
     "refuse": 3,
     "outage": 0.5,
 }
@@ -99,8 +99,17 @@ class Case(NamedTuple):
 
     @property
     def reply_limit_s(self):
-        """How long the client waits for a reply. The drop-in follows redis-py's default."""
-        return 5 if self.caller == "dropin" else 2
+        """How long the client waits for a reply. The drop-in follows its client's timeout."""
+        if self.caller != "dropin":
+            return 2
+        return self.redis_options.get("socket_timeout", 5)
+
+    @property
+    def redis_options(self):
+        """The options of redis-py's client that differ from its defaults."""
+        # A pause of writes must not count against the limit for connecting. Retries would hide it.
+        patient = {"socket_connect_timeout": 1, "socket_timeout": 15, "retry": None}
+        return patient if self.pauses_writes else {}
 
     @property
     def reconnects(self):

@@ -433,9 +433,7 @@ def main():
 
     def connect(urls):
         if SETUP["reference"] or case.caller == "dropin":
-            # A pause of writes must not count against a limit that is only for connecting.
-            options = {"socket_connect_timeout": 1} if case.pauses_writes else {}
-            return callers.RedisPy(urls, asynchronous, not SETUP["reference"], **options)
+            return callers.RedisPy(urls, asynchronous, not SETUP["reference"], **case.redis_options)
         return callers.Native(urls, asynchronous)
 
     kind = {"asyncio": callers.Tasks, "gevent": callers.Greenlets}.get(case.caller, callers.Threads)

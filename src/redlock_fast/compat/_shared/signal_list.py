@@ -6,6 +6,7 @@ instead, and its next attempt reports any failure of the server.
 
 from __future__ import annotations
 
+import sys
 import time
 from dataclasses import dataclass, field
 from inspect import Parameter, signature
@@ -101,13 +102,14 @@ def _is_readable(connection: Any) -> bool:
 
     redis-py mistakes that exception for one of its socket. It wraps it, or in old versions returns.
     """
-    began = time.monotonic()
+    began, handled = time.monotonic(), sys.exception()
     try:
         if connection.can_read(_REPLY_LIMIT_S):
             return True
     except Exception as error:
-        if isinstance(error.__cause__, TimeoutError) and error.__cause__.errno is None:
-            raise error.__cause__ from None
+        inner = error.__context__
+        if isinstance(inner, TimeoutError) and inner.errno is None and inner is not handled:
+            raise inner from None
         raise
     if time.monotonic() - began < _REPLY_LIMIT_S / 2:
         raise TimeoutError("a signal handler has interrupted the wait for the lock")
