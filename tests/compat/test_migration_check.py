@@ -452,7 +452,7 @@ def test_the_main_differences_of_a_library_are_named_once_and_the_exit_status_st
             (f"import redis\nredis.{client}.lock(a, 5)", ["redis-py.md"])
             for client in ("Redis()", "RedisCluster()", "Sentinel(a).master_for(b)")
         ),
-        ("from pottery import RedisDict\nimport redis\nredis.Redis().get(a)", []),
+        ("from pottery import PotteryError, RedisDict\nimport redis\nredis.Redis().get(a)", []),
         ("from redlock_fast.compat.pottery import Redlock\nmanager.lock(a, 5)", []),
     ],
     ids=lambda value: value[-20:] if isinstance(value, str) else "",

@@ -7,6 +7,7 @@ from importlib import import_module
 import pytest
 import redis
 import redis.asyncio
+import valkey
 
 from redlock_fast.compat.aioredlock import Aioredlock
 
@@ -136,3 +137,14 @@ def test_an_aioredlock_subclass_may_define_those_attributes_itself():
             super().__init__(SERVERS)
 
     assert (Manager().redis_connections, Manager().log) == ("mine", "mine")
+
+
+def test_an_aioredlock_manager_shows_servers_that_came_from_a_generator():
+    assert Aioredlock(each for each in SERVERS).redis_connections == list(SERVERS)
+
+
+@pytest.mark.parametrize("module", ["redis_lock", "redis_lock_asyncio"])
+def test_a_star_import_leaves_the_exceptions_of_valkey_py_in_place(module):
+    names = {"LockError": valkey.exceptions.LockError}
+    exec(f"from redlock_fast.compat.{module} import *", names)
+    assert names["LockError"] is valkey.exceptions.LockError

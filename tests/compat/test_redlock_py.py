@@ -826,3 +826,11 @@ def test_a_patched_lock_instance_and_a_custom_unlock_script_are_used(
         scripted.unlock(lock)
     assert wrapped.call_args.args == (Scripted.unlock_script, 1, "res", lock.key)
     assert are_clean(masters)
+
+
+@pytest.mark.extra
+def test_unlocking_an_expired_lock_logs_nothing(dlm, masters, caplog):
+    lock = eventually(lambda: dlm.lock("res", 300))
+    eventually(lambda: are_clean(masters))
+    dlm.unlock(lock)
+    assert not caplog.records

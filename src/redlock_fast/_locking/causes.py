@@ -38,32 +38,35 @@ _BY_OUTCOME: Final = {
     "TRYAGAIN": "the Cluster is moving the slot",
     "PROTO": "the reply was not understood",
 }
-# For outcomes with several causes: the words for a phrase in the cause. The first match counts.
+# The words for a phrase in a cause. The first match counts.
+_MISFITS: Final = {
+    **{code: _BY_OUTCOME[code] for code in ("WRONGPASS", "NOAUTH", "DENIED")},
+    "without any password": "the login was rejected because the server has no password",
+    "AUTH": "the login was rejected",
+    "credential provider": "the credentials could not be obtained",
+    "certificate was refused": "the certificate was not accepted",
+    "certificate required": "the server requires a client certificate",
+    "unknown ca": "the client certificate was not accepted",
+    "alert certificate": "the client certificate was not accepted",
+    "bad certificate": "the client certificate was not accepted",
+    "ended TLS": "the TLS connection failed",
+    "DB index": "the database does not exist",
+    "SELECT": "the database cannot be selected",
+    "NOPERM": _BY_OUTCOME["NOPERM"],
+    "+sentinel://": "the URL has the wrong scheme",
+    "+cluster://": "the URL has the wrong scheme",
+    "cluster support disabled": "the server is not in a Cluster",
+    "SENTINEL was refused (ERR unknown command)": "the server is not a Sentinel",
+    "No such master": "the Sentinels do not know the service",
+    "same server": "the server is listed twice",
+}
+# The outcomes that have several causes.
 _BY_PHRASE: Final = {
     "refused": {"refused": "the connection was refused"},
-    "unresolved": {"credential provider": "the credentials could not be obtained"},
+    # The cause lists the failure of each Sentinel, or each seed of a Cluster.
+    "unresolved": _MISFITS | {"no reply in time": _BY_OUTCOME["timeout"]},
     "PROTO": {"TLS failed": "the TLS connection failed"},
-    "CONFIG": {
-        **{code: _BY_OUTCOME[code] for code in ("WRONGPASS", "NOAUTH", "DENIED")},
-        "without any password": "the login was rejected because the server has no password",
-        "AUTH": "the login was rejected",
-        "credential provider": "the credentials could not be obtained",
-        "certificate was refused": "the certificate was not accepted",
-        "certificate required": "the server requires a client certificate",
-        "unknown ca": "the client certificate was not accepted",
-        "alert certificate": "the client certificate was not accepted",
-        "bad certificate": "the client certificate was not accepted",
-        "ended TLS": "the TLS connection failed",
-        "DB index": "the database does not exist",
-        "SELECT": "the database cannot be selected",
-        "NOPERM": _BY_OUTCOME["NOPERM"],
-        "+sentinel://": "the URL has the wrong scheme",
-        "+cluster://": "the URL has the wrong scheme",
-        "cluster support disabled": "the server is not in a Cluster",
-        "SENTINEL was refused (ERR unknown command)": "the server is not a Sentinel",
-        "No such master": "the Sentinels do not know the service",
-        "same server": "the server is listed twice",
-    },
+    "CONFIG": _MISFITS,
 }
 
 

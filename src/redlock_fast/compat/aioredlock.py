@@ -223,6 +223,8 @@ class Aioredlock(DropIn):
             if not getattr(self, name) > 0:
                 raise ValueError(f"{name}: expected more than 0 seconds")
         problem = ""
+        if not isinstance(redis_connections, Sequence):  # such as a generator, or a dict's values
+            redis_connections = list(listed(redis_connections))
         try:
             self._rf_connect_to(list(map(_master, listed(redis_connections))))
         except ConfigurationError as error:

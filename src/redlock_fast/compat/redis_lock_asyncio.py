@@ -23,7 +23,8 @@ from functools import cache
 from typing import Any, Literal, Self
 
 import redis.asyncio.lock
-from redis.exceptions import LockError, LockNotOwnedError
+from redis.exceptions import LockError as LockError
+from redis.exceptions import LockNotOwnedError as LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
 from redlock_fast.compat._shared import keep_alive
@@ -40,7 +41,8 @@ from redlock_fast.compat._shared.redis_lock_state import (
 from redlock_fast.compat._shared.steps import run_async
 from redlock_fast.errors import NoQuorum
 
-__all__ = ["Lock", "LockError", "LockNotOwnedError"]
+# Without the exceptions, because a star import would replace those of valkey-py.
+__all__ = ["Lock"]
 
 
 class _HeldByTask(HeldBy):

@@ -11,8 +11,6 @@ EXEMPT = (
     # Only the library constructs these classes. The scenarios cover their methods.
     r"redlock_fast(\.asyncio|\.client)?\.(Lock|LockGroup|\w*Context)",
     r"redlock_fast\.compat\.aioredlock\.Lock",
-    # These are redis-py's own classes.
-    r"redlock_fast\.compat\.redis_lock(_asyncio)?\.Lock(NotOwned)?Error",
     # This constructor always raises.
     r"redlock_fast\.compat\.aioredlock\.Sentinel",
     # Each call would start its own servers, so tests/integration/testing covers these instead.

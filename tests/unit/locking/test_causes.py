@@ -43,6 +43,14 @@ def test_without_a_failure_the_replies_were_too_few():
             "unresolved no Sentinel names the primary: Connection refused; a failover is under way",
             "the server could not be found",
         ),
+        (
+            "unresolved no Sentinel names the primary: Connection refused; AUTH was refused",
+            "the login was rejected",
+        ),
+        (
+            "unresolved no node tells the Cluster's slots: no reply in time",
+            "the server did not reply in time",
+        ),
         ("CONFIG NOPERM no permissions to run the 'auth' command", "permission was denied"),
         ("CONFIG the server ended TLS: sslv3 alert bad record mac", "the TLS connection failed"),
     ],

@@ -95,7 +95,9 @@ def libraries(source: Source) -> set[Library]:
             case ast.Attribute() | ast.Call():
                 name = source.name_of(node, scope) or ""
                 names.add("redis.lock.Lock" if name in _OTHER_LOCKS else name.removesuffix("()"))
-    return {LIBRARIES[_DROP_INS[name]] for name in names & _DROP_INS.keys()}
+    # A program that uses no lock may still import an exception, such as `PotteryError`.
+    used = [name for name in names & _DROP_INS.keys() if not name.endswith("Error")]
+    return {LIBRARIES[_DROP_INS[name]] for name in used}
 
 
 def _is_unknown_lock(source: Source, call: ast.Call, scope: Any) -> bool:
