@@ -50,6 +50,11 @@ from redlock_fast.errors import (
     ShortTTLWarning,
 )
 
+if TYPE_CHECKING:  # pyright demands this type of a context manager; mypy infers `Coroutine`
+    from types import CoroutineType
+else:  # it cannot be subscripted at run time
+    CoroutineType = Coroutine
+
 __all__ = [
     "AsyncContext",
     "ClosedError",
@@ -593,16 +598,16 @@ class TaskContext(BaseContext):
 
     def __aexit__(
         self, kind: object, exc: BaseException | None, traceback: object
-    ) -> Coroutine[Any, Any, None]:
+    ) -> CoroutineType[Any, Any, None]:
         lock = self._end()
-        return _nothing() if lock is None else _lock(lock).__aexit__(kind, exc, traceback)
+        return _nothing() if lock is None else _lock(lock).__aexit__(kind, exc, traceback)  # type: ignore[return-value]
 
 
 class LockContext(TaskContext):
     """The result of `Redlock.lock()`: an async context manager, and a decorator for `async def`."""
 
-    def __aenter__(self) -> Coroutine[Any, Any, Lock]:
-        return self._enter(False)
+    def __aenter__(self) -> CoroutineType[Any, Any, Lock]:
+        return self._enter(False)  # type: ignore[return-value]
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         """Wrap `function` so that each call acquires and releases the lock.
@@ -617,8 +622,8 @@ class LockContext(TaskContext):
 class TryContext(TaskContext):
     """The result of `Redlock.try_lock()`: an async context manager, and a decorator."""
 
-    def __aenter__(self) -> Coroutine[Any, Any, Lock | None]:
-        return self._enter(True)
+    def __aenter__(self) -> CoroutineType[Any, Any, Lock | None]:
+        return self._enter(True)  # type: ignore[return-value]
 
     def __call__(
         self, function: Callable[P, Awaitable[R]]
