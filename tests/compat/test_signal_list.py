@@ -53,6 +53,7 @@ def await_attempts(master, count):
     eventually(lambda: calls_of(master).get("set", 0) >= count)
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("library", [redis, valkey])
 @pytest.mark.parametrize("holder", [redis_lock.Lock, Lock])
 def test_a_waiter_blocks_on_the_list_and_follows_a_release(master, library, holder):
@@ -67,6 +68,7 @@ def test_a_waiter_blocks_on_the_list_and_follows_a_release(master, library, hold
         waiter.release()
 
 
+@pytest.mark.timing
 def test_a_signal_causes_an_attempt_and_grants_nothing(master):
     with redis.Redis(port=master.port) as client, waiting(master, client):
         master.command("RPUSH", SIGNAL, *range(20))
@@ -75,8 +77,9 @@ def test_a_signal_causes_an_attempt_and_grants_nothing(master):
         assert master.command("GET", KEY) == b"another"
 
 
-@pytest.mark.parametrize(("size", "most"), [(9, 0), (20, 2), (1000, 10)])
-def test_waiters_block_on_a_tenth_of_the_pool_and_on_ten_connections_at_most(master, size, most):
+@pytest.mark.timing
+@pytest.mark.parametrize(("size", "most"), [(2, 0), (99, 0), (100, 10)])
+def test_waiters_block_no_connection_of_a_small_pool_and_ten_of_a_large_one(master, size, most):
     pool = redis.BlockingConnectionPool(port=master.port, max_connections=size)
     with redis.Redis.from_pool(pool) as client, waiting(master, client, 12):
         seen = set()
@@ -85,6 +88,7 @@ def test_waiters_block_on_a_tenth_of_the_pool_and_on_ten_connections_at_most(mas
         assert max(seen) <= most
 
 
+@pytest.mark.timing
 def test_a_client_with_a_single_connection_keeps_it_free(master):
     with redis.Redis(port=master.port, single_connection_client=True) as client:
         own = client.client_id()
@@ -100,8 +104,10 @@ def test_a_socket_timeout_below_the_pause_breaks_no_connection(master):
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("timeout", [0.05, 0.35])
-def test_a_wait_ends_with_its_timeout(master, timeout):
+@pytest.mark.parametrize("timeout", [0.05, 0.35, 0.75])
+@pytest.mark.parametrize("hz", [1, 10])
+def test_a_wait_ends_with_its_timeout(make_local_masters, hz, timeout):
+    master = make_local_masters(1, args=["--hz", str(hz)])[0]
     master.command("SET", KEY, "another")
     with redis.Redis(port=master.port) as client:
         began = time.monotonic()
@@ -126,11 +132,21 @@ def test_a_proxy_that_closes_at_blpop_is_asked_once(master, make_proxy):
     assert len(asked) == 1
 
 
+@pytest.mark.timing
 def test_a_connection_that_breaks_during_the_wait_fails_no_call(master, make_proxy):
     proxy = make_proxy(master)
     proxy.down.change = lambda data: RESET if b"lock-signal:" in data else data
     with redis.from_url(proxy.url) as client, waiting(master, client):
         master.command("RPUSH", SIGNAL, 1)
+        await_attempts(master, 4)
+
+
+@pytest.mark.timing  # the pool must close during a BLPOP, and not during a SET
+@pytest.mark.parametrize("library", [redis, valkey])
+def test_another_thread_may_close_the_pool_during_the_wait(master, library):
+    with library.from_url(master.url) as client, waiting(master, client):
+        eventually(lambda: blocked(master))
+        client.close()
         await_attempts(master, 4)
 
 
@@ -149,7 +165,7 @@ def test_a_waiter_polls_in_a_cluster():
 
 @pytest.mark.timing
 @pytest.mark.parametrize("library", [redis, valkey])
-@pytest.mark.parametrize("kind", [TimeoutError, KeyboardInterrupt, RuntimeError])
+@pytest.mark.parametrize("kind", [TimeoutError, InterruptedError, KeyboardInterrupt, RuntimeError])
 def test_a_signal_handlers_exception_ends_the_wait_and_leaves_no_reply_for_the_next_command(
     master, make_proxy, library, kind
 ):

@@ -17,12 +17,12 @@ from redlock_fast.compat._shared.redis_errors import is_server_error
 
 __all__ = ["wait"]
 
-# Each blocked waiter occupies a connection of the user's pool, and one of the server's. So only one
-# connection in this many may be blocked, and no more than this many.
-_SHARE: Final = 10
-# A server ends a BLPOP only at a tick of its timer, which has 10 a second by default.
-_TICK_S: Final = 0.1
-_REPLY_LIMIT_S: Final = 1
+# A blocked waiter occupies a connection of the user's pool, and one of the server's. A pool below
+# redis-py 8's default size was limited on purpose, and the program may need all of it.
+_SMALLEST_POOL: Final = 100
+_MOST_BLOCKED: Final = 10
+# A server ends a BLPOP only at a tick of its timer, which by default has 10 a second.
+_REPLY_LIMIT_S: Final = 0.5
 # How long a pool's waiters sleep instead after a failure, such as a refusal by an ACL or a proxy.
 _RETRY_AFTER_S: Final = 60
 
@@ -49,24 +49,25 @@ def wait(client: Any, signal: str | bytes, end: float, pause: float) -> None:
     """
     began = time.monotonic()
     pool = getattr(client, "connection_pool", None)  # a Cluster's client has none
-    if pool is None or began + pause + _TICK_S > end or not _block(pool, signal, pause):
+    has_room = pool is not None and pool.max_connections >= _SMALLEST_POOL
+    if not (has_room and began + _REPLY_LIMIT_S < end and _block(pool, signal, pause)):
         time.sleep(max(0, began + pause - time.monotonic()))
 
 
 def _block(pool: Any, signal: str | bytes, pause: float) -> bool:
-    """Wait on the list if the pool can spare a connection. Return whether the server replied."""
+    """Wait on the list, unless too many callers do. Return whether the server has replied."""
     waiters = _by_pool.get(pool) or _by_pool.setdefault(pool, _waiters_of(pool))
     caller = object()
     try:
         waiters.blocked.add(caller)
-        is_spare = len(waiters.blocked) <= min(pool.max_connections // _SHARE, _SHARE)
-        if not is_spare or time.monotonic() < waiters.retry_at:
+        if len(waiters.blocked) > _MOST_BLOCKED or time.monotonic() < waiters.retry_at:
             return False
         # A little less than the pause, or an idle server would end it one tick later.
         if _pop(pool, pool.get_connection(*waiters.arguments), signal, round(pause * 0.9, 3)):
             return True
     except Exception as error:
-        if not is_server_error(error):
+        # redis-py raises these two if another thread closes the pool meanwhile.
+        if not is_server_error(error) and type(error) not in (AttributeError, ValueError):
             raise
     finally:
         waiters.blocked.discard(caller)
@@ -98,9 +99,9 @@ def _pop(pool: Any, connection: Any, signal: str | bytes, seconds: float) -> boo
 
 
 def _is_readable(connection: Any) -> bool:
-    """Wait for a reply. Let through the `TimeoutError` with which a signal handler ends a job.
+    """Wait for a reply. Let through the errors with which signal handlers usually end a job.
 
-    redis-py mistakes that exception for one of its socket. It wraps it, or in old versions returns.
+    redis-py mistakes those for errors of its socket. It wraps them, or in old versions returns.
     """
     began, handled = time.monotonic(), sys.exception()
     try:
@@ -108,9 +109,9 @@ def _is_readable(connection: Any) -> bool:
             return True
     except Exception as error:
         inner = error.__context__
-        if isinstance(inner, TimeoutError) and inner.errno is None and inner is not handled:
+        if isinstance(inner, (InterruptedError, TimeoutError)) and inner is not handled:
             raise inner from None
         raise
     if time.monotonic() - began < _REPLY_LIMIT_S / 2:
-        raise TimeoutError("a signal handler has interrupted the wait for the lock")
+        raise TimeoutError("the wait for the lock was interrupted")
     return False
