@@ -320,7 +320,7 @@ _PYTHON_REDIS_LOCK = [
     Difference(
         "redis_lock.Lock(id)",
         _any,
-        "each lock then takes four round trips instead of two; drop it if you can",
+        "callers of the drop-in that wait ask every 0.1 s then; drop it if you can",
     ),
     Difference(
         "redis_lock.Lock.acquire(timeout)",
@@ -408,7 +408,7 @@ LIBRARIES = {
         (
             "a lock without expire expires 10 s after its process dies or loses the server",
             "acquire(timeout=...) limits the whole call, and timeout=0 makes one attempt",
-            "a lock with an id takes four round trips, where the original takes three",
+            "a lock with an id costs one more round trip, and its waiters poll every 0.1 s",
         ),
     ),
 }
