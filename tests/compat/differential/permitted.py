@@ -232,7 +232,12 @@ PERMITTED = {
         and c.acquires
         and c.acquires[-1].results[1] not in SUCCESS
         and c.verb in ("release", "extend", "locked")
-        and (c.ours in SUCCESS or (c.ours == "TooManyExtensions" and c.has_used_all_extensions()))
+        and (
+            c.ours in SUCCESS
+            or (c.ours == "TooManyExtensions" and c.has_used_all_extensions())
+            # Only the drop-in still has a lock to ask the servers about.
+            or (c.ours == "QuorumIsImpossible" and c.unreachable and c.held_before)
+        )
     ),
     "Only the parent holds the lock": lambda c: (
         c.by_object and c.fast and c.follows("fork") and c.verb in ("release", "extend", "locked")
