@@ -120,9 +120,10 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if os.name != "posix":
         return
-    # pytest may start with signals ignored or blocked, as under `nohup` or a script's `&`. Undo
-    # that, because the tests' child processes would inherit it.
-    for number in signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM:
+    # pytest may start with signals ignored or blocked, as under `nohup`, tmux or a script's `&`.
+    # Undo that, because the tests' child processes would inherit it.
+    for name in "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGTSTP", "SIGTTIN":
+        number = getattr(signal, name)
         if signal.getsignal(number) == signal.SIG_IGN:
             # Unlike SIG_IGN, a handler is reset by exec. With one that does nothing, pytest itself
             # still survives the signal, such as SIGHUP under `nohup`.
