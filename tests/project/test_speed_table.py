@@ -8,11 +8,6 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 README, PAGE = ROOT / "README.md", ROOT / "docs/reference/benchmarks.md"
-SERVICES = {
-    "FastAPI, 32 connections": "async handlers",
-    "FastAPI, 0.5 ms of work a request": "0.5 ms of work, 8 connections",
-}
-"""The page's name for each web service that the README can show."""
 
 
 def rows(page, heading):
@@ -34,11 +29,11 @@ def by_library(heading, load):
     return {name.removesuffix(" Lock"): cell for name, cell in cells.items()}
 
 
-def measured(service):
+def measured():
     """For each row of the README in turn, the page's cell with each library's rate."""
     for callers in ("one thread", "32 threads", "100 tasks"):
         yield by_library("One server behind TLS, 1 ms away", callers)
-    yield by_library("A web service", SERVICES[service])
+    yield by_library("A web service", "0.5 ms of work, 8 connections")
     for heading in (
         "Five servers behind TLS, 0.5 to 5 ms away",
         "One thread, without network latency",
@@ -50,8 +45,7 @@ def measured(service):
 def test_each_ratio_of_the_readme_is_the_quotient_of_two_rates_on_the_page():
     shown = rows(README, "Speed")
     assert len(shown) <= 6
-    (service,) = (row[1] for row in shown if row[1] in SERVICES)
-    for (_, _, rate, *comparisons), cells in zip(shown, measured(service), strict=True):
+    for (_, _, rate, *comparisons), cells in zip(shown, measured(), strict=True):
         ours = numbers(cells["redlock_fast"])
         assert numbers(rate) == [pytest.approx(ours[0], rel=0.05)]
         for text in comparisons:
