@@ -25,6 +25,8 @@ from redlock_fast._cli.doctor.checks import CHECKS
 from redlock_fast._protocol import scripts
 from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 
+pytestmark = pytest.mark.extra
+
 __all__ = ["cli"]  # marks the imported fixture as used
 
 GOOD = ["--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "256mb"]
@@ -88,7 +90,6 @@ def _fill(master: LocalMaster) -> None:
     master.command("CONFIG", "SET", "maxmemory", int(int(used[1]) / 0.95))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("check", "plant", "found"),
     [
@@ -124,7 +125,6 @@ def test_a_risky_config_setting_is_reported_for_its_server(
     assert status == (findings[check]["severity"] != "note")
 
 
-@pytest.mark.extra
 @pytest.mark.timing
 def test_a_slow_command_is_found(doctor: Doctor, diskless: LocalMasters) -> None:
     # The clock does not advance inside a Lua script, so the script cannot time itself. Double its
@@ -172,7 +172,6 @@ def _paste(master, findings):
     assert [master.command(*words) for words in commands] == [b"OK"] * len(commands)
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize(
     ("settings", "left"),
     [
@@ -444,7 +443,6 @@ def test_a_server_that_disconnects_during_the_checks_is_reported_as_not_checked(
     assert findings["not-checked"]["found"] == "not checked: slow commands"
 
 
-@pytest.mark.extra
 @pytest.mark.timing
 def test_high_latency_to_a_server_is_reported(
     doctor: Doctor, diskless: LocalMasters, make_proxy: MakeProxy
@@ -458,7 +456,6 @@ def test_high_latency_to_a_server_is_reported(
     assert (status, set(findings)) == (1, {"latency"})
 
 
-@pytest.mark.extra
 def test_doctor_uses_the_tls_settings_and_reports_disabled_verification(
     doctor: Doctor, good: LocalMasters, make_tls_front: MakeTlsFront, certs: Certs
 ) -> None:
@@ -499,7 +496,6 @@ def test_the_json_has_a_note_for_the_servers_on_the_tls_fallback(
     assert (status, rows) == (0, expected[tls_path.expected])
 
 
-@pytest.mark.extra
 def test_an_expiring_or_expired_certificate_is_reported(
     doctor: Doctor, good: LocalMasters, make_tls_front: MakeTlsFront, certs: Certs
 ) -> None:

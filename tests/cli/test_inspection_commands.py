@@ -17,6 +17,8 @@ from support.helpers import HOUR, are_clean, eventually
 from redlock_fast._protocol.queue_scripts import MAX_ENTRIES
 from redlock_fast.testing import LocalCluster, LocalSentinel
 
+pytestmark = pytest.mark.extra
+
 __all__ = ["call", "cli", "environment", "start"]  # marks the imported fixtures as used
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
@@ -247,7 +249,6 @@ def test_list_treats_glob_characters_in_a_prefix_literally(cli, masters):
         assert names(cli(masters.urls[:1], "list", "--prefix", key[:-1], "--json")) == [key]
 
 
-@pytest.mark.extra
 def test_list_stops_at_limit_or_timeout_and_reports_an_incomplete_result(cli, masters):
     fill = "for i = 1, 5000 do redis.call('set', ARGV[1] .. i, ARGV[2], 'px', 3600000) end"
     on_all(masters, "EVAL", fill, 0, "lock:", TOKEN)
@@ -339,7 +340,6 @@ def test_run_owner_records_the_host_and_a_pid_that_terminates_the_job(start, cli
 
 
 @linux
-@pytest.mark.extra
 @pytest.mark.parametrize(
     ("line", "flags", "owner"),
     [
@@ -355,7 +355,6 @@ def test_run_takes_owner_and_prefix_from_the_file(call, tmp_path, line, flags, o
 
 
 @linux
-@pytest.mark.extra
 def test_a_nested_run_detects_the_same_lock_by_prefix_and_name_together(call):
     outer = ("run", "job", "--prefix=a:", "--", *PROGRAM, "run")
     assert call(*outer, "job", "--prefix=b:", "--", "true") == (0, "", "")
@@ -383,7 +382,6 @@ def test_masters_and_bench_use_only_keys_under_the_configured_prefix(cli, master
     assert cli(urls, *words, "--prefix=other:", file='prefix = "app:"')[0] == 69
 
 
-@pytest.mark.extra
 def test_the_masters_command_reports_a_timeout_for_a_server_slower_than_master_timeout(
     cli, masters, make_proxy
 ):
@@ -397,7 +395,6 @@ def test_the_masters_command_reports_a_timeout_for_a_server_slower_than_master_t
 # -- Sentinel and Cluster ----------------------------------------------------------------------
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize("topology", [LocalSentinel, LocalCluster])
 def test_list_status_masters_and_release_work_on_sentinel_and_cluster(cli, make_client, topology):
     with topology(password="tulip") as servers, ExitStack() as stack:

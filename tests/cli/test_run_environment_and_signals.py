@@ -12,7 +12,10 @@ from support.helpers import eventually
 
 __all__ = ["call", "environment", "start"]  # marks the imported fixtures as used
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux")
+pytestmark = [
+    pytest.mark.extra,
+    pytest.mark.skipif(sys.platform != "linux", reason="run needs Linux"),
+]
 
 PRINT_SIGNALS = """
 import signal
@@ -25,7 +28,6 @@ while received := signal.sigtimedwait(signal.valid_signals(), 30):
 """
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}], ids=str)
 def test_run_changes_the_environment_only_by_adding_its_four_variables(environment, locale):
     kept = ("PATH", "PYTHONPATH", "LD_PRELOAD", "ASAN_OPTIONS", "REDLOCK_MASTERS", "REDLOCK_CONFIG")
@@ -39,7 +41,6 @@ def test_run_changes_the_environment_only_by_adding_its_four_variables(environme
     assert changed == [b"REDLOCK_DEADLINE", b"REDLOCK_FENCE", b"REDLOCK_NAME", b"REDLOCK_TOKEN_FD"]
 
 
-@pytest.mark.extra
 def test_run_passes_the_token_descriptor_even_without_memfd_create(environment):
     code = "import os, runpy; vars(os).pop('memfd_create', 0)"
     code += "; runpy.run_module('redlock_fast', {}, '__main__')"
@@ -68,7 +69,6 @@ def test_run_is_suspended_and_resumed_together_with_the_command(start):
     assert process.wait(10) == -signal.SIGALRM
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize(
     "inner",
     [
@@ -83,13 +83,11 @@ def test_a_nested_run_of_the_same_lock_exits_75_with_an_explanation(call, inner)
     assert "'job' is held by an enclosing" in errors
 
 
-@pytest.mark.extra
 def test_a_nested_run_of_the_same_name_in_another_database_succeeds(call, masters):
     inner = ("run", "job", "--master", f"{masters.addresses[0]}/1", "--", "echo", "ran")
     assert call("run", "job", "--", *PROGRAM, *inner) == (0, "ran\n", "")
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize(
     ("words", "status"),
     [

@@ -16,6 +16,8 @@ from support.dropins import SEVERAL, SINGLE, Prefixing, scene_of
 from redlock_fast.compat import pottery
 from redlock_fast.compat._check import check
 
+pytestmark = pytest.mark.extra
+
 # The private names that drop-ins share with originals that the test environment cannot import.
 NOT_INSTALLED = {
     "RedLock": {"_acquire"},

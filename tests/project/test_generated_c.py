@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 from support.call_graph import CallGraph
 
+pytestmark = pytest.mark.extra
+
 ROOT = Path(__file__).resolve().parents[2]
 
 # The functions in which a replaceable field may be a receiver.
@@ -216,7 +218,6 @@ cdef class Whole:
 """
 
 
-@pytest.mark.extra
 def test_each_kind_of_fault_is_found_in_the_output_of_this_cython(tmp_path):
     """Without this, a change of Cython's output could leave the tests above nothing to find."""
     (tmp_path / "faulty.pyx").write_text(FAULTY)

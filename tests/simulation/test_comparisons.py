@@ -7,6 +7,8 @@ import pytest
 from simulation.comparisons import draw, find, find_all, with_switches
 from simulation.mutants import SOURCES
 
+pytestmark = pytest.mark.extra
+
 
 @pytest.mark.parametrize(
     ("source", "expected"),
@@ -32,7 +34,6 @@ def found():
     return find_all(SOURCES)
 
 
-@pytest.mark.extra
 def test_the_comparisons_of_python_files_are_those_that_the_parser_sees(found):
     assert {each.file.rpartition(".")[2] for each in found} == {"py", "pyx", "pxi", "pxd"}
     for path in (SOURCES / "_locking").rglob("*.py"):

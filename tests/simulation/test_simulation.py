@@ -58,15 +58,18 @@ def first_seeds(name):
     pytest.fail(f"{name} never reaches {missing}")
 
 
-# These scenarios take half of the time.
-LONG = ("DataLoss", "Kinds", "KindsWithDataLoss", "Outage", "Tokens", "Unavailable")
+# The scenarios of the quick tests. The others take four times as long together.
+QUICK = ("Expiry", "Fences", "HotLock", "Mixed", "Races")
 
 
 @pytest.mark.case("C70")
 @pytest.mark.case("C100")
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=[pytest.mark.extra] * (name in LONG)) for name in run.SCENARIOS],
+    [
+        pytest.param(name, marks=[] if name in QUICK else pytest.mark.extra)
+        for name in run.SCENARIOS
+    ],
 )
 def test_the_first_seeds_of_each_scenario_grant_locks_and_break_no_invariant(name):
     counts, _ = first_seeds(name)

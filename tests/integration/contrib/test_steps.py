@@ -42,7 +42,7 @@ from redlock_fast._protocol.rules import FOREVER
 from redlock_fast.compat import redis_lock
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
-pytestmark = pytest.mark.both_facades
+pytestmark = [pytest.mark.extra, pytest.mark.both_facades]
 
 
 def assert_in_order(text: str, *patterns: str) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.helpers import run_script
 
-pytestmark = pytest.mark.linux("a shared library with a fork handler")
+pytestmark = [pytest.mark.extra, pytest.mark.linux("a shared library with a fork handler")]
 
 THREADS, FORKS = 4, 6
 SCRIPT = f"""
@@ -77,7 +77,6 @@ def library(tmp_path_factory):
     return built
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("order", ["after", "before"])
 @pytest.mark.parametrize(
     "kinds", ["subprocess multiprocessing os_fork", "subprocess", "multiprocessing", "os_fork"]

@@ -25,6 +25,8 @@ from support.helpers import (
 
 from redlock_fast.testing import LocalMasters
 
+pytestmark = pytest.mark.extra
+
 _PRELUDE = """
 import atexit, faulthandler, logging, os, signal, sys, threading, time
 from datetime import timedelta
@@ -82,7 +84,6 @@ def _ends(body: str, *urls: str, code: int = 0, within_s: float = 5.0) -> str:
     return done.stdout
 
 
-@pytest.mark.sampled
 @pytest.mark.case("C114")
 @pytest.mark.parametrize(
     ("how", "code"),
@@ -141,7 +142,6 @@ with client.lock("res", 60_000):
     assert are_clean(masters)
 
 
-@pytest.mark.sampled
 @pytest.mark.case("C115")
 @pytest.mark.parametrize("close", ["", "client.close()"])
 def test_exit_is_clean_while_a_delete_is_retried_in_the_background(
@@ -158,7 +158,6 @@ assert client._driver.deleting
     _ends(body, *masters.urls)
 
 
-@pytest.mark.sampled
 @pytest.mark.case("C115")
 @pytest.mark.parametrize(
     ("work", "close"),
@@ -213,7 +212,6 @@ def test_exit_is_clean_at_random_moments_of_busy_daemon_threads(
             _ends(f"daemons(16, {work})\ntime.sleep({draw.uniform(0, 0.1)})", *urls)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("daemon", ["", "daemons(8, pairs)"])
 def test_atexit_handlers_can_acquire_and_release(masters: LocalMasters, daemon: str) -> None:
     body = f"""
@@ -235,7 +233,6 @@ threading.excepthook = lambda args: None
     eventually(lambda: keys_of(masters) == [[b"rival"]] * 3)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("daemon", "debts"),
     [("", False), ("", True), ("daemons(8, pairs)", False), ("daemons(8, forever)", True)],

@@ -9,6 +9,8 @@ import pytest
 
 from redlock_fast._platform.sockets import SELECTABLE
 
+pytestmark = pytest.mark.extra
+
 
 def footprint(*args):
     command = [sys.executable, Path(__file__).with_name("footprint.py"), *args]

@@ -4,7 +4,7 @@ import pytest
 from support.helpers import run_script
 from support.tls_paths import HAS_NATIVE_TLS
 
-pytestmark = [pytest.mark.case("C168"), pytest.mark.linux("fork through ctypes")]
+pytestmark = [pytest.mark.extra, pytest.mark.case("C168"), pytest.mark.linux("fork through ctypes")]
 
 FORKS = pytest.mark.parametrize("fork", ["os.fork", "libc.fork"], ids=["Python", "C"])
 
@@ -119,7 +119,6 @@ assert all(lock.release() for lock in locks)
 """
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("allocations", [0, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("intrude", ["in_other_thread", "in_same_thread", "by_exception"])
 def test_an_interrupted_reset_neither_hangs_nor_uses_a_connection_of_the_parent(
@@ -129,7 +128,6 @@ def test_an_interrupted_reset_neither_hangs_nor_uses_a_connection_of_the_parent(
     check(f"allocations, intrude = {allocations}, lambda: {intrude}()" + AT_EACH_POINT)
 
 
-@pytest.mark.extra
 @pytest.mark.parametrize("acquired", ["before", "during"])
 def test_a_lock_outlasts_a_call_that_keeps_the_gil_during_another_threads_fork(check, acquired):
     """The test's own fork hook runs after the library's, and stalls the fork until `may_fork`.

@@ -5,6 +5,8 @@ from support.helpers import run_script
 
 from redlock_fast.testing import LocalSentinel
 
+pytestmark = pytest.mark.extra
+
 # `forgotten()` removes the modules that its block imports, as `mock.patch.dict` and coverage.py do.
 PRELUDE = """
 import contextlib, importlib.util, pickle, pkgutil, sys, types
@@ -111,7 +113,6 @@ for _ in range(2):
 """
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("earlier", ["redlock_fast.compat", "redlock_fast", "sys"])
 def test_every_kind_of_client_works_whichever_part_is_imported_again(masters, earlier):
     check(EVERY_LOCK, masters[0].url, earlier)
@@ -127,7 +128,6 @@ assert asyncio is stub
 """
 
 
-@pytest.mark.extra
 def test_a_second_import_takes_a_stub_from_sys_modules():
     check(STUBBED)
 
@@ -157,7 +157,6 @@ for choice in (True, False, True):
 """
 
 
-@pytest.mark.extra
 def test_bypass_tracers_keeps_its_value_and_its_effect(masters):
     check(TRACED, masters[0].url)
 
@@ -213,7 +212,6 @@ assert importlib.import_module(drop_in.__name__) is not drop_in
 """
 
 
-@pytest.mark.extra
 def test_a_drop_in_can_be_installed_again_in_the_same_redis_py(masters):
     check(INSTALLED_TWICE, masters.urls[0])
 
@@ -233,7 +231,6 @@ for _ in range(2):
 """
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "earlier", ["redlock_fast", "redis redlock_fast.compat", "redlock_fast.compat.redlock_py"]
 )
@@ -256,7 +253,6 @@ for _ in range(2):
 """
 
 
-@pytest.mark.extra
 def test_a_second_import_can_be_lazy_or_read_the_packages_files():
     check(THROUGH_THE_LOADER)
 
@@ -272,7 +268,6 @@ assert not hasattr(redlock_fast.compat, "other")
 """
 
 
-@pytest.mark.extra
 def test_the_first_importer_can_still_use_the_submodules_that_it_imported():
     check(STILL_IN_USE)
 
@@ -305,7 +300,6 @@ for name, module in replaced.items():
 """
 
 
-@pytest.mark.extra
 def test_a_second_install_leaves_the_programs_own_subclass_or_stub_in_place():
     check(PATCHED)
 
@@ -334,12 +328,10 @@ assert bool(reason) == (os.environ["REDLOCK_TLS_FALLBACK"] == "1"), reason
 """
 
 
-@pytest.mark.extra
 def test_tls_works_and_keeps_its_path_after_a_second_import_of_ssl(masters, make_tls_front):
     check(OVER_TLS, make_tls_front(masters[0]).url)
 
 
-@pytest.mark.extra
 def test_a_lookup_over_tls_works_after_a_second_import_of_ssl(make_tls_front, certs):
     with LocalSentinel() as servers:
         seed = f"localhost:{make_tls_front(servers.sentinels[0]).port}"

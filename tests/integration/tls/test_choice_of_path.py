@@ -9,7 +9,7 @@ from redlock_fast._config import tls_context
 from redlock_fast._config.tls import tls_options
 from redlock_fast._protocol.tls_stream import fallback_reason
 
-pytestmark = pytest.mark.tls_path("native")
+pytestmark = [pytest.mark.extra, pytest.mark.tls_path("native")]
 
 
 @pytest.fixture
@@ -175,20 +175,17 @@ with Redlock(sys.argv[1]) as client, client.lock("res"):
     return "SSLObject.write" in done.stdout
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("build", OTHER_BUILDS)
 def test_a_python_without_access_to_a_tested_openssl_falls_back_silently(front, build):
     assert writes_through_ssl(front, OTHER_BUILDS[build])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("version", ["4.0.1 9 Jun 2026", "1.1.1w  11 Sep 2023"])
 def test_the_other_tested_versions_get_native_tls(front, version):
     """Only the version string is faked here. `make platforms` loads the real libraries."""
     assert not writes_through_ssl(front, f"_ssl.OPENSSL_VERSION = 'OpenSSL {version}'")
 
 
-@pytest.mark.extra
 @pytest.mark.tls_path("fallback")
 def test_a_client_on_the_fallback_starts_only_its_maintenance_thread(front, make_client):
     before = thread_count()

@@ -35,7 +35,7 @@ from redlock_fast import ClosedError, NoQuorum, Redlock
 from redlock_fast._locking.request import Request
 from redlock_fast.testing import LocalMasters
 
-pytestmark = pytest.mark.tls_path("fallback")
+pytestmark = [pytest.mark.extra, pytest.mark.tls_path("fallback")]
 
 
 class Within:
@@ -164,7 +164,6 @@ def test_a_signal_handler_inside_ssl_can_join_another_caller_without_a_deadlock(
         vacated.release()
 
 
-@pytest.mark.extra
 def test_close_in_a_signal_handler_inside_ssl_makes_all_callers_raise_closed_error(
     fronts: list[TlsFront], masters: LocalMasters, make_client: MakeClient, within: Within
 ) -> None:

@@ -133,6 +133,7 @@ def test_a_connection_outlasts_changes_of_its_keys(api, net, master, make_tls_fr
     assert front.handshakes == 1
 
 
+@pytest.mark.extra
 @NATIVE
 @pytest.mark.parametrize("identity", ["other", "stranger"])
 def test_a_renegotiation_with_a_wrong_certificate_gets_no_command(
