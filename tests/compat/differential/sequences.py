@@ -111,7 +111,9 @@ def endless_sequence(library, direct):
     setup = Setup([[(NEVER_S, False)], [(SHORT_S, False)]], 0, False, False, direct)
     uses = [call for call in library.calls if call[0] in ("extend", "reacquire", "locked")]
     # Process 0 first waits for a lock of process 1 to expire, if the original notices an expiry.
-    calls = [(1, "acquire")] * (library.drop_in != "python_redis_lock")
+    # Several servers expire it at different moments, so chance would decide which of them grant it.
+    waits = library.servers == 1 and library.drop_in != "python_redis_lock"
+    calls = [(1, "acquire")] * waits
     calls += [(0, *library.insist), (1, "acquire"), *((0, *call) for call in uses), (0, "release")]
     return setup, [Step(who, 0, 0, verb, args, None, 1) for who, verb, *args in calls]
 
