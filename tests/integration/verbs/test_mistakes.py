@@ -167,11 +167,12 @@ def test_no_quorum_names_the_asyncio_client_only_after_a_wait_in_a_coroutine(mak
     assert "redlock_fast.asyncio" in note
 
 
+@pytest.mark.extra
 def test_a_wait_for_a_silent_server_in_a_coroutine_names_the_asyncio_client(
     make_local_masters, make_client
 ):
     masters = make_local_masters(1)
-    client = make_client(masters, master_timeout=50)
+    client = make_client(masters)
     masters.pause(0)
     (note,) = notes_of(lambda: client.locked("res"), NoQuorum)
     masters.resume(0)
