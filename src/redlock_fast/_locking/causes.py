@@ -9,7 +9,7 @@ from typing import Final
 from redlock_fast.errors import Report
 
 # The outcomes that are no failure of the server.
-_NO_FAILURES: Final = {"granted", "taken", "ours", "foreign", "missing", "unasked", "unanswered"}
+NO_FAILURES: Final = {"granted", "taken", "ours", "foreign", "missing", "unasked", "unanswered"}
 _BY_OUTCOME: Final = {
     "timeout": "the server did not reply in time",
     "suspect": "the server did not reply in time",
@@ -83,7 +83,7 @@ def in_words(outcome: str, cause: str) -> str:
 def summary(reports: Sequence[Report]) -> str:
     """Say why these reports make no quorum, the commonest failure first."""
     failures = Counter(
-        in_words(each.outcome, each.cause) for each in reports if each.outcome not in _NO_FAILURES
+        in_words(each.outcome, each.cause) for each in reports if each.outcome not in NO_FAILURES
     )
     if len(reports) == 1:
         return next(iter(failures), "the server did not reply")

@@ -5,13 +5,12 @@ from __future__ import annotations
 from importlib import import_module
 from types import ModuleType
 
+from redlock_fast._locking.causes import NO_FAILURES
 from redlock_fast._protocol.wire import error_kind
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["ClientErrors", "exceptions_of", "is_server_error", "redis_error", "redis_errors"]
 
-# The values of `Report.outcome` that do not mean that the master failed.
-NO_FAILURES = frozenset({"granted", "taken", "ours", "foreign", "missing", "unasked", "unanswered"})
 _NAMES = {
     "timeout": "TimeoutError",
     "suspect": "TimeoutError",
