@@ -21,11 +21,13 @@ CONNECTING = ("dns", "connect", "handshake", "login")
 CONNECTED = ("handshake", "login", "sent", "reply")
 MOMENTS = ("idle", *CONNECTING, "sent", "reply", "subscribed")
 # How many seconds each fault lasts. Both `refuse` and `outage` reject new connections, and `outage`
-# also resets the open ones. `write_pause` is the pause with which a planned failover begins.
+# also resets the open ones. A `write_pause` is the pause with which a planned failover begins. The
+# shorter one ends within a native client's second call, and the longer one outlasts all the time
+# that a drop-in has for connecting.
 FAULTS = {
     **dict.fromkeys(("none", "reset", "close", "silence", "interrupt"), 0),
     **{f"pause{seconds}": seconds for seconds in (0.1, 0.3, 1, 3)},
-    "write_pause": 6,
+    **{f"write_pause{seconds}": seconds for seconds in (3, 6)},
     "refuse": 3,
     "outage": 0.5,
 }
@@ -122,7 +124,7 @@ class Case(NamedTuple):
 
     @property
     def pauses_writes(self):
-        return any(fault == "write_pause" for fault, _ in self.faults)
+        return any(fault.startswith("write_pause") for fault, _ in self.faults)
 
     def crowds(self, fault):
         """Return whether this fault coincides with, or causes, handshakes by many clients."""
@@ -154,7 +156,7 @@ def why_not(case):
     if state == "cold" and (load != "alone" or moment != "idle" or operation == "short_wait"):
         return "a cold process differs only in how its first call starts"
     is_first_login = (moment, load, servers) == ("login", "alone", "one") and len(faults) == 1
-    if fault == "write_pause" and not (is_first_login and operation in FIRST_CALLS):
+    if fault.startswith("write_pause") and not (is_first_login and operation in FIRST_CALLS):
         return "a pause of writes differs from other pauses only for a new connection"
     if (transport, moment) == ("tcp", "handshake"):
         return "only TLS has that handshake"

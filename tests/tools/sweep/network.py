@@ -100,7 +100,7 @@ class Path:
             self.refusing_until = max(self.refusing_until, end)
         elif fault.startswith("pause"):
             self.paused_until = max(self.paused_until, end)
-        elif fault == "write_pause":
+        elif fault.startswith("write_pause"):
             self._pause_writes(FAULTS[fault])
         elif fault == "silence":
             for link in self.links:

@@ -154,6 +154,8 @@ class Trial:
         self._servers = list(stage.plain)[: len(round_trips)]
         if self.case.pauses_writes:  # which would also hit the other cases on a shared server
             self._servers = list(self._own_server.enter_context(LocalMasters(1, password=PASSWORD)))
+            # The first command imports redis-py, which would delay the pause by up to a second.
+            self._servers[0].command("PING")
         ports = [front(server, i).port for i, server in enumerate(self._servers)]
         direct = [server.port for server in self._servers]
         if servers in ONE_DOWN:
