@@ -440,6 +440,12 @@ def test_a_failing_credential_provider_gives_a_config_error_without_secrets(
     assert are_clean(masters)
 
 
+def test_an_error_leads_with_a_credential_provider_that_raised(masters, make_client):
+    client = make_client(_with(Provider(lambda: 1 / 0), masters)[:1], warm=False)
+    with pytest.raises(NoQuorum, match="'res': the credentials could not be obtained: "):
+        client.acquire("res", HOUR, wait=0)
+
+
 def test_a_hung_credential_provider_of_one_master_delays_no_call(
     masters: LocalMasters, make_client: MakeClient
 ) -> None:

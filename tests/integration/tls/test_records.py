@@ -107,6 +107,24 @@ def test_a_missing_client_certificate_is_reported_with_the_servers_alert(
     assert f"the server ended TLS: {alert}" in failure_of(api, client)
 
 
+@pytest.mark.parametrize(
+    ("identity", "reason"),
+    [
+        (None, "the server requires a client certificate"),
+        ("stranger", "the client certificate was not accepted"),
+        ("expired", "the client certificate was not accepted"),
+    ],
+)
+def test_an_error_leads_with_the_client_certificate(
+    api, master, make_tls_front, certs, identity, reason
+):
+    front = make_tls_front(master, client_certs=True, version=TLS13)
+    own = identity and getattr(certs, identity)
+    options = {"ssl_certfile": own.cert, "ssl_keyfile": own.key} if own else {}
+    client = api.client([certs.url(front.port, **options)], connect=False)
+    assert failure_of(api, client).startswith(f"cannot acquire lock 'res': {reason}: ")
+
+
 def test_megabytes_of_commands_arrive_whole(api, master, make_tls_front):
     client = api.client([make_tls_front(master)])
     names = [f"{i:03}" * 10_000 for i in range(100)]

@@ -232,7 +232,7 @@ def test_a_plain_url_of_a_node_is_refused_at_its_first_redirect(cluster, client,
     lock = plain.acquire("res", HOUR)
     cluster.migrate("res")
     for call in lock.extend, lambda: plain.acquire("res", HOUR):
-        with pytest.raises(NoQuorum, match=r"redis\+cluster://") as caught:
+        with pytest.raises(NoQuorum, match=r"wrong scheme: .*redis\+cluster://") as caught:
             call()
         assert outcomes(caught.value) == ["CONFIG"]
     assert not client.acquire("res", HOUR)
@@ -247,7 +247,7 @@ def test_a_cluster_url_of_a_standalone_server_reports_cluster_support_disabled(
 
 def test_one_cluster_under_several_urls_has_one_vote(cluster, make_client):
     urls = [f"redis+cluster://:tulip@{address}" for address in cluster.nodes.addresses]
-    with pytest.raises(NoQuorum, match="same server"):
+    with pytest.raises(NoQuorum, match=r"the server is listed twice.*same server"):
         make_client(urls).acquire("res", HOUR)
 
 

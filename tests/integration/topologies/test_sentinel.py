@@ -79,9 +79,9 @@ def test_one_sentinel_is_enough_without_quarantine(servers, make_client, make_lo
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [
-        ("/locks", "/other", "No such master"),
+        ("/locks", "/other", "the Sentinels do not know the service: .*No such master"),
         ("?sentinel_password=tulip", "", "sentinel_password"),
-        ("=tulip", "=rose", "WRONGPASS"),
+        ("=tulip", "=rose", "the login was rejected: .*WRONGPASS"),
     ],
 )
 def test_a_wrong_url_is_explained(servers, make_client, old, new, words):
@@ -92,7 +92,7 @@ def test_a_wrong_url_is_explained(servers, make_client, old, new, words):
 
 def test_a_plain_url_of_a_sentinel_raises_and_suggests_the_sentinel_url(servers, make_client):
     sentinel = servers.sentinels[0]
-    with pytest.raises(NoQuorum, match=rf"redis\+sentinel://{sentinel.address}"):
+    with pytest.raises(NoQuorum, match=rf"wrong scheme: .*redis\+sentinel://{sentinel.address}"):
         make_client([sentinel], warm=False).acquire("res", HOUR)
 
 
