@@ -232,8 +232,8 @@ class Aioredlock(DropIn):
         if problem:
             del redis_connections  # keep passwords out of the traceback's local variables
             raise ConfigurationError(problem)
-        with suppress(AttributeError):  # a subclass may have a read-only property of this name
-            self.redis_connections = redis_connections
+        if not hasattr(type(self), "redis_connections"):  # a subclass may use this name itself
+            vars(self).setdefault("redis_connections", redis_connections)
         self._rf_apply_retries()
         # Keeps each resource's lock alive, even if the program drops it. Ended locks are pruned
         # when the dict reaches `_rf_prune_size` entries.
