@@ -329,7 +329,7 @@ cdef class TaskDriver(Driver):
             self.timer.cancel()
         self.timer = None
         self.timer_ns = FOREVER
-        self.subscriber.disconnect_if_idle()
+        self.subscriber.check_idle()
         due = min(self.subscriber.idle_ns, self.pause_for_maintenance(now))
         for wait in list(self.waits):
             if wait.until_ns <= now:

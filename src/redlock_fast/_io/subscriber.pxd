@@ -9,7 +9,9 @@ cdef class Subscriber:
     cdef Engine client
     cdef readonly Reactor reactor   # None while disconnected
     cdef bint closed
-    cdef readonly int64_t idle_ns   # the time at which to disconnect for lack of listeners
+    cdef readonly int64_t idle_ns   # when `check_idle` is due; `FOREVER` while there are listeners
+    cdef int64_t keep_ns            # `KEEP_NS` after the last listener was removed
+    cdef bint is_recurring          # it had to connect again before `keep_ns`
     cdef int pipelines              # the count of `pipelined` calls in progress
     # Keyed by channel:
     cdef readonly dict listeners
@@ -33,8 +35,10 @@ cdef class Subscriber:
     cpdef poll(self)
     cdef bint _has_quorum(self, uint32_t failing) noexcept
     cdef bint _open(self) except -1
+    cdef bint _keep(self) except -1
     cdef Reactor _detach(self)
     cdef _disconnect(self)
+    cdef _unsubscribe(self, bytes channel)
     cdef _changed(self, bytes channel)
     cdef _send_changes(self)
     cdef _exchange(self, Engine engine)

@@ -1,6 +1,8 @@
 """Delivers Pub/Sub messages to a client's waiters, over one more connection to each master.
 
-The subscriber connects for the first listener, and disconnects after a while without listeners.
+The subscriber connects for the first listener, and disconnects soon after the last, because servers
+limit their connections. If it soon has to connect again, it keeps those connections between waits.
+
 With asyncio, the event loop reads the sockets. Otherwise one waiting thread reads for all, so a
 message usually wakes only one thread. A lost message only costs time, because waiters also poll.
 """
@@ -19,7 +21,7 @@ from redlock_fast._platform.parking cimport caller_id
 from redlock_fast._platform.step_log cimport is_on, note_for_client
 from redlock_fast._protocol.connection cimport READY, Connection
 from redlock_fast._protocol.engine cimport Engine
-from redlock_fast._protocol.node cimport Node, is_ready
+from redlock_fast._protocol.node cimport Node, is_ready, is_suspect
 from redlock_fast._protocol.rules cimport is_quorum
 from redlock_fast._protocol.wire cimport put_command
 
@@ -31,10 +33,11 @@ from redlock_fast._platform.entropy import draw_jitter
 
 # The timeout for the reactor's lock. Other threads hold it only briefly, or during a fork.
 cdef int64_t LOCK_NS = 1_000_000_000
-# Connections stay open for IDLE_NS after the last listener is removed. Up to MAX_LINGERING
-# subscriptions are kept without a listener.
+# Connections and up to MAX_LINGERING subscriptions stay for IDLE_NS after the last listener.
 cdef int64_t IDLE_NS = 2_000_000_000
 cdef Py_ssize_t MAX_LINGERING = 64
+# How long the connections of a client with recurring waits stay. It covers a job of every minute.
+cdef int64_t KEEP_NS = 70_000_000_000
 # How long to stop subscribing on a master that has refused: its ACL LOG records each refusal.
 cdef int64_t REFUSED_NS = 600_000_000_000
 # Some proxies refuse a subscription by closing the connection. A network fault looks the same, so
@@ -81,6 +84,7 @@ cdef class Subscriber:
         self.keys[channel] = key
         reactor = self.reactor
         if reactor is not None:
+            reactor.engine.connected = True
             for master in reactor.engine.topology.masters:
                 node = master.owner_of(key)
                 if node is not None and is_ready(node):
@@ -99,12 +103,16 @@ cdef class Subscriber:
             return
         if not self.listeners:
             self.idle_ns = clock_ns() + IDLE_NS
+            self.keep_ns = clock_ns() + KEEP_NS
         if linger:
             self.lingering[channel] = None
             if len(self.lingering) <= MAX_LINGERING:
                 return
             channel = next(iter(self.lingering))
-            del self.lingering[channel]
+        self._unsubscribe(channel)
+
+    cdef _unsubscribe(self, bytes channel):
+        self.lingering.pop(channel, None)
         del self.confirmed[channel], self.keys[channel]
         self._changed(channel)
 
@@ -165,7 +173,6 @@ cdef class Subscriber:
             return not self.closed
         masters = [master.options for master in self.client.topology.masters]
         engine = Engine(masters, self.client.timeouts, draw_jitter)
-        engine.connected = True
         engine.topology.resolve = partial(ask, wake=ref(self))
         reactor = Reactor(engine)
         try:
@@ -176,6 +183,7 @@ cdef class Subscriber:
             self.unsent = {}
             self.links = {}
             self.reactor = reactor
+            self.is_recurring = clock_ns() < self.keep_ns
             self.attach(self.loop)
             if is_on():
                 note_for_client("opens a second connection to each master, for notifications")
@@ -191,10 +199,32 @@ cdef class Subscriber:
             with suppress(OSError):     # no thread can be started; waiters also poll
                 self.watcher = Watcher(self.reactor.sockets, loop, self.poll)
 
-    def disconnect_if_idle(self):
-        """Disconnect if the time `idle_ns` has been reached."""
-        if self.idle_ns <= clock_ns():
+    def check_idle(self):
+        """From `idle_ns` on, end the subscriptions, and disconnect unless waits recur."""
+        # `_keep` lets other threads run, which may add a listener.
+        if self.idle_ns <= clock_ns() and not self._keep() and not self.listeners:
             self._disconnect()
+
+    cdef bint _keep(self) except -1:
+        """Leave the connections unused until `keep_ns`. False: they are not worth keeping."""
+        cdef Reactor reactor = self.reactor
+        cdef uint32_t ready = 0, suspect = 0
+        cdef Node node
+        if reactor is None or not self.is_recurring or clock_ns() >= self.keep_ns:
+            return False
+        self.idle_ns = self.keep_ns
+        reactor.engine.connected = False    # no dials or lookups until the next listener
+        self.pipelined(self._end_lingering)
+        self.poll()
+        for node in reactor.engine.topology.nodes:
+            ready |= <uint32_t> is_ready(node) << node.index
+            suspect |= <uint32_t> is_suspect(node) << node.index
+        return self._has_quorum(~ready | suspect)
+
+    def _end_lingering(self):
+        for channel in list(self.lingering):
+            if channel in self.lingering:   # another thread may have listened meanwhile
+                self._unsubscribe(channel)
 
     def close(self):
         """Disconnect permanently."""

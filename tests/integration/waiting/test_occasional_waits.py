@@ -1,0 +1,125 @@
+"""A client whose waits recur keeps its connections for notifications. Other clients do not."""
+
+import time
+
+import pytest
+import redis
+from support.facades import Threads
+from support.helpers import HOUR, SLACK_MS, eventually, in_time, occupy, vacate
+
+from redlock_fast.compat import pottery, redis_lock
+
+pytestmark = pytest.mark.extra
+
+# Longer than the 2 s after which a client stops using those connections.
+GAP_S = 2.5
+
+
+def channels(masters):
+    return [each for master in masters for each in master.command("PUBSUB", "CHANNELS")]
+
+
+def collide(masters, start, key="res"):
+    """Have the caller that `start` starts wait for a lock, until it has subscribed everywhere."""
+    occupy(masters, key)
+    caller = start()
+    eventually(lambda: len(channels(masters)) == len(masters))
+    vacate(masters, key)
+    caller.result(in_time(200))
+
+
+def check_connections(masters, proxies, start, key="res"):
+    collide(masters, start, key)
+    first = [proxy.accepted for proxy in proxies]
+    eventually(lambda: all(proxy.open == proxy.accepted - 1 for proxy in proxies), in_time(2000))
+    collide(masters, start, key)
+    time.sleep(GAP_S)
+    collide(masters, start, key)
+    assert [proxy.accepted for proxy in proxies] == [count + 1 for count in first]
+
+
+def waiter(api, servers):
+    client = api.client(servers)
+    return lambda: api.start(api.within, client.lock("res", wait=HOUR), int)
+
+
+def keep_connections(masters, start):
+    for _ in range(2):
+        collide(masters, start)
+        time.sleep(GAP_S)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_connections_of_a_second_wait_are_kept(api, make_local_masters, make_proxy, count):
+    masters = make_local_masters(count)
+    proxies = [make_proxy(master) for master in masters]
+    check_connections(masters, proxies, waiter(api, proxies))
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_drop_in_keeps_them_too(make_local_masters, make_proxy, count):
+    masters = make_local_masters(count)
+    proxies = [make_proxy(master) for master in masters]
+    clients = [redis.from_url(proxy.url) for proxy in proxies]
+
+    def start():
+        if count == 1:
+            lock = clients[0].lock("redlock:res", 10, lock_class=redis_lock.Lock)
+        else:
+            lock = pottery.Redlock(key="res", masters=clients)
+        return api.start(api.within, lock, int)
+
+    with Threads() as api:
+        check_connections(masters, proxies, start, "redlock:res")
+    for client in clients:
+        client.close()
+
+
+def test_a_kept_connection_ends_its_subscription_to_the_queue(api, make_local_masters, make_proxy):
+    masters = make_local_masters(1)
+    proxy = make_proxy(masters[0])
+    start = waiter(api, [proxy])
+    collide(masters, start)
+    eventually(lambda: proxy.open == 1)
+    occupy(masters, "res")
+    ahead = waiter(api, masters)()
+    eventually(lambda: masters[0].command("EXISTS", "res:redlock-queue"))
+    behind = start()
+    eventually(lambda: len(channels(masters)) == 2)
+    vacate(masters, "res")
+    assert [ahead.result(5), behind.result(5)] == [0, 0]
+    eventually(lambda: not channels(masters), in_time(2000))
+    time.sleep(0.2)
+    assert proxy.open == 2
+
+
+@pytest.mark.parametrize("ending", ["closed", "silent"])
+def test_a_wait_outlasts_the_end_of_a_kept_connection(
+    api, make_local_masters, make_proxy, caplog, ending
+):
+    masters = make_local_masters(1)
+    proxy = make_proxy(masters[0])
+    start = waiter(api, [proxy])
+    keep_connections(masters, start)
+    near, far = proxy._pairs[1]
+    before = proxy.accepted, proxy.up.passed
+    if ending == "closed":
+        assert masters[0].command("CLIENT", "KILL", "{}:{}".format(*far.get_extra_info("sockname")))
+    else:
+        near.write = far.write = lambda data: None
+    time.sleep(0.5)
+    assert (proxy.accepted, proxy.up.passed) == before
+    occupy(masters, "res", px=50)
+    start().result((50 + 200 + SLACK_MS) / 1000)
+    collide(masters, start)
+    assert caplog.records == []
+
+
+@pytest.mark.slow
+def test_a_kept_connection_is_silent_and_ends_after_over_a_minute(api, masters, make_proxy):
+    proxy = make_proxy(masters[0])
+    keep_connections([masters[0]], waiter(api, [proxy]))
+    sent = proxy.up.passed
+    time.sleep(60)
+    assert (proxy.open, proxy.up.passed) == (2, sent)
+    eventually(lambda: proxy.open == 1, 15)
