@@ -170,10 +170,12 @@ class Lock(BaseLock):
         task = self._task()
         self._cancels_at_entry = 0 if task is None else task.cancelling()
 
-    def _has_open_block(self) -> bool:
+    def _cancelled_task(self) -> asyncio.Task[object] | None:
         task = self._caller() if isinstance(self._caller, ref) else None
-        is_leaving = task is not None and task.cancelling() > self._cancels_at_entry
-        return BaseLock._has_open_block(self) and not is_leaving
+        return task if task is not None and task.cancelling() > self._cancels_at_entry else None
+
+    def _has_open_block(self) -> bool:
+        return BaseLock._has_open_block(self) and self._cancelled_task() is None
 
     def _is_abandoned(self) -> bool:
         task = self._task()
@@ -471,7 +473,9 @@ class _Redlock(BaseClient):
         """
         batch: list[BaseLock] = several("locks", locks)
         plan = self._plan_release(batch, confirm)
-        return [False] * len(batch) if plan is None else await self._driver.drive(plan)
+        if plan is None:
+            return [False] * len(batch)
+        return await self._driver.drive(plan, is_release=True)
 
     # -- queries and transfers by token -----------------------------------------------------------
 
@@ -537,8 +541,9 @@ class _Redlock(BaseClient):
     async def aclose(self) -> None:
         """Disconnect; held locks are not released, and are not renewed any more. Idempotent.
 
-        Waiting tasks get `ClosedError`. It first waits for pending deletes: 2 s without a reply,
-        5 s in all. A later end of a block still releases its lock. `async with client:` reopens it.
+        Waiting tasks get `ClosedError`. It first gives tasks that are already cancelled 1 s to
+        release their locks, and waits for pending deletes: 2 s without a reply, 5 s in all.
+        A later end of a block still releases its lock. `async with client:` reopens it.
         """
         session = self._current()
         await self._driver.close(session)

@@ -15,6 +15,8 @@ from redlock_fast._protocol.rules import NS_PER_MS
 _STEP_NS: Final = 5 * NS_PER_MS
 # The longest wait for pending deletes when closing, even if replies keep arriving.
 _CLOSE_NS: Final = 5_000 * NS_PER_MS
+# The part of that time in which cancelled tasks may begin their releases.
+_GRACE_NS: Final = 1_000 * NS_PER_MS
 
 
 def connecting(engine: Engine) -> Iterator[int]:
@@ -24,13 +26,21 @@ def connecting(engine: Engine) -> Iterator[int]:
         yield min(left, _STEP_NS)
 
 
-def draining(engine: Engine, callers: Callable[[], int]) -> Iterator[int]:
+def draining(
+    engine: Engine, callers: Callable[[], int], expects_release: Callable[[], bool] = bool
+) -> Iterator[int]:
     """Yield poll timeouts until calls and deletes have ended, or stall for `Engine.drain_ns`.
 
     Closing a connection with replies in flight makes the server drop the commands it has not read.
+
+    Args:
+        callers: counts the calls that are running.
+        expects_release: whether a holder is about to release its lock.
     """
     moved_ns = now_ns()
     end = moved_ns + max(engine.timeouts.slow_ns, _CLOSE_NS)
+    while expects_release() and now_ns() - moved_ns < _GRACE_NS:
+        yield _STEP_NS
     progress = None
     while callers() or engine.topology.unsettled:
         now = now_ns()

@@ -29,6 +29,7 @@ from redlock_fast._platform.step_log cimport begin_call, is_on, note_for_client,
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.round cimport Round
 
+from redlock_fast._drivers.cancelled import CancelledHolders, let_cancellations_spread
 from redlock_fast._drivers.connections import connecting, draining
 from redlock_fast._drivers.providers import start_providers
 from redlock_fast._io.asyncio_runner import BackgroundRounds
@@ -209,7 +210,7 @@ cdef class TaskDriver(Driver):
     cpdef start_release(self, Session session, Hold hold, bint confirm):
         """Begin to release a lock. Returns a future to await before `finish_release`, or None."""
         cdef Round round
-        self.io.enter()
+        self.io.enter_for(True)
         self._begin_call()
         if not confirm:
             self.io.poll()
@@ -233,17 +234,17 @@ cdef class TaskDriver(Driver):
         """Release a held lock without waiting."""
         cdef Round round = session.release(hold)
         if round is not None:
-            if not session.closed:
+            if not session.closed or self.io.is_draining:
                 self.engine.clean_up(round)
             self.io.flush()
             self.finish_release(session, hold, None)
 
-    async def drive(self, plan, bint is_new_call=True):
+    async def drive(self, plan, bint is_new_call=True, bint is_release=False):
         """Run a plan to its end. Returns its result, and raises what it raises."""
         cdef bint ended = False
         cdef RoundFuture future
         cdef object step, now = None
-        self.io.enter()
+        self.io.enter_for(is_release)
         if is_new_call:
             self._begin_call()
         self.plans.add(plan)
@@ -413,7 +414,7 @@ cdef class TaskDriver(Driver):
             self.io.enter()
 
     async def close(self, Session session not None):
-        """Fail waiting tasks with `ClosedError`, wait for pending deletes, and disconnect."""
+        """Fail waiting tasks with `ClosedError`, wait for releases and deletes, and disconnect."""
         if session.closed:
             return
         self.io.enter()
@@ -425,10 +426,15 @@ cdef class TaskDriver(Driver):
             for wait in list(self.waits):
                 wait.notify()
             await sleep(0)      # let the woken tasks queue their deletes first
-            session.loss_causes.note_close(session.schedule.holds(), clock_ns())
+            await let_cancellations_spread(session)
+            holds = session.schedule.holds()
+            session.loss_causes.note_close(holds, clock_ns())
+            self.call_at(session.due_ns())      # a lock may expire during the wait below
             self.io.run_now()
-            for pause_ns in draining(self.engine, self.plans.__len__):
+            cancelled = CancelledHolders(holds)
+            for pause_ns in draining(self.engine, self._callers, cancelled.remain):
                 await self.io.idle(pause_ns)
+            cancelled.warn()
         finally:
             self._disconnect()
             self._set_timer(0 if self.waits else FOREVER)
@@ -436,6 +442,9 @@ cdef class TaskDriver(Driver):
             if refresh():
                 note_for_client("closes its connections")
                 wake_writer()
+
+    def _callers(self):
+        return len(self.plans) + self.io.running_rounds
 
     def abandon(self, Session session not None):
         """Close from any thread, without waiting.

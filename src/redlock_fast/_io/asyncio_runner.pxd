@@ -59,6 +59,7 @@ cdef class AsyncioRunner:
     cdef readonly NativeRenewer native_renewer
     cdef object observer
     cdef readonly bint closed       # new rounds are refused
+    cdef bint is_draining           # closed, but still connected: releases are not refused
     cdef RoundQueue queue
     cdef set listeners              # asyncio futures that the next run of the reactor resolves
     cdef Parker parker              # suspends the maintenance thread in `BackgroundRounds.run`
@@ -74,6 +75,7 @@ cdef class AsyncioRunner:
     cdef unsigned long resumer      # the ID of the thread that is in `_resume_tasks`
 
     cpdef int enter(self) except -1
+    cdef int enter_for(self, bint is_release) except -1
     cpdef RoundFuture run(self, Round round)
     cpdef int flush(self) except -1
     cpdef bint catch_up(self) except -1

@@ -70,9 +70,13 @@ cdef class AsyncioRunner:
             ClosedError: the client is closed.
             RuntimeError: the client is bound to another open loop, or no loop is running.
         """
+        return self.enter_for(False)
+
+    cdef int enter_for(self, bint is_release) except -1:
+        """Like `enter`, but admit a release while the client is being closed."""
         process_now()
-        if self.closed:
-            raise ClosedError("the client is closed")
+        if self.closed and not (is_release and self.is_draining and self.loop.is_running()):
+            raise ClosedError("the client is closed; `async with client:` reopens it")
         # `get_running_loop` makes a system call before Python 3.12.
         if not self.resuming or self.resumer != PyThread_get_thread_ident():
             loop = get_running_loop()
@@ -128,7 +132,7 @@ cdef class AsyncioRunner:
         self.epoch += 1
         self.loop = self.call_soon = self.watcher = self.finished = None
         self.send_callback = self.resume_callback = self.loop_getter = None
-        self.send_scheduled = self.resuming = self.resume_scheduled = False
+        self.send_scheduled = self.resuming = self.resume_scheduled = self.is_draining = False
         self.queue = RoundQueue()
         self.listeners = set()
         return 0
@@ -418,10 +422,10 @@ cdef class AsyncioRunner:
         self.closed = True
 
     def shutdown(self):
-        """Refuse new rounds, and end the waiting ones with `ClosedError`."""
+        """End the waiting rounds with `ClosedError`, and admit only releases until `disconnect`."""
         cdef RoundFuture future
         cdef RoundQueue queue = self.queue
-        self.closed = True
+        self.closed = self.is_draining = True
         for future in queue.drain():
             if future.stage < ENDED:
                 self.withdraw(future)
@@ -431,6 +435,8 @@ cdef class AsyncioRunner:
 
     def disconnect(self):
         """Close the connections gracefully."""
+        if self.is_draining and not self.loop.is_closed():
+            self.shutdown()     # resume the tasks whose releases have had no reply
         self._unwatch()
         self.native_renewer.halt()
         self._lock()

@@ -56,7 +56,7 @@ cdef class RoundFuture:
     def __next__(self):
         if self.stage == FRESH:
             try:
-                self.runner.enter()
+                self.runner.enter_for(self.round.must_arrive)
                 self.epoch = self.runner.epoch
                 self.get_loop = self.runner.loop_getter
                 self.runner.submit(self)
@@ -70,8 +70,9 @@ cdef class RoundFuture:
             self.abandon()
             raise RuntimeError("await wasn't used with future")
         self.now_ns = clock_ns()
-        if self.runner.closed and not self.round.must_arrive:
-            self.failure = ClosedError("the client was closed while the call waited")
+        if self.runner.closed:
+            if not self.round.must_arrive:
+                self.failure = ClosedError("the client was closed while the call waited")
         elif self.epoch != self.runner.epoch:
             self.failure = RuntimeError("this process was forked in the middle of the call")
         if self.failure is not None:

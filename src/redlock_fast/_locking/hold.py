@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import Context
 from enum import Enum
-from typing import Final
+from typing import Any, Final
 
 import cython
 
@@ -54,6 +54,10 @@ class LockView:
     def _has_open_block(self) -> bool:
         """Is the lock that of a `with` block?"""
         return False
+
+    def _cancelled_task(self) -> Any:
+        """Return the task that holds the lock if it has been cancelled meanwhile, else None."""
+        return None
 
     def _encloses_caller(self) -> bool:
         """Is the caller inside a `with` block whose exit is the only way to release this lock?"""
