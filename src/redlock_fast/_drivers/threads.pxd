@@ -17,6 +17,7 @@ cdef class ThreadDriver(Driver):
     cdef object session         # a weak reference
     cdef int64_t process
     cdef list driving           # the threads that run a plan
+    cdef Py_ssize_t open_calls  # the calls that may yet have to delete keys
     cdef set waits              # the `Wait` of each waiting thread
     cdef bint joining           # close() is joining the maintenance thread, so do not restart it
     cdef bint last_caller_disconnects   # close() has returned while calls were running
@@ -28,6 +29,7 @@ cdef class ThreadDriver(Driver):
     cdef object _replies        # the count of replies at the last poll
 
     cpdef Hold acquire(self, Session session, Request request, object name, bytes key)
+    cdef inline Hold _acquire(self, Session session, Request request, object name, bytes key)
     cpdef int check_signals(self, object result) except -1
     cpdef bint release(self, Session session, Hold hold, bint confirm) except -1
     cpdef drive(self, object plan)
@@ -38,4 +40,5 @@ cdef class ThreadDriver(Driver):
     cdef int64_t _run_noted(self, Round round) except -1
     cdef int _deliver(self) except -1
     cdef _abandon_result(self, object result)
+    cdef inline int _leave(self) except -1
     cdef int _finish_call(self) except -1

@@ -88,7 +88,7 @@ cdef class ThreadRunner:
         """Check that this thread may use the client now. Raises as `run` does."""
         process_now()
         if self.closed:
-            raise ClosedError("the client is closed")
+            raise ClosedError("the client is closed; `with client:` reopens it")
         if self.reactor.lock.is_mine():
             raise RuntimeError(
                 "cannot use the client from within its own parsing of replies, or its encryption"

@@ -345,3 +345,46 @@ def test_a_dropped_client_runs_the_finalizer_of_a_mixin(masters):
     mixin = type("Mixin", (), {"__del__": lambda _: calls.append("finalized")})
     type("Client", (Redlock, mixin), {})(masters.urls).close()
     assert calls == ["finalized"]
+
+
+@pytest.mark.parametrize(
+    "acquire",
+    [
+        pytest.param(lambda client: client.acquire("res", HOUR), id="acquire"),
+        pytest.param(lambda client: client.lock("res", HOUR).__enter__(), id="block"),
+        pytest.param(lambda client: client.acquire_many(["res"], HOUR), id="batch"),
+    ],
+)
+def test_a_handler_that_closes_and_raises_just_after_the_grant_leaves_no_key(
+    masters, make_proxy, acquire
+):
+    def signal_with_reply(reply):
+        proxy.down.change = None
+        # A signal for the proxy's thread does not end the caller's wait, so the reply comes first.
+        signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+        return reply
+
+    def shut_down(*_):
+        client.close()
+        raise _Alarm
+
+    proxy = make_proxy(masters[0])
+    client = Redlock(proxy.url)
+    client.connect()
+    proxy.down.change = signal_with_reply
+    handler = signal.signal(signal.SIGUSR1, shut_down)
+    try:
+        with pytest.raises(_Alarm):
+            acquire(client)
+    finally:
+        signal.signal(signal.SIGUSR1, handler)
+    assert masters[0].keys() == []
+    eventually(lambda: not proxy.open)
+
+
+def test_the_error_of_a_closed_client_says_how_to_reopen_it(api, masters):
+    client = api.client(masters)
+    api.close(client)
+    statement = "async with" if hasattr(client, "aclose") else "with"
+    with pytest.raises(ClosedError, match=f"`{statement} client:` reopens it"):
+        api.call(client.locked, "res")
