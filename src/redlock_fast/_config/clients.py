@@ -1,4 +1,4 @@
-"""Extract connection keywords from sync and asyncio clients of redis-py 5 to 8 and valkey-py 6.
+"""Extract connection keywords from sync and asyncio clients of redis-py and valkey-py.
 
 Clients are never modified. Neither library is imported: classes are recognized by module name.
 """
@@ -160,7 +160,10 @@ def _check_class(cls: type) -> None:
     """Raise `BadOption` for fakeredis, a Sentinel, or any class outside redis-py and valkey-py."""
     roots = {_root(base) for base in cls.__mro__}
     if "fakeredis" in roots:
-        raise BadOption(f"a fake client is not supported: {_name(cls)} has no server")
+        raise BadOption(
+            f"a fake client is not supported: {_name(cls)} has no server; "
+            "start a fakeredis.TcpFakeServer, and pass its URL"
+        )
     if _is_from(cls, "sentinel"):
         raise BadOption("a Sentinel object names no service: expected its master_for(service)")
     if not roots.intersection(_LIBRARIES):

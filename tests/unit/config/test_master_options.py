@@ -1270,6 +1270,7 @@ def test_an_unsupported_client_object_is_rejected_with_the_reason(module: Any, n
 def test_a_fakeredis_client_is_rejected(name: str) -> None:
     fake = type(name, (redis.Redis,), {"__module__": "fakeredis._clients._sync"})
     assert "fake client is not supported" in refused([fake()])
+    assert "TcpFakeServer" in refused([fake()])
     client = redis.Redis()
     client.connection_pool.connection_class = type(
         "FakeConnection", (redis.Connection,), {"__module__": "fakeredis._connection"}
