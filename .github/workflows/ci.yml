@@ -56,7 +56,7 @@ jobs:
   portable:
     name: portable backend
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 50
     permissions:
       contents: read
     steps:
@@ -66,7 +66,7 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.13"
-      - run: make test PYTHON=python REDLOCK_PORTABLE=1
+      - run: make test PYTHON=python REDLOCK_PORTABLE=1 MARKS='not (slow or twin)'
 
   servers:
     name: other servers

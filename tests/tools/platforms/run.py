@@ -102,7 +102,7 @@ def main_paths(*python, **env):
         return run(*python, script, *servers.urls, **env).splitlines()[-1]
 
 
-def suite(python, *tests, marks="not slow and not twin and not extra", **env):
+def suite(python, *tests, marks="not slow and not twin", **env):
     """Run the selected tests in parallel, except the `timing` ones, which then run serially."""
     pytest = (python, "-m", "pytest", "-q", *tests)
     passes = (
