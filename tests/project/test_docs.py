@@ -37,7 +37,8 @@ from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-# test_recipes.py tests this page, which needs extra packages.
+# test_web_services.py and test_recipes.py test these pages, which need extra packages.
+PAGES.remove(ROOT / "docs" / "guides/web.md")
 PAGES.remove(ROOT / "docs" / "guides/recipes.md")
 NOTE = re.compile(r"|commands|server|shell|file: \S+")
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)

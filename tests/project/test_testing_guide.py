@@ -1,0 +1,55 @@
+"""Each section of docs/guides/testing.md works if a reader copies only that section.
+
+These tests need requirements/web.txt.
+"""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from support.recipes import DOCS, FILE, URL, Recipe, recipe
+
+__all__ = ["recipe"]
+
+pytestmark = pytest.mark.extra
+
+PAGE = (DOCS / "guides/testing.md").read_text()
+SECTIONS = dict(section.split("\n", 1) for section in PAGE.split("\n## ")[1:])
+
+# The plugin itself warns if this option is unset.
+PYTEST_ASYNCIO = ["-p", "asyncio", "-o", "asyncio_default_fixture_loop_scope=function"]
+
+WEB_TESTS = """
+import pytest
+
+@pytest.mark.parametrize("year", [2026, 2027, 2028])
+def test_report(web, local_masters, year):
+    assert web.post(f"/reports/{year}").json() == {"made": year}
+    for master in local_masters:
+        master.command("SET", f"lock:report:{year}", "another client")
+    assert web.post(f"/reports/{year}").status_code == 409
+"""
+
+
+@pytest.mark.parametrize("title", SECTIONS)
+def test_a_section_works_alone(recipe: Recipe, title: str) -> None:
+    section = SECTIONS[title]
+    if "from main import" in section:
+        recipe.write("main.py", "pass")
+    files = dict(FILE.findall(section))
+    if "conftest.py" in files:
+        files["test_web.py"] = WEB_TESTS
+    for name, code in files.items():
+        (recipe.folder / name).write_text(code.replace(URL, recipe.locks.url))
+    recipe.locks.pause()  # the tests must not need the application's own server
+
+    if files:
+        recipe.env["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+        plugins = PYTEST_ASYNCIO if "pytest-asyncio" in title else []
+        program = recipe.run("pytest", "-q", "-Werror", *plugins)
+    else:
+        (code,) = re.findall(r"^```python\n(.*?)^```$", section, re.DOTALL | re.MULTILINE)
+        program = recipe.run("python", "-Werror", "-c", code)
+    assert program.wait() == 0
+    assert "skipped" not in program.said()

@@ -1,0 +1,338 @@
+"""Run docs/guides/web.md under real web servers. These tests need requirements/web.txt.
+
+The page's wrong examples run too, so that we notice if a framework makes a warning obsolete.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import os
+import re
+import signal
+import socket
+import sys
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.helpers import eventually
+from support.recipes import PAGES, PATIENCE_S, Program, Recipe, recipe
+
+__all__ = ["recipe"]
+
+pytestmark = pytest.mark.extra
+
+
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    """A listening socket for a web server to inherit, so that requests queue while it starts."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener
+
+
+def _post(listener: socket.socket, path: str) -> int:
+    """Send a POST request, and return the response's status code."""
+    url = f"http://127.0.0.1:{listener.getsockname()[1]}{path}"
+    try:
+        with urllib.request.urlopen(url, b"", timeout=PATIENCE_S) as answer:
+            return int(answer.status)
+    except urllib.error.HTTPError as error:
+        error.close()
+        return error.code
+
+
+def test_the_fastapi_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
+    recipe: Recipe, listener: socket.socket
+) -> None:
+    recipe.write("main.py", "await desk.work_async()")
+    fd = listener.fileno()
+    recipe.start("uvicorn main:app", "--fd", str(fd), fds=[fd])
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(_post, listener, "/reports/2026")
+        recipe.wait_until_work_begins()
+        assert _post(listener, "/reports/2026") == 409
+        recipe.let_work_end()
+        assert first.result() == 200
+
+        lost = pool.submit(_post, listener, "/reports/2026")
+        recipe.wait_until_work_begins()
+        recipe.locks.flush()
+        assert lost.result() == 500
+        recipe.let_work_end()
+
+
+@pytest.mark.parametrize("server", ["gunicorn", pytest.param("uwsgi", marks=pytest.mark.slow)])
+def test_the_flask_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
+    recipe: Recipe, listener: socket.socket, server: str
+) -> None:
+    recipe.write("reports.py", "desk.work()")
+    fd = listener.fileno()
+    how = {"gunicorn": ["--bind", f"fd://{fd}"], "uwsgi": ["--virtualenv", sys.prefix]}
+    recipe.start(server, *how[server], fds=[fd], places={"127.0.0.1:8000": f"fd://{fd}"})
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(_post, listener, "/reports/2026")
+        one = recipe.wait_until_work_begins()
+        # The worker that holds the lock is busy, so the other worker handles this request.
+        assert _post(listener, "/reports/2026") == 409
+        second = pool.submit(_post, listener, "/reports/2027")
+        assert recipe.wait_until_work_begins() != one
+        recipe.let_work_end()
+        recipe.let_work_end()
+        assert [first.result(), second.result()] == [200, 200]
+
+        lost = pool.submit(_post, listener, "/reports/2026")
+        recipe.wait_until_work_begins()
+        recipe.locks.flush()
+        recipe.let_work_end()
+        assert lost.result() == 500
+
+
+DJANGO_TESTS = """
+from django.test import TestCase
+from redlock_fast import NotAcquired
+from redlock_fast.testing import LocalMasters, redirect
+
+from shop.orders import client, ship
+
+class ShipTests(TestCase):
+    def setUp(self):
+        servers = self.enterContext(LocalMasters(1))
+        self.enterContext(redirect(client, servers.urls))
+
+    def test_a_locked_order_is_shipped_only_later(self):
+        with client.lock("lock:order:17"), self.assertRaises(NotAcquired):
+            ship(17)
+        ship(17)
+"""
+
+
+def test_the_django_recipe_passes_under_the_django_test_runner(recipe: Recipe) -> None:
+    (recipe.folder / "manage.py").write_text(
+        "from django.conf import settings\n"
+        "from django.core.management import execute_from_command_line\n"
+        f"settings.configure(INSTALLED_APPS=['shop'], LOCKS_URL={recipe.locks.url!r},\n"
+        "    DATABASES={'default': {'ENGINE': 'django.db.backends.sqlite3'}})\n"
+        "execute_from_command_line()\n"
+    )
+    recipe.write("shop/orders.py", "pass")
+    (recipe.folder / "shop/tests.py").write_text(DJANGO_TESTS)
+    command = ["python", "manage.py", "test", "shop.tests"]
+    recipe.programs.append(tests := Program(command, recipe.folder, recipe.env, ()))
+    assert (tests.wait(), "Ran 1 test" in tests.said()) == (0, True)
+
+
+WRONG_GENERATOR, WRONG_VIEW = re.findall(
+    r"\n\n```python\n(.*?)^```$", PAGES, re.DOTALL | re.MULTILINE
+)
+
+
+def _serve(recipe: Recipe, listener: socket.socket, app: str) -> Program:
+    return recipe.run("uvicorn", app, "--fd", str(listener.fileno()), fds=[listener.fileno()])
+
+
+def _stop(server: Program) -> None:
+    os.kill(server.pid, signal.SIGTERM)
+    assert server.wait() in (0, -signal.SIGTERM)
+
+
+@contextlib.contextmanager
+def _browser(port: int, path: str) -> Iterator[http.client.HTTPConnection]:
+    """Send a GET request, and disconnect at the end of the block."""
+    browser = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)
+    with contextlib.closing(browser):
+        browser.request("GET", path)
+        yield browser
+
+
+def _edit(recipe: Recipe, name: str, remove: str, append: str = "") -> None:
+    path = recipe.folder / name
+    code, count = re.subn(remove, "", path.read_text())
+    assert count == 1
+    path.write_text(code + append)
+
+
+def _wait_for_a_renewal(recipe: Recipe, name: str) -> None:
+    def expiry() -> float:
+        return time.monotonic() + recipe.locks.command("PTTL", name) / 1000
+
+    first = expiry()
+    eventually(lambda: expiry() > first + 2, PATIENCE_S)
+    assert recipe.locks.command("EXISTS", name)
+
+
+ASYNC_GENERATOR = """
+async def rows():
+    async with client.lock("lock:export"):
+        while True:
+            yield "row\\n"
+            await asyncio.sleep(0.1)
+"""
+
+
+def _serve_exports(recipe: Recipe, listener: socket.socket, generator: str = "") -> Program:
+    """Start the streaming example. A `generator` takes the lock instead of the dependency."""
+    recipe.write("main.py", "pass")
+    recipe.write("exports.py", "import time; time.sleep(0.1)")
+    if generator:
+        setup = (
+            "import asyncio, gc, redlock_fast\n"
+            "gc.disable()\n"  # or a collection could close the generator
+            f"sync_client = redlock_fast.Redlock({recipe.locks.url!r})\n"
+        )
+        _edit(recipe, "exports.py", r", dependencies=\[.*\]", setup + generator)
+    fd = listener.fileno()
+    return recipe.start("uvicorn exports:app", "--fd", str(fd), fds=[fd])
+
+
+@pytest.mark.parametrize("generator", ["", ASYNC_GENERATOR], ids=["dependency", "async-generator"])
+def test_a_stream_releases_its_lock_on_a_disconnect_and_on_sigterm(recipe, listener, generator):
+    server = _serve_exports(recipe, listener, generator)
+    with _browser(listener.getsockname()[1], "/export") as browser:
+        assert browser.getresponse().readline().startswith(b"row")
+        assert recipe.locks.keys() == [b"lock:export"]
+        if not generator:
+            with _browser(listener.getsockname()[1], "/export") as second:
+                assert second.getresponse().status == 409
+    eventually(lambda: not recipe.locks.keys(), 5)  # sooner than the key could expire
+    assert "Traceback" not in server.said()
+
+    with _browser(listener.getsockname()[1], "/export") as browser:
+        assert browser.getresponse().readline().startswith(b"row")
+        _stop(server)
+        assert not recipe.locks.keys()
+
+
+def test_a_sync_generator_keeps_its_lock_after_a_disconnect(recipe, listener):
+    _serve_exports(recipe, listener, WRONG_GENERATOR)
+    with _browser(listener.getsockname()[1], "/export") as browser:
+        assert browser.getresponse().readline() == b"row\n"
+    _wait_for_a_renewal(recipe, "lock:export")
+
+
+DJANGO_SITE = """
+from django.conf import settings
+from django.core.asgi import get_asgi_application
+from django.core.management import execute_from_command_line
+from django.urls import path
+from shop.views import pay
+
+urlpatterns = [path("pay", pay)]
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="test", DEBUG=True)
+app = get_asgi_application()
+if __name__ == "__main__":
+    execute_from_command_line()
+"""
+
+CLIENT_FOR_EACH_CALL = """
+async def pay(request):
+    async with Redlock(URL) as client, client.lock("lock:payment", wait=5_000):
+        await sync_to_async(charge)()
+    return HttpResponse("paid")
+"""
+
+
+def _write_shop(recipe: Recipe, view: str = "") -> None:
+    """Write the Django example. A `view` takes the lock instead of the thread."""
+    (recipe.folder / "manage.py").write_text(DJANGO_SITE)
+    recipe.write("shop/views.py", "desk.work()")
+    if view:
+        setup = (
+            "from redlock_fast.asyncio import Redlock\n"
+            f"URL = {recipe.locks.url!r}\n"
+            "async_client = Redlock(URL)\n"
+        )
+        _edit(recipe, "shop/views.py", r"@client.lock.*\n", setup + view)
+
+
+def _check_that_the_second_payment_waits(recipe: Recipe) -> None:
+    time.sleep(1)  # a caller that waits within its client need not contact the server
+    assert not recipe.desk.command("EXISTS", "began")
+    recipe.let_work_end()
+    recipe.wait_until_work_begins()
+
+
+def test_a_lock_inside_the_thread_outlasts_a_reload_and_sigterm(recipe, listener):
+    _write_shop(recipe)
+    server = _serve(recipe, listener, "manage:app")
+    with _browser(listener.getsockname()[1], "/pay"):
+        recipe.wait_until_work_begins()
+    with _browser(listener.getsockname()[1], "/pay") as reload:
+        _check_that_the_second_payment_waits(recipe)
+        os.kill(server.pid, signal.SIGTERM)
+        eventually(lambda: "Shutting down" in server.said(), PATIENCE_S)
+        assert recipe.locks.command("EXISTS", "lock:payment")
+        recipe.let_work_end()
+        assert reload.getresponse().read() == b"paid"
+    server.wait()
+    assert not recipe.locks.command("EXISTS", "lock:payment")
+
+
+@pytest.mark.parametrize("cancel", [True, False])
+def test_a_lock_around_the_thread_lets_payments_overlap_after_a_reload(recipe, listener, cancel):
+    _write_shop(recipe, WRONG_VIEW.replace("wait=", f"cancel={cancel}, wait="))
+    _serve(recipe, listener, "manage:app")
+    for _ in range(2):
+        with _browser(listener.getsockname()[1], "/pay"):
+            recipe.wait_until_work_begins()
+    recipe.let_work_end()
+    recipe.let_work_end()
+
+
+@pytest.mark.parametrize(
+    "view", ["", CLIENT_FOR_EACH_CALL, WRONG_VIEW], ids=["sync", "for-each-call", "shared"]
+)
+def test_only_a_shared_asyncio_client_fails_under_runserver(recipe, view):
+    _write_shop(recipe, view)
+    server = recipe.run("python", "-u", "manage.py", "runserver", "--noreload", "127.0.0.1:0")
+    port = int(eventually(lambda: re.search(r"127.0.0.1:(\d+)/", server.said()), PATIENCE_S)[1])
+    with _browser(port, "/pay") as first:
+        recipe.wait_until_work_begins()
+        with _browser(port, "/pay") as second:
+            if view == WRONG_VIEW:
+                assert second.getresponse().status == 500
+                assert "RuntimeError: the client is in use by another event loop" in server.said()
+                recipe.let_work_end()
+            else:
+                _check_that_the_second_payment_waits(recipe)
+                recipe.let_work_end()
+                assert second.getresponse().read() == b"paid"
+        assert first.getresponse().read() == b"paid"
+
+
+LEADER_STEP = "desk.desk.set('leader', desk.os.getpid())"
+
+
+def _next_leader(recipe: Recipe, limit_s: float = PATIENCE_S) -> int:
+    recipe.desk.command("DEL", "leader")
+    return int(eventually(lambda: recipe.desk.command("GET", "leader"), limit_s))
+
+
+def test_a_background_task_passes_its_lock_on_at_sigterm_and_outlasts_a_loss(recipe, listener):
+    recipe.write("background.py", LEADER_STEP)
+    servers = [_serve(recipe, listener, "background:app") for _ in range(3)]
+    eventually(lambda: all("Uvicorn running" in each.said() for each in servers), PATIENCE_S)
+    pid = _next_leader(recipe)
+    leader, standby, successor = sorted(servers, key=lambda each: each.pid != pid)
+    _stop(standby)
+    _stop(leader)
+    assert _next_leader(recipe, 5) == successor.pid  # sooner than the key could expire
+    assert "Traceback" not in leader.said() + standby.said()
+
+    recipe.locks.flush()
+    eventually(lambda: "LockLost" in successor.said(), PATIENCE_S)
+    assert _next_leader(recipe) == successor.pid
+    _stop(successor)
+    assert not recipe.locks.keys()
+
+
+def test_a_background_task_that_is_not_cancelled_leaves_its_key(recipe, listener):
+    recipe.write("background.py", LEADER_STEP)
+    _edit(recipe, "background.py", r" +task.cancel\(\)\n.*\n")
+    server = _serve(recipe, listener, "background:app")
+    _next_leader(recipe)
+    _stop(server)
+    assert recipe.locks.keys() == [b"lock:leader"]
