@@ -9,9 +9,10 @@ cdef class Subscriber:
     cdef Engine client
     cdef readonly Reactor reactor   # None while disconnected
     cdef bint closed
-    cdef readonly int64_t idle_ns   # when `check_idle` is due; `FOREVER` while there are listeners
-    cdef int64_t keep_ns            # `KEEP_NS` after the last listener was removed
-    cdef bint is_recurring          # it had to connect again before `keep_ns`
+    cdef readonly int64_t idle_ns   # when `check_idle` is due
+    cdef int64_t keep_until_ns      # `KEEP_NS` after the last listener was removed
+    cdef bint is_recurring          # it had to connect again before `keep_until_ns`
+    cdef bint has_timer             # gevent's hub closes the kept connections
     cdef int pipelines              # the count of `pipelined` calls in progress
     # Keyed by channel:
     cdef readonly dict listeners

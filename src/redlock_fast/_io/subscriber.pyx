@@ -17,7 +17,7 @@ from libc.stdint cimport int64_t, uint32_t
 from redlock_fast._io.reactor cimport Reactor
 from redlock_fast._io.thread_runner cimport wait_for_events
 from redlock_fast._platform.clock cimport FOREVER, clock_ns
-from redlock_fast._platform.parking cimport caller_id
+from redlock_fast._platform.parking cimport caller_id, gevent_support, main_hub
 from redlock_fast._platform.step_log cimport is_on, note_for_client
 from redlock_fast._protocol.connection cimport READY, Connection
 from redlock_fast._protocol.engine cimport Engine
@@ -49,6 +49,18 @@ cdef int64_t QUIET_NS = 1_000_000_000
 # Each failure to connect adds a step to the backoff. Waiters poll meanwhile, so there is no hurry.
 cdef int64_t BACKOFF_STEP_NS = 500_000_000
 cdef int MAX_BACKOFF_STEPS = 10
+
+
+def _on_hub_timer(reference):
+    """Disconnect a subscriber at its `keep_until_ns`. Returns the seconds until then, or 0."""
+    cdef Subscriber subscriber = reference()
+    if subscriber is None:
+        return 0
+    left_ns = KEEP_NS if subscriber.listeners else max(subscriber.keep_until_ns - clock_ns(), 0)
+    if not left_ns:
+        subscriber.has_timer = False
+        subscriber._disconnect()
+    return left_ns / 1e9
 
 
 @cython.final
@@ -103,7 +115,7 @@ cdef class Subscriber:
             return
         if not self.listeners:
             self.idle_ns = clock_ns() + IDLE_NS
-            self.keep_ns = clock_ns() + KEEP_NS
+            self.keep_until_ns = clock_ns() + KEEP_NS
         if linger:
             self.lingering[channel] = None
             if len(self.lingering) <= MAX_LINGERING:
@@ -183,11 +195,19 @@ cdef class Subscriber:
             self.unsent = {}
             self.links = {}
             self.reactor = reactor
-            self.is_recurring = clock_ns() < self.keep_ns
+            self.is_recurring = clock_ns() < self.keep_until_ns
             self.attach(self.loop)
             if is_on():
                 note_for_client("opens a second connection to each master, for notifications")
+            if self.is_recurring and self.loop is None:
+                self._start_hub_timer()
         return True
+
+    def _start_hub_timer(self):
+        """Under gevent, let the hub close kept connections: `gevent.wait()` awaits our threads."""
+        if not self.has_timer and (hub := main_hub()) is not None:
+            gevent_support().repeat(hub, KEEP_NS / 1e9, partial(_on_hub_timer, ref(self)))
+            self.has_timer = True
 
     def attach(self, loop):
         """Make this event loop read the subscriber's sockets from now on."""
@@ -206,13 +226,13 @@ cdef class Subscriber:
             self._disconnect()
 
     cdef bint _keep(self) except -1:
-        """Leave the connections unused until `keep_ns`. False: they are not worth keeping."""
+        """Leave the connections open, but unused. False: they are not worth keeping."""
         cdef Reactor reactor = self.reactor
         cdef uint32_t ready = 0, suspect = 0
         cdef Node node
-        if reactor is None or not self.is_recurring or clock_ns() >= self.keep_ns:
+        if reactor is None or not self.is_recurring or clock_ns() >= self.keep_until_ns:
             return False
-        self.idle_ns = self.keep_ns
+        self.idle_ns = FOREVER if self.has_timer else self.keep_until_ns
         reactor.engine.connected = False    # no dials or lookups until the next listener
         self.pipelined(self._end_lingering)
         self.poll()

@@ -41,11 +41,11 @@ ORDERS = {
 }
 
 
-def check(masters, body, order="client first"):
+def check(masters, body, order="client first", limit_s=30):
     code = ORDERS[order] + HELPERS + f"pids = {[master.pid for master in masters]}\n"
     if "servers[" in body or "in servers" in body:
         code += SERVERS  # importing redis takes longer than most of these tests
-    done = run_script(code + textwrap.dedent(body), *masters.urls)
+    done = run_script(code + textwrap.dedent(body), *masters.urls, limit_s=limit_s)
     assert (done.returncode, done.stderr) == (0, ""), done.stderr
     eventually(lambda: are_clean(masters))
 
@@ -185,6 +185,23 @@ def test_a_loss_is_reported_in_the_main_thread(masters):
     assert lock.lost
     """
     check(masters, body)
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("idle_s", [0, pytest.param(72, marks=pytest.mark.slow)])
+def test_a_kept_connection_delays_no_gevent_wait_and_is_closed_later(masters, idle_s):
+    body = f"""
+    client.connect()
+    before = len(servers[0].client_list())
+    for _ in range(2):
+        for server in servers:
+            server.set("job", "rival", px=500)
+        assert client.acquire("job", 60_000, wait=10_000).release()
+        assert gevent.wait(timeout=10)
+    time.sleep({idle_s})
+    assert len(servers[0].client_list()) == before + {int(not idle_s)}
+    """
+    check(masters, body, limit_s=30 + idle_s)
 
 
 @pytest.mark.extra
