@@ -34,19 +34,20 @@ class CancelledHolders:
         self._holds = list(filter(_has_cancelled_task, holds))
 
     def remain(self) -> bool:
-        """Return whether any of them has yet to begin its release."""
+        """Return whether any of them has yet to finish its release."""
         while self._holds and not _has_cancelled_task(self._holds[-1]):
             self._holds.pop()
         return bool(self._holds)
 
     def warn(self) -> None:
-        """Log each that remains."""
+        """Log each that is still held."""
         for hold in filter(_has_cancelled_task, self._holds):
-            log_lock(hold.name, _STILL_HELD)
+            if hold.state is HELD:
+                log_lock(hold.name, _STILL_HELD)
 
 
 def _has_cancelled_task(hold: Hold) -> bool:
-    reference = hold.view_ref
-    holder = reference() if reference is not None and hold.state is HELD else None
+    reference = hold.view_ref  # None once the lock is lost, or its release has ended
+    holder = None if reference is None else reference()
     task = None if holder is None else holder._cancelled_task()
     return task is not None and not task.done() and task is not current_task()

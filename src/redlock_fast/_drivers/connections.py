@@ -27,7 +27,7 @@ def connecting(engine: Engine) -> Iterator[int]:
 
 
 def draining(
-    engine: Engine, callers: Callable[[], int], expects_release: Callable[[], bool] = bool
+    engine: Engine, callers: Callable[[], int], expects_release: Callable[[], bool] = lambda: False
 ) -> Iterator[int]:
     """Yield poll timeouts until calls and deletes have ended, or stall for `Engine.drain_ns`.
 

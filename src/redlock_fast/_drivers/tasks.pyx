@@ -423,12 +423,12 @@ cdef class TaskDriver(Driver):
             self.io.shutdown()
             self.background.interrupt()
             self.maintenance.join()
+            holds = session.schedule.holds()
             for wait in list(self.waits):
                 wait.notify()
             await sleep(0)      # let the woken tasks queue their deletes first
             await let_cancellations_spread(session)
-            holds = session.schedule.holds()
-            session.loss_causes.note_close(holds, clock_ns())
+            session.loss_causes.note_close(session.schedule.holds(), clock_ns())
             self.call_at(session.due_ns())      # a lock may expire during the wait below
             self.io.run_now()
             cancelled = CancelledHolders(holds)

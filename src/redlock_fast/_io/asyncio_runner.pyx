@@ -20,6 +20,7 @@ from redlock_fast._platform.forks cimport process_now
 from redlock_fast._protocol.commands cimport ACQUIRE
 from redlock_fast._protocol.engine cimport is_stalled
 from redlock_fast._protocol.round cimport BY_VOTES, SILENT_QUORUM
+from redlock_fast._protocol.rules cimport is_quorum
 from redlock_fast._protocol.timer cimport patience_of, spend_patience
 
 from redlock_fast._io.watcher import Watcher
@@ -75,7 +76,7 @@ cdef class AsyncioRunner:
     cdef int enter_for(self, bint is_release) except -1:
         """Like `enter`, but admit a release while the client is being closed."""
         process_now()
-        if self.closed and not (is_release and self.is_draining and self.loop.is_running()):
+        if self.closed and not (is_release and self._can_still_release()):
             raise ClosedError("the client is closed; `async with client:` reopens it")
         # `get_running_loop` makes a system call before Python 3.12.
         if not self.resuming or self.resumer != PyThread_get_thread_ident():
@@ -83,6 +84,12 @@ cdef class AsyncioRunner:
             if loop is not self.loop:
                 self._bind(loop)
         return 0
+
+    def _can_still_release(self):
+        """Can a closing client send a release at once? A cancelled `aclose` would end a dial."""
+        if not self.is_draining or not self.loop.is_running():
+            return False
+        return is_quorum(self.engine.topology.ready(clock_ns()), self.engine.n)
 
     cdef int _bind(self, object loop) except -1:
         cdef RoundFuture future

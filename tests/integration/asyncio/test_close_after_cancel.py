@@ -94,6 +94,27 @@ def test_a_cancelled_task_releases_on_the_open_connection(
     assert caplog.records == []
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_cancelled_task_releases_after_an_idle_timeout(masters, make_proxy, run, is_cancelled):
+    proxy = make_proxy(masters[0])
+
+    async def main():
+        client = Redlock(proxy.url)
+        task = await holding(client.lock("res", HOUR))
+        proxy.reset()
+        await asyncio.sleep(0.01)
+        proxy.down.delay_ms = 10
+        closing = asyncio.create_task(client.aclose())
+        task.cancel()
+        if is_cancelled:
+            asyncio.get_running_loop().call_later(0.005, closing.cancel)
+        await asyncio.wait([task if is_cancelled else closing])
+        assert are_clean(masters)
+        await asyncio.wait([task, closing])
+
+    run(main())
+
+
 def test_a_local_waiter_does_not_get_the_lock_of_a_cancelled_task(masters, run):
     async def main():
         async with Redlock(masters[0].url) as client:
