@@ -19,12 +19,16 @@ _MAX_TLS_NAMES = 5
 
 
 class LookupFailed(Exception):
-    """A lookup has failed. `outcome` and `cause` are shown to the user, and contain no secret."""
+    """A lookup has failed. `outcome` and `cause` are shown to the user, and contain no secret.
 
-    def __init__(self, cause: str, outcome: str = "unresolved") -> None:
+    `reason` refines the outcome; see `_locking/causes.py`.
+    """
+
+    def __init__(self, cause: str, outcome: str = "unresolved", reason: str = "") -> None:
         super().__init__(cause)
         self.cause = cause
         self.outcome = outcome
+        self.reason = reason or outcome
 
 
 def server_at(
@@ -114,7 +118,7 @@ def credentials_of(server: MasterOptions) -> tuple[str | None, Secret | None]:
         return _provided(server.credential_provider)
     except BaseException as error:  # noqa: BLE001 - the provider's error may contain a secret
         cause = f"the credential provider failed: {type(error).__name__}"
-        raise LookupFailed(cause, "CONFIG") from None
+        raise LookupFailed(cause, "CONFIG", "credentials") from None
 
 
 def _provided(provider: Any) -> tuple[str | None, Secret]:

@@ -9,7 +9,7 @@ Both methods need the client's lock. Its owner never waits for a master and call
 signal handlers may run inside `ssl`. Lines are not traced here: a trace function needs the GIL.
 """
 
-from errno import ECONNRESET
+from errno import ECONNREFUSED, ECONNRESET
 
 cimport cython
 
@@ -30,15 +30,15 @@ cdef int64_t GATHER_NS = 50_000
 
 
 cdef tuple _describe_error(SocketSet sockets, Socket* s):
-    """Return a failed socket's (outcome, cause). A TLS error takes precedence over a reset."""
+    """Return a failed socket's (outcome, cause, reason). A TLS error goes before a reset."""
     mutex_lock(&sockets.mutex)
     cdef NativeTls tls = s.tls
     mutex_unlock(&sockets.mutex)
     if tls.failure:
         return describe_native_failure(tls.failure, tls.code)
     if s.error == END_OF_FILE:
-        return "closed", "connection closed by the server"
-    return "closed", error_text(s.error)
+        return "closed", "connection closed by the server", None
+    return "closed", error_text(s.error), None
 
 
 @cython.final
@@ -119,8 +119,8 @@ cdef class Reactor:
             for i in range(sockets.end):
                 s = sockets.at[i]
                 if s != NULL and s.failed and (<Connection> s.connection).state != ENDED:
-                    outcome, cause = _describe_error(sockets, s)
-                    self.engine.broke(<Connection> s.connection, outcome, cause, now)
+                    outcome, cause, reason = _describe_error(sockets, s)
+                    self.engine.broke(<Connection> s.connection, outcome, cause, now, reason)
         return raised
 
     cdef inline int _feed(self, Socket* s, int64_t now) except -1:
@@ -129,7 +129,8 @@ cdef class Reactor:
         if s.connecting:
             error = connect_error(s.fd)
             if error and error != ECONNRESET:
-                return self.engine.broke(connection, "refused", error_text(error), now)
+                reason = None if error == ECONNREFUSED else "unopened"
+                return self.engine.broke(connection, "refused", error_text(error), now, reason)
             connection.connected(now)
             if connection.stream is not None:
                 connection.stream.lock = self.lock
@@ -263,5 +264,6 @@ cdef class Reactor:
             self.sockets.add(connection, fd)
         except (OSError, MemoryError) as exc:
             cause = getattr(exc, "strerror", None) or str(exc)
-            self.engine.broke(connection, "refused", cause, now)
+            reason = None if isinstance(exc, ConnectionRefusedError) else "unopened"
+            self.engine.broke(connection, "refused", cause, now, reason)
         return 0

@@ -25,9 +25,8 @@ from redlock_fast._io.endpoints import LookupFailed, credentials_of
 from redlock_fast._io.names import start_lookup
 from redlock_fast._platform.forks import ForkGuard
 from redlock_fast._platform.unpatched import original
-from redlock_fast._protocol.handshake import NEEDLESS_PASSWORD
 from redlock_fast._protocol.tls_stream import describe_failure
-from redlock_fast._protocol.wire import error_kind, error_text
+from redlock_fast._protocol.wire import error_kind, error_reason, error_text
 
 Command = tuple[Any, ...]
 Login = tuple[str | None, Secret | None]
@@ -45,13 +44,12 @@ _MAX_BREAKS = 2
 # CLUSTER SLOTS of 16384 separate ranges, with two replicas each, takes about 5 MB.
 _MAX_REPLY_BYTES = 16 << 20
 _CHUNK = 1 << 16
+# One server that is down fails no survey, so these reasons yield to those of a server that replied.
+_UNREACHED = ("refused", "unopened", "closed", "timeout")
+_IN_TIME = "in time (connect_timeout, in milliseconds)"
 
 # Held during OpenSSL calls and forks, so that a child inherits no locked OpenSSL mutex.
 _in_openssl = ForkGuard()
-
-
-class _Broken(LookupFailed):
-    """An open connection was closed or reset."""
 
 
 @dataclass(eq=False)
@@ -67,6 +65,7 @@ class _Visit:
     spare_s: float = _SPARE_S  # the silence after which its connect gets the next spare
     started: bool = False  # the first step, which may wait for a credential provider, is done
     followed: bool = False  # the query to the server's next address has been started
+    hint: str = ""  # advice on the URL's scheme, in case the server turns out not to fit it
 
 
 class Survey:
@@ -135,7 +134,7 @@ class Survey:
                         yield from self._advance(visit, is_progress=False)
                     if visit in self._visits:
                         self._check_silence(visit, polled_s - visit.active_s)
-            self.fail("no reply in time (connect_timeout, in milliseconds)")
+            self.fail(f"no reply {_IN_TIME}", reason="timeout")
         finally:
             for visit in self._visits.copy():
                 self._end(visit)
@@ -181,9 +180,9 @@ class Survey:
         try:
             visit.awaited = next(visit.exchange)
         except LookupFailed as failure:
-            self.fail(failure.cause, failure.outcome)
+            self.fail(failure.cause, failure.outcome, failure.reason)
             self._end(visit)
-            if isinstance(failure, _Broken) and not visit.untried and self._breaks < _MAX_BREAKS:
+            if failure.reason == "closed" and not visit.untried and self._breaks < _MAX_BREAKS:
                 self._breaks += 1
                 self._begin(visit.server, deque())
             self._follow(visit)
@@ -204,8 +203,12 @@ class Survey:
         if silent_s >= STAGGER_S and visit.awaited:
             self._follow(visit)
         if silent_s >= (self._patience_s or self._timeout_s):
-            what = "no reply" if visit.awaited else "the host name is not resolved"
-            self.fail(f"{what} in time (connect_timeout, in milliseconds)")
+            if visit.awaited:
+                # A plain port ignores a TLS handshake, but a TLS port closes at a plain command.
+                hint = visit.hint if visit.server.tls else ""
+                self.fail(f"no reply {_IN_TIME}{hint}", reason="timeout")
+            else:
+                self.fail(f"the host name is not resolved {_IN_TIME}")
             self._end(visit)
 
     def _follow(self, visit: _Visit) -> None:
@@ -218,16 +221,24 @@ class Survey:
         self._visits.remove(visit)
         visit.exchange.close()
 
-    def fail(self, cause: str, outcome: str = "unresolved") -> None:
+    def fail(self, cause: str, outcome: str = "unresolved", reason: str = "") -> None:
         """Note why a server gave no result."""
-        self.failures.append(LookupFailed(cause, outcome))
+        self.failures.append(LookupFailed(cause, outcome, reason))
 
-    def failure(self, summary: str) -> LookupFailed:
-        """Return the error of a failed survey. Its outcome is "CONFIG" only if all failures are."""
+    def failure(self, summary: str, reason: str = "") -> LookupFailed:
+        """Return the error of a failed survey. Its outcome is "CONFIG" only if all failures are.
+
+        Args:
+            reason: by default that of one of the failures, preferably a lasting one.
+        """
+        if self.failures and not reason:
+            reason = min(
+                self.failures, key=lambda one: (one.outcome != "CONFIG", one.reason in _UNREACHED)
+            ).reason
         causes = "; ".join(dict.fromkeys(failure.cause for failure in self.failures))
         lasting = {failure.outcome for failure in self.failures} == {"CONFIG"}
         text = f"{summary}: {causes}" if causes else summary
-        return LookupFailed(text, "CONFIG" if lasting else "unresolved")
+        return LookupFailed(text, "CONFIG" if lasting else "unresolved", reason)
 
 
 def _wait(events: dict[socket.socket, int], seconds: float) -> list[socket.socket]:
@@ -287,26 +298,32 @@ def _exchange(
     try:
         with (yield from _connect(visit.place)) as raw:
             link = _Link(raw)
+            fault = "has no TLS, use redis" if server.tls else "needs TLS, use rediss"
+            visit.hint = f"; if the port {fault}+{commands[0][0].lower()}://"
             yield from link.open(server)
+            if server.tls:
+                visit.hint = ""
             if username or password:
                 secret = b"" if password is None else password.reveal()
                 login = ("AUTH", username, secret) if username else ("AUTH", secret)
                 try:
                     yield from _request(link, [login])
                 except LookupFailed as error:
-                    if not (server.optional_password and NEEDLESS_PASSWORD in error.cause):
+                    if not (server.optional_password and error.reason == "needless password"):
                         raise
             return (yield from _request(link, commands))
     except (ConnectionResetError, ConnectionAbortedError, BrokenPipeError) as error:
-        raise _Broken(error.strerror or "closed by the server") from None
+        cause = error.strerror or "closed by the server"
+        raise LookupFailed(cause + visit.hint, reason="closed") from None
     except OSError as error:
         if not type(error).__name__.startswith("SSL"):  # a Python may lack the ssl module
-            raise LookupFailed(error.strerror or "closed") from None
-        outcome, cause = describe_failure(error)
+            reason = "refused" if isinstance(error, ConnectionRefusedError) else "unopened"
+            raise LookupFailed(error.strerror or "closed", reason=reason) from None
+        outcome, cause, reason = describe_failure(error)
         # Cut the host name from the message, because a server may have announced it (rule 13).
-        raise LookupFailed(cause.partition(", certificate is not")[0], outcome) from None
+        raise LookupFailed(cause.partition(", certificate is not")[0], outcome, reason) from None
     except (hiredis.ProtocolError, TypeError, MemoryError):
-        raise LookupFailed("not a Redis reply") from None
+        raise LookupFailed(f"not a Redis reply{visit.hint}", reason="PROTO") from None
 
 
 class _Link:
@@ -376,13 +393,16 @@ def _request(link: _Link, commands: Sequence[Command]) -> Exchange:
             if not data:
                 raise ConnectionResetError
             if received > _MAX_REPLY_BYTES:
-                raise LookupFailed("a reply is too long")
+                raise LookupFailed("a reply is too long", reason="PROTO")
             reader.feed(data)
         elif isinstance(reply, hiredis.ReplyError):
             kind = error_kind(str(reply))
             lasting = kind in ("ERR", "NOAUTH", "WRONGPASS", "NOPERM", "DENIED")
-            cause = f"{commands[len(replies)][0]!s} was refused ({error_text(kind, str(reply))})"
-            raise LookupFailed(cause, "CONFIG" if lasting else kind)
+            command, text = commands[len(replies)][0], error_text(kind, str(reply))
+            # A full server sends its error unasked, whatever the first command is.
+            cause = text if kind == "MAXCLIENTS" else f"{command} was refused ({text})"
+            reason = error_reason(kind, text, command)
+            raise LookupFailed(cause, "CONFIG" if lasting else kind, reason)
         else:
             replies.append(reply)
     return replies

@@ -1,4 +1,9 @@
-"""Plain words for the failures in reports, with which the message of a `NoQuorum` begins."""
+"""Plain words for the failures in reports, with which the message of a `NoQuorum` begins.
+
+The code that detects a failure gives it an outcome, which decides what the engine does, and a
+cause, which is text for people. If an outcome covers several failures, that code also names the
+*reason*, a key of the table below. Otherwise the reason is the outcome.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +11,13 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from redlock_fast.errors import Report
-
 # The outcomes that are no failure of the server.
 NO_FAILURES: Final = {"granted", "taken", "ours", "foreign", "missing", "unasked", "unanswered"}
-_BY_OUTCOME: Final = {
+_WORDS: Final = {
     "timeout": "the server did not reply in time",
     "suspect": "the server did not reply in time",
     "connecting": "the connection was not ready in time",
-    "refused": "the connection could not be opened",
+    "refused": "the connection was refused",
     "unresolved": "the server could not be found",
     "closed": "the connection was closed",
     "busy": "the connection is busy",
@@ -37,55 +40,41 @@ _BY_OUTCOME: Final = {
     "CLUSTERDOWN": "the Cluster is down",
     "TRYAGAIN": "the Cluster is moving the slot",
     "PROTO": "the reply was not understood",
-}
-# The words for a phrase in a cause. The first match counts.
-_MISFITS: Final = {
-    **{code: _BY_OUTCOME[code] for code in ("WRONGPASS", "NOAUTH", "DENIED")},
-    "without any password": "the login was rejected because the server has no password",
+    # These reasons are no outcomes.
+    "unopened": "the connection could not be opened",
     "AUTH": "the login was rejected",
-    "credential provider": "the credentials could not be obtained",
-    "certificate was refused": "the certificate was not accepted",
-    "certificate required": "the server requires a client certificate",
-    "unknown ca": "the client certificate was not accepted",
-    "alert certificate": "the client certificate was not accepted",
-    "bad certificate": "the client certificate was not accepted",
-    "ended TLS": "the TLS connection failed",
-    "DB index": "the database does not exist",
+    "LDAP": "the server could not check the login",
+    "needless password": "the login was rejected because the server has no password",
+    "credentials": "the credentials could not be obtained",
+    "certificate": "the certificate was not accepted",
+    "wrong name": "the certificate was not accepted",
+    "no client certificate": "the server requires a client certificate",
+    "client certificate": "the client certificate was not accepted",
+    "TLS": "the TLS connection failed",
+    "no database": "the database does not exist",
     "SELECT": "the database cannot be selected",
-    "NOPERM": _BY_OUTCOME["NOPERM"],
-    "+sentinel://": "the URL has the wrong scheme",
-    "+cluster://": "the URL has the wrong scheme",
-    "cluster support disabled": "the server is not in a Cluster",
-    "SENTINEL was refused (ERR unknown command)": "the server is not a Sentinel",
-    "No such master": "the Sentinels do not know the service",
-    "same server": "the server is listed twice",
-}
-# The outcomes that have several causes.
-_BY_PHRASE: Final = {
-    "refused": {"refused": "the connection was refused"},
-    # The cause lists the failure of each Sentinel, or each seed of a Cluster.
-    "unresolved": _MISFITS | {"no reply in time": _BY_OUTCOME["timeout"]},
-    "PROTO": {"TLS failed": "the TLS connection failed"},
-    "CONFIG": _MISFITS,
+    "wrong scheme": "the URL has the wrong scheme",
+    "no Cluster": "the server is not in a Cluster",
+    "no Sentinel": "the server is not a Sentinel",
+    "no service": "the Sentinels do not know the service",
+    "disputed": "the hosts in the URL disagree",
+    "listed twice": "the server is listed twice",
 }
 
 
-def in_words(outcome: str, cause: str) -> str:
-    """Describe one server's failure, given the outcome and the cause of its report."""
-    if cause.endswith(": Connection refused"):  # by all Sentinels, or all seeds of a Cluster
-        outcome = "refused"
-    for phrase, words in _BY_PHRASE.get(outcome, {}).items():
-        if phrase in cause:
-            return words
-    return _BY_OUTCOME.get(outcome, "the server replied with an error")
+def in_words(reason: str) -> str:
+    """Describe one server's failure."""
+    return _WORDS.get(reason, "the server replied with an error")
 
 
-def summary(reports: Sequence[Report]) -> str:
-    """Say why these reports make no quorum, the commonest failure first."""
-    failures = Counter(
-        in_words(each.outcome, each.cause) for each in reports if each.outcome not in NO_FAILURES
-    )
-    if len(reports) == 1:
+def summary(reasons: Sequence[str]) -> str:
+    """Say why there is no quorum, given each server's reason. The commonest failure comes first."""
+    failures = Counter(in_words(each) for each in reasons if each not in NO_FAILURES)
+    if len(reasons) == 1:
         return next(iter(failures), "the server did not reply")
-    counted = [f"{words} ({n} of {len(reports)} servers)" for words, n in failures.most_common()]
+    # A round ends once a quorum is impossible, so the remaining servers may be failing too.
+    least = "at least " if "unanswered" in reasons else ""
+    counted = [
+        f"{words} ({least}{n} of {len(reasons)} servers)" for words, n in failures.most_common()
+    ]
     return f"{' and '.join(counted) or 'too few servers replied'}, so there is no quorum"

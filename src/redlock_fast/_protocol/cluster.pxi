@@ -149,7 +149,7 @@ cdef class Cluster(Master):
             command.asking = False
             self.unrouted.append(command)
         elif self.health.failures:
-            self._abandon(command, None, self.health.outcome, self.health.cause)
+            self._abandon(command, None, self.health.outcome, self.health.cause, self.health.reason)
         elif len(self.by_endpoint) >= self.max_nodes:
             self._abandon(command, None, "CONFIG", f"more than {self.max_nodes} primaries")
         else:
@@ -192,15 +192,18 @@ cdef class Cluster(Master):
             if is_suspect(node):
                 self._abandon(command, node, "suspect", node.locator.label + "replies are overdue")
             else:
-                self._abandon(command, node, node.health.outcome, node.health.describe())
+                health = node.health
+                self._abandon(command, node, health.outcome, health.describe(), health.reason)
         return 0
 
-    cdef int _abandon(self, Parked command, Node node, str outcome, str cause) except -1:
+    cdef int _abandon(
+        self, Parked command, Node node, str outcome, str cause, str reason=None
+    ) except -1:
         """Fail a waiting command. A delete stays pending, at its node if it has one."""
         cdef Round round = command.round
         round.parts[self.index].in_flight -= 1
         if not round.ended:
-            round.explain(self.index, outcome, cause)
+            round.explain(self.index, outcome, cause, reason)
         round.drop(self.index, command.item)
         if round.must_arrive:
             (self.deletes if node is None else node.deletes).add(round, command.item, 1)
@@ -256,7 +259,8 @@ cdef class Cluster(Master):
             return False
         node = self._owner(round.key_of(max(round.verdicts().find(rules.UNDECIDED), 0)))
         if node is None:
-            round.explain(self.index, health.outcome, health.cause or "looking up its slots")
+            cause = health.cause or "looking up its slots"
+            round.explain(self.index, health.outcome, cause, health.reason)
         elif is_ready(node) and now >= node.health.retry_ns:
             node.reporter.explain_silence(round, "timeout", NO_REPLY)
         else:
@@ -304,7 +308,7 @@ cdef class Cluster(Master):
         self.looked_ns = began_ns
         if result.outcome:
             self.counts.count_error(result.outcome)
-            self.health.note(result.outcome, result.cause)
+            self.health.note(result.outcome, result.cause, result.reason)
             self.health.fail()
         else:
             self.health.recover(now)

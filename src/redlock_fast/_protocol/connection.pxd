@@ -143,6 +143,7 @@ cdef class Connection:
     cdef int last_state                 # the previous `State`
     cdef readonly str outcome           # why the connection ended, as one word such as "timeout"
     cdef readonly str cause             # why the connection ended, as a message
+    cdef str reason                     # refines `outcome`, or None; see `_locking/causes.py`
     # input and output
     cdef readonly Pipeline pipeline
     cdef readonly TlsStream stream      # None without TLS, or once native TLS has taken over
@@ -169,7 +170,7 @@ cdef class Connection:
     cdef Py_hash_t login                # hash of the last AUTH
     cdef int64_t login_due_ns           # when to ask the credential provider again
 
-    cdef int end(self, str outcome, str cause) except -1
+    cdef int end(self, str outcome, str cause, str reason=*) except -1
     cpdef object next_address(self, Locator locator, int64_t now)
     cpdef int connected(self, int64_t now) except -1
     cdef int ready(self, int64_t now) except -1

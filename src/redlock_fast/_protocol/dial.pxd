@@ -42,12 +42,13 @@ cdef class LookupResult:
     cdef public dict hostnames
     cdef public str outcome
     cdef public str cause
+    cdef public str reason
 
 cdef class View:
     cdef int64_t epoch          # the Sentinels' configuration epoch for this primary
     cdef int64_t until_ns       # after this, the connection takes only deletes; see `VIEW_MS`
     cdef int64_t asked_ns       # when the lookup under way began; 0: there is none
-    cdef str trouble            # why the last lookup has not confirmed the server, or None
+    cdef tuple trouble          # (cause, reason) if the last lookup has failed; else None
     cdef LookupResult agreed    # the last lookup, if a majority confirmed this server; or None
     cdef bint leaving           # lookups now give another server, so the connection must close
 

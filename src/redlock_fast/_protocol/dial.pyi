@@ -35,6 +35,7 @@ class LookupResult:
     hostnames: dict[Endpoint, str]
     outcome: str
     cause: str
+    reason: str | None
     def __new__(cls) -> LookupResult: ...
 
 @final

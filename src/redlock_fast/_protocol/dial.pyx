@@ -67,6 +67,7 @@ cdef class LookupResult:
         login_lasts_ns: the time until the credential provider is called again.
         username, password: the credentials for AUTH; both None without a credential provider.
         outcome, cause: why the lookup failed, as a word and a message; empty on success.
+        reason: refines `outcome`, or None.
     """
 
     def __cinit__(self):

@@ -13,19 +13,28 @@ _PROXY_ERRORS = (
     "no upstream host", "upstream failure",
     "ERR Connection refused", "ERR Connection reset by peer", "ERR Connection timed out",
 )
+# The phrases of hosted services for a plan that is used up.
+_LIMITS = ("limit exceeded", "quota exceeded", "rate limit")
+# The phrases of "ERR" replies that have a reason of their own.
+_REASONS = {
+    "DB index is out of range": "no database",
+    "invalid DB index": "no database",
+    "SELECT is not allowed in cluster mode": "no database",
+    "without any password configured": "needless password",
+    "problem with LDAP service": "LDAP",
+    "cluster support disabled": "no Cluster",
+    "No such master with that name": "no service",
+}
 
 # By error kind: the known phrases of error replies, which are safe to show in messages.
 _PHRASES = {
-    "BUSY": ("is busy running a script",),
-    "CLUSTERDOWN": ("Hash slot not served",),
+    "BUSY": ("is busy running a script", "is busy running a module command"),
+    "CLUSTERDOWN": ("Hash slot not served", "The cluster is down"),
     "DENIED": ("protected mode",),
     "ERR": (
-        "unknown command", "wrong number of arguments", "DB index is out of range",
-        "invalid DB index", "without any password configured",
-        "SELECT is not allowed in cluster mode", "cluster support disabled",
-        "No such master with that name", "unexpected symbol",
-        # phrases of hosted services
-        "limit exceeded", "quota exceeded", "rate limit",
+        "unknown command", "unknown subcommand", "wrong number of arguments", "unexpected symbol",
+        "Unknown Redis command called from script", "Unknown command called from script",
+        *_REASONS, *_LIMITS,
     ),
     "LOADING": ("is loading the dataset in memory",),
     "MASTERDOWN": ("Link with MASTER is down", *_PROXY_ERRORS),
@@ -34,22 +43,26 @@ _PHRASES = {
     "MISCONF": ("unable to persist to disk", "Errors writing to the AOF file"),
     "NOAUTH": ("Authentication required",),
     "NOPERM": (
-        "no permissions to access a key", "no permissions to access one of the keys",
+        "No permissions to access a key", "no permissions to access one of the keys",
+        "No permissions to access database",
         *[f"no permissions to run the '{command}' command" for command in (
             "auth", "select", "set", "get", "del", "pexpire", "eval", "evalsha", "asking",
-            "cluster|slots",
+            "script|load", "cluster|slots", "sentinel|master", "sentinel|get-master-addr-by-name",
+            "sentinel|myid",
         )],
     ),
     "NOREPLICAS": ("Not enough good replicas",),
     "NOSCRIPT": ("No matching script",),
     "OOM": ("command not allowed when used memory > 'maxmemory'",),
     "READONLY": ("You can't write against a read only replica",),
+    "TRYAGAIN": ("during rehashing of slot", "Slot is being trimmed"),
     "UNCOUNTED": ("the count was lost",),
     "UNMARKED": ("all keys were lost",),
     "WRONGPASS": (
         "invalid username-password pair or user is disabled", "invalid password",
         "no password is set",
     ),
+    "WRONGTYPE": ("Operation against a key holding the wrong kind of value",),
 }
 
 
@@ -106,6 +119,19 @@ cpdef str error_kind(str text):
     if "invalid password" in text or "no password is set" in text:
         return "WRONGPASS"
     return "ERR"
+
+
+def error_reason(str kind, str text, str command):
+    """Classify an error in a handshake or a lookup, given its `error_kind` and `error_text`."""
+    cdef str phrase = text.partition(" ")[2]
+    if kind != "ERR":
+        return kind
+    if command == "SENTINEL" and phrase == "unknown command":
+        return "no Sentinel"
+    # Proxies and other servers refuse these two commands in words of their own.
+    if command in ("AUTH", "SELECT") and phrase not in _LIMITS:
+        kind = command
+    return _REASONS.get(phrase, kind)
 
 
 cdef str describe_invalid(const char* p, size_t n):

@@ -28,7 +28,7 @@ cdef class Handshake:
     cdef tuple quarantine
     cdef int part                   # the next group of `STEPS` to send
     cdef bint done                  # no step is left
-    cdef tuple failure              # (outcome, cause) if the connection has to end; else None
+    cdef tuple failure              # (outcome, cause, reason) if the connection has to end
     # learned from the server's replies
     cdef readonly object client_id  # the reply to CLIENT ID, or None
     cdef readonly str run_id        # the server's run ID from INFO, or ""

@@ -7,7 +7,6 @@ from redlock_fast._protocol.dial import Dial
 FIELDS: frozenset[bytes]
 TEMPORARY_ERRORS: frozenset[str]
 CONFIG: frozenset[str]
-NEEDLESS_PASSWORD: str
 
 class Step(NamedTuple):
     name: str

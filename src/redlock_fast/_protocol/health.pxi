@@ -14,11 +14,16 @@ cdef class Health:
         self.outcome = "connecting"
         self.cause = ""
 
-    cdef int note(self, str outcome, str cause) except -1:
-        """Record the outcome and cause of the latest failure, for error messages."""
+    cdef int note(self, str outcome, str cause, str reason=None) except -1:
+        """Record the latest failure, for error messages."""
         self.outcome = outcome
         self.cause = cause
+        self.reason = reason
         return 0
+
+    cdef int explain(self, Round round, int master) except -1:
+        """Record the latest failure in a round, as that of this master."""
+        return round.explain(master, self.outcome, self.describe(), self.reason)
 
     cdef str describe(self):
         """Return the cause of the last failure, prefixed with a discovered server's address."""
@@ -27,7 +32,7 @@ cdef class Health:
     cdef int fail(self) except -1:
         """Count and log the failure that `note` has recorded."""
         self.failures += self.failures < INT_MAX
-        return self.report(self.outcome, self.describe())
+        return self.report(self.outcome, self.describe(), self.reason)
 
     cdef int back_off(self, bint refused_set, int64_t now) except -1:
         """Count a failure, and suspend SETs and dials for a time that grows with each failure."""
@@ -37,9 +42,8 @@ cdef class Health:
         self.retry_ns = now + self.shared.backoff_ns(self.failures)
         return 0
 
-    cdef int disconnected(self, str outcome, str cause, bint was_healthy, int64_t now) except -1:
-        """Record an ended connection, and back off unless the connection was healthy."""
-        self.note(outcome, cause)
+    cdef int disconnected(self, bint was_healthy, int64_t now) except -1:
+        """Back off after a connection's end, unless it was healthy. Call `note` first."""
         self.failed_ns = now
         if was_healthy:
             self.failures = self.retry_ns = 0
@@ -60,20 +64,20 @@ cdef class Health:
         self.failures = 0
         if self.reported and now >= self.stable_ns:
             self.reported = False
-            self.shared.events.append((self.locator.options.address, "recovered", ""))
+            self.shared.events.append((self.locator.options.address, "recovered", "", None))
         if self.is_failing:
             self.is_failing = False
             self.stable_ns = now + STABLE_NS
         return 0
 
-    cdef int report(self, str outcome, str cause) except -1:
+    cdef int report(self, str outcome, str cause, str reason=None) except -1:
         self.is_failing = True
         if self.refusal is not None and outcome in _UNREACHABLE:    # log this new failure too
             self.refusal = None
             self.reported = False
         if not self.reported:
             self.reported = True
-            self.shared.events.append((self.locator.options.address, outcome, cause))
+            self.shared.events.append((self.locator.options.address, outcome, cause, reason))
         return 0
 
     cdef bint is_misconfigured(self) noexcept:

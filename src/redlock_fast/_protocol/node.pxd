@@ -56,17 +56,19 @@ cdef class Health:
     cdef str refusal                    # the error with which the server refuses locks, or None
     cdef readonly str outcome           # the last failure, as one word such as "timeout"
     cdef readonly str cause
+    cdef str reason                     # refines `outcome`, or None
     cdef bint reported                  # a failure was logged, and no recovery since
     cdef bint is_failing                # the server has failed since its last usable reply
     cdef int64_t stable_ns              # no recovery is reported before this
 
-    cdef int note(self, str outcome, str cause) except -1
+    cdef int note(self, str outcome, str cause, str reason=*) except -1
+    cdef int explain(self, Round round, int master) except -1
     cdef int fail(self) except -1
     cdef int back_off(self, bint refused_set, int64_t now) except -1
-    cdef int disconnected(self, str outcome, str cause, bint was_healthy, int64_t now) except -1
+    cdef int disconnected(self, bint was_healthy, int64_t now) except -1
     cdef int served(self, bint stored, bint extended, int64_t now) except -1
     cdef int recover(self, int64_t now) except -1
-    cdef int report(self, str outcome, str cause) except -1
+    cdef int report(self, str outcome, str cause, str reason=*) except -1
     cdef bint is_misconfigured(self) noexcept
     cdef str describe(self)
 

@@ -100,7 +100,7 @@ cdef class AddressRefresher(Refresher):
         view.asked_ns = 0
         if view.leaving or self.began_ns < locator.lookup_ns:
             return 0
-        view.trouble = result.cause if result.outcome else None
+        view.trouble = (result.cause, result.reason) if result.outcome else None
         view.agreed = None
         if not locator.needs_view:
             view.until_ns = NEVER       # unblock a connection whose handshake was very slow

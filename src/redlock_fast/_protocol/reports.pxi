@@ -35,24 +35,24 @@ cdef class Reporter:
 
     cdef int explain_unasked(self, Round round, Connection connection, int64_t now) except -1:
         """Record why a round's commands were not queued on the node's `connection`, if any."""
-        cdef str outcome = self.health.outcome
+        cdef str outcome = self.health.outcome, reason = self.health.reason
         cdef str cause = self.health.cause or "the connection is not ready yet"
         if connection is not None and connection.state == READY:
             if connection.suspect:
                 return self.explain_silence(round, "suspect", "silent although replies are due")
             if now >= connection.view.until_ns:
                 outcome = "unresolved"
-                cause = connection.view.trouble or "its address is being looked up"
+                cause, reason = connection.view.trouble or ("its address is being looked up", None)
             elif now >= self.health.retry_ns:
-                outcome, cause = "busy", "too many commands are in flight"
+                outcome, cause, reason = "busy", "too many commands are in flight", None
         elif connection is not None and not self.health.failures:   # else report the last failure
-            outcome = "connecting"
+            outcome, reason = "connecting", None
             by_wait = round.why and round.timer.wait_ns > 0 and round.ending != SILENT_QUORUM
             hint = self.timeout_hint(connection)
             if by_wait and connection.timeouts.patience_ns:
                 hint = round.why
             cause = f"the connection is not ready yet: the {connection.stage()} is unfinished{hint}"
-        return round.explain(self.index, outcome, self.health.locator.label + cause)
+        return round.explain(self.index, outcome, self.health.locator.label + cause, reason)
 
     cdef int explain_silence(self, Round round, str outcome, str cause) except -1:
         """Record that the node has not replied in time. An outage is logged too."""

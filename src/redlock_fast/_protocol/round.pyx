@@ -329,11 +329,11 @@ cdef class Round:
         self.tally.dropped[item] |= <uint32_t> 1 << master
         return 0
 
-    cdef int explain(self, int master, str outcome, str cause) except -1:
+    cdef int explain(self, int master, str outcome, str cause, str reason=None) except -1:
         """Record why a master gave no usable reply."""
         if self.troubles is None:
             self.troubles = {}
-        self.troubles[master] = (outcome, cause)
+        self.troubles[master] = (outcome, cause, reason or outcome)
         self.parts[master].outcome = TROUBLE    # last: `outcomes` may run during an allocation
         return 0
 
@@ -342,7 +342,7 @@ cdef class Round:
         cdef int i
         for i in range(self.master_count):
             if self.asked >> i & 1:
-                self.explain(i, "refused", cause)
+                self.explain(i, "refused", cause, "unopened")
                 self.fail(i, 0, self.item_count)
                 self.mark_failed(i)
         return 0
@@ -451,13 +451,18 @@ cdef class Round:
             if self.parts[i].replied_ns:
                 ms = (self.parts[i].replied_ns - self.started_at) / 1e6
             if self.parts[i].outcome == TROUBLE or self.overdue >> i & 1:
-                word, cause = self.troubles[i]      # even if a reply came after the verdict
+                word, cause, _ = self.troubles[i]   # even if a reply came after the verdict
             elif self.parts[i].outcome == NOTHING and self.ending == BLOCKED:
                 word, cause = "busy", "another thread of this process is busy inside TLS"
             else:
                 word, cause = _WORDS[self.parts[i].outcome], ""
             rows.append((word, cause, ms))
         return rows
+
+    def reason_of(self, int master, str outcome):
+        """Return the reason that refines one of the `outcomes`, or else that outcome itself."""
+        trouble = self.troubles and self.troubles.get(master)
+        return trouble[2] if trouble and trouble[0] == outcome else outcome
 
     def subject(self):
         """Return the command's name and its first key, for people."""

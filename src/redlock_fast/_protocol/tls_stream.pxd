@@ -11,7 +11,7 @@ cdef class TlsStream:
     cdef Buf out                # TLS records for the reactor to send
     cdef Buf plain              # decrypted bytes that the connection has not read yet
     cdef bint due               # the TLS handshake has yet to start
-    cdef object trouble         # (outcome, cause) if TLS ended after the bytes in `plain`; or None
+    cdef object trouble         # (outcome, cause, reason) if TLS ended after the bytes in `plain`
     cdef object options         # tls.TlsOptions
     cdef str host               # the host name that the certificate must match
     cdef object tls             # ssl.SSLObject; None: the handshake has not begun

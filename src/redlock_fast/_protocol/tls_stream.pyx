@@ -19,9 +19,13 @@ cdef enum:
 
 cdef object ssl = None      # the module, which is imported only if a master uses TLS
 
-_REFUSED = "the server's certificate was refused: "
-# The prefixes of the error messages for a certificate name mismatch, in the wording of `ssl`.
-WRONG_NAME = (_REFUSED + "Hostname mismatch", _REFUSED + "IP address mismatch")
+# OpenSSL's X509_V_ERR codes for a certificate of another host name, and of another IP address.
+_WRONG_NAME = (62, 64)
+# The reasons for a server's alerts, by OpenSSL's names for them.
+_ALERTS = {"certificate required": "no client certificate"} | dict.fromkeys((
+    "unknown ca", "bad certificate", "unsupported certificate", "certificate expired",
+    "certificate revoked", "certificate unknown",
+), "client certificate")
 # Advice by OpenSSL's X509_V_ERR code: for an unknown issuer, and for VERIFY_X509_STRICT failures.
 _REMEDIES = dict.fromkeys((2, 18, 19, 20, 21), "; name its CA with ssl_ca_certs") | dict.fromkeys(
     (78, *range(80, 95)),
@@ -37,28 +41,30 @@ _CLOSE_CAUSES = {
 
 
 cpdef tuple describe_failure(error):
-    """Return (outcome, cause) for an `ssl.SSLError`. truststore's errors lack some attributes."""
-    cdef str reason = (getattr(error, "reason", None) or "").replace("_", " ").lower()
+    """Return (outcome, cause, reason) for an `ssl.SSLError`. truststore's lack some attributes."""
+    cdef str name = (getattr(error, "reason", None) or "").replace("_", " ").lower()
     if isinstance(error, ValueError):       # `ssl.SSLCertVerificationError`
-        why = str(getattr(error, "verify_message", error))
-        return "CONFIG", _REFUSED + why + _REMEDIES.get(getattr(error, "verify_code", 0), "")
-    return _describe_reason(reason, error.strerror)
+        code = getattr(error, "verify_code", 0)
+        why = str(getattr(error, "verify_message", error)) + _REMEDIES.get(code, "")
+        reason = "wrong name" if code in _WRONG_NAME else "certificate"
+        return "CONFIG", f"the server's certificate was refused: {why}", reason
+    return _describe_named(name, error.strerror)
 
 
 cdef tuple describe_native_failure(int failure, unsigned long code):
-    """The (outcome, cause) of an `openssl.Failure`, with OpenSSL's error code."""
+    """The (outcome, cause, reason) of an `openssl.Failure`, with OpenSSL's error code."""
     if failure == openssl.FAILED:
-        return _describe_reason(openssl.reason_of(code), None)
-    return "closed", _CLOSE_CAUSES[failure]
+        return _describe_named(openssl.reason_of(code), None)
+    return "closed", _CLOSE_CAUSES[failure], None
 
 
-cdef tuple _describe_reason(str reason, other_text):
-    if "alert" in reason:
-        # The server has rejected the client, for example for a missing client certificate.
-        return "CONFIG", f"the server ended TLS: {reason}"
-    if reason == "wrong version number":
-        return "PROTO", "TLS failed: the answer is no TLS record; does the port speak TLS?"
-    return "PROTO", f"TLS failed: {reason or other_text or 'no reason given'}"
+cdef tuple _describe_named(str name, other_text):
+    if "alert" in name:
+        reason = _ALERTS.get(name.partition("alert ")[2], "TLS")
+        return "CONFIG", f"the server ended TLS: {name}", reason
+    if name == "wrong version number":
+        return "PROTO", "TLS failed: the answer is no TLS record; does the port speak TLS?", "TLS"
+    return "PROTO", f"TLS failed: {name or other_text or 'no reason given'}", "TLS"
 
 
 def fallback_reason(options):
@@ -152,7 +158,7 @@ cdef class TlsStream:
                 data = self.tls.read(READ_SIZE)
                 size = len(data)
                 if size == 0:
-                    self.trouble = ("closed", "connection closed by the server")
+                    self.trouble = ("closed", "connection closed by the server", None)
                     break
                 if buf_put(&self.plain, data, size) != 0:
                     raise MemoryError("no memory for replies")

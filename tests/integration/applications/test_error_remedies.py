@@ -45,7 +45,10 @@ def outcome_of(api, client):
     try:
         lock = api.call(client.acquire, os.urandom(8).hex(), HOUR, wait=0)
     except NoQuorum as error:
-        return outcomes(error)[0]
+        text, outcome = str(error), outcomes(error)[0]
+        assert "not shown" not in text
+        assert ("the server replied with an error" in text) == (outcome == "ERR")
+        return outcome
     return "granted" if lock else "taken"
 
 

@@ -263,64 +263,6 @@ def _sockets(found: dict[str, str]) -> list[str]:
 
 # -- causes in error reports -------------------------------------------------------------------
 
-# By the start of the error's reason: a URL, a command that breaks the server, the report's outcome
-# and a phrase of its cause.
-FIRST_FAULTS = {
-    "the connection was refused": ("redis://127.0.0.1:{closed}", "PING", "refused", "refused"),
-    "the login was rejected": ("redis://app:wrong@{address}", "PING", "CONFIG", "WRONGPASS"),
-    "the login was rejected because the server has no password": (
-        "redis://:needless@{address}",
-        "PING",
-        "CONFIG",
-        "without any password",
-    ),
-    "the server requires a password": (
-        "redis://{address}",
-        "ACL SETUSER default >secret",
-        "CONFIG",
-        "NOAUTH",
-    ),
-    "the database does not exist": ("redis://{address}/99", "PING", "CONFIG", "DB index"),
-    "the server is not in a Cluster": ("redis+cluster://{address}", "PING", "CONFIG", "disabled"),
-    "the server is not a Sentinel": ("redis+sentinel://{address}/a", "PING", "CONFIG", "unknown"),
-    "permission was denied": ("redis://{address}", "ACL SETUSER default -set", "NOPERM", "'set'"),
-    "the server is a read-only replica": (
-        "redis://{address}",
-        "REPLICAOF 127.0.0.1 {closed}",
-        "READONLY",
-        "read only replica",
-    ),
-    "the server is out of memory": ("redis://{address}", "CONFIG SET maxmemory 1", "OOM", "OOM"),
-}
-
-
-@pytest.mark.parametrize("count", [1, pytest.param(2, marks=pytest.mark.extra)])
-@pytest.mark.parametrize("reason", FIRST_FAULTS)
-def test_an_error_leads_with_its_cause(make_local_masters, make_client, caplog, reason, count):
-    url, fault, outcome, phrase = FIRST_FAULTS[reason]
-    *healthy, server = make_local_masters(count)
-    with closed_port() as port:
-        server.command(*fault.format(closed=port).split())
-        faulty = url.format(closed=port, address=server.address)
-        client = make_client([*healthy, faulty], warm=False)
-        with pytest.raises(NoQuorum) as caught:
-            client.acquire("res", HOUR, wait=0)
-        client.close()
-    text, report = str(caught.value), caught.value.reports[-1]
-    share = " (1 of 2 servers), so there is no quorum" if healthy else ""
-    assert text.startswith(f"cannot acquire lock 'res': {reason}{share}: ")
-    assert report.outcome == outcome
-    assert phrase in report.cause
-    assert report.address in text
-    assert report.cause in text
-    assert "CONFIG" not in text + caplog.text
-
-
-@pytest.mark.parametrize("url", ["redis+sentinel://{}/service", "redis+cluster://{}"])
-def test_an_error_says_that_the_sentinels_or_seeds_refused_the_connection(make_client, url):
-    with closed_port() as port, pytest.raises(NoQuorum, match="'res': the connection was refused"):
-        make_client([url.format(f"127.0.0.1:{port}")], warm=False).acquire("res", HOUR, wait=0)
-
 
 @pytest.mark.case("C163")
 def test_no_quorum_reports_the_outcome_of_every_master(

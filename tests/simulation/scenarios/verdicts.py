@@ -93,7 +93,7 @@ class Healthy(kinds.Kinds):
     def check(self):
         super().check()
         for client in self.clients:
-            for _, outcome, _ in client.engine.events:
+            for _, outcome, *_ in client.engine.events:
                 self.fail(f"{client.name} logs a healthy server: {outcome}")
 
     def no_quorum(self, client, error):

@@ -343,7 +343,7 @@ def test_an_outage_and_its_end_are_logged():
     stall(world, 2500)
     timed(world, lambda: world.acquire(ttl_ms=TTL))
     world.acquire(ttl_ms=TTL)
-    assert [word for _, word, _ in world.engine.events] == ["timeout", "recovered"]
+    assert [word for _, word, *_ in world.engine.events] == ["timeout", "recovered"]
 
 
 def test_an_explicit_timeout_is_the_limit_of_each_attempt():

@@ -209,7 +209,7 @@ def test_a_refused_handshake_step_marks_the_master_down_with_the_cause(
     assert master.stats()["cause"].startswith(word)
     if word != "PROTO":
         assert cause(round) == told(reply)
-    assert engine.events == [("127.0.0.1:7001", word, cause(round))]
+    assert [event[:3] for event in engine.events] == [("127.0.0.1:7001", word, cause(round))]
     assert PASSWORD not in repr((round.outcomes(), master.stats(), engine.events))
 
 
@@ -341,8 +341,8 @@ def test_failure_and_recovery_are_each_reported_once() -> None:
         engine.start(set_round(1), now)
         receive(engine, 0, OK, now)
     assert engine.events == [
-        ("127.0.0.1:7001", "refused", "connection refused"),
-        ("127.0.0.1:7001", "recovered", ""),
+        ("127.0.0.1:7001", "refused", "connection refused", None),
+        ("127.0.0.1:7001", "recovered", "", None),
     ]
 
 
@@ -529,7 +529,7 @@ def view(engine: Engine, rounds: list[Round]) -> Any:
             for word, text, ms in round.outcomes()
         ],
         take(engine, 0),
-        [(text if word != "PROTO" else word) for _, word, text in engine.events],
+        [(text if word != "PROTO" else word) for _, word, text, _ in engine.events],
     )
 
 

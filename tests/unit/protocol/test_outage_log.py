@@ -20,4 +20,4 @@ def test_a_renewal_timeout_is_logged_unless_the_renewal_began_just_before_the_de
     round.note_lock_deadline(world.now + left_ms * MS)
     round.give_up_by(world.now + left_ms * MS)
     world.run_round(round)
-    assert [word for _, word, _ in world.engine.events] == logged
+    assert [word for _, word, *_ in world.engine.events] == logged

@@ -159,7 +159,7 @@ def test_a_server_without_a_memory_limit_votes_under_quarantine(policy):
     for reply in b":7\r\n", info("run", maxmemory="0", maxmemory_policy=policy), OURS:
         receive(engine, 0, reply, T0)
     assert engine.topology.nodes[0].state == READY
-    assert [word for _, word, _ in engine.events] == ["eviction"] * (policy != "noeviction")
+    assert [word for _, word, *_ in engine.events] == ["eviction"] * (policy != "noeviction")
 
 
 def test_a_handshake_completes_though_its_replies_are_read_seconds_apart():
@@ -251,7 +251,7 @@ def test_a_replica_that_replies_to_queries_is_not_logged_as_recovered():
         connect(engine, 0, now + 1000 * MS)
         engine.start(Round(OWNED, 1, [b"k"], [b"t"]), now + 1000 * MS)
         receive(engine, 0, OURS, now + 1000 * MS)
-    assert [word for _, word, _ in engine.events] == ["READONLY"]
+    assert [word for _, word, *_ in engine.events] == ["READONLY"]
 
 
 def test_a_flapping_server_is_logged_as_recovered_after_ten_seconds_without_errors():
@@ -260,7 +260,7 @@ def test_a_flapping_server_is_logged_as_recovered_after_ten_seconds_without_erro
         assert len(engine.events) == min(second, 3)
         engine.start(set_round(1), now := T0 + second * 1000 * MS)
         receive(engine, 0, reply, now)
-    assert [word for _, word, _ in engine.events] == ["OOM", "recovered"] * 2
+    assert [word for _, word, *_ in engine.events] == ["OOM", "recovered"] * 2
 
 
 def receive_ahead_of_the_tick(engine, i, data):
@@ -295,7 +295,7 @@ def test_a_healthy_connection_closed_by_readonly_is_redialled_in_the_next_tick()
 
 
 def logged(engine):
-    return [word for _, word, _ in engine.events]
+    return [word for _, word, *_ in engine.events]
 
 
 def exchange(engine, kind, reply, now=T0):

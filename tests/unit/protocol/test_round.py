@@ -323,13 +323,13 @@ def test_outcomes_give_the_result_cause_and_latency_of_each_master() -> None:
     engine.start(round, T0)
     receive(engine, 0, OK, T0 + MS)
     receive(engine, 1, NIL, T0 + 2 * MS)
-    receive(engine, 2, b"-NOPERM no permissions to access a key\r\n", T0 + 3 * MS)
+    receive(engine, 2, b"-NOPERM No permissions to access a key\r\n", T0 + 3 * MS)
     lose(engine, 3, "closed", "connection reset by peer", T0 + 4 * MS)
     engine.tick(T0 + 50 * MS)
     assert round.outcomes()[:4] == [
         ("granted", "", 1.0),
         ("taken", "", 2.0),
-        ("NOPERM", "NOPERM no permissions to access a key", 3.0),
+        ("NOPERM", "NOPERM No permissions to access a key", 3.0),
         ("closed", "connection reset by peer", None),
     ]
     assert round.outcomes()[4][0] == "timeout"

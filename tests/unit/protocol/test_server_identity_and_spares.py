@@ -190,7 +190,7 @@ def test_one_server_under_two_addresses_never_votes_twice() -> None:
         "CONFIG",
         "is the same server as 127.0.0.1:7001",
     )
-    assert engine.events == [("127.0.0.1:7002", "CONFIG", alias.health.cause)]
+    assert engine.events == [("127.0.0.1:7002", "CONFIG", alias.health.cause, "listed twice")]
     round = set_round(3)
     engine.start(round, alias.health.retry_ns - 1)
     assert [verbs(take(engine, i)) for i in range(3)] == [["SET"], [], ["SET"]]
@@ -251,7 +251,7 @@ def test_two_databases_of_one_server_are_both_usable_with_one_warning() -> None:
             lose(engine, i, "closed", "reset", now)
         now += 1000 * MS
     (news,) = (row for row in engine.events if row[1] == "same server")
-    assert news == (
+    assert news[:3] == (
         "127.0.0.1:7001",
         "same server",
         "is the same server as 127.0.0.1:7001, another db of it",

@@ -197,7 +197,8 @@ class _Election:
         if ours and not is_split and (_agree(ours, leader) if known else not decided):
             return ours
         if rivals:
-            raise survey.failure("the seeds belong to different Clusters, and none has a majority")
+            summary = "the seeds belong to different Clusters, and none has a majority"
+            raise survey.failure(summary, "disputed")
         return leader._replace(minority=bool(members) and not known and not decided)
 
 

@@ -99,7 +99,8 @@ def find_primary(
     _require_any(reports, survey)
     (best, endpoint), *rivals = _rank(reports, len(options.seeds))
     if rivals and rivals[0][0] == best and any(each.epoch is not None for each in reports):
-        raise survey.failure("the Sentinels name different primaries, and none has a majority")
+        summary = "the Sentinels name different primaries, and none has a majority"
+        raise survey.failure(summary, "disputed")
     # An isolated Sentinel fails over without the others' votes, so its epoch proves nothing.
     trusted = best.majority or best.connected
     return Primary(best.epoch if trusted else 0, endpoint, not best.majority)
@@ -144,7 +145,7 @@ def _collect_reports(
 
 def _require_any(reports: list[_Report], survey: Survey) -> None:
     if not reports:
-        if any("NOAUTH" in failure.cause for failure in survey.failures):
+        if any(failure.reason == "NOAUTH" for failure in survey.failures):
             survey.fail("their password goes into the option sentinel_password", "CONFIG")
         raise survey.failure("no Sentinel names the primary")
 

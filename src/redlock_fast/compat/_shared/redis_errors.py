@@ -2,28 +2,45 @@
 
 from __future__ import annotations
 
+from functools import cache
 from importlib import import_module
+from itertools import zip_longest
 from types import ModuleType
 
 from redlock_fast._locking.causes import NO_FAILURES
-from redlock_fast._protocol.wire import error_kind
 from redlock_fast.errors import NoQuorum
 
 __all__ = ["ClientErrors", "exceptions_of", "is_server_error", "redis_error", "redis_errors"]
 
+# By reason (see `_locking/causes.py`): the classes that redis-py may raise. An error has all of
+# them that the installed version has. Any other reason gives a `ResponseError`.
 _NAMES = {
-    "timeout": "TimeoutError",
-    "suspect": "TimeoutError",
-    "PROTO": "InvalidResponse",
-    "MAXCLIENTS": "ConnectionError",
-    "NOAUTH": "AuthenticationError",
-    "WRONGPASS": "AuthenticationError",
-    "NOPERM": "NoPermissionError",
-    "LOADING": "BusyLoadingError",
-    "READONLY": "ReadOnlyError",
-    "CLUSTERDOWN": "ClusterDownError",
-    "OOM": "OutOfMemoryError",
+    "timeout": ["TimeoutError"],
+    "suspect": ["TimeoutError"],
+    "connecting": ["ConnectionError", "TimeoutError"],
+    "PROTO": ["InvalidResponse"],
+    "MAXCLIENTS": ["MaxClientsReachedError", "ConnectionError"],
+    "LDAP": ["ExternalAuthProviderError"],
+    "NOPERM": ["NoPermissionError"],
+    "NOSCRIPT": ["NoScriptError"],
+    "LOADING": ["BusyLoadingError"],
+    "READONLY": ["ReadOnlyError"],
+    "CLUSTERDOWN": ["ClusterDownError"],
+    "MASTERDOWN": ["MasterDownError"],
+    "TRYAGAIN": ["TryAgainError"],
+    "OOM": ["OutOfMemoryError"],
+    "NOAUTH": ["AuthenticationError"],
+    "WRONGPASS": ["AuthenticationError"],
+    "needless password": ["AuthenticationError"],
+    "certificate": ["ConnectionError"],
+    "wrong name": ["ConnectionError"],
+    "no client certificate": ["ConnectionError"],
+    "client certificate": ["ConnectionError"],
+    "TLS": ["ConnectionError"],
 }
+# Further classes in a Cluster, whose wording of MAXCLIENTS redis-py does not recognize.
+_IN_CLUSTER = {"CLUSTERDOWN": ["SlotNotCoveredError"], "MAXCLIENTS": ["ResponseError"]}
+_NO_CLUSTER = ["RedisClusterUnreachableError", "RedisClusterException"]
 
 
 class ClientErrors(NoQuorum):
@@ -56,14 +73,40 @@ def redis_errors(failure: NoQuorum, exceptions: ModuleType) -> list[Exception]:
     if isinstance(failure, ClientErrors):
         return failure.errors
     errors: list[Exception] = []
-    for report in failure.reports:
+    for report, details in zip_longest(failure.reports, failure._details):
         if report.outcome not in NO_FAILURES:
-            kind = error_kind(report.cause) if report.outcome == "CONFIG" else report.outcome
-            # Lower-case outcomes are connection failures; upper-case ones are Redis error codes.
-            other = "ConnectionError" if kind.islower() else "ResponseError"
-            error_type = getattr(exceptions, _NAMES.get(kind, other), exceptions.ResponseError)
-            errors.append(error_type(str(report)))
+            kind = _class_of(exceptions, report.outcome, *details or (report.outcome, ""))
+            errors.append(kind(str(report)))
     return errors
+
+
+def _class_of(exceptions: ModuleType, outcome: str, reason: str, topology: str) -> type[Exception]:
+    # Lower-case outcomes are connection failures; upper-case ones are errors of the server.
+    if outcome.islower():
+        kinds = _existing(exceptions, _NAMES.get(outcome, ["ConnectionError"]))
+    else:
+        kinds = _existing(exceptions, _NAMES.get(reason, [])) or [exceptions.ResponseError]
+    # Without a connection, redis-py raises either that error or the one of its next lookup.
+    is_unconnected = outcome.islower() or outcome in ("CONFIG", "PROTO", "MAXCLIENTS", "READONLY")
+    if topology == "cluster":
+        kinds += _existing(exceptions, _IN_CLUSTER.get(reason, []))
+        if is_unconnected:
+            kinds += _existing(exceptions, _NO_CLUSTER)
+    elif topology == "sentinel" and is_unconnected and reason != "no database":
+        kinds.append(import_module(".sentinel", exceptions.__package__).MasterNotFoundError)
+    return _subclass_of(tuple(kinds))
+
+
+def _existing(exceptions: ModuleType, names: list[str]) -> list[type[Exception]]:
+    return [getattr(exceptions, name) for name in names if hasattr(exceptions, name)]
+
+
+@cache
+def _subclass_of(kinds: tuple[type[Exception], ...]) -> type[Exception]:
+    """Return a class that a handler for any of `kinds` catches. It is pickled as the first."""
+    first, *rest = (kind for kind in kinds if not any(kind in each.__mro__[1:] for each in kinds))
+    members = {"__module__": first.__module__, "__reduce__": lambda self: (first, self.args)}
+    return type(first.__name__, (first, *rest), members) if rest else first
 
 
 def redis_error(failure: NoQuorum, exceptions: ModuleType) -> Exception:
