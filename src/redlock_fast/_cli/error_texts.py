@@ -7,7 +7,7 @@ import redis
 from redlock_fast._cli.connections import LIMIT_S
 from redlock_fast._config.masters import MasterOptions
 from redlock_fast._protocol.tls_stream import describe_failure
-from redlock_fast._protocol.wire import error_kind, error_text
+from redlock_fast._protocol.wire import error_kind, error_reason, error_text
 
 
 def cause_of(error: Exception, server: MasterOptions) -> str:
@@ -15,6 +15,8 @@ def cause_of(error: Exception, server: MasterOptions) -> str:
     text, origin = str(error), error.__context__
     # redis-py strips the error code from errors that have their own exception class.
     if isinstance(error, redis.AuthenticationError):
+        if error_reason("ERR", known := error_text("ERR", text), "AUTH") == "needless password":
+            return known
         return error_text("NOAUTH" if "Authentication required" in text else "WRONGPASS", text)
     if isinstance(error, redis.exceptions.NoPermissionError):
         return error_text("NOPERM", text)

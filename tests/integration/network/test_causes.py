@@ -4,8 +4,11 @@
 """
 
 import logging
+import os
 import pickle
 import re
+import subprocess
+import sys
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -269,7 +272,11 @@ def error_of(acquire, module, clients):
 
 
 ROWS = [(topology, name) for name, failure in FAILURES.items() for topology in failure.on]
-QUICK = [row for row in ROWS if row[0] == "one" and not FAILURES[row[1]].is_slow]
+QUICK = [
+    ("one", name)
+    for name, failure in FAILURES.items()
+    if "one" in failure.on and not failure.is_slow and failure.front is None
+]
 
 
 @pytest.mark.both_facades
@@ -368,3 +375,13 @@ def test_the_language_of_the_system_does_not_change_the_cause(make_client, monke
     with closed_port() as port:
         client = make_client([f"redis+cluster://127.0.0.1:{port}"], warm=False)
         assert lead_of(client) == "the connection was refused"
+
+
+@pytest.mark.extra
+def test_the_command_line_names_a_needless_password(make_local_masters):
+    url = f"redis://:{PASSWORD}@{make_local_masters(1)[0].address}"
+    command = [sys.executable, "-m", "redlock_fast", "status", NAME]
+    done = subprocess.run(
+        command, env=os.environ | {"REDLOCK_MASTERS": url}, capture_output=True, check=False
+    )
+    assert b"without any password" in done.stdout + done.stderr
