@@ -33,4 +33,5 @@ def start_providers(driver: Callable[[], Any], request: LookupRequest) -> None:
             if is_own and hasattr(provider, "is_streaming") and not provider.is_streaming():
                 run_coroutine_threadsafe(start(), loop).result(request.timeout_ns / 1e9)
         except Exception as error:  # noqa: BLE001 - the user's code, whose text may hold a secret
-            raise LookupFailed(f"the credential provider failed: {type(error).__name__}") from None
+            cause = f"the credential provider failed: {type(error).__name__}"
+            raise LookupFailed(cause, reason="credentials") from None
