@@ -3,6 +3,10 @@
 A library that notifies its waiters hands a lock over in about two round trips. One that polls takes
 until its next attempt. Two processes alternate on one name, and the time runs from `release` in one
 to the return of `acquire` in the other.
+
+In the second table, the two collide only every 3 s, and hold the lock for 5 ms. Their one server
+uses TLS, and is 1 ms away. The first two collisions are not timed: in those, redlock_fast also has
+to open its connection for notifications, which it then keeps.
 """
 
 from __future__ import annotations
@@ -12,17 +16,22 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from bench.harness import node
 from bench.harness.relay import delayed
-from bench.harness.section import Effort, Figure, Item, Table
+from bench.harness.section import Effort, Figure, Item, Omitted, Table, Unavailable
+from bench.harness.tls import hosted
 from redlock_fast.testing import LocalMasters
 
 ORDER = 50
 HELD_S = 0.02
 """How long each process holds the lock: long enough for the other to begin waiting."""
+OCCASIONAL_HELD_S = 0.005
+"""Too short to hide a TLS handshake of the waiter."""
+OCCASIONAL_GAP_S = 3
+"""Longer than the 2 s after which a client that has waited only once disconnects its subscriber."""
 TTL = 10_000
 WAIT = 5_000
 NAME = "turns"
@@ -124,49 +133,77 @@ def take_turns(acquire: Acquire) -> None:
         release()
 
 
-def measure(client: str, urls: Sequence[str], seconds: float) -> list[float]:
-    """Milliseconds from one process' release to the other's grant."""
+class Rival:
+    """A process that runs `take_turns`."""
+
+    def __init__(self, process: Any) -> None:
+        self.process = process
+
+    def ask(self, held_s: float) -> None:
+        """Let it acquire the lock, and release it after `held_s`."""
+        self.process.stdin.write(f"{held_s}\n")
+
+    def next_time(self) -> float:
+        """Wait for its next grant or release, and return the time of that."""
+        return float(self.process.stdout.readline())
+
+    def follow(self, holder: Rival, held_s: float) -> float:
+        """Ask for the lock that `holder` has. Returns the ms from the release to the grant."""
+        self.ask(held_s)
+        released = holder.next_time()
+        if (granted := self.next_time()) < released:
+            raise RuntimeError("two callers held a lock at once")
+        return 1e3 * (granted - released)
+
+
+@contextmanager
+def rival(client: str, urls: Sequence[str]) -> Iterator[Rival]:
+    """Start a process, and give it one untimed turn in which it connects."""
     command = [sys.executable, "-m", __spec__.name, client, *urls]
     if client in node.CLIENTS:
         command = node.command("turns", client, NAME, urls)
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
+    ) as process:
+        try:
+            one = Rival(process)
+            one.ask(HELD_S)
+            one.next_time(), one.next_time()
+            yield one
+            process.communicate(timeout=WAIT / 1000)  # it releases its lock and exits
+        finally:
+            process.kill()
+
+
+def measure(client: str, urls: Sequence[str], seconds: float) -> list[float]:
+    """Milliseconds from one process' release to the other's grant."""
     gaps: list[float] = []
-    with ExitStack() as stack:
-        processes: list[Any] = []
-        pipes: list[Any] = []
-        for _ in range(2):
-            process = stack.enter_context(
-                subprocess.Popen(
-                    command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
-                )
-            )
-            stack.callback(process.kill)
-            processes.append(process)
-            pipes.append((process.stdin, process.stdout))
-
-        def start(one: int) -> None:
-            pipes[one][0].write(f"{HELD_S}\n")
-
-        def time_of(one: int) -> float:
-            return float(pipes[one][1].readline())
-
-        for one in (0, 1):  # one untimed turn each, to connect
-            start(one)
-            time_of(one), time_of(one)
-        holder = 0
-        start(holder)
-        time_of(holder)
+    with rival(client, urls) as holder, rival(client, urls) as waiter:
+        holder.ask(HELD_S)
+        holder.next_time()
         end = time.monotonic() + seconds
         while not gaps or time.monotonic() < end:
-            start(1 - holder)
-            released = time_of(holder)
-            holder = 1 - holder
-            gaps.append(1e3 * (time_of(holder) - released))
-        time_of(holder)
-        for pipe, _ in pipes:
-            pipe.close()  # the process releases its lock and exits
-        for process in processes:
-            process.wait(WAIT / 1000)
+            gaps.append(waiter.follow(holder, HELD_S))
+            holder, waiter = waiter, holder
     return gaps
+
+
+def occasional(effort: Effort) -> Iterator[Item]:
+    """Measure collisions that are `OCCASIONAL_GAP_S` apart, for each library in turn."""
+    gaps: dict[str, list[float]] = {name: [] for name in ("redlock_fast", *ONE_MASTER)}
+    with hosted() as (_, urls), ExitStack() as stack:
+        pairs = {name: [stack.enter_context(rival(name, urls)) for _ in range(2)] for name in gaps}
+        for _ in range(2 + effort.fine.rounds):
+            for name, (holder, waiter) in pairs.items():
+                time.sleep(0 if effort.smoke else OCCASIONAL_GAP_S / len(pairs))
+                holder.ask(OCCASIONAL_HELD_S)
+                holder.next_time()
+                gaps[name].append(waiter.follow(holder, OCCASIONAL_HELD_S))
+                waiter.next_time()
+    timed = {name: times[2:] for name, times in gaps.items()}
+    yield Table(["A collision every 3 s", "Latency (ms)"], [[*row] for row in timed.items()])
+    ratio = statistics.median(timed["redlock_fast"]) / statistics.median(timed["python-redis-lock"])
+    yield Figure("Occasional collision: latency / python-redis-lock", ratio, at_most=1.3)
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -183,6 +220,10 @@ def run(effort: Effort) -> Iterator[Item]:
     yield Table(["Client", "Servers", "Latency (ms)"], rows)
     latency = statistics.median(gaps["redlock_fast"])
     yield Figure("Median latency", latency, "ms", at_most=3)
+    try:
+        yield from occasional(effort)
+    except Unavailable as reason:
+        yield Omitted(str(reason))
 
 
 if __name__ == "__main__":
