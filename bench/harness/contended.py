@@ -112,11 +112,17 @@ def many_names(
         return [run(name, ready() + seconds) for name in runs]
 
 
-def outcome(holds: list[Hold], warm_up: float, seconds: float) -> Outcome:
-    """Check the holds of one run, and summarize those that began after its warm-up."""
+def handovers(holds: list[Hold]) -> list[tuple[Hold, Hold]]:
+    """Pair each hold with the next one of the same lock. Raises RuntimeError if two overlap."""
     turns = [(a, b) for a, b in itertools.pairwise(sorted(holds)) if a.name == b.name]
     if any(later.granted < earlier.ended for earlier, later in turns):
         raise RuntimeError("two callers held a lock at once")
+    return turns
+
+
+def outcome(holds: list[Hold], warm_up: float, seconds: float) -> Outcome:
+    """Check the holds of one run, and summarize those that began after its warm-up."""
+    turns = handovers(holds)
     start = min(hold.asked for hold in holds) + warm_up
     counted = {hold for hold in holds if start <= hold.granted < start + seconds}
     waits = sorted(hold.granted - hold.asked for hold in counted)

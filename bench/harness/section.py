@@ -69,6 +69,8 @@ class Table:
     rows: list[list[str | Value]]
     published: bool = True
     """False for details that are printed, but not put on the page."""
+    readme: bool = False
+    """True for a table of text that goes into the README, below the rates."""
 
 
 @dataclass(frozen=True)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+import socket
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from redlock_fast.testing import LocalMaster
 
@@ -41,6 +44,26 @@ def usage(server: LocalMaster) -> Counter[str]:
         reads=int(fields["total_reads_processed"]),
         cpu_us=round((float(fields["used_cpu_sys"]) + float(fields["used_cpu_user"])) * 1e6),
     )
+
+
+@contextmanager
+def counting_commands(server: LocalMaster) -> Iterator[Counter[str]]:
+    """Yield a counter that gets the block's commands at its end: "sent" by clients, and "all".
+
+    "all" includes the commands that scripts ran. INFO cannot tell the two apart, so this uses
+    MONITOR. The server buffers that output until the end, so that no reader competes for the CPU.
+    """
+    counts: Counter[str] = Counter()
+    with (
+        socket.create_connection(("127.0.0.1", server.port), PATIENCE_S) as monitor,
+        monitor.makefile("rb") as lines,
+    ):
+        monitor.sendall(b"MONITOR\r\n")
+        lines.readline()
+        yield counts
+        monitor.sendall(b"QUIT\r\n")
+        senders = re.findall(rb'(?m)^\+[\d.]+ \[\d+ (\S+)\] "(?!QUIT")', lines.read())
+    counts.update(all=len(senders), sent=len(senders) - senders.count(b"lua"))
 
 
 def expect_no_keys(servers: Iterable[LocalMaster], prefix: str) -> None:

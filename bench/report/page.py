@@ -30,8 +30,9 @@ METHOD = """\
 Clients and servers share one machine. A relay process adds any stated round trip, and a little
 overhead. redlock_fast is built as `pip install` builds it.
 
-The libraries of a comparison take turns on the same servers, typically for {effort.seconds:g} s in
-each of at least {effort.brief.rounds} rounds. Results are medians, with the range in parentheses.
+Unless a section says otherwise, its libraries take turns on the same servers, typically for
+{effort.seconds:g} s in each of at least {effort.brief.rounds} rounds.
+Results are medians, with the range in parentheses.
 Ratios on this page are computed within each round. Treat differences under 10% as noise.
 
 The README divides the medians of this page. It says "about equal" if they differ by less than 10%,

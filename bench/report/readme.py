@@ -1,4 +1,4 @@
-"""Write the table of the README's section "Speed"."""
+"""Write the tables of the README's section "Speed"."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.harness.section import Headline, median
+from bench.harness.section import Headline, Table, median
 from bench.report.results import ROOT, Section
 
 README = ROOT / "README.md"
@@ -16,7 +16,7 @@ HEAD = """\
 """
 NOISE = 1.1
 """Two rates are about equal if the higher is less than this multiple of the lower."""
-_TABLE = re.compile(r"(^## Speed\n(?:(?![|#]).*\n)*)(?:\|.*\n)+\nMeasured on .*\n", re.MULTILINE)
+_TABLES = re.compile(r"(?m)(^## Speed\n(?:(?![|#]).*\n)*)(?:(?:\|.*\n)+\n)+Measured on .*\n")
 
 
 def two_digits(value: float) -> str:
@@ -42,13 +42,14 @@ def machine(sections: Sequence[Section]) -> str:
         " or ".join(sorted({each.environment[fact] for each in sections}))
         for fact in ("Machine", "Python", "Server")
     )
-    return f"Measured on {hardware}, with {python} and {server}, in turns with the other libraries."
+    return f"Measured on {hardware}, with {python} and {server}."
 
 
 def with_table(text: str, sections: Sequence[Section]) -> str:
-    """The text of the README, with a row for each `Headline`."""
+    """The text of the README, with a row for each `Headline`, and then its other tables."""
     table, above = HEAD, ""
-    for item in (i for section in sections for i in section.items if isinstance(i, Headline)):
+    items = [item for section in sections for item in section.items]
+    for item in (i for i in items if isinstance(i, Headline)):
         cells = (
             "" if item.servers == above else item.servers,
             item.callers,
@@ -57,13 +58,16 @@ def with_table(text: str, sections: Sequence[Section]) -> str:
             compared(item.rates, item.fastest, item.fastest_rates),
         )
         table, above = f"{table}| {' | '.join(cells)} |\n", item.servers
+    for item in (i for i in items if isinstance(i, Table) and i.readme):
+        head, *rows = (f"| {' | '.join(row)} |\n" for row in (item.head, *item.rows))
+        table += f"\n{head}{'|---' * len(item.head)}|\n{''.join(rows)}"
     table += f"\n{machine(sections)}\n"
-    text, found = _TABLE.subn(lambda match: match[1] + table, text, count=1)
+    text, found = _TABLES.subn(lambda match: match[1] + table, text, count=1)
     if not found:
         raise ValueError('README.md has no table and "Measured on" under the heading "Speed"')
     return text
 
 
 def write(path: Path, sections: Sequence[Section]) -> None:
-    """Write the README to `path`, with a new table."""
+    """Write the README to `path`, with new tables."""
     path.write_text(with_table(README.read_text("utf-8"), sections), "utf-8")

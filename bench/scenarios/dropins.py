@@ -1,28 +1,22 @@
 """Drop-in replacements
 
 The same code runs on the original library and on its [drop-in](../guides/migrating.md), with one
-caller. The first table divides the drop-in's rate by the original's. On loopback, CPU time decides;
+caller. The table divides the drop-in's rate by the original's. On loopback, CPU time decides;
 at a distance, the number of round trips does. Redlocks have five servers, and the others one. With
 `token=` or `id=`, the caller chooses a new token for each lock. "Bypassed" means
 [`compat.bypass_tracers`](../guides/migrating.md#sentry-opentelemetry-and-ddtrace).
-
-In the second table, 8 threads hold one name for 1 ms and ask again at once, in rounds of 2 s. A
-longest wait of about 2 s means that a thread waited for the whole round.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from bench.harness import aio, clients
 from bench.harness.clients import Contestant, Pottery, PythonRedisLock, RedisBlock, RedlockPy
 from bench.harness.compare import Row, compare
-from bench.harness.loads import Load, Threads, one_thread
+from bench.harness.loads import Load, one_thread
 from bench.harness.measure import TTL, Result
 from bench.harness.section import Effort, Figure, Item, Omitted, Table, Unavailable
 from bench.harness.tls import NEAR_MS, hosted
@@ -38,13 +32,6 @@ LOOPBACK, HOSTED = "Loopback", "TLS, 1 ms away"
 class NoTimeout(RedisBlock):
     name = "redis-py Lock, no timeout"
     timeout = None
-
-
-class Contended(RedisBlock):
-    def pair(self, name: str) -> bool:
-        with self.client.lock("contended", self.timeout, lock_class=self.lock_class):
-            time.sleep(0.001)
-            return True
 
 
 class AsyncBlock(aio.AsyncRedisLock):
@@ -121,16 +108,6 @@ NOT_SLOWER = 0.97
 BYPASS_TARGETS = {RedisBlock: 2, RedlockPy: 4}
 
 
-def contended(servers: LocalMasters, effort: Effort) -> Table:
-    """Measure 8 threads on one name, in rounds that last many of redis-py's polling intervals."""
-    load = partial(Threads(8).stretch, timed=True)
-    rows = [Row(using(Contended, Lock), load, "drop-in"), Row(Contended, load)]
-    longer = replace(effort, seconds=10 * effort.seconds)
-    found = compare(servers, rows, longer, floor=None, urls=servers.urls[:1])
-    cells = [[name, found.values(name), found.values(name, "max_ms")] for name in found.results]
-    return Table(["8 threads on one name", "Locks/s", "Longest wait (ms)"], cells)
-
-
 def run(effort: Effort) -> Iterator[Item]:
     import sentry_sdk
 
@@ -162,7 +139,6 @@ def run(effort: Effort) -> Iterator[Item]:
             if HOSTED in ratio:
                 target = HOSTED_TARGETS.get(original, NOT_SLOWER)
                 yield Figure(f"{original.name}, {HOSTED}: ratio", ratio[HOSTED], at_least=target)
-        one_name = contended(servers, effort)
         # Sentry instruments redis-py until the process ends. With an empty DSN, it sends nothing.
         sentry_sdk.init(dsn="")
         for bypass in False, True:
@@ -175,4 +151,3 @@ def run(effort: Effort) -> Iterator[Item]:
                     yield Figure(f"{label}: ratio", ratio[LOOPBACK], at_least=target)
     yield Table(["Library", "Setup", "Servers", "Original", "Drop-in"], rates, published=False)
     yield Table(["Rate of the drop-in / original", *setups], ratios)
-    yield one_name

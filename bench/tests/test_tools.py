@@ -22,21 +22,23 @@ import redis
 
 from bench import __main__ as command
 from bench import builds, scenarios
-from bench.harness import callgrind, machine, refusals, runner
+from bench.harness import arrivals, callgrind, machine, refusals, runner
 from bench.harness.clients import RedisLock, RedlockFast
 from bench.harness.compare import Comparison, Row, compare, interleave, prolong
+from bench.harness.contended import Hold
 from bench.harness.floor import FloorClock
 from bench.harness.loads import Paced, one_thread
 from bench.harness.measure import Result
 from bench.harness.processes import in_processes
 from bench.harness.relay import delayed
-from bench.harness.section import EFFORTS, Effort, Figure, Headline, Omitted, Unavailable
-from bench.harness.servers import info
+from bench.harness.section import EFFORTS, Effort, Figure, Headline, Omitted, Table, Unavailable
+from bench.harness.servers import counting_commands, info
 from bench.harness.tls import with_tls
 from bench.harness.waiters import Waiters
 from bench.report import comparison, page, plots, readme
 from bench.report.results import ROOT, Section
 from bench.scenarios import service
+from bench.scenarios.arrivals import Outcome
 from bench.scenarios.hosted import with_fallback
 from bench.tests.test_comparison import ROUND_S
 from redlock_fast.testing import LocalMasters, find_server
@@ -163,6 +165,65 @@ def test_the_waiters_raise_if_two_hold_the_lock_at_once():
     client = Mock(names=iter(["name"]), block=nullcontext)
     with pytest.raises(RuntimeError, match="two callers"), Waiters([client] * 2) as waiters:
         waiters.run(1000)
+
+
+@pytest.mark.parametrize("use", [0.3, 0.7])
+def test_random_arrivals_are_repeatable_and_fill_their_share_of_the_time(use):
+    planned = arrivals.schedules(use, 1200, 8)
+    assert planned == arrivals.schedules(use, 1200, 8)
+    due, holds = zip(*itertools.chain(*planned), strict=True)
+    assert sum(holds) / max(due) == pytest.approx(use, rel=0.03)
+
+
+def test_the_wait_of_an_arrival_includes_its_wait_for_a_thread(monkeypatch):
+    monkeypatch.setattr(arrivals, "THREADS", 1)
+    calls = arrivals.replay(Mock, [arrivals.Arrival(0, 0.05)] * 3, time.monotonic())
+    assert arrivals.waits_ms(calls)[-1] >= 100
+
+
+def test_arrivals_stop_at_a_long_backlog():
+    start = time.monotonic() - 2 * arrivals.BACKLOG_LIMIT_S
+    with pytest.raises(RuntimeError, match="faster than they end"):
+        arrivals.replay(Mock, [arrivals.Arrival(0, 0)], start)
+
+
+def test_arrivals_raise_if_two_hold_the_lock_at_once():
+    with pytest.raises(RuntimeError, match="two callers"):
+        arrivals.waits_ms([Hold("name", 2, 3, 0), None, Hold("name", 1, 4, 0)])
+
+
+@pytest.mark.parametrize(
+    ("refused", "cells", "summary"),
+    [(0, ["100%", 250, 250], "250 ms"), (25, ["75%", 250, "refused"], "25% refused")],
+)
+def test_a_refused_arrival_counts_as_an_endless_wait(refused, cells, summary):
+    calls = [Hold("name", at + 0.25, at + 0.5, at) for at in range(75)] + [None] * refused
+    outcome = Outcome(arrivals.waits_ms(calls), {"sent": 150, "all": 300})
+    assert (outcome.cells(), outcome.summary()) == ([*cells, 2, 4], summary)
+
+
+def test_sent_commands_are_counted_apart_from_those_of_scripts():
+    script = "for i = 1, 1000 do redis.call('get', string.rep('x', 1000)) end"
+    with (
+        LocalMasters(1) as servers,
+        redis.Redis.from_url(servers.urls[0], single_connection_client=True) as client,
+        counting_commands(servers[0]) as counts,
+    ):
+        for _ in range(10):  # more output than the monitor's socket can hold
+            client.eval(script, 0)
+    assert counts == {"sent": 10, "all": 10_010}
+
+
+def test_the_readmes_second_table_is_added_replaced_and_removed():
+    def rewrite(text, *cells):
+        tables = [Table(["a", "b"], [["c", cell]], readme=True) for cell in cells]
+        facts = dict.fromkeys(("Machine", "Python", "Server"), "x")
+        return readme.with_table(text, [Section("", facts, [*tables, Table(["page only"], [])])])
+
+    without = rewrite(readme.README.read_text("utf-8"))
+    replaced = rewrite(rewrite(without, "old"), "new")
+    assert f"{readme.HEAD}\n| a | b |\n|---|---|\n| c | new |\n\nMeasured on" in replaced
+    assert rewrite(replaced) == without
 
 
 def test_a_benchmark_section_over_its_time_limit_is_reported_as_failed(tmp_path, monkeypatch):

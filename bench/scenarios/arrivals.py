@@ -1,0 +1,184 @@
+"""Random arrivals on one name
+
+This shows how long the requests of a service wait for a shared lock, with an original library and
+with its [drop-in](../guides/migrating.md). Calls arrive at random in 8 processes of 4 threads, and
+hold the lock for 10 to 30 ms. The holds add up to 30% or 70% of the time. The servers use TLS, and
+are 1 ms away; redlock-py and its drop-in have three, and the others one. Locks expire after 10 s,
+and all other settings are the defaults unless stated.
+
+All libraries get the same calls. An original and its drop-in run at the same time, each with its
+own processes and servers. A wait counts from the call's arrival, even if no thread was free. A
+refused call counts as an endless wait, so the p99 is "refused" if 1% of the calls are. A few bursts
+decide a p99, so other arrivals can move it by a third or more.
+
+"Commands" are those sent to one server for each granted lock. The last column adds the commands
+that scripts run inside the server.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import redis
+import redis.lock
+import redis_lock
+import redlock
+
+from bench.harness.arrivals import NAME, THREADS, Acquire, Arrival, replay, schedules, waits_ms
+from bench.harness.contended import Hold
+from bench.harness.measure import TTL, quantile
+from bench.harness.processes import FORK, Ready, in_processes
+from bench.harness.section import Effort, Figure, Item, Table, Value
+from bench.harness.servers import counting_commands
+from bench.harness.tls import NEAR_MS, hosted
+from bench.report.readme import two_digits
+from redlock_fast.compat import python_redis_lock, redlock_py
+from redlock_fast.compat.redis_lock import Lock
+
+ORDER = 6
+CALLS = 1200
+"""The calls of each library at each load, in a full run."""
+PROCESSES = 8
+WARM_UP = [Arrival(0, 0.005)] * THREADS
+"""Calls that collide in each process before the measurement, to open its connections."""
+
+
+def with_lock_class(lock_class: Any, urls: Sequence[str], **options: Any) -> Acquire:
+    """Use the `Lock` of redis-py or python-redis-lock, whose first three arguments agree."""
+    client = redis.Redis.from_url(urls[0])
+
+    def acquire() -> Callable[[], object] | None:
+        lock = lock_class(client, NAME, TTL // 1000, **options)
+        return lock.release if lock.acquire() else None
+
+    return acquire
+
+
+def with_manager(manager_class: Any, urls: Sequence[str]) -> Acquire:
+    """Use the `Redlock` of redlock-py."""
+    manager = manager_class(urls)
+    return lambda: partial(manager.unlock, lock) if (lock := manager.lock(NAME, TTL)) else None
+
+
+LIBRARIES: dict[str, tuple[int, Callable[[Sequence[str]], Acquire]]] = {
+    "redis-py": (1, partial(with_lock_class, redis.lock.Lock)),
+    "redis-py, `sleep=0.01`": (1, partial(with_lock_class, redis.lock.Lock, sleep=0.01)),
+    "drop-in for redis-py": (1, partial(with_lock_class, Lock)),
+    "redlock-py": (3, partial(with_manager, redlock.Redlock)),
+    "drop-in for redlock-py": (3, partial(with_manager, redlock_py.Redlock)),
+    "python-redis-lock": (1, partial(with_lock_class, redis_lock.Lock)),
+    "drop-in for python-redis-lock": (1, partial(with_lock_class, python_redis_lock.Lock)),
+}
+"""The number of servers of each library, and how a process connects to them."""
+TURNS = {
+    0.3: [list(LIBRARIES)],
+    0.7: [
+        [name for name in LIBRARIES if original in name]
+        for original in ("redis-py", "redlock-py", "python-redis-lock")
+    ],
+}
+"""For each share of use, the groups of libraries that run at the same time.
+
+One by one, they would take 13 minutes. A group makes at most 105 calls a second, so that two cores
+stay mostly idle and one library does not slow another.
+"""
+README_ROWS = {
+    "redis-py": "drop-in for redis-py",
+    "redis-py, `sleep=0.01`": "drop-in for redis-py",
+    "redlock-py": "drop-in for redlock-py",
+}
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The ascending waits of one library's calls, and the commands on its first server."""
+
+    waits_ms: list[float]
+    commands: Counter[str]
+
+    @property
+    def granted(self) -> int:
+        return sum(map(math.isfinite, self.waits_ms))
+
+    @property
+    def p99_ms(self) -> float:
+        return quantile(self.waits_ms, 0.99)
+
+    def cells(self) -> list[str | Value]:
+        """The figures of a row on the page."""
+        waits = quantile(self.waits_ms, 0.5), self.p99_ms
+        return [
+            # Rounded down, so that 100% means every call.
+            f"{1000 * self.granted // len(self.waits_ms) / 10:g}%",
+            *(wait if math.isfinite(wait) else "refused" for wait in waits),
+            *(self.commands[kind] / self.granted for kind in ("sent", "all")),
+        ]
+
+    def summary(self) -> str:
+        """For the README: the p99 wait, or the share of refused calls if those decide the p99."""
+        if math.isfinite(self.p99_ms):
+            return f"{two_digits(self.p99_ms)} ms"
+        return f"{1 - self.granted / len(self.waits_ms):.0%} refused"
+
+
+def measure(names: Sequence[str], use: float, effort: Effort) -> dict[str, Outcome]:
+    """Run these libraries at the same time, with the same calls."""
+    total = round(CALLS * effort.seconds * effort.rounds)
+    planned = schedules(use, total, 2 if effort.smoke else PROCESSES)
+    workers = list(itertools.product(names, planned))
+    servers, urls, commands = {}, {}, {}
+
+    def work(ready: Ready) -> tuple[str, list[Hold | None]]:
+        name, schedule = workers[indexes.get()]
+        _, connect = LIBRARIES[name]
+        # Staggered, so that the libraries do not all need the CPU for the same call at once.
+        delay = 2 * effort.seconds * names.index(name)
+        acquire = connect(urls[name])
+        replay(acquire, WARM_UP, time.monotonic() + delay)
+        start = ready()
+        calls = replay(acquire, schedule, start + effort.seconds + delay)
+        ready()  # an exit would take CPU time from the calls that are still running
+        return name, calls
+
+    def start_counting() -> None:
+        for name in servers.keys() - commands.keys():
+            commands[name] = stack.enter_context(counting_commands(servers[name][0]))
+
+    with closing(FORK.SimpleQueue()) as indexes, ExitStack() as stack:
+        for name in names:
+            count, _ = LIBRARIES[name]
+            servers[name], urls[name] = stack.enter_context(hosted(count * NEAR_MS))
+        for index in range(len(workers)):
+            indexes.put(index)
+        results = in_processes(len(workers), work, start_counting, runs=2)
+    calls: dict[str, list[Hold | None]] = {name: [] for name in names}
+    for name, of_one_process in results:
+        calls[name] += of_one_process
+    return {name: Outcome(waits_ms(calls[name]), commands[name]) for name in names}
+
+
+def run(effort: Effort) -> Iterator[Item]:
+    loads: dict[str, dict[str, Outcome]] = defaultdict(dict)
+    for use, groups in TURNS.items():
+        for names in groups:
+            loads[f"{use:.0%} use"] |= measure(names, use, effort)
+    columns = ["Got the lock", "p50 wait (ms)", "p99 wait (ms)", "Commands", "With scripts"]
+    for load, found in loads.items():
+        title = f"{load}, {len(found['redis-py'].waits_ms):,} calls"
+        yield Table([title, *columns], [[name, *each.cells()] for name, each in found.items()])
+        # The README says that python-redis-lock waits about as briefly.
+        ratio = found["drop-in for redis-py"].p99_ms / found["python-redis-lock"].p99_ms
+        yield Figure(f"{load}: our p99 wait / python-redis-lock", ratio, at_least=0.5, at_most=1.5)
+    rows = [
+        [old, *(f"{found[old].summary()} → {found[new].summary()}" for found in loads.values())]
+        for old, new in README_ROWS.items()
+    ]
+    yield Table(["p99 wait, original → drop-in", *loads], rows, published=False, readme=True)
