@@ -157,28 +157,31 @@ class Rival:
 
 
 @contextmanager
-def rival(client: str, urls: Sequence[str]) -> Iterator[Rival]:
-    """Start a process, and give it one untimed turn in which it connects."""
+def rivals(client: str, urls: Sequence[str]) -> Iterator[list[Rival]]:
+    """Start two processes, and give each one untimed turn in which it connects."""
     command = [sys.executable, "-m", __spec__.name, client, *urls]
     if client in node.CLIENTS:
         command = node.command("turns", client, NAME, urls)
-    with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
-    ) as process:
-        try:
-            one = Rival(process)
+    with ExitStack() as stack:
+        both = []
+        for _ in range(2):
+            process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
+            )
+            both.append(Rival(stack.enter_context(process)))
+            stack.callback(process.kill)
+        for one in both:
             one.ask(HELD_S)
             one.next_time(), one.next_time()
-            yield one
-            process.communicate(timeout=WAIT / 1000)  # it releases its lock and exits
-        finally:
-            process.kill()
+        yield both
+        for one in both:
+            one.process.communicate(timeout=WAIT / 1000)  # it releases its lock and exits
 
 
 def measure(client: str, urls: Sequence[str], seconds: float) -> list[float]:
     """Milliseconds from one process' release to the other's grant."""
     gaps: list[float] = []
-    with rival(client, urls) as holder, rival(client, urls) as waiter:
+    with rivals(client, urls) as (holder, waiter):
         holder.ask(HELD_S)
         holder.next_time()
         end = time.monotonic() + seconds
@@ -192,7 +195,7 @@ def occasional(effort: Effort) -> Iterator[Item]:
     """Measure collisions that are `OCCASIONAL_GAP_S` apart, for each library in turn."""
     gaps: dict[str, list[float]] = {name: [] for name in ("redlock_fast", *ONE_MASTER)}
     with hosted() as (_, urls), ExitStack() as stack:
-        pairs = {name: [stack.enter_context(rival(name, urls)) for _ in range(2)] for name in gaps}
+        pairs = {name: stack.enter_context(rivals(name, urls)) for name in gaps}
         for _ in range(2 + effort.fine.rounds):
             for name, (holder, waiter) in pairs.items():
                 time.sleep(0 if effort.smoke else OCCASIONAL_GAP_S / len(pairs))
