@@ -43,7 +43,7 @@ def measured():
 
 
 def test_each_ratio_of_the_readme_is_the_quotient_of_two_rates_on_the_page():
-    shown = rows(README, "Speed")
+    shown = [row for row in rows(README, "Speed") if len(row) == 5]
     assert len(shown) <= 6
     for (_, _, rate, *comparisons), cells in zip(shown, measured(), strict=True):
         ours = numbers(cells["redlock_fast"])
@@ -56,6 +56,20 @@ def test_each_ratio_of_the_readme_is_the_quotient_of_two_rates_on_the_page():
             else:
                 ranges_overlap = min(ours) <= max(theirs) and min(theirs) <= max(ours)
                 assert ranges_overlap or ours[0] == pytest.approx(theirs[0], rel=0.1)
+
+
+def test_each_wait_of_the_readme_is_on_the_page():
+    shown = [row for row in rows(README, "Speed") if "→" in row[1]]
+    assert 2 <= len(shown) <= 3
+    page = rows(PAGE, "Random arrivals on one name")
+    for original, *loads in shown:
+        for side, library in enumerate((original, f"drop-in for {original.split(',')[0]}")):
+            its_rows = [row for row in page if row[0] == library]
+            for cell, (_, granted, _, p99, *_) in zip(loads, its_rows, strict=True):
+                text = cell.split(" → ")[side]
+                assert text.endswith("% refused" if p99 == "refused" else " ms")
+                expected = [100 - numbers(granted)[0]] if p99 == "refused" else numbers(p99)
+                assert numbers(text) == pytest.approx(expected, rel=0.055, abs=0.7)
 
 
 def test_the_readme_names_the_machine_of_the_page():
