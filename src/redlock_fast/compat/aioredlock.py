@@ -318,7 +318,7 @@ class Aioredlock(DropIn):
         if lock_timeout is None:
             with _failures():
                 self._rf_client.start_renewal(lock._rf_held, on_lost=_report)
-            keep_alive.keep(lock._rf_held)
+            keep_alive.keep(lock._rf_held, was_permanent=False)
         return lock
 
     async def _rf_lock_as(self, resource: str, identifier: str, ttl: Milliseconds) -> Lock | None:

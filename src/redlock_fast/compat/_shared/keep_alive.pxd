@@ -8,7 +8,7 @@ cdef class AsyncLock(Lock):
 
 
 @cython.locals(lock=BaseLock)
-cpdef keep(object held)
+cpdef keep(object held, bint was_permanent)
 
 
 @cython.locals(lock=BaseLock)

@@ -11,16 +11,20 @@ from typing import Any
 from redlock_fast._api.lock import BaseLock
 from redlock_fast.asyncio import Lock, Redlock
 
-_kept: set[BaseLock] = set()
+_kept: dict[BaseLock, bool] = {}  # the values are `was_permanent`
 
 
-def keep(held: object) -> None:
-    """Keep a native lock alive until `forget` is called or it is lost. Ignore other values."""
+def keep(held: object, was_permanent: bool) -> None:
+    """Keep a native lock alive until `forget` is called or it is lost. Ignore other values.
+
+    Args:
+        was_permanent: the original package gives this key no ttl, so it would outlast the process.
+    """
     if isinstance(held, BaseLock) and held._is_open():
         lock = held
         # Use the group's callback, because `start_renewal` may replace `lock._on_lost`.
         lock._on_group_lost = _on_lost
-        _kept.add(lock)
+        _kept[lock] = was_permanent
 
 
 def forget(held: object) -> None:
@@ -29,11 +33,16 @@ def forget(held: object) -> None:
         lock = held
         lock._on_group_lost = None
         if _kept:  # None at shutdown
-            _kept.discard(lock)
+            _kept.pop(lock, None)
+
+
+def permanent_locks() -> list[BaseLock]:
+    """Return the kept locks whose keys would have no ttl with the original package."""
+    return [lock for lock, was_permanent in _kept.copy().items() if was_permanent]
 
 
 def _on_lost(lock: BaseLock, reason: str) -> None:
-    _kept.discard(lock)
+    _kept.pop(lock, None)
 
 
 class AsyncLock(Lock):

@@ -148,7 +148,7 @@ def keep(lock: BaseLock, hold: Any) -> bool:
             local.keep(hold)
         lock._rf_acquired_as = lock.name
         if not lock.timeout:
-            keep_alive.keep(hold)
+            keep_alive.keep(hold, was_permanent=True)
     return hold is not None
 
 
