@@ -1,0 +1,122 @@
+"""The python-redis-lock drop-in's `reset` and `reset_all` end only the locks that they should."""
+
+import time
+
+import fakeredis
+import pytest
+import redis
+import valkey
+from support.dropins import Prefixing, PythonRedisLock, close_client, scene_of
+from support.helpers import calls_of, eventually, is_renewed
+
+from redlock_fast.compat.python_redis_lock import Lock, NotAcquired, reset_all
+from redlock_fast.testing import LocalCluster
+
+pytestmark = pytest.mark.extra
+
+CLIENTS = [redis.Redis, redis.RedisCluster, valkey.Valkey, valkey.ValkeyCluster]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(3) as servers:
+        yield servers
+
+
+@pytest.fixture(params=[False, True], ids=["bytes", "decoded"])
+def decodes(request):
+    return request.param
+
+
+@pytest.fixture(params=CLIENTS)
+def server(request, decodes, masters, cluster):
+    nodes = cluster.nodes if "Cluster" in request.param.__name__ else masters
+    client = request.param("127.0.0.1", nodes[0].port, decode_responses=decodes)
+    yield client
+    close_client(client)
+    cluster.nodes.flush_all()
+
+
+def test_reset_all_spares_locks_that_are_acquired_after_its_first_delete(server, monkeypatch):
+    old, new = ([f"lock:{kind}:{n}" for n in range(20)] for kind in ("old", "new"))
+    for key in old:
+        server.set(key, "first holder")
+    execute, is_taken = server.execute_command, []
+
+    def take_all_once_one_is_free(*words, **options):
+        reply = execute(*words, **options)
+        if not is_taken and not all(execute("EXISTS", key) for key in old):
+            is_taken.extend(execute("SET", key, "next holder") for key in old + new)
+        return reply
+
+    monkeypatch.setattr(server, "execute_command", take_all_once_one_is_free)
+    reset_all(server)
+    assert is_taken
+    assert [key for key in old + new if not server.exists(key)] == []
+
+
+def test_reset_all_deletes_locks_with_any_name_or_value_but_no_wait_queue(server):
+    locks = {"lock:ä": "ö", b"lock:\xff": b"\xfe", "lock:empty": ""}
+    for key, token in locks.items():
+        server.set(key, token)
+    server.zadd("lock:readers", {"reader": 1})
+    server.set("lock:ä:redlock-queue", "waiters")
+    reset_all(server)
+    assert not any(server.exists(key) for key in [*locks, "lock:readers"])
+    assert server.exists("lock:ä:redlock-queue")
+    reset_all(server)  # no lock is left
+
+
+def test_reset_all_needs_few_commands_beside_many_other_keys(masters):
+    masters[0].command("EVAL", "for n = 1, 50000 do redis.call('set', n, n) end", 0)
+    masters[0].command("SET", "lock:res", "holder")
+    with scene_of(PythonRedisLock) as scene:
+        reset_all(scene.client(masters[0]))
+    calls = calls_of(masters[0])
+    assert (calls["scan"] < 10, calls["rpush"]) == (True, 1)
+    assert not masters[0].command("EXISTS", "lock:res")
+
+
+def test_reset_all_works_on_fakeredis(decodes):
+    with fakeredis.FakeRedis(decode_responses=decodes) as client:
+        client.set("lock:res", "holder")
+        reset_all(client)
+        assert not client.exists("lock:res")
+
+
+class Brief(Lock):
+    default_timeout = 1
+
+
+@pytest.mark.parametrize(
+    ("mixins", "options"),
+    [
+        ((), {}),
+        ((), {"id": "chosen"}),
+        ((), {"expire": 1, "auto_renewal": True}),
+        ((Prefixing,), {"expire": 1, "auto_renewal": True}),
+    ],
+)
+def test_a_holder_that_resets_its_lock_is_not_told_of_a_loss(masters, caplog, mixins, options):
+    with scene_of(PythonRedisLock) as scene:
+        lock = Brief(scene.client(masters[0], *mixins), "res", **options)
+        assert lock.acquire()
+        lock.reset()
+        assert lock.acquire()
+        eventually(is_renewed(masters[0], "shop:lock:res" if mixins else "lock:res", 1000))
+        lock.reset()
+        time.sleep(1.2)
+        assert caplog.messages == []
+        with pytest.raises(NotAcquired):
+            lock.release()
+
+
+def test_a_lock_is_still_renewed_after_its_reset_has_failed(masters):
+    masters[0].command("ACL", "SETUSER", "locks", "on", ">secret", "~*", "&*", "+@all", "-del")
+    with scene_of(PythonRedisLock) as scene:
+        client = scene.client(masters[0], username="locks", password="secret")
+        with Brief(client, "res", signal_expire=0) as lock:
+            with pytest.raises(redis.ResponseError):
+                lock.reset()
+            eventually(is_renewed(masters[0], "lock:res", 1000))
+            masters[0].command("ACL", "SETUSER", "locks", "+del")
