@@ -143,14 +143,17 @@ LOWEST := build/lowest
 LOWEST_VERSIONS := import tomllib; project = tomllib.load(open("pyproject.toml", "rb"))["project"]; \
     print("\n".join(project["dependencies"]).replace(">=", "=="))
 # Retries changed in redis-py 6.0 and 7.2.
-RETRY_VERSIONS := 6.4.0 7.1.1 7.4.0
+RETRY_VERSIONS := 5.0.0 6.4.0 7.1.1 7.4.0
 RETRY_TESTS := $(addprefix tests/compat/test_,retries.py client_settings_and_key_state.py extend_and_release_faults.py)
-test-lowest: setup ## test with the oldest supported redis-py and hiredis, and test retries with redis-py 5 to 7
+LOWEST_TESTS := tests/cli tests/unit/config tests/unit/protocol tests/integration/verbs \
+    tests/integration/topologies/test_features_on_topologies.py \
+    $(addprefix tests/compat/test_,redis_lock.py redlock_py_api.py chosen_tokens.py \
+        failover_and_slot_migration.py reset.py)
+test-lowest: setup ## test with the oldest supported redis-py and hiredis, and test retries with redis-py 4 to 7
 	rm -rf $(LOWEST) && mkdir -p $(LOWEST)
 	$(PY) -c '$(LOWEST_VERSIONS)' >$(LOWEST)/requirements.txt
 	$(PIP_INSTALL) --no-warn-conflicts --target $(LOWEST) -r $(LOWEST)/requirements.txt
-	PYTHONPATH='$(CURDIR)/$(LOWEST)' $(PY) -m pytest $(SIDE_BY_SIDE) -m 'not slow and not twin' \
-	    tests/cli tests/unit/config tests/unit/protocol tests/integration/verbs tests/compat/test_redis_lock.py
+	PYTHONPATH='$(CURDIR)/$(LOWEST)' $(PY) -m pytest $(SIDE_BY_SIDE) -m 'not slow and not twin' $(LOWEST_TESTS)
 	for version in $(RETRY_VERSIONS); do \
 	    $(PIP_INSTALL) --no-deps --target $(LOWEST)/$$version redis==$$version || exit 1; \
 	done

@@ -73,7 +73,8 @@ def test_a_repeated_set_that_finds_its_own_key_is_not_already_acquired(master, p
             reset_once(proxy.down)
         return data
 
-    with redis.Redis(port=proxy.port, retry=Retry(NoBackoff(), 1)) as client:
+    retries = {"retry": Retry(NoBackoff(), 1), "retry_on_error": [redis.ConnectionError]}
+    with redis.Redis(port=proxy.port, **retries) as client:
         proxy.up.change = lose_reply_to_set
         assert not python_redis_lock.Lock(client, "res", 100, "chosen").acquire(blocking=False)
     assert master.command("GET", "lock:res") == b"chosen"

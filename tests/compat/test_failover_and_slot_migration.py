@@ -17,6 +17,7 @@ import redis.sentinel
 import valkey.asyncio
 import valkey.asyncio.sentinel
 import valkey.sentinel
+from support.dropins import close_client
 from support.facades import Tasks, Threads
 from support.helpers import HOUR, eventually, is_renewed, keys_of
 
@@ -111,7 +112,7 @@ def test_held_locks_and_waiters_survive_a_sentinel_failover(
     # The waiter has created a key for the lock's wait queue. Allow time for its deletion.
     eventually(lambda: sorted(after.keys()) == [b"lasting", b"new"])
     for each in (client, *manager.sentinels):
-        api.close(each)
+        api.call(close_client, each)
 
 
 # -- Cluster -----------------------------------------------------------------------------------
@@ -129,7 +130,7 @@ def cluster(servers: LocalCluster, api: Any) -> Iterator[Any]:
     # Wrapped in a list, because `api.call` would await an asyncio client, which is awaitable.
     client = api.call(lambda: [api.cluster(host="127.0.0.1", port=servers.nodes[0].port)])[0]
     yield client
-    api.close(client)
+    api.call(close_client, client)
     servers.nodes.flush_all()
 
 

@@ -26,6 +26,7 @@ from redis.exceptions import LockError, LockNotOwnedError
 from redis.lock import Lock as Original
 from redis.retry import Retry
 from support.bridge import Runner, soon
+from support.dropins import RESP2
 from support.fakes import CLOSE, PASS, Answer, MakeFake, Talk
 from support.helpers import (
     HOUR,
@@ -679,7 +680,7 @@ def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
     fake = make_fake(answer)
     # redis-py 6 and later retry on ConnectionError by default; older versions need this option.
     retries = {"retry_on_error": [redis.ConnectionError]}
-    with _client(fake.port, protocol=2, **retries) as server:
+    with _client(fake.port, **RESP2, **retries) as server:
         assert not Original(server, "res", 10).acquire(blocking=False)
         assert fake.data
 

@@ -387,7 +387,9 @@ def test_names_signatures_and_defaults_match_the_redis_py_lock(
     for name in names | {"__init__"}:
         if callable(getattr(theirs, name, None)):
             found, expected = (inspect.signature(getattr(kind, name)) for kind in (ours, theirs))
-            assert [(p.name, p.kind, p.default) for p in found.parameters.values()] == [
+            # Later versions have appended parameters.
+            count = len(expected.parameters) if redis.VERSION < (8,) else None
+            assert [(p.name, p.kind, p.default) for p in found.parameters.values()][:count] == [
                 (p.name, p.kind, p.default) for p in expected.parameters.values()
             ], name
         elif name not in ("redis", "local"):

@@ -52,7 +52,7 @@ class Client(redis.Redis):
 
 @contextmanager
 def disconnecting(client: Client) -> Iterator[Client]:
-    """Close a client's sockets at the end, which `close` does not do in redis-py 5.0.0."""
+    """Close a client's sockets at the end, which `close` does not do before redis-py 5.0.1."""
     try:
         yield client
     finally:

@@ -182,7 +182,7 @@ class LocalMaster:
             **where,
             password=self._password,
             socket_timeout=_COMMAND_LIMIT_S,
-            protocol=2,
+            **({"protocol": 2} if redis.VERSION >= (5,) else {}),
             retry=Retry(NoBackoff(), 0),
         )
         try:
