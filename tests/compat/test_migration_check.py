@@ -167,6 +167,11 @@ with factory.create_lock("invoices", retry_times=5):  #: retry_times=5
 ReentrantRedLock("invoices", [SERVERS[0], redis_client], 0).acquire()  #: retry_times=0
 RedLockFactory([redis.RedisCluster(host="10.0.0.1")])
 ReentrantRedLock("invoices", SERVERS)._acquired  #: _acquired
+
+
+class Patient(RedLock):
+    def acquire(self):  #: acquire
+        return super().acquire() or super().acquire()
 """
 
 AIOREDLOCK = """
@@ -207,6 +212,9 @@ lock.acquire(timeout=0)  #: timeout=0
 cache = redis_lock.django_cache.RedisCache("127.0.0.1", {})
 print(lock._held, lock._name, lock._mine, lock._expire)  #: _expire
 getattr(lock, "_lock_renewal_thread")  #: _lock_renewal_thread
+redis_lock.logger_for_acquire.setLevel("ERROR")
+redis_lock.loggers["acquire"].setLevel("ERROR")  #: loggers
+redis_lock.UNLOCK_SCRIPT = redis_lock.RESET_SCRIPT  #: UNLOCK_SCRIPT
 
 
 class Base(Lock):
@@ -461,6 +469,19 @@ def test_a_library_is_found_by_its_locks_and_its_page_exists(text, pages):
     assert [each.page for each in check.libraries(check.read(text.encode()))] == pages
     for page in pages:
         assert (Path(__file__).parents[2] / "docs/guides/migrating" / page).is_file()
+
+
+@pytest.mark.parametrize(
+    ("sample", "words"),
+    [
+        ("redis-py", "keep the original"),
+        ("python-redis-lock", "keep the original"),
+        ("aioredlock", "restarts empty"),
+    ],
+)
+def test_the_main_differences_say_where_the_original_does_better(sample, words):
+    [library] = check.libraries(check.read(SAMPLES[sample].encode()))
+    assert any(words in each for each in library.differences)
 
 
 def test_the_main_differences_of_pottery_name_the_unit_of_its_old_versions():

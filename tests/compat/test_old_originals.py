@@ -23,6 +23,9 @@ def run_with(tmp_path):
             names = [f"class {name}: pass\n" for name in ("Redlock", "ContextTimer", "synchronize")]
             head = f"__version__ = {version!r}\nfrom .exceptions import *\n"
             (folder / "__init__.py").write_text(head + "".join(names))
+        else:  # aioredlock before 0.7.2
+            errors = "class AioredlockError(Exception): ...\nclass LockError(AioredlockError): ..."
+            (folder / "errors.py").write_text(errors)
         if has_metadata:
             info = tmp_path / f"{package}-{version}.dist-info"
             info.mkdir()
@@ -83,3 +86,14 @@ print(aioredlock.Aioredlock.__module__)
     output, log = run_with("aioredlock", version, code)
     assert output == "redlock_fast.compat.aioredlock\n"
     assert ["the drop-in renews them" in line for line in log] == [True] * warnings
+
+
+def test_the_lock_error_of_aioredlock_before_0_7_2_catches_the_drop_ins_errors(run_with):
+    code = """
+from aioredlock.errors import AioredlockError, LockError
+from redlock_fast.compat import aioredlock as ours
+assert (ours.AioredlockError, ours.LockError) == (AioredlockError, LockError)
+assert issubclass(ours.LockAcquiringError, LockError)
+assert issubclass(ours.LockRuntimeError, LockError)
+"""
+    assert run_with("aioredlock", "0.7.1", code) == ("", [])

@@ -1,7 +1,8 @@
-"""A drop-in has the public attributes of its original's objects, and its module's exceptions."""
+"""A drop-in has the public attributes of its original's objects and module."""
 
 import inspect
 import logging
+import symtable
 from importlib import import_module
 
 import pytest
@@ -9,6 +10,8 @@ import redis
 import redis.asyncio
 import valkey
 
+from redlock_fast.compat import python_redis_lock, redlock
+from redlock_fast.compat._check import check
 from redlock_fast.compat.aioredlock import Aioredlock
 
 SYNC, ASYNC = redis.Redis("127.0.0.1", 7001), redis.asyncio.Redis(host="127.0.0.1", port=7001)
@@ -57,13 +60,15 @@ _RED_LOCK = """acquire acquire_node factory lock_key quorum redis_nodes release 
     resource retry_delay retry_times ttl"""
 RECORDED = {
     "redlock": {
-        "": "RedLockError",
+        "": """CLOCK_DRIFT_FACTOR DEFAULT_RETRY_DELAY DEFAULT_RETRY_TIMES DEFAULT_TTL RedLock
+            RedLockError RedLockFactory ReentrantRedLock RELEASE_LUA_SCRIPT __VERSION__ lock""",
         "RedLock": _RED_LOCK,
         "ReentrantRedLock": _RED_LOCK,
         "RedLockFactory": "create_lock quorum redis_nodes",
     },
     "aioredlock": {
-        "": "AioredlockError LockAcquiringError LockError LockRuntimeError",
+        "": """Aioredlock AioredlockError Lock LockAcquiringError LockError LockRuntimeError
+            Sentinel errors""",
         "Aioredlock": """destroy extend get_active_locks get_lock internal_lock_timeout is_locked
             lock log redis redis_connections retry_count retry_delay_max retry_delay_min unlock""",
         "Lock": "extend id is_locked lock_manager lock_timeout release resource valid",
@@ -72,11 +77,13 @@ RECORDED = {
 
 _OF_CONTAINERS = "only pottery's containers use it, and a program with those still imports pottery"
 OMITTED = {
-    "python_redis_lock": {
-        "Lock.reset_all_script": "reset_all uses SCAN, because that script's KEYS blocks a server",
-    },
+    "python_redis_lock": dict.fromkeys(
+        ["Lock.reset_all_script", "RESET_ALL_SCRIPT", "reset_all_script"],
+        "reset_all uses SCAN, because that script's KEYS blocks a server",
+    ),
     "redlock_py": {
         "RedisError": "redis-py's class; exporting it would make importing the drop-in slower",
+        **dict.fromkeys(["basestring", "string_type"], "an alias of str, for Python 2"),
     },
     "pottery": {
         "InefficientAccessWarning": _OF_CONTAINERS,
@@ -89,6 +96,13 @@ OMITTED = {
         "Aioredlock.redis": "it holds the connection pools of aioredis, which is unused"
     },
 }
+
+
+def defined_in(module):
+    """Return the public names that a module defines instead of importing them, and its version."""
+    symbols = symtable.symtable(inspect.getsource(module), module.__name__, "exec").get_symbols()
+    names = {each.get_name() for each in symbols if each.is_assigned()} & vars(module).keys()
+    return {name for name in names if name[0] != "_" or name == "__version__"}
 
 
 def names_of(module, classes):
@@ -107,12 +121,48 @@ def names_of(module, classes):
 def test_a_drop_in_lacks_only_the_listed_names_of_its_original(drop_in):
     original, classes = LIBRARIES[drop_in]
     if original:
-        theirs = names_of(import_module(original), classes)
+        theirs = names_of(import_module(original), classes) | defined_in(import_module(original))
     else:
         recorded = RECORDED[drop_in].items()
         theirs = {f"{kind}.{each}".lstrip(".") for kind, text in recorded for each in text.split()}
-    ours = names_of(import_module(f"redlock_fast.compat.{drop_in}"), classes)
+    module = import_module(f"redlock_fast.compat.{drop_in}")
+    ours = names_of(module, classes) | vars(module).keys()
     assert theirs - ours == OMITTED.get(drop_in, {}).keys()
+
+
+@pytest.mark.parametrize("drop_in", ["python_redis_lock", "redlock_py", "aioredlock"])
+def test_the_checker_reports_each_name_that_a_wholly_replaced_module_lacks(drop_in):
+    package = LIBRARIES[drop_in][0] or drop_in
+    for name in OMITTED[drop_in]:
+        assert check.differences(check.read(f"import {package}\n{package}.{name}".encode())), name
+
+
+@pytest.mark.parametrize("drop_in", ["redis_lock", "redis_lock_asyncio", "python_redis_lock"])
+def test_a_drop_in_has_the_loggers_of_its_original(drop_in):
+    ours = import_module(f"redlock_fast.compat.{drop_in}")
+    for name, value in vars(import_module(LIBRARIES[drop_in][0])).items():
+        if isinstance(value, logging.Logger):
+            assert getattr(ours, name) is value
+
+
+@pytest.mark.parametrize("name", ["UNLOCK_SCRIPT", "EXTEND_SCRIPT", "RESET_SCRIPT"])
+def test_the_scripts_of_python_redis_lock_have_the_same_results_and_effects(masters, name):
+    def outcomes(module):
+        for value in (), ("other",), ("mine",), ("mine", "EX", 60):
+            master.command("FLUSHALL")
+            if value:
+                master.command("SET", "key", *value)
+            yield master.command("EVAL", getattr(module, name), 2, "key", "signal", "mine", 60_000)
+            yield master.keys(), master.command("TTL", "key") > 60
+
+    master = masters[0]
+    assert list(outcomes(python_redis_lock)) == list(outcomes(import_module("redis_lock")))
+
+
+def test_the_release_script_of_glasslions_redlock_returns_whether_it_has_deleted(masters):
+    masters[0].command("SET", "key", "mine")
+    for token, result in ("other", 0), ("mine", 1), ("mine", 0):
+        assert masters[0].command("EVAL", redlock.RELEASE_LUA_SCRIPT, 1, "key", token) == result
 
 
 @pytest.mark.parametrize("drop_in", ["redis_lock", "redis_lock_asyncio"])

@@ -1,6 +1,9 @@
-"""aioredlock's exceptions, for programs without aioredlock: equal names and bases."""
+"""aioredlock's exceptions, for programs without a recent aioredlock: equal names and bases."""
 
 from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
 
 class AioredlockError(Exception):
@@ -9,6 +12,12 @@ class AioredlockError(Exception):
 
 class LockError(AioredlockError):
     """A lock was not acquired, extended or released."""
+
+
+if not TYPE_CHECKING:
+    # Before 0.7.2, aioredlock has only these two, and its users' handlers must catch the others.
+    with suppress(Exception):  # an installed aioredlock can raise more than ImportError
+        from aioredlock.errors import AioredlockError, LockError
 
 
 class LockAcquiringError(LockError):

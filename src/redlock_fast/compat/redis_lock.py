@@ -17,6 +17,7 @@ valkey-py; their errors are raised. What differs on purpose (docs/guides/migrati
 
 from __future__ import annotations
 
+import logging
 import time as mod_time  # redis-py's name for the module, which users' tests patch
 from typing import Any, Literal, Self
 
@@ -43,6 +44,9 @@ from redlock_fast.errors import NoQuorum
 
 # Without the exceptions, because a star import would replace those of valkey-py.
 __all__ = ["Lock"]
+
+# Programs configure this logger of the original. The drop-in does not write to it.
+logger = logging.getLogger("redis.lock")
 
 
 class Lock(BaseLock, redis.lock.Lock):

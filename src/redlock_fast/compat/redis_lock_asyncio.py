@@ -16,6 +16,7 @@ redis-py on purpose: docs/guides/migrating/redis-py.md.
 from __future__ import annotations
 
 import asyncio  # users' tests patch this module attribute, as they do in redis-py
+import logging
 import threading
 from asyncio import current_task
 from collections.abc import Awaitable
@@ -43,6 +44,9 @@ from redlock_fast.errors import NoQuorum
 
 # Without the exceptions, because a star import would replace those of valkey-py.
 __all__ = ["Lock"]
+
+# Programs configure this logger of the original. The drop-in does not write to it.
+logger = logging.getLogger("redis.asyncio.lock")
 
 
 class _HeldByTask(HeldBy):

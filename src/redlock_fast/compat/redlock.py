@@ -64,10 +64,15 @@ __all__ = [
     "ReentrantRedLock",
 ]
 
+__VERSION__ = "1.2.0"  # the original's latest release
+
 DEFAULT_RETRY_TIMES = 3
 DEFAULT_RETRY_DELAY = 200
 DEFAULT_TTL = 100_000
 CLOCK_DRIFT_FACTOR = 0.01
+RELEASE_LUA_SCRIPT = (
+    "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1]) or 0"
+)
 
 log = logging.getLogger("redlock_fast")
 

@@ -214,6 +214,12 @@ _REDLOCK = [
         _any,
         "redlock 1.2.0 makes so many tries, the drop-in one more; write one less",
     ),
+    Difference(
+        "redlock.RedLock.acquire",
+        _is("overridden"),
+        "a with-block of redlock 1.2.0 calls it, the drop-in's calls acquire_with_validity; "
+        "override that too",
+    ),
 ]
 
 _AIOREDLOCK = [
@@ -282,6 +288,11 @@ _NO_EXPIRY = (
     "process dies or loses the server; if it must last longer, set default_timeout = None"
 )
 
+_CHOSEN_TOKEN = (
+    "on a contended name, keep the original, or use the native API's owner if you only need to "
+    "name the holder"
+)
+
 _REDIS_PY = [
     Difference(
         "redis.lock.Lock(timeout)",
@@ -320,7 +331,8 @@ _PYTHON_REDIS_LOCK = [
     Difference(
         "redis_lock.Lock(id)",
         _any,
-        "callers of the drop-in that wait ask every 0.1 s then; drop it if you can",
+        "the drop-in's waiters then poll, and their p99 wait is 10 to 20 times the original's; "
+        f"{_CHOSEN_TOKEN}",
     ),
     Difference(
         "redis_lock.Lock.acquire(timeout)",
@@ -329,7 +341,24 @@ _PYTHON_REDIS_LOCK = [
     ),
 ]
 
+_MODULES = [
+    Difference(
+        """redis_lock.RESET_ALL_SCRIPT redis_lock.reset_all_script redis_lock.Lock.reset_all_script
+        redis_lock.loggers redlock.RedisError redlock.basestring redlock.string_type
+        aioredlock.Aioredlock.redis""",
+        _is("read"),
+        "the drop-in lacks this name; see docs/reference/drop-ins.md",
+    ),
+    Difference(
+        """redis_lock.UNLOCK_SCRIPT redis_lock.EXTEND_SCRIPT redis_lock.RESET_SCRIPT
+        redlock.RELEASE_LUA_SCRIPT""",
+        _is("written"),
+        "the drop-in may not run a script that is assigned to the module; use a subclass",
+    ),
+]
+
 DIFFERENCES = [
+    *_MODULES,
     *_REDLOCK_PY,
     *_REDLOCK,
     *_AIOREDLOCK,
@@ -358,7 +387,8 @@ _REDIS_PY_LIBRARY = Library(
     (
         "a lock without a timeout expires 10 s after its process dies or loses the server",
         "a short outage no longer ends a wait with an error",
-        "a token that you choose costs one more round trip",
+        "a token that you choose costs one more round trip, and its waiters poll and can starve; "
+        f"{_CHOSEN_TOKEN}",
     ),
 )
 
@@ -387,6 +417,7 @@ LIBRARIES = {
         (
             "a Sentinel, an SSLContext or a pool of aioredis is refused",
             "an expired lock stays lost: valid becomes false, and extend() raises",
+            "after a server restarts empty, renewal reports a loss and does not set the key again",
             "a lock without lock_timeout is renewed; before aioredlock 0.4, it expired",
         ),
     ),
@@ -408,7 +439,8 @@ LIBRARIES = {
         (
             "a lock without expire expires 10 s after its process dies or loses the server",
             "acquire(timeout=...) limits the whole call, and timeout=0 makes one attempt",
-            "a lock with an id costs one more round trip, and its waiters poll every 0.1 s",
+            "a lock with an id costs one more round trip, and its waiters poll every 0.1 s; "
+            f"{_CHOSEN_TOKEN}",
         ),
     ),
 }
