@@ -7,17 +7,21 @@ pytestmark = pytest.mark.extra
 
 HEAD = """
 import asyncio, atexit, os, sys
+from multiprocessing import get_context
 import redis, redis.asyncio
 from redlock_fast.compat import aioredlock, python_redis_lock, redis_lock_asyncio
 from redlock_fast.compat.redis_lock import Lock
 url = sys.argv[1]
 client = redis.from_url(url)
 """
+IN_WORKER = HEAD + "Lock(client, 'a').acquire()"
 WARNS = [
     "for name in 'ab': Lock(client, name).acquire()",
     "Lock(client, 'a').acquire(token='chosen')",
     "python_redis_lock.Lock(client, 'a').acquire()",
     "asyncio.run(redis_lock_asyncio.Lock(redis.asyncio.from_url(url), 'a').acquire())",
+    "get_context('fork').Process(target=Lock(client, 'a').acquire).start()",
+    f"get_context('spawn').Process(target=exec, args=({IN_WORKER!r}, {{}})).start()",
 ]
 IS_SILENT = [
     "lock = Lock(client, 'a', 60); lock.acquire()",

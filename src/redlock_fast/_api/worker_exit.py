@@ -6,11 +6,14 @@ A forked worker does not run the `atexit` hooks that it has inherited, but only 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 from weakref import ref
 
 _sessions: set[ref[Any]] = set()
+# What higher layers do when a worker exits, instead of in their `atexit` hooks.
+at_worker_exit: list[Callable[[], object]] = []
 
 
 def watch_worker_exit(session: Any) -> None:
@@ -31,10 +34,13 @@ def _install(util: Any) -> None:
 
 
 def _add_finalizer(util: Any) -> None:
-    util.Finalize(None, _leave_queues, exitpriority=0)
+    util.Finalize(None, _on_exit, (sys.modules["multiprocessing"].parent_process,), exitpriority=0)
 
 
-def _leave_queues() -> None:
+def _on_exit(parent_process: Callable[[], object]) -> None:
     for each in list(_sessions):
         if (session := each()) is not None:
             session.driver.leave_queues(session)
+    if parent_process() is not None:  # the main process runs these finalizers too
+        for function in at_worker_exit:
+            function()
