@@ -14,7 +14,7 @@ CYTHON_SOURCES := $(C_TYPES) $(wildcard $(C_TYPES:.pxd=.pyx) $(C_TYPES:.pxd=.py)
     $(shell find src -name '*.pxi')
 # Each purpose is a dependency group in pyproject.toml, pinned in requirements/PURPOSE.txt.
 # A target that depends on $(call has,PURPOSES) gets those groups and the built package.
-PURPOSES := build demo test peers slow recipes fuzz bench lint docs wheels platforms pins
+PURPOSES := build demo test peers slow web recipes fuzz bench lint docs wheels platforms pins
 has = $(addprefix $(VENV)/has-,$(1)) $(VENV)/installed
 
 # Without cached bytecode, each process that a test starts would compile all its imports again.
@@ -47,7 +47,7 @@ demo-picture: $(call has,demo) ## redraw docs/demo.svg from the output of make d
 # which is accepted for one of the two runs.
 SELECTED = ($(or $(MARKS),not (slow or twin or extra)))
 ORDER := $(if $(SHUFFLE),--shuffle=$(or $(SEED),$(shell date +%s)))
-test: setup $(VENV)/collected ## run the quick tests; MARKS='...' selects others by their markers; SHUFFLE=1, SEED=...
+test: setup $(if $(MARKS),$(VENV)/has-web) $(VENV)/collected ## run the quick tests; MARKS='...' selects others by their markers; SHUFFLE=1, SEED=...
 	$(PY) -m pytest $(SIDE_BY_SIDE) $(ORDER) -m '$(SELECTED) and not timing' --junitxml=build/tests.xml; first=$$?; \
 	[ $$first = 0 ] || [ $$first = 5 ] || exit $$first; \
 	$(PY) -m pytest -q $(ORDER) -m '$(SELECTED) and timing' --junitxml=build/timing.xml || [ $$?$$first = 50 ]
@@ -87,9 +87,10 @@ tiers-real: setup
 	$(PY) tests/tools/soak/run.py --time 6 --seed 37
 	$(PY) -m pytest -q tests/compat/peers/mixed.py
 
-recipes: $(call has,test recipes) ## test the programs of docs/guides/recipes.md with FastAPI, Flask, Celery and Django
+recipes: $(call has,test recipes) ## test the programs of docs/guides/recipes.md and web.md with FastAPI, Flask, Celery and Django
 	$(PY) -m pytest -q -n 2 -m "" tests/project/test_recipes.py tests/project/test_fencing_recipes.py \
-	    tests/project/test_gevent_workers.py tests/compat/test_tracers.py
+	    tests/project/test_gevent_workers.py tests/compat/test_tracers.py \
+	    tests/project/test_web_services.py tests/project/test_testing_guide.py
 
 cases: setup ## test the failures reported for other clients (tests/cases.md), and list the tests of each
 	$(PY) tests/cases.py $(SIDE_BY_SIDE) -q -m 'not slow'
@@ -175,7 +176,7 @@ build/aioredlock: | $(VENV)/has-bench
 	$(PIP_INSTALL) --no-deps --target $@ aioredlock==0.7.3 aioredis==1.3.1 async-timeout==5.0.1
 
 # ARGS=--help lists the sections and options; ARGS=--quick leaves the documentation alone.
-bench: $(call has,bench) $(NODE_CLIENTS) build/aioredlock ## run the benchmarks, and rewrite their page and the README's table (about 13 minutes)
+bench: $(call has,bench) $(NODE_CLIENTS) build/aioredlock ## run the benchmarks, and rewrite their page and the README's table (about 17 minutes)
 	PYTHONPATH='$(CURDIR)/build/aioredlock' $(PY) -m bench $(ARGS)
 
 # ARGS go to pytest: --long, --benchmark-json=FILE, --benchmark-autosave, --benchmark-compare.

@@ -147,7 +147,7 @@ def parse_masters(masters: MasterSpec | Sequence[MasterSpec]) -> tuple[MasterOpt
     Parameters:
         masters: one, or a sequence of 1 to `MAX_MASTERS`, of: URL (redis, rediss, valkey, valkeys,
             unix), dict of redis-py keywords (`keywords`: some have no effect), client of
-            redis-py 5 to 8 or valkey-py 6 (sync or asyncio, Sentinel and Cluster too). They are not
+            redis-py or valkey-py (sync or asyncio, Sentinel and Cluster too). They are not
             modified. Certificate and key files are read now. Drop-ins also pass `MasterOptions`.
 
     Raises:
