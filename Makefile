@@ -220,16 +220,19 @@ coverage: setup ## measure the line coverage of Python and Cython by the quick t
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
 UNSANITIZED := --deselect tests/integration/process/test_gevent.py \
     --deselect tests/integration/testing/test_local_masters.py
+# These test the manual with frameworks that `setup` does not install.
+UNSANITIZED += --ignore tests/project/test_web_services.py --ignore tests/project/test_testing_guide.py
+SANITIZED = ($(or $(MARKS),not (slow or twin)))
 STRESS = tests/tools/stress/run.py $(if $(SEED),--seed $(SEED))
-sanitize: setup ## run the quick tests and TIME=300 seconds of stress with AddressSanitizer and UBSan, and gevent's stress without
+sanitize: setup ## run the quick and extra tests and TIME=300 seconds of stress with AddressSanitizer and UBSan, and gevent's stress without
 	$(PY) $(STRESS) --styles gevent --time 60
 	$(FRESH_COPY)
 	export REDLOCK_SANITIZE=address,undefined && $(IN_COPY) && python setup.py -q build_ext --inplace && \
 	export LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 && \
 	export UBSAN_OPTIONS=halt_on_error=1 && \
 	python $(STRESS) --time $(or $(TIME),300) && \
-	python -m pytest $(SIDE_BY_SIDE) $(UNSANITIZED) -m '$(SELECTED) and not timing' && \
-	python -m pytest -q $(UNSANITIZED) -m '$(SELECTED) and timing'
+	python -m pytest $(SIDE_BY_SIDE) $(UNSANITIZED) -m '$(SANITIZED) and not timing' && \
+	python -m pytest -q $(UNSANITIZED) -m '$(SANITIZED) and timing'
 
 STEPS := 10000000
 simulate: setup ## simulate clients and servers in virtual time, with faults; STEPS=10000000, SEED=...

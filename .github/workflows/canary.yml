@@ -1,7 +1,7 @@
 # The weekly checks. `canary` runs the quick tests with the newest versions of all dependencies, to
 # find breaking changes early. `shuffled` runs them in a new order, and prints its seed.
 # `mutants` checks that the simulator or a test finds each planted bug.
-# `sanitize` runs the stress test, on new seeds, and the quick tests under the sanitizers.
+# `sanitize` runs the stress test, on new seeds, and the quick and extra tests under the sanitizers.
 name: canary
 
 on:
@@ -66,7 +66,7 @@ jobs:
 
   sanitize:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     permissions:
       contents: read
     strategy:

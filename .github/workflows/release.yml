@@ -19,7 +19,7 @@ jobs:
 
   test-all: # also the slow tests, the lowest declared versions and the sanitizers
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     permissions:
       contents: read
     steps:

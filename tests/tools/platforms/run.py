@@ -47,6 +47,8 @@ CORE_TESTS = [
 ]
 TLS_TESTS = ("tests/integration/tls", "tests/unit/protocol/test_tls_stream.py")
 FORK_TESTS = "tests/integration/process/test_concurrent_forks.py"
+# These test the manual with frameworks that are not installed for the other platforms.
+WITHOUT_WEB = [f"--ignore=tests/project/test_{n}.py" for n in ("web_services", "testing_guide")]
 TLS_PACKAGES = ("gevent", "hypothesis", "psutil", "pytest-xdist", "trustme", "uvloop", "valkey")
 # Runs a script as an interpreter that was built without OpenSSL would.
 WITHOUT_SSL = """
@@ -104,7 +106,7 @@ def main_paths(*python, **env):
 
 def suite(python, *tests, marks="not slow and not twin", **env):
     """Run the selected tests in parallel, except the `timing` ones, which then run serially."""
-    pytest = (python, "-m", "pytest", "-q", *tests)
+    pytest = (python, "-m", "pytest", "-q", *WITHOUT_WEB, *tests)
     passes = (
         ("-n4", "--dist=loadfile", "--max-worker-restart=0", "-m", f"{marks} and not timing"),
         ("-m", f"{marks} and timing"),
