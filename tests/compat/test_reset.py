@@ -55,8 +55,10 @@ def test_reset_all_spares_locks_that_are_acquired_after_its_first_delete(server,
     assert [key for key in old + new if not server.exists(key)] == []
 
 
-def test_reset_all_deletes_locks_with_any_name_or_value_but_no_wait_queue(server):
-    locks = {"lock:ä": "ö", b"lock:\xff": b"\xfe", "lock:empty": ""}
+def test_reset_all_deletes_locks_with_any_name_or_value_but_no_wait_queue(server, decodes):
+    locks = {"lock:ä": "ö", "lock:binary": b"\xfe", "lock:empty": ""}
+    if not decodes:
+        locks[b"lock:\xff"] = "holder"
     for key, token in locks.items():
         server.set(key, token)
     server.zadd("lock:readers", {"reader": 1})
@@ -75,6 +77,18 @@ def test_reset_all_needs_few_commands_beside_many_other_keys(masters):
     calls = calls_of(masters[0])
     assert (calls["scan"] < 10, calls["rpush"]) == (True, 1)
     assert not masters[0].command("EXISTS", "lock:res")
+
+
+def test_reset_all_works_with_a_subclass_that_has_a_single_connection(masters):
+    class Own(Prefixing, redis.Redis):
+        def scan_iter(self, match=None, count=None):
+            return [key.removeprefix(b"shop:") for key in super().scan_iter(f"shop:{match}", count)]
+
+    masters[0].command("SET", "shop:lock:res", "holder")
+    client = Own("127.0.0.1", masters[0].port, single_connection_client=True, max_connections=1)
+    reset_all(client)
+    close_client(client)
+    assert not masters[0].command("EXISTS", "shop:lock:res")
 
 
 def test_reset_all_works_on_fakeredis(decodes):
