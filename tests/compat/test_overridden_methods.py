@@ -5,7 +5,7 @@ from importlib import import_module
 
 import pytest
 from support.dropins import SEVERAL, SINGLE, Aioredlock, Glasslion, PythonRedisLock, scene_of
-from support.helpers import eventually
+from support.helpers import eventually, is_renewed
 
 pytestmark = pytest.mark.extra
 
@@ -74,3 +74,18 @@ def calls_in(kind, master, original):
 def test_overridden_methods_get_their_arguments_as_from_the_original(kind, masters):
     theirs = calls_in(kind, masters[0], True) if kind.original else set(RECORDED[kind].items())
     assert calls_in(kind, masters[0], False) == theirs
+
+
+def test_overrides_of_python_redis_lock_may_rename_their_parameters(masters):
+    class Renamed(import_module("redlock_fast.compat.python_redis_lock").Lock):
+        def acquire(self, *args):
+            return super().acquire(*args)
+
+        def extend(self, seconds=None):
+            super().extend(seconds)
+
+    with (
+        scene_of(PythonRedisLock) as scene,
+        Renamed(scene.client(masters[0]), "res", 1, auto_renewal=True),
+    ):
+        eventually(is_renewed(masters[0], "lock:res", 1000))

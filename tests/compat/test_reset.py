@@ -134,3 +134,11 @@ def test_a_lock_is_still_renewed_after_its_reset_has_failed(masters):
                 lock.reset()
             eventually(is_renewed(masters[0], "lock:res", 1000))
             masters[0].command("ACL", "SETUSER", "locks", "+del")
+
+
+def test_a_lock_is_still_renewed_after_its_object_has_reset_another_name(masters):
+    with scene_of(PythonRedisLock) as scene, Brief(scene.client(masters[0]), "res") as lock:
+        name, lock._name = lock._name, "lock:other"
+        lock.reset()
+        lock._name = name
+        eventually(is_renewed(masters[0], "lock:res", 1000))
