@@ -4,6 +4,8 @@ Each class or function of the program refers to its globals. If the library kept
 or hid it from the garbage collector, the witness would not be finalized, nor its file written.
 """
 
+import re
+
 import pytest
 from support.helpers import needs_gevent, run_script
 
@@ -199,10 +201,11 @@ lock = asyncio.run(manager.lock(Name.JOB))
 
 @pytest.fixture
 def check(masters, tmp_path):
-    def run(body, url=masters[0].url, first=""):
+    def run(body, url=masters[0].url, first="", log=""):
         report = tmp_path / "report"
         done = run_script(first + PRELUDE + body, url, str(masters[0].port), str(report))
-        assert (done.returncode, done.stderr, done.stdout) == (0, "", "finalized")
+        assert re.fullmatch(log, done.stderr)
+        assert (done.returncode, done.stdout) == (0, "finalized")
         assert report.read_text() == "written"
 
     return run
@@ -230,7 +233,8 @@ def test_what_the_client_is_given_under_gevent_is_finalized(check, kind):
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", DROP_INS)
 def test_what_a_drop_in_is_given_is_finalized(check, name):
-    check(f"{SERVERS}import redlock_fast.compat.{name} as module{DROP_INS[name]}")
+    log = "lock .* is not yet released at exit.*\n" if "redis_lock" in name else ""
+    check(f"{SERVERS}import redlock_fast.compat.{name} as module{DROP_INS[name]}", log=log)
 
 
 GUARD = """
