@@ -329,6 +329,8 @@ def check_row(make_client, net, certs, caplog, failure, topology, servers):
             theirs = error_of(acquire, original, their_clients)
             ours = error_of(acquire, f"redlock_fast.compat.{drop_in}", our_clients)
             assert isinstance(ours, type(theirs)), f"{original}: {theirs!r} {ours!r}"
+            if isinstance(theirs, redis.sentinel.MasterNotFoundError):
+                assert isinstance(ours, redis.asyncio.sentinel.MasterNotFoundError)
             assert str(pickle.loads(pickle.dumps(ours))) == str(ours)
 
 
@@ -351,6 +353,26 @@ def lead_of(client):
     with pytest.raises(NoQuorum) as caught:
         client.acquire(NAME, HOUR, wait=0)
     return str(caught.value).split(": ")[1]
+
+
+@pytest.mark.extra
+def test_a_timeout_of_a_primary_is_not_retried_as_a_connection_error():
+    retries = []
+
+    class Counting(NoBackoff):
+        def compute(self, failures):
+            retries.append(failures)
+            return 0
+
+    drop_in = import_module("redlock_fast.compat.redis_lock")
+    with deployed("sentinel") as (nodes, hosts), ExitStack() as stack:
+        client = Settings("sentinel", "").client(hosts[0].port, stack, 1)
+        client.set_retry(Retry(Counting(), 1, (redis.ConnectionError,)))
+        redis_py(drop_in, [client])
+        nodes[0].pause()
+        assert isinstance(error_of(redis_py, drop_in.__name__, [client]), redis.TimeoutError)
+        nodes[0].resume()
+    assert retries == []
 
 
 def test_the_commonest_failure_comes_first(make_client, make_local_masters):

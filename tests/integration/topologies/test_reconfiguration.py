@@ -198,5 +198,5 @@ def test_a_database_number_in_a_cluster_url_works_only_if_the_server_supports_it
             assert client.acquire("res", HOUR)
             assert b"db2:keys=1" in cluster.nodes[0].command("INFO", "keyspace")
         else:
-            with pytest.raises(NoQuorum, match=r"cannot be selected: .*SELECT is not allowed"):
+            with pytest.raises(NoQuorum, match=r"does not exist: .*SELECT is not allowed"):
                 client.acquire("res", HOUR)

@@ -93,7 +93,8 @@ def _class_of(exceptions: ModuleType, outcome: str, reason: str, topology: str) 
         if is_unconnected:
             kinds += _existing(exceptions, _NO_CLUSTER)
     elif topology == "sentinel" and is_unconnected and reason != "no database":
-        kinds.append(import_module(".sentinel", exceptions.__package__).MasterNotFoundError)
+        for name in ".sentinel", ".asyncio.sentinel":  # each has its own class
+            kinds.append(import_module(name, exceptions.__package__).MasterNotFoundError)
     return _subclass_of(tuple(kinds))
 
 
@@ -103,7 +104,7 @@ def _existing(exceptions: ModuleType, names: list[str]) -> list[type[Exception]]
 
 @cache
 def _subclass_of(kinds: tuple[type[Exception], ...]) -> type[Exception]:
-    """Return a class that a handler for any of `kinds` catches. It is pickled as the first."""
+    """Return a class that a handler for any of `kinds` catches. A copy has only the first."""
     first, *rest = (kind for kind in kinds if not any(kind in each.__mro__[1:] for each in kinds))
     members = {"__module__": first.__module__, "__reduce__": lambda self: (first, self.args)}
     return type(first.__name__, (first, *rest), members) if rest else first
