@@ -87,7 +87,8 @@ cdef class AsyncioRunner:
 
     def _can_still_release(self):
         """Can a closing client send a release at once? A cancelled `aclose` would end a dial."""
-        if not self.is_draining or not self.loop.is_running():
+        # In a Cluster, any release may need another node's connection.
+        if not self.is_draining or not self.loop.is_running() or self.engine.topology.sharded:
             return False
         return is_quorum(self.engine.topology.ready(clock_ns()), self.engine.n)
 

@@ -8,6 +8,7 @@ import pytest
 from support.helpers import HOUR, SLACK_MS, Stopwatch, are_clean, eventually, ms
 
 from redlock_fast.asyncio import ClosedError, LockLost, Redlock
+from redlock_fast.testing import LocalCluster
 
 
 @asynccontextmanager
@@ -113,6 +114,26 @@ def test_a_cancelled_task_releases_after_an_idle_timeout(masters, make_proxy, ru
         await asyncio.wait([task, closing])
 
     run(main())
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_cancelled_task_releases_in_a_cluster_after_an_idle_timeout(run, is_cancelled):
+    async def main():
+        client = Redlock(cluster.url)
+        task = await holding(client.lock("res", HOUR))
+        cluster.nodes[0].command("CLIENT", "KILL", "TYPE", "normal")
+        await asyncio.sleep(0.01)
+        closing = asyncio.create_task(client.aclose())
+        task.cancel()
+        if is_cancelled:
+            asyncio.get_running_loop().call_soon(closing.cancel)
+        await asyncio.wait([task if is_cancelled else closing])
+        assert are_clean(cluster.nodes)
+        await asyncio.wait([task, closing])
+
+    with LocalCluster(1) as cluster:
+        run(main())
 
 
 def test_a_local_waiter_does_not_get_the_lock_of_a_cancelled_task(masters, run):
