@@ -46,13 +46,13 @@ def test_reset_all_spares_locks_that_are_acquired_after_its_first_delete(server,
     def take_all_once_one_is_free(*words, **options):
         reply = execute(*words, **options)
         if not is_taken and not all(execute("EXISTS", key) for key in old):
-            is_taken.extend(execute("SET", key, "next holder") for key in old + new)
+            is_taken.extend(key for key in old + new if execute("SET", key, "next holder", "NX"))
         return reply
 
     monkeypatch.setattr(server, "execute_command", take_all_once_one_is_free)
     reset_all(server)
     assert is_taken
-    assert [key for key in old + new if not server.exists(key)] == []
+    assert [key for key in old + new if server.exists(key)] == is_taken
 
 
 def test_reset_all_deletes_locks_with_any_name_or_value_but_no_wait_queue(server, decodes):
@@ -81,6 +81,9 @@ def test_reset_all_needs_few_commands_beside_many_other_keys(masters):
 
 def test_reset_all_works_with_a_subclass_that_has_a_single_connection(masters):
     class Own(Prefixing, redis.Redis):
+        def get(self, name):
+            return int(super().get(name))
+
         def scan_iter(self, match=None, count=None):
             return [key.removeprefix(b"shop:") for key in super().scan_iter(f"shop:{match}", count)]
 

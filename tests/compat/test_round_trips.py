@@ -38,6 +38,8 @@ MORE = {
         ("python_redis_lock", form, "acquire")
         for form in ("chosen", "chosen_and_renewed", "id_read_first")
     ],
+    # SCAN does not block the server as KEYS does. Each lock that it finds is reset by itself.
+    ("python_redis_lock", "plain", "reset_all"),
 }
 
 
@@ -168,9 +170,6 @@ def test_a_drop_in_needs_no_more_round_trips_than_its_original(kind, form, maste
     else:
         theirs = round_trips(kind, form, master, make_proxy(master), original=True)
     more = {name: count - theirs[name] for name, count in ours.items() if count > theirs[name]}
-    if "reset_all" in ours:
-        # SCAN does not block the server as KEYS does. The ids are read before any lock is reset.
-        assert more.pop("reset_all") == 2
     assert more == {name: 1 for name in ours if (kind.drop_in, form.__name__, name) in MORE}
     if form is plain:
         assert ours["acquire"] == ours["release"] == 1
