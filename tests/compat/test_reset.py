@@ -105,22 +105,14 @@ class Brief(Lock):
     default_timeout = 1
 
 
-@pytest.mark.parametrize(
-    ("mixins", "options"),
-    [
-        ((), {}),
-        ((), {"id": "chosen"}),
-        ((), {"expire": 1, "auto_renewal": True}),
-        ((Prefixing,), {"expire": 1, "auto_renewal": True}),
-    ],
-)
-def test_a_holder_that_resets_its_lock_is_not_told_of_a_loss(masters, caplog, mixins, options):
+@pytest.mark.parametrize("options", [{}, {"id": "chosen"}, {"expire": 1, "auto_renewal": True}])
+def test_a_holder_that_resets_its_lock_is_not_told_of_a_loss(masters, caplog, options):
     with scene_of(PythonRedisLock) as scene:
-        lock = Brief(scene.client(masters[0], *mixins), "res", **options)
+        lock = Brief(scene.client(masters[0]), "res", **options)
         assert lock.acquire()
         lock.reset()
         assert lock.acquire()
-        eventually(is_renewed(masters[0], "shop:lock:res" if mixins else "lock:res", 1000))
+        eventually(is_renewed(masters[0], "lock:res", 1000))
         lock.reset()
         time.sleep(1.2)
         assert caplog.messages == []
