@@ -106,7 +106,7 @@ def _existing(exceptions: ModuleType, names: list[str]) -> list[type[Exception]]
 def _subclass_of(kinds: tuple[type[Exception], ...]) -> type[Exception]:
     """Return a class that a handler for any of `kinds` catches. A copy has only the first."""
     first, *rest = (kind for kind in kinds if not any(kind in each.__mro__[1:] for each in kinds))
-    members = {"__module__": first.__module__, "__reduce__": lambda self: (first, self.args)}
+    members = {"__module__": first.__module__, "__reduce__": lambda self: (kinds[0], self.args)}
     return type(first.__name__, (first, *rest), members) if rest else first
 
 
