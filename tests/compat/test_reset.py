@@ -37,7 +37,7 @@ def server(request, decodes, masters, cluster):
     cluster.nodes.flush_all()
 
 
-def test_reset_all_spares_locks_that_are_acquired_after_its_first_delete(server, monkeypatch):
+def test_reset_all_spares_free_names_that_are_acquired_after_its_first_delete(server, monkeypatch):
     old, new = ([f"lock:{kind}:{n}" for n in range(20)] for kind in ("old", "new"))
     for key in old:
         server.set(key, "first holder")
@@ -81,11 +81,14 @@ def test_reset_all_needs_few_commands_beside_many_other_keys(masters):
 
 def test_reset_all_works_with_a_subclass_that_has_a_single_connection(masters):
     class Own(Prefixing, redis.Redis):
+        def register_script(self, script):
+            return super().register_script("-- shop\n" + script)
+
         def get(self, name):
             return int(super().get(name))
 
-        def scan_iter(self, match=None, count=None):
-            return [key.removeprefix(b"shop:") for key in super().scan_iter(f"shop:{match}", count)]
+        def scan_iter(self, match=None):
+            return [key.removeprefix(b"shop:") for key in super().scan_iter(f"shop:{match}")]
 
     masters[0].command("SET", "shop:lock:res", "holder")
     client = Own("127.0.0.1", masters[0].port, single_connection_client=True, max_connections=1)
@@ -131,9 +134,11 @@ def test_a_lock_is_still_renewed_after_its_reset_has_failed(masters):
             masters[0].command("ACL", "SETUSER", "locks", "+del")
 
 
-def test_a_lock_is_still_renewed_after_its_object_has_reset_another_name(masters):
+@pytest.mark.parametrize("attribute", ["_name", "_client"])
+def test_a_lock_is_still_renewed_after_its_object_has_reset_another(masters, attribute):
     with scene_of(PythonRedisLock) as scene, Brief(scene.client(masters[0]), "res") as lock:
-        name, lock._name = lock._name, "lock:other"
-        lock.reset()
-        lock._name = name
+        other = {"_name": "lock:other", "_client": scene.client(masters[1])}
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(lock, attribute, other[attribute])
+            lock.reset()
         eventually(is_renewed(masters[0], "lock:res", 1000))
