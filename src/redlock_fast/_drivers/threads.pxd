@@ -40,5 +40,5 @@ cdef class ThreadDriver(Driver):
     cdef int64_t _run_noted(self, Round round) except -1
     cdef int _deliver(self) except -1
     cdef _abandon_result(self, object result)
-    cdef inline int _leave(self) except -1
+    cdef inline int _end_open_call(self) except -1
     cdef int _finish_call(self) except -1
