@@ -38,6 +38,8 @@ cdef int64_t IDLE_NS = 2_000_000_000
 cdef Py_ssize_t MAX_LINGERING = 64
 # How long the connections of a client with recurring waits stay. It covers a job of every minute.
 cdef int64_t KEEP_NS = 70_000_000_000
+# A handshake can outlast its wait. No waiter reads its replies then, so they are polled this often.
+cdef int64_t HANDSHAKE_POLL_NS = 10_000_000
 # How long to stop subscribing on a master that has refused: its ACL LOG records each refusal.
 cdef int64_t REFUSED_NS = 600_000_000_000
 # Some proxies refuse a subscription by closing the connection. A network fault looks the same, so
@@ -226,20 +228,26 @@ cdef class Subscriber:
             self._disconnect()
 
     cdef bint _keep(self) except -1:
-        """Leave the connections open, but unused. False: they are not worth keeping."""
+        """Finish the handshakes, and leave the connections unused. False: not worth keeping."""
         cdef Reactor reactor = self.reactor
         cdef uint32_t ready = 0, suspect = 0
+        cdef bint connecting = False
         cdef Node node
         if reactor is None or not self.is_recurring or clock_ns() >= self.keep_until_ns:
             return False
-        self.idle_ns = FOREVER if self.has_timer else self.keep_until_ns
+        for node in reactor.engine.topology.nodes:
+            connecting |= not (node.connection is None or is_ready(node) or node.health.failures)
+        if connecting:
+            self.idle_ns = clock_ns() + HANDSHAKE_POLL_NS
+        else:
+            self.idle_ns = FOREVER if self.has_timer else self.keep_until_ns
         reactor.engine.connected = False    # no dials or lookups until the next listener
         self.pipelined(self._end_lingering)
         self.poll()
         for node in reactor.engine.topology.nodes:
             ready |= <uint32_t> is_ready(node) << node.index
             suspect |= <uint32_t> is_suspect(node) << node.index
-        return self._has_quorum(~ready | suspect)
+        return connecting or self._has_quorum(~ready | suspect)
 
     def _end_lingering(self):
         for channel in list(self.lingering):

@@ -1,10 +1,12 @@
 """A client whose waits recur keeps its connections for notifications. Other clients do not."""
 
+import asyncio
 import time
 
 import pytest
 import redis
 from support.facades import Threads
+from support.fakes import Proxy
 from support.helpers import HOUR, SLACK_MS, eventually, in_time, occupy, vacate
 
 from redlock_fast.compat import pottery, redis_lock
@@ -13,6 +15,17 @@ pytestmark = pytest.mark.extra
 
 # Longer than the 2 s after which a client stops using those connections.
 GAP_S = 2.5
+
+
+class StallingProxy(Proxy):
+    """While `stalling`, new connections get no reply. Existing ones work."""
+
+    stalling = False
+
+    async def _receive(self, reader, writer):
+        while self.stalling:
+            await asyncio.sleep(0.01)
+        return await super()._receive(reader, writer)
 
 
 def channels(masters):
@@ -54,6 +67,44 @@ def test_the_connections_of_a_second_wait_are_kept(api, make_local_masters, make
     masters = make_local_masters(count)
     proxies = [make_proxy(master) for master in masters]
     check_connections(masters, proxies, waiter(api, proxies))
+
+
+def wait_without_subscribing(masters, proxies, start):
+    """Have a second wait end while its connections are in their handshakes, which stay stalled."""
+    collide(masters, start)
+    eventually(lambda: all(proxy.open == 1 for proxy in proxies), in_time(2000))
+    for proxy in proxies:
+        proxy.stalling = True
+    occupy(masters, "res")
+    caller = start()
+    eventually(lambda: all(proxy.accepted > 2 for proxy in proxies))
+    vacate(masters, "res")
+    caller.result(in_time(200))
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_handshake_that_outlasts_its_wait_is_finished(
+    api, make_local_masters, make_tls_front, net, certs, count
+):
+    masters = make_local_masters(count)
+    proxies = [StallingProxy(net, make_tls_front(each)) for each in masters]
+    start = waiter(api, [certs.url(proxy.port) for proxy in proxies])
+    wait_without_subscribing(masters, proxies, start)
+    for proxy in proxies:
+        proxy.stalling = False
+    time.sleep(GAP_S)
+    before = [proxy.accepted for proxy in proxies]
+    collide(masters, start)
+    assert [proxy.accepted for proxy in proxies] == before
+
+
+def test_a_handshake_without_a_reply_is_given_up(api, masters, make_tls_front, net, certs, caplog):
+    proxy = StallingProxy(net, make_tls_front(masters[0]))
+    wait_without_subscribing([masters[0]], [proxy], waiter(api, [certs.url(proxy.port)]))
+    proxy.down.dropping, proxy.stalling = True, False
+    eventually(lambda: proxy.open > 1)
+    eventually(lambda: proxy.open == 1, in_time(4000))
+    assert caplog.records == []
 
 
 @pytest.mark.parametrize("count", [1, 3])
