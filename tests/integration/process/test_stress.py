@@ -6,7 +6,6 @@ Some masters use plain TCP, some use TLS, and some are reached by a host name.
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import os
 import random
 import signal
@@ -171,6 +170,7 @@ def test_threads_never_share_a_lock_or_leave_a_key_while_masters_fail_at_random(
     make_client: MakeClient,
     certs: Certs,
     monkeypatch: pytest.MonkeyPatch,
+    restart_limit: Callable[[], None],
 ) -> None:
     """REDLOCK_STRESS_SECONDS sets the duration of the long case, and REDLOCK_SEED the seed.
 
@@ -179,8 +179,6 @@ def test_threads_never_share_a_lock_or_leave_a_key_while_masters_fail_at_random(
     """
     if seconds > 5:
         seconds = float(os.environ.get("REDLOCK_STRESS_SECONDS", seconds))
-        # Replace the suite's time limit, which a long run would exceed.
-        faulthandler.dump_traceback_later(seconds + 200, exit=True)
     seed = int(os.environ.get("REDLOCK_SEED", "1"))
     draw = random.Random(seed)
     # Persist every write, because a master that loses its keys can grant a held lock again. Rewrite
@@ -208,16 +206,16 @@ def test_threads_never_share_a_lock_or_leave_a_key_while_masters_fail_at_random(
     end = time.monotonic() + seconds
     try:
         while time.monotonic() < end and not crowd.failures:
+            restart_limit()
             _strike(masters, crowd, draw)
     finally:
         crowd.stop = True
         for thread in threads:
-            thread.join(30)
+            thread.join()
     print(  # noqa: T201 - shown when it fails, and with -rP
         f"REDLOCK_SEED={seed}: {crowd.good} pairs, {crowd.closed} calls ended by close, "
         f"{crowd.alarms} by a signal, {crowd.overlaps} overlaps"
     )
-    assert not any(thread.is_alive() for thread in threads)
     assert crowd.failures == []
     assert crowd.overlaps == 0
     assert crowd.good > 20
