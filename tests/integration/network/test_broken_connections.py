@@ -256,7 +256,11 @@ class _Stubborn:
 @pytest.mark.extra
 @pytest.mark.case("C82")
 @pytest.mark.parametrize(
-    "count", [pytest.param(5000, id="short"), pytest.param(200_000, marks=pytest.mark.slow)]
+    "count",
+    [
+        pytest.param(5000, id="short"),
+        pytest.param(200_000, marks=[pytest.mark.slow, pytest.mark.timing]),
+    ],
 )
 def test_a_batch_that_fills_the_socket_buffers_in_both_directions_does_not_deadlock(
     make_client: MakeClient, monkeypatch: pytest.MonkeyPatch, count: int

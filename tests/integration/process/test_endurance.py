@@ -135,6 +135,7 @@ def _settled(client: Any, masters: Iterable[LocalMaster] = ()) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.case("C154")
 def test_a_million_locks_in_64_threads_leak_no_memory(
     masters: LocalMasters, make_client: MakeClient

@@ -197,6 +197,7 @@ def test_exit_is_clean_while_daemon_threads_dial_closed_ports() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timing
 @pytest.mark.case("C115")
 @pytest.mark.parametrize("work", ["pairs", "forever", "refused"])
 def test_exit_is_clean_at_random_moments_of_busy_daemon_threads(

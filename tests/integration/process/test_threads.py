@@ -339,7 +339,11 @@ def test_no_waiter_starves(
 @pytest.mark.extra
 @pytest.mark.case("C131")
 @pytest.mark.parametrize(
-    "rounds", [pytest.param(4, id="short"), pytest.param(100, id="long", marks=pytest.mark.slow)]
+    "rounds",
+    [
+        pytest.param(4, id="short"),
+        pytest.param(100, id="long", marks=[pytest.mark.slow, pytest.mark.timing]),
+    ],
 )
 def test_20_simultaneous_clients_resolve_split_votes_to_one_holder_quickly(
     make_local_masters: MakeLocalMasters,
