@@ -218,8 +218,7 @@ coverage: setup ## measure the line coverage of Python and Cython by the quick t
 	{ python -m coverage run -m pytest; status=$$?; python -m coverage report && exit $$status; }
 
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
-UNSANITIZED := --deselect tests/integration/process/test_gevent.py \
-    --deselect tests/integration/testing/test_local_masters.py
+UNSANITIZED := -k 'not (gevent or greenlet)' --deselect tests/integration/testing/test_local_masters.py
 # These test the manual with frameworks that `setup` does not install.
 UNSANITIZED += --ignore tests/project/test_web_services.py --ignore tests/project/test_testing_guide.py
 SANITIZED = ($(or $(MARKS),not (slow or twin)))
