@@ -32,10 +32,11 @@ def front(make_tls_front, server):
     return make_tls_front(server[0])
 
 
-def start_requests(acquire, server, then=lambda tasks: None):
+def start_requests(acquire, server, then=lambda tasks: None, keys=TASKS):
     """Start tasks that work and then acquire, all in the next loop iteration.
 
-    One more task of that iteration blocks until the server has all keys, and calls `then(tasks)`.
+    One more task of that iteration blocks until the server has that many `keys`, and calls
+    `then(tasks)`.
     """
 
     async def request(i):
@@ -44,7 +45,7 @@ def start_requests(acquire, server, then=lambda tasks: None):
 
     async def last():
         try:
-            eventually(lambda: len(keys_of(server)[0]) == TASKS)
+            eventually(lambda: len(keys_of(server)[0]) >= keys)
         finally:
             then(tasks)
 
@@ -138,7 +139,9 @@ def test_a_loop_closed_after_the_iteration_of_a_send_leaves_no_key(server, front
 
     def begin():
         acquire = partial(client.acquire, ttl=HOUR)
-        started.extend(start_requests(acquire, server, lambda _: loop.stop()))
+        # Only the first command is sure to be sent. If this process pauses after it, its reply is
+        # overdue, and the client holds back the others.
+        started.extend(start_requests(acquire, server, lambda _: loop.stop(), keys=1))
         front.down.holding = True  # uvloop polls once more before it stops
 
     loop.call_soon(begin)
