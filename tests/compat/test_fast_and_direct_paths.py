@@ -29,6 +29,7 @@ from support.helpers import (
     calls_of,
     clients_of,
     eventually,
+    needs_gevent,
     refresh_stats,
 )
 
@@ -432,6 +433,7 @@ assert (redis_lock.Lock, redlock.cli.redlock) == (ours[0].Lock, ours[1])
 
 
 @pytest.mark.extra
+@needs_gevent
 def test_greenlets_do_not_share_lock_ownership_if_gevent_patches_after_the_import(master):
     code = f"""
 from redlock_fast.compat import redis_lock, redlock

@@ -46,6 +46,9 @@ _SCRIPTS = (scripts.RELEASE, scripts.EXTEND, scripts.LOOK)
 # The values of `Report.outcome` for a master that did not reply in time.
 LATE = {"timeout", "suspect"}
 
+# CPython 3.14 does not call `__exit__` if a handler raises just as `__enter__` returns (gh-148874).
+WITH_MAY_LEAK = sys.version_info[:2] == (3, 14)
+
 needs_gevent = pytest.mark.skipif(
     bool(sysconfig.get_config_var("Py_GIL_DISABLED")), reason="gevent has no free-threaded wheels"
 )

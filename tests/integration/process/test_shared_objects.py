@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.helpers import needs_gevent
 
 pytestmark = [pytest.mark.extra, pytest.mark.linux("the stress test's signals")]
 
@@ -35,7 +36,9 @@ def run_with(folder, file, bug):
     return run("--seed", QUIET_SEED, "--repeat", "--time", "20", PYTHONPATH=path)
 
 
-@pytest.mark.parametrize("style", ["threads", "asyncio", "gevent"])
+@pytest.mark.parametrize(
+    "style", ["threads", "asyncio", pytest.param("gevent", marks=needs_gevent)]
+)
 def test_no_call_crashes_hangs_or_raises_an_undocumented_error_on_any_transport(style):
     status, output = run("--seed", "0", "--styles", style, "--trials", "3", "--each", "0.7")
     assert status == 0, output

@@ -24,6 +24,7 @@ from support.fakes import MakeProxy
 from support.helpers import (
     HOUR,
     SLACK_MS,
+    WITH_MAY_LEAK,
     MakeClient,
     Stopwatch,
     all_have,
@@ -50,9 +51,6 @@ pytestmark = pytest.mark.filterwarnings(
 )
 
 T = TypeVar("T")
-
-# CPython 3.14 does not call `__exit__` if a handler raises just as `__enter__` returns (gh-148874).
-WITH_MAY_LEAK = sys.version_info[:2] == (3, 14)
 
 # How often a waiting thread checks for signals that were delivered to another thread, in ms.
 TICK_MS = 100
