@@ -28,7 +28,7 @@ from support.world import (
     verbs,
 )
 
-from redlock_fast._protocol.commands import LOCKED, RELEASE
+from redlock_fast._protocol.commands import ACQUIRE, LOCKED, OWNED, RELEASE
 from redlock_fast._protocol.dial import LookupResult
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
@@ -206,3 +206,29 @@ def test_batches_that_fail_on_a_shard_leak_no_memory():
         growth.append((mallinfo2().uordblks - before) / batches)
     # The median ignores caches that fill once, and the allocations of other threads.
     assert statistics.median(growth) < len(keys)
+
+
+@pytest.mark.parametrize(("token", "waits"), [(b"released", True), (b"other", False)])
+def test_a_query_waits_only_for_its_own_tokens_delete_on_a_connecting_shard(token, waits):
+    """The query's reply allows a chosen token to be set again, which a late delete would undo."""
+    engine = engine_without_node_3()
+    release, query = Round(RELEASE, 3, [ON_3], [b"released"]), Round(OWNED, 3, [ON_2], [token])
+    engine.start(release, T0)
+    engine.start(query, T0)
+    assert len(verbs(take(engine, 2))) == (0 if waits else 1)
+    connect_shard(engine, 3, T0)
+    engine.tick(T0)
+    assert len(verbs(take(engine, 3))) == 1
+    receive(engine, 3, b":1\r\n", T0)
+    engine.tick(T0)
+    assert len(verbs(take(engine, 2))) == (1 if waits else 0)
+
+
+def test_a_batch_waits_for_a_connecting_shard():
+    engine = engine_without_node_3()
+    batch = Round(ACQUIRE, 3, [ON_2, ON_3], [b"t", b"u"], 10_000)
+    engine.start(batch, T0)
+    engine.tick(T0 + MS)
+    assert [verbs(take(engine, i)) for i in range(3)] == [[], [], []]
+    connect_shard(engine, 3, T0 + MS)
+    assert [verbs(take(engine, i)) for i in (2, 3)] == [["SET"], ["SET"]]
