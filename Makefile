@@ -219,6 +219,8 @@ coverage: setup ## measure the line coverage of Python and Cython by the quick t
 
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
 UNSANITIZED := -k 'not (gevent or greenlet)' --deselect tests/integration/testing/test_local_masters.py
+# AddressSanitizer itself ends a process that has no address space left.
+UNSANITIZED += --ignore tests/integration/process/test_no_memory.py
 # These test the manual with frameworks that `setup` does not install.
 UNSANITIZED += --ignore tests/project/test_web_services.py --ignore tests/project/test_testing_guide.py
 SANITIZED = ($(or $(MARKS),not (slow or twin)))
