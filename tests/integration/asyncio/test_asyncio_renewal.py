@@ -345,7 +345,7 @@ def test_a_loss_after_the_loop_has_closed_is_logged_and_on_lost_is_not_called(
     eventually(lambda: "lock 'res' was lost, and on_lost is not called" in caplog.text)
     coroutine.close()  # must not raise, although the lock was lost
     assert not losses
-    del task
+    task._log_destroy_pending = False  # or its collection would be logged during a later test
 
 
 def test_a_lost_block_exited_by_another_cancelled_task_keeps_the_cancelled_error(
