@@ -218,7 +218,8 @@ coverage: setup ## measure the line coverage of Python and Cython by the quick t
 	{ python -m coverage run -m pytest; status=$$?; python -m coverage report && exit $$status; }
 
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
-UNSANITIZED := -k 'not (gevent or greenlet)' --deselect tests/integration/testing/test_local_masters.py
+UNSANITIZED := -k 'not (test_gevent.py or greenlet or gevent_hub or (gevent and any_transport))' \
+    --deselect tests/integration/testing/test_local_masters.py
 # AddressSanitizer itself ends a process that has no address space left.
 UNSANITIZED += --ignore tests/integration/process/test_no_memory.py
 # These test the manual with frameworks that `setup` does not install.
