@@ -12,7 +12,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any, ClassVar
 
 import pytest
@@ -162,6 +162,35 @@ def test_a_signal_handler_inside_ssl_can_join_another_caller_without_a_deadlock(
     vacated = client.acquire("other", HOUR, wait=5000) if call.error else None
     if vacated:
         vacated.release()
+
+
+RETRYING_CALLS = {
+    "acquire": lambda client: client.acquire("other", HOUR),
+    "acquire_many": lambda client: client.acquire_many(["a", "b"], HOUR, wait=None),
+    "lock": lambda client: client.lock("other", HOUR).__enter__(),
+    "lock_all": lambda client: client.lock_all(["a", "b"], HOUR).__enter__(),
+    "semaphore": lambda client: client.semaphore("other", 2, HOUR).__enter__(),
+}
+
+
+@pytest.mark.parametrize("verb", RETRYING_CALLS)
+def test_a_call_that_begins_during_a_signal_handler_inside_ssl_uses_up_its_retries(
+    fronts, masters, make_client, within, verb
+):
+    """None of its attempts can start. If they did not count, joining it would deadlock."""
+    client = make_client(fronts, master_timeout=SHORT_TIMEOUT_MS, retries=1)
+    ended = []
+
+    def handle():
+        ended.extend(wait([pool.submit(RETRYING_CALLS[verb], client)], 20).done)
+
+    with ThreadPoolExecutor(1) as pool:
+        within.do(handle)
+        lock = client.acquire("res", HOUR, wait=40_000)
+    assert [type(call.exception()) for call in ended] == [NoQuorum]
+    with contextlib.suppress(NoQuorum):  # a busy machine can exceed the short timeout
+        lock.release()
+    eventually(lambda: are_clean(masters))
 
 
 def test_close_in_a_signal_handler_inside_ssl_makes_all_callers_raise_closed_error(
