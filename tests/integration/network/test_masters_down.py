@@ -147,6 +147,7 @@ def test_a_killed_connection_that_was_never_used_logs_no_warning(
 
 
 @pytest.mark.case("C38")
+@pytest.mark.timing
 def test_one_hung_master_delays_no_call(masters: LocalMasters, make_client: MakeClient) -> None:
     client = make_client(masters)
     assert client.release(_acquire_soon(client))

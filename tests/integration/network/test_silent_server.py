@@ -9,7 +9,7 @@ from support.helpers import HOUR, Stopwatch, black_hole, eventually, occupy
 from redlock_fast import NotAcquired
 from redlock_fast.testing import LocalSentinel
 
-pytestmark = pytest.mark.extra
+pytestmark = [pytest.mark.extra, pytest.mark.timing]
 
 # How long one round of commands would wait for the silent master. A refused acquire would wait
 # four times: it makes two attempts, and after each it asks who holds the key.
@@ -113,7 +113,6 @@ def test_a_refused_acquire_stops_waiting_for_silent_sentinels_once_their_view_ha
     assert report_of_quick_refusals(api, client).outcome == "unresolved"
 
 
-@pytest.mark.timing
 def test_an_idle_client_gets_the_vote_of_a_server_whose_connection_was_dropped(
     api, masters, make_proxy
 ):
