@@ -6,6 +6,7 @@ Some masters use plain TCP, some use TLS, and some are reached by a host name.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import random
 import signal
@@ -30,6 +31,10 @@ def _look_up(host: str, port: int, *args: object, **keywords: object) -> list[An
     """Resolve any host name to two loopback addresses, of which only the second has a server."""
     places = [("127.0.0.9", port), ("127.0.0.1", port)]
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", place) for place in places]
+
+
+def _is_from_other_thread(record):
+    return record.thread != threading.main_thread().ident
 
 
 class _Alarm(Exception):
@@ -187,6 +192,8 @@ def test_threads_never_share_a_lock_or_leave_a_key_while_masters_fail_at_random(
     masters = make_local_masters(5, args=args)
     fronts = [make_tls_front(masters[i], identity=certs.names) for i in (1, 2)]
     monkeypatch.setattr(socket, "getaddrinfo", _look_up)
+    # Before CPython 3.15, `_Alarm` can leave a log handler's lock held, which blocks all workers.
+    monkeypatch.setattr(logging.getLogger("redlock_fast"), "filters", [_is_from_other_thread])
     places = [
         masters[0].url,
         certs.url(fronts[0].port, "redis.example"),
