@@ -11,6 +11,7 @@ import signal
 import ssl
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -374,12 +375,13 @@ class _Rung(Exception):
 
 @pytest.mark.sync_only
 def test_interrupted_calls_leave_no_key(
-    make_fronts: Any, masters: LocalMasters, make_client: MakeClient, caplog
+    make_fronts: Any, masters: LocalMasters, make_client: MakeClient
 ) -> None:
     """A signal handler raises at random points of each `with` block, including inside `ssl`."""
     client = make_client(make_fronts(), master_timeout=5000)
     dice = random.Random(1)
     rung = 0
+    missed_exit = set()  # keys of blocks whose `__exit__` CPython may have skipped
     armed = False
 
     def ring(*_: Any) -> None:
@@ -397,8 +399,11 @@ def test_interrupted_calls_leave_no_key(
                 with client.lock(f"res {turn}", HOUR, wait=20_000):
                     pass
                 armed = False
-            except _Rung:
+            except _Rung as error:
                 rung += 1
+                frames = traceback.extract_tb(error.__traceback__)
+                if WITH_MAY_LEAK and all(frame.filename == __file__ for frame in frames):
+                    missed_exit.add(b"res %d" % turn)
             finally:
                 armed = False
                 signal.setitimer(signal.ITIMER_REAL, 0)
@@ -407,10 +412,10 @@ def test_interrupted_calls_leave_no_key(
     assert rung > 40
     pair(client, wait=5000)
 
-    def missed_its_exit(key):
-        return WITH_MAY_LEAK and f"{key.decode()!r} was dropped without a release" in caplog.text
+    def few_are_left(keys):
+        return missed_exit.issuperset(keys) and len(keys) <= rung // 20
 
-    eventually(lambda: all(missed_its_exit(key) for keys in keys_of(masters) for key in keys), 20)
+    eventually(lambda: all(map(few_are_left, keys_of(masters))), 20)
 
 
 @pytest.mark.case("C94", "C98")
