@@ -218,19 +218,21 @@ coverage: setup ## measure the line coverage of Python and Cython by the quick t
 	{ python -m coverage run -m pytest; status=$$?; python -m coverage report && exit $$status; }
 
 # greenlet switches by copying the C stack, which AddressSanitizer reports as an error.
-UNSANITIZED := -k 'not (test_gevent.py or greenlet or gevent_hub or (gevent and any_transport))' \
+UNSANITIZED := -k 'not (test_gevent.py or test_greenlets_do_not_share or (gevent and any_transport))' \
     --deselect tests/integration/testing/test_local_masters.py
 # AddressSanitizer itself ends a process that has no address space left.
 UNSANITIZED += --ignore tests/integration/process/test_no_memory.py
 # These test the manual with frameworks that `setup` does not install.
 UNSANITIZED += --ignore tests/project/test_web_services.py --ignore tests/project/test_testing_guide.py
+# AddressSanitizer must find the C++ runtime when it starts, or it aborts at greenlet's exceptions.
+ASAN_LIBRARIES = $$(gcc -print-file-name=libasan.so):$$(gcc -print-file-name=libstdc++.so)
 SANITIZED = ($(or $(MARKS),not (slow or twin)))
 STRESS = tests/tools/stress/run.py $(if $(SEED),--seed $(SEED))
 sanitize: setup ## run the quick and extra tests and TIME=300 seconds of stress with AddressSanitizer and UBSan, and gevent's stress without
 	$(PY) $(STRESS) --styles gevent --time 60
 	$(FRESH_COPY)
 	export REDLOCK_SANITIZE=address,undefined && $(IN_COPY) && python setup.py -q build_ext --inplace && \
-	export LD_PRELOAD=$$(gcc -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0 && \
+	export LD_PRELOAD=$(ASAN_LIBRARIES) ASAN_OPTIONS=detect_leaks=0 && \
 	export UBSAN_OPTIONS=halt_on_error=1 && \
 	python $(STRESS) --time $(or $(TIME),300) && \
 	python -m pytest $(SIDE_BY_SIDE) $(UNSANITIZED) -m '$(SANITIZED) and not timing' && \
