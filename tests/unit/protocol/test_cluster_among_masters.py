@@ -16,6 +16,7 @@ from support.world import (
     T0,
     YES,
     begin_dial,
+    commands,
     connect,
     forms,
     info,
@@ -28,7 +29,7 @@ from support.world import (
     verbs,
 )
 
-from redlock_fast._protocol.commands import ACQUIRE, LOCKED, OWNED, RELEASE
+from redlock_fast._protocol.commands import ACQUIRE, EXTEND, LOCKED, OWNED, RELEASE
 from redlock_fast._protocol.dial import LookupResult
 from redlock_fast._protocol.round import Round
 from redlock_fast._protocol.timeouts import Timeouts
@@ -232,3 +233,45 @@ def test_a_batch_waits_for_a_connecting_shard():
     assert [verbs(take(engine, i)) for i in range(3)] == [[], [], []]
     connect_shard(engine, 3, T0 + MS)
     assert [verbs(take(engine, i)) for i in (2, 3)] == [["SET"], ["SET"]]
+
+
+def test_an_extension_follows_a_shorter_one_that_was_resent_to_the_slots_former_node():
+    """If the shorter one ran last, the key would expire while its holder counts on it."""
+    engine = engine_without_node_3()
+    connect_shard(engine, 3, T0)
+    moved = b"-MOVED 3300 127.0.0.1:7004\r\n"  # the slot of ON_2
+    other = set_round(3, ON_2)
+    short, long = (Round(EXTEND, 3, [ON_2], [b"held"], ttl) for ttl in (1000, 9000))
+    for round in other, short:
+        engine.start(round, T0)
+    assert verbs(take(engine, 2)) == ["SET", "extend"]
+    receive(engine, 2, moved, T0)
+    engine.tick(T0)
+    assert verbs(take(engine, 3)) == ["SET"]
+    receive(engine, 2, b"-NOSCRIPT\r\n", T0)
+    assert verbs(take(engine, 2)) == ["extend"]
+    for i in (0, 1):  # a lock's ttl changes only after its last extension has ended
+        take(engine, i)
+        receive(engine, i, OK + b":1\r\n", T0)
+    assert short.ended
+    engine.start(long, T0)
+    engine.tick(T0)
+    assert verbs(take(engine, 3)) == []
+    receive(engine, 2, moved, T0)
+    engine.tick(T0)
+    assert [command[-1] for command in commands(take(engine, 3))] == [b"9000"]
+
+
+def test_a_set_that_never_reached_its_shard_is_not_deleted_there():
+    engine = engine_without_node_3()
+    attempt = set_round(3, ON_3)
+    engine.start(attempt, T0)
+    now = T0 + 50 * MS
+    engine.tick(now)
+    assert [verbs(take(engine, i)) for i in (0, 1)] == [["SET"], ["SET"]]
+    engine.abandon(attempt)
+    engine.clean_up(attempt)
+    engine.tick(now)
+    connect_shard(engine, 3, now)
+    engine.tick(now)
+    assert [verbs(take(engine, i)) for i in (0, 1, 3)] == [["release"], ["release"], []]
