@@ -192,7 +192,7 @@ def test_threads_never_share_a_lock_or_leave_a_key_while_masters_fail_at_random(
     masters = make_local_masters(5, args=args)
     fronts = [make_tls_front(masters[i], identity=certs.names) for i in (1, 2)]
     monkeypatch.setattr(socket, "getaddrinfo", _look_up)
-    # Before CPython 3.15, `_Alarm` can leave a log handler's lock held, which blocks all workers.
+    # `_Alarm` inside `logging` can leave a log handler's lock held, which blocks all workers.
     monkeypatch.setattr(logging.getLogger("redlock_fast"), "filters", [_is_from_other_thread])
     places = [
         masters[0].url,
