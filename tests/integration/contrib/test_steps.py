@@ -201,6 +201,7 @@ def test_a_queue_that_the_acl_forbids_is_logged(
 
 @pytest.mark.sync_only
 @pytest.mark.parametrize("callers", ["threads", "tasks"])
+@pytest.mark.timing
 def test_each_record_names_its_call_and_caller(
     masters: LocalMasters, make_client: MakeClient, step_log: Steps, callers: str
 ) -> None:
