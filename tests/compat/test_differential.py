@@ -98,24 +98,3 @@ def test_a_release_may_succeed_without_the_key_only_after_a_failed_release_of_th
     ]
     setup = Setup([[(100, True)]], retries=0, decode=False, tls=False, direct=False)
     assert bool(permission("python_redis_lock", setup, steps)) == permitted
-
-
-@pytest.mark.parametrize(
-    ("faults", "permitted"),
-    [(["empty restart", None], True), ([None, "empty restart"], False), ([], False)],
-)
-def test_the_paths_may_disagree_on_who_lost_a_lock_only_after_a_release_in_an_outage(
-    faults, permitted
-):
-    """`faults` has one entry for each release by the first thread before the second acquires."""
-    held, free = [("p0o0", 99_000)] * 3, [(None, -2)] * 3
-
-    def step(caller, verb, fault=None):
-        return Step(
-            0, 0, caller, verb, [], fault, 3, ("None",) * 2, [held] * 2, [held, free], "owner"
-        )
-
-    releases = [step(0, "release", fault) for fault in faults]
-    steps = [step(0, "acquire"), *releases, step(1, "acquire"), step(0, "release")]
-    setup = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=False)
-    assert bool(permission("glasslion", setup, steps)) == permitted

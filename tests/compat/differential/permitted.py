@@ -11,7 +11,6 @@ ERRORS = (
     "QuorumIsImpossible",
     "LockRuntimeError",
 )
-FAILURES = ("outage", "empty restart", "refusal")
 SUCCESS = ("True", "None")
 # What pottery and redlock-py report for another client's lock, and also if too few servers reply.
 REFUSALS = ("False", "QuorumNotAchieved", "ExtendUnlockedLock")
@@ -34,7 +33,7 @@ class Case:
         self.several = len(step.after[0]) > 1
         self.by_object = name.startswith(("pottery", "glasslion"))
         self.leased = self.fast and step.before[0][0][1] == -1
-        self.failing = step.fault in FAILURES
+        self.failing = step.fault in ("outage", "empty restart", "refusal")
         # Whether the servers are still failing when the client has used up its retries.
         self.unreachable = step.fault == "refusal" or (self.failing and not setup.retries)
         self.minority = self.failing and self.several and step.servers == 1
@@ -88,23 +87,6 @@ class Case:
     def differing_owners(self):
         """Return the owners (original's, drop-in's) on each server on which they differ."""
         return [(a, b) for (a, _), (b, _) in zip(*self.step.after, strict=True) if a != b]
-
-    def has_ended_its_hold_in_an_outage(self):
-        """Whether this caller first released its last lock while a majority of servers failed.
-
-        glasslion's `release` is silent, so no result shows that the fast path then counts the lock
-        as released, and the direct path as lost. Only the latter ignores a further `release`.
-        """
-        calls = [
-            each
-            for each in self.history
-            if (each.who, each.caller) == (self.step.who, self.step.caller)
-            and (each.verb == "release" or (each in self.acquires and each.results[1] in SUCCESS))
-        ]
-        last_hold = max(i for i, each in enumerate(calls) if each.verb != "release")
-        return (self.name, self.fast) == ("glasslion", True) and any(
-            each.fault in FAILURES and each.servers > 1 for each in calls[last_hold + 1 :][:1]
-        )
 
     def repeats_failed_release(self):
         """Whether the object's last acquire or release was a release of its key, which raised."""
@@ -263,7 +245,7 @@ PERMITTED = {
     "has lost the lock cannot release it for the next holder": lambda c: (
         c.is_stale
         and c.verb in ("release", "extend", "reacquire", "owned", "locked")
-        and (not c.fewer_keys or c.has_ended_its_hold_in_an_outage())
+        and not c.fewer_keys
     ),
 }
 
