@@ -153,6 +153,22 @@ def test_the_delete_of_a_failed_release_does_not_end_the_next_lock(master, proxy
 
 
 @pytest.mark.extra
+def test_a_lock_without_a_timeout_expires_after_a_failed_release(make_local_masters):
+    masters = make_local_masters(1)
+    with redis.from_url(masters.urls[0]) as client:
+        lock = python_redis_lock.Lock(client, "res", id="chosen")
+        assert lock.acquire()
+        client.save()
+        masters.kill(0)
+        with pytest.raises(redis.ConnectionError):
+            lock.release()
+        masters.restart(0, keep_data=True)
+        assert client.get("lock:res") == b"chosen"
+        eventually(lambda: not client.exists("lock:res"), seconds=15)
+        assert client.info("stats")["expired_keys"] == 1  # it was not deleted
+
+
+@pytest.mark.extra
 @pytest.mark.timing
 @pytest.mark.parametrize("reconnects", [False, True])
 def test_the_first_lock_of_a_connection_outlasts_a_long_c_call(scene, master, reconnects):
