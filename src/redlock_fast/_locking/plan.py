@@ -14,7 +14,7 @@ that stops early closes the generator, which then cleans up after its commands.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from redlock_fast._protocol.renewal_handle import RenewalHandle
 from redlock_fast._protocol.round import Round
@@ -36,12 +36,13 @@ class Wait:
         wake: the callback that wakes the driver; set while the driver waits.
         listens: the notification may depend on a message to the client's subscriber.
         caller: the waiting thread or task (`Driver.caller`); set only if the wait is in a queue.
+            In a queue of extensions, it is the tuple from `Driver.blockers`.
     """
 
     notified: bool
     wake: Callable[[], object] | None
     listens: bool
-    caller: object
+    caller: Any
 
     def __init__(self, until_ns: int) -> None:
         self.until_ns = until_ns
@@ -112,6 +113,10 @@ class Driver:
     def caller(self) -> object:
         """Return an identifier of the current thread or task, which does not keep it alive."""
         raise NotImplementedError
+
+    def blockers(self) -> tuple[object, ...]:
+        """Return `caller()`, followed by any other caller whose waiting would block this one."""
+        return (self.caller(),)
 
     def enter(self) -> None:
         """Raise `ClosedError` or `RuntimeError` if the caller may not use the client now."""

@@ -243,6 +243,32 @@ def test_a_call_in_the_hub_blocks_instead_of_failing(masters):
 
 
 @pytest.mark.extra
+@pytest.mark.parametrize("call", ["lock.extend()", "client.extend_many([lock])", "lock.detach()"])
+def test_a_call_in_the_hub_does_not_wait_for_a_greenlets_extension(masters, call):
+    """The extension could never end, because only the hub can resume its greenlet."""
+    body = f"""
+    lock, unrelated = (client.acquire(name, 60_000) for name in "ab")
+    results = []
+
+    def in_hub():
+        results.append(unrelated.extend())
+        try:
+            {call}
+        except RuntimeError as error:
+            results.append(str(error))
+
+    gevent.get_hub().loop.run_callback(in_hub)
+    assert lock.extend(120_000)
+    assert results == [True, "cannot extend a lock from within an extension of it"], results
+    assert sum(server.pttl("a") > 60_000 for server in servers) > len(servers) / 2
+    together(3, lambda _: results.append(lock.extend()))  # greenlets do wait for each other
+    assert results[2:] == [True] * 3
+    assert lock.release() and unrelated.release()
+    """
+    check(masters, body)
+
+
+@pytest.mark.extra
 @pytest.mark.tls_path("fallback")
 def test_a_greenlet_can_acquire_while_a_native_thread_is_inside_ssl(masters, make_tls_front):
     body = f"""

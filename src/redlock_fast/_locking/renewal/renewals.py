@@ -171,7 +171,7 @@ def _is_to_renew(session: Session, hold: Hold, now: cython.longlong) -> bool:
     # ttl, overtake a manual extension, which may be stuck (rule 7).
     if expiry.turns and (
         hold.deadline_ns - now > ns_of(hold.ttl_ms) // 2
-        or expiry.turns[0].caller == session.driver.caller()
+        or expiry.turns[0].caller[0] == session.driver.caller()
     ):
         session.schedule.retry(hold, now)
         return False

@@ -56,7 +56,7 @@ def end_turn(holds: list[Hold], turn: Wait) -> None:
 
 
 def _turns_of(session: Session, holds: list[Hold], turn: Wait) -> list[list[Wait]]:
-    turn.caller = session.driver.caller()
+    turn.caller = session.driver.blockers()
     queues: list[list[Wait]] = []
     for hold in holds:
         expiry = session.deadlines.expiry_of(hold)
@@ -64,7 +64,7 @@ def _turns_of(session: Session, holds: list[Hold], turn: Wait) -> list[list[Wait
             empty: list[Wait] = []
             expiry.turns = empty if expiry.turns is None else expiry.turns
         for other in expiry.turns:
-            if other.caller == turn.caller:
+            if turn.caller[0] in other.caller:
                 raise RuntimeError("cannot extend a lock from within an extension of it")
         queues.append(expiry.turns)
     return queues
