@@ -46,6 +46,15 @@ def test_lock_all_raises_not_acquired_and_keeps_no_key_if_one_name_is_held(maste
         eventually(lambda: keys_of(masters) == [[b"b"]] * 3)
 
 
+@pytest.mark.parametrize("wait", [0, 200])
+def test_not_acquired_has_the_servers_reply_for_the_held_name(masters, make_client, wait):
+    occupy(masters, "b")
+    client = make_client([masters[0]])
+    with pytest.raises(NotAcquired) as caught, client.lock_all(["b"], wait=wait):
+        pass
+    assert [report.outcome for report in caught.value.reports] == ["taken"]
+
+
 def test_groups_that_list_the_same_names_in_any_order_do_not_deadlock(api, masters):
     clients = itertools.cycle([api.client(masters), api.client(masters)])
     orders = [*itertools.permutations("abc", 2), *itertools.permutations("abc")]
