@@ -313,10 +313,10 @@ cdef class SocketSet:
 
     # -- reading ---------------------------------------------------------------------------------
 
-    cdef void read(self) noexcept:
-        """Read what has arrived, without waiting."""
+    cdef bint read(self) noexcept:
+        """Read what has arrived, without waiting. Returns whether the last poll had an event."""
         cdef Ready ready[MAX_EVENTS]
-        cdef int count, _
+        cdef int count = 0, _
         mutex_lock(&self.mutex)
         for _ in range(MAX_READS):
             # Do not consume a wake-up event while another caller waits for the poller.
@@ -324,6 +324,7 @@ cdef class SocketSet:
             if count <= 0 or not self._read_ready(ready, count):
                 break
         mutex_unlock(&self.mutex)
+        return count > 0
 
     cdef int wait_and_read(self, int ms) noexcept nogil:
         """Poll with the mutex released, then read the ready sockets.

@@ -18,6 +18,7 @@ from support.helpers import (
     SLACK_MS,
     MakeClient,
     Stopwatch,
+    all_have,
     are_clean,
     black_hole,
     clients_of,
@@ -110,6 +111,22 @@ def test_each_closed_idle_connection_is_opened_again_at_once(api, masters, count
         waited_ms += watch.ms
         assert api.call(lock.release)
     assert waited_ms < SLACK_MS
+
+
+@pytest.mark.parametrize("tls", [False, True], ids=["tcp", "tls"])
+def test_an_idle_client_notices_a_connection_that_ended_behind_an_unread_reply(
+    masters, make_client, make_proxy, make_tls_front, certs, tls
+):
+    slowest = make_proxy(make_tls_front(masters[2]) if tls else masters[2])
+    client = make_client([masters[0], masters[1], certs.url(slowest.port) if tls else slowest])
+    slowest.down.holding = True
+    all_have(masters, "first", client.acquire("first", HOUR).token)
+    slowest.heal()
+    masters[2].command("CLIENT", "KILL", "TYPE", "normal")
+    eventually(lambda: not slowest.open)
+    time.sleep(0.05)
+    lock = client.acquire("second", HOUR)
+    all_have(masters, "second", lock.token)
 
 
 # -- refused connections -------------------------------------------------------------------------
