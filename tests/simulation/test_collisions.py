@@ -70,6 +70,19 @@ def test_a_caller_that_finds_itself_second_after_an_empty_queue_is_notified(dela
     assert results == [True]
 
 
+@pytest.mark.parametrize(("pause_ms", "command"), [(0, "number"), (40, "number"), (150, "set")])
+def test_only_a_call_right_after_a_collision_asks_the_queue_first(pause_ms, command):
+    world, commands, results = collide()
+    run_until(world, lambda: "join" in commands)
+    del world.servers[0].keys[b"a"]
+    run_until(world, lambda: results)
+    world.run(pause_ms * MS)
+    commands.clear()
+    start(world.clients[0], block(world.clients[0], "plain", FOREVER, 0))
+    world.run(10 * ROUND_TRIP_NS)
+    assert commands[0] == command
+
+
 def test_the_second_attempt_passes_no_waiter():
     world, commands, results = collide()
     world.servers[0].keys[b"a" + QUEUE] = (Queue({b"%015d%024d1" % (1, 0): FOREVER}), FOREVER)
