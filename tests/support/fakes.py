@@ -336,6 +336,7 @@ class Proxy:
     """A TCP proxy that injects faults between a client and a master.
 
     Attributes:
+        master: the server for new connections.
         up: the direction from the client to the master.
         down: the direction from the master to the client.
         refusing: while True, new connections are reset at once.
@@ -349,7 +350,7 @@ class Proxy:
         self.refusing = False
         self.accepted = 0
         self._net = net
-        self._master = master
+        self.master = master
         self._pairs: list[tuple[Any, asyncio.StreamWriter]] = []
         self.port = net.listen(self._host)
 
@@ -387,7 +388,7 @@ class Proxy:
             writer.close()
             return
         try:
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._master.port)
+            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.master.port)
         except OSError:
             _abort(writer)
             return

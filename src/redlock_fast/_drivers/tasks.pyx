@@ -338,6 +338,8 @@ cdef class TaskDriver(Driver):
             else:
                 due = min(due, wait.until_ns)
         self._set_timer(due)
+        if self.subscriber.listeners:
+            self.subscriber.poll()      # its sockets have no event when a main connection changes
 
     # -- the maintenance thread
 

@@ -1,13 +1,15 @@
 """Delivers Pub/Sub messages to a client's waiters, over one more connection to each master.
 
 The subscriber connects for the first listener, and disconnects soon after the last, because servers
-limit their connections. If it soon has to connect again, it keeps those connections between waits.
+limit their connections. If it soon has to connect again, and the servers have room, it keeps those
+connections between waits.
 
 With asyncio, the event loop reads the sockets. Otherwise one waiting thread reads for all, so a
 message usually wakes only one thread. A lost message only costs time, because waiters also poll.
 """
 
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from weakref import ref
 
@@ -23,6 +25,7 @@ from redlock_fast._protocol.connection cimport READY, Connection
 from redlock_fast._protocol.engine cimport Engine
 from redlock_fast._protocol.node cimport Node, is_ready, is_suspect
 from redlock_fast._protocol.rules cimport is_quorum
+from redlock_fast._protocol.topology cimport Master
 from redlock_fast._protocol.wire cimport put_command
 
 import hiredis
@@ -38,6 +41,9 @@ cdef int64_t IDLE_NS = 2_000_000_000
 cdef Py_ssize_t MAX_LINGERING = 64
 # How long the connections of a client with recurring waits stay. It covers a job of every minute.
 cdef int64_t KEEP_NS = 70_000_000_000
+# They stay only if the server has this many free connections, and half of all. Half alone would not
+# protect a small hosted plan, which may report that none is in use.
+cdef int MIN_FREE_CONNECTIONS = 100
 # A handshake can outlast its wait. No waiter reads its replies then, so they are polled this often.
 cdef int64_t HANDSHAKE_POLL_NS = 10_000_000
 # How long to stop subscribing on a master that has refused: its ACL LOG records each refusal.
@@ -51,6 +57,35 @@ cdef int64_t QUIET_NS = 1_000_000_000
 # Each failure to connect adds a step to the backoff. Waiters poll meanwhile, so there is no hurry.
 cdef int64_t BACKOFF_STEP_NS = 500_000_000
 cdef int MAX_BACKOFF_STEPS = 10
+
+
+cdef bint _has_room(Connection connection) except -1:
+    """Did the handshake's INFO show enough free connections to keep an idle one?"""
+    info = connection.handshake.info
+    try:
+        limit, used = int(info[b"maxclients"]), int(info[b"connected_clients"])
+    except (KeyError, ValueError):
+        return False
+    return used >= 0 and limit - used >= max(used, MIN_FREE_CONNECTIONS)
+
+
+cdef int _follow_client(Engine engine, Engine client, dict links) except -1:
+    """Close a subscriber's connection if the client has replaced its main one to that master.
+
+    The address may lead to a new primary now, while the old one still accepts SUBSCRIBE.
+    """
+    cdef Node node
+    cdef Master master
+    for node in engine.topology.nodes:
+        master = client.topology.masters[node.index]
+        main, link = master.only_connection(), links.get(node.connection)
+        if link is None or main is None or main is link[2] or main.state != READY:
+            continue
+        # A server that refuses locks may get a new main connection after each attempt.
+        if master.node_of(main).health.refusal is None:
+            node.connection.view.leaving = True
+            node.close_if_leaving(clock_ns())
+    return 0
 
 
 def _on_hub_timer(reference):
@@ -185,7 +220,7 @@ cdef class Subscriber:
         cdef Reactor reactor
         if self.reactor is not None or self.closed:
             return not self.closed
-        masters = [master.options for master in self.client.topology.masters]
+        masters = [replace(m.options, counts_clients=True) for m in self.client.topology.masters]
         engine = Engine(masters, self.client.timeouts, draw_jitter)
         engine.topology.resolve = partial(ask, wake=ref(self))
         reactor = Reactor(engine)
@@ -236,6 +271,8 @@ cdef class Subscriber:
         if reactor is None or not self.is_recurring or clock_ns() >= self.keep_until_ns:
             return False
         for node in reactor.engine.topology.nodes:
+            if is_ready(node) and not _has_room(node.connection):
+                return False
             connecting |= not (node.connection is None or is_ready(node) or node.health.failures)
         if connecting:
             self.idle_ns = clock_ns() + HANDSHAKE_POLL_NS
@@ -295,6 +332,7 @@ cdef class Subscriber:
         if reactor is None or reactor.lock.is_mine() or not reactor.lock.take(LOCK_NS):
             return      # the lock's owner, or the next caller, does this work
         try:
+            _follow_client(reactor.engine, self.client, self.links)
             reactor.run_once(True)
             if reactor is not self.reactor:
                 return
@@ -327,8 +365,9 @@ cdef class Subscriber:
                     node.health.retry_ns += pause_ns
             if not is_ready(node):
                 continue
-            link = self.links[connection] = links.get(connection) or (hiredis.Reader(), set())
-            parser, subscribed = link
+            main = (<Master> self.client.topology.masters[node.index]).only_connection()
+            link = self.links[connection] = links.get(connection) or (hiredis.Reader(), set(), main)
+            parser, subscribed, _ = link
             channels = unsent
             if moved or not connection.listening:
                 channels = dict.fromkeys([*unsent, *self.keys])

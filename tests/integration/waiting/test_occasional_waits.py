@@ -69,6 +69,32 @@ def test_the_connections_of_a_second_wait_are_kept(api, make_local_masters, make
     check_connections(masters, proxies, waiter(api, proxies))
 
 
+@pytest.mark.parametrize(("limit", "kept"), [(30, False), (100, False), (150, True)])
+def test_a_connection_is_kept_only_if_the_server_has_room(api, masters, make_proxy, limit, kept):
+    masters[0].command("CONFIG", "SET", "maxclients", limit)
+    proxy = make_proxy(masters[0])
+    keep_connections([masters[0]], waiter(api, [proxy]))
+    eventually(lambda: proxy.open == 1 + kept)
+
+
+@pytest.mark.parametrize(
+    "info",
+    [
+        b"maxclients:1000\r\nconnected_clients:501",
+        b"maxclients:30\r\nconnected_clients:0",
+        b"maxclients:unlimited\r\nconnected_clients:1",
+        b"maxclients:10000",
+    ],
+    ids=["half full", "none counted", "unreadable", "missing"],
+)
+def test_no_connection_is_kept_unless_info_shows_room(masters, make_proxy, info):
+    proxy, reply = make_proxy(masters[0]), b"$%d\r\n%b\r\n" % (len(info), info)
+    proxy.down.change = lambda data: reply if b"connected_clients:" in data else data
+    with Threads() as api:
+        keep_connections([masters[0]], waiter(api, [proxy]))
+        eventually(lambda: proxy.open == 1)
+
+
 def wait_without_subscribing(masters, proxies, start):
     """Have a second wait end while its connections are in their handshakes, which stay stalled."""
     collide(masters, start)

@@ -108,7 +108,7 @@ def test_a_waiter_on_a_demoted_primary_reconnects_and_acquires_on_the_new_one(
     old.command("EVAL", JOIN.text, 1, "a:redlock-queue", ahead, HOUR)
     block = api.block(getattr(api.client([endpoint]), method)("a", HOUR, wait=math.inf))
     eventually(lambda: queued(old) == 2)
-    endpoint._master = new
+    endpoint.master = new
     with closed_port() as port:
         old.command("REPLICAOF", "127.0.0.1", port)
         assert block.lock.held
