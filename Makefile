@@ -22,7 +22,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DELETE_ON_ERROR:
 .NOTPARALLEL: # two pips in one .venv would disturb each other
-.PHONY: help setup demo demo-picture test test-all test-long ci tiers tiers-virtual tiers-real recipes cases \
+.PHONY: help setup demo demo-picture test test-all test-untimed test-timed test-sweep test-portable \
+    test-long ci tiers tiers-virtual tiers-real recipes cases \
     spec simulate mutants peer-suites coverage sanitize fuzz lint docs site-check bench \
     compare smoke soak stress sweep regressions test-lowest platforms test-servers pins pins-check canary clean pip FORCE
 
@@ -57,15 +58,22 @@ test: setup $(if $(MARKS),$(VENV)/has-web) $(VENV)/collected ## run the quick te
 ci: ## run the checks that a change must pass, on the last commit in a fresh clone (up to 40 minutes)
 	bash .ci/run
 
-test-all: $(call has,test slow recipes) ## run all tests, then a minute of sweep, the portable backend, peer-suites, test-lowest, sanitize and test-long
+# release.yml has a job for each part.
+PARTS := test-untimed test-timed test-sweep test-portable peer-suites test-lowest sanitize test-long
+test-all: $(call has,test slow recipes) ## run test-untimed, test-timed, test-sweep, test-portable, peer-suites, test-lowest, sanitize and test-long; PARTS='...' selects
+	$(MAKE) $(PARTS)
+
+test-untimed: $(call has,test slow recipes) ## run all tests that do not measure time, including the slow ones
 	$(PY) -m pytest $(SIDE_BY_SIDE) -m 'not timing' -rs
+
+test-timed: $(call has,test slow recipes) ## run all tests that measure time, one at a time
 	$(PY) -m pytest -m timing -rs
+
+test-sweep: ## run a minute of sweep; SEED=...
 	$(MAKE) sweep TIME=60
+
+test-portable: setup ## build the portable backend, and run the core tests on it
 	$(PY) tests/tools/platforms/run.py portable-core
-	$(MAKE) peer-suites
-	$(MAKE) test-lowest
-	$(MAKE) sanitize
-	$(MAKE) test-long
 
 test-long: setup ## call the API with waits and holds of up to 70 s, and run each benchmark once
 	$(PY) tests/tools/ordinary/run.py --long --brief
@@ -194,6 +202,8 @@ lint: $(call has,test bench lint) ## check style, types and workflows
 	PATH="$(VENV)/bin:$$PATH" cython-lint src
 	$(PY) -m mypy.stubtest $(STUBTEST) redlock_fast
 	$(VENV)/bin/zizmor --quiet --offline .github
+	@tr -d , <.github/workflows/release.yml | grep -qF 'part: [$(PARTS)]' || \
+	    { echo 'release.yml must list the PARTS of test-all' >&2; exit 1; }
 
 docs: $(call has,docs) ## build the documentation, as build/docs/index.html
 	@rm -rf build/docs
