@@ -1,4 +1,6 @@
-# The checks that must pass before a change lands, and before release.yml publishes.
+# The checks that must pass before a change lands, and before release.yml publishes. All run on
+# Linux; best-effort.yml has macOS and Windows. Each time limit allows at least twice the time on two
+# cores, including the build.
 name: CI
 
 on:
@@ -23,7 +25,7 @@ jobs:
   tests:
     name: tests (${{ matrix.python }}, ${{ matrix.server }})
     runs-on: ubuntu-24.04
-    timeout-minutes: 50
+    timeout-minutes: 120
     permissions:
       contents: read
     strategy:
@@ -56,7 +58,7 @@ jobs:
   portable:
     name: portable backend
     runs-on: ubuntu-24.04
-    timeout-minutes: 50
+    timeout-minutes: 120
     permissions:
       contents: read
     steps:
@@ -71,7 +73,7 @@ jobs:
   servers:
     name: other servers
     runs-on: ubuntu-24.04
-    timeout-minutes: 50
+    timeout-minutes: 180
     permissions:
       contents: read
     steps:
@@ -86,7 +88,7 @@ jobs:
   peers:
     name: the peers' own suites
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 120
     permissions:
       contents: read
     steps:
@@ -101,7 +103,7 @@ jobs:
   checks:
     name: .ci/run, recipes, a sample of the sweep and test-long
     runs-on: ubuntu-24.04
-    timeout-minutes: 80
+    timeout-minutes: 180
     permissions:
       contents: read
     steps:
@@ -122,7 +124,7 @@ jobs:
 
   documentation:
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 30
     permissions:
       contents: read
     steps:
@@ -138,10 +140,11 @@ jobs:
           name: documentation
           path: build/docs
           retention-days: 14
+          overwrite: true
 
   benchmarks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 60
     permissions:
       contents: read
     steps:
@@ -162,11 +165,12 @@ jobs:
           name: benchmarks
           path: build/bench
           retention-days: 14
+          overwrite: true
 
   package:
     name: package (${{ matrix.python }})
     runs-on: ubuntu-24.04
-    timeout-minutes: 20
+    timeout-minutes: 60
     permissions:
       contents: read
     strategy:
@@ -184,6 +188,13 @@ jobs:
 
   wheels:
     uses: ./.github/workflows/wheels.yml # zizmor: ignore[self-repository]
+    with:
+      group: linux
+      platforms: >-
+        [{"platform": "manylinux_x86_64", "runner": "ubuntu-24.04"},
+        {"platform": "manylinux_aarch64", "runner": "ubuntu-24.04-arm"},
+        {"platform": "musllinux_x86_64", "runner": "ubuntu-24.04"},
+        {"platform": "musllinux_aarch64", "runner": "ubuntu-24.04-arm"}]
     permissions:
       contents: read
 

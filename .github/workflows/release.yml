@@ -12,8 +12,13 @@ concurrency:
   group: release-${{ github.ref }}
 
 jobs:
-  ci: # the tests that are not slow, on each interpreter, and the wheels
+  ci: # the tests that are not slow, on each interpreter, and the Linux wheels
     uses: ./.github/workflows/ci.yml # zizmor: ignore[self-repository]
+    permissions:
+      contents: read
+
+  best-effort:
+    uses: ./.github/workflows/best-effort.yml # zizmor: ignore[self-repository]
     permissions:
       contents: read
 
@@ -22,6 +27,10 @@ jobs:
     timeout-minutes: 180
     permissions:
       contents: read
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [test-untimed, test-timed, test-sweep, test-portable, peer-suites, test-lowest, sanitize, test-long]
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -37,11 +46,14 @@ jobs:
           sudo apt-get install -qq redis-server nutcracker nftables
           sudo systemctl stop redis-server
           echo REDLOCK_SERVER=/usr/bin/redis-server >>"$GITHUB_ENV"
-      - run: make test-all PYTHON=python SEED=3
+      - run: make test-all PARTS="$PART" PYTHON=python SEED=3
+        env:
+          PART: ${{ matrix.part }}
       - name: Run the tests of partitions and packet loss, which are skipped without the right to make namespaces
+        if: matrix.part == 'test-timed'
         run: sudo --preserve-env=REDLOCK_SERVER .venv/bin/python -m pytest -m '' tests/integration/network/test_{partitions,packet_loss}.py
 
-  publish:
+  publish: # the sdist and the Linux wheels
     needs: [ci, test-all]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
@@ -58,14 +70,43 @@ jobs:
           python-version: "3.13"
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          name: sdist
+          name: sdist-linux
           path: dist
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          pattern: wheels-*
+          pattern: wheels-linux-*
           path: dist
           merge-multiple: true
       - name: The tag names the version that was built
         run: test -f "dist/redlock_fast-${GITHUB_REF_NAME#v}.tar.gz"
       - run: python -m pip install -r requirements/pins.txt
       - run: uv publish --trusted-publishing always
+
+  # A separate job, so that `publish` never waits for a macOS or Windows runner. A platform that
+  # failed has no artifact, and leaves the run marked as failed. Repeating it also repeats this job;
+  # PyPI ignores the identical files that it already has.
+  publish-best-effort:
+    needs: [publish, best-effort]
+    # Without a status function, one failed platform would skip this job.
+    if: ${{ !cancelled() && needs.publish.result == 'success' }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi
+    permissions:
+      contents: read
+      id-token: write # for trusted publishing
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
+        with:
+          python-version: "3.13"
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          pattern: wheels-best-effort-*
+          path: dist
+          merge-multiple: true
+      - run: python -m pip install -r requirements/pins.txt
+      - run: uv publish --trusted-publishing always
+        if: hashFiles('dist/*.whl') != ''

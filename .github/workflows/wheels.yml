@@ -3,19 +3,22 @@ name: wheels
 
 on:
   workflow_call:
-  workflow_dispatch:
+    inputs:
+      group:
+        description: Names the artifacts, because a release calls this workflow twice.
+        type: string
+        required: true
+      platforms:
+        description: A JSON list of objects, each with a platform of cibuildwheel and its runner.
+        type: string
+        required: true
 
 permissions: {}
-
-concurrency:
-  # The prefix keeps this group apart from that of a calling workflow, as in ci.yml.
-  group: wheels-${{ github.workflow }}-${{ github.ref }}
-  cancel-in-progress: true
 
 jobs:
   sdist:
     runs-on: ubuntu-24.04
-    timeout-minutes: 10
+    timeout-minutes: 30
     permissions:
       contents: read
     steps:
@@ -31,29 +34,23 @@ jobs:
       - run: python -m build --sdist --no-isolation
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
-          name: sdist
+          name: sdist-${{ inputs.group }}
           path: dist/*.tar.gz
           if-no-files-found: error
+          overwrite: true # for a repeated job
 
   wheels:
     name: wheels (${{ matrix.platform }})
     needs: sdist
     runs-on: ${{ matrix.runner }}
     # Windows gets twice the time, because setup.py does not compile in parallel with MSVC.
-    timeout-minutes: ${{ startsWith(matrix.platform, 'win') && 120 || 60 }}
+    timeout-minutes: ${{ startsWith(matrix.platform, 'win') && 240 || 120 }}
     permissions:
       contents: read
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - {platform: manylinux_x86_64, runner: ubuntu-24.04}
-          - {platform: manylinux_aarch64, runner: ubuntu-24.04-arm}
-          - {platform: musllinux_x86_64, runner: ubuntu-24.04}
-          - {platform: musllinux_aarch64, runner: ubuntu-24.04-arm}
-          - {platform: macosx_x86_64, runner: macos-15-intel}
-          - {platform: macosx_arm64, runner: macos-15}
-          - {platform: win_amd64, runner: windows-2025}
+        include: ${{ fromJSON(inputs.platforms) }}
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -64,14 +61,15 @@ jobs:
       - run: python -m pip install -r requirements/wheels.txt
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          name: sdist
-      # cibuildwheel is configured in pyproject.toml.
+          name: sdist-${{ inputs.group }}
+      # cibuildwheel is configured in pyproject.toml. It tests each wheel; if one fails, none is uploaded.
       - run: python -m cibuildwheel --output-dir wheelhouse ./*.tar.gz
         shell: bash
         env:
           CIBW_BUILD: cp31?-${{ matrix.platform }}
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
-          name: wheels-${{ matrix.platform }}
+          name: wheels-${{ inputs.group }}-${{ matrix.platform }}
           path: wheelhouse/*.whl
           if-no-files-found: error
+          overwrite: true # for a repeated job
