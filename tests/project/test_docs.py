@@ -32,6 +32,7 @@ from support.certs import Certs
 from support.helpers import HOUR, MakeClient, are_clean, eventually
 from support.tls_front import MakeTlsFront
 
+import redlock_fast
 from redlock_fast.asyncio import Redlock
 from redlock_fast.testing import LocalMasters, MakeLocalMasters
 
@@ -259,6 +260,25 @@ def test_the_run_once_recipe_runs_a_job_once_among_ten_workers(
     assert done == [1]
     workers[1]("tuesday", HOUR, job)
     assert done == [1, 1]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("denied", ["", "-set", "-get", "-pexpire", "-@scripting"])
+def test_the_startup_check_finds_a_missing_permission_at_each_start(
+    make_local_masters: MakeLocalMasters, denied: str
+) -> None:
+    servers = make_local_masters(1)
+    rules = f"reset on >secret ~lock:* +set +get +del +pexpire +eval +evalsha {denied}"
+    servers[0].command("ACL", "SETUSER", "app", *rules.split())
+    blocks = _blocks(ROOT / "docs/getting-started/quickstart.md")
+    check = next(block.text for block in blocks if "startup-check" in block.text)
+    for _ in range(2):  # the first start may be unable to delete its key
+        errors: list[Exception] = []
+        session = {**vars(redlock_fast), "print": errors.append}
+        exec(_placed(check, servers).replace("wrong-password", "secret"), session)
+        session["misconfigured"].close()
+        assert len(errors) == bool(denied)
+        assert all("permission was denied" in str(error) for error in errors)
 
 
 def _run(
