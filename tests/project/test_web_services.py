@@ -206,6 +206,42 @@ def test_a_stream_releases_its_lock_on_a_disconnect_and_on_sigterm(recipe, liste
         assert not recipe.locks.keys()
 
 
+MIDDLEWARE = """
+@app.middleware("http")
+async def forward(request, call_next):
+    return await call_next(request)
+"""
+
+
+@pytest.mark.parametrize("middleware", ["", MIDDLEWARE], ids=["bare", "middleware"])
+def test_a_stream_that_loses_its_lock_has_all_its_rows(recipe, listener, middleware):
+    recipe.write("main.py", "pass")
+    recipe.write("exports.py", "number == 30 and desk.work()")
+    with (recipe.folder / "main.py").open("a") as main:
+        main.write(middleware)
+    server = _serve(recipe, listener, "exports:app")
+    with _browser(listener.getsockname()[1], "/export") as browser:
+        recipe.wait_until_work_begins()
+        recipe.locks.flush()
+        eventually(lambda: "was lost" in server.said(), PATIENCE_S)
+        recipe.let_work_end()
+        assert len(browser.getresponse().read().splitlines()) == 1000
+    eventually(lambda: "LockLost" in server.said(), PATIENCE_S)
+
+
+def test_a_paused_download_keeps_its_lock_only_until_max_hold(recipe, listener):
+    recipe.write("main.py", "pass")
+    recipe.write("exports.py", "yield bytes(1_000_000)")  # in all, more than the sockets can buffer
+    path = recipe.folder / "exports.py"
+    path.write_text(re.sub(r"max_hold=\w+", "max_hold=12_000", path.read_text()))
+    server = _serve(recipe, listener, "exports:app")
+    with _browser(listener.getsockname()[1], "/export") as paused:
+        assert paused.getresponse().status == 200
+        eventually(lambda: "was lost" in server.said() and not recipe.locks.keys(), 30)
+        with _browser(listener.getsockname()[1], "/export") as second:
+            assert second.getresponse().status == 200
+
+
 def test_a_sync_generator_keeps_its_lock_after_a_disconnect(recipe, listener):
     _serve_exports(recipe, listener, WRONG_GENERATOR)
     with _browser(listener.getsockname()[1], "/export") as browser:
@@ -269,6 +305,33 @@ def test_a_lock_inside_the_thread_outlasts_a_reload_and_sigterm(recipe, listener
         assert reload.getresponse().read() == b"paid"
     server.wait()
     assert not recipe.locks.command("EXISTS", "lock:payment")
+
+
+def _leave_a_payment_and_send_sigterm(recipe: Recipe, listener: socket.socket) -> Program:
+    server = _serve(recipe, listener, "manage:app")
+    with _browser(listener.getsockname()[1], "/pay"):
+        recipe.wait_until_work_begins()
+    os.kill(server.pid, signal.SIGTERM)
+    return server
+
+
+def test_sync_to_async_finishes_at_sigterm_after_the_browser_has_left(recipe, listener):
+    _write_shop(recipe)
+    server = _leave_a_payment_and_send_sigterm(recipe, listener)
+    _wait_for_a_renewal(recipe, "lock:payment")
+    recipe.let_work_end()
+    server.wait()
+    assert not recipe.desk.command("EXISTS", "end")  # the work has read it
+    assert not recipe.locks.keys()
+
+
+def test_to_thread_is_killed_at_sigterm_after_the_browser_has_left(recipe, listener):
+    _write_shop(recipe)
+    path = recipe.folder / "shop/views.py"
+    view = path.read_text().replace("sync_to_async(charge)()", "asyncio.to_thread(charge)")
+    path.write_text(f"import asyncio\n{view}")
+    assert _leave_a_payment_and_send_sigterm(recipe, listener).wait() == -signal.SIGTERM
+    assert recipe.locks.keys() == [b"lock:payment"]
 
 
 @pytest.mark.parametrize("cancel", [True, False])
