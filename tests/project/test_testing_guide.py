@@ -10,6 +10,9 @@ import re
 import pytest
 from support.recipes import DOCS, FILE, URL, Recipe, recipe
 
+from redlock_fast.compat import redlock_py
+from redlock_fast.testing import redirect
+
 __all__ = ["recipe"]
 
 pytestmark = pytest.mark.extra
@@ -53,3 +56,11 @@ def test_a_section_works_alone(recipe: Recipe, title: str) -> None:
         program = recipe.run("python", "-Werror", "-c", code)
     assert program.wait() == 0
     assert "skipped" not in program.said()
+
+
+def test_a_drop_in_takes_the_test_servers_because_redirect_refuses_it(make_local_masters):
+    urls = make_local_masters(1).urls
+    with redlock_py.Redlock(urls) as manager:
+        with pytest.raises(TypeError), redirect(manager, urls):
+            pass
+        assert manager.lock("lock:report", 10_000)
