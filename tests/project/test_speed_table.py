@@ -72,6 +72,14 @@ def test_each_wait_of_the_readme_is_on_the_page():
                 assert numbers(text) == pytest.approx(expected, rel=0.055, abs=0.7)
 
 
+def test_the_gain_stated_for_users_of_redlock_py_is_on_the_page():
+    failed = {row[0]: row[3] for row in rows(PAGE, "Server failures") if row[1] == "killed"}
+    guide = (ROOT / "docs/guides/migrating/redlock-py.md").read_text("utf-8")
+    assert "hundreds of redlock-py's calls, and none of this library's" in guide
+    assert numbers(failed["redlock-py"])[0] >= 200
+    assert failed["redlock_fast"] == "0"
+
+
 def test_the_readme_names_the_machine_of_the_page():
     (machine,) = re.findall(r"^- Machine: (.+)", PAGE.read_text("utf-8"), re.MULTILINE)
     assert f"Measured on {machine}," in README.read_text("utf-8")
