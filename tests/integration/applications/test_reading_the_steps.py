@@ -1,4 +1,4 @@
-"""Each cause in docs/operations/monitoring.md leaves the signs in the log that the page names.
+"""Each cause in docs/reference/statistics.md leaves the signs in the log that the page names.
 
 `contrib/test_steps.py` has a release by another library, and a queue that the ACL forbids.
 """
