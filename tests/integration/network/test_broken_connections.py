@@ -122,8 +122,11 @@ def test_an_idle_client_notices_a_connection_that_ended_behind_an_unread_reply(
     slowest.down.holding = True
     all_have(masters, "first", client.acquire("first", HOUR).token)
     slowest.heal()
+    time.sleep(0.05)
+    slowest.down.dropping = True  # a server that is killed sends no close_notify
     masters[2].command("CLIENT", "KILL", "TYPE", "normal")
     eventually(lambda: not slowest.open)
+    slowest.heal()
     time.sleep(0.05)
     lock = client.acquire("second", HOUR)
     all_have(masters, "second", lock.token)
