@@ -52,7 +52,8 @@ def check_connections(masters, proxies, start, key="res"):
 
 
 def waiter(api, servers):
-    client = api.client(servers)
+    # A confirmed release would log a warning whenever the machine stalls for 50 ms.
+    client = api.client(servers, confirm_release=False)
     return lambda: api.start(api.within, client.lock("res", wait=HOUR), int)
 
 

@@ -128,9 +128,9 @@ def test_a_wait_for_the_lock_of_another_local_caller_logs_no_warning(api, master
     assert block.lock is not None
     waiter = api.start(client.acquire, "job", HOUR, wait=math.inf)
     eventually(lambda: api.call(client.stats)["waiting"])
+    assert not caplog.records  # before the release, which warns if its reply takes 50 ms
     block.leave()
     assert waiter.result(HANG_S) is not None
-    assert not caplog.records
 
 
 @pytest.mark.usefixtures("no_collector")
