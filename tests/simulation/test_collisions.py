@@ -70,7 +70,7 @@ def test_a_caller_that_finds_itself_second_after_an_empty_queue_is_notified(dela
     assert results == [True]
 
 
-@pytest.mark.parametrize(("pause_ms", "command"), [(0, "number"), (40, "number"), (150, "set")])
+@pytest.mark.parametrize(("pause_ms", "command"), [(0, "number"), (90, "number"), (150, "set")])
 def test_only_a_call_right_after_a_collision_asks_the_queue_first(pause_ms, command):
     world, commands, results = collide()
     run_until(world, lambda: "join" in commands)
