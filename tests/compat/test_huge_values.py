@@ -8,7 +8,6 @@ from support import dropins
 from support.dropins import SEVERAL, SINGLE, Prefixing, scene_of
 
 from redlock_fast.compat import python_redis_lock, redis_lock, redlock, redlock_py
-from redlock_fast.compat._shared import redis_lock_steps
 
 HUGE = [10**10, 2.0**53, sys.maxsize, 10**30]
 LIMIT_MS = 2**42
@@ -74,7 +73,7 @@ def test_renewed_locks_take_a_huge_ttl(mixins, masters):
 
 @pytest.mark.parametrize("seconds", [10**10, sys.maxsize, sys.float_info.max])
 def test_a_huge_blocking_timeout_outlasts_the_first_wait(seconds, masters, monkeypatch):
-    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 10)
+    monkeypatch.setattr(redis_lock.Lock, "outage_timeout", 0.01)
     with redis.from_url(masters.urls[0]) as client:
         lock = redis_lock.Lock(client, "res", 100, sleep=0.01, blocking_timeout=seconds)
         client.set("res", "rival", px=150)

@@ -45,7 +45,6 @@ from support.helpers import (
 )
 
 from redlock_fast.compat import redis_lock
-from redlock_fast.compat._shared import redis_lock_steps
 from redlock_fast.compat.redis_lock import Lock
 from redlock_fast.compat.redis_lock_asyncio import Lock as AioLock
 from redlock_fast.testing import LocalMaster, MakeLocalMasters
@@ -349,7 +348,7 @@ def test_a_second_acquire_on_the_holding_object_fails_or_waits_until_the_key_is_
     assert lock.owned()
     # As in the original, a blocking acquire waits even if this object already holds the lock. That
     # need not be a deadlock, because other code may delete the key, as the timer does here.
-    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 10)
+    monkeypatch.setattr(Lock, "outage_timeout", 0.01)
     timer = threading.Timer(0.1, server.delete, ["res"])
     timer.start()
     assert lock.acquire(blocking_timeout=seconds)
@@ -697,12 +696,12 @@ def test_an_acquire_whose_reply_is_lost_succeeds_on_retry_with_a_fresh_token(
 def test_a_server_that_dies_early_in_an_unlimited_wait_raises_connection_error(
     master: LocalMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A blocking acquire raises for an outage only in its first `FIRST_WAIT_MS` of waiting.
+    """A blocking acquire raises for an outage only in its first `outage_timeout` of waiting.
 
     It logs a later outage and keeps waiting, so the test kills the server right after the first
     SET.
     """
-    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", SLACK_MS)
+    monkeypatch.setattr(Lock, "outage_timeout", SLACK_MS / 1000)
     occupy([master], "res")
     refresh_stats([master])
 

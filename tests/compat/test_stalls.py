@@ -9,7 +9,6 @@ from support import dropins
 from support.dropins import scene_of
 from support.helpers import Stopwatch
 
-from redlock_fast.compat._shared import redis_lock_steps
 from redlock_fast.compat.redis_lock import Lock
 
 pytestmark = [pytest.mark.timing, pytest.mark.linux("usleep")]
@@ -31,10 +30,11 @@ pytestmark = [pytest.mark.timing, pytest.mark.linux("usleep")]
 def test_a_blocking_acquire_outlasts_a_call_that_keeps_the_gil(
     kind, options, is_connected, masters, monkeypatch
 ):
-    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 400)
     monkeypatch.setattr(dropins, "patient", lambda kind, timeout: kind)
     with scene_of(kind) as scene:
         subject = scene.subject(scene.client(masters[0]), seconds=1)
+        if kind in dropins.SINGLE:
+            subject.lock.outage_timeout = 0.4
         if is_connected:
             assert subject.acquire()
             subject.release()
@@ -54,10 +54,10 @@ def test_a_blocking_acquire_outlasts_a_call_that_keeps_the_gil(
 def test_a_hung_server_is_not_taken_for_a_stall(masters, monkeypatch):
     """A blocking acquire may repeat its first wait if a stall of its process made that overrun.
 
-    Here the wait overruns `FIRST_WAIT_MS` only because the server hangs for the whole
+    Here the wait overruns `outage_timeout` only because the server hangs for the whole
     `socket_timeout`. So the acquire must raise after one such timeout, and not wait for a second.
     """
-    monkeypatch.setattr(redis_lock_steps, "FIRST_WAIT_MS", 400)
+    monkeypatch.setattr(Lock, "outage_timeout", 0.4)
     with redis.Redis.from_url(masters[0].url, socket_timeout=1.5) as client:
         lock = Lock(client, "res", 60)
         with lock:

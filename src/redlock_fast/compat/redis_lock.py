@@ -26,7 +26,7 @@ from redis.exceptions import LockError as LockError
 from redis.exceptions import LockNotOwnedError as LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
-from redlock_fast.compat._shared import keep_alive
+from redlock_fast.compat._shared import keep_alive, native
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.by_thread import HeldByThread
 from redlock_fast.compat._shared.fast import Fast
@@ -35,6 +35,7 @@ from redlock_fast.compat._shared.redis_lock_state import (
     fast_of,
     held_of,
     keep,
+    key_of,
     sources_of,
     wait_ms_of,
 )
@@ -75,6 +76,7 @@ class Lock(BaseLock, redis.lock.Lock):
             set to the token of a lock that another process has acquired, to release that.
         default_timeout: see `timeout`. None: such a key has no ttl, and commands go through the
             client (class attribute, not in the original).
+        outage_timeout: seconds until a blocking `acquire` raises in an outage (class attribute).
 
     Raises:
         redlock_fast.ConfigurationError: `redis` is not a client.
@@ -130,15 +132,17 @@ class Lock(BaseLock, redis.lock.Lock):
                     return self._rf_keep_direct(token)
             return run(steps.poll(self, token, sleep, wait_ms, clock, mod_time.sleep, tried_at))
         # The first attempt is made inline, so that the common case needs no generator.
-        first_ms = wait_ms if wait_ms < steps.FIRST_WAIT_MS else steps.FIRST_WAIT_MS
-        began_ns = now_ns()
+        hold, first_ms, began_ns = None, steps.first_wait_ms(self, wait_ms), now_ns()
         try:
-            hold = steps.attempt(self, client, sleep, first_ms)
+            if first_ms or not wait_ms or not native.has_waiters(client, key_of(self)):
+                hold = steps.attempt(self, client, sleep, first_ms)
+            else:  # a single attempt would pass them, so a query checks for an outage
+                run(steps.locked(self))
         except NoQuorum as error:
             hold = run(steps.recover(self, client, wait_ms, sleep, error, began_ns))
         else:
             if hold is None and wait_ms > first_ms:
-                hold = run(steps.acquire_again(self, client, wait_ms, sleep, None))
+                hold = run(steps.acquire_again(self, client, wait_ms, sleep, began_ns))
         return keep(self, hold)
 
     def do_acquire(self, token: Any) -> bool:

@@ -28,7 +28,7 @@ from redis.exceptions import LockError as LockError
 from redis.exceptions import LockNotOwnedError as LockNotOwnedError
 
 from redlock_fast._platform.clock import now_ns
-from redlock_fast.compat._shared import keep_alive
+from redlock_fast.compat._shared import keep_alive, native
 from redlock_fast.compat._shared import redis_lock_steps as steps
 from redlock_fast.compat._shared.fast import AsyncFast
 from redlock_fast.compat._shared.redis_lock_base import BaseLock, HeldBy
@@ -36,6 +36,7 @@ from redlock_fast.compat._shared.redis_lock_state import (
     fast_of,
     held_of,
     keep,
+    key_of,
     sources_of,
     wait_ms_of,
 )
@@ -115,16 +116,17 @@ class Lock(BaseLock, redis.asyncio.lock.Lock):
                     return self._rf_keep_direct(token)
             polling = steps.poll(self, token, sleep, wait_ms, clock, asyncio.sleep, tried_at)
             return await run_async(polling)
-        # The first attempt is made inline, so that the common case needs no generator.
-        first_ms = wait_ms if wait_ms < steps.FIRST_WAIT_MS else steps.FIRST_WAIT_MS
-        began_ns = now_ns()
+        hold, first_ms, began_ns = None, steps.first_wait_ms(self, wait_ms), now_ns()
         try:
-            hold = await steps.attempt(self, client, sleep, first_ms)
+            if first_ms or not wait_ms or not native.has_waiters(client, key_of(self)):
+                hold = await steps.attempt(self, client, sleep, first_ms)
+            else:  # a single attempt would pass them, so a query checks for an outage
+                await run_async(steps.locked(self))
         except NoQuorum as error:
             hold = await run_async(steps.recover(self, client, wait_ms, sleep, error, began_ns))
         else:
             if hold is None and wait_ms > first_ms:
-                hold = await run_async(steps.acquire_again(self, client, wait_ms, sleep, None))
+                hold = await run_async(steps.acquire_again(self, client, wait_ms, sleep, began_ns))
         return keep(self, hold)
 
     async def do_acquire(self, token: Any) -> bool:

@@ -50,7 +50,7 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 from support.certs import Certs
 
-from redlock_fast.compat._shared import redis_lock_steps
+from redlock_fast.compat import python_redis_lock
 from redlock_fast.compat._shared.redis_lock_base import BaseLock
 from redlock_fast.testing import LocalMasters
 
@@ -208,7 +208,8 @@ def main():
     os.environ["SSL_CERT_FILE"] = os.devnull
     logging.disable(logging.CRITICAL)
     warnings.simplefilter("ignore")
-    BaseLock.default_timeout, redis_lock_steps.FIRST_WAIT_MS = LEASE_S, 50
+    BaseLock.default_timeout = LEASE_S
+    BaseLock.outage_timeout = python_redis_lock.Lock.outage_timeout = 0.05
     first, _, end = args.seeds.partition(":")
     passed, seeds = True, range(int(first), int(end or int(first) + 25))
     if not args.long:

@@ -381,11 +381,13 @@ class Library(NamedTuple):
     differences: tuple[str, ...]
 
 
+_OUTAGE = "in an outage, a blocking acquire raises after 5 s; to undo, set Lock.outage_timeout = 0"
 _REDIS_PY_LIBRARY = Library(
     "redis-py",
     "redis-py.md",
     (
         "a lock without a timeout expires 10 s after its process dies or loses the server",
+        _OUTAGE,
         "a short outage no longer ends a wait with an error",
         "a token that you choose costs one more round trip, and its waiters poll and can starve; "
         f"{_CHOSEN_TOKEN}",
@@ -438,6 +440,7 @@ LIBRARIES = {
         "python-redis-lock.md",
         (
             "a lock without expire expires 10 s after its process dies or loses the server",
+            _OUTAGE,
             "acquire(timeout=...) limits the whole call, and timeout=0 makes one attempt",
             "a lock with an id costs one more round trip, and its waiters poll every 0.1 s; "
             f"{_CHOSEN_TOKEN}",

@@ -6,6 +6,7 @@ from redlock_fast._api.lock cimport BaseLock
 from redlock_fast._locking.hold cimport Hold
 from redlock_fast._locking.request cimport Request, Settings
 from redlock_fast._locking.session cimport Session
+from redlock_fast._locking.waiting.wait_queue cimport WaitQueue
 from redlock_fast._platform.forks cimport generation
 from redlock_fast.client cimport _Redlock
 
@@ -29,3 +30,7 @@ cpdef client_of(BaseLock lock)
 cpdef bint is_open(value) except -1
 cpdef bint is_adopted(BaseLock lock) except -1
 cpdef release_round(BaseLock lock)
+
+
+@cython.locals(queue=WaitQueue)
+cpdef bint has_waiters(client, bytes key) except -1

@@ -97,6 +97,7 @@ class BaseLock(DropIn):
 
     default_timeout: float | None = 10
     """Seconds after which a lock without a timeout ends if its process has died. None: never."""
+    outage_timeout: float = 5
 
     lua_release: Any = LazyScript(lambda lock: lock.redis.register_script(lock.LUA_RELEASE_SCRIPT))
     lua_extend: Any = LazyScript(lambda lock: lock.redis.register_script(lock.LUA_EXTEND_SCRIPT))

@@ -5,7 +5,6 @@ They are functions, not methods, so that their names cannot clash with those in 
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -31,15 +30,12 @@ from redlock_fast.compat._shared.redis_lock_state import (
 from redlock_fast.compat._shared.releases import release_now
 from redlock_fast.compat._shared.retries import retried
 from redlock_fast.compat._shared.steps import Steps
-from redlock_fast.compat._shared.values import ms_of, span
+from redlock_fast.compat._shared.values import MAX_SECONDS, ms_of, span
 from redlock_fast.errors import NoQuorum
 
 if TYPE_CHECKING:  # a second import runs that module again, but not this one
     from redlock_fast.compat._shared.redis_lock_base import BaseLock
 
-# The limit of a blocking acquire's first wait, so that an unresponsive server raises this soon. The
-# rest of the wait follows only if the server has replied that the lock is taken.
-FIRST_WAIT_MS: Final = 5_000
 # A wait that ends this long after its limit shows that the process has stalled.
 _STALL_MS: Final = 500
 # Extensions to a ttl below this use redis-py's script. Unlike a native extension, it succeeds even
@@ -55,6 +51,15 @@ def call(
         return (yield from retried(client, (lock.redis,), verb, error))
     except NoQuorum as failure:
         raise lock._rf_failure(failure) from failure
+
+
+def first_wait_ms(lock: BaseLock, wait_ms: float) -> float:
+    """Return the part of a wait after which an outage raises; the rest is only for a taken lock."""
+    limit = lock.outage_timeout
+    ms = limit * 1000 if type(limit) is int else ms_of("outage_timeout", limit)
+    if limit < 0:
+        raise ValueError("outage_timeout: expected no negative number")
+    return min(wait_ms, ms) if limit <= MAX_SECONDS else wait_ms
 
 
 def attempt(lock: BaseLock, client: Any, sleep: float | None, wait_ms: float = 0) -> Any:
@@ -76,22 +81,22 @@ def recover(
     A stall of this process can make a grant too late, so a caller with time left repeats that wait.
     Without a visible stall it does so only once: the ttl may be too short for the round trip.
     """
-    is_excused = True
+    is_excused, first_ms = True, first_wait_ms(lock, wait_ms)
     while _is_late_grant(error):
         spent_ms = (now_ns() - began_ns) // NS_PER_MS
-        has_stalled = spent_ms > FIRST_WAIT_MS + _STALL_MS
-        if wait_ms <= max(spent_ms, FIRST_WAIT_MS) or not (has_stalled or is_excused):
+        has_stalled = spent_ms > first_ms + _STALL_MS
+        if wait_ms <= max(spent_ms, first_ms) or not (has_stalled or is_excused):
             break
         wait_ms, began_ns, is_excused = wait_ms - spent_ms, now_ns(), False
         try:
-            hold = yield attempt(lock, client, sleep, min(wait_ms, FIRST_WAIT_MS))
+            hold = yield attempt(lock, client, sleep, min(wait_ms, first_ms))
         except NoQuorum as failure:
             error = failure
             continue
         if hold is not None:
             return hold
-        return (yield from acquire_again(lock, client, wait_ms, sleep, None))
-    return (yield from acquire_again(lock, client, wait_ms, sleep, error))
+        return (yield from acquire_again(lock, client, wait_ms, sleep, began_ns))
+    return (yield from acquire_again(lock, client, wait_ms, sleep, began_ns, error))
 
 
 def _is_late_grant(error: NoQuorum) -> bool:
@@ -103,17 +108,16 @@ def acquire_again(
     client: native.Client,
     wait_ms: float,
     sleep: float | None,
-    error: NoQuorum | None,
+    began_ns: int,
+    error: NoQuorum | None = None,
 ) -> Steps[Any]:
-    """Continue an acquire whose first native call raised `error`, or waited `FIRST_WAIT_MS`."""
+    """Continue an acquire whose first native call raised `error`, or found the lock taken."""
     again = partial(attempt, lock, client, sleep)
-    began_s = time.monotonic()
     hold = None if error is None else (yield from call(lock, client, again, error))
-    wait_ms -= int((time.monotonic() - began_s) * 1000)
-    if hold is not None or wait_ms <= FIRST_WAIT_MS:
+    if hold is not None or wait_ms <= first_wait_ms(lock, wait_ms):
         return hold
     try:
-        return (yield again(wait_ms - FIRST_WAIT_MS))
+        return (yield again(max(wait_ms - (now_ns() - began_ns) // NS_PER_MS, 0)))
     except NoQuorum as failure:
         return (yield from call(lock, client, again, failure))
 

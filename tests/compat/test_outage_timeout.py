@@ -1,0 +1,114 @@
+"""`outage_timeout` decides how soon a blocking acquire raises, and leaves a wait as it is."""
+
+import math
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis
+from support.dropins import SINGLE, scene_of
+from support.helpers import SLACK_MS, Stopwatch, eventually
+
+from redlock_fast.compat._shared import fast, pools
+
+
+@pytest.fixture
+def server(make_local_masters):
+    return make_local_masters(1)[0]
+
+
+@pytest.fixture(params=SINGLE)
+def scene(request, server, monkeypatch):
+    # Close the internal clients, which would keep retrying their deletes on a dead server.
+    monkeypatch.setattr(fast, "_open", set())
+    with scene_of(request.param) as scene:
+        yield scene
+    pools._cache.clear()
+    for client in list(fast._open):
+        client.close()
+
+
+@pytest.fixture
+def lock_of(scene, monkeypatch):
+    def make(client, seconds=0):
+        lock = scene.subject(client).lock
+        monkeypatch.setattr(type(lock), "outage_timeout", seconds, raising=False)
+        return lock
+
+    return make
+
+
+def await_waiter(scene, server):
+    eventually(lambda: server.command("EXISTS", f"{scene.kind.key}:redlock-queue"))
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("seconds", [0, 0.5])
+def test_an_outage_raises_after_that_time_and_the_clients_retries(scene, server, lock_of, seconds):
+    pauses = []
+
+    class Backoff(redis.backoff.NoBackoff):
+        def compute(self, failures):
+            pauses.append(failures)
+            return 0
+
+    retry = scene.kind.library.retry.Retry(Backoff(), 2)
+    lock = lock_of(scene.client(server, retry=retry, retry_on_error=[OSError]), seconds)
+    server.kill()
+    with Stopwatch() as watch, pytest.raises(redis.ConnectionError):
+        scene.call(lock.acquire)
+    assert seconds * 990 <= watch.ms < seconds * 1000 + SLACK_MS
+    assert pauses == [1, 2]
+
+
+@pytest.mark.extra
+@pytest.mark.parametrize("fault", ["stopped", "full"])
+def test_a_waiter_outlasts_an_outage_in_which_a_new_call_fails(scene, server, lock_of, fault):
+    client = scene.client(server)
+    waiter, late = lock_of(client), lock_of(client)
+    server.command("SET", scene.kind.key, "rival", "EX", 20)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(scene.call, waiter.acquire)
+        await_waiter(scene, server)
+        if fault == "stopped":
+            server.kill()
+        else:
+            server.command("CONFIG", "SET", "maxmemory", 1)
+            time.sleep(0.1 + SLACK_MS / 1000)  # until the waiter has polled
+        try:
+            with Stopwatch() as watch, pytest.raises(redis.RedisError):
+                scene.call(late.acquire)
+        finally:
+            server.restart(keep_data=False)
+        assert waiting.result()
+    assert watch.ms < SLACK_MS
+
+
+@pytest.mark.extra
+def test_a_holder_that_comes_back_at_once_does_not_pass_a_waiter(scene, server, lock_of):
+    client = scene.client(server)
+    holder, waiter = lock_of(client), lock_of(client)
+
+    def take_turn():
+        assert scene.call(waiter.acquire)
+        server.command("INCR", "turns")
+        scene.call(waiter.release)
+
+    with ThreadPoolExecutor(1) as pool:
+        assert scene.call(holder.acquire)
+        pool.submit(take_turn)
+        time.sleep(SLACK_MS / 1000)  # a wait behind a local holder need not show on the server
+        scene.call(holder.release)
+        assert scene.call(holder.acquire)
+        had_turn = server.command("EXISTS", "turns")
+        scene.call(holder.release)
+    assert had_turn
+
+
+def test_a_bad_value_is_refused_before_the_key_is_set(scene, server, lock_of):
+    client = scene.client(server)
+    for value in None, "5", True, -1, -0.0001, math.nan, math.inf:
+        with pytest.raises((TypeError, ValueError), match="outage_timeout: expected"):
+            scene.call(lock_of(client, value).acquire)
+    assert not server.command("EXISTS", scene.kind.key)
+    assert scene.call(lock_of(client, 10**30).acquire)
