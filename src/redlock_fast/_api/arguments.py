@@ -228,6 +228,12 @@ def token(value: str | bytes) -> bytes:
     return value
 
 
+def not_native(expected: str, value: object) -> TypeError:
+    """Return an error that names the value's module, since drop-ins have the same class names."""
+    kind = f"{type(value).__module__}.{_kind(value)}".removeprefix("builtins.")
+    return TypeError(f"expected a {expected}, not {kind}: this needs redlock_fast's native class")
+
+
 def _kind(value: object) -> str:
     return type(value).__name__
 

@@ -66,7 +66,7 @@ class BaseClient(ClientLifecycle):
     def _own(self, lock: object) -> BaseLock:
         """Return `lock` after checking that it belongs to this client."""
         if not isinstance(lock, BaseLock):
-            raise TypeError(f"expected a Lock, not {type(lock).__name__}")
+            raise arguments.not_native("Lock", lock)
         own: BaseLock = cython.cast(BaseLock, lock)
         if own._client is not self:
             raise ValueError("the lock was taken by another client")

@@ -46,6 +46,7 @@ def instrument(
         resources: add the lock's name to spans, as `redlock.resource`.
         tracer_provider, meter_provider: by default, the global providers.
     """
+    read_all(clients)  # refuse a drop-in before any client is changed
     tracer = trace.get_tracer("redlock_fast", tracer_provider=tracer_provider)
     meter = metrics.get_meter("redlock_fast", meter_provider=meter_provider)
     histograms = {

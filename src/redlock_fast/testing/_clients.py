@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from redlock_fast._api.arguments import Milliseconds, milliseconds, resource_key
+from redlock_fast._api.arguments import Milliseconds, milliseconds, not_native, resource_key
 from redlock_fast._api.client import BaseClient
 from redlock_fast._api.lock import BaseLock
 from redlock_fast._config.masters import MasterSpec, parse_masters
@@ -38,7 +38,7 @@ def redirect(
         RuntimeError: the client holds a lock on its own servers.
     """
     if not isinstance(client, BaseClient):
-        raise TypeError(f"expected a Redlock client, not {type(client).__name__}")
+        raise not_native("Redlock client", client)
     reply_ms = milliseconds("master_timeout", master_timeout, least=1)
     session = client._session_now()
     timeouts = Timeouts.fixed(reply_ms, session.engine.timeouts.connect_ns // NS_PER_MS)
@@ -85,7 +85,7 @@ def lose(target: BaseLock | BaseClient, resource: str | bytes | None = None) -> 
     elif isinstance(target, BaseClient) and resource is not None:
         hold = target._session_now().queues.holds.get(resource_key(resource, target._prefix))
     else:
-        raise TypeError("expected a Lock, or a Redlock client and a resource")
+        raise TypeError("expected a Lock, or a Redlock client and a resource, of the native class")
     if hold is None or hold.state is not HELD:
         raise ValueError(f"lock {shown(resource)} is not held")
     target._session.lose(hold, "foreign")
