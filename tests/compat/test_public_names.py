@@ -79,7 +79,7 @@ _OF_CONTAINERS = "only pottery's containers use it, and a program with those sti
 OMITTED = {
     "python_redis_lock": dict.fromkeys(
         ["Lock.reset_all_script", "RESET_ALL_SCRIPT", "reset_all_script"],
-        "reset_all uses SCAN, because that script's KEYS blocks a server",
+        "reset_all has a script of its own, which spares the wait queues",
     ),
     "redlock_py": {
         "RedisError": "redis-py's class; exporting it would make importing the drop-in slower",

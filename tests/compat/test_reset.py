@@ -1,6 +1,7 @@
 """The python-redis-lock drop-in's `reset` and `reset_all` end only the locks that they should."""
 
 import time
+from itertools import takewhile
 
 import fakeredis
 import pytest
@@ -69,14 +70,28 @@ def test_reset_all_deletes_locks_with_any_name_or_value_but_no_wait_queue(server
     reset_all(server)  # no lock is left
 
 
-def test_reset_all_needs_few_commands_beside_many_other_keys(masters):
+def test_reset_all_scans_with_few_commands_if_keys_is_forbidden(masters):
+    masters[0].command("ACL", "SETUSER", "locks", "on", ">secret", "~*", "&*", "+@all", "-keys")
     masters[0].command("EVAL", "for n = 1, 50000 do redis.call('set', n, n) end", 0)
     masters[0].command("SET", "lock:res", "holder")
     with scene_of(PythonRedisLock) as scene:
-        reset_all(scene.client(masters[0]))
+        reset_all(scene.client(masters[0], username="locks", password="secret"))
     calls = calls_of(masters[0])
     assert (calls["scan"] < 10, calls["rpush"]) == (True, 1)
     assert not masters[0].command("EXISTS", "lock:res")
+
+
+@pytest.mark.parametrize("kind", [redis.Redis, valkey.Valkey])
+def test_reset_all_finds_and_deletes_the_locks_in_one_script(masters, kind):
+    with kind(port=masters[0].port) as client, redis.Redis(port=masters[0].port) as admin:
+        client.mset({"lock:a": "holder", "lock:b": "holder"})
+        with admin.monitor() as monitor:
+            reset_all(client)
+            client.echo("end")
+            seen = list(takewhile(lambda each: each["command"] != "ECHO end", monitor.listen()))
+    last_script = takewhile(lambda each: each["client_type"] == "lua", reversed(seen))
+    expected = {"KEYS lock:*", "DEL lock:a", "DEL lock:b", "RPUSH lock-signal:a 1"}
+    assert expected <= {each["command"] for each in last_script}
 
 
 def test_reset_all_works_with_a_subclass_that_has_a_single_connection(masters):

@@ -38,8 +38,6 @@ MORE = {
         ("python_redis_lock", form, "acquire")
         for form in ("chosen", "chosen_and_renewed", "id_read_first")
     ],
-    # SCAN does not block the server as KEYS does. Each lock that it finds is reset by itself.
-    ("python_redis_lock", "plain", "reset_all"),
 }
 
 
