@@ -25,11 +25,13 @@ def cause_of(error: Exception, server: MasterOptions) -> str:
     if isinstance(error, redis.TimeoutError):
         hint = "; if the port has no TLS, use redis://" if server.tls else ""
         return f"no reply within {LIMIT_S:g} s{hint}"
+    if server.tls and (was_closed(error) or type(origin).__name__ == "SSLEOFError"):
+        return "closed by the server, which may have reached maxclients"
     if isinstance(origin, OSError) and type(origin).__module__ == "ssl":
         # Cut off the host name, which may be text from a server (rule 13).
         return describe_failure(origin)[1].partition(", certificate is not")[0]
     if was_closed(error):
-        return "closed by the server" + ("" if server.tls else "; for a TLS port, use rediss://")
+        return "closed by the server; for a TLS port, use rediss://"
     return getattr(origin, "strerror", None) or type(error).__name__
 
 

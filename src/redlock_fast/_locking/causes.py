@@ -42,6 +42,8 @@ _WORDS: Final = {
     "PROTO": "the reply was not understood",
     # These reasons are no outcomes.
     "unopened": "the connection could not be opened",
+    "full": "the server has too many connections",
+    "unavailable": "the service is not available",
     "AUTH": "the login was rejected",
     "LDAP": "the server could not check the login",
     "needless password": "the login was rejected because the server has no password",

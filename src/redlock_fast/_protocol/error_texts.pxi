@@ -22,6 +22,8 @@ _REASONS = {
     "SELECT is not allowed in cluster mode": "no database",
     "without any password configured": "needless password",
     "problem with LDAP service": "LDAP",
+    "max concurrent connections exceeded": "full",
+    "service is not available": "unavailable",
     "cluster support disabled": "no Cluster",
     "No such master with that name": "no service",
 }

@@ -63,7 +63,9 @@ cdef class Reporter:
 
     cdef str scheme_hint(self, Connection connection):
         """Return advice on redis:// or rediss://, unless the server has ever replied."""
-        return "" if self.counts.replies else connection.scheme_hint()
+        cdef bint in_tls = connection.options.tls is not None and connection.outcome == "closed"
+        full = "; it may have reached maxclients" if in_tls and connection.scheme_hint() else ""
+        return full if self.counts.replies else full + connection.scheme_hint()
 
     cdef str timeout_hint(self, Connection connection):
         """Return advice for a connection that was not ready in time."""

@@ -7,8 +7,10 @@ import logging
 import os
 import pickle
 import re
+import socketserver
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -331,7 +333,11 @@ def check_row(make_client, net, certs, caplog, failure, topology, servers):
             assert isinstance(ours, type(theirs)), f"{original}: {theirs!r} {ours!r}"
             if isinstance(theirs, redis.sentinel.MasterNotFoundError):
                 assert isinstance(ours, redis.asyncio.sentinel.MasterNotFoundError)
-            assert str(pickle.loads(pickle.dumps(ours))) == str(ours)
+            elif failure.outcome == "CONFIG":
+                assert not isinstance(ours, redis.sentinel.MasterNotFoundError)
+            kind, copy = pickle.loads(pickle.dumps((type(ours), ours)))
+            assert (type(copy), str(copy)) == (kind, str(ours))
+            assert isinstance(ours, kind)
 
 
 def check_message(error, failure, has_lookup):
@@ -407,3 +413,34 @@ def test_the_command_line_names_a_needless_password(make_local_masters):
         command, env=os.environ | {"REDLOCK_MASTERS": url}, capture_output=True, check=False
     )
     assert b"without any password" in done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("reply", "words"),
+    [
+        (b"-ERR max concurrent connections exceeded\r\n", "the server has too many connections"),
+        (b"-ERR service is not available\r\n", "the service is not available"),
+    ],
+)
+def test_an_overloaded_service_has_not_rejected_the_login(make_client, make_fake, reply, words):
+    fake = make_fake(lambda command, talk: reply)
+    assert lead_of(make_client([f"redis://:{PASSWORD}@127.0.0.1:{fake.port}"], warm=False)) == words
+
+
+@pytest.mark.extra
+def test_a_close_before_the_tls_handshake_names_maxclients(make_client):
+    # This server closes each connection at once, as a full one does on its TLS port.
+    with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as server:
+        url = f"rediss://127.0.0.1:{server.server_address[1]}"
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        try:
+            with pytest.raises(NoQuorum, match="may have reached maxclients"):
+                make_client([url], warm=False).acquire(NAME, HOUR, wait=0)
+            command = [sys.executable, "-m", "redlock_fast", "status", NAME]
+            env = os.environ | {"REDLOCK_MASTERS": url}
+            done = subprocess.run(command, env=env, capture_output=True, check=False)
+            assert b"may have reached maxclients" in done.stdout + done.stderr
+        finally:
+            server.shutdown()
+            thread.join()

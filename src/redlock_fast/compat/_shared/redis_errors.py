@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import copyreg
 from functools import cache
 from importlib import import_module
 from itertools import zip_longest
+from operator import getitem
 from types import ModuleType
 
 from redlock_fast._locking.causes import NO_FAILURES
-from redlock_fast.errors import NoQuorum
+from redlock_fast.errors import NoQuorum, Report
 
 __all__ = ["ClientErrors", "exceptions_of", "is_server_error", "redis_error", "redis_errors"]
 
@@ -75,24 +77,28 @@ def redis_errors(failure: NoQuorum, exceptions: ModuleType) -> list[Exception]:
     errors: list[Exception] = []
     for report, details in zip_longest(failure.reports, failure._details):
         if report.outcome not in NO_FAILURES:
-            kind = _class_of(exceptions, report.outcome, *details or (report.outcome, ""))
+            kind = _class_of(exceptions, report, *details or (report.outcome, ""))
             errors.append(kind(str(report)))
     return errors
 
 
-def _class_of(exceptions: ModuleType, outcome: str, reason: str, topology: str) -> type[Exception]:
+def _class_of(
+    exceptions: ModuleType, report: Report, reason: str, topology: str
+) -> type[Exception]:
     # Lower-case outcomes are connection failures; upper-case ones are errors of the server.
-    if outcome.islower():
+    if (outcome := report.outcome).islower():
         kinds = _existing(exceptions, _NAMES.get(outcome, ["ConnectionError"]))
     else:
         kinds = _existing(exceptions, _NAMES.get(reason, [])) or [exceptions.ResponseError]
     # Without a connection, redis-py raises either that error or the one of its next lookup.
     is_unconnected = outcome.islower() or outcome in ("CONFIG", "PROTO", "MAXCLIENTS", "READONLY")
+    # A primary that rejects our settings was found: `Locator.label` then begins the cause.
+    is_found = outcome == "CONFIG" and report.cause.startswith(("primary ", "the primary with"))
     if topology == "cluster":
         kinds += _existing(exceptions, _IN_CLUSTER.get(reason, []))
         if is_unconnected:
             kinds += _existing(exceptions, _NO_CLUSTER)
-    elif topology == "sentinel" and is_unconnected and reason != "no database":
+    elif topology == "sentinel" and is_unconnected and not is_found:
         for name in ".sentinel", ".asyncio.sentinel":  # each has its own class
             kinds.append(import_module(name, exceptions.__package__).MasterNotFoundError)
     return _subclass_of(tuple(kinds))
@@ -102,12 +108,19 @@ def _existing(exceptions: ModuleType, names: list[str]) -> list[type[Exception]]
     return [getattr(exceptions, name) for name in names if hasattr(exceptions, name)]
 
 
+class _Combined(type):
+    """The metaclass of errors with several bases. `pickle` would ignore its `__reduce__`."""
+
+
+copyreg.pickle(_Combined, lambda kind: (getitem, (kind._kinds, 0)))  # type: ignore[attr-defined]
+
+
 @cache
 def _subclass_of(kinds: tuple[type[Exception], ...]) -> type[Exception]:
     """Return a class that a handler for any of `kinds` catches. A copy has only the first."""
     first, *rest = (kind for kind in kinds if not any(kind in each.__mro__[1:] for each in kinds))
     members = {"__module__": first.__module__, "__reduce__": lambda self: (kinds[0], self.args)}
-    return type(first.__name__, (first, *rest), members) if rest else first
+    return _Combined(first.__name__, (first, *rest), members | {"_kinds": kinds}) if rest else first  # type: ignore[return-value]
 
 
 def redis_error(failure: NoQuorum, exceptions: ModuleType) -> Exception:
