@@ -6,7 +6,7 @@ from support.helpers import run_script
 pytestmark = pytest.mark.extra
 
 HEAD = """
-import asyncio, atexit, os, sys
+import asyncio, atexit, logging, os, sys
 from multiprocessing import get_context
 import redis, redis.asyncio
 from redlock_fast.compat import aioredlock, python_redis_lock, redis_lock_asyncio
@@ -15,7 +15,9 @@ url = sys.argv[1]
 client = redis.from_url(url)
 """
 IN_WORKER = HEAD + "Lock(client, 'a').acquire()"
+CLOSED = "with open(os.devnull, 'w') as file: logging.basicConfig(stream=file)\n"
 WARNS = [
+    CLOSED + "logging.getLogger('redlock_fast').propagate = False; Lock(client, 'a').acquire()",
     "for name in 'ab': Lock(client, name).acquire()",
     "Lock(client, 'a').acquire(token='chosen')",
     "python_redis_lock.Lock(client, 'a').acquire()",
@@ -24,6 +26,7 @@ WARNS = [
     f"get_context('spawn').Process(target=exec, args=({IN_WORKER!r}, {{}})).start()",
 ]
 IS_SILENT = [
+    CLOSED + "Lock(client, 'a').acquire()",
     "lock = Lock(client, 'a', 60); lock.acquire()",
     "lock = Lock(client, 'a').__enter__()",
     "lock = Lock(client, 'a'); lock.acquire(); atexit.register(lock.release)",
