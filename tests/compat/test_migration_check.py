@@ -513,3 +513,26 @@ def test_exit_status_is_0_if_clean_1_for_findings_and_2_for_usage_errors(tmp_pat
         assert errors.startswith("usage: python -m redlock_fast.compat")
     status, lines, errors = _run("--help", cwd=tmp_path)
     assert (status, errors) == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("head", "call", "is_own"),
+    [
+        ("class B:\n def lock(self, name): ...", "self.lock", True),
+        ("class B:\n async def lock(cls, name): ...", "cls.lock", True),
+        ("class A:\n def lock(self, name): ...\nclass B(A):", "self.lock", True),
+        ("class A:\n def lock(self, name): ...\nclass B(Imported):", "self.lock", False),
+        ("class B:\n def lock(self, name): ...", "self.client.lock", False),
+        ("class B(Imported):\n def lock(self, name): ...", "super().lock", False),
+        ("class B:\n lock = client.lock", "self.lock", False),
+    ],
+)
+def test_the_lock_method_of_the_callers_own_class_is_not_taken_for_redis_pys(head, call, is_own):
+    source = check.read(f"{head}\n def ship(self): {call}('orders')".encode())
+    assert bool(check.differences(source)) == bool(check.unchecked(source)) == (not is_own)
+
+
+@pytest.mark.parametrize("module", ["redis.lock", "redis.asyncio.lock", "redis_lock"])
+def test_the_main_differences_name_outage_timeout(module):
+    [library] = check.libraries(check.read(f"from {module} import Lock".encode()))
+    assert "Lock.outage_timeout = 0" in str(library.differences)

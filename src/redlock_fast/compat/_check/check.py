@@ -105,6 +105,8 @@ def _is_unknown_lock(source: Source, call: ast.Call, scope: Any) -> bool:
     function = _plain(source.name_of(call.func, scope))
     known = function in SIGNATURES or function.startswith(("aioredlock.", "redlock_fast."))
     is_lock = isinstance(call.func, ast.Attribute) and call.func.attr == "lock"
+    if is_lock and ast.unparse(call.func) in ("self.lock", "cls.lock") and scope.of_class():
+        known |= "lock" in scope.of_class().methods
     return is_lock and bool(call.args or call.keywords) and not known
 
 

@@ -34,6 +34,7 @@ class _Scope:
     def __init__(self, outer: _Scope | None = None, *, is_class: bool = False) -> None:
         self.outer = outer
         self.is_class = is_class
+        self.methods: set[str] = set()  # of a class, with those of its bases in the same file
         self.elsewhere: dict[str, _Scope] = {}  # the scope of each `global` or `nonlocal` name
         # Maps a name to its bindings, as (value, scope). A value is an expression, the dotted name
         # of an import, or None if it is unknown.
@@ -107,6 +108,7 @@ class Source:
         self._renamed = renamed
         self._found: dict[str, dict[ast.AST, Any]] = defaultdict(dict)
         self._given: dict[ast.AST, ast.expr] = {}  # maps each assignment target to its value
+        self._methods: dict[str, set[str]] = {}  # by the name of their class
         self.nodes: list[tuple[ast.AST, _Scope]] = []
         self._walk(ast.parse(text), _Scope())
 
@@ -115,7 +117,11 @@ class Source:
         self._bind(node, scope)
         if isinstance(node, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
             scope.bind(node.name, None)
+            scope.methods.add(node.name)
             scope = _Scope(scope, is_class=isinstance(node, ast.ClassDef))
+        if isinstance(node, ast.ClassDef):
+            scope.methods.update(*(self._methods.get(ast.unparse(base), ()) for base in node.bases))
+            self._methods[node.name] = scope.methods
         for child in ast.iter_child_nodes(node):
             self._walk(child, scope)
 
