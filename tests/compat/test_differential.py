@@ -98,3 +98,41 @@ def test_a_release_may_succeed_without_the_key_only_after_a_failed_release_of_th
     ]
     setup = Setup([[(100, True)]], retries=0, decode=False, tls=False, direct=False)
     assert bool(permission("python_redis_lock", setup, steps)) == permitted
+
+
+@pytest.mark.parametrize(
+    ("ttl", "result", "permitted"),
+    [(-1, "ConnectionError", True), (99_000, "ConnectionError", False), (-1, "NotAcquired", False)],
+)
+def test_only_a_lock_without_a_timeout_may_expire_after_a_failed_release(ttl, result, permitted):
+    held, free = [("chosen", ttl)], [(None, -2)]
+    step = Step(
+        0, 0, 0, "release", [], "outage", 1, (result,) * 2, [held] * 2, [held, free], "owner"
+    )
+    setup = Setup([[(None, True)]], retries=0, decode=False, tls=False, direct=False)
+    assert bool(permission("python_redis_lock", setup, [step])) == permitted
+
+
+@pytest.mark.parametrize(
+    ("calls", "owners", "permitted"),
+    [
+        ([(0, "release", "outage"), (1, "acquire", None)], ("p0o0", None), True),
+        ([(0, "release", None), (1, "acquire", None)], ("p0o0", None), False),
+        ([(1, "acquire", None)], ("p0o0", None), False),
+        ([(0, "release", "outage"), (1, "acquire", None)], ("rival", None), False),
+        ([(1, "inherit", None)], (None, "rival"), True),
+        ([(0, "inherit", None)], (None, "rival"), False),
+        ([(1, "inherit", None)], (None, "p0o0"), False),
+    ],
+)
+def test_the_calls_since_an_acquire_decide_how_a_shared_objects_release_may_differ(
+    calls, owners, permitted
+):
+    after = [[(owner, 99_000 if owner else -2)] * 3 for owner in owners]
+    before = [after[owners[0] is None]] * 2
+    steps = []
+    for caller, verb, fault in (0, "acquire", None), *calls, (0, "release", None):
+        results = ("True" if verb == "acquire" else "None",) * 2
+        steps.append(Step(0, 0, caller, verb, [], fault, 3, results, before, after, "owner"))
+    setup = Setup([[(100, False)]], retries=0, decode=False, tls=False, direct=False)
+    assert bool(permission("glasslion", setup, steps)) == permitted

@@ -99,6 +99,19 @@ class Case:
             for each in calls[-1:]
         )
 
+    def since_own_acquire(self):
+        """Return the object's steps after the caller's last successful acquire, if it had one."""
+        own = [each for each in self.history if each.who == self.step.who]
+        for i, each in reversed(list(enumerate(own))):
+            if (each.caller, each.verb, each.results[1]) == (self.step.caller, "acquire", "True"):
+                return own[i + 1 :]
+        return []
+
+    def own_releases(self):
+        """Return the caller's releases since its last acquire."""
+        mine = self.step.caller, "release"
+        return [each for each in self.since_own_acquire() if (each.caller, each.verb) == mine]
+
 
 PERMITTED = {
     "They are new for each attempt": lambda c: (
@@ -246,6 +259,38 @@ PERMITTED = {
         c.is_stale
         and c.verb in ("release", "extend", "reacquire", "owned", "locked")
         and not c.fewer_keys
+    ),
+    "A failed release still stops renewal": lambda c: (
+        c.leased
+        and c.verb == "release"
+        and c.unreachable
+        and c.theirs == c.ours
+        and c.ours in ERRORS
+        and c.differing_owners() == [("chosen", None)]
+    ),
+    "A release without a reply counts as successful": lambda c: (
+        c.name == "glasslion"
+        and c.fast
+        and c.is_stale
+        and c.verb == "release"
+        and c.theirs == c.ours == "None"
+        and set(c.differing_owners()) == {(c.step.who, None)}
+        and not c.setup.retries
+        and any(
+            each.fault in ("outage", "empty restart", "refusal") and each.servers > 1
+            for each in c.own_releases()[:1]
+        )
+    ),
+    "even if another thread has assigned that holder's token": lambda c: (
+        c.name == "glasslion"
+        and c.verb == "release"
+        and c.theirs == c.ours == "None"
+        and c.more_keys
+        and all(ours != c.step.who for _, ours in c.differing_owners())
+        and any(
+            each.verb == "inherit" and each.caller != c.step.caller
+            for each in c.since_own_acquire()
+        )
     ),
 }
 

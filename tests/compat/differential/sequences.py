@@ -123,6 +123,7 @@ class Play:
 
     def __init__(self, library, setup, sides, servers, admins):
         self.library, self.servers, self.admins = library, servers, admins
+        self.has_closed = False  # a server has closed its connections since the last call
         self.keys = [PREFIX * each.direct + (library.prefix + each.name).encode() for each in sides]
         self.owners = [{None: None, b"rival": "rival", b"chosen": "chosen"} for _ in sides]
         self.processes = [
@@ -177,6 +178,7 @@ class Play:
         for admin in self.admins[: step.servers]:
             if step.verb == "kill connections":
                 admin.client_kill_filter(_type="normal")
+                self.has_closed = True
             elif step.verb == "flush scripts":
                 admin.script_flush()
         for i, each in enumerate(pair):
@@ -199,6 +201,11 @@ class Play:
             args = [[self.admins[0].get(key) or b"none"] for key in self.keys]
         for i in range(step.servers):
             self._begin_fault(i, fault)
+        if len(self.admins) > 1 and (fault or self.has_closed):
+            # Within 5 ms of its last call, a client does not look for closed connections. Chance
+            # would then decide whether a minority gets the key; see docs/reference/limits.md.
+            time.sleep(0.01)
+        self.has_closed = False
         for each, more in zip(pair, args, strict=True):
             each.pipe.send((step.caller, step.which, step.verb, *more))
         time.sleep(0.15 if fault and fault != "reset" else 0)
