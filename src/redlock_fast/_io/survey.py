@@ -314,7 +314,8 @@ def _exchange(
             return (yield from _request(link, commands))
     except (ConnectionResetError, ConnectionAbortedError, BrokenPipeError) as error:
         cause = error.strerror or "closed by the server"
-        raise LookupFailed(cause + visit.hint, reason="closed") from None
+        full = "; it may have reached maxclients" if server.tls and visit.hint else ""
+        raise LookupFailed(cause + full + visit.hint, reason="closed") from None
     except OSError as error:
         if not type(error).__name__.startswith("SSL"):  # a Python may lack the ssl module
             reason = "refused" if isinstance(error, ConnectionRefusedError) else "unopened"

@@ -428,10 +428,11 @@ def test_an_overloaded_service_has_not_rejected_the_login(make_client, make_fake
 
 
 @pytest.mark.extra
-def test_a_close_before_the_tls_handshake_names_maxclients(make_client):
+@pytest.mark.parametrize("form", ["rediss://{}", "rediss+sentinel://{}/a", "rediss+cluster://{}"])
+def test_a_close_before_the_tls_handshake_names_maxclients(make_client, form):
     # This server closes each connection at once, as a full one does on its TLS port.
     with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as server:
-        url = f"rediss://127.0.0.1:{server.server_address[1]}"
+        url = form.format(f"127.0.0.1:{server.server_address[1]}")
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
         try:
