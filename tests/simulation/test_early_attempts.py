@@ -69,7 +69,7 @@ def become_second(kinds, cancel=False):
     tries to acquire from second place without waiting for a notification.
     """
     world = contend(clients=2, times=1, hold=1)
-    world.run(200 * MS)
+    world.run(80 * MS)  # so soon, the first caller joins without an attempt, and makes the entry
     # Use the client that got the lock second: a short hold counts only after a wait in the queue.
     client, (server,) = world.history[-1].client, world.servers
     rivals = [b"%015d%024d1" % (number, 0) for number in (1, 2)]
