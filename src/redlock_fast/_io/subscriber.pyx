@@ -69,23 +69,13 @@ cdef bint _has_room(Connection connection) except -1:
     return used >= 0 and limit - used >= max(used, MIN_FREE_CONNECTIONS)
 
 
-cdef int _follow_client(Engine engine, Engine client, dict links) except -1:
-    """Close a subscriber's connection if the client has replaced its main one to that master.
-
-    The address may lead to a new primary now, while the old one still accepts SUBSCRIBE.
-    """
-    cdef Node node
-    cdef Master master
-    for node in engine.topology.nodes:
-        master = client.topology.masters[node.index]
-        main, link = master.only_connection(), links.get(node.connection)
-        if link is None or main is None or main is link[2] or main.state != READY:
-            continue
-        # A server that refuses locks may get a new main connection after each attempt.
-        if master.node_of(main).health.refusal is None:
-            node.connection.view.leaving = True
-            node.close_if_leaving(clock_ns())
-    return 0
+cdef bint _has_replaced(Master master, Connection earlier) except -1:
+    """Has the client another main connection to this master by now? Never with a Cluster."""
+    cdef Connection main = master.only_connection()
+    if main is None or main is earlier or main.state != READY:
+        return False
+    # A server that refuses locks may get a new main connection after each attempt.
+    return master.node_of(main).health.refusal is None
 
 
 def _on_hub_timer(reference):
@@ -332,7 +322,6 @@ cdef class Subscriber:
         if reactor is None or reactor.lock.is_mine() or not reactor.lock.take(LOCK_NS):
             return      # the lock's owner, or the next caller, does this work
         try:
-            _follow_client(reactor.engine, self.client, self.links)
             reactor.run_once(True)
             if reactor is not self.reactor:
                 return
@@ -365,15 +354,19 @@ cdef class Subscriber:
                     node.health.retry_ns += pause_ns
             if not is_ready(node):
                 continue
-            main = (<Master> self.client.topology.masters[node.index]).only_connection()
-            link = self.links[connection] = links.get(connection) or (hiredis.Reader(), set(), main)
-            parser, subscribed, _ = link
+            master = <Master> self.client.topology.masters[node.index]
+            link = links.get(connection) or (hiredis.Reader(), set(), master.only_connection())
+            parser, subscribed, main = self.links[connection] = link
             channels = unsent
             if moved or not connection.listening:
                 channels = dict.fromkeys([*unsent, *self.keys])
             connection.listening = True
             if connection.framer.part.n:
                 self._deliver(node.index, connection, parser)
+            if connection.pipeline.served and _has_replaced(master, main):
+                # The address may lead to a new primary, while the old one still accepts SUBSCRIBE.
+                engine.broke(connection, "closed", "the client has reconnected", clock_ns())
+                continue
             if self.refusing >> node.index & 1:
                 continue
             for channel in channels:

@@ -8,6 +8,8 @@ from support.facades import api_fixture  # noqa: F401
 from support.helpers import HOUR, eventually, occupy, vacate
 from support.world import queue_entries
 
+from redlock_fast._protocol.queue_scripts import JOIN, LEAVE
+
 
 @pytest.fixture
 def master(make_local_masters):
@@ -45,3 +47,27 @@ def test_a_silent_subscription_is_replaced(api, master, make_proxy):
     near, far = proxy._pairs[1]
     near.write = far.write = lambda data: None
     eventually(lambda: not api.call(client.acquire, "a", HOUR, wait=300) and proxy.accepted > 2)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("cut", ["normal", "pubsub"])
+def test_a_waiter_does_not_miss_its_turn_while_it_subscribes_again(api, master, make_proxy, cut):
+    def refreshed():
+        before = master.command("GET", queue)
+        eventually(lambda: master.command("GET", queue) != before)
+
+    proxy, queue, ahead = make_proxy(master), "a:redlock-queue", f"{1:015}{0:024}1"
+    master.command("EVAL", JOIN.text, 1, queue, ahead, HOUR)
+    waiting = api.start(api.client([proxy]).acquire, "a", HOUR, wait=math.inf, fair=True)
+    eventually(lambda: master.command("PUBSUB", "CHANNELS"))
+    time.sleep(0.1)
+    if cut == "pubsub":
+        refreshed()
+        proxy.up.holding = True
+    master.command("CLIENT", "KILL", "TYPE", cut)
+    if cut == "normal":
+        refreshed()
+    time.sleep(0.02)
+    master.command("EVAL", LEAVE.text, 1, queue, ahead)
+    proxy.heal()
+    assert waiting.result(0.35)  # its next refresh would come after 0.6 s
