@@ -8,6 +8,7 @@ import pytest
 import redis
 import valkey
 from support.dropins import Prefixing, PythonRedisLock, close_client, scene_of
+from support.fakes import RESET
 from support.helpers import calls_of, eventually, is_renewed
 
 from redlock_fast.compat.python_redis_lock import Lock, NotAcquired, reset_all
@@ -92,6 +93,15 @@ def test_reset_all_finds_and_deletes_the_locks_in_one_script(masters, kind):
     last_script = takewhile(lambda each: each["client_type"] == "lua", reversed(seen))
     expected = {"KEYS lock:*", "DEL lock:a", "DEL lock:b", "RPUSH lock-signal:a 1"}
     assert expected <= {each["command"] for each in last_script}
+
+
+def test_reset_all_scans_behind_a_proxy_that_disconnects_at_its_script(masters, make_proxy):
+    proxy = make_proxy(masters[0])
+    proxy.up.change = lambda data: RESET if b"'KEYS'" in data else data
+    with redis.from_url(proxy.url) as client:
+        client.set("lock:res", "holder")
+        reset_all(client)
+    assert not masters[0].command("EXISTS", "lock:res")
 
 
 def test_reset_all_works_with_a_subclass_that_has_a_single_connection(masters):
