@@ -521,6 +521,7 @@ def test_exit_status_is_0_if_clean_1_for_findings_and_2_for_usage_errors(tmp_pat
         ("class B:\n def lock(self, name): ...", "self.lock", True),
         ("class B:\n async def lock(cls, name): ...", "cls.lock", True),
         ("class A:\n def lock(self, name): ...\nclass B(A):", "self.lock", True),
+        ("class A:\n def lock(self, name): ...\nclass B(A[int]):", "self.lock", True),
         ("class A:\n def lock(self, name): ...\nclass B(Imported):", "self.lock", False),
         ("class B:\n def lock(self, name): ...", "self.client.lock", False),
         ("class B(Imported):\n def lock(self, name): ...", "super().lock", False),

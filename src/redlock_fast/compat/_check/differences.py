@@ -381,7 +381,7 @@ class Library(NamedTuple):
     differences: tuple[str, ...]
 
 
-_OUTAGE = "in an outage, a blocking acquire raises after 5 s; to undo, set Lock.outage_timeout = 0"
+_OUTAGE = "an acquire that begins in an outage blocks for 5 s, unless Lock.outage_timeout = 0"
 _REDIS_PY_LIBRARY = Library(
     "redis-py",
     "redis-py.md",

@@ -120,7 +120,8 @@ class Source:
             scope.methods.add(node.name)
             scope = _Scope(scope, is_class=isinstance(node, ast.ClassDef))
         if isinstance(node, ast.ClassDef):
-            scope.methods.update(*(self._methods.get(ast.unparse(base), ()) for base in node.bases))
+            for base in node.bases:
+                scope.methods.update(self._methods.get(ast.unparse(base).partition("[")[0], ()))
             self._methods[node.name] = scope.methods
         for child in ast.iter_child_nodes(node):
             self._walk(child, scope)
