@@ -1,6 +1,7 @@
 """A client whose waits recur keeps its connections for notifications. Other clients do not."""
 
 import asyncio
+import re
 import time
 
 import pytest
@@ -32,6 +33,12 @@ def channels(masters):
     return [each for master in masters for each in master.command("PUBSUB", "CHANNELS")]
 
 
+def logged(caplog):
+    """Return the messages, without the one that any stall of 50 ms causes during a release."""
+    late = re.compile(r"released, but not confirmed .* \(no answer in time: waited \d+ ms\)")
+    return [each for each in caplog.messages if not late.fullmatch(each)]
+
+
 def collide(masters, start, key="res"):
     """Have the caller that `start` starts wait for a lock, until it has subscribed everywhere."""
     occupy(masters, key)
@@ -52,8 +59,7 @@ def check_connections(masters, proxies, start, key="res"):
 
 
 def waiter(api, servers):
-    # A confirmed release would log a warning whenever the machine stalls for 50 ms.
-    client = api.client(servers, confirm_release=False)
+    client = api.client(servers)
     return lambda: api.start(api.within, client.lock("res", wait=HOUR), int)
 
 
@@ -128,10 +134,11 @@ def test_a_handshake_that_outlasts_its_wait_is_finished(
 def test_a_handshake_without_a_reply_is_given_up(api, masters, make_tls_front, net, certs, caplog):
     proxy = StallingProxy(net, make_tls_front(masters[0]))
     wait_without_subscribing([masters[0]], [proxy], waiter(api, [certs.url(proxy.port)]))
+    time.sleep(0.2)  # a late reply to the release must not be dropped
     proxy.down.dropping, proxy.stalling = True, False
     eventually(lambda: proxy.open > 1)
     eventually(lambda: proxy.open == 1, in_time(4000))
-    assert caplog.records == []
+    assert logged(caplog) == []
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -190,7 +197,7 @@ def test_a_wait_outlasts_the_end_of_a_kept_connection(
     occupy(masters, "res", px=50)
     start().result((50 + 200 + SLACK_MS) / 1000)
     collide(masters, start)
-    assert caplog.records == []
+    assert logged(caplog) == []
 
 
 @pytest.mark.slow
