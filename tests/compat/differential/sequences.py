@@ -201,9 +201,9 @@ class Play:
             args = [[self.admins[0].get(key) or b"none"] for key in self.keys]
         for i in range(step.servers):
             self._begin_fault(i, fault)
-        if len(self.admins) > 1 and (fault or self.has_closed):
+        if fault or self.has_closed:
             # Within 5 ms of its last call, a client does not look for closed connections. Chance
-            # would then decide whether a minority gets the key; see docs/reference/limits.md.
+            # would then decide whether a minority gets the key, and whether a delete is sent twice.
             time.sleep(0.01)
         self.has_closed = False
         for each, more in zip(pair, args, strict=True):
