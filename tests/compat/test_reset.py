@@ -104,6 +104,19 @@ def test_reset_all_scans_behind_a_proxy_that_disconnects_at_its_script(masters, 
     assert not masters[0].command("EXISTS", "lock:res")
 
 
+@pytest.mark.parametrize("kind", [redis.Redis, valkey.Valkey])
+def test_reset_all_reaches_all_shards_behind_one_address(make_proxy, kind):
+    # Like a sharded hosted service, this refuses keys of two slots, and a script sees only some.
+    with LocalCluster(1) as servers:
+        proxy = make_proxy(servers.nodes[0])
+        proxy.up.change = lambda data: data.replace(b"'KEYS', 'lock:*'", b"'KEYS', 'lock:a'")
+        with kind.from_url(proxy.url) as client:
+            for name in "abc":
+                client.set(f"lock:{name}", "holder")
+            reset_all(client)
+            assert client.keys("lock:*") == []
+
+
 def test_reset_all_works_with_a_subclass_that_has_a_single_connection(masters):
     class Own(Prefixing, redis.Redis):
         def register_script(self, script):
