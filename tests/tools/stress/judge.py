@@ -68,8 +68,14 @@ class Background(logging.Handler):
 
     def install(self):
         logging.root.addHandler(self)
-        sys.unraisablehook = lambda raised: check(raised.exc_value, "a finalizer")
+        sys.unraisablehook = self.on_unraisable
         threading.excepthook = lambda raised: check(raised.exc_value, "a thread")
+
+    def on_unraisable(self, raised, show=sys.__unraisablehook__):
+        if check is None:  # the interpreter has cleared this module at exit
+            show(raised)
+        else:
+            check(raised.exc_value, "a finalizer")
 
     def handle(self, record):
         text = record.getMessage()

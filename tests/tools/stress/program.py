@@ -21,6 +21,7 @@ import contextlib
 import faulthandler
 import gc
 import json
+import logging
 import os
 import random
 import signal
@@ -40,6 +41,9 @@ import redlock_fast._config.tls
 if TRIAL.style == "gevent":
     # The first call imports this, and a finalizer could find it half loaded. See "Known limits".
     import redlock_fast._platform.green  # noqa: F401
+
+    # Otherwise gevent records each real thread that logs, and may fail to remove it at exit.
+    logging.logThreads = False
 
 RESTING = 12
 STALLS = _queue.SimpleQueue()  # each item wakes a resting thread
