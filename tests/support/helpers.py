@@ -411,12 +411,6 @@ def run_script(code: str, *args: str, limit_s: float = 30.0) -> subprocess.Compl
     )
 
 
-def without_late_releases(messages: list[str]) -> list[str]:
-    """Return the messages, without the one that any stall of 50 ms causes during a release."""
-    late = re.compile(r"released, but not confirmed .* \(no answer in time: waited \d+ ms\)")
-    return [each for each in messages if not late.fullmatch(each)]
-
-
 def thread_count() -> int:
     """How many threads this process has, native ones too."""
     return psutil.Process().num_threads()

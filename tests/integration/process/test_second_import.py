@@ -1,7 +1,7 @@
 """After `sys.modules` has been restored, a second import doubles no class, sentinel or registry."""
 
 import pytest
-from support.helpers import run_script, without_late_releases
+from support.helpers import run_script
 
 from redlock_fast.testing import LocalSentinel
 
@@ -60,7 +60,7 @@ for name in sorted(kept):
 
 def check(script, *args):
     done = run_script(PRELUDE + script, *args)
-    assert (done.returncode, without_late_releases(done.stderr.splitlines())) == (0, [])
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_no_module_holds_an_object_of_a_module_that_ran_again():

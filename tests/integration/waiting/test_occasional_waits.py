@@ -1,21 +1,14 @@
 """A client whose waits recur keeps its connections for notifications. Other clients do not."""
 
 import asyncio
+import re
 import time
 
 import pytest
 import redis
 from support.facades import Threads
 from support.fakes import Proxy
-from support.helpers import (
-    HOUR,
-    SLACK_MS,
-    eventually,
-    in_time,
-    occupy,
-    vacate,
-    without_late_releases,
-)
+from support.helpers import HOUR, SLACK_MS, eventually, in_time, occupy, vacate
 
 from redlock_fast.compat import pottery, redis_lock
 
@@ -38,6 +31,12 @@ class StallingProxy(Proxy):
 
 def channels(masters):
     return [each for master in masters for each in master.command("PUBSUB", "CHANNELS")]
+
+
+def logged(caplog):
+    """Return the messages, without the one that any stall of 50 ms causes during a release."""
+    late = re.compile(r"released, but not confirmed .* \(no answer in time: waited \d+ ms\)")
+    return [each for each in caplog.messages if not late.fullmatch(each)]
 
 
 def collide(masters, start, key="res"):
@@ -139,7 +138,7 @@ def test_a_handshake_without_a_reply_is_given_up(api, masters, make_tls_front, n
     proxy.down.dropping, proxy.stalling = True, False
     eventually(lambda: proxy.open > 1)
     eventually(lambda: proxy.open == 1, in_time(4000))
-    assert without_late_releases(caplog.messages) == []
+    assert logged(caplog) == []
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -198,7 +197,7 @@ def test_a_wait_outlasts_the_end_of_a_kept_connection(
     occupy(masters, "res", px=50)
     start().result((50 + 200 + SLACK_MS) / 1000)
     collide(masters, start)
-    assert without_late_releases(caplog.messages) == []
+    assert logged(caplog) == []
 
 
 @pytest.mark.slow
