@@ -162,7 +162,8 @@ test-lowest: setup ## test with the oldest supported redis-py and hiredis, and t
 	rm -rf $(LOWEST) && mkdir -p $(LOWEST)
 	$(PY) -c '$(LOWEST_VERSIONS)' >$(LOWEST)/requirements.txt
 	$(PIP_INSTALL) --no-warn-conflicts --target $(LOWEST) -r $(LOWEST)/requirements.txt
-	PYTHONPATH='$(CURDIR)/$(LOWEST)' $(PY) -m pytest $(SIDE_BY_SIDE) -m 'not slow and not twin' $(LOWEST_TESTS)
+	PYTHONPATH='$(CURDIR)/$(LOWEST)' $(PY) -m pytest $(SIDE_BY_SIDE) -m 'not (slow or twin or timing)' $(LOWEST_TESTS)
+	PYTHONPATH='$(CURDIR)/$(LOWEST)' $(PY) -m pytest -q -m 'timing and not (slow or twin)' $(LOWEST_TESTS)
 	for version in $(RETRY_VERSIONS); do \
 	    $(PIP_INSTALL) --no-deps --target $(LOWEST)/$$version redis==$$version || exit 1; \
 	done

@@ -67,6 +67,7 @@ async def ends_cancelled(task):
     assert task.cancelled()
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize(
     ("make", "settings", "cleanup_s", "depth"),
     [

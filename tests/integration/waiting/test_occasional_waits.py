@@ -1,7 +1,6 @@
 """A client whose waits recur keeps its connections for notifications. Other clients do not."""
 
 import asyncio
-import re
 import time
 
 import pytest
@@ -31,12 +30,6 @@ class StallingProxy(Proxy):
 
 def channels(masters):
     return [each for master in masters for each in master.command("PUBSUB", "CHANNELS")]
-
-
-def logged(caplog):
-    """Return the messages, without the one that any stall of 50 ms causes during a release."""
-    late = re.compile(r"released, but not confirmed .* \(no answer in time: waited \d+ ms\)")
-    return [each for each in caplog.messages if not late.fullmatch(each)]
 
 
 def collide(masters, start, key="res"):
@@ -131,6 +124,7 @@ def test_a_handshake_that_outlasts_its_wait_is_finished(
     assert [proxy.accepted for proxy in proxies] == before
 
 
+@pytest.mark.timing
 def test_a_handshake_without_a_reply_is_given_up(api, masters, make_tls_front, net, certs, caplog):
     proxy = StallingProxy(net, make_tls_front(masters[0]))
     wait_without_subscribing([masters[0]], [proxy], waiter(api, [certs.url(proxy.port)]))
@@ -138,7 +132,7 @@ def test_a_handshake_without_a_reply_is_given_up(api, masters, make_tls_front, n
     proxy.down.dropping, proxy.stalling = True, False
     eventually(lambda: proxy.open > 1)
     eventually(lambda: proxy.open == 1, in_time(4000))
-    assert logged(caplog) == []
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -178,6 +172,7 @@ def test_a_kept_connection_ends_its_subscription_to_the_queue(api, make_local_ma
     assert proxy.open == 2
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("ending", ["closed", "silent"])
 def test_a_wait_outlasts_the_end_of_a_kept_connection(
     api, make_local_masters, make_proxy, caplog, ending
@@ -197,7 +192,7 @@ def test_a_wait_outlasts_the_end_of_a_kept_connection(
     occupy(masters, "res", px=50)
     start().result((50 + 200 + SLACK_MS) / 1000)
     collide(masters, start)
-    assert logged(caplog) == []
+    assert caplog.messages == []
 
 
 @pytest.mark.slow
