@@ -95,6 +95,15 @@ def test_reset_all_finds_and_deletes_the_locks_in_one_script(masters, kind):
     assert expected <= {each["command"] for each in last_script}
 
 
+def test_reset_all_works_for_a_user_who_is_limited_to_some_lock_names(masters):
+    keys = "~lock:shop:*", "~lock-signal:shop:*"
+    masters[0].command("ACL", "SETUSER", "locks", "on", ">secret", *keys, "&*", "+@all")
+    masters[0].command("MSET", "lock:shop:1", "holder", "lock:shop:2", "holder")
+    with redis.Redis("127.0.0.1", masters[0].port, username="locks", password="secret") as client:
+        reset_all(client)
+    assert masters[0].command("KEYS", "lock:*") == []
+
+
 def test_reset_all_scans_behind_a_proxy_that_disconnects_at_its_script(masters, make_proxy):
     proxy = make_proxy(masters[0])
     proxy.up.change = lambda data: RESET if b"'KEYS'" in data else data
