@@ -43,7 +43,7 @@ except ImportError as _error:
 
 _register_sources(__path__[0])
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"
 
 __all__ = [
     "ClosedError",
