@@ -97,12 +97,16 @@ def test_a_flaky_case_is_listed_as_regressed_only_if_its_failure_rate_has_risen(
 
 
 @pytest.mark.parametrize(
-    ("found", "lines"),
+    ("found", "lists_excused", "outcome", "texts"),
     [
-        ({"subject": "NoQuorum"}, []),
-        ({"subject": "NoQuorum", "two-holders": "twice"}, ["in 1 of 1 runs (old: 1): twice"]),
+        ({}, True, "work", []),
+        ({"subject": "NoQuorum"}, False, "excused", []),
+        ({"subject": "NoQuorum"}, True, "excused", ["NoQuorum"]),
+        ({"subject": "NoQuorum", "two-holders": "twice"}, False, "work in neither", ["twice"]),
     ],
 )
-def test_a_problem_of_both_builds_is_listed_unless_it_is_excused(found, lines):
-    result = repeat_case(found.copy, found.copy, ["two-holders"], lambda kinds: kinds - {"subject"})
-    assert result == ("work in neither", lines)
+def test_a_problem_of_both_builds_counts_unless_it_is_excused(found, lists_excused, outcome, texts):
+    result = repeat_case(
+        found.copy, found.copy, ["two-holders"], lambda kinds: kinds - {"subject"}, lists_excused
+    )
+    assert result == (outcome, [f"in 1 of 1 runs (old: 1): {text}" for text in texts])

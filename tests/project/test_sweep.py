@@ -84,6 +84,13 @@ def test_the_fault_sweep_fails_if_a_task_is_not_cancelled_when_its_lock_is_lost(
     assert "\n    not-cancelled: " in output
 
 
+def test_the_fault_sweep_fails_if_close_does_not_outlast_a_short_outage(sweep):
+    bug = "import atexit; Redlock.close = lambda self: atexit.register(os._exit, 0)"
+    status, output = sweep(bug, "--once", "close/threads/warm/alone/one/tls/outage@idle")
+    assert status == 1
+    assert "\n    key-left: " in output
+
+
 def test_a_planted_renewal_bug_fails_the_sweep_with_two_holders(sweep):
     bug = (
         "change_lock(Redlock, renew=False); sys.path.append(os.path.dirname(sys.argv[0])); "
@@ -101,4 +108,4 @@ def test_the_comparison_lists_what_fails_only_in_the_new_build(tmp_path):
     assert status == 1
     assert f"REGRESSED {ENTER}close@idle" in output
     assert f"WORK IN NEITHER {ENTER}none@" in output
-    assert "sweep: 0 work, 1 work in neither, 0 intermittent, 1 regressed" in output
+    assert "sweep: 0 work, 0 excused, 1 work in neither, 0 intermittent, 1 regressed" in output

@@ -20,14 +20,15 @@ def is_clear(new, old, runs):
     return chance < CHANCE
 
 
-def repeat_case(run_old, run_new, certain=(), unexcused=set):
+def repeat_case(run_old, run_new, certain=(), unexcused=set, lists_excused=False):
     """Repeat a case on both builds to see if the new one is worse. Return (outcome, report lines).
 
     Args:
         run_old, run_new: run the case once, and return {kind of problem: description}.
         certain: kinds that are a regression even once, unless the old build shows them too.
         unexcused: a function that gets the kinds of problem that the old build shows at least as
-            often as the new one, and returns those that should be reported anyway.
+            often as the new one, and returns those that no documented limit excuses.
+        lists_excused: report the excused kinds too.
     """
     new, old, texts = Counter(), Counter(), {}
     for runs in range(1, MOST_RUNS + 1):
@@ -46,9 +47,13 @@ def repeat_case(run_old, run_new, certain=(), unexcused=set):
         )
         if regressed or max(worse.values(), default=0) <= runs / 5:
             break
-    listed = [*sorted(unexcused(new.keys() - worse.keys())), *worse]
+    shared = new.keys() - worse.keys()
+    violations = unexcused(shared)
+    listed = [*sorted(shared if lists_excused else violations), *worse]
     kinds = {texts[kind]: kind for kind in listed}  # one failure may be listed under two kinds
     lines = [f"in {new[k]} of {runs} runs (old: {old[k]}): {text}" for text, k in kinds.items()]
-    if not worse:
-        return "work in neither" if new else "work", lines
-    return "regressed" if regressed else "intermittent", lines
+    if worse:
+        return "regressed" if regressed else "intermittent", lines
+    if violations:
+        return "work in neither", lines
+    return "excused" if shared else "work", lines

@@ -13,8 +13,9 @@ Then both builds run this tree's tests: the generated calls of `tools/ordinary`,
 fault sweep in `tools/sweep`. The sample omits the heavy loads, and begins with the basic cases:
 each operation after an idle connection was closed, dropped or paused. A failed call counts here
 even if the sweep would tolerate it. A case runs on the old build only if it fails on the new one,
-and a difference is repeated on both. A case that fails on both is listed unless the sweep would
-tolerate the failure; `--tolerated` lists those cases too.
+and a difference is repeated on both. A case that fails on both is "excused" if the sweep would
+tolerate the failure, as when a pause outlasts the call's `wait`. Only `--tolerated` lists those.
+The others "work in neither", and are always listed.
 
 The exit status is 1 if there is a regression. A difference that may be chance is listed as
 intermittent, but two holders, a hang or a crash in the sweep count even once.
@@ -48,7 +49,7 @@ from trial import Stage, Trial, run_each
 CALLS = ROOT / "tests/tools/ordinary/run.py"
 FLEET = Path(__file__).with_name("fleet.py")
 SCENES = ("zones", "proxy")  # the fleet scenes that run concurrently
-OUTCOMES = ("work", "work in neither", "intermittent", "regressed")
+OUTCOMES = ("work", "excused", "work in neither", "intermittent", "regressed")
 BASIC_FAULTS = [((fault, "idle"),) for fault in ("close", "silence", "pause1")]
 LAST_CASE_S = 20  # no case starts when less than this remains of the time budget
 # Failures that `make sweep` tolerates after a severe fault, but that must not become more frequent
@@ -183,8 +184,8 @@ class Comparison:
 
     def compare_case(self, stage, case):
         builds = (partial(problems, stage, case, library) for library in (self.old, self.new))
-        listed = set if self.lists_tolerated else partial(unexcused, stage, case)
-        outcome, lines = repeat_case(*builds, judge.CERTAIN, listed)
+        violations = partial(unexcused, stage, case)
+        outcome, lines = repeat_case(*builds, judge.CERTAIN, violations, self.lists_tolerated)
         with self._lock:
             self.counts["sweep"][outcome] += 1
             if lines:

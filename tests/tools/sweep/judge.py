@@ -15,6 +15,7 @@ from cases import (
     HEAVY,
     HOLDS,
     NATIVE_ONLY,
+    ONE_DOWN,
     SHORT,
 )
 
@@ -297,6 +298,18 @@ def durations(trial):
         yield "late", f"the process took {took:.2f} s to exit"
 
 
+def ending_limit(case):
+    """Return how long the end of a client or process must wait for an unconfirmed release."""
+    if case.operation == "os_exit":
+        return 0
+    closes = case.operation == "close" or case.caller == "asyncio"
+    # A server that is down never got the key. With the healthy one, it makes a majority without the
+    # key, so `close` waits only briefly for the third (see docs/reference/limits.md).
+    if closes and case.caller != "dropin" and case.servers not in ONE_DOWN:
+        return case.reply_limit_s
+    return ROOM + 0.4
+
+
 def keys(trial):
     case, left = trial.case, set().union(*trial.left.values())
     if case.operation in ("detach", "late_detach") and any(
@@ -306,7 +319,7 @@ def keys(trial):
     if case.operation in ENDINGS and case.servers in ALL_UP and trial.unclean_servers == 1:
         return  # one server may keep the key, because release and `close` wait only for a quorum
     if case.operation in ENDINGS:  # closing and exiting need not wait for an unreachable server
-        limit = 0 if case.operation == "os_exit" else ROOM + 0.4
+        limit = ending_limit(case)
         interrupted = any(call["outcome"] == "interrupted" for call in trial.calls)
         if interrupted or outlasted(trial, trial.armed_at, trial.ended_at, limit, patient=True):
             return
