@@ -84,6 +84,7 @@ def test_the_fault_sweep_fails_if_a_task_is_not_cancelled_when_its_lock_is_lost(
     assert "\n    not-cancelled: " in output
 
 
+@pytest.mark.timing
 def test_the_fault_sweep_fails_if_close_does_not_outlast_a_short_outage(sweep):
     bug = "import atexit; Redlock.close = lambda self: atexit.register(os._exit, 0)"
     status, output = sweep(bug, "--once", "close/threads/warm/alone/one/tls/outage@idle")
