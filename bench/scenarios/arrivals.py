@@ -207,7 +207,7 @@ def run(effort: Effort) -> Iterator[Item]:
         title = f"{load}, {len(found['redis-py'].waits_ms):,} calls"
         yield Table([title, *columns], [[name, *each.cells()] for name, each in found.items()])
         peer_ms = found["python-redis-lock"].p99_ms
-        # The README says that python-redis-lock waits about as briefly as the drop-ins.
+        # The README says that python-redis-lock's p99 is up to a third shorter than the drop-ins'.
         ratio = found["drop-in for redis-py"].p99_ms / peer_ms
         yield Figure(f"{load}: drop-in's p99 / python-redis-lock", ratio, at_least=0.5, at_most=1.5)
         ratio = found["redlock_fast"].p99_ms / peer_ms
