@@ -315,7 +315,7 @@ class Fleet(Soak):
             }
             # The library logs the warning below at most once a minute, so the phase in which it
             # appears depends on chance. Always count it in the final phase.
-            is_limited = record.text.startswith("released, but not confirmed")
+            is_limited = "released, but not confirmed" in record.text
             if due <= logged:
                 self.add(math.inf if is_limited else record.at, "warnings", record.text)
             logged |= due
