@@ -3,6 +3,10 @@
 On loopback, the library's own cost decides. The *textbook C client* only sends the two commands of
 a lock and counts the replies, which shows what the servers allow.
 
+Some virtual machines are slow to wake an idle core. The sign is that the C client is no faster with
+one server than with five. Such a machine can double our lead over a library that asks its servers
+one after the other, and it reduces our lead on one server.
+
 Rows without "with-block" call `acquire` and `release`. node-redlock and redis-semaphore run on
 Node.js.
 """
