@@ -1,6 +1,7 @@
 """The tools behind `make sweep` and `make regressions` detect deliberately injected bugs."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -90,6 +91,14 @@ def test_the_fault_sweep_fails_if_close_does_not_outlast_a_short_outage(sweep):
     status, output = sweep(bug, "--once", "close/threads/warm/alone/one/tls/outage@idle")
     assert status == 1
     assert "\n    key-left: " in output
+
+
+def test_the_fault_sweep_fails_if_a_key_is_still_missing_after_the_manuals_limit(sweep):
+    case = "renewed/threads/warm/alone/three_far/tcp/silence@idle"
+    status, output = sweep("change_lock(Redlock, renew=False)", "--once", case)
+    assert status == 1
+    age = re.search(r"key-missing: healthy server 0 lacks the key ([\d.]+) s", output)[1]
+    assert float(age) >= 7
 
 
 def test_a_planted_renewal_bug_fails_the_sweep_with_two_holders(sweep):

@@ -31,6 +31,9 @@ SILENCE = 1.2
 LONGEST_BACKOFF = 0.5
 # An uncontended lock's key must reach every healthy server within this time after the grant.
 REPAIR = 1
+# The same for a silently dropped connection of an idle client, which takes one step towards a new
+# one at each renewal (see docs/reference/limits.md).
+IDLE_REPAIR = 7
 # How far a call may overrun its time limit under each heavy load. "busy" has 40 CPU-bound threads,
 # so a caller waits long for the GIL.
 SLACK = {"tasks": 1.5, "clients": 1, "busy": 30}
@@ -168,11 +171,16 @@ def repair_limit(trial, server, granted_at):
     twice as long as the server took to recover.
     """
     healthy_at = granted_at
-    for strike in trial.path.strikes if server == 0 else ():
+    strikes = trial.path.strikes if server == 0 else ()
+    for strike in strikes:
         if strike.fault != "none":
             recovery = SILENCE if strike.fault == "silence" else LONGEST_BACKOFF
             healthy_at = max(healthy_at, strike.end + recovery)
-    return 2 * (healthy_at - granted_at) + REPAIR
+    limit = 2 * (healthy_at - granted_at) + REPAIR
+    only_renews = (trial.case.operation, trial.case.load) == ("renewed", "alone")
+    if only_renews and any(strike.fault == "silence" for strike in strikes):
+        return max(limit, IDLE_REPAIR)
+    return limit
 
 
 def may_stay_partial(case):
