@@ -12,9 +12,10 @@ own processes and servers. A wait counts from the call's arrival, even if no thr
 refused call counts as an endless wait, so the p99 is "refused" if 1% of the calls are. A few bursts
 decide a p99, so other arrivals can move it by a third or more.
 
-At 70% use, the drop-ins' mean wait is about that of python-redis-lock, but their p99 can be 40%
-longer. Their processes take turns, however many callers each has, while python-redis-lock queues
-each caller. They also lack the native client's [hand-overs](../guides/waiting.md#local-hand-over).
+At 70% use, the drop-ins' median wait can be 40% longer than python-redis-lock's, and their p99 can
+be twice as long. Their processes take turns, however many callers each has, while python-redis-lock
+queues each caller. They also lack the native client's
+[hand-overs](../guides/waiting.md#local-hand-over).
 
 "Commands" are those sent to one server for each granted lock. The last column adds the commands
 that scripts run inside the server.
@@ -207,7 +208,7 @@ def run(effort: Effort) -> Iterator[Item]:
         title = f"{load}, {len(found['redis-py'].waits_ms):,} calls"
         yield Table([title, *columns], [[name, *each.cells()] for name, each in found.items()])
         peer_ms = found["python-redis-lock"].p99_ms
-        # The README says that python-redis-lock's p99 is up to a third shorter than the drop-ins'.
+        # The README's "Where we lose" and the docstring above state this ratio.
         ratio = found["drop-in for redis-py"].p99_ms / peer_ms
         yield Figure(f"{load}: drop-in's p99 / python-redis-lock", ratio, at_least=0.5, at_most=1.5)
         ratio = found["redlock_fast"].p99_ms / peer_ms
