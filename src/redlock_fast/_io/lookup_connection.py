@@ -61,9 +61,9 @@ class Query:
     is_reconnect: bool  # as in `Survey`
     connection: LookupConnection | None = None
 
-    def credentials(self) -> object:
-        """Return the login and the TLS context that a new connection would use."""
-        return self.login, self.server.tls and self.server.tls.context
+    def tls_context(self) -> object:
+        """Return the TLS context that a new connection would use."""
+        return self.server.tls and self.server.tls.context
 
     def connect(self) -> Exchange:
         """Return a new connection, before its handshake."""

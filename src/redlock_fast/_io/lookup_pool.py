@@ -11,14 +11,15 @@ claimed its key, with the atomic `dict.setdefault`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
 import hiredis
 
 from redlock_fast._config.masters import MasterOptions, Place
+from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._io.headroom import has_room
 from redlock_fast._io.lookup_connection import (
     FAILURES,
@@ -48,10 +49,11 @@ _MAX_SILENCE_NS = 10 * _SECOND_NS
 # A balancer may be pointed elsewhere, so a connection lasts only once to twice this long for each
 # seed. A client's rate of handshakes is then the same for any number of seeds.
 _AGE_PER_SEED_NS = 30 * _SECOND_NS
-# How long nothing is kept or checked after a server had no room, or disconnected at the checks.
+# Failed lookups follow each other quickly, so they end a responsive connection only at this age.
+_MIN_AGE_NS = _SECOND_NS
+# How long nothing is kept or checked after a check has failed. ACL LOG merges equal refusals that
+# are less than a minute apart, so the repeats do not fill it.
 _PAUSE_NS = 30 * _SECOND_NS
-# The same after it has refused a check: its ACL LOG records each refusal.
-_REFUSED_NS = 600 * _SECOND_NS
 # Sentinels send each other their configuration every 2 s.
 _HELLO_MS = 4000
 
@@ -64,10 +66,11 @@ class _Kept:
     def __init__(self, connection: LookupConnection, query: Query, group: MasterOptions) -> None:
         self.connection = connection
         self.server = query.server
-        self.credentials = query.credentials()
+        self.tls_context = query.tls_context()
         self.is_checked = False
         age_ns = _AGE_PER_SEED_NS * len(group.seeds) * (1 + draw_jitter())
-        self.expires_ns = now_ns() + int(age_ns)
+        self.opened_ns = now_ns()
+        self.expires_ns = self.opened_ns + int(age_ns)
         self.place = query.place
         self._probe_ns = 0  # the earliest time for the next probe
         self._note_progress()
@@ -145,15 +148,25 @@ class LookupPool:
         elif len(group.seeds) == 1:  # several Sentinels would outvote one that is cut off
             self._checks.append(("SENTINEL", "SENTINELS", group.service))
 
-    def begin_lookup(self, *, is_disputed: bool) -> None:
-        """Close the expired connections. For `is_disputed`, see `LookupRequest`."""
+    @contextmanager
+    def lookup(self, *, is_disputed: bool) -> Iterator[None]:
+        """Enclose one lookup, and close outdated connections. `LookupRequest` has the argument.
+
+        The only seed may be a balancer. So after a failure, a new connection may reach a better
+        server.
+        """
         self._lookups += 1
         self._discard(lambda kept: is_disputed or now_ns() >= kept.expires_ns)
-
-    def note_timeout(self, server: MasterOptions) -> None:
-        """Disconnect from a silent server if it is the only seed, which may be a balancer."""
-        if self._group.seeds == (server,):
-            self._discard(lambda kept: kept.server is server)
+        try:
+            yield
+        except LookupFailed:
+            self._discard(
+                lambda kept: (
+                    self._group.seeds == (kept.server,)
+                    and (kept.is_silent() or now_ns() - kept.opened_ns >= _MIN_AGE_NS)
+                )
+            )
+            raise
 
     def close(self) -> None:
         """Close all connections, and keep no more. One that is in use closes after its query."""
@@ -199,7 +212,7 @@ class LookupPool:
     def _ask_kept(self, key: _Key, query: Query) -> Exchange:
         """Return the replies on the kept connection, or None if there is no usable one."""
         kept = self.kept.get(key)
-        if kept is not None and kept.credentials == query.credentials():
+        if kept is not None and kept.tls_context is query.tls_context():
             query.connection = kept.connection
             silence_ns = _RECONNECT_SILENCE_NS if query.is_reconnect else _SILENCE_NS
             with suppress(*FAILURES):
@@ -213,7 +226,7 @@ class LookupPool:
         return None
 
     def _ask_new(self, key: _Key, query: Query) -> Exchange:
-        """Return the replies on a new connection, or None if it was closed at the checks."""
+        """Return the replies on a new connection, and keep that if it passes the checks."""
         connection = yield from query.connect()
         kept = self.kept[key] = _Kept(connection, query, self._group)
         is_logged_in = False
@@ -227,8 +240,11 @@ class LookupPool:
             self._remove(key)
             if not (is_logged_in and isinstance(error, ConnectionError)):
                 raise
-            self._pause(_PAUSE_NS)  # some proxies disconnect at a command that they do not know
-            return None
+            # Some proxies disconnect at a command that they do not know. One whose server is down
+            # does so at any command, and must not end the connections to the other servers.
+            replies = yield from query.ask_once()
+            self._pause()
+            return replies
         if not self._check(kept, replies):
             self._remove(key)
         return replies[: len(query.commands)]
@@ -236,10 +252,9 @@ class LookupPool:
     def _check(self, kept: _Kept, replies: list[Any]) -> bool:
         """Judge the replies to the checks. Returns whether the connection may stay."""
         info, *peers = results = replies[-len(self._checks) :]
-        if any(isinstance(result, hiredis.ReplyError) for result in results):
-            self._pause(_REFUSED_NS)
-        elif not has_room(_fields(info)):
-            self._pause(_PAUSE_NS)
+        is_refused = any(isinstance(result, hiredis.ReplyError) for result in results)
+        if is_refused or not has_room(_fields(info)):
+            self._pause()
         kept.is_checked = True
         hears_majority = _node_hears_majority if self._group.sharded else _sentinel_hears_majority
         return self._keeps() and all(map(hears_majority, peers))
@@ -250,8 +265,8 @@ class LookupPool:
     def _keeps(self) -> bool:
         return not self._is_closed and now_ns() >= self._paused_until_ns
 
-    def _pause(self, pause_ns: int) -> None:
-        self._paused_until_ns = now_ns() + pause_ns
+    def _pause(self) -> None:
+        self._paused_until_ns = now_ns() + _PAUSE_NS
 
     def _release(self, key: _Key) -> None:
         """End a query's claim, and close the connections that must not stay."""

@@ -228,8 +228,6 @@ class Survey:
             else:
                 self.fail(f"the host name is not resolved {_IN_TIME}")
             self._end(visit)
-            if self._pool and silent_s >= self._timeout_s:
-                self._pool.note_timeout(visit.server)
 
     def _follow(self, visit: _Visit) -> None:
         """Start to query the server's next address, at most once for each visit."""

@@ -64,12 +64,12 @@ class Lookups:
         self.pool = lookup_pool.LookupPool(options)
 
     def __call__(self, timeout_s=20, healthy=None):
-        self.pool.begin_lookup(is_disputed=False)
         survey = Survey(timeout_s, self.pool)
-        if not self.options.sharded:
-            return find_primary(self.options, survey).endpoint[1]
-        nodes = [(("127.0.0.1", healthy.front.port), None)] if healthy else []
-        return find_slots(self.options, survey, MEMBERS, nodes).ranges[0].endpoint[1]
+        with self.pool.lookup(is_disputed=False):
+            if not self.options.sharded:
+                return find_primary(self.options, survey).endpoint[1]
+            nodes = [(("127.0.0.1", healthy.front.port), None)] if healthy else []
+            return find_slots(self.options, survey, MEMBERS, nodes).ranges[0].endpoint[1]
 
 
 @pytest.fixture
@@ -113,16 +113,17 @@ def test_simultaneous_lookups_share_one_connection(lookups, seed, kind):
     assert seed.front.accepted == 1
 
 
-def test_a_changed_password_is_sent_on_a_new_connection(lookups, seed):
-    look_up, passwords = lookups("sentinel", seed), iter([b"old", b"old", b"new"])
+def test_a_changed_password_is_sent_only_when_a_new_connection_is_needed(lookups, seed):
+    look_up, passwords = lookups("sentinel", seed), iter([b"first", b"second", b"third"])
     sentinel = replace(
         look_up.options.seeds[0], current_login=lambda: (None, Secret(next(passwords)))
     )
     look_up.options = replace(look_up.options, seeds=(sentinel,))
-    for _ in range(3):
-        look_up()
-    assert [talk.received[0][1] for talk in seed.fake.talks] == [b"old", b"new"]
-    eventually(lambda: seed.front.open == 1)
+    look_up()
+    look_up()
+    seed.front.reset()
+    look_up()
+    assert [talk.received[0][1] for talk in seed.fake.talks] == [b"first", b"third"]
 
 
 def test_a_changed_ca_certificate_applies_to_the_next_lookup(lookups, seed, certs, tmp_path):
@@ -220,6 +221,22 @@ def test_one_address_does_not_tie_a_client_to_a_hung_server(lookups, seed, kind)
     assert (look_up(), seed.front.accepted) == (1, 2)
 
 
+@pytest.mark.timing
+@both_kinds
+def test_one_address_does_not_tie_a_client_to_a_server_that_knows_no_primary(
+    lookups, seed, make_seed, skip_seconds, kind
+):
+    look_up = lookups(kind, seed)
+    seed.replies |= {b"SLOTS": resp([]), b"GET-MASTER-ADDR-BY-NAME": b"*-1\r\n"}
+    for seconds in 0, 0, 1:
+        skip_seconds(seconds)
+        with pytest.raises(LookupFailed):
+            look_up()
+    assert seed.front.accepted == 1  # failures in quick succession share a connection
+    seed.front.master = make_seed(2).fake
+    assert look_up() == 2
+
+
 @pytest.mark.parametrize(
     ("kind", "replies"),
     [
@@ -271,16 +288,34 @@ def test_a_first_lookup_leaves_no_connection_on_a_server_of_unknown_size(lookups
 
 
 @pytest.mark.parametrize("check", [b"clients", b"SENTINELS"])
-@pytest.mark.parametrize(("refusal", "gap_s"), [(b"-NOPERM no\r\n", 100), (CLOSE, 0)])
-def test_a_refused_check_fails_no_lookup_and_is_not_repeated(
-    lookups, seed, skip_seconds, check, refusal, gap_s
+@pytest.mark.parametrize("refusal", [b"-NOPERM no\r\n", b"-LOADING wait\r\n", CLOSE])
+def test_a_failed_check_fails_no_lookup_and_is_repeated_after_30_seconds(
+    lookups, seed, skip_seconds, check, refusal
 ):
-    look_up, seed.replies[check] = lookups("sentinel", seed), refusal
+    look_up, reply = lookups("sentinel", seed), seed.replies[check]
+    seed.replies[check] = refusal
     for _ in range(3):
         assert look_up() == 1
-        skip_seconds(gap_s)
+        skip_seconds(10)
     assert sum(command[1] == check for command in seed.fake.received) == 1
     eventually(lambda: seed.front.open == 0)
+    seed.replies[check], accepted = reply, seed.front.accepted
+    assert (look_up(), look_up(), seed.front.accepted) == (1, 1, accepted + 1)
+
+
+def test_a_dead_sentinel_behind_a_proxy_does_not_end_the_other_connections(lookups, make_seed):
+    dead, *others = seeds = [make_seed() for _ in range(3)]
+    dead.fake.answer = lambda *_: CLOSE
+    look_up = lookups("sentinel", *seeds)
+    for other in others:
+        other.front.down.holding = True
+    with ThreadPoolExecutor(1) as threads:
+        port = threads.submit(look_up)
+        eventually(lambda: dead.front.accepted > 1)
+        for other in others:
+            other.front.heal()
+    assert (port.result(), look_up(), look_up()) == (1, 1, 1)
+    assert [other.front.accepted for other in others] == [1, 1]
 
 
 @pytest.mark.timing
