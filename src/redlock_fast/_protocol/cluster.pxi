@@ -331,6 +331,8 @@ cdef class Cluster(Master):
             for node in self.nodes():
                 if node.members != self.members and node.health.outcome == "unresolved":
                     node.health.recover(now)    # the node was rejected based on outdated node IDs
+                if is_ready(node):
+                    node.health.note_idle(node.connection, now)
                 node.members = self.members
                 node.locator.hostname = result.hostnames.get(node.locator.endpoint)
                 if node.locator.endpoint not in owning and (

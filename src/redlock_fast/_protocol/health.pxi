@@ -2,6 +2,17 @@
 
 # A server that fails now and then is logged as recovered after this long without a failure.
 cdef int64_t STABLE_NS = 10_000_000_000
+# The shortest idle timeout that Redis can have. It exceeds the longest backoff, so reopening such
+# connections at once adds no load.
+cdef int64_t IDLE_NS = 1_000_000_000
+
+
+cdef inline bint _has_idled(Connection connection, int64_t now) noexcept:
+    """Has a ready connection been idle for so long that its server counts as healthy?
+
+    That takes the place of a usable reply, which a server that gets no command never sends.
+    """
+    return not replies_due(connection) and now - connection.pipeline.quiet_ns >= IDLE_NS
 
 
 @cython.final
@@ -58,6 +69,12 @@ cdef class Health:
         if stored or extended and self.refusal in _REFUSES_WRITES:
             self.refusal = None
         return self.recover(now) if self.refusal is None else 0
+
+    cdef int note_idle(self, Connection connection, int64_t now) except -1:
+        """Recover if a ready connection has idled, unless an error on it has begun a backoff."""
+        if self.retry_ns == 0 and _has_idled(connection, now):
+            self.served(False, False, now)
+        return 0
 
     cdef int recover(self, int64_t now) except -1:
         """Reset the failure count. A recovery soon after another one is logged only if it lasts."""

@@ -47,6 +47,7 @@ cdef class Shared:
 
     cdef int64_t backoff_ns(self, int failures) except -1
     cdef int64_t jittered_ns(self, int64_t ns) except -1
+    cdef bint is_extending(self, int64_t now) noexcept
 
 cdef class Health:
     cdef Locator locator
@@ -68,6 +69,7 @@ cdef class Health:
     cdef int back_off(self, bint refused_set, int64_t now) except -1
     cdef int disconnected(self, bint was_healthy, int64_t now) except -1
     cdef int served(self, bint stored, bint extended, int64_t now) except -1
+    cdef int note_idle(self, Connection connection, int64_t now) except -1
     cdef int recover(self, int64_t now) except -1
     cdef int report(self, str outcome, str cause, str reason=*) except -1
     cdef bint is_misconfigured(self) noexcept
@@ -105,15 +107,12 @@ cdef class SpareTimer:
     cdef int64_t earliest_ns    # the earliest time for the next spare or probe
     cdef int64_t recheck_ns     # `Node.is_hung` waits until then for a spare that was opened late
     cdef bint is_for_connect    # the last spare was opened beside an unanswered TCP connect
-    cdef object busy_address    # it has accepted a handshake and a probe, and answered neither
-    cdef int64_t busy_until_ns  # until then, it gets no other probe
 
     cdef int64_t due_ns(self, Connection silent) noexcept
     cdef bint is_late(self, Connection silent, int64_t now) noexcept
     cdef int plan(self, Connection silent) except -1
     cdef int hasten(self, Connection silent, int64_t by_ns, bint saves_lock) except -1
     cdef int begin(self, Connection silent, Dial dial, int64_t now) except -1
-    cdef bint is_needless(self, Connection silent, Connection probe, int64_t now) except -1
     cdef bint end(self, Connection silent, Connection spare, int64_t now) except -1
     cdef inline int64_t _silence_ns(self, Connection silent) noexcept
     cdef int64_t _probe_ns(self, Connection silent) except -1
@@ -159,7 +158,6 @@ cdef class Node:
     cdef int check_handshake(self, int64_t now) except -1
     cdef int accept(self, Connection connection, int64_t now) except -1
     cdef int check_spare(self, int64_t now) except -1
-    cdef bint cancel_probe(self, Connection probe, int64_t now) except -1
     cdef bint close_if_leaving(self, int64_t now) except -1
     cdef bint handle_end(self, Connection connection, int64_t now) except -1
     cdef int fail_in_flight(self, Connection connection, int64_t now) except -1

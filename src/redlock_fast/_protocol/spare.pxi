@@ -13,10 +13,12 @@ cdef int64_t PROBE_NS = 1_000_000_000
 cdef int PROBE_SHARE = 4
 cdef int PROBE_TRIPS = 2
 # After this many unanswered probes a spare is opened anyway, because a firewall may drop probes.
+# Beside a handshake, which has its own time limit, that needs a client that is extending locks.
 cdef int MAX_PROBES = 5
-# A server that answers neither a handshake nor its probe is busy, and gets no probe for this long.
-# The pause has an end, because a proxy may have accepted both, and dropped them.
-cdef int64_t BUSY_NS = 4_000_000_000
+# A busy Redis answers all new connections, and so probes, before it returns to the logins of those
+# that it has accepted. So after a slow step of a handshake, a spare follows an answered probe only
+# this much later. A lock that is being extended cannot wait so long.
+cdef int64_t BUSY_NS = 2_000_000_000
 # A spare's handshake timeout. Below `HANDSHAKE_NS`, because no probe detects a dropped spare.
 cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
 # An unanswered TCP connect gets a spare after this time, as the kernel repeats its SYN ever later.
@@ -41,6 +43,14 @@ cdef inline bint _may_be_dropped(Connection connection) noexcept:
     if connection is None or connection.state != HANDSHAKE:
         return connection is not None and connection.suspect
     return (connection.stream is not None or connection.tls_opened) and connection.timeouts.per_step
+
+
+cdef inline bint _is_slow_login(Connection connection) noexcept:
+    """Is it past the TLS handshake but not ready, and did an earlier step suggest a busy server?"""
+    return (
+        connection.state == HANDSHAKE and connection.tls_opened
+        and connection.latency.slow_ns >= SILENCE_NS
+    )
 
 
 @cython.final
@@ -98,11 +108,13 @@ cdef class SpareTimer:
         """Make a new dial that of the spare, or of the probe that precedes a spare."""
         self.is_for_connect = silent.state == CONNECTING
         cdef int64_t probe_ns = 0 if self.is_for_connect else self._probe_ns(silent)
+        cdef bint counts_probes = silent.state == READY or self.shared.is_extending(now)
+        cdef int earlier_probes = silent.probes if counts_probes else 0
         if self.is_late(silent, now):
             self.recheck_ns = now + probe_ns + silent.latency.slow_ns
         dial.tcp_ns = SPARE_TCP_NS
         dial.is_probe = probe_ns > 0 and silent.probes < MAX_PROBES
-        silent.probes = silent.probes + 1 if dial.is_probe else 0
+        silent.probes = earlier_probes + 1 if dial.is_probe else 0
         self.earliest_ns = now + self.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
         if dial.is_probe:
             dial.step_ns = probe_ns + silent.latency.slow_ns
@@ -111,15 +123,6 @@ cdef class SpareTimer:
         elif silent.options.tls is not None:
             dial.step_ns = max(dial.step_ns, SPARE_HANDSHAKE_NS)
         return 0
-
-    cdef bint is_needless(self, Connection silent, Connection probe, int64_t now) except -1:
-        """Would this probe only delay the handshake of a busy server?
-
-        Not if its lookup has found another server, or if a held lock cannot wait for `BUSY_NS`.
-        """
-        if silent is None or silent.state != HANDSHAKE or now < self.shared.held_until_ns:
-            return False
-        return now < self.busy_until_ns and probe.address == self.busy_address
 
     cdef bint end(self, Connection silent, Connection spare, int64_t now) except -1:
         """Schedule the next spare after one has ended. False: it was a probe that succeeded."""
@@ -131,10 +134,10 @@ cdef class SpareTimer:
                 # Delay the spare: a server that has just resumed is about to reply without one.
                 trips_ns = PROBE_TRIPS * silent.latency.trip_ns
                 self.earliest_ns = now + self._probe_ns(silent) - trips_ns
+                if _is_slow_login(silent) and not self.shared.is_extending(now):
+                    self.earliest_ns = now + BUSY_NS
                 silent.probes = MAX_PROBES
             return False
-        if was_open and is_probe and silent is not None and silent.state == HANDSHAKE:
-            self.busy_address, self.busy_until_ns = spare.address, now + BUSY_NS
         if was_open and spare.outcome == "timeout" and spare.options.tls is None:
             # The server is paused, and plain TCP has no probe, so delay the next spare.
             self.earliest_ns = now + connect_ns + self.shared.jittered_ns(SILENCE_NS)

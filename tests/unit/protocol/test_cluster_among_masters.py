@@ -159,6 +159,38 @@ def test_an_acquire_of_a_slot_without_a_node_has_the_table_looked_up_again_soon(
         assert len(lookups) == expected
 
 
+def lookups_in_ten_seconds(engine, start):
+    """Count the lookups of a client that keeps locking on node 2, and never on node 3."""
+    lookups = []
+    engine.topology.resolve = lambda request: lookups.append(request) or look_up(request)
+    for now in range(start, start + 10_000 * MS, 100 * MS):
+        engine.tick(now)
+        engine.start(round := set_round(3, ON_2), now)
+        assert grant(engine, round, now) == [0, 1, 2]
+    return len(lookups)
+
+
+def test_an_unused_node_that_has_returned_is_healthy():
+    engine = engine_without_node_3()
+    lose(engine, 3, "refused", "connection refused", T0)
+    connect_shard(engine, 3, T0 + 100 * MS)
+    lookups_in_ten_seconds(engine, T0 + 100 * MS)
+    assert [event[1] for event in engine.events] == ["refused", "recovered"]
+    assert lookups_in_ten_seconds(engine, T0 + 10_100 * MS) == 2
+
+
+def test_an_idle_node_that_has_refused_an_extension_is_not_logged_as_recovered():
+    engine = engine_without_node_3()
+    connect_shard(engine, 3, T0)
+    engine.start(round := Round(EXTEND, 3, [ON_3], [b"t"], 60_000), T0)
+    for i, reply in (3, b"-NOREPLICAS too few\r\n"), (0, b":1\r\n"), (1, b":1\r\n"):
+        take(engine, i)
+        receive(engine, i, reply, T0)
+    engine.finish(round)
+    lookups_in_ten_seconds(engine, T0)
+    assert [event[1] for event in engine.events] == ["NOREPLICAS"]
+
+
 def test_a_release_of_a_slot_without_a_node_is_sent_once_the_slot_has_one():
     engine, _ = engine_with_a_gap_in_its_first_table()
     engine.start(round := Round(RELEASE, 3, [ON_3], [b"t"], -1), T0)

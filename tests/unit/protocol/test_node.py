@@ -382,6 +382,16 @@ def test_a_closed_idle_connection_is_redialled_without_backoff_or_log_entry() ->
     assert engine.topology.nodes[0].stats()["reconnects"] == 1
 
 
+@pytest.mark.parametrize(("idle_ms", "failures"), [(1000, 0), (100, 1)])
+def test_unused_connections_are_a_failure_only_if_they_are_closed_early(idle_ms, failures) -> None:
+    engine, now = ready_engine(), T0
+    for _ in range(3):
+        lose(engine, 0, "closed", "connection closed by the server", now)
+        connect(engine, 0, now)
+        now += idle_ms * MS
+    assert len(engine.events) == failures
+
+
 def test_a_broken_connection_sends_nothing_and_ignores_further_replies() -> None:
     engine = ready_engine()
     engine.start(set_round(1), T0)

@@ -1,0 +1,107 @@
+"""When a silent TLS handshake gets a probe or a spare, and when it ends (rule 6)."""
+
+import socket
+import ssl
+from contextlib import suppress
+
+import pytest
+from support.world import (
+    EXTEND,
+    MS,
+    T0,
+    begin_dial,
+    connection_of,
+    due,
+    lose,
+    make_engine,
+    opened,
+    receive,
+    take,
+)
+
+from redlock_fast._protocol.dial import LookupResult
+from redlock_fast._protocol.probe import probe_hello
+from redlock_fast._protocol.round import Round
+from redlock_fast._protocol.timeouts import Timeouts
+
+PROBE = probe_hello("127.0.0.1")
+
+
+def dial(engine, now, spare=False):
+    """Make a TCP connect that ends at `now`. It takes 1 ns, which is then the round trip."""
+    found, locator = LookupResult(), engine.topology.nodes[0].locator
+    found.places, found.done = ((socket.AF_INET, ("127.0.0.1", 7001)),), True
+    begin_dial(engine, 0, now, spare)
+    locator.set_lookup(found, now)
+    assert connection_of(engine, 0, spare).next_address(locator, now - 1)
+    opened(engine, 0, now, spare)
+
+
+def engine_in_handshake(certs, is_extending):
+    engine = make_engine(masters=[certs.url(7001)], timeouts=Timeouts.adaptive())
+    if is_extending:
+        engine.start(round := Round(EXTEND, 1, [b"k"], [b"t"], 60_000), T0)
+        engine.finish(round)
+    dial(engine, T0)
+    return engine
+
+
+def finish_tls(engine, certs, now):
+    """Complete the TLS handshake at `now`, and leave the login unanswered."""
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    server = certs.server_context().wrap_bio(incoming, outgoing, server_side=True)
+    incoming.write(take(engine, 0))
+    with suppress(ssl.SSLWantReadError):
+        server.do_handshake()
+    receive(engine, 0, outgoing.read(), now)
+    assert take(engine, 0)
+
+
+def watch(engine, start, *, answers_probes):
+    """Return the ms of each probe, and of the first spare or else the end of the connection."""
+    silent, probes = connection_of(engine, 0), []
+    for ms in range(0, 40_000, 10):
+        engine.tick(now := start + ms * MS)
+        if connection_of(engine, 0) is not silent:
+            return probes, "ended", ms
+        if connection_of(engine, 0, spare=True) is None and due(engine, now, spare=True):
+            dial(engine, now, spare=True)
+            if take(engine, 0, spare=True) != PROBE:
+                return probes, "spare", ms
+            probes.append(ms)
+            if answers_probes:
+                lose(engine, 0, "closed", "rejected", now, spare=True)
+    raise AssertionError("the handshake never ends")
+
+
+def test_a_handshake_whose_probes_go_unanswered_gets_no_spare_and_lasts_30_seconds(certs):
+    engine = engine_in_handshake(certs, is_extending=False)
+    probes, *end = watch(engine, T0, answers_probes=False)
+    assert probes == list(range(450, 30_000, 1000))
+    assert end == ["ended", 30_000]
+
+
+def test_a_client_that_extends_locks_opens_a_spare_after_five_unanswered_probes(certs):
+    engine = engine_in_handshake(certs, is_extending=True)
+    probes, *end = watch(engine, T0, answers_probes=False)
+    assert (len(probes), end) == (5, ["spare", 5450])
+
+
+def test_the_handshake_of_a_client_that_extends_locks_lasts_10_seconds(certs):
+    engine = engine_in_handshake(certs, is_extending=True)
+    for ms, is_open in (9990, True), (10_000, False):
+        engine.tick(T0 + ms * MS)
+        assert (connection_of(engine, 0) is not None) == is_open
+
+
+@pytest.mark.parametrize(
+    ("tls_ms", "is_extending", "delay_ms"), [(10, False, 150), (200, False, 2000), (200, True, 150)]
+)
+def test_after_a_slow_tls_handshake_a_silent_login_gets_its_spare_later(
+    certs, tls_ms, is_extending, delay_ms
+):
+    engine = engine_in_handshake(certs, is_extending)
+    finish_tls(engine, certs, now := T0 + tls_ms * MS)
+    (probe_ms,), end, ms = watch(engine, now, answers_probes=True)
+    assert end == "spare"
+    assert ms - probe_ms == pytest.approx(delay_ms, abs=20)
