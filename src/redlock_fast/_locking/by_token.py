@@ -18,6 +18,8 @@ from redlock_fast._protocol.stats import RELEASES
 
 # `await_minority` stops waiting when no connection has made progress for this long.
 _STALL_NS: Final = 250 * NS_PER_MS
+# With this wait, a round ends once its replies are overdue. A wait of 0 would allow the patience.
+_SHORTEST_WAIT_NS: Final = 1
 _CONNECTING: Final = ("connecting", "greeting")
 
 
@@ -39,8 +41,13 @@ def await_delete(session: Session, release: Round, kind: LockKind) -> Plan[None]
     that they have run. The query goes to all masters, since a master that is down does not make the
     lock free. The deletes' own replies prove no loss, because the deletes may have run on the old
     connection too (rule 9).
+
+    If a spare has replaced a silent connection, the server may be pausing writes. A release with a
+    short time limit then waits only until the query's reply is overdue (rule 4).
     """
-    call = session.call()
+    is_brief = release.wait_ns == 0 and not session.engine.timeouts.per_round
+    is_replaced = any(outcome == "suspect" for outcome, _, _ in release.outcomes())
+    call = session.call(wait_ns=_SHORTEST_WAIT_NS if is_brief and is_replaced else 0)
     if call.repeats(release, call.since_ns):
         key, token = (
             release.key_of(release.item_count - 1),

@@ -88,9 +88,9 @@ def test_a_paused_tls_server_is_sent_only_one_full_handshake(
     proxy.up.holding = True
     call = api.start(client.acquire, "job", HOUR, wait=30_000)
     # The client opens new connections to see whether the silent server runs. It must send only
-    # `probe_hello`, a ClientHello without a usable cipher. Beside a handshake, the second probe
-    # comes long after the default timeout of 2 s.
-    eventually(lambda: proxy.accepted >= 3, 9)
+    # `probe_hello`, a ClientHello without a usable cipher. The third probe comes after the default
+    # timeout of 2 s.
+    eventually(lambda: proxy.accepted >= 4, 9)
     proxy.heal()
     assert call.result(10)
     hellos = [each for each in sent if each.startswith(b"\x16\x03\x01")]
@@ -98,30 +98,24 @@ def test_a_paused_tls_server_is_sent_only_one_full_handshake(
 
 
 @pytest.mark.extra
-def test_a_slow_handshake_gets_one_probe(api, master, make_tls_front, make_proxy, certs):
-    proxy = make_proxy(make_tls_front(master))
-    proxy.up.holding = True
-    client = api.client([certs.url(proxy.port)], connect=False)
-    with pytest.raises(NoQuorum):
-        api.call(client.acquire, "job", HOUR, wait=3000)
-    assert proxy.accepted == 2
-    proxy.heal()
-    assert api.call(client.acquire, "job", HOUR, wait=10_000)
-
-
-@pytest.mark.extra
-def test_a_handshake_is_replaced_although_its_probe_was_dropped_too(
+def test_a_new_client_follows_an_address_that_is_moved_away_from_a_hung_server(
     api, master, make_tls_front, make_proxy, certs
 ):
-    proxy = make_proxy(make_tls_front(master))
-    proxy.up.change = lambda data: data if proxy.accepted > 2 else b""
-    client = api.client([certs.url(proxy.port)], connect=False)
-    assert api.call(client.acquire, "job", HOUR, wait=9000)
+    healthy = make_tls_front(master)
+    hung = make_proxy(healthy)
+    hung.up.holding = True
+    balancer = make_proxy(hung)
+    client = api.client([certs.url(balancer.port)], connect=False)
+    call = api.start(client.acquire, "job", HOUR, wait=4000)
+    eventually(lambda: hung.accepted == 2)  # the handshake and its first probe
+    balancer.master = healthy
+    lock = call.result(10)
+    assert master.command("GET", "job") == lock.token.encode()
 
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_a_held_lock_does_not_wait_out_the_pause_between_probes(
+def test_a_held_lock_survives_a_handshake_and_probes_that_were_dropped(
     api, master, make_tls_front, make_proxy, certs
 ):
     proxy = make_proxy(make_tls_front(master))
@@ -187,6 +181,27 @@ def test_a_call_outlasts_a_write_pause_with_at_most_one_reconnect(api, master, v
     )
     assert api.call(call)
     assert client.stats()["masters"][0]["reconnects"] <= 1
+
+
+@pytest.mark.extra
+@pytest.mark.timing
+@pytest.mark.parametrize("other", [{"wait": 200}, {"ttl": 1000}], ids=["wait", "ttl"])
+def test_a_release_is_brief_in_a_write_pause_although_another_call_hastens_a_spare(
+    api, master, make_tls_front, other
+):
+    client = api.client([make_tls_front(master).url])
+    lock = api.call(client.acquire, "job", HOUR)
+    master.command("CLIENT", "PAUSE", 10_000, "WRITE")
+    try:
+        call = api.start(client.acquire, "other", **{"ttl": HOUR} | other)
+        time.sleep(0.02)
+        with Stopwatch() as watch:
+            assert api.call(lock.release)
+    finally:
+        master.command("CLIENT", "UNPAUSE")
+    assert watch.ms < 250 + SLACK_MS
+    call.exception(10)
+    eventually(lambda: not master.command("EXISTS", "job"))
 
 
 def test_close_waits_to_deliver_a_release_to_a_briefly_unreachable_server(api, master, make_proxy):
