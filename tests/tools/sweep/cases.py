@@ -23,16 +23,19 @@ MOMENTS = ("idle", *CONNECTING, "sent", "reply", "subscribed")
 # How many seconds each fault lasts. Both `refuse` and `outage` reject new connections, and `outage`
 # also resets the open ones. A `write_pause` is the pause with which a planned failover begins. The
 # shorter one ends within a native client's second call, and the longer one outlasts all the time
-# that a drop-in has for connecting.
+# that a drop-in has for connecting. In a `hang`, the server behind a balancer stops for good, and
+# the balancer then sends new connections to a healthy one.
 FAULTS = {
     **dict.fromkeys(("none", "reset", "close", "silence", "interrupt"), 0),
     **{f"pause{seconds}": seconds for seconds in (0.1, 0.3, 1, 3)},
     **{f"write_pause{seconds}": seconds for seconds in (3, 6)},
     "refuse": 3,
     "outage": 0.5,
+    "hang": 1,
 }
 BREAKS = ("reset", "close", "outage")
-CUTS = (*BREAKS, "silence")  # after these, each client needs a new connection
+SILENCES = ("silence", "hang")
+CUTS = (*BREAKS, *SILENCES)  # after these, each client needs a new connection
 CALLERS = ("threads", "asyncio", "gevent", "dropin")
 # The client's state before the fault. "warm": already connected. "fresh": a new process with
 # frequent thread switches. "cold": a new process with slow imports, during which other threads run.
@@ -160,6 +163,8 @@ def why_not(case):
         return "a pause of writes differs from other pauses only for a new connection"
     if (transport, moment) == ("tcp", "handshake"):
         return "only TLS has that handshake"
+    if (transport, fault) == ("tcp", "hang"):
+        return "without probes, a hang is the silence of a connection and of its spare"
     if (fault == "none" and moment != "idle") or (fault == "refuse" and moment in CONNECTED):
         return "the moment makes no difference"
     unconnected = moment == "dns" or (moment == "idle" and state != "warm")

@@ -17,6 +17,7 @@ from cases import (
     NATIVE_ONLY,
     ONE_DOWN,
     SHORT,
+    SILENCES,
 )
 
 # These violations fail a case at once. Others may be due to a busy machine, and must be reproduced.
@@ -57,6 +58,7 @@ def verdicts(trial):
         outcomes,
         losses,
         durations,
+        replacements,
         repairs,
         keys,
         rate,
@@ -145,7 +147,7 @@ def outlasted(trial, start, end, limit, patient):
     if breaks > 2 or (refused and not patient):
         return True
     taken = sum(strike.end - max(strike.start, start) for strike in current)
-    taken += SILENCE * sum(strike.fault == "silence" for strike in strikes)
+    taken += SILENCE * sum(strike.fault in SILENCES for strike in strikes)
     taken += LONGEST_BACKOFF * refused
     return taken > max(0, limit - ROOM)
 
@@ -174,11 +176,11 @@ def repair_limit(trial, server, granted_at):
     strikes = trial.path.strikes if server == 0 else ()
     for strike in strikes:
         if strike.fault != "none":
-            recovery = SILENCE if strike.fault == "silence" else LONGEST_BACKOFF
+            recovery = SILENCE if strike.fault in SILENCES else LONGEST_BACKOFF
             healthy_at = max(healthy_at, strike.end + recovery)
     limit = 2 * (healthy_at - granted_at) + REPAIR
     only_renews = (trial.case.operation, trial.case.load) == ("renewed", "alone")
-    if only_renews and any(strike.fault == "silence" for strike in strikes):
+    if only_renews and any(strike.fault in SILENCES for strike in strikes):
         return max(limit, IDLE_REPAIR)
     return limit
 
@@ -192,7 +194,7 @@ def may_stay_partial(case):
     """
     if case.operation == "unrenewed" and any(fault in CUTS for fault, _ in case.faults):
         return True
-    return any(fault == "silence" and moment in CONNECTING for fault, moment in case.faults)
+    return any(fault in SILENCES and moment in CONNECTING for fault, moment in case.faults)
 
 
 def describe(trial, call):
@@ -304,6 +306,19 @@ def durations(trial):
             yield "late", describe(trial, call)
     if (took := trial.ended_at - trial.reported_at) > EXIT_LIMIT + 1 + slack:
         yield "late", f"the process took {took:.2f} s to exit"
+
+
+def replacements(trial):
+    """Check that a call with a long wait reaches the server that has replaced a hung one soon."""
+    case = trial.case
+    if case.operation != "wait" or case.load != "alone" or len(case.faults) > 1:
+        return
+    for strike in trial.path.strikes:
+        if strike.fault == "hang" and case.faults[0][1] in CONNECTING:
+            limit = strike.end + SILENCE + ROOM + LIGHT_SLACK + trial.stall_s
+            for call in trial.calls:
+                if call["role"] == "subject" and call["wait"] and call["end"] > limit:
+                    yield "late", describe(trial, call)
 
 
 def ending_limit(case):

@@ -4,7 +4,7 @@ import asyncio
 import time
 from dataclasses import dataclass, field
 
-from cases import BREAKS, CONNECTING, FAULTS
+from cases import BREAKS, CONNECTING, FAULTS, SILENCES
 from support.fakes import _abort
 from support.tls_front import TlsFront
 
@@ -59,7 +59,7 @@ class Path:
         self.signed = []  # when `sign` finished simulating the CPU cost of each TLS handshake
         self.refused = []
         self.armed = []
-        self.paused_until = self.refusing_until = 0
+        self.paused_until = self.refusing_until = self.hanging_until = 0
         self._interrupt, self._pause_writes = interrupt, pause_writes
 
     async def arm(self, faults, reconnect):
@@ -83,10 +83,10 @@ class Path:
         # TLS connection. It does not do so without TLS, during Sentinel or Cluster discovery, or
         # for a connection that replaces a silent one. In those cases it waits for its whole reply
         # timeout, so count that time as part of the fault.
-        is_spare = any(strike.fault == "silence" for strike in self.strikes)
+        is_spare = any(strike.fault in SILENCES for strike in self.strikes)
         discovers = self.case.servers in ("sentinel", "cluster")
         is_plain = self.case.transport == "tcp"
-        if fault == "silence" and moment in CONNECTING and (is_spare or discovers or is_plain):
+        if fault in SILENCES and moment in CONNECTING and (is_spare or discovers or is_plain):
             end += self.case.reply_limit_s
         self.strikes.append(Strike(fault, now, end))
         if fault in BREAKS:
@@ -102,7 +102,8 @@ class Path:
             self.paused_until = max(self.paused_until, end)
         elif fault.startswith("write_pause"):
             self._pause_writes(FAULTS[fault])
-        elif fault == "silence":
+        elif fault in SILENCES:
+            self.hanging_until = now + FAULTS[fault]
             for link in self.links:
                 link.silent = True
         elif fault == "interrupt":
@@ -176,6 +177,7 @@ class Front(TlsFront):
         path, link = self._path, Link(writer)
         path.opened.append(time.monotonic())
         path.links.append(link)
+        link.silent = time.monotonic() < path.hanging_until
         path.reach("connect")
         if link.cut or path.refuses():
             _abort(writer)
