@@ -1,4 +1,4 @@
-"""Run many clients on a deployment, kill a primary, and measure the load on the servers."""
+"""Run many clients, and measure what their start or a primary's failure costs the servers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from bench.harness import quota
@@ -20,7 +20,7 @@ from redlock_fast.testing._replication import wait_until
 
 PROCESSES = 4
 CPU_SHARE = 0.15
-"""The share of a core that each server gets after the failure."""
+"""The share of a core that each server gets after the failure, or during a deploy."""
 RECOVERED = 0.9
 """The fleet has recovered when this share of its clients has locked again."""
 POLL_S = 0.05
@@ -34,6 +34,8 @@ class Plan:
     """The size of a fleet, and the durations of its run."""
 
     clients: int
+    deployed_clients: int
+    """How many clients start at once in a deploy."""
     cycle_s: float
     """The mean time from one lock of a client to its next."""
     ramp_s: float
@@ -80,7 +82,7 @@ class Cost:
 
 @dataclass(frozen=True)
 class Outage:
-    """The period from the failure, or from the restart, to the recovery or the time limit."""
+    """The period from the failure, the restart or the deploy, to the recovery or the time limit."""
 
     cost: Cost
     share_back: float
@@ -95,10 +97,15 @@ class Outage:
 
 
 @contextmanager
-def running(connect: Connect, deployment: Deployment, plan: Plan) -> Iterator[Sequence[float]]:
+def running(
+    connect: Connect, deployment: Deployment, plan: Plan, start: float = 0
+) -> Iterator[Sequence[float]]:
     """Run the clients. Yields when each began its latest granted call on the victim's shard.
 
     The time of the grant would not do: a client can read the victim's last reply after its death.
+
+    Args:
+        start: no client connects before this time of the monotonic clock.
     """
     served = FORK.RawArray("d", plan.clients)
 
@@ -106,6 +113,7 @@ def running(connect: Connect, deployment: Deployment, plan: Plan) -> Iterator[Se
         draw = random.Random(number)  # the same pauses for each library
         time.sleep(plan.ramp_s * number / plan.clients)
         lock = connect(deployment)
+        time.sleep(max(start - time.monotonic(), 0))
         for turn, tag in enumerate(itertools.cycle(deployment.tags)):
             asked = time.monotonic()
             # A service survives a failed request. Each name is new, so no leftover key delays it.
@@ -129,34 +137,48 @@ def running(connect: Connect, deployment: Deployment, plan: Plan) -> Iterator[Se
             process.start()
             stack.callback(process.join)
             stack.callback(process.kill)
-        wait_until("each client's first lock", lambda: all(served))
-        time.sleep(2 * plan.cycle_s)  # for connections that open in the background
         yield served
 
 
-def crash(deployment: Deployment, plan: Plan, served: Sequence[float]) -> Outage:
-    """Kill the victim, limit the CPU time of the servers, and wait for the clients."""
+def recover(deployment: Deployment, plan: Plan, served: Sequence[float], since: float) -> Outage:
+    """Limit the CPU time of the servers, and wait for locks that were asked for after `since`."""
     successor = deployment.successor
-    deployment.victim.process.kill()
-    killed = time.monotonic()
-    if not successor:
-        time.sleep(plan.restart_s)
-        deployment.victim.process.restart()
     servers = [server for server in deployment.servers if server.process.running]
     before, start = Cost.so_far(servers), time.monotonic()
     share_back, failover_s = 0.0, math.inf
     with quota.limited([server.process.pid for server in servers], CPU_SHARE):
         while share_back < RECOVERED and time.monotonic() < start + plan.limit_s:
             time.sleep(POLL_S)
-            share_back = sum(asked > killed for asked in served) / plan.clients
+            share_back = sum(asked > since for asked in served) / plan.clients
             if successor and math.isinf(failover_s) and successor.was_promoted():
                 failover_s = time.monotonic() - start
         return Outage(Cost.so_far(servers) - before, share_back, failover_s if successor else None)
 
 
+def crash(deployment: Deployment, plan: Plan, served: Sequence[float]) -> Outage:
+    """Kill the victim, restart it if it has no successor, and wait for the clients."""
+    deployment.victim.process.kill()
+    killed = time.monotonic()
+    if not deployment.successor:
+        time.sleep(plan.restart_s)
+        deployment.victim.process.restart()
+    return recover(deployment, plan, served, killed)
+
+
+def deploy(connect: Connect, deployment: Deployment, plan: Plan) -> Outage:
+    """Start all clients at the same moment, and wait for their first locks."""
+    start = time.monotonic() + plan.ramp_s  # time to create the clients, which connect only then
+    plan = replace(plan, clients=plan.deployed_clients, ramp_s=0)
+    with running(connect, deployment, plan, start) as served:
+        time.sleep(max(start - POLL_S - time.monotonic(), 0))  # the CPU limit must come first
+        return recover(deployment, plan, served, 0)
+
+
 def measure(connect: Connect, deployment: Deployment, plan: Plan) -> tuple[Cost, Outage]:
     """What one library's fleet costs the healthy servers, and what follows the failure."""
     with running(connect, deployment, plan) as served:
+        wait_until("each client's first lock", lambda: all(served))
+        time.sleep(2 * plan.cycle_s)  # for connections that open in the background
         before = Cost.so_far(deployment.servers)
         time.sleep(plan.healthy_s)
         healthy = Cost.so_far(deployment.servers) - before

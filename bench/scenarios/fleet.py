@@ -16,6 +16,9 @@ For the second table, a primary is killed, and each server is limited to 15% of 
 small container. The single server restarts after 3 s, and its figures count from then. The
 measurement ends with the *recovery*, when 90% of the clients have locked on the new primary, or
 else after 30 s. Each row is one run on new servers, so its times can vary by several seconds.
+
+The third table shows a deploy: 150 clients start at the same moment, and their one server has 15%
+of a core. That measurement ends when 90% of them have had a lock, or else after 30 s.
 """
 
 from __future__ import annotations
@@ -25,17 +28,31 @@ from collections.abc import Iterator
 from functools import partial
 
 from bench.harness import deployments, quota
-from bench.harness.fleet import Connect, Cost, Outage, Plan, measure
+from bench.harness.fleet import Connect, Cost, Outage, Plan, deploy, measure
 from bench.harness.measure import TTL
 from bench.harness.section import EFFORTS, Effort, Figure, Item, Table, Unavailable, Value
 from redlock_fast import Redlock
 
 ORDER = 67
 FULL = Plan(
-    clients=60, cycle_s=1, ramp_s=4, healthy_s=5, down_after_ms=5000, restart_s=3, limit_s=30
+    clients=60,
+    deployed_clients=150,
+    cycle_s=1,
+    ramp_s=4,
+    healthy_s=5,
+    down_after_ms=5000,
+    restart_s=3,
+    limit_s=30,
 )
 SHORT = Plan(
-    clients=4, cycle_s=0.1, ramp_s=0, healthy_s=1, down_after_ms=1000, restart_s=0.2, limit_s=10
+    clients=4,
+    deployed_clients=4,
+    cycle_s=0.1,
+    ramp_s=0,
+    healthy_s=1,
+    down_after_ms=1000,
+    restart_s=0.2,
+    limit_s=10,
 )
 OURS, PEER = "redlock_fast", "redis-py"
 LIBRARIES: dict[str, Connect] = {
@@ -44,6 +61,7 @@ LIBRARIES: dict[str, Connect] = {
 }
 HEALTHY_COLUMNS = ["Library", "New connections/s", "Server CPU (% of a core)"]
 OUTAGE_COLUMNS = ["Library", "Failover (s)", "Recovery (s)", "New connections", "Server CPU (s)"]
+DEPLOY_COLUMNS = ["First locks (s)", "New connections", "Server CPU (s)"]
 
 
 def outage_cells(outage: Outage) -> list[str | Value]:
@@ -68,14 +86,30 @@ def healthy_targets(setup: str, ours: Cost, peer: Cost, plan: Plan) -> Iterator[
     yield Figure(f"{setup}, healthy: server CPU / {PEER}", ours.cores / peer.cores, at_most=2)
 
 
-def outage_targets(setup: str, ours: Outage, peer: Outage) -> Iterator[Figure]:
+def recovery_ratio(ours: Outage, peer: Outage) -> float:
     # If our fleet does not recover, it misses the target even if the other does not either.
-    ratio = ours.recovery_s / peer.recovery_s if math.isfinite(ours.recovery_s) else math.inf
+    return ours.recovery_s / peer.recovery_s if math.isfinite(ours.recovery_s) else math.inf
+
+
+def outage_targets(setup: str, ours: Outage, peer: Outage) -> Iterator[Figure]:
+    ratio = recovery_ratio(ours, peer)
     yield Figure(f"{setup}, outage: time to recover / {PEER}", ratio, at_most=1.5)
     ratio = ours.cost.connections / max(peer.cost.connections, 1)
     yield Figure(f"{setup}, outage: new connections / {PEER}", ratio, at_most=3)
     ratio = ours.cost.cpu_s / peer.cost.cpu_s
     yield Figure(f"{setup}, outage: server CPU / {PEER}", ratio, at_most=2)
+
+
+def deploy_items(plan: Plan) -> Iterator[Item]:
+    """Measure the third table, and yield it after its target."""
+    starts = {}
+    for library, connect in LIBRARIES.items():
+        with deployments.launching() as launcher:
+            starts[library] = deploy(connect, deployments.single(launcher), plan)
+    ratio = recovery_ratio(starts[OURS], starts[PEER])
+    yield Figure(f"one server, deploy: time until the first locks / {PEER}", ratio, at_most=1.25)
+    rows = [[library, *outage_cells(start)[1:]] for library, start in starts.items()]
+    yield Table([f"{plan.deployed_clients} clients start at once", *DEPLOY_COLUMNS], rows)
 
 
 def run(effort: Effort) -> Iterator[Item]:
@@ -88,11 +122,11 @@ def run(effort: Effort) -> Iterator[Item]:
         "one server": deployments.single,
     }
     healthy_rows, outage_rows = [], []
-    for setup, deploy in setups.items():
+    for setup, launch in setups.items():
         costs, outages = {}, {}
         for library, connect in LIBRARIES.items():
             with deployments.launching() as launcher:
-                cost, outage = measure(connect, deploy(launcher), plan)
+                cost, outage = measure(connect, launch(launcher), plan)
             costs[library], outages[library] = cost, outage
             label = setup if library == OURS else ""
             healthy_rows.append([label, library, cost.connections_per_s, 100 * cost.cores])
@@ -101,3 +135,4 @@ def run(effort: Effort) -> Iterator[Item]:
         yield from outage_targets(setup, outages[OURS], outages[PEER])
     yield Table([f"Healthy, {plan.clients} clients", *HEALTHY_COLUMNS], healthy_rows)
     yield Table(["A primary is killed", *OUTAGE_COLUMNS], outage_rows)
+    yield from deploy_items(plan)
