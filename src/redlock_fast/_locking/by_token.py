@@ -13,7 +13,15 @@ from redlock_fast._locking.session import Session
 from redlock_fast._locking.telemetry import no_quorum
 from redlock_fast._protocol.commands import ANNOUNCE, RELEASE
 from redlock_fast._protocol.round import Round, single_round
-from redlock_fast._protocol.rules import FOREVER, MIN_PAUSE_NS, NO, NO_QUORUM, NS_PER_MS, YES
+from redlock_fast._protocol.rules import (
+    FOREVER,
+    MIN_PAUSE_NS,
+    NO,
+    NO_QUORUM,
+    NS_PER_MS,
+    YES,
+    quorum,
+)
 from redlock_fast._protocol.stats import RELEASES
 
 # `await_minority` stops waiting when no connection has made progress for this long.
@@ -42,12 +50,15 @@ def await_delete(session: Session, release: Round, kind: LockKind) -> Plan[None]
     lock free. The deletes' own replies prove no loss, because the deletes may have run on the old
     connection too (rule 9).
 
-    If a spare has replaced a silent connection, the server may be pausing writes. A release with a
-    short time limit then waits only until the query's reply is overdue (rule 4).
+    If a spare has replaced a silent connection, the server may be pausing writes. So a release with
+    a short time limit waits only until the query's reply is overdue, once a quorum has either
+    confirmed the delete or been sent it on a spare (rule 4).
     """
     is_brief = release.wait_ns == 0 and not session.engine.timeouts.per_round
-    is_replaced = any(outcome == "suspect" for outcome, _, _ in release.outcomes())
-    call = session.call(wait_ns=_SHORTEST_WAIT_NS if is_brief and is_replaced else 0)
+    replaced = sum(outcome == "suspect" for outcome, _, _ in release.outcomes())
+    confirmed = release.master_count - release.unconfirmed().bit_count()
+    is_sent = replaced > 0 and replaced + confirmed >= quorum(release.master_count)
+    call = session.call(wait_ns=_SHORTEST_WAIT_NS if is_brief and is_sent else 0)
     if call.repeats(release, call.since_ns):
         key, token = (
             release.key_of(release.item_count - 1),

@@ -12,11 +12,14 @@ from support.situations import (
 from support.world import (
     MS,
     World,
+    lose,
 )
 
 from redlock_fast._locking.batch import release_many
+from redlock_fast._locking.by_token import await_delete
 from redlock_fast._locking.hold import LOST, RELEASED
 from redlock_fast._locking.telemetry import reports_of
+from redlock_fast._protocol.timeouts import Timeouts
 
 
 def test_release_returns_true_and_deletes_the_key_on_all_masters() -> None:
@@ -25,6 +28,26 @@ def test_release_returns_true_and_deletes_the_key_on_all_masters() -> None:
     assert hold.state == RELEASED
     assert world.values() == [None] * 3
     assert counted(world) == {"acquired": 1, "released": 1}
+
+
+@pytest.mark.parametrize(("replaced", "least_ms", "most_ms"), [(1, 1900, 2100), (2, 0, 100)])
+def test_a_release_stops_waiting_early_only_if_spares_carry_a_quorum_of_its_deletes(
+    replaced: int, least_ms: int, most_ms: int
+) -> None:
+    world = World(timeouts=Timeouts.adaptive())
+    hold = world.acquire(ttl_ms=60_000)
+    world.settle()
+    for master in world.masters:
+        master.stopped = True
+    round = world.session.release(hold)
+    world.engine.start(round, start := world.now)
+    for i in range(replaced):
+        lose(world.engine, i, "suspect", "another connection answered first", start)
+    world.engine.tick(start + 250 * MS)
+    world.engine.finish(round)
+    world.now = start = start + 250 * MS
+    world.run(await_delete(world.session, round, hold.request.kind))
+    assert least_ms * MS <= world.now - start <= most_ms * MS
 
 
 @pytest.mark.case("C16")
