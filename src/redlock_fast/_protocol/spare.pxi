@@ -12,12 +12,15 @@ cdef int64_t PROBE_NS = 1_000_000_000
 # A probe runs in the last quarter of the silence before a spare, and takes two round trips.
 cdef int PROBE_SHARE = 4
 cdef int PROBE_TRIPS = 2
+# A new client's probe gets at least a tenth of the silence so far, up to `PROBE_NS`. The only round
+# trip that it knows may be that of a near balancer, and not that of the distant server behind it.
+cdef int PROBE_GROWTH = 10
 # After this many unanswered probes a spare is opened anyway, because a firewall may drop probes.
 # Beside a handshake, which has its own time limit, that needs a client that is extending locks.
 cdef int MAX_PROBES = 5
 # A busy Redis answers all new connections, and so probes, before it returns to the logins of those
 # that it has accepted. So after a slow step of a handshake, a spare follows an answered probe only
-# this much later. A lock that is being extended cannot wait so long.
+# this much later. That needs a new client, because a held lock or its delete cannot wait so long.
 cdef int64_t BUSY_NS = 2_000_000_000
 # A spare's handshake timeout. Below `HANDSHAKE_NS`, because no probe detects a dropped spare.
 cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
@@ -118,6 +121,9 @@ cdef class SpareTimer:
         self.earliest_ns = now + self.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
         if dial.is_probe:
             dial.step_ns = probe_ns + silent.latency.slow_ns
+            if self.shared.is_new():
+                share_ns = (now - silent.pipeline.quiet_ns) // PROBE_GROWTH
+                dial.step_ns = max(dial.step_ns, min(share_ns, PROBE_NS))
         elif self.is_for_connect:
             dial.step_ns = silent.dial.step_ns
         elif silent.options.tls is not None:
@@ -134,7 +140,7 @@ cdef class SpareTimer:
                 # Delay the spare: a server that has just resumed is about to reply without one.
                 trips_ns = PROBE_TRIPS * silent.latency.trip_ns
                 self.earliest_ns = now + self._probe_ns(silent) - trips_ns
-                if _is_slow_login(silent) and not self.shared.is_extending(now):
+                if _is_slow_login(silent) and self.shared.is_new():
                     self.earliest_ns = now + BUSY_NS
                 silent.probes = MAX_PROBES
             return False

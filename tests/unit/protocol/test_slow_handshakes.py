@@ -10,6 +10,7 @@ from support.world import (
     MS,
     T0,
     begin_dial,
+    connect,
     connection_of,
     due,
     lose,
@@ -37,10 +38,14 @@ def dial(engine, now, spare=False):
     opened(engine, 0, now, spare)
 
 
-def engine_in_handshake(certs, is_extending):
-    engine = make_engine(masters=[certs.url(7001)], timeouts=Timeouts.adaptive())
-    if is_extending:
-        engine.start(round := Round(EXTEND, 1, [b"k"], [b"t"], 60_000), T0)
+def engine_in_handshake(certs, client):
+    """The client is "new", has been "connected" to its other master, or is "extending" a lock."""
+    masters = [certs.url(7001), "redis://127.0.0.1:7002"]
+    engine = make_engine(masters=masters, timeouts=Timeouts.adaptive())
+    if client == "connected":
+        connect(engine, 1)
+    elif client == "extending":
+        engine.start(round := Round(EXTEND, 2, [b"k"], [b"t"], 60_000), T0)
         engine.finish(round)
     dial(engine, T0)
     return engine
@@ -57,51 +62,60 @@ def finish_tls(engine, certs, now):
     assert take(engine, 0)
 
 
-def watch(engine, start, *, answers_probes):
-    """Return the ms of each probe, and of the first spare or else the end of the connection."""
+def watch(engine, start, answer_ms=None):
+    """Return the ms of each probe, and of the first spare or else the end of the connection.
+
+    The server answers each probe after `answer_ms`, or never.
+    """
     silent, probes = connection_of(engine, 0), []
     for ms in range(0, 40_000, 10):
         engine.tick(now := start + ms * MS)
         if connection_of(engine, 0) is not silent:
             return probes, "ended", ms
-        if connection_of(engine, 0, spare=True) is None and due(engine, now, spare=True):
+        if connection_of(engine, 0, spare=True) is None and due(engine, now, spare=True) & 1:
             dial(engine, now, spare=True)
             if take(engine, 0, spare=True) != PROBE:
                 return probes, "spare", ms
             probes.append(ms)
-            if answers_probes:
-                lose(engine, 0, "closed", "rejected", now, spare=True)
+        if connection_of(engine, 0, spare=True) and ms - probes[-1] == answer_ms:
+            lose(engine, 0, "closed", "rejected", now, spare=True)
     raise AssertionError("the handshake never ends")
 
 
-def test_a_handshake_whose_probes_go_unanswered_gets_no_spare_and_lasts_30_seconds(certs):
-    engine = engine_in_handshake(certs, is_extending=False)
-    probes, *end = watch(engine, T0, answers_probes=False)
-    assert probes == list(range(450, 30_000, 1000))
-    assert end == ["ended", 30_000]
+@pytest.mark.parametrize(("client", "limit_ms"), [("new", 30_000), ("connected", 10_000)])
+def test_a_handshake_whose_probes_go_unanswered_gets_no_spare(certs, client, limit_ms):
+    probes, *end = watch(engine_in_handshake(certs, client), T0)
+    assert probes == list(range(450, limit_ms, 1000))
+    assert end == ["ended", limit_ms]
 
 
 def test_a_client_that_extends_locks_opens_a_spare_after_five_unanswered_probes(certs):
-    engine = engine_in_handshake(certs, is_extending=True)
-    probes, *end = watch(engine, T0, answers_probes=False)
+    probes, *end = watch(engine_in_handshake(certs, "extending"), T0)
     assert (len(probes), end) == (5, ["spare", 5450])
 
 
 def test_the_handshake_of_a_client_that_extends_locks_lasts_10_seconds(certs):
-    engine = engine_in_handshake(certs, is_extending=True)
+    engine = engine_in_handshake(certs, "extending")
     for ms, is_open in (9990, True), (10_000, False):
         engine.tick(T0 + ms * MS)
         assert (connection_of(engine, 0) is not None) == is_open
 
 
+def test_a_new_client_notices_a_distant_server_behind_a_near_balancer(certs):
+    _, end, ms = watch(engine_in_handshake(certs, "new"), T0, answer_ms=300)
+    assert end == "spare"
+    assert ms < 5000
+
+
 @pytest.mark.parametrize(
-    ("tls_ms", "is_extending", "delay_ms"), [(10, False, 150), (200, False, 2000), (200, True, 150)]
+    ("tls_ms", "client", "delay_ms"),
+    [(10, "new", 150), (200, "new", 2000), (200, "connected", 150), (200, "extending", 150)],
 )
-def test_after_a_slow_tls_handshake_a_silent_login_gets_its_spare_later(
-    certs, tls_ms, is_extending, delay_ms
+def test_after_a_slow_tls_handshake_only_a_new_client_delays_its_spare(
+    certs, tls_ms, client, delay_ms
 ):
-    engine = engine_in_handshake(certs, is_extending)
+    engine = engine_in_handshake(certs, client)
     finish_tls(engine, certs, now := T0 + tls_ms * MS)
-    (probe_ms,), end, ms = watch(engine, now, answers_probes=True)
+    (probe_ms,), end, ms = watch(engine, now, answer_ms=0)
     assert end == "spare"
     assert ms - probe_ms == pytest.approx(delay_ms, abs=20)
