@@ -240,14 +240,32 @@ def test_a_user_restricted_to_a_key_prefix_passes_only_with_that_prefix(
     assert "permissions" in findings
 
 
+@pytest.mark.parametrize(("denied", "more"), [([], ""), (["-pexpire"], ", and lacks +pexpire")])
+def test_a_refused_test_key_is_not_reported_as_missing_commands(
+    doctor, make_local_masters, denied, more
+):
+    (master,) = make_local_masters(1, args=GOOD)
+    rules = "on >pw ~lock:* ~redlock_fast:* resetchannels &lock:* +@all"
+    master.command("ACL", "SETUSER", "app", *rules.split(), *denied)
+    status, findings = doctor([master.url.replace("//", "//app:pw@")], "--ignore", "one-server")
+    assert status == 1
+    assert {check: finding["found"] for check, finding in findings.items()} == {
+        "permissions": f"its user may not use doctor's test key{more}",
+        "optional-permissions": "its user may not use doctor's test channel",
+        "wait-queue": "its user may not use doctor's test channel",
+    }
+    assert all(finding["remedy"].startswith("pass --prefix ") for finding in findings.values())
+
+
 @pytest.mark.parametrize(
     ("check", "rules", "lacks"),
     [
         ("optional-permissions", "~* &* +@all -publish", "+publish"),
         ("optional-permissions", "~* &* +@all -unsubscribe", "+unsubscribe"),
-        ("wait-queue", "~* +@all -time", r"&a\[1\]?* +time +publish +subscribe"),
+        ("wait-queue", "~* +@all -time", r"lacks &a\[1\]?* +time"),
         ("combined-releases", "~* +@all -mget -info", "+info +mget"),
-        ("permissions", "~a* +@all", "~redlock_fast:* +mget +pttl"),
+        ("permissions", "~a* +@all", "lacks ~redlock_fast:*"),
+        ("permissions", "~b* ~redlock_fast:* +@all -del", r"lacks ~a\[1\]?* +del"),
         ("permissions", "~* +@all -mget", "+mget"),
         ("permissions", "", "+set +get +del +pexpire +eval +evalsha +mget +pttl +info"),
         ("permissions", "~* &* +@all -pexpire", "+pexpire"),

@@ -6,6 +6,7 @@ name is acquired and released on each primary.
 
 from __future__ import annotations
 
+import re
 import ssl
 import time
 from collections.abc import Iterator, Mapping
@@ -40,6 +41,8 @@ from redlock_fast.errors import Report
 # after their command.
 MARKERS = "markers"
 MARKER_ACCESS = "marker access"
+# How servers word a refusal for a key or a channel. They check the command itself before that.
+_INACCESSIBLE = re.compile(r"permissions to access .*(key|channel)")
 _KEY_MS = 1_000
 _ROUND_TRIPS = 5
 _CONFIG = (
@@ -61,6 +64,7 @@ class Master:
             server could not be queried.
         config: the results of CONFIG GET.
         forbidden, unknown: the commands that the ACL denies, and those that the server lacks.
+        inaccessible: those of `forbidden` that the user may run, but not on their key or channel.
         round_trip_ms: the shortest of several round trips.
         ahead_s, error_s: how far its clock is ahead of ours, and the margin of error.
         needs_password: whether it rejects unauthenticated clients.
@@ -78,6 +82,7 @@ class Master:
     config: Mapping[str, str] = field(default_factory=dict)
     forbidden: frozenset[str] = frozenset()
     unknown: frozenset[str] = frozenset()
+    inaccessible: frozenset[str] = frozenset()
     round_trip_ms: float = 0.0
     ahead_s: float = 0.0
     error_s: float = 0.0
@@ -179,9 +184,12 @@ def _examine(
     config: dict[str, str] = {}
     forbidden: set[str] = set()
     unknown: set[str] = set()
+    inaccessible: set[str] = set()
     for (name, *_), reply in zip(commands, replies, strict=True):
         if isinstance(reply, redis.exceptions.NoPermissionError):
             forbidden.add(name)
+            if _INACCESSIBLE.search(str(reply)):
+                inaccessible.add(name)
         elif isinstance(reply, Exception):
             if str(reply).lower().startswith("unknown"):
                 unknown.add(name)
@@ -199,6 +207,7 @@ def _examine(
         config=config,
         forbidden=frozenset(forbidden),
         unknown=frozenset(unknown),
+        inaccessible=frozenset(inaccessible),
         round_trip_ms=round_trip_s * 1000,
         ahead_s=ahead_s,
         error_s=round_trip_s / 2,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from functools import partial
 
 from redlock_fast._cli.doctor.registry import DANGER, NOTE, Case, register
@@ -25,6 +25,8 @@ _DIAGNOSTICS = {
     "slowlog|get": "slow commands",
     "time": "clock",
 }
+# Without --prefix, these rules stand for names that the application probably does not use.
+_TEST_NAMES = {"~*": "key", "&*": "channel"}
 _RIGHTS = "Every program that logs in as this user gets these rights."
 
 
@@ -38,7 +40,7 @@ def _commands(probes: Collection[str], refused: frozenset[str]) -> list[str]:
     return ["mget" if name == MARKERS else name for name in probes if name in refused]
 
 
-def _missing_rules(probes: Collection[str], case: Case) -> str:
+def _missing_rules(probes: Collection[str], case: Case) -> list[str]:
     """Return the ACL rules that the user still needs for the commands in `probes`.
 
     A key or channel pattern is omitted if a permitted command shows that the user has it: after
@@ -46,17 +48,18 @@ def _missing_rules(probes: Collection[str], case: Case) -> str:
     """
     forbidden = case.master.forbidden
     missing = forbidden.intersection(probes)
+    inaccessible = missing & case.master.inaccessible
     pattern = re.sub(r"[][*?\\]", r"\\\g<0>", case.master.prefix) + "*"
     rules = []
-    if MARKERS in missing and MARKER_ACCESS in forbidden:
+    if inaccessible & {MARKERS, "pttl"} or (MARKERS in missing and MARKER_ACCESS in forbidden):
         rules.append("~redlock_fast:*")
-    if "set" in missing and forbidden.issuperset(_LOCKS):
+    if inaccessible.intersection(_LOCKS) or missing.issuperset(_LOCKS):
         rules.append(f"~{pattern}")
-    if missing >= {"publish", "subscribe"}:
+    if inaccessible.intersection(_NOTIFICATIONS) or missing >= {"publish", "subscribe"}:
         rules.append(f"&{pattern}")
-    rules += [f"+{name}" for name in _commands(probes, forbidden)]
+    rules += [f"+{name}" for name in _commands(probes, missing - inaccessible)]
     # An ACL pattern cannot hold white space, and redis-cli interprets quotes.
-    return " ".join("".join(map(_in_pattern, rule)) for rule in rules)
+    return ["".join(map(_in_pattern, rule)) for rule in rules]
 
 
 def _in_pattern(character: str) -> str:
@@ -66,16 +69,26 @@ def _in_pattern(character: str) -> str:
 
 def _lacks(probes: Collection[str], case: Case) -> str:
     rules = _missing_rules(probes, case)
-    return rules and f"its user lacks {rules}"
+    faults = [f"may not use doctor's test {_TEST_NAMES[r]}" for r in rules if r in _TEST_NAMES]
+    if others := [rule for rule in rules if rule not in _TEST_NAMES]:
+        faults.append(f"lacks {' '.join(others)}")
+    return f"its user {', and '.join(faults)}" if faults else ""
+
+
+def _set_user(user: str | None, rules: Iterable[str]) -> str:
+    user = user or "default"
+    quoted = user if user.isalnum() else json.dumps(user, ensure_ascii=False)  # for redis-cli
+    return f"ACL SETUSER {quoted} {' '.join(rules)}"
 
 
 def _grant(probes: Collection[str], case: Case) -> str:
     rules = _missing_rules(probes, case)
-    user = case.master.options.username or "default"
-    quoted = user if user.isalnum() else json.dumps(user, ensure_ascii=False)  # for redis-cli
-    command = f"ACL SETUSER {quoted} {rules}"
-    if "~*" in rules.split():
-        return f"pass --prefix if the user may use only some names; otherwise\n{command}"
+    command = _set_user(case.master.options.username, rules)
+    if _TEST_NAMES.keys() & rules:
+        return (
+            "pass --prefix with the start of your locks' names, such as --prefix lock:\n"
+            f"or, only if the user needs all names, run\n{command}"
+        )
     return command
 
 
@@ -86,7 +99,7 @@ def allows_quarantine(case: Case) -> bool:
 
 @register(
     DANGER,
-    "Without them locks are not granted, or not released.",
+    "Locks that need these permissions are not granted, or not released.",
     lambda case: _grant(_required(case), case),
     _RIGHTS,
 )
