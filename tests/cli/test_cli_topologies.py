@@ -116,3 +116,53 @@ def test_doctor_suggests_quarantine_only_if_the_sentinel_set_meets_its_requireme
         servers.nodes[1].command("CONFIG", "SET", "maxmemory-policy", "noeviction")
         forbid("+sentinel|myid")
         assert "quarantine=True" not in report(servers.url)
+
+
+def lookup_findings(cli, url):
+    """Return the findings on the permissions for lookups, which must not change the exit status."""
+    found = [row for row in cli([url], "doctor", "--json")[1] if row["check"].endswith("-lookups")]
+    assert all(row["severity"] == "note" for row in found)
+    return [(row["masters"], row["remedy"]) for row in found]
+
+
+@pytest.mark.parametrize(("named", "lacks"), [(1, "+info +sentinel|sentinels"), (3, "+info")])
+def test_doctor_names_the_sentinels_that_deny_the_commands_of_tls_lookups(
+    cli, certs, make_tls_front, named, lacks
+):
+    def url(ports, options=""):
+        hosts = ",".join(f"127.0.0.1:{port}" for port in ports[:named])
+        login = "sentinel_username=app&sentinel_password=tulip"
+        return f"redis+sentinel://{hosts}/{servers.service}?{login}{options}"
+
+    rules = "on >tulip +sentinel|master +sentinel|get-master-addr-by-name"
+    with LocalSentinel() as servers:
+        strict, *others = servers.sentinels
+        strict.command("ACL", "SETUSER", "app", *rules.split())
+        for sentinel in others:
+            sentinel.command("ACL", "SETUSER", "app", *rules.split(), "+info")
+        ports = [make_tls_front(sentinel).port for sentinel in servers.sentinels]
+        with_tls = url(ports, f"&ssl=false&sentinel_ssl=true&ssl_ca_certs={certs.ca}")
+        remedy = f"ACL SETUSER app {lacks}"
+        assert lookup_findings(cli, with_tls) == [([f"127.0.0.1:{ports[0]}"], remedy)]
+        assert lookup_findings(cli, url(servers.sentinels.ports)) == []
+        strict.command(*remedy.split())
+        assert lookup_findings(cli, with_tls) == []
+
+
+def test_doctor_names_the_cluster_nodes_that_deny_the_commands_of_tls_lookups(
+    cli, certs, make_tls_front
+):
+    with LocalCluster(1, 0) as cluster:
+        (node,) = cluster.nodes
+        rules = "on >tulip ~* &* +@all -info -cluster +cluster|slots"
+        node.command("ACL", "SETUSER", "app", *rules.split())
+        assert lookup_findings(cli, cluster.url.replace("//", "//app:tulip@")) == []
+        front = make_tls_front(node)
+        node.command("CONFIG", "SET", "cluster-announce-port", front.port)
+        eventually(lambda: node.command("CLUSTER", "SLOTS")[0][2][1] == front.port)
+        address = f"127.0.0.1:{front.port}"
+        url = f"rediss+cluster://app:tulip@{address}?ssl_ca_certs={certs.ca}"
+        remedy = "ACL SETUSER app +info +cluster|info"
+        assert lookup_findings(cli, url) == [([address], remedy)]
+        node.command(*remedy.split())
+        assert lookup_findings(cli, url) == []

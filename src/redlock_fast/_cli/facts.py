@@ -25,6 +25,7 @@ from redlock_fast._cli.error_texts import cause_of
 from redlock_fast._cli.queries import ask, each
 from redlock_fast._cli.redis_client import Client, disconnecting
 from redlock_fast._cli.replicas import replicas_of
+from redlock_fast._cli.sentinel_permissions import denied_by_sentinels
 from redlock_fast._config.masters import MasterOptions, MasterSpec, parse_masters
 from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._protocol.scripts import (
@@ -45,6 +46,11 @@ MARKER_ACCESS = "marker access"
 _INACCESSIBLE = re.compile(r"permissions to access .*(key|channel)")
 _KEY_MS = 1_000
 _ROUND_TRIPS = 5
+_CLUSTER_COMMANDS = (
+    ("cluster|slots", "CLUSTER", "SLOTS"),
+    ("cluster|info", "CLUSTER", "INFO"),
+    ("asking", "ASKING"),
+)
 _CONFIG = (
     *("appendfsync", "no-appendfsync-on-rewrite", "maxclients", "maxmemory-policy"),
     *("bind", "port", "protected-mode", "timeout", "cluster-require-full-coverage"),
@@ -72,6 +78,7 @@ class Master:
         primary: for a replica, the server that it can replace; else None.
         unlisted_replicas: it has replicas, but no seed lists them, so they were not asked.
         sentinels_agree: False if the URL's Sentinels lack the majority that a quarantine needs.
+        denied_by_sentinels: the commands of TLS lookups that each of those Sentinels denies.
     """
 
     options: MasterOptions
@@ -91,6 +98,7 @@ class Master:
     primary: Master | None = None
     unlisted_replicas: bool = False
     sentinels_agree: bool = True
+    denied_by_sentinels: Mapping[MasterOptions, list[str]] = field(default_factory=dict)
 
     @property
     def address(self) -> str:
@@ -146,6 +154,7 @@ def _ask_with_replicas(
         refusal=refused,
         unlisted_replicas=replicas is None and bool(primary.info.get("connected_slaves")),
         sentinels_agree=not configured.service or _sentinels_agree(configured),
+        denied_by_sentinels=denied_by_sentinels(configured),
     )
     with ThreadPoolExecutor() as pool:
         asked = pool.map(examine, replicas or ())
@@ -176,7 +185,7 @@ def _examine(
                 times = [(_round_trip_s(client, key), 0.0) for _ in range(_ROUND_TRIPS)]
             commands = _commands(key, options.client_name)
             if configured.sharded:
-                commands[:0] = ("cluster|slots", "CLUSTER", "SLOTS"), ("asking", "ASKING")
+                commands[:0] = _CLUSTER_COMMANDS
             replies = client.execute_all([words for _, *words in commands])
     except (redis.RedisError, OSError) as error:
         return Master(options, configured, LookupFailed(cause_of(error, options)))

@@ -16,6 +16,7 @@ _NOTIFICATIONS = ("publish", "subscribe", "unsubscribe")
 _OPTIONAL = ("info", "client|id", "client|kill", "client|setname", *_NOTIFICATIONS)
 _WAIT_QUEUE = ("time", "psetex", *_NOTIFICATIONS)
 _COMBINED_RELEASES = ("info", "mget", "pubsub|numsub")
+_CLUSTER_LOOKUPS = ("info", "cluster|info")
 # The subjects that `doctor` cannot check if the server refuses each of these commands.
 _DIAGNOSTICS = {
     "info": "role, version, memory, persistence, connections",
@@ -148,6 +149,42 @@ def _wait_queue(case: Case) -> str:
 )
 def _combined_releases(case: Case) -> str:
     return _lacks(_COMBINED_RELEASES, case)
+
+
+_HANDSHAKES = (
+    "Each lookup costs a TLS handshake, and many clients can keep small servers from failing over."
+)
+
+
+@register(
+    NOTE, _HANDSHAKES, partial(_grant, _CLUSTER_LOOKUPS), _RIGHTS, page="Sentinel and Cluster"
+)
+def _cluster_lookups(case: Case) -> str:
+    needed = case.master.configured.sharded and case.master.options.tls is not None
+    return _lacks(_CLUSTER_LOOKUPS, case) if needed else ""
+
+
+def _sentinel_rules(case: Case) -> list[str]:
+    denied = case.master.denied_by_sentinels.values()
+    return sorted({f"+{name}" for names in denied for name in names})
+
+
+def _grant_on_sentinels(case: Case) -> str:
+    sentinel = next(iter(case.master.denied_by_sentinels))  # all have the login of the URL
+    return _set_user(sentinel.username, _sentinel_rules(case))
+
+
+@register(
+    NOTE,
+    _HANDSHAKES,
+    _grant_on_sentinels,
+    _RIGHTS,
+    page="Sentinel and Cluster",
+    servers=lambda case: [sentinel.address for sentinel in case.master.denied_by_sentinels],
+)
+def _sentinel_lookups(case: Case) -> str:
+    rules = " ".join(_sentinel_rules(case))
+    return rules and f"the Sentinels' user lacks {rules}"
 
 
 @register(

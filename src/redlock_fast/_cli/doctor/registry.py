@@ -68,6 +68,7 @@ class Check(NamedTuple):
     together: bool  # the check concerns all masters, so it runs once
     replicas: bool  # also check replicas, since settings and ACLs are not replicated
     page: str  # the title of the manual's page that says more
+    servers: Callable[[Case], list[str]]  # the addresses to which the remedy applies
 
 
 CHECKS: list[Check] = []
@@ -83,12 +84,15 @@ def register(
     together: bool = False,
     replicas: bool = True,
     page: str = "Checking the servers",
+    servers: Callable[[Case], list[str]] = lambda case: [case.master.address],
 ) -> Callable[[Detector], Detector]:
     """Return a decorator that adds a function to `CHECKS`, under the function's name."""
 
     def add(detect: Detector) -> Detector:
         name = detect.__name__.strip("_").replace("_", "-")
-        CHECKS.append(Check(name, severity, why, remedy, cost, detect, together, replicas, page))
+        CHECKS.append(
+            Check(name, severity, why, remedy, cost, detect, together, replicas, page, servers)
+        )
         return detect
 
     return add
@@ -105,5 +109,5 @@ def findings(masters: Sequence[Master], settings: Mapping[str, Any]) -> list[Fin
                 row = Finding(check.name, check.severity, [], text, check.why, remedy, cost)
                 row = found.setdefault((check.name, text, remedy), row)
                 if not check.together:
-                    row.masters.append(master.address)
+                    row.masters.extend(check.servers(case))
     return sorted(found.values(), key=lambda row: SEVERITIES.index(row.severity))
