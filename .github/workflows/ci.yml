@@ -68,6 +68,7 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.13"
+      - run: sudo apt-get update -qq # some tests download Redis 7.0
       - run: make test PYTHON=python REDLOCK_PORTABLE=1 MARKS='not (slow or twin)'
 
   servers:

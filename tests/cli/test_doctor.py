@@ -21,7 +21,11 @@ from support.tls_front import MakeTlsFront
 
 from redlock_fast import Redlock
 from redlock_fast.__main__ import main
+from redlock_fast._cli.doctor.aof_checks import depends_on_default_user
 from redlock_fast._cli.doctor.checks import CHECKS
+from redlock_fast._cli.doctor.registry import Case
+from redlock_fast._cli.facts import Master
+from redlock_fast._config.masters import parse_masters
 from redlock_fast._protocol import scripts
 from redlock_fast.testing import LocalMaster, LocalMasters, MakeLocalMasters
 
@@ -282,6 +286,22 @@ def test_applying_an_acl_remedy_removes_its_finding(
     assert finding["found"].endswith(lacks)
     _paste(master, [finding])
     assert check not in doctor(*words, quarantine=True)[1]
+
+
+@pytest.mark.parametrize(
+    ("version", "affected"),
+    [
+        *((f"redis_version:{v}", False) for v in ("6.2.24", "8.4.4", "8.6.0", "8.10.1", "unknown")),
+        *((f"redis_version:{v}", True) for v in ("7.0.0", "7.4.7", "8.2.3", "8.4.3")),
+        *((f"valkey_version:{v}", False) for v in ("8.1.10", "9.0.6", "9.1.2", "9.2.0")),
+        *((f"valkey_version:{v}", True) for v in ("7.2.11", "8.1.9", "9.0.5", "9.1.1")),
+    ],
+)
+def test_the_default_users_rights_matter_only_on_affected_versions(version, affected):
+    info = {"redis_version": "7.2.4", "aof_enabled": 1} | dict([version.split(":")])
+    (options,) = parse_masters("redis://127.0.0.1")
+    case = Case(Master(options, options, None, answers={"info": info}), [], {"quarantine": False})
+    assert depends_on_default_user(case) == affected
 
 
 def test_a_wrong_password_is_found_and_not_shown(doctor: Doctor, good: LocalMasters) -> None:

@@ -6,7 +6,6 @@ there is none. A page must not warn, write to stderr or leave a key. An HTML com
 a block gives it another role:
 
     <!-- commands -->     Redis commands, sent to each master before the Python blocks run
-    <!-- server -->       a Redis configuration, with which a server must be able to start
     <!-- file: NAME -->   written to the file NAME, for the next shell block
     <!-- shell -->        a shell block to run; unmarked shell blocks are not run
 """
@@ -41,7 +40,9 @@ PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 # test_web_services.py and test_recipes.py test these pages, which need extra packages.
 PAGES.remove(ROOT / "docs" / "guides/web.md")
 PAGES.remove(ROOT / "docs" / "guides/recipes.md")
-NOTE = re.compile(r"|commands|server|shell|file: \S+")
+# test_production_page.py deploys this one.
+PAGES.remove(ROOT / "docs" / "operations/production.md")
+NOTE = re.compile(r"|commands|shell|file: \S+")
 BLOCK = re.compile(r"^(?:<!-- ([^\n]*) -->\n)?```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 # The examples name their masters as 10.0.0.1 to 10.0.0.5, as 127.0.0.1 with these ports, or as
 # redis-1.example.org and so on (with TLS on port 6380).
@@ -167,7 +168,6 @@ def test_the_examples_of_each_page_run_as_written(
     masters: LocalMasters,
     names: dict[str, int],
     files: dict[str, str],
-    make_local_masters: MakeLocalMasters,
     tmp_path: Path,
 ) -> None:
     session = []
@@ -184,10 +184,6 @@ def test_the_examples_of_each_page_run_as_written(
         if block.note == "commands":
             for words in map(shlex.split, code.splitlines()):
                 assert [master.command(*words) for master in masters] == [b"OK"] * 5, where
-        elif block.note == "server":
-            settings = [shlex.split(line) for line in code.splitlines() if line.strip("# ")]
-            args = [f"--{name}" if not i else name for s in settings for i, name in enumerate(s)]
-            make_local_masters(1, args=args)[0].command("PING")
         elif block.note.startswith("file: "):
             (tmp_path / block.note.removeprefix("file: ")).write_text(code)
         elif block.note == "shell":

@@ -1,4 +1,4 @@
-"""The SIGTERM example of docs/operations/deployment.md does what the table below it says."""
+"""The SIGTERM example of docs/operations/production.md does what deployment.md says."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from support.helpers import eventually
 
 from redlock_fast.testing import MakeLocalMasters
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "operations" / "deployment.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "operations" / "production.md"
 TTL_MS = 1500
 # Takes the place of the example's work. The thread's block lasts until stdin is closed.
 HOLDERS = f"""
@@ -42,8 +42,9 @@ def work(client):
 @pytest.mark.extra
 def test_each_holder_of_a_lock_ends_as_the_table_says(make_local_masters: MakeLocalMasters) -> None:
     master = make_local_masters(1)[0]
-    (example,) = re.findall(r"```python\n(import signal\n.*?)```", PAGE.read_text(), re.DOTALL)
-    example = example.replace("redis://127.0.0.1:6379", master.url).replace("...", "work(client)")
+    (example,) = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    example = example.replace('os.environ["LOCKS_URL"]', repr(master.url))
+    example = example.replace("...", "work(client)")
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen([sys.executable, "-c", HOLDERS + example], text=True, **pipes) as process:
         assert process.stdout.readline() == "True\n"

@@ -42,6 +42,13 @@ from redlock_fast.errors import Report
 # after their command.
 MARKERS = "markers"
 MARKER_ACCESS = "marker access"
+# The writes of locks as the AOF has them, without their key. Each is tested for the default user.
+REPLAYED: dict[str, tuple[Any, ...]] = {
+    "replayed set": ("SET", "doctor"),
+    "replayed pexpireat": ("PEXPIREAT", 1),
+    "replayed zadd": ("ZADD", 1, "doctor"),
+    "replayed del": ("DEL",),
+}
 # How servers word a refusal for a key or a channel. They check the command itself before that.
 _INACCESSIBLE = re.compile(r"permissions to access .*(key|channel)")
 _KEY_MS = 1_000
@@ -275,6 +282,10 @@ def _commands(key: str, client_name: str | None) -> list[tuple[Any, ...]]:
         *([("client|setname", "CLIENT SETNAME", client_name)] if client_name else []),
         ("publish", "PUBLISH", key.encode() + CHANNEL, ""),
         *(("config|get", "CONFIG GET", name) for name in _CONFIG),
+        *(
+            (name, "ACL", "DRYRUN", "default", command, key, *arguments)
+            for name, (command, *arguments) in REPLAYED.items()
+        ),
         ("pubsub|numsub", "PUBSUB NUMSUB", "__sentinel__:hello"),
         ("slowlog|get", "SLOWLOG", "GET", 128),  # two words, to bypass redis-py's bytes-only parser
         ("unsubscribe", "UNSUBSCRIBE", key.encode() + CHANNEL),

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shlex
 import signal
 import socket
 import subprocess
@@ -16,16 +15,12 @@ from pathlib import Path
 import pytest
 import redis
 from support.helpers import HOUR, eventually
+from support.stuck_page import KILL, LIST, RELEASE, STATUS, write_redis_cli
 
 from redlock_fast import LockLost
 from redlock_fast.compat import redis_lock
 
 pytestmark = [pytest.mark.extra, pytest.mark.skipif(sys.platform == "win32", reason="needs sh")]
-
-PAGE = (Path(__file__).resolve().parents[3] / "docs/operations/stuck.md").read_text()
-LIST, STATUS, KILL, RELEASE = re.findall(
-    r"^```console\n\$ (.*?)\n(.*?)```$", PAGE, re.DOTALL | re.MULTILINE
-)
 
 WORKER = """
 import sys, threading
@@ -34,14 +29,6 @@ from redlock_fast import Redlock
 with Redlock(sys.argv[1], owner=True, prefix="lock:").lock("import:north", int(sys.argv[2])):
     print("working", flush=True)
     threading.Event().wait()
-"""
-# Stands in for `redis-cli -h HOST GET KEY`, which a test machine may lack.
-REDIS_CLI = """\
-#!/bin/sh
-exec {python} -c '
-import redis, sys
-sys.stdout.buffer.write(redis.Redis(port={port}).execute_command(*sys.argv[3:]) + b"\\n")
-' "$@"
 """
 
 
@@ -70,9 +57,7 @@ def hang(server):
 @pytest.fixture
 def shell(server, tmp_path):
     (tmp_path / "locks.toml").write_text(f'masters = "{server.url}"\nprefix = "lock:"')
-    program = REDIS_CLI.format(python=shlex.quote(sys.executable), port=server.port)
-    (tmp_path / "redis-cli").write_text(program)
-    (tmp_path / "redis-cli").chmod(0o755)
+    write_redis_cli(tmp_path, server.port)
     path = os.pathsep.join([str(tmp_path), str(Path(sys.executable).parent), os.environ["PATH"]])
     env = {"PATH": path, "REDLOCK_CONFIG": str(tmp_path / "locks.toml"), "REDLOCK_MASTERS": ""}
     return lambda command: subprocess.check_output(

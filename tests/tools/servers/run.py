@@ -30,6 +30,7 @@ FOLDER = ROOT / "build" / "servers"
 LIMIT_S = 300
 APT_LIMIT_S = 30
 TESTS_LIMIT_S = 1800
+MARKS = "versions or not (slow or twin or extra)"
 
 
 def from_pip(package: str, program: str) -> Path:
@@ -133,7 +134,7 @@ def main() -> int:
             continue
         started = time.monotonic()
         done = subprocess.run(
-            [sys.executable, "-m", "pytest", "-q", "tests/integration", *options],
+            [sys.executable, "-m", "pytest", "-q", "-m", MARKS, "tests/integration", *options],
             cwd=ROOT,
             env={**os.environ, "REDLOCK_SERVER": server},
             timeout=TESTS_LIMIT_S,

@@ -7,8 +7,9 @@ import re
 from collections.abc import Collection, Iterable
 from functools import partial
 
+from redlock_fast._cli.doctor.aof_checks import depends_on_default_user
 from redlock_fast._cli.doctor.registry import DANGER, NOTE, Case, register
-from redlock_fast._cli.facts import MARKER_ACCESS, MARKERS
+from redlock_fast._cli.facts import MARKER_ACCESS, MARKERS, REPLAYED
 
 _LOCKS = ("set", "get", "del", "pexpire", "eval", "evalsha")
 _QUARANTINE = (MARKERS, "pttl", "info")
@@ -70,8 +71,10 @@ def _in_pattern(character: str) -> str:
 
 def _lacks(probes: Collection[str], case: Case) -> str:
     rules = _missing_rules(probes, case)
-    faults = [f"may not use doctor's test {_TEST_NAMES[r]}" for r in rules if r in _TEST_NAMES]
-    if others := [rule for rule in rules if rule not in _TEST_NAMES]:
+    refused = case.master.inaccessible.intersection(probes)
+    patterns = [rule for rule in rules if refused and rule in _TEST_NAMES]
+    faults = [f"may not use doctor's test {_TEST_NAMES[rule]}" for rule in patterns]
+    if others := [rule for rule in rules if rule not in patterns]:
         faults.append(f"lacks {' '.join(others)}")
     return f"its user {', and '.join(faults)}" if faults else ""
 
@@ -198,6 +201,8 @@ def _not_checked(case: Case) -> str:
         return "" if case.master.refusal else "not checked: all but a lock"
     refused = case.master.forbidden | case.master.unknown
     skipped = [what for name, what in _DIAGNOSTICS.items() if name in refused]
+    if depends_on_default_user(case) and not case.master.answers.keys() >= REPLAYED.keys():
+        skipped.append("the default user's rights")
     if case.master.unlisted_replicas and case.master.configured.seeds:
         skipped.append("its replicas")
     return f"not checked: {', '.join(skipped)}" if skipped and case.mode != "sentinel" else ""

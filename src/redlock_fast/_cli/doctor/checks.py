@@ -13,6 +13,7 @@ from functools import partial
 from statistics import median_low
 
 from redlock_fast._cli.doctor.acl_checks import allows_quarantine, permissions, renamed_commands
+from redlock_fast._cli.doctor.aof_checks import DISABLE_DEFAULT_USER
 from redlock_fast._cli.doctor.registry import (
     CHECKS,
     DANGER,
@@ -477,9 +478,9 @@ def _is_remote(case: Case) -> bool:
 @register(
     WARNING,
     "Any program that reaches it can delete locks.",
-    "give every application a user with a password, and only then disable the default user",
+    f"{DISABLE_DEFAULT_USER}; with fewer rights, a restart can lose locks",
     "Any client that still has no password is locked out.",
-    page="Permissions",
+    page="One server in production",
 )
 def _no_password(case: Case) -> str:
     config = case.master.config
