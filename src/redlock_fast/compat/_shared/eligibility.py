@@ -7,6 +7,7 @@ known tracers.
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterable
 from types import FunctionType, MethodType
 from typing import Any
@@ -17,6 +18,7 @@ __all__ = [
     "check_attributes",
     "check_class",
     "check_connections",
+    "check_socket",
     "is_client",
     "is_overridden",
     "is_unpatched",
@@ -41,6 +43,9 @@ _TRACERS = (
 
 # A cache that maps a client class to its `_COMMANDS` methods at the last check, and the result.
 _checked: dict[type, tuple[Any, ...]] = {}
+
+# The value of `socket.socket` at the last check, and the result.
+_checked_socket: list[tuple[object, str]] = [(None, "")]
 
 # Attributes that a client's subclass may override without affecting any command.
 _HARMLESS = frozenset(("lock", "close", "aclose", "from_url", "_abc_impl", "_is_protocol"))
@@ -114,6 +119,23 @@ def _check_class(kind: type, methods: tuple[Any, ...]) -> str:
     if _is_traced(methods[0], None):
         return _check_patches(kind, _COMMANDS[1:]) or TRACED
     return _check_patches(kind, _COMMANDS)
+
+
+def check_socket() -> str:
+    """Return why the class in `socket.socket` rules out the fast path, or "".
+
+    A subclass that overrides `connect`, as PySocks's does, decides which server a client reaches.
+    The classes of gevent, eventlet and HTTP mocks inherit no `connect`, and so do not count.
+    """
+    kind = socket.socket
+    checked, reason = _checked_socket[0]
+    if kind is not checked:
+        bases = kind.__mro__ if isinstance(kind, type) else ()
+        # pytest-socket assigns `connect` in the standard class, which is no override by a subclass.
+        owners = [base for base in bases if "connect" in vars(base) and base.__module__ != "socket"]
+        reason = f"socket.socket is replaced by {_name(kind)}" if len(owners) > 1 else ""
+        _checked_socket[0] = kind, reason
+    return reason
 
 
 def check_connections(client: Any) -> str:

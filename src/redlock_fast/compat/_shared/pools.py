@@ -18,7 +18,12 @@ from weakref import ref
 from redlock_fast._config.masters import MasterOptions, parse_masters
 from redlock_fast._platform.imports import current_package
 from redlock_fast.compat._shared import shutdown
-from redlock_fast.compat._shared.eligibility import check_attributes, check_class, check_connections
+from redlock_fast.compat._shared.eligibility import (
+    check_attributes,
+    check_class,
+    check_connections,
+    check_socket,
+)
 from redlock_fast.compat._shared.fast import AsyncFast, Fast, FastByLoop
 from redlock_fast.compat._shared.logins import options_of
 from redlock_fast.compat._shared.paths import TRACED, NotPlain
@@ -48,7 +53,7 @@ def shared(clients: Iterable[Any], make: Callable[..., T], settings: tuple[objec
     for client in clients:
         if type(client) is not checked:  # skip a class just checked: this runs for every lock
             checked = type(client)
-            if reason := check_class(checked):
+            if reason := check_socket() or check_class(checked):
                 if reason is not TRACED:
                     return reason
                 traced = True
