@@ -232,6 +232,7 @@ def test_the_run_once_recipe_runs_a_job_once_among_ten_workers(
         b for b in _blocks(ROOT / "docs" / "guides/recipes.md") if "def run_once" in b.text
     )
     function = recipe.text[recipe.text.index("def run_once") :]
+    function = function.replace("wait=5_000", "wait=300")  # each refused worker waits that long
     workers = []
     for _ in range(10):
         session: dict[str, Any] = {"client": make_client(masters, retries=3)}

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
+import socket
 import subprocess
 import sys
+import time
 
 import pytest
 import redis
 from support.fakes import PASS
 from support.helpers import closed_port, eventually, is_renewed
-from support.recipes import DOCS, FILES, PATIENCE_S, URL, Program, Recipe, recipe
+from support.recipes import DOCS, FILES, PATIENCE_S, URL, Recipe, recipe
 
 __all__ = ["recipe"]
 
@@ -53,6 +56,21 @@ def test_the_celery_recipe_skips_duplicate_tasks(recipe: Recipe) -> None:
     eventually(lambda: results()[2:] == ["skipped", "done", "skipped"], PATIENCE_S)
     # The lock expires in time for tomorrow's run.
     assert 0 < recipe.locks.command("PTTL", "lock:newsletter") <= 12 * 3600_000
+
+
+def test_a_celery_task_finishes_and_releases_its_lock_after_sigterm(recipe):
+    recipe.write("tasks.py", "desk.work()")
+    worker = recipe.start("celery", "--concurrency=1", "--without-mingle")
+    assert (
+        recipe.run("python", "-c", "import tasks; tasks.import_orders.delay('north')").wait() == 0
+    )
+    recipe.wait_until_work_begins()
+    os.kill(worker.pid, signal.SIGTERM)
+    eventually(is_renewed(recipe.locks, "lock:import:north", 10_000), PATIENCE_S)
+    recipe.let_work_end()
+    assert worker.wait() == 0
+    assert re.search("succeeded in .*done", worker.said())
+    assert not recipe.locks.command("EXISTS", "lock:import:north")
 
 
 FAILING_TASKS = """
@@ -137,6 +155,34 @@ def test_an_rq_job_that_times_out_releases_its_lock(recipe, rq_queue):
     eventually(lambda: not recipe.locks.keys(), 2)
 
 
+def test_an_rq_job_fails_after_a_loss_and_in_an_outage(recipe, rq_queue):
+    def error_of(job):
+        return eventually(job.latest_result, PATIENCE_S).exc_string
+
+    recipe.write("jobs.py", "desk.work()")
+    recipe.start("rq")
+    job = rq_queue.enqueue("jobs.import_orders", "north")
+    recipe.wait_until_work_begins()
+    recipe.locks.flush()
+    recipe.let_work_end()
+    assert "LockLost" in error_of(job)
+    recipe.locks.kill()
+    assert "NoQuorum" in error_of(rq_queue.enqueue("jobs.import_orders", "north"))
+    assert not recipe.desk.command("EXISTS", "began", "end")
+
+
+def test_an_rq_job_finishes_and_releases_its_lock_after_sigterm(recipe, rq_queue):
+    recipe.write("jobs.py", "desk.work()")
+    worker = recipe.start("rq")
+    job = rq_queue.enqueue("jobs.import_orders", "north")
+    recipe.wait_until_work_begins()
+    os.kill(worker.pid, signal.SIGTERM)
+    eventually(is_renewed(recipe.locks, "lock:import:north", 10_000), PATIENCE_S)
+    recipe.let_work_end()
+    assert result_of(job) == "done"
+    eventually(lambda: not recipe.locks.keys(), 2)
+
+
 TLS_JOB = """
 import ssl
 import redis
@@ -178,6 +224,8 @@ def test_the_rq_settings_save_each_job_a_tls_context(
 
 
 def schedule_every_second(recipe, work, replicas):
+    locks = recipe.folder / "locks.py"  # the wait must end within the trigger's period
+    locks.write_text(locks.read_text().replace("wait=5_000", "wait=300"))
     recipe.write("schedule.py", work)
     path = recipe.folder / "schedule.py"
     code = path.read_text().replace('minute="*/10"', 'second="*"').replace("/ 600", "/ 1")
@@ -215,33 +263,141 @@ def test_apscheduler_does_not_overlap_a_long_job(recipe):
     assert "Traceback" not in "".join(program.said() for program in programs)
 
 
-def test_cron_runs_a_short_job_on_one_machine(recipe):
+# Takes the place of the trigger. Each replica runs the job once, when the test tells it to.
+ON_REQUEST = """
+import desk
+
+@scheduler.scheduled_job("date", misfire_grace_time=None)
+def on_request():
+    desk.desk.rpush("ready", 1)
+    desk.desk.blpop("due", 60)
+    desk.desk.rpush("fired", 1)
+    try:
+        every_ten_minutes()
+    finally:
+        desk.desk.rpush("finished", 1)
+
+def every_ten_minutes():
+    slot = 1
+"""
+
+
+def wait_for_count(recipe, name, count):
+    eventually(lambda: recipe.desk.command("LLEN", name) == count, PATIENCE_S)
+
+
+def schedule_once(recipe, replicas):
+    """Start the schedulers. Returns them by PID, and a function that makes their job due."""
+
+    def fire():
+        recipe.desk.command("RPUSH", "due", *[1] * replicas)
+        wait_for_count(recipe, "fired", replicas)
+
+    recipe.write("schedule.py", "desk.work()")
+    path = recipe.folder / "schedule.py"
+    code, count = re.subn(r"@scheduler.scheduled_job.*\n.*\n.*\n", ON_REQUEST, path.read_text())
+    assert count == 1
+    path.write_text(code)
+    programs = [recipe.start("python schedule.py") for _ in range(replicas)]
+    wait_for_count(recipe, "ready", replicas)
+    return {program.pid: program for program in programs}, fire
+
+
+def test_apscheduler_runs_a_job_once_although_the_server_restarts_when_it_is_due(recipe):
+    _, fire = schedule_once(recipe, 3)
+    recipe.let_work_end()
+    recipe.locks.kill()
+    fire()
+    time.sleep(1.5)
+    recipe.locks.restart()
+    wait_for_count(recipe, "finished", 3)
+    assert recipe.desk.command("LLEN", "began") == 1
+
+
+def test_apscheduler_skips_a_run_in_a_longer_outage(recipe):
+    programs, fire = schedule_once(recipe, 1)
+    (program,) = programs.values()
+    recipe.locks.kill()
+    fire()
+    eventually(lambda: "NoQuorum" in program.said(), PATIENCE_S)
+    assert not recipe.desk.command("EXISTS", "began")
+
+
+def test_apscheduler_repeats_a_job_that_lost_its_lock_on_a_replica_that_still_waits(recipe):
+    programs, fire = schedule_once(recipe, 2)
+    fire()
+    first = programs.pop(recipe.wait_until_work_begins())
+    recipe.locks.command("DEL", "lock:import-prices")
+    recipe.let_work_end()
+    assert recipe.wait_until_work_begins() in programs
+    recipe.let_work_end()
+    eventually(lambda: "LockLost" in first.said(), PATIENCE_S)
+
+
+def test_apscheduler_finishes_its_job_after_sigterm(recipe):
+    programs, fire = schedule_once(recipe, 1)
+    fire()
+    program = programs[recipe.wait_until_work_begins()]
+    os.kill(program.pid, signal.SIGTERM)
+    eventually(is_renewed(recipe.locks, "lock:import-prices", 10_000), PATIENCE_S)
+    recipe.let_work_end()
+    assert (program.wait(), program.said()) == (0, "")
+    assert recipe.desk.command("LLEN", "finished") == 1
+    assert recipe.locks.keys() == [b"lock:import-prices:1"]
+
+
+def start_cron(recipe, job="sh -c 'echo ran >>runs'"):
+    """Start the manual's cron line with this job. Its minute ends when `minute-over` exists."""
     page = (DOCS / "reference/command-line.md").read_text()
-    (script,) = re.findall(r"^0 3 .* --try -- sh -c '(.*)'$", page, re.MULTILINE)
-    job = "sh -c '[ -e works ] || exit 3; echo ran >>runs'"
+    (line,) = re.findall(r"^0 3 .*/(redlock-fast .*)$", page, re.MULTILINE)
+    *words, script = shlex.split(line)
     script = script.replace("/usr/local/bin/backup", job)
     script = script.replace("sleep 60", "until [ -e minute-over ]; do sleep .05; done")
-    words = ["redlock-fast", "run", "backup", "--try", "--master", recipe.locks.url, "--"]
+    recipe.env["REDLOCK_MASTERS"] = recipe.locks.url
+    return recipe.run(*words, script)
 
-    def start():
-        recipe.programs.append(Program([*words, "sh", "-c", script], recipe.folder, recipe.env, ()))
-        return recipe.programs[-1]
 
-    assert start().wait() == 3  # a failure frees the lock at once
-    (recipe.folder / "works").touch()
-    first = start()
+def test_cron_runs_a_short_job_on_one_machine(recipe):
+    assert start_cron(recipe, "sh -c 'exit 3'").wait() == 3  # a failure frees the lock at once
+    first = start_cron(recipe)
     eventually((recipe.folder / "runs").exists, PATIENCE_S)
-    assert start().wait() == 75  # 75: the lock is still held, although the first job has finished
+    assert start_cron(recipe).wait() == 75  # the lock is still held, although the job has finished
     (recipe.folder / "minute-over").touch()
     assert first.wait() == 0
     assert (recipe.folder / "runs").read_text() == "ran\n"
 
 
-def candidates(recipe, count, work, ttl):
-    recipe.write("leader.py", work)
-    path = recipe.folder / "leader.py"
+def test_cron_runs_a_job_once_after_a_short_outage_and_skips_it_in_a_long_one(recipe):
+    recipe.locks.kill()
+    assert start_cron(recipe).wait() == 69
+    programs = [start_cron(recipe) for _ in range(3)]
+    time.sleep(1.5)
+    recipe.locks.restart()
+    eventually(lambda: sum("held" in each.said() for each in programs) == 2, PATIENCE_S)
+    (recipe.folder / "minute-over").touch()
+    assert sorted(program.wait() for program in programs) == [0, 75, 75]
+    assert (recipe.folder / "runs").read_text() == "ran\n"
+
+
+@pytest.mark.parametrize(("event", "status"), [("lost", 79), ("deploy", -signal.SIGTERM)])
+def test_a_cron_job_gets_sigterm_after_a_loss_and_in_a_deploy(recipe, event, status):
+    job = "trap 'touch stopped; exit 1' TERM; touch began; while :; do sleep .05; done"
+    program = start_cron(recipe, shlex.join(["sh", "-c", job]))
+    eventually((recipe.folder / "began").exists, PATIENCE_S)
+    if event == "lost":
+        recipe.locks.flush()
+    else:
+        os.kill(program.pid, signal.SIGTERM)
+    assert program.wait() == status
+    assert (recipe.folder / "stopped").exists()
+    assert not recipe.locks.keys()
+
+
+def candidates(recipe, count, work, ttl, name="leader.py"):
+    recipe.write(name, work)
+    path = recipe.folder / name
     path.write_text(path.read_text().replace("ttl=10_000", f"ttl={ttl}"))
-    programs = [recipe.start("python leader.py") for _ in range(count)]
+    programs = [recipe.start(f"python {name}") for _ in range(count)]
     eventually(lambda: all("standing by" in program.said() for program in programs), PATIENCE_S)
     return {program.pid: program for program in programs}
 
@@ -265,8 +421,25 @@ def test_a_leader_steps_down_on_sigterm(recipe):
     assert not recipe.locks.command("EXISTS", "lock:leader")
 
 
-def test_a_leader_is_elected_after_a_crash_and_after_an_outage(recipe):
-    programs = candidates(recipe, 2, "desk.desk.set('leader', desk.os.getpid())", ttl=2000)
+def test_an_asyncio_leader_and_its_standby_exit_with_0_on_sigterm(recipe):
+    step = "desk.desk.rpush('began', desk.os.getpid()); await asyncio.Event().wait()"
+    programs = candidates(recipe, 3, step, ttl=3_600_000, name="async_leader.py")
+    leader = programs.pop(recipe.wait_until_work_begins())
+    standby, successor = programs.values()
+    for program in standby, leader:
+        assert not recipe.desk.command("EXISTS", "began")
+        os.kill(program.pid, signal.SIGTERM)
+        assert (program.wait(), program.said()) == (0, "standing by\n")
+    assert recipe.wait_until_work_begins() == successor.pid
+    recipe.locks.kill()  # its release cannot succeed
+    os.kill(successor.pid, signal.SIGTERM)
+    assert successor.wait() == 0
+    assert "Traceback" not in successor.said()
+
+
+@pytest.mark.parametrize("name", ["leader.py", "async_leader.py"])
+def test_a_leader_is_elected_after_a_crash_and_after_an_outage(recipe, name):
+    programs = candidates(recipe, 2, "desk.desk.set('leader', desk.os.getpid())", 2000, name)
 
     def leader():
         return int(recipe.desk.command("GETDEL", "leader") or 0)
@@ -292,17 +465,35 @@ def _log_in(recipe: Recipe, name: str, port: int, setup: str, work: str) -> None
     assert recipe.start(f"python {name}").wait() == 0
 
 
-def test_the_aws_iam_recipe_authenticates_with_a_signed_token(recipe: Recipe, make_fake) -> None:
-    server = make_fake(lambda command, _: b"+OK\r\n" if command[0] == b"AUTH" else PASS)
-    recipe.env = {name: value for name, value in recipe.env.items() if name[:4] != "AWS_"} | {
-        "AWS_ACCESS_KEY_ID": "fake-id",
-        "AWS_SECRET_ACCESS_KEY": "fake-secret",
+def _use_only(recipe: Recipe, **variables: str) -> None:
+    """Keep the clouds' libraries from any login of this machine, and from metadata services."""
+    theirs = "AWS_", "AZURE_", "IDENTITY_", "MSI_", "IMDS_"
+    recipe.env = {name: value for name, value in recipe.env.items() if not name.startswith(theirs)}
+    recipe.env |= {
         "AWS_DEFAULT_REGION": "eu-west-1",
         "AWS_EC2_METADATA_DISABLED": "true",
         "AWS_CONFIG_FILE": os.devnull,
         "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+        "no_proxy": "127.0.0.1",
+        **variables,
     }
-    _log_in(recipe, "aws_login.py", server.port, "", "pass")
+
+
+# Tokens that are signed in different seconds differ.
+AWS_CACHE = """
+        from unittest import mock
+        login = IamLogin("my-cache", "app")
+        first, now = login.get_credentials(), time.time()
+        time.sleep(1.1)
+        assert login.get_credentials() == first
+        with mock.patch("time.time", lambda: now + 301):
+            assert login.get_credentials() != first"""
+
+
+def test_the_aws_iam_recipe_authenticates_with_a_cached_token(recipe: Recipe, make_fake) -> None:
+    server = make_fake(lambda command, _: b"+OK\r\n" if command[0] == b"AUTH" else PASS)
+    _use_only(recipe, AWS_ACCESS_KEY_ID="fake-id", AWS_SECRET_ACCESS_KEY="fake-secret")
+    _log_in(recipe, "aws_login.py", server.port, "", AWS_CACHE)
     _, user, token = server.named("AUTH")[0]
     assert user == b"app"
     assert token.startswith(b"my-cache/?Action=connect&User=app&")
@@ -340,3 +531,33 @@ def test_the_entra_recipe_still_refreshes_the_application_login_after_a_lock_was
     port = recipe.locks.port
     work = "await wait_for_a_new_login(cache)"
     _log_in(recipe, "entra_login.py", port, ENTRA.format(port=port), work)
+
+
+@pytest.mark.parametrize(
+    ("name", "end", "call"),
+    [
+        ("aws_login.py", "server = ", "IamLogin('my-cache', 'app').get_credentials()"),
+        ("entra_login.py", "    server = ", "    provider.get_credentials()\nasyncio.run(main())"),
+    ],
+    ids=["aws", "entra"],
+)
+def test_a_provider_gives_up_on_a_silent_identity_service(recipe, name, end, call):
+    (recipe.folder / name).write_text(FILES[name].partition(end)[0] + call)
+    (recipe.folder / "token").write_text("fake-token")
+    with socket.create_server(("127.0.0.1", 0)) as service:
+        url = f"http://127.0.0.1:{service.getsockname()[1]}"
+        _use_only(
+            recipe,
+            AWS_ENDPOINT_URL_STS=url,
+            AWS_ROLE_ARN="arn:aws:iam::000000000000:role/fake",
+            AWS_WEB_IDENTITY_TOKEN_FILE="token",
+            AZURE_TOKEN_CREDENTIALS="ManagedIdentityCredential",
+            IDENTITY_ENDPOINT=url,
+            IDENTITY_HEADER="fake",
+        )
+        program = recipe.start(f"python {name}")
+        service.settimeout(PATIENCE_S)
+        with service.accept()[0]:
+            eventually(lambda: "Traceback" in program.said(), 10)  # the defaults take minutes
+    assert program.wait() == 1
+    assert "timed out" in program.said()

@@ -11,6 +11,7 @@ import os
 import re
 import signal
 import socket
+import sqlite3
 import sys
 import time
 import urllib.error
@@ -91,6 +92,34 @@ def test_the_flask_recipe_returns_409_for_a_held_lock_and_500_for_a_lost_lock(
         assert lost.result() == 500
 
 
+@pytest.mark.parametrize(
+    ("name", "work", "command"),
+    [("main.py", "await desk.work_async()", "uvicorn"), ("reports.py", "desk.work()", "gunicorn")],
+    ids=["fastapi", "flask"],
+)
+def test_a_request_fails_in_an_outage_and_finishes_in_a_deploy(
+    recipe, listener, name, work, command
+):
+    recipe.write(name, work)
+    fd = listener.fileno()
+    how = {"uvicorn": ["--fd", str(fd)], "gunicorn": ["--bind", f"fd://{fd}"]}
+    server = recipe.start(command, *how[command], fds=[fd])
+    recipe.locks.kill()
+    assert _post(listener, "/reports/2026") == 500
+    eventually(lambda: "NoQuorum" in server.said(), PATIENCE_S)
+    assert not recipe.desk.command("EXISTS", "began")
+    recipe.locks.restart()
+    with ThreadPoolExecutor() as pool:
+        request = pool.submit(_post, listener, "/reports/2026")
+        recipe.wait_until_work_begins()
+        os.kill(server.pid, signal.SIGTERM)
+        eventually(lambda: re.search("Shutting down|signal: term", server.said()), PATIENCE_S)
+        recipe.let_work_end()
+        assert request.result() == 200
+    server.wait()
+    assert not recipe.locks.keys()
+
+
 DJANGO_TESTS = """
 from django.test import TestCase
 from redlock_fast import NotAcquired
@@ -123,6 +152,47 @@ def test_the_django_recipe_passes_under_the_django_test_runner(recipe: Recipe) -
     command = ["python", "manage.py", "test", "shop.tests"]
     recipe.programs.append(tests := Program(command, recipe.folder, recipe.env, ()))
     assert (tests.wait(), "Ran 1 test" in tests.said()) == (0, True)
+
+
+SHIP = """
+import sys
+from django.conf import settings
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "orders.db"}
+settings.configure(LOCKS_URL=sys.argv[1], DATABASES={"default": database})
+from shop.orders import ship
+
+try:
+    ship(17)
+except Exception as error:
+    print("raised", type(error).__name__)
+"""
+INSERT = "transaction.get_connection().cursor().execute('INSERT INTO shipped VALUES (17)')"
+DELETE = "desk.redis.from_url(settings.LOCKS_URL).delete('lock:order:17')"
+
+
+@pytest.mark.parametrize(
+    ("event", "raised", "shipped"),
+    [
+        (f"{DELETE}; lock.extend()", ["LockLost"], 0),
+        (DELETE, ["NeedsReview"], 1),
+        ("outage", ["NoQuorum"], 0),
+        ("desk.os.kill(desk.os.getpid(), 9)", [], 0),
+    ],
+    ids=["known loss", "unknown loss", "outage", "kill"],
+)
+def test_the_django_recipe_tells_a_commit_from_a_rollback(recipe, event, raised, shipped):
+    recipe.write("shop/orders.py", f"{INSERT}; {event}")
+    if event == "outage":
+        recipe.locks.kill()
+    with contextlib.closing(sqlite3.connect(recipe.folder / "orders.db")) as database:
+        database.execute("CREATE TABLE shipped (id INT)")
+        program = recipe.run("python", "-c", SHIP, recipe.locks.url)
+        program.wait()
+        assert re.findall(r"(?m)^raised (\w+)", program.said()) == raised
+        assert database.execute("SELECT count(*) FROM shipped").fetchone() == (shipped,)
+    if not raised:
+        assert 0 < recipe.locks.command("PTTL", "lock:order:17") <= 10_000
 
 
 WRONG_GENERATOR, WRONG_VIEW = re.findall(
