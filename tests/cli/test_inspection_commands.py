@@ -14,7 +14,7 @@ import pytest
 from support.command_line import PROGRAM, call, cli, environment, line_of, start
 from support.helpers import HOUR, are_clean, eventually
 
-from redlock_fast._protocol.queue_scripts import MAX_ENTRIES
+from redlock_fast._protocol.scripts import MAX_ENTRIES
 from redlock_fast.testing import LocalCluster, LocalSentinel
 
 pytestmark = pytest.mark.extra

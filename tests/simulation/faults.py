@@ -4,7 +4,7 @@ from functools import wraps
 
 from support.world import BY_SHA, MS
 
-from redlock_fast._protocol.queue_scripts import QUEUE
+from redlock_fast._protocol.scripts import QUEUE
 
 
 def fault(function):

@@ -4,7 +4,7 @@ from support.world import MS
 
 from redlock_fast._locking.hold import HELD
 from redlock_fast._locking.label import token_of
-from redlock_fast._protocol.queue_scripts import QUEUE
+from redlock_fast._protocol.scripts import QUEUE
 from simulation.server import tokens_in
 
 # How long after its deadline a lock's loss may be reported. The background call that reports it

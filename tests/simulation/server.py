@@ -4,8 +4,8 @@ from support.world import BY_SHA, BY_TEXT, OK, Master, info, parse
 
 from redlock_fast._locking.label import token_of
 from redlock_fast._protocol import scripts
-from redlock_fast._protocol.queue_scripts import SECOND
 from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.scripts import SECOND
 from simulation.clock import Clock
 
 NO_PERMISSION = b"-NOPERM this user has no permissions to run the '%s' command\r\n"

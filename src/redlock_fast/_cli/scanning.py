@@ -31,8 +31,7 @@ from redlock_fast._cli.redis_client import Client, disconnecting
 from redlock_fast._cli.verdicts import TOKEN, Key
 from redlock_fast._config.masters import MasterOptions, MasterSpec
 from redlock_fast._io.endpoints import LookupFailed
-from redlock_fast._protocol.queue_scripts import QUEUE
-from redlock_fast._protocol.scripts import TOKEN_LENGTH
+from redlock_fast._protocol.scripts import QUEUE, TOKEN_LENGTH
 from redlock_fast._protocol.slots import slot_of
 
 # Keys in one step of SCAN, and in one pipeline: each occupies the server for a few milliseconds.

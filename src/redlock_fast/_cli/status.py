@@ -19,7 +19,7 @@ from redlock_fast._cli.settings import add_prefix, client_settings
 from redlock_fast._cli.text import count_up_to, json_names, name_bytes, shown_name, stored_name
 from redlock_fast._cli.verdicts import Key, describe, in_words, judge, waiting_in_words
 from redlock_fast._locking.kinds.semaphore import MAX_LIMIT, permits_of
-from redlock_fast._protocol.queue_scripts import QUEUE
+from redlock_fast._protocol.scripts import QUEUE
 
 if TYPE_CHECKING:
     from redis import Redis

@@ -1,4 +1,4 @@
-"""Count the clients in a wait queue. `_protocol/queue_scripts.py` describes its format."""
+"""Count the clients in a wait queue. `_protocol/scripts/includes/read_queue.lua` has its format."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from typing import Final, NamedTuple
 
 from redlock_fast._cli.keys import Send, read_ttls, read_values
-from redlock_fast._protocol.queue_scripts import MAX_ENTRIES
+from redlock_fast._protocol.scripts import MAX_ENTRIES
 
 _HEADER: Final = re.compile(rb"redlock_fast:queue (\d{13})\n")
 _ENTRY: Final = re.compile(rb"^(\d{15})([0-9a-f]{24})[01] (\d{13})\n", re.MULTILINE)

@@ -10,7 +10,7 @@ from support.bridge import ready
 from support.helpers import HOUR, are_clean, eventually, values_of
 
 from redlock_fast import NoQuorum, NotAcquired
-from redlock_fast._protocol.queue_scripts import JOIN
+from redlock_fast._protocol.scripts import JOIN
 
 
 def is_queued(masters):

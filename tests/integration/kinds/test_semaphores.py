@@ -11,7 +11,7 @@ from support.helpers import HOUR, are_clean, calls_of, eventually, occupy, refre
 from support.world import queue_entries
 
 from redlock_fast import NotAcquired
-from redlock_fast._protocol.queue_scripts import JOIN
+from redlock_fast._protocol.scripts import JOIN
 
 
 def test_all_permits_can_be_acquired_with_wait_zero_and_one_more_is_refused(masters, make_client):

@@ -14,8 +14,7 @@ import redis
 from support.helpers import HOUR, eventually, occupy, vacate
 from support.world import queue_entries
 
-from redlock_fast._protocol.queue_scripts import JOIN, MAX_ENTRIES
-from redlock_fast._protocol.scripts import RELEASE
+from redlock_fast._protocol.scripts import JOIN, MAX_ENTRIES, RELEASE
 
 QUEUE = "job:redlock-queue"
 SCRIPTS = Path(__file__).with_name("queue_0_2_0.lua").read_text()

@@ -9,7 +9,7 @@ import pytest
 from support.helpers import ask, eventually, occupy, run_script, vacate
 from support.world import queue_entries
 
-from redlock_fast._protocol.queue_scripts import QUEUE
+from redlock_fast._protocol.scripts import QUEUE
 
 pytestmark = pytest.mark.extra
 

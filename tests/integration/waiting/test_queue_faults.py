@@ -12,7 +12,7 @@ from support.helpers import HOUR, PATIENT, SLACK_MS, Stopwatch, closed_port, eve
 from support.world import queue_entries
 
 from redlock_fast import NoQuorum, Redlock
-from redlock_fast._protocol.queue_scripts import JOIN
+from redlock_fast._protocol.scripts import JOIN
 
 
 def queued(master):

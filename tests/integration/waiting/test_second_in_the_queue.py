@@ -7,7 +7,7 @@ starting its client ID with `EARLY`.
 import pytest
 import redis
 
-from redlock_fast._protocol.queue_scripts import EARLY, JOIN, LEAVE, SECOND
+from redlock_fast._protocol.scripts import EARLY, JOIN, LEAVE, SECOND
 
 
 @pytest.mark.parametrize(

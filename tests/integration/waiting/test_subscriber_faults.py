@@ -8,7 +8,7 @@ from support.facades import api_fixture  # noqa: F401
 from support.helpers import HOUR, eventually, occupy, vacate
 from support.world import queue_entries
 
-from redlock_fast._protocol.queue_scripts import JOIN, LEAVE
+from redlock_fast._protocol.scripts import JOIN, LEAVE
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from redlock_fast._io.endpoints import LookupFailed
 from redlock_fast._io.survey import STAGGER_S, Survey
 from redlock_fast._protocol import scripts
 from redlock_fast._protocol.dial import LookupResult
-from redlock_fast._protocol.queue_scripts import QUEUE
 from redlock_fast._protocol.rules import FOREVER
+from redlock_fast._protocol.scripts import QUEUE
 from redlock_fast._protocol.slots import slot_of
 from simulation import faults, verbs
 from simulation.server import Server

@@ -11,7 +11,7 @@ from redlock_fast._locking.kinds.readers import acquire_read
 from redlock_fast._locking.kinds.semaphore import acquire_permit
 from redlock_fast._locking.request import Request
 from redlock_fast._locking.waiting.position import UNKNOWN, Position
-from redlock_fast._protocol.queue_scripts import QUEUE
+from redlock_fast._protocol.scripts import QUEUE
 
 
 def test_a_late_join_reply_does_not_requeue_a_waiter_that_left_the_queue():

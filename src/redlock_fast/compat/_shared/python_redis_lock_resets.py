@@ -5,8 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from redlock_fast._protocol.queue_scripts import QUEUE
-from redlock_fast._protocol.scripts import CHANNEL, SIGNAL
+from redlock_fast._protocol.scripts import CHANNEL, QUEUE, SIGNAL
 from redlock_fast.compat._shared.commands import run_script
 from redlock_fast.compat._shared.eligibility import check_attributes, check_class, is_unpatched
 from redlock_fast.compat._shared.paths import TRACED

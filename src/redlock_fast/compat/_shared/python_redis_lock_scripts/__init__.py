@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from redlock_fast._protocol.queue_scripts import QUEUE
-from redlock_fast._protocol.scripts import CHANNEL
+from redlock_fast._protocol.scripts import CHANNEL, QUEUE
 
 PREFIX = "lock:"
 

@@ -1,0 +1,18 @@
+-- Ends the script unless the lock's key holds our token.
+--
+-- Needs    KEYS[1]  the lock's key
+--          ARGV[1]  our token, with or without a label
+-- Sets     held     the key's value
+--          ours     ARGV[1]
+-- Replies   0       if the key holds something else, or has another type
+--          -1       if there is no such key
+
+local held, ours = redis.pcall('get', KEYS[1]), ARGV[1]
+include 'same_token.lua'
+if not same then
+  if type(held) == 'table' and held.err then
+    -- Errors other than WRONGTYPE, such as NOPERM, are returned to the client unchanged.
+    return string.find(held.err, 'WRONGTYPE', 1, true) and 0 or held
+  end
+  return held and 0 or -1
+end

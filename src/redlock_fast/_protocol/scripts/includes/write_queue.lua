@@ -1,0 +1,54 @@
+-- Stores a wait queue without its leading expired entries, and notifies clients whose turn it is.
+--
+-- A client is sent its entry when that becomes eligible. If its id begins with EARLY, it is also
+-- sent SECOND and its entry when the exclusive entry just before it becomes eligible. Clients of
+-- 0.8.0 also begin an id with "ffff", which matters only to their own NUMBER script.
+--
+-- Needs  new       the queue to store; and all that read_queue.lua sets
+-- Sets   eligible  the lines of the eligible entries
+
+-- Returns the eligible lines among those whose lease lasts until `since`: one exclusive entry, or
+-- the readers before the first exclusive one. Also returns the position of the remaining lines.
+local function front(lines, since)
+  local found, at = '', FIRST_LINE
+  while at < #lines do
+    if ends(lines, at) >= since then
+      local exclusive = lines:sub(at + 39, at + 39) == '1'
+      if exclusive and found ~= '' then break end
+      found = found .. lines:sub(at, at + 54)
+      if exclusive then return found, at + LINE_BYTES end
+    end
+    at = at + LINE_BYTES
+  end
+  return found, at
+end
+
+local eligible, rest = front(new, now)
+if eligible ~= '' then
+  -- Keep the eligible lines, further ones up to MAX_ENTRIES, which end at `cut`, and the last one.
+  local cut, kept = rest - 1 + math.max(MAX_BYTES - HEADER_BYTES - #eligible, 0), new
+  if rest > FIRST_LINE + #eligible or cut + LINE_BYTES < #new then
+    kept = new:sub(1, HEADER_BYTES) .. eligible .. new:sub(rest, cut)
+      .. (cut < #new and new:sub(-LINE_BYTES) or '')
+  end
+  redis.call('psetex', key, expiry - now + 1, kept)
+elseif value then
+  redis.call('del', key)
+end
+
+include 'publish.lua'
+-- Each client has a channel of its own, which is named after its id.
+local function notify(entry, prefix)
+  publish(key .. ':' .. entry:sub(16, 39) .. CHANNEL, prefix .. entry)
+end
+
+-- The entries at the front of the old queue were told before, and the caller gets a reply.
+local woken = front(old, 0)
+for at = 1, #eligible, LINE_BYTES do
+  local entry = eligible:sub(at, at + 39)
+  if entry ~= me and not woken:find(entry, 1, true) then
+    notify(entry, '')
+    local second = entry:sub(40) == '1' and new:sub(rest, rest + 39) or ''
+    if second:sub(16, 15 + EARLY_LENGTH) == EARLY then notify(second, SECOND) end
+  end
+end

@@ -1,0 +1,75 @@
+"""Turns a `.lua` file into the text that is sent to a server.
+
+- A line `include 'PATH'` is replaced by that file, whose path is relative to the including one.
+  Both files then share their local variables, and a `return` in either one ends the script.
+- The name of a constant, such as TOKEN_LENGTH, is replaced by its value, except in a string.
+- Lines of comment, empty lines and indentation are dropped.
+
+Load each script when its module is imported. Later, the process may have lost access to the files,
+or an upgrade may have replaced them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from hashlib import sha1
+from typing import Any, Final, NamedTuple
+
+_STRING_OR_NAME: Final = re.compile(r"('[^']*'|[A-Z][A-Z_]+)")
+
+
+class Script(NamedTuple):
+    """One script: what `EVAL` sends, and the hash that `EVALSHA` sends."""
+
+    text: bytes
+    sha: bytes
+
+
+class Loader:
+    """Loads the scripts of one module.
+
+    Args:
+        module_file: the module's `__file__`. Paths are relative to its folder.
+        constants: the values that the scripts may use by name: integers, and strings of ASCII.
+    """
+
+    def __init__(self, module_file: str, constants: Mapping[str, object] | None = None) -> None:
+        self._folder = os.path.join(os.path.dirname(module_file), "")
+        self._literals = {
+            name: repr(value.decode() if isinstance(value, bytes) else value)
+            for name, value in (constants or {}).items()
+            if isinstance(value, int | str | bytes)
+        }
+        self._texts: dict[str, str] = {}  # by path, so that an included file is read only once
+
+    def script(self, path: str) -> Script:
+        """Return the text and the hash of the script in this file."""
+        text = self.text(path).encode("ascii")
+        return Script(text, sha1(text, usedforsecurity=False).hexdigest().encode("ascii"))
+
+    def text(self, path: str) -> str:
+        """Return the text of the script in this file."""
+        if path not in self._texts:
+            text, *includes = self._code(path).split("include '")
+            for include in includes:
+                name, _, code = include.partition("'")
+                text += self.text(os.path.normpath(f"{path}/../{name}")) + code
+            self._texts[path] = text
+        return self._texts[path]
+
+    def _code(self, path: str) -> str:
+        """Return the file's lines of code, with the values of the constants."""
+        lines = map(str.strip, _read(self._folder + path.replace("/", os.sep)).splitlines())
+        code = "\n".join([line for line in lines if line and line[:2] != "--"])
+        words = _STRING_OR_NAME.split(code)
+        return "".join(map(self._literals.get, words, words))
+
+
+def _read(path: str) -> str:
+    # The import system can also read from an archive, and while a program's tests replace `open`.
+    # `importlib.resources` would take longer to import than all scripts take to load.
+    importer: Any = __spec__.loader
+    data: bytes = importer.get_data(path)
+    return data.decode()

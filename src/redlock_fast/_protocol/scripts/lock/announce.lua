@@ -1,0 +1,11 @@
+-- Notifies the waiting clients as release.lua does, if the lock's key is gone. Changes nothing.
+--
+-- KEYS[1]  the lock's key
+-- ARGV[1]  unused
+-- ARGV[2]  when to publish: 1 always, 2 never; if absent, if the channel has a subscriber
+--
+-- Replies  1 or more  there is no such key; see includes/notify.lua
+--          0          the key exists, or cannot be read
+
+if redis.pcall('get', KEYS[1]) then return 0 end
+include '../includes/notify.lua'

@@ -1,0 +1,15 @@
+-- Replaces the token in a lock's key, and keeps its ttl. It is idempotent.
+--
+-- KEYS[1]  the lock's key
+-- ARGV[1]  the old token followed by the new one, TOKEN_LENGTH bytes each
+--
+-- Replies   1  the key held the old token or the new one, and now holds the new one
+--           0  the key holds another string
+--          -1  there is no such key
+
+local held = redis.call('get', KEYS[1])
+local ours, new = ARGV[1]:sub(1, TOKEN_LENGTH), ARGV[1]:sub(TOKEN_LENGTH + 1)
+include '../includes/same_token.lua'
+if not same and held ~= new then return held and 0 or -1 end
+redis.call('set', KEYS[1], new, 'xx', 'keepttl')
+return 1
