@@ -1,4 +1,4 @@
-"""The package works under PyInstaller, which cannot detect the imports of compiled modules."""
+"""The package works under PyInstaller, which sees neither compiled imports nor the Lua files."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ _PROGRAM = """
 import asyncio, sys
 import redlock_fast
 import redlock_fast.asyncio
+import redlock_fast.compat.python_redis_lock, redlock_fast.compat.redlock  # they read Lua files too
 
 async def main():
     async with redlock_fast.asyncio.Redlock(sys.argv[1:]) as client, client.lock("res") as lock:

@@ -14,6 +14,8 @@ from redis import Redis, ResponseError
 
 from redlock_fast._cli.redis_client import Client
 from redlock_fast._cli.verdicts import MAX_READERS, Key
+from redlock_fast._protocol.scripts import READERS_MARK
+from redlock_fast._protocol.scripts.loader import Loader
 
 Command = tuple[Any, ...]
 # Sends commands and returns their replies. An error reply is returned, not raised.
@@ -21,11 +23,7 @@ Send = Callable[[Sequence[Command]], list[Any]]
 _Form = tuple[Command, Command]  # a command's words before and after its key
 
 _VALUE_BYTES: Final = 1024  # the read limit; fits a token with the longest label
-_GET_START: Final = """\
-local value = redis.pcall('get', KEYS[1])
-if type(value) == 'string' then return value:sub(1, ARGV[1]) end
-return value"""
-_READERS_MARK: Final = "redlock_fast"
+_GET_START: Final = Loader(__file__).text("get_start.lua")
 _REFUSED: Final = re.compile("no permissions to run|(?:unknown|unsupported) command")
 # Newer versions of redis-py strip the ASK or MOVED prefix.
 _REDIRECT: Final = re.compile(r"(?:ASK |MOVED )?\d+ \S*:\d+")
@@ -105,7 +103,7 @@ def read_keys(send: Send, keys: Sequence[bytes]) -> dict[bytes, Key | ResponseEr
 
 def read_locks(send: Send, keys: Sequence[bytes]) -> set[bytes]:
     """Return those of the keys that are the sorted set of a read lock."""
-    marks = send([("ZSCORE", key, _READERS_MARK) for key in keys])
+    marks = send([("ZSCORE", key, READERS_MARK) for key in keys])
     return {key for key, mark in zip(keys, marks, strict=True) if mark == -1}
 
 
@@ -152,7 +150,7 @@ def _readers(send: Send, key: bytes, ms: int | None) -> tuple[bytes, ...] | None
     if ms is not None and isinstance(reply, list):
         with suppress(TypeError, ValueError):
             ends = dict(zip(map(_as_bytes, reply[::2]), map(float, reply[1::2]), strict=True))
-            ends.pop(_READERS_MARK.encode(), None)
+            ends.pop(READERS_MARK, None)
             now_ms = max(ends.values(), default=0) - max(ms, 1)  # key expiry = latest score
             return tuple(member[:_VALUE_BYTES] for member, end in ends.items() if end > now_ms)
     return None

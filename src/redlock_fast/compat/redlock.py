@@ -36,6 +36,7 @@ from redlock_fast._locking.request import Settings
 from redlock_fast._platform.entropy import draw_jitter, draw_tokens
 from redlock_fast._protocol import rules
 from redlock_fast._protocol.scripts import RELEASE
+from redlock_fast._protocol.scripts.loader import Loader
 from redlock_fast.compat._shared import serial_redlock
 from redlock_fast.compat._shared.backend import Grant, Granted, Name, Token
 from redlock_fast.compat._shared.commands import run_script, set_if_free
@@ -70,9 +71,7 @@ DEFAULT_RETRY_TIMES = 3
 DEFAULT_RETRY_DELAY = 200
 DEFAULT_TTL = 100_000
 CLOCK_DRIFT_FACTOR = 0.01
-RELEASE_LUA_SCRIPT = (
-    "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1]) or 0"
-)
+RELEASE_LUA_SCRIPT = Loader(__file__).text("redlock_release.lua")
 
 log = logging.getLogger("redlock_fast")
 

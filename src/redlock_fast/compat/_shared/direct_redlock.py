@@ -22,6 +22,7 @@ from redlock_fast._platform.clock import now_ns
 from redlock_fast._platform.entropy import draw_tokens
 from redlock_fast._protocol import rules, scripts
 from redlock_fast._protocol.rules import NS_PER_MS
+from redlock_fast._protocol.scripts.loader import Loader
 from redlock_fast.compat._shared.backend import Grant, Name, Token
 from redlock_fast.compat._shared.commands import run_script, set_if_free
 from redlock_fast.compat._shared.paths import log_path
@@ -41,7 +42,7 @@ _SCRIPTS = {
     "extend": scripts.EXTEND.text,
     "renew": scripts.RENEW.text,
     "owned": scripts.LOOK.text,
-    "ttl": b"return redis.call('get', KEYS[1]) == ARGV[1] and redis.call('pttl', KEYS[1]) or 0",
+    "ttl": Loader(__file__).script("direct_redlock_ttl.lua").text,
 }
 # How long slower servers are waited for once a quorum has agreed.
 _GRACE_S = 0.05

@@ -9,7 +9,12 @@ from redlock_fast._protocol.scripts import CHANNEL, QUEUE, SIGNAL
 from redlock_fast.compat._shared.commands import run_script
 from redlock_fast.compat._shared.eligibility import check_attributes, check_class, is_unpatched
 from redlock_fast.compat._shared.paths import TRACED
-from redlock_fast.compat._shared.python_redis_lock_scripts import PREFIX, RESET, RESET_ALL
+from redlock_fast.compat._shared.python_redis_lock_scripts import (
+    PREFIX,
+    RESET,
+    RESET_ALL,
+    SIGNAL_PREFIX,
+)
 from redlock_fast.compat._shared.redis_errors import exceptions_of
 from redlock_fast.compat._shared.values import as_bytes, not_awaitable
 
@@ -53,7 +58,7 @@ def _reset_one_by_one(client: Any) -> None:
     # Finish the scan first, or it would find the new locks of the waiters that a delete wakes.
     for key in set(scan(f"{PREFIX}*", **options)):
         if not as_bytes(key).endswith(QUEUE):
-            signal = b"lock-signal:" + as_bytes(key).removeprefix(PREFIX.encode())
+            signal = SIGNAL_PREFIX.encode() + as_bytes(key).removeprefix(PREFIX.encode())
             reset(client, key, signal, _SIGNAL_MS)
 
 
