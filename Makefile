@@ -195,12 +195,13 @@ compare: $(call has,bench) ## compare locks per second with other libraries, usi
 # stubtest checks that the stubs and annotations match the compiled modules.
 STUBTEST := --mypy-config-file pyproject.toml --concise --allowlist tests/no_stubs.txt \
     --ignore-unused-allowlist --ignore-disjoint-bases
-lint: $(call has,test bench lint) ## check style, types and workflows
+lint: $(call has,test bench lint) ## check style, types, the Lua scripts and workflows
 	$(PY) -m ruff check
 	$(PY) -m ruff format --check
 	$(PY) -m mypy src
 	$(VENV)/bin/pyright --pythonpath $(PY) --warnings tests/tools/smoke/usage.py
 	PATH="$(VENV)/bin:$$PATH" cython-lint src
+	$(PY) tests/tools/lint_lua.py
 	$(PY) -m mypy.stubtest $(STUBTEST) redlock_fast
 	$(VENV)/bin/zizmor --quiet --offline .github
 	@tr -d , <.github/workflows/release.yml | grep -qF 'part: [$(PARTS)]' || \
