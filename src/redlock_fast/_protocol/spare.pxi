@@ -12,9 +12,6 @@ cdef int64_t PROBE_NS = 1_000_000_000
 # A probe runs in the last quarter of the silence before a spare, and takes two round trips.
 cdef int PROBE_SHARE = 4
 cdef int PROBE_TRIPS = 2
-# A new client's probe gets at least a tenth of the silence so far, up to `PROBE_NS`. The only round
-# trip that it knows may be that of a near balancer, and not that of the distant server behind it.
-cdef int PROBE_GROWTH = 10
 # After this many unanswered probes a spare is opened anyway, because a firewall may drop probes.
 # Beside a handshake, which has its own time limit, that needs a client that is extending locks.
 cdef int MAX_PROBES = 5
@@ -121,9 +118,10 @@ cdef class SpareTimer:
         self.earliest_ns = now + self.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
         if dial.is_probe:
             dial.step_ns = probe_ns + silent.latency.slow_ns
-            if self.shared.is_new():
-                share_ns = (now - silent.pipeline.quiet_ns) // PROBE_GROWTH
-                dial.step_ns = max(dial.step_ns, min(share_ns, PROBE_NS))
+            if self.shared.is_new() and not silent.tls_opened:
+                # The only known round trip may be a near balancer's, and not its server's. A busy
+                # server answers the earlier hello first, so this longer limit causes it no spare.
+                dial.step_ns = max(dial.step_ns, PROBE_NS)
         elif self.is_for_connect:
             dial.step_ns = silent.dial.step_ns
         elif silent.options.tls is not None:
