@@ -118,9 +118,10 @@ cdef class SpareTimer:
         self.earliest_ns = now + self.shared.jittered_ns(PROBE_NS if dial.is_probe else SILENCE_NS)
         if dial.is_probe:
             dial.step_ns = probe_ns + silent.latency.slow_ns
-            if self.shared.is_new() and not silent.tls_opened:
-                # The only known round trip may be a near balancer's, and not its server's. A busy
-                # server answers the earlier hello first, so this longer limit causes it no spare.
+            is_hello = silent.state == HANDSHAKE and not silent.tls_opened
+            if is_hello and now - silent.pipeline.quiet_ns >= HANDSHAKE_NS:
+                # The only known round trip may be a near balancer's, and not its distant server's.
+                # Any sooner, a busy server would answer such probes too, and get many spares.
                 dial.step_ns = max(dial.step_ns, PROBE_NS)
         elif self.is_for_connect:
             dial.step_ns = silent.dial.step_ns

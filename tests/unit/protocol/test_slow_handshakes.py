@@ -104,7 +104,7 @@ def test_the_handshake_of_a_client_that_extends_locks_lasts_10_seconds(certs):
 def test_a_new_client_notices_a_distant_server_behind_a_near_balancer(certs):
     _, end, ms = watch(engine_in_handshake(certs, "new"), T0, answer_ms=300)
     assert end == "spare"
-    assert ms < 1000
+    assert ms < 11_000
 
 
 @pytest.mark.parametrize(
