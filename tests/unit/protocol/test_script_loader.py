@@ -39,13 +39,22 @@ def test_a_missing_included_file_is_an_error(tmp_path: Path) -> None:
         load(tmp_path, {"a.lua": "include 'b.lua'"})
 
 
+def test_an_empty_included_file_is_an_error(tmp_path: Path) -> None:
+    with pytest.raises(ImportError, match=r"b\.lua has no code"):
+        load(tmp_path, {"a.lua": "include 'b.lua'\nf()", "b.lua": "-- cut off"})
+
+
 def test_constants_are_replaced_by_whole_name_and_outside_strings(tmp_path: Path) -> None:
-    files = {"a.lua": "f(KEY, KEYS[1], KEY_LENGTH, '', NAME, 'a KEY')"}
+    files = {"a.lua": "f(KEY, KEYS[1], KEY_LENGTH, '', NAME, 'a KEY', KEY2, myKEY)"}
     text = load(tmp_path, files, KEY=b"k ", KEY_LENGTH=2, NAME="n")
-    assert text == "f('k ', KEYS[1], 2, '', 'n', 'a KEY')"
+    assert text == "f('k ', KEYS[1], 2, '', 'n', 'a KEY', KEY2, myKEY)"
 
 
-def test_scripts_load_while_a_program_has_replaced_open() -> None:
-    with mock.patch("builtins.open", mock.mock_open()), mock.patch("io.open", mock.mock_open()):
+def test_scripts_load_while_a_program_has_faked_the_file_system() -> None:
+    with (
+        mock.patch("builtins.open", mock.mock_open()),
+        mock.patch("io.open", mock.mock_open()),
+        mock.patch("os.path", None),
+    ):
         script = Loader(scripts.__file__, vars(scripts)).script("lock/release.lua")
     assert script == scripts.RELEASE

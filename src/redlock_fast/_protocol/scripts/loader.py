@@ -11,13 +11,13 @@ or an upgrade may have replaced them.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping
 from hashlib import sha1
+from os import sep  # `os` itself would stay a fake after an import under pyfakefs
 from typing import Any, Final, NamedTuple
 
-_STRING_OR_NAME: Final = re.compile(r"('[^']*'|[A-Z][A-Z_]+)")
+_STRING_OR_NAME: Final = re.compile(r"('[^']*'|\b[A-Z][A-Z0-9_]+\b)")
 
 
 class Script(NamedTuple):
@@ -36,7 +36,7 @@ class Loader:
     """
 
     def __init__(self, module_file: str, constants: Mapping[str, object] | None = None) -> None:
-        self._folder = os.path.join(os.path.dirname(module_file), "")
+        self._folder = module_file[: max(module_file.rfind("/"), module_file.rfind(sep)) + 1]
         self._literals = {
             name: repr(value.decode() if isinstance(value, bytes) else value)
             for name, value in (constants or {}).items()
@@ -55,16 +55,26 @@ class Loader:
             text, *includes = self._code(path).split("include '")
             for include in includes:
                 name, _, code = include.partition("'")
-                text += self.text(os.path.normpath(f"{path}/../{name}")) + code
+                text += self.text(_beside(path, name)) + code
             self._texts[path] = text
         return self._texts[path]
 
     def _code(self, path: str) -> str:
         """Return the file's lines of code, with the values of the constants."""
-        lines = map(str.strip, _read(self._folder + path.replace("/", os.sep)).splitlines())
+        lines = map(str.strip, _read(self._folder + path.replace("/", sep)).splitlines())
         code = "\n".join([line for line in lines if line and line[:2] != "--"])
+        if not code:  # an empty include would leave a valid script without its check
+            raise ImportError(f"{self._folder}{path} has no code; reinstall redlock_fast")
         words = _STRING_OR_NAME.split(code)
         return "".join(map(self._literals.get, words, words))
+
+
+def _beside(path: str, name: str) -> str:
+    """Return the path of the file that the file at `path` includes as `name`."""
+    folders = path.split("/")[:-1]
+    while folders and name.startswith("../"):
+        folders, name = folders[:-1], name.removeprefix("../")
+    return "/".join([*folders, name])
 
 
 def _read(path: str) -> str:
