@@ -8,7 +8,7 @@
 --            1  the key was deleted
 --            2  the same, and a waiting client got the message
 --            0  the key holds another string
---            -  there is no such key, or it has another type
+--            -  there is no such key, or it has another type, for which lock/release.lua replies 0
 --          and then a digit, the sum of the `Refusal` bits; see includes/notify.lua
 
 local keys, argv = KEYS, ARGV

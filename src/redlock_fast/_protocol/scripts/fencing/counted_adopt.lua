@@ -12,6 +12,6 @@
 
 include '../includes/require_counter.lua'
 include '../includes/require_token.lua'
-include '../includes/take_over.lua'
+include '../includes/relabel.lua'
 redis.call('pexpire', KEYS[1], ARGV[2])
 include '../includes/increment_counter.lua'

@@ -1,5 +1,5 @@
--- Acquires a lock, unless this master may have lost keys. Without a quarantine, clients send the
--- same SET without a script.
+-- Acquires a lock, unless this master may have lost keys. Clients whose quarantine is turned off
+-- send the same SET without a script.
 --
 -- KEYS[1]  the lock's key
 -- ARGV[1]  our token, with its label, if any

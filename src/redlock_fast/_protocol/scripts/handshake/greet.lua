@@ -29,8 +29,9 @@
 local run, quarantine, count, history = unpack(redis.call('mget', unpack(KEYS)))
 -- What RUN_KEY and HISTORY_KEY should hold.
 local mine, present = ARGV[1] .. ' ' .. ARGV[2], ARGV[1] .. ' ' .. ARGV[5]
--- Sentinel clients append the epoch to the replication ID; other clients ignore it. Adding an epoch
--- counts as a change, since a quarantine begun without one is too short to outlast a view.
+-- Sentinel clients append the epoch, which grows with each failover, to the replication ID; other
+-- clients ignore it. Adding an epoch counts as a change, since a quarantine begun without one lacks
+-- the time for which a client trusts the Sentinels' last reply (rule 16).
 local changed = ARGV[5] ~= '' and ((history or '') .. ' '):find(present .. ' ', 1, true) ~= 1
 -- Whether HISTORY_KEY was written during this run of the server.
 local recorded = history and history:find(ARGV[1] .. ' ', 1, true) == 1

@@ -6,7 +6,7 @@
 -- the score -1. A key that lacks this mark is foreign, and is never changed.
 --
 -- Needs    KEYS[1]             the lock's key
---          ARGV[1]             our token
+--          ARGV[1]             our token with its label, if any; a member must equal all of it
 --          foreign             the script's reply for a foreign key
 -- Sets     key, me             KEYS[1] and ARGV[1]
 --          now                 the time, on the scale of the scores
@@ -36,7 +36,7 @@ end
 local function longest() return tonumber(redis.call('zrange', key, -1, -1, 'withscores')[2]) end
 
 -- The time is derived from the key's ttl: a Cluster may move the key to a node with another clock.
--- `expire_with` keeps that relation when the longest lease changes.
+-- The key expires 1 ms after the longest lease, and `expire_with` keeps it so when that changes.
 local time, left = within_ms(function() return redis.call('pttl', key) end)
 local now, last = time, left >= 0 and longest()
 if last then now = math.max(last + 1 - left, left == 0 and time or 0) end

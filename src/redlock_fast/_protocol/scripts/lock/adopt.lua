@@ -9,5 +9,5 @@
 --          -1  there is no such key
 
 include '../includes/require_token.lua'
-include '../includes/take_over.lua'
+include '../includes/relabel.lua'
 return redis.call('pexpire', KEYS[1], ARGV[2])

@@ -6,10 +6,14 @@
 --
 -- Replies   1  the key was deleted
 --           2    the same, and a waiting client got the message
---          more  1 or 2, plus the commands that the server refused; see includes/notify.lua
+--          more  1 or 2, plus 4 times the bits of the refused commands; see includes/notify.lua
 --           0    the key holds something else, or has another type, and was left alone
 --          -1    there is no such key
+--
+-- `include` inserts a file, whose `return` ends the whole script. Names in capitals, other than
+-- KEYS and ARGV, are constants of ../__init__.py. ../loader.py replaces both in the sent text.
 
 include '../includes/require_token.lua'
 redis.call('del', KEYS[1])
+-- This also returns the reply.
 include '../includes/notify.lua'

@@ -1,4 +1,4 @@
--- Replaces the token in a lock's key, and keeps its ttl. It is idempotent.
+-- Replaces the token in a lock's key, drops its label, and keeps its ttl. It is idempotent.
 --
 -- KEYS[1]  the lock's key
 -- ARGV[1]  the old token followed by the new one, TOKEN_LENGTH bytes each
@@ -6,6 +6,7 @@
 -- Replies   1  the key held the old token or the new one, and now holds the new one
 --           0  the key holds another string
 --          -1  there is no such key
+-- Errors   WRONGTYPE, if the key has another type
 
 local held = redis.call('get', KEYS[1])
 local ours, new = ARGV[1]:sub(1, TOKEN_LENGTH), ARGV[1]:sub(TOKEN_LENGTH + 1)

@@ -4,9 +4,9 @@
 -- ARGV[1]  our token
 -- ARGV[2]  when to publish: 1 always, 2 never; if absent, if the channel has a subscriber
 --
--- Replies   1  our token was removed
+-- Replies   1    our token was removed, and the key too if we were the last reader
 --           2    the key was deleted, and a waiting client got the message
---          more  1 or 2, plus the commands that the server refused; see includes/notify.lua
+--          more  1 or 2, plus 4 times the bits of the refused commands; see includes/notify.lua
 --           0    the key is not a set of readers
 --          -1    there is no such key, or our lease is missing or has ended
 
@@ -20,4 +20,5 @@ if lease >= now then
   return 1
 end
 redis.call('del', key)
+-- This also returns the reply.
 include '../includes/notify.lua'

@@ -9,6 +9,7 @@
 for _, key in ipairs(redis.call('KEYS', PREFIX .. '*')) do
   -- The key of a wait queue has the same prefix, but is no lock.
   if key:sub(-#QUEUE) ~= QUEUE then
+    -- The included file reads its keys from KEYS.
     local KEYS = {key, SIGNAL_PREFIX .. key:sub(#PREFIX + 1)}
     include 'includes/delete.lua'
   end

@@ -1,4 +1,4 @@
--- Replaces the label of a key that holds our token by ours, unless the server is full.
+-- Replaces the label of a key that holds our token by ours, unless the server is out of memory.
 --
 -- Needs  held, ours  from require_token.lua
 
