@@ -17,8 +17,9 @@ cdef int PROBE_TRIPS = 2
 cdef int MAX_PROBES = 5
 # A busy Redis answers all new connections, and so probes, before it returns to the logins of those
 # that it has accepted. So after a slow step of a handshake, a spare follows an answered probe only
-# this much later. That needs a new client, because a held lock or its delete cannot wait so long.
-cdef int64_t BUSY_NS = 2_000_000_000
+# after this many times the connection's `slow_ns`, which makes 2 to 6 s. That needs a new client,
+# because a held lock or its delete cannot wait so long.
+cdef int BUSY_FACTOR = 3
 # A spare's handshake timeout. Below `HANDSHAKE_NS`, because no probe detects a dropped spare.
 cdef int64_t SPARE_HANDSHAKE_NS = 4_000_000_000
 # An unanswered TCP connect gets a spare after this time, as the kernel repeats its SYN ever later.
@@ -140,7 +141,7 @@ cdef class SpareTimer:
                 trips_ns = PROBE_TRIPS * silent.latency.trip_ns
                 self.earliest_ns = now + self._probe_ns(silent) - trips_ns
                 if _is_slow_login(silent) and self.shared.is_new():
-                    self.earliest_ns = now + BUSY_NS
+                    self.earliest_ns = now + BUSY_FACTOR * silent.latency.slow_ns
                 silent.probes = MAX_PROBES
             return False
         if was_open and spare.outcome == "timeout" and spare.options.tls is None:

@@ -109,7 +109,13 @@ def test_a_new_client_notices_a_distant_server_behind_a_near_balancer(certs):
 
 @pytest.mark.parametrize(
     ("tls_ms", "client", "delay_ms"),
-    [(10, "new", 150), (200, "new", 2000), (200, "connected", 150), (200, "extending", 150)],
+    [
+        (10, "new", 150),
+        (200, "new", 2400),
+        (1900, "new", 6000),
+        (200, "connected", 150),
+        (200, "extending", 150),
+    ],
 )
 def test_after_a_slow_tls_handshake_only_a_new_client_delays_its_spare(
     certs, tls_ms, client, delay_ms
