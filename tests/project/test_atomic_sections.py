@@ -166,7 +166,7 @@ class Case:
 
     def _release(self):
         """Release the lock as another thread would. Return whether a delete must be sent."""
-        return self.session.release(self.hold) is not None
+        return self.session.begin_release(self.hold) is not None
 
     def _close(self):
         for plan in self.plans:
@@ -228,22 +228,22 @@ class Case:
         assert self.session.queues.successor(hold) is not None
         return partial(self.session.hand_over, hold, hold.acquire_round.started_at)
 
-    @case_of("Session.release")
+    @case_of("Session.begin_release")
     def release(self):
-        return partial(self.session.release, self._held())
+        return partial(self.session.begin_release, self._held())
 
-    @case_of("Session.released")
+    @case_of("Session.finish_release")
     def released(self):
-        round = self.session.release(self._held())
-        return partial(self.session.released, self.hold, round, self._run(round), True)
+        round = self.session.begin_release(self._held())
+        return partial(self.session.finish_release, self.hold, round, self._run(round), True)
 
     @case_of("release_many")
     def release_many(self):
         return self._first_step(release_many(self.session, [self._held()], True))
 
-    @case_of("Session.detach")
+    @case_of("Session.begin_detach")
     def detach(self):
-        return partial(self.session.detach, self._held())
+        return partial(self.session.begin_detach, self._held())
 
     @case_of("Session.lose_all")
     def lose(self):
@@ -330,7 +330,7 @@ def test_a_batch_has_ended_all_its_locks_before_it_notifies_a_waiter(client):
 
 def test_the_checker_detects_a_python_frame_inside_an_atomic_section(client):
     def prepare(case):
-        unwatch, release = case.unwatch(), partial(case.session.release, case.hold)
+        unwatch, release = case.unwatch(), partial(case.session.begin_release, case.hold)
         return lambda: (unwatch(), (lambda: None)(), release())
 
     with pytest.raises(AssertionError, match="in the middle of a change"):

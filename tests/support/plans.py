@@ -63,15 +63,15 @@ def acquire(session, request, key):
 
 def release(session, hold, confirm=True):
     """Yield the steps by which real clients release a lock. `confirm` waits for the replies."""
-    round = session.release(hold)
+    round = session.begin_release(hold)
     if round is None:
         return not hold.reason
     if not confirm:
         session.engine.clean_up(round)
-        return session.released(hold, round, session.driver.now(), False)
+        return session.finish_release(hold, round, session.driver.now(), False)
     try:
         now = yield round
     except BaseException:
-        session.released(hold, round, session.driver.now(), False)
+        session.finish_release(hold, round, session.driver.now(), False)
         raise
-    return session.released(hold, round, now, True)
+    return session.finish_release(hold, round, now, True)

@@ -218,7 +218,7 @@ cdef class TaskDriver(Driver):
         if not confirm:
             self.io.poll()
             return self.send_release(session, hold)
-        round = session.release(hold)
+        round = session.begin_release(hold)
         return None if round is None else self._run(round)
 
     async def await_delete(self, Session session, Hold hold):
@@ -231,11 +231,11 @@ cdef class TaskDriver(Driver):
         cdef int64_t now = clock_ns() if future is None else (<RoundFuture> future).now_ns
         if future is not None:
             self._note_end(future)
-        session.released(hold, hold.release_round, now, future is not None)
+        session.finish_release(hold, hold.release_round, now, future is not None)
 
     cpdef send_release(self, Session session, Hold hold):
         """Release a held lock without waiting."""
-        cdef Round round = session.release(hold)
+        cdef Round round = session.begin_release(hold)
         if round is not None:
             if not session.closed or self.io.is_draining:
                 self.engine.clean_up(round)

@@ -167,7 +167,7 @@ def release_many(
         if hold.state is not HELD:
             return (yield from release_many(session, holds, confirm))
     for item, hold in enumerate(held):
-        session.releasing(hold, round, item, now)
+        session.mark_released(hold, round, item, now)
     for hold in held:
         session.announce_end(hold)
     confirmed = False
@@ -205,7 +205,7 @@ def _released(
             results.append(
                 hold is not None
                 and hold.release_round is round
-                and session.released(hold, round, now, confirmed)
+                and session.finish_release(hold, round, now, confirmed)
             )
         except BaseException as error:  # noqa: BLE001 - raised once all losses are reported
             interrupt = error

@@ -99,13 +99,13 @@ def release_as_holder(session: Session, round: Round, name: str | bytes) -> Plan
     """
     hold = hold_with(session, round.key_of(0), round.token_of(0))
     if hold is not None:
-        session.expose(hold)  # so that `detach` does not replace the token
-    if hold is None or session.detach(hold) is None:
+        session.expose(hold)  # so that `begin_detach` does not replace the token
+    if hold is None or session.begin_detach(hold) is None:
         return (yield from _run_release(session, round, name, hold))
     try:
         return (yield from _run_release(session, round, name, hold))
     finally:
-        session.detached(
+        session.finish_detach(
             hold, loss_reason(hold, round.started_at) if round.verdict(0) == NO else ""
         )
 
@@ -115,9 +115,9 @@ def announce_release(session: Session, hold: Hold) -> Plan[None]:
 
     No delete is sent, because that code may have kept the key on purpose. No reply is awaited.
     """
-    session.expose(hold)  # so that `detach` does not replace the token
-    if session.detach(hold) is not None:
-        session.detached(hold, "")
+    session.expose(hold)  # so that `begin_detach` does not replace the token
+    if session.begin_detach(hold) is not None:
+        session.finish_detach(hold, "")
         round = single_round(ANNOUNCE, session.engine.n, hold.key, b"", -1, ALL_MASTERS)
         session.engine.clean_up(round)
         session.queues.released(hold.key, hold, round, (yield None), False)

@@ -76,14 +76,14 @@ cdef class Session:
     cpdef bint hand_over(self, Hold hold, int64_t now) except -1
 
     @cython.locals(now=int64_t, command=int)
-    cpdef Round release(self, Hold hold)
-    cpdef releasing(self, Hold hold, Round round, int item, int64_t now)
-    cpdef bint released(self, Hold hold, Round round, int64_t now, bint confirmed) except -1
+    cpdef Round begin_release(self, Hold hold)
+    cpdef mark_released(self, Hold hold, Round round, int item, int64_t now)
+    cpdef bint finish_release(self, Hold hold, Round round, int64_t now, bint confirmed) except -1
 
     @cython.locals(hold=Hold)
     cpdef lose_all(self, object holds, str reason, bint delete=*)
-    cpdef detach(self, Hold hold)
-    cpdef detached(self, Hold hold, str reason)
+    cpdef begin_detach(self, Hold hold)
+    cpdef finish_detach(self, Hold hold, str reason)
     cpdef dropped(self, Hold hold)
     cdef _end(self, Hold hold, object state)
     cdef _mark_ended(self, Hold hold, object state)

@@ -55,7 +55,7 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
             unanswered = expiry.unanswered
         if hold.state is not HELD or session.deadlines.refresh(hold) >= hold.deadline_ns:
             return None
-        tokens = session.detach(hold)
+        tokens = session.begin_detach(hold)
     finally:
         end_turn([hold], turn)
     if tokens is None:
@@ -69,7 +69,7 @@ def detach(session: Session, hold: Hold) -> Plan[bytes | None]:
         elif value != new:
             reason = yield from _remove_label(session, hold, new)
     finally:
-        session.detached(hold, reason)
+        session.finish_detach(hold, reason)
     return None if reason else new
 
 

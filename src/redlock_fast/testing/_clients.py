@@ -59,7 +59,7 @@ def redirect(
 def _disconnect(client: Any) -> None:
     session = client._session_now()
     for hold in list(session.queues.holds.values()):
-        session.detach(hold)  # or a late release would go to the other servers
+        session.begin_detach(hold)  # or a late release would go to the other servers
     if isinstance(client, Redlock):
         Redlock.close(client)
     else:

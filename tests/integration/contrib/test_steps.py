@@ -278,14 +278,14 @@ def test_noting_a_step_runs_no_signal_handler(client: Redlock, step_log: Steps) 
     locks = client.acquire_many(["a", "b"], HOUR)
     session, hold = client._session, locks[0]._hold
     key, round = hold.key, hold.acquire_round
-    assert session.detach(hold)
+    assert session.begin_detach(hold)
     order = []
     calls = [
         partial(_thread.interrupt_main, signal.SIGUSR1),
         partial(session.engine.note_start, round),
         partial(session.engine.note_end, round, 0),
         partial(session.recorder.count_refusal, key, 0, 0),
-        partial(session.detached, hold, ""),
+        partial(session.finish_detach, hold, ""),
         partial(order.append, "steps"),
     ]
     previous = signal.signal(signal.SIGUSR1, lambda *_: order.append("handler"))

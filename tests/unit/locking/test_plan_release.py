@@ -39,7 +39,7 @@ def test_a_release_stops_waiting_early_only_if_spares_carry_a_quorum_of_its_dele
     world.settle()
     for master in world.masters:
         master.stopped = True
-    round = world.session.release(hold)
+    round = world.session.begin_release(hold)
     world.engine.start(round, start := world.now)
     for i in range(replaced):
         lose(world.engine, i, "suspect", "another connection answered first", start)
