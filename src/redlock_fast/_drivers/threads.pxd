@@ -17,7 +17,7 @@ cdef class ThreadDriver(Driver):
     cdef object lookup_pools
     cdef object session         # a weak reference
     cdef int64_t process
-    cdef list driving           # the threads that run a plan
+    cdef list plan_threads      # the threads that run a plan
     cdef Py_ssize_t open_calls  # the calls that may yet have to delete keys
     cdef set waits              # the `Wait` of each waiting thread
     cdef bint joining           # close() is joining the maintenance thread, so do not restart it
@@ -39,7 +39,7 @@ cdef class ThreadDriver(Driver):
     cdef int64_t _run_step(self, object step) except -1
     cdef inline int64_t _run(self, Round round) except -1
     cdef int64_t _run_noted(self, Round round) except -1
-    cdef int _deliver(self) except -1
+    cdef int _flush_and_check_signals(self) except -1
     cdef _abandon_result(self, object result)
-    cdef inline int _end_open_call(self) except -1
-    cdef int _finish_call(self) except -1
+    cdef inline int _decrement_open_calls(self) except -1
+    cdef int _flush(self) except -1
