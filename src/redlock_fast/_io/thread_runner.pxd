@@ -87,6 +87,10 @@ cdef class ThreadRunner:
     cpdef int64_t poll(self) except -1
     cpdef bint catch_up(self) except -1
     cpdef int flush(self) except -1
+    cdef inline int _wait_for_replies(
+        self, Round round, int64_t until, object hub, bint may_keep_gil
+    ) except -1
+    cdef inline int _abandon(self, Round round) except -1
     cdef int64_t _start(self, Round round, bint green) except -1
     cdef int _resume(self, Round round, bint green) except -1
     cdef inline int _unlock_round(self, Round round, bint green) except -1

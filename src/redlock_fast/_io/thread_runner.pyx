@@ -106,7 +106,6 @@ cdef class ThreadRunner:
                 of the client's lock; or a signal handler has forked, and this is the child.
             BaseException: what a signal handler raised. The caller must clean up the round.
         """
-        cdef WaitSlot* w
         cdef int64_t now, checked, seen_enqueues = -1, blocked_ns = 0
         cdef int64_t process = process_now()
         cdef object hub = main_hub()
@@ -123,14 +122,8 @@ cdef class ThreadRunner:
                 return clock_ns()
             may_keep = may_keep and round.started_at != 0
             while not round.ended:
-                w = <WaitSlot*> round.waiter
-                if hub is None:
-                    self.waiting_threads += 1
-                    wait_by_policy(&self.gil, self.threads, w, now + self.tick_ns, may_keep)
-                    self.waiting_threads -= 1
-                    may_keep = False
-                else:
-                    self._wait_in_greenlet(w, now + self.tick_ns, hub)
+                self._wait_for_replies(round, now + self.tick_ns, hub, may_keep)
+                may_keep = False
                 if self.engine.encrypted:
                     # Run signal handlers now, or `ssl` would run them under the client's lock.
                     PyErr_CheckSignals()
@@ -157,12 +150,29 @@ cdef class ThreadRunner:
             return now
         finally:
             if (round.waiter != NULL or round.started_at == 0) and process_now() == process:
-                w = <WaitSlot*> round.waiter
-                self.threads.detach(round)
-                free(w)
-                self.engine.abandon(round)
+                self._abandon(round)
             if hub is not None and not self.greenlet_flushes:
                 self.greenlets.promote_next()
+
+    cdef inline int _wait_for_replies(
+        self, Round round, int64_t until, object hub, bint may_keep_gil
+    ) except -1:
+        """Wait in this thread, or else in gevent's `hub`, until the round may have advanced."""
+        cdef WaitSlot* w = <WaitSlot*> round.waiter
+        if hub is not None:
+            return self._wait_in_greenlet(w, until, hub)
+        self.waiting_threads += 1
+        wait_by_policy(&self.gil, self.threads, w, until, may_keep_gil)
+        self.waiting_threads -= 1
+        return 0
+
+    cdef inline int _abandon(self, Round round) except -1:
+        """Give up a round that its caller has left early, and free its wait slot."""
+        cdef WaitSlot* w = <WaitSlot*> round.waiter
+        self.threads.detach(round)
+        free(w)
+        self.engine.abandon(round)
+        return 0
 
     cdef int64_t _start(self, Round round, bint green) except -1:
         """Queue a round's commands, or have the lock's owner do so. Returns the time."""
