@@ -14,9 +14,11 @@ import sys
 
 from redlock_fast._platform.sources import register_sources as _register_sources
 
+# In a second interpreter, the first compiled module fails to load. The handler adds the remedy.
 try:
     from redlock_fast._platform.imports import reuse_internals as _reuse_internals
 
+    # Test tools may import the package again, but its compiled modules run only once.
     _reuse_internals(__name__)
 
     from redlock_fast._api.kinds import Context
@@ -41,7 +43,7 @@ except ImportError as _error:
         "--single-interpreter, or give mod_wsgi `WSGIApplicationGroup %{GLOBAL}`"
     ) from _error
 
-_register_sources(__path__[0])
+_register_sources(__path__[0])  # so that tracebacks show the lines of compiled modules
 
 __version__ = "0.15.0"
 

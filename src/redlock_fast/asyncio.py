@@ -649,6 +649,8 @@ def _new_try_context() -> TryContext:
     return TryContext.__new__(TryContext)
 
 
+# Casts: the .pxd file gives these functions C types. Through their results, compiled code reaches
+# the fields and methods of a subclass directly.
 def _redlock(client: object) -> _Redlock:
     return client  # type: ignore[return-value] # Cython checks the type at run time
 
