@@ -28,7 +28,7 @@ from support.world import MS
 
 from redlock_fast._platform.step_log import divert
 from simulation import scenarios
-from simulation.world import Broken
+from simulation.scheduler import Broken
 
 SCENARIOS = scenarios.find()
 

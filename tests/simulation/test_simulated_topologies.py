@@ -20,7 +20,7 @@ from simulation.scenarios.topologies import (
     SentinelFailovers,
     SimulatedSurvey,
 )
-from simulation.world import Broken
+from simulation.scheduler import Broken
 
 CALM = {"n": 1, "slowest_ns": MS, "preemption": 0}
 

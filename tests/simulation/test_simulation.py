@@ -15,7 +15,7 @@ from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.timeouts import Timeouts
 from simulation import clock, program, run, verbs
 from simulation.scenarios.mixed import DataLoss, Mixed
-from simulation.world import OPTIONS
+from simulation.scheduler import OPTIONS
 
 STEPS = 3_000
 # The public methods that have no simulator action, each with the reason.

@@ -8,7 +8,7 @@ import importlib
 import inspect
 import pkgutil
 
-from simulation.world import World
+from simulation.scheduler import World
 
 
 def find():

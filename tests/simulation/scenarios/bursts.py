@@ -1,7 +1,7 @@
 """Concurrent releases or extensions, which the client merges into one script call for many keys."""
 
 from simulation import faults, program, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 
 @verbs.verb

@@ -9,7 +9,7 @@ from redlock_fast._locking.waiting.position import ENTRY_MS, REFRESH_NS
 from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.scripts import CHANNEL, QUARANTINE_KEY, QUEUE
 from simulation import faults, program, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 KEY = b"a"
 # How long the first waiter may take from joining the queue to subscribing to release notifications.

@@ -7,7 +7,7 @@ from redlock_fast._locking.hold import RELEASED
 from redlock_fast._locking.label import token_of
 from redlock_fast._protocol.timeouts import Timeouts
 from simulation import program, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 SOON_NS = 1500 * MS
 MAX_DISTANCE_MS = 60  # one-way latency

@@ -3,7 +3,7 @@
 from support.world import MS
 
 from simulation import faults, program, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 
 class Expiry(World):

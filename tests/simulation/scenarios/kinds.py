@@ -13,7 +13,7 @@ from redlock_fast._locking.kinds.semaphore import acquire_permit, permits_of
 from redlock_fast._protocol.rules import FOREVER
 from redlock_fast.errors import NotAcquired
 from simulation import faults, program, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 NAMES = (b"a", b"b", b"c")
 

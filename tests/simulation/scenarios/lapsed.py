@@ -5,7 +5,7 @@ from support.world import MS
 from redlock_fast._locking.request import Contract
 from redlock_fast._protocol.rules import FOREVER
 from simulation import faults, program, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 
 @verbs.verb

@@ -1,7 +1,7 @@
 """Scenarios that mix all library calls with all faults."""
 
 from simulation import faults, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 
 class Mixed(World):

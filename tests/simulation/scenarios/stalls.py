@@ -1,7 +1,7 @@
 """A call whose process is paused while it awaits replies must end soon after the pause."""
 
 from simulation import faults, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 
 def stalled_race(world, random):

@@ -1,7 +1,7 @@
 """A token can release or adopt only its own lock, never a later lock on the same name."""
 
 from simulation import faults, verbs
-from simulation.world import World
+from simulation.scheduler import World
 
 
 class Tokens(World):

@@ -14,8 +14,8 @@ from redlock_fast._protocol.rules import FOREVER
 from redlock_fast._protocol.scripts import QUEUE
 from redlock_fast._protocol.slots import slot_of
 from simulation import faults, verbs
+from simulation.scheduler import World
 from simulation.server import Server
-from simulation.world import World
 
 CALLS = {
     verbs.lock: 8,
