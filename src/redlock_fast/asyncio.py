@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of asyncio.pxd.
 """The asyncio facade: `Redlock` and `Lock` with coroutine methods.
 
 One client belongs to one event loop and is shared by all its tasks; it has one connection per

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of client.pxd.
 """The sync facade: `Redlock` and `Lock`. Checks arguments, drives plans, raises Python errors.
 
 One client is shared by all threads of a process; it has one connection per master. The locking

@@ -69,3 +69,14 @@ def test_the_import_graph_includes_both_imports_and_cimports():
     graph = imports()
     assert graph["_io.reactor"] >= {"_protocol.engine", "_protocol.wire"}
     assert graph["client"] >= {"_api.client", "errors"}
+
+
+def test_a_py_file_says_in_its_first_line_whether_it_is_compiled():
+    wrong = []
+    for path in SOURCES.rglob("*.py"):
+        text, types = path.read_text(), path.with_suffix(".pxd")
+        more = " and of the annotations" if "\n# cython: annotation_typing=True\n" in text else ""
+        notice = f"# Compiled by Cython, with the C types of {types.name}{more}.\n"
+        if not text.startswith(notice) if types.exists() else text.startswith("# Compiled"):
+            wrong.append(module(path))
+    assert wrong == []

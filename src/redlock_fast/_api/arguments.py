@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of arguments.pxd.
 """Validates callers' arguments before anything is sent: resources, durations, tokens, counts.
 
 Every duration of the native API is in whole milliseconds: an integer (by `operator.index`, but not

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of block.pxd.
 """The base class of the context managers that `Redlock.lock()` returns in both facades."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of kinds.pxd.
 """The with-blocks of groups, semaphores, readers, writers and reentrant locks.
 
 Each kind is a `Block`, which never waits. `Context` runs one in a thread, `AsyncContext` in a task.

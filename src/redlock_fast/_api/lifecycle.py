@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of lifecycle.pxd.
 """Holds a client's settings and its `Session`, which is replaced after a fork or on reopening."""
 
 from __future__ import annotations

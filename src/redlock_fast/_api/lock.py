@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of lock.pxd.
 """The base class of the sync and asyncio `Lock`. It does no I/O and never waits."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of step_writer.pxd.
 """The thread that passes the log of steps to `logging`, for all clients of the process.
 
 No caller runs a handler, so a slow one uses up no lock's validity and delays no renewal. The thread

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of batch.pxd and of the annotations.
 # cython: annotation_typing=True
 """Plans that acquire or release many independent locks in one round."""
 

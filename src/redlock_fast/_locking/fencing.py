@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of fencing.pxd and of the annotations.
 # cython: annotation_typing=True
 """Fencing tokens, which let a database refuse writes from an earlier holder (rule 17).
 

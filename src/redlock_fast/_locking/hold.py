@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of hold.pxd.
 """The client-side state of one lock. Only its `Session` changes its `State`."""
 
 from __future__ import annotations

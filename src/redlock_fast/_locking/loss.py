@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of loss.pxd.
 """Explains why a lock was lost. Nothing here affects whether it is held."""
 
 from __future__ import annotations

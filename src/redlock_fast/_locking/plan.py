@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of plan.pxd.
 """The interface between plans and the drivers that run them.
 
 A plan is a generator that never waits itself. It yields

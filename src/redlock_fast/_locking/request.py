@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of request.pxd.
 """The settings of a client, and the options of one acquisition."""
 
 from __future__ import annotations

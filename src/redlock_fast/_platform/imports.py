@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of imports.pxd.
 """Gives a second import of the package the internals of the first.
 
 `mock.patch.dict(sys.modules)` and coverage.py remove modules from `sys.modules`. A compiled module

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of pool.pxd.
 """Pools of daemon threads for slow jobs: lookups and user callbacks.
 
 A thread exits as soon as it has no work, and never delays the process's exit.

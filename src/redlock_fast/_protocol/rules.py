@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of rules.pxd.
 """The arithmetic of the lock: quorum, drift, verdicts, pauses.
 
 Pure functions of numbers: callers pass in times and random numbers.

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of ownership.pxd.
 """Tracks the open `with` blocks of each thread or task, for reentrant and nested read locks.
 
 The count is kept in the client, and masters see an ordinary lock. `Session.open_blocks` has a weak

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of permit_waiter.pxd and of the annotations.
 # cython: annotation_typing=True
 """The waiter of a semaphore, which watches several keys and needs any one of them."""
 

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of deadlines.pxd.
 """Keeps the deadline of each held lock safe: no key may end before it (rule 7 of docs/safety.md).
 
 A grant sets a lock's first deadline. From then on only this module moves it: down before a shorter

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of extend.pxd and of the annotations.
 # cython: annotation_typing=True
 """Plans that extend locks, manually or by automatic renewal.
 

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of renewals.pxd and of the annotations.
 # cython: annotation_typing=True
 """Renews due locks in batches, and reports the locks that expire meanwhile.
 

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of repairs.pxd.
 """The state of key repairs, which set a lock's key on the masters that lack it (rule 7).
 
 A lock on a bare quorum goes to a second client after one restart. So a lock whose SET skipped a

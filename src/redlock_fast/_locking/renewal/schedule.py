@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of schedule.pxd.
 """The schedule of renewals and expiry checks for a client's tracked locks.
 
 Most locks are released before they are due, so new locks stay in the dict `young` until the first

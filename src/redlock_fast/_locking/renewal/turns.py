@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of turns.pxd.
 """The order of one lock's extensions (rule 7).
 
 Extensions run one at a time. Otherwise their commands could be reordered, and the holder could rely

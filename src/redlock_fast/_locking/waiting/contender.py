@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of contender.pxd and of the annotations.
 # cython: annotation_typing=True
 """The attempts and queries of a call that acquires one lock. `Waiter` adds the waiting."""
 

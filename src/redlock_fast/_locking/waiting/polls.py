@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of polls.pxd.
 """When waiters poll. Polls find locks that expire, or that other libraries release."""
 
 from __future__ import annotations

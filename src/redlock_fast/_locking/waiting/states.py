@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of states.pxd.
 """The states of a waiter, and the choice of the next one. No function here changes anything."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of verdict.pxd and of the annotations.
 # cython: annotation_typing=True
 """How a wait ends when its time is up: with a last attempt, `NotAcquired` or `NoQuorum`.
 

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of current_lock.pxd.
 """Tracks the current lock of a drop-in's lock object that threads or tasks share."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of eligibility.pxd.
 """Decides whether a client is plain: whether bypassing it changes nothing but speed.
 
 Each function returns the reason why something is not plain, or "" if it is. Reasons are logged, so

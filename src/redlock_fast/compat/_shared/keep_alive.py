@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of keep_alive.pxd.
 """Keeps references to locks without a timeout, so that garbage collection does not end renewal.
 
 In the original packages, such a key stays until it is released. A with-block's lock is not kept: if

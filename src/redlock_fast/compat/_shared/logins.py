@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of logins.pxd.
 """Gives each new native connection the current credentials of the user's connection pool.
 
 Compiled, because they are read under the native client's lock, where no Python code may run.

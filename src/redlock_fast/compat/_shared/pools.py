@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of pools.pxd.
 """Shares a native client between locks that use the same connection pools, until a pool closes.
 
 Closing a pool only takes its native clients out of the cache. Locks that are still held or awaited

@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of redis_lock_state.pxd.
 """Functions that read a redis-py drop-in's settings, and record its held lock. No I/O.
 
 Every acquire and release calls these functions, so they are compiled. The lock classes are not,

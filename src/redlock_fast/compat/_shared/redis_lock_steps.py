@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of redis_lock_steps.pxd.
 """The operations of the drop-ins for redis-py's `Lock`, as generators for threads and asyncio.
 
 They are functions, not methods, so that their names cannot clash with those in users' subclasses.

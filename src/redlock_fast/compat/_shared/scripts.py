@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of scripts.pxd.
 """Script attributes of the original locks, which programs call, assign and override."""
 
 from __future__ import annotations

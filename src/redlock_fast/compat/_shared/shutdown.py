@@ -1,3 +1,4 @@
+# Compiled by Cython, with the C types of shutdown.pxd.
 """What a drop-in's native client does when it is dropped, its pool closes, or the process exits."""
 
 from __future__ import annotations
